@@ -66,12 +66,10 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("Topic::publish, struct", 90.0, publish::trades).known_miss(98.5),
     Scenario::new("shared order, default handler", 300.0, |broker| {
         receive::default_handler(broker, Shared)
-    })
-    .known_miss(1940.0),
+    }),
     Scenario::new("key order, default handler", 600.0, |broker| {
         receive::default_handler(broker, Key)
-    })
-    .known_miss(2390.0),
+    }),
     Scenario::growth("growth, sleeping workers", growth::sleeping_workers).known_miss(406.0),
     Scenario::growth("growth, leased keys", growth::leased_keys),
     Scenario::growth("growth, idle partitions", growth::idle_partitions).known_miss(370.0),

@@ -31,6 +31,11 @@ impl WindowConfig {
     /// Returns `true` in partition order without an overflow policy, filter or conflation. The
     /// committed offset alone then determines which records are delivered next.
     pub(crate) fn is_plain(&self) -> bool {
-        self.is_partition_order() && self.overflow.is_none() && !self.has_filter
+        self.is_partition_order() && self.admits_all()
+    }
+
+    /// Returns `true` without an overflow policy, filter or conflation.
+    pub(crate) fn admits_all(&self) -> bool {
+        self.overflow.is_none() && !self.has_filter
     }
 }

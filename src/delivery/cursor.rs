@@ -18,8 +18,8 @@
 //! - **Ack.** The holder advances `committed`, and clears `busy` when it reaches `batch_end`.
 //! - **Revoke.** Every other change locks, clears both flags, and brings the window up to date.
 //!   A busy word becomes a span in flight. Revoking cancels nothing and waits for no thread.
-//!   [`Cursor::try_ack`] locks without revoking. It changes only a span in flight, and the window
-//!   has none while `fast` is set.
+//!   [`Cursor::try_ack`] and [`Cursor::try_advance`] lock without revoking. They need a span in
+//!   flight, and the window has none while `fast` is set.
 //! - If the holder's compare-and-swap fails, it repeats the operation under the lock.
 //!
 //! An ack and a revoke modify the same word, so one of them is first. If the ack is, the seek,
@@ -56,7 +56,9 @@ use rustc_hash::FxHashSet;
 use crate::delivery::acquire::{Acquired, Available};
 use crate::delivery::config::WindowConfig;
 use crate::delivery::progress::Progress;
-use crate::delivery::window::{DeliveryId, ExpiredLease, FailedAttempts, Moment, Window};
+use crate::delivery::window::{
+    DeliveryId, ExpiredLease, FailedAttempts, Moment, ReadAhead, Window,
+};
 use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Reader, SettledRecords, UNLIMITED};
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use crate::sync::atomic::{AtomicU8, AtomicU64};
@@ -353,7 +355,7 @@ impl Cursor {
     /// caller has just loaded.
     pub(crate) fn may_withhold_from(&self, offset: u64) -> bool {
         // Relaxed: the caller's load has acquired the commit that follows the store. Pairs with
-        // `finish`.
+        // `publish_committed`.
         self.withheld_end.load(Relaxed) > offset
     }
 
@@ -426,6 +428,31 @@ impl Cursor {
             self.sequence.set(offset + 1);
         }
         is_acked
+    }
+
+    /// Acknowledges one record and acquires the next under one lock, with [`Window::try_advance`].
+    /// If that succeeds, the gating sequence may have moved, and there are no other effects: the
+    /// member still has one record in flight, and its deadline is no earlier than before.
+    ///
+    /// The group must have no filter and no overflow policy, and must not lose records.
+    #[inline]
+    pub(crate) fn try_advance(
+        &self,
+        id: DeliveryId,
+        offset: u64,
+        read_ahead: ReadAhead<'_>,
+        now: Timestamp,
+    ) -> Option<u64> {
+        let progress = &mut self.state.lock().progress;
+        debug_assert!(progress.window.config().admits_all());
+
+        let was_oldest = progress.window.committed() == offset;
+        let next = progress.window.try_advance(id, offset, read_ahead, now)?;
+
+        if was_oldest {
+            self.publish_committed(progress);
+        }
+        Some(next)
     }
 
     /// Acquires under the lock, after skipping the records below `log_start`. Returns `None` if the
@@ -688,6 +715,16 @@ impl Cursor {
         state.update_collected_end()
     }
 
+    /// Copies the committed offset to the gating sequence.
+    #[inline]
+    fn publish_committed(&self, progress: &Progress) {
+        if progress.withheld.end() > self.withheld_end.load(Relaxed) {
+            // The next line releases this store. Pairs with `may_withhold_from`.
+            self.withheld_end.store(progress.withheld.end(), Relaxed);
+        }
+        self.sequence.set(progress.window.committed());
+    }
+
     /// Copies the window's offsets to the gating sequences, and collects the effects.
     // Two calls for each batch would add 2% to the instructions in shared order.
     #[inline(always)]
@@ -698,11 +735,7 @@ impl Cursor {
 
         let mut sequence_moved = window.committed() != previous;
         if sequence_moved {
-            if progress.withheld.end() > self.withheld_end.load(Relaxed) {
-                // The next line releases this store. Pairs with `may_withhold_from`.
-                self.withheld_end.store(progress.withheld.end(), Relaxed);
-            }
-            self.sequence.set(window.committed());
+            self.publish_committed(progress);
         }
         self.sequence.set_status(window.status());
 

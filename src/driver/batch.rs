@@ -571,7 +571,7 @@ impl<T: 'static> Batch<'_, T> {
 /// ```text
 /// settle_each -> checked (max_age) -> eager (byte limit) -> borrowed -> on the fast path
 ///      |                                                     ^    |
-///      +-----------------------------------------------------+    +---> locked
+///      +-----------------------------------------------------+    +---> locked, or reading ahead
 /// ```
 impl<T: 'static> Batch<'_, T> {
     /// Settles each record with the action that `handler` returns for it. When the group wants the
@@ -642,7 +642,9 @@ impl<T: 'static> Batch<'_, T> {
         };
 
         // A seek, pause, rebalance or stop revokes the fast path, so this ack notices those.
-        self.settle_each_with(handler, |offset| batch.try_ack(offset..offset + 1));
+        self.settle_each_with(handler, |offset| {
+            batch.try_ack(offset..offset + 1).then_some(offset + 1)
+        });
     }
 
     /// Acknowledges each record under the lock, if possible with the window's shortcut for that.
@@ -650,6 +652,10 @@ impl<T: 'static> Batch<'_, T> {
     #[inline(never)]
     fn settle_each_locked(&self, handler: impl FnMut(Record<'_, T>) -> Action) {
         let partition_reader = &*self.partition_reader;
+        if partition_reader.read_ahead.is_some() {
+            return self.settle_each_reading_ahead(handler);
+        }
+
         let delivery = &partition_reader.delivery;
         let cursor: &Cursor = &partition_reader.cursor;
         let stopping = &partition_reader.worker.member.stopping;
@@ -668,23 +674,36 @@ impl<T: 'static> Batch<'_, T> {
 
         self.settle_each_with(handler, |offset| {
             if offset >= shortcut_end || stopping.is_cancelled() {
-                return false;
+                return None;
             }
             if is_remote && !partition_reader.log.check_session() {
-                return false;
+                return None;
             }
 
-            cursor.try_ack(delivery.id, offset..delivery.offsets.end)
+            let is_acked = cursor.try_ack(delivery.id, offset..delivery.offsets.end);
+            is_acked.then_some(offset + 1)
         });
     }
 
-    /// Runs the loop. `try_ack` returns `true` if it has acknowledged the record and the handler
-    /// may continue. Otherwise it must have changed nothing.
+    /// Acquires each record with the ack of the previous one. Any other settle ends the delivery,
+    /// because only one record is in flight.
+    #[inline(never)]
+    fn settle_each_reading_ahead(&self, handler: impl FnMut(Record<'_, T>) -> Action) {
+        let partition_reader = &*self.partition_reader;
+        let read_ahead = partition_reader.records_ahead();
+
+        self.settle_each_with(handler, |offset| {
+            partition_reader.try_advance(offset, read_ahead)
+        });
+    }
+
+    /// Runs the loop. If `try_ack` has acknowledged the record and the handler may continue, it
+    /// returns the next offset. Otherwise it must have changed nothing.
     #[inline]
     fn settle_each_with(
         &self,
         mut handler: impl FnMut(Record<'_, T>) -> Action,
-        try_ack: impl Fn(u64) -> bool,
+        try_ack: impl Fn(u64) -> Option<u64>,
     ) {
         let partition_reader = &*self.partition_reader;
         let records = self.records();
@@ -694,12 +713,17 @@ impl<T: 'static> Batch<'_, T> {
         while let Some(record) = record_at(partition_reader, &records, offset) {
             let action = handler(record);
 
-            if matches!(action, Action::Ack) && try_ack(offset) {
-                log.after_commit();
-            } else if !self.settle_or_release_rest(offset, action) {
-                break;
+            if matches!(action, Action::Ack) {
+                if let Some(next) = try_ack(offset) {
+                    log.after_commit();
+                    offset = next;
+                    continue;
+                }
             }
 
+            if !self.settle_or_release_rest(offset, action) {
+                break;
+            }
             offset += 1;
         }
 

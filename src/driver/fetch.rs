@@ -31,6 +31,10 @@ use crate::wait::Sleep;
 /// of calls for which one partition waits behind another.
 const FAIR_PREFETCH: u64 = 8;
 
+/// The default prefetch of a worker that reads ahead in one partition. Members that share the
+/// partition each count these records, and each handles only some of them.
+const READ_AHEAD: u64 = 64;
+
 /// The prefetch of a worker that acquires as many records as its caller asks for.
 const NO_PREFETCH_LIMIT: u64 = u64::MAX;
 
@@ -57,6 +61,8 @@ pub(crate) struct Fetcher {
     pub(super) ends_at_failure: bool,
     /// The most records to acquire at once, or `None` to choose by the number of partitions.
     pub(super) prefetch: Option<u64>,
+    /// Whether the worker acquires one record at a time, and only borrows the rest of its prefetch.
+    pub(super) reads_ahead: bool,
     /// The waker that the worker forwards to.
     waker: Option<Waker>,
     /// The pool that runs the worker, if any.
@@ -79,6 +85,7 @@ impl Fetcher {
             presence: Presence::new(group.clone(), worker.clone()),
             ends_at_failure: false,
             prefetch: Some(NO_PREFETCH_LIMIT),
+            reads_ahead: false,
             waker: None,
             scheduler: None,
             worker,
@@ -178,7 +185,9 @@ impl Fetcher {
         };
 
         let len = only.delivery.offsets.end - only.delivery.offsets.start;
-        len > 1 && len < max.min(only.max_batch).min(only.log.ring().page_len() / 2)
+        let prefetch = || only.read_ahead.unwrap_or(only.max_batch);
+
+        len > 1 && len < max.min(prefetch()).min(only.log.ring().page_len() / 2)
     }
 
     // Inlining the whole fast path into its caller keeps the result in registers and folds constant
@@ -504,13 +513,19 @@ impl Fetcher {
 
         let prefetch = match self.prefetch {
             Some(prefetch) => prefetch,
-            None if assigned.len() == 1 => NO_PREFETCH_LIMIT,
-            None => FAIR_PREFETCH,
+            None if assigned.len() > 1 => FAIR_PREFETCH,
+            None if self.reads_ahead => READ_AHEAD,
+            None => NO_PREFETCH_LIMIT,
         };
-        let max_batch = prefetch.min(self.group.settings.window.max_in_flight);
+        let max_batch = if self.reads_ahead {
+            1
+        } else {
+            prefetch.min(self.group.settings.window.max_in_flight)
+        };
 
         for reader in &mut self.partitions {
             reader.max_batch = max_batch;
+            reader.read_ahead = self.reads_ahead.then_some(prefetch);
             reader.needs_no_checks = !reader.has_bounds && !self.notes_fetches;
         }
     }

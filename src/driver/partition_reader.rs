@@ -4,6 +4,13 @@
 //! the window under the lock. The window cannot run user code or block, so it may answer with work
 //! for the member instead: hashing keys, loading a record, or building a dead letter. The reader
 //! does that work and asks again, until it has records or knows what it is waiting for.
+//!
+//! # Reading ahead
+//!
+//! A per-record handler in shared or key order acquires one record, and borrows the following ones
+//! from the ring without acquiring them. When its call returns, one locked operation acknowledges
+//! the record and acquires the next new one, if that is among the borrowed records. Until then they
+//! are new records like any other: every member can acquire them, and they have no lease.
 
 use std::mem;
 use std::ops::Range;
@@ -19,7 +26,7 @@ use crate::delivery::cursor::{Cursor, MemberState};
 use crate::delivery::intake::Check;
 use crate::delivery::progress::Progress;
 use crate::delivery::wake_on::WakeOn;
-use crate::delivery::window::{DeliveryId, Exhausted, Moment};
+use crate::delivery::window::{DeliveryId, Exhausted, Moment, ReadAhead};
 use crate::executor::Scheduler;
 use crate::group::{Action, GroupState, Worker};
 use crate::log::Log;
@@ -48,7 +55,7 @@ pub(super) struct PartitionReader {
     pub(super) worker: Arc<Worker>,
     pub(super) presence: Arc<Presence>,
     pub(super) partition: u32,
-    /// The last batch that was acquired.
+    /// The last batch that was acquired, with the records that were read ahead.
     pub(super) delivery: InFlightBatch,
     pub(super) on_fast_path: bool,
     /// Whether the start of the log or an upstream group can limit what the group acquires.
@@ -58,6 +65,8 @@ pub(super) struct PartitionReader {
     /// Whether a per-record handler needs more than a call and an ack for each record.
     pub(super) needs_checked_loop: bool,
     pub(super) max_batch: u64,
+    /// If the reader [reads ahead](self#reading-ahead), the most records that it borrows at once.
+    pub(super) read_ahead: Option<u64>,
     /// The most records that one acquire filters or conflates.
     pub(super) filter_budget: u64,
     /// What the last acquire is waiting for, if it returned no records.
@@ -120,6 +129,7 @@ impl PartitionReader {
             has_bounds: group.is_lossy() || !upstream.is_empty(),
             needs_no_checks: false,
             max_batch: 1,
+            read_ahead: None,
             filter_budget: FILTER_BUDGET,
             wake_on: WakeOn::WINDOW,
             wakeups: Wakeups::new(log, worker, scheduler),
@@ -415,15 +425,62 @@ impl PartitionReader {
         acquired
     }
 
-    fn begin_delivery(&mut self, id: DeliveryId, offsets: Range<u64>, gap: u64) {
+    fn begin_delivery(&mut self, id: DeliveryId, mut offsets: Range<u64>, gap: u64) {
         if gap > 0 {
             let origin = self.group.membership.origin(self.partition);
             let name = &self.worker.member.name;
             self.gaps.report(origin, name, offsets.start, gap);
         }
 
+        // After a retry, the next record is probably far ahead or another retry.
+        if let Some(max) = self.read_ahead.filter(|_| self.member.failed.is_empty()) {
+            offsets.end = self.borrow_ahead(offsets.start, max);
+        }
+
         self.delivery.open(id, offsets);
         self.on_fast_path = false;
+    }
+
+    /// Borrows up to `max` records from `first`, which has just been acquired, and returns their
+    /// end. In key order, a record is of no use without its key hash.
+    fn borrow_ahead(&mut self, first: u64, max: u64) -> u64 {
+        let hashed = match self.keys.as_deref() {
+            Some(keys) => keys.hashes_from(first).len() as u64,
+            None if self.group.settings.hash_keys.is_some() => 0,
+            None => u64::MAX,
+        };
+
+        self.reader.borrow_more(max.min(hashed).max(1))
+    }
+
+    /// Returns the records that were read ahead for the current delivery.
+    pub(super) fn records_ahead(&self) -> ReadAhead<'_> {
+        let Range { start, end } = self.delivery.offsets;
+        let keys = self.keys.as_deref();
+        let key_hashes =
+            keys.and_then(|keys| keys.hashes_from(start).get(..(end - start) as usize));
+
+        ReadAhead {
+            end,
+            key_hashes: key_hashes.unwrap_or_default(),
+        }
+    }
+
+    /// Acknowledges the record at `offset`, and returns the one that it has acquired instead. If
+    /// this returns `None`, it has changed nothing.
+    #[inline]
+    pub(super) fn try_advance(&self, offset: u64, read_ahead: ReadAhead<'_>) -> Option<u64> {
+        let is_last = offset + 1 == read_ahead.end;
+        if is_last || self.worker.has_changed() || self.worker.member.stopping.is_cancelled() {
+            return None;
+        }
+
+        // Only a lease needs the time.
+        let clock = self.lease_clock.as_ref();
+        let now = clock.map_or(Timestamp::ZERO, |clock| clock.now());
+
+        self.cursor
+            .try_advance(self.delivery.id, offset, read_ahead, now)
     }
 
     fn hash_keys(&mut self, call: &mut LockedAcquire) {

@@ -161,30 +161,51 @@ fn yield_step(waker: Option<&Waker>) -> Step {
     Step::Idle(Sleep::UNTIL_WOKEN)
 }
 
-/// Returns the most records that a push worker acquires at once, if its member does not set that.
-/// `None` lets the fetcher choose by the number of partitions.
-fn default_prefetch(group: &GroupState, is_per_record: bool) -> Option<u64> {
-    if let Some(prefetch) = group.settings.prefetch {
-        return Some(prefetch as u64);
-    }
-    if !is_per_record {
-        return Some(u64::MAX);
-    }
-
-    // Prefetched records would stay in memory after the byte limit has removed them.
-    let log = group.log(0);
-    if log.is_lossy() && log.config().max_bytes.is_some() {
-        return Some(1);
-    }
-
-    // A prefetched record would use up its lease, escape the overflow policy, or wait while another
-    // member is idle.
+/// Sets how many records a push worker fetches at once, and whether it acquires them. `requested`
+/// is the prefetch of its member. Without a prefetch, the fetcher chooses one.
+fn set_prefetch(fetcher: &mut Fetcher, requested: Option<usize>, is_per_record: bool) {
+    let group = &*fetcher.group;
     let window = &group.settings.window;
-    if window.lease.is_some() || !window.is_plain() {
-        return Some(1);
+    let requested = requested
+        .or(group.settings.prefetch)
+        .map(|count| count as u64);
+
+    if !is_per_record {
+        fetcher.prefetch = Some(requested.unwrap_or(u64::MAX));
+        return;
     }
 
-    None
+    // A record that is acquired before its call would use up its lease. It could also escape the
+    // overflow policy, wait while another member is idle, or stay in memory after the byte limit
+    // has removed it, but a user who sets a prefetch accepts that.
+    let log = group.log(0);
+    let has_lossy_byte_limit = log.is_lossy() && log.config().max_bytes.is_some();
+    let is_harmless = window.is_plain() && !has_lossy_byte_limit;
+    let may_acquire_ahead = window.lease.is_none() && (is_harmless || requested.is_some());
+
+    fetcher.reads_ahead = !may_acquire_ahead && can_read_ahead(group);
+    fetcher.prefetch = if may_acquire_ahead || fetcher.reads_ahead {
+        requested
+    } else {
+        Some(1)
+    };
+}
+
+/// Returns `true` if nothing but the window decides whether a published record is delivered next.
+fn can_read_ahead(group: &GroupState) -> bool {
+    let window = &group.settings.window;
+
+    // In partition order, the cursor's fast path is as cheap for single records.
+    if window.is_partition_order() || !window.admits_all() {
+        return false;
+    }
+
+    // A priority's share is charged for each acquire, and a byte limit needs exact borrows.
+    let has_priorities = !group.topic.priority_weights.is_empty();
+    let has_byte_limit = group.log(0).config().max_bytes.is_some();
+    let has_bounds = group.is_lossy() || !group.upstream(0).is_empty();
+
+    !(has_priorities || has_byte_limit || has_bounds)
 }
 
 /// The job of one worker of a push member.
@@ -200,10 +221,7 @@ pub(crate) struct PushJob<T, H> {
 
 impl<T: 'static, H: Handler<T>> PushJob<T, H> {
     pub(crate) fn new(mut fetcher: Fetcher, handler: H, prefetch: Option<usize>) -> Self {
-        fetcher.prefetch = match prefetch {
-            Some(prefetch) => Some(prefetch as u64),
-            None => default_prefetch(&fetcher.group, H::PER_RECORD),
-        };
+        set_prefetch(&mut fetcher, prefetch, H::PER_RECORD);
 
         Self {
             handler: Some(handler),

@@ -112,6 +112,22 @@ impl Reader {
         Some(count)
     }
 
+    /// Also borrows the published records that follow the borrowed ones on their page, up to `max`
+    /// records in all. Returns the end of the borrowed records.
+    pub(crate) fn borrow_more(&mut self, max: u64) -> u64 {
+        let Range { start, end } = self.borrowed;
+
+        // The pin protects the whole page, and the hazard offset protects every later record. A
+        // hazard word would protect only the records that it names.
+        if let Some(page) = &self.page {
+            if start < end && !self.has_weights() {
+                self.borrowed.end = end.max(start + page.count_readable(start, max));
+            }
+        }
+
+        self.borrowed.end
+    }
+
     /// Stops borrowing the records from `end` on.
     pub(crate) fn truncate(&mut self, end: u64) {
         self.borrowed.end = end.min(self.borrowed.end).max(self.borrowed.start);

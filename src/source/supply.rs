@@ -18,6 +18,18 @@ pub(crate) struct KeyHashes {
     pub(crate) failure: Option<Arc<str>>,
 }
 
+impl KeyHashes {
+    /// Returns the hashes of the records from `offset` on, or none if that of `offset` is unknown.
+    pub(crate) fn hashes_from(&self, offset: u64) -> &[u64] {
+        let index = offset.checked_sub(self.first_offset);
+        let index = index.and_then(|index| usize::try_from(index).ok());
+
+        index
+            .and_then(|index| self.hashes.get(index..))
+            .unwrap_or_default()
+    }
+}
+
 /// The records and the key hashes that one member can supply to the window.
 pub(crate) struct Supply<'a> {
     pub(crate) reader: &'a mut Reader,

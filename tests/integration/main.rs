@@ -44,6 +44,7 @@ mod presets;
 mod priorities;
 mod publish;
 mod pull;
+mod read_ahead;
 mod rebalance;
 mod redeclaration;
 mod reentrancy;

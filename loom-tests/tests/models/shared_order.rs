@@ -1,13 +1,13 @@
 //! Members that share a partition, in shared or key order, against the events that must wake them.
 //! Loom reports a lost wake-up as a deadlock.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use loom::sync::Notify;
 use ringlog::config::MemberConfig;
 use ringlog::executor::Task;
-use ringlog::{Batch, Consumer, Group, Order, RecvError, StartAt};
+use ringlog::{Batch, Consumer, Group, Order, Record, RecvError, StartAt};
 
 use crate::fixture::{Fixture, Payload, capacity, consume, start_at};
 use crate::harness::{check, race, race3};
@@ -116,10 +116,15 @@ fn two_members_admit_one_key() {
     });
 }
 
-/// Returns the task of a handler that prefetches two records, and waits for `resume` before it
-/// returns from the record with id 1. Until then, only the ack of the first record can wake others.
-fn prefetching_handler(fixture: &Fixture, group: &Group<Payload>, resume: Arc<Notify>) -> Task {
-    let subscription = group.subscribe(MemberConfig::new("handler").prefetch(2), move |record| {
+/// Returns the task of a handler that waits for `resume` before it returns from the record with
+/// id 1. Until then, only the ack of the first record can wake others.
+fn waiting_handler(
+    fixture: &Fixture,
+    group: &Group<Payload>,
+    member: MemberConfig,
+    resume: Arc<Notify>,
+) -> Task {
+    let subscription = group.subscribe(member, move |record| {
         if record.value().id() == 1 {
             resume.wait();
         }
@@ -129,14 +134,27 @@ fn prefetching_handler(fixture: &Fixture, group: &Group<Payload>, resume: Arc<No
     fixture.take_task()
 }
 
+fn prefetching() -> MemberConfig {
+    MemberConfig::new("handler").prefetch(2)
+}
+
 #[test]
 fn blocked_publisher_against_ack_of_a_prefetched_record() {
-    check(2, [2], || {
+    blocked_publisher_against_ack(prefetching);
+}
+
+#[test]
+fn blocked_publisher_against_ack_that_acquires_the_next_record() {
+    blocked_publisher_against_ack(|| MemberConfig::new("handler"));
+}
+
+fn blocked_publisher_against_ack(member: fn() -> MemberConfig) {
+    check(2, [2], move || {
         let (fixture, resume) = (Fixture::new(capacity(2)), Arc::new(Notify::new()));
         let group = fixture
             .topic
             .group("group", start_at(StartAt::Earliest).order(Order::Shared));
-        let mut task = prefetching_handler(&fixture, &group.unwrap(), resume.clone());
+        let mut task = waiting_handler(&fixture, &group.unwrap(), member(), resume.clone());
         fixture.publish_batch([0, 1]);
         race(
             || task.poll(None),
@@ -156,7 +174,7 @@ fn sleep_against_ack_of_a_prefetched_record_that_frees_a_key() {
             fixture.consumer_with("group", config),
             Arc::new(Notify::new()),
         );
-        let mut task = prefetching_handler(&fixture, &group, resume.clone());
+        let mut task = waiting_handler(&fixture, &group, prefetching(), resume.clone());
         fixture.publish_batch([0, 1, 10]);
         race(
             || task.poll(None),
@@ -164,4 +182,38 @@ fn sleep_against_ack_of_a_prefetched_record_that_frees_a_key() {
         )
         .1
     });
+}
+
+/// The handler has borrowed the second record, which exactly one of the members must get.
+#[test]
+fn acquire_against_ack_that_acquires_the_next_record() {
+    for order in [Order::Shared, Order::Key] {
+        check(2, [None, Some(0), Some(1)], move || {
+            let fixture = Fixture::new(capacity(4).key_with(|payload| payload.id() % 10));
+            let config = start_at(StartAt::Earliest).order(order);
+            let (group, mut consumer) = fixture.consumer_with("group", config);
+
+            let (sender, handled) = mpsc::channel();
+            let handler = move |record: Record<'_, Payload>| Ok(sender.send(record.value().id())?);
+            group.subscribe("handler", handler).unwrap();
+            let mut task = fixture.take_task();
+            fixture.publish_batch([0, 1]);
+
+            let (_, taken) = race(
+                || task.poll(None),
+                || {
+                    let batch = consumer.try_recv(1).ok()?;
+                    let id = batch.iter().next()?.value().id();
+                    batch.ack().unwrap();
+                    Some(id)
+                },
+            );
+
+            let mut ids = Vec::from_iter(handled.try_iter().chain(taken));
+            ids.sort_unstable();
+            assert_eq!(ids, [0, 1]);
+            assert_eq!(group.lag().unwrap(), 0);
+            taken
+        });
+    }
 }

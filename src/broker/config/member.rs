@@ -92,13 +92,19 @@ impl MemberConfig {
     /// [pages](crate::Consumer::recv). A consumer passes a limit to each receive instead, and
     /// rejects this setting.
     ///
-    /// For a per-record handler the default is 1 in a group with a lease, an overflow policy, or
-    /// shared or key order, and on a topic that has a byte limit and drops records. Otherwise it is
-    /// 8 while the member has several partitions, and a [page](crate::Consumer::recv) while it has
-    /// one. For a batch handler it is a page.
+    /// Other members cannot take the records that a member has acquired, so with a large prefetch
+    /// one member may handle a whole burst while the others are idle. A batch handler acquires a
+    /// page by default.
     ///
-    /// Other members cannot take prefetched records, so with a large prefetch one member may handle
-    /// a whole burst while the others are idle.
+    /// A per-record handler acquires each record only when its call starts:
+    ///
+    /// - always in a group with a lease, so that each call has the whole lease;
+    /// - by default in shared and key order, so that a call that hangs holds back only its own
+    ///   record or key;
+    /// - by default with an overflow policy, a filter, or a byte limit that drops records.
+    ///
+    /// The prefetch then only limits how far the member reads ahead in the log. Otherwise the
+    /// default is 8 while the member has several partitions, and a page while it has one.
     pub fn prefetch(self, prefetch: usize) -> Self {
         Self {
             prefetch: Some(prefetch),

@@ -94,6 +94,30 @@ impl Keys {
         &mut self.records[index]
     }
 
+    /// Replaces a record in flight with the new one at `offset`, and returns `true`. If a record
+    /// waits for the old one, or the new one would have to wait, this changes nothing.
+    #[inline]
+    pub(super) fn try_replace(
+        &mut self,
+        old: u64,
+        offset: u64,
+        key: u64,
+        spans: &mut Spans,
+    ) -> bool {
+        let Some(index) = self.index_of(old) else {
+            return false;
+        };
+        let record = &self.records[index];
+
+        let is_busy = key != record.key && self.newest.contains_key(&key);
+        if is_busy || record.newer.is_some() {
+            return false;
+        }
+
+        self.remove(old, spans);
+        self.push_if_free(offset, key)
+    }
+
     /// Forgets records that have just become Done, and unblocks their successors.
     pub(super) fn remove_all(&mut self, offsets: Range<u64>, spans: &mut Spans) {
         for offset in offsets {

@@ -64,7 +64,7 @@ use keys::Keys;
 use leases::Leases;
 pub(crate) use leases::{Resume, Suspension};
 pub(crate) use outcome::{
-    Exhausted, ExpiredLease, FailedAttempts, Moment, Outcome, SettleErrorKind, Settled,
+    Exhausted, ExpiredLease, FailedAttempts, Moment, Outcome, ReadAhead, SettleErrorKind, Settled,
 };
 use outcome::{Notifications, Skipped};
 pub(crate) use spans::DeliveryId;
@@ -487,6 +487,57 @@ impl Window {
         }
 
         true
+    }
+
+    /// Acknowledges `offset`, the only record of a delivery in shared or key order, and continues
+    /// the delivery with the next new record, whose offset it returns.
+    ///
+    /// The result is that of a settle and an acquire of one record. If those would do anything
+    /// else, or the member does not have the record in `read_ahead`, this changes nothing.
+    #[inline]
+    pub(super) fn try_advance(
+        &mut self,
+        id: DeliveryId,
+        offset: u64,
+        read_ahead: ReadAhead<'_>,
+        now: Timestamp,
+    ) -> Option<u64> {
+        debug_assert!(!self.config.is_partition_order());
+
+        let next = self.next();
+        if next >= read_ahead.end || self.awaiting_ack || self.paused || self.is_sealed() {
+            return None;
+        }
+
+        // The window's own records come before new ones, including those of an expired lease.
+        let has_expired =
+            |leases: &Leases| leases.find_expired(now).is_some() || !leases.unclaimed.is_empty();
+        if self.spans.has(Class::Ready) || self.leases.as_deref().is_some_and(has_expired) {
+            return None;
+        }
+
+        // Invariant 2: a fenced delivery changes nothing.
+        let delivery = self.deliveries.get_mut(&id)?;
+        debug_assert_eq!(delivery.offsets, offset..offset + 1);
+
+        if let Some(keys) = &mut self.keys {
+            if !keys.try_replace(offset, next, read_ahead.key_hash(next)?, &mut self.spans) {
+                return None;
+            }
+        }
+
+        self.spans.replace_with_next(offset);
+        self.counters.acked += 1;
+        self.next_retry = 0;
+
+        delivery.offsets = next..next + 1;
+        if let Some(leases) = &mut self.leases {
+            delivery.since = now;
+            leases.extend(id, delivery, leases.deadline(now));
+        }
+
+        self.debug_assert_invariants();
+        Some(next)
     }
 
     /// Removes the first records among `offsets` that are in flight with `id`, and advances the

@@ -31,6 +31,25 @@ pub(crate) struct Moment {
     pub(crate) jitter: u64,
 }
 
+/// The new records that a member could start without reading the log again.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadAhead<'a> {
+    /// The end of the records that the member has borrowed.
+    pub(crate) end: u64,
+    /// In key order, the key hashes of the records just below `end`.
+    pub(crate) key_hashes: &'a [u64],
+}
+
+impl ReadAhead<'_> {
+    /// Returns the key hash of a record below `end`, if it is known.
+    #[inline]
+    pub(super) fn key_hash(&self, offset: u64) -> Option<u64> {
+        let index = (self.key_hashes.len() as u64).checked_sub(self.end - offset)?;
+
+        self.key_hashes.get(index as usize).copied()
+    }
+}
+
 /// The result of a settle that was accepted.
 #[derive(Debug, Default)]
 pub(crate) struct Settled {

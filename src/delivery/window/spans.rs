@@ -79,6 +79,16 @@ pub(super) struct Span {
 }
 
 impl Span {
+    /// Returns a span of records that have never been delivered before.
+    fn new(offsets: Range<u64>, state: State) -> Self {
+        Self {
+            offsets,
+            attempts: 0,
+            was_deferred: false,
+            state,
+        }
+    }
+
     pub(super) fn len(&self) -> u64 {
         self.offsets.end - self.offsets.start
     }
@@ -259,12 +269,7 @@ impl Spans {
         self.next = end;
 
         if state != State::Done {
-            self.put(Span {
-                offsets,
-                attempts: 0,
-                was_deferred: false,
-                state,
-            });
+            self.put(Span::new(offsets, state));
         }
     }
 
@@ -367,6 +372,23 @@ impl Spans {
         }
 
         true
+    }
+
+    /// Marks the record at `offset`, which must be in flight in a span of its own, as Done, and
+    /// puts the next new record in flight with the same delivery.
+    #[inline]
+    pub(super) fn replace_with_next(&mut self, offset: u64) {
+        let active = &mut self.classes[Class::Active as usize];
+        let old = active.remove(offset + 1).expect("the record is in flight");
+        debug_assert!(old.len() == 1 && matches!(old.state, State::InFlight(_)));
+
+        let new = Span::new(self.next..self.next + 1, old.state);
+        self.next += 1;
+        active.insert(self.next, new);
+
+        if self.committed == offset {
+            self.commit();
+        }
     }
 
     /// Advances `committed` over the records that are Done.

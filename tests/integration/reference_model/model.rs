@@ -1226,11 +1226,14 @@ impl Model {
         let MemberSpec {
             driver, prefetch, ..
         } = group.member(member).spec;
+        if lease.is_some() && driver != Driver::PushBatches {
+            return 1;
+        }
         prefetch.unwrap_or(match driver {
             Driver::PushBatches => usize::MAX,
             _ if is_lossy && self.spec.max_bytes.is_some() => 1,
             _ if group.spec.filters_or_conflates() => 1,
-            _ if order != Order::Partition || policy.is_some() || lease.is_some() => 1,
+            _ if order != Order::Partition || policy.is_some() => 1,
             Driver::PushRecords if group.partitions_of(member).len() > 1 => 8,
             _ => usize::MAX,
         })

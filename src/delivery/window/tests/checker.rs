@@ -16,9 +16,9 @@ use crate::delivery::acquire::{Acquired, Available};
 use crate::delivery::config::WindowConfig;
 use crate::delivery::intake::{FilterResult, SkipReason};
 use crate::delivery::progress::Progress;
-use crate::delivery::window::spans::State;
+use crate::delivery::window::spans::{InFlight, State};
 use crate::delivery::window::{
-    DeliveryId, Exhausted, Outcome, Resume, SettleErrorKind, Suspension, Window,
+    DeliveryId, Exhausted, Outcome, ReadAhead, Resume, SettleErrorKind, Suspension, Window,
 };
 use crate::time::Timestamp;
 use crate::types::MemberId;
@@ -83,6 +83,75 @@ impl Checker {
         }
         self.check_sleepers();
         self.check_try_ack();
+
+        if self.config.admits_all() && self.config.order != Order::Partition {
+            self.check_try_advance();
+        }
+    }
+
+    /// Checks that `try_advance` does either nothing or exactly what a settle and an acquire do.
+    fn check_try_advance(&self) {
+        let Fixture { log, moment, .. } = &self.fixture;
+        let read_ahead = ReadAhead {
+            end: log.end(),
+            key_hashes: &log.keys,
+        };
+
+        // Only a group that loses no records reads ahead.
+        if log.start.offset > 0 {
+            return;
+        }
+
+        // The acquire has a new id, so this identifies deliveries by their member and their times.
+        let state = |fixture: &Fixture| {
+            let window = fixture.window();
+            let spans = window.spans.iter().map(|span| {
+                let state = match span.state {
+                    State::InFlight(InFlight { id, member }) => {
+                        let since = self.config.lease.map(|_| window.deliveries[&id].since);
+                        format!("{member:?} {since:?}")
+                    }
+                    state => format!("{state:?}"),
+                };
+                (span.offsets.clone(), span.attempts, state)
+            });
+            let flags = (
+                window.awaiting_ack,
+                window.notifications.wake,
+                window.next_retry,
+            );
+
+            (Vec::from_iter(spans), window.counters, flags)
+        };
+
+        for (&id, delivery) in &self.fixture.window().deliveries {
+            let offset = delivery.offsets.start;
+            if delivery.offsets.end > offset + 1 {
+                continue;
+            }
+
+            let mut tried = self.fixture.clone();
+            let mut expected = self.fixture.clone();
+            let window = &mut tried.progress.window;
+
+            let fenced = window.try_advance(DeliveryId::default(), offset, read_ahead, moment.now);
+            assert_eq!(fenced, None);
+
+            if let Some(next) = window.try_advance(id, offset, read_ahead, moment.now) {
+                expected.settle(id, Outcome::Ack).unwrap();
+                let new_id = expected.receive(delivery.member, 1, next..next + 1);
+
+                // A handler cannot extend its lease, but the operations of this test can.
+                let deadline = expected.deadline(new_id).max(self.fixture.deadline(id));
+                assert_eq!(tried.deadline(id), deadline);
+
+                // The cursor relies on this staying the same.
+                assert_eq!(tried.window().status(), self.fixture.window().status());
+            }
+
+            check_indexes(&tried);
+            assert_eq!(state(&tried), state(&expected));
+        }
     }
 
     /// Checks that `try_ack` does either nothing or exactly what `settle` does.
