@@ -84,12 +84,10 @@ const ASYNC_BUILD: &[Scenario] = &[
     Scenario::new("stream", 700.0, asynchronous::stream).known_miss(2060.0),
     Scenario::growth("growth, publishers, 64 slots freed", |broker, tasks| {
         asynchronous::blocked_publishers(broker, tasks, 64)
-    })
-    .known_miss(66.5),
+    }),
     Scenario::growth("growth, publishers, 1 slot freed", |broker, tasks| {
         asynchronous::blocked_publishers(broker, tasks, 1)
-    })
-    .known_miss(206.0),
+    }),
     Scenario::growth("growth, idle async members", asynchronous::idle_members).known_miss(430.0),
     Scenario::growth("growth, running calls", asynchronous::running_calls),
 ];

@@ -49,6 +49,17 @@ use crate::wait::CancellationToken;
 /// The guarantee does not cover a [delayed](Self::publish_after) publish, which locks the topic's
 /// delay queue, or a publish to a remote topic, which locks its outbox.
 ///
+/// # Waiting for capacity
+///
+/// Publishers that wait for one partition are woken roughly in the order of their arrival, a few at
+/// a time. Nothing is reserved for them, so a new publish can take a free slot first. A publisher
+/// that does not run when it is woken, such as a future that is no longer polled, delays those
+/// behind it by a few milliseconds. The broker starts a thread for that when two publishers first
+/// wait for the same partition.
+///
+/// Each commit wakes all publishers that wait for a [byte limit](crate::TopicConfig::max_bytes) or
+/// for the own capacity of a group that filters or conflates, because any of their records may fit.
+///
 /// # Examples
 ///
 /// ```
@@ -437,8 +448,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// seconds by default. About once in 1,024 records, a publish yields to other tasks first even
     /// if it need not wait, so that a loop of publishes cannot starve them.
     ///
-    /// Waiting publishers are not served in order, and each commit wakes all of them. If thousands
-    /// of tasks can wait for one partition, limit their number with a semaphore.
+    /// Waiting publishers are woken [roughly in order](Self#waiting-for-capacity).
     ///
     /// # Errors
     ///

@@ -50,6 +50,7 @@ mod timer;
 pub(crate) mod tokio;
 mod turn;
 mod waiter;
+mod watchdog;
 
 pub use crate::wait::Sleep;
 pub use pinned::PinnedThreads;

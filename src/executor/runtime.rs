@@ -8,11 +8,14 @@ use super::alarm::Alarm;
 use super::spawn::Executor;
 use super::task::{Job, Task};
 use super::timer::Timer;
+use super::watchdog::Watchdog;
 use crate::sync::yield_now;
 use crate::time::Clock;
 use crate::trace::TIMER_THREAD;
 use crate::types::error::Error;
-use crate::wait::{CancellationToken, Sleep, Wait, WaitStrategy};
+use crate::wait::{CancellationToken, Sleep, Wait, WaitQueue, WaitStrategy};
+
+const WATCHDOG_THREAD: &str = "ringlog-watch";
 
 /// The clock, the executors and the timer of one broker.
 pub(crate) struct Runtime {
@@ -25,6 +28,7 @@ pub(crate) struct Runtime {
     /// The seed for retry jitter.
     pub(crate) seed: u64,
     pub(crate) timer: Timer,
+    watchdog: Watchdog,
     /// Cancelled when the broker begins to close.
     pub(crate) closing: CancellationToken,
     /// Cancelled when a consumer first asks for more during a close, while it holds records.
@@ -43,6 +47,7 @@ impl Runtime {
     ) -> Self {
         Self {
             timer: Timer::new(clock.clone()),
+            watchdog: Watchdog::new(clock.clone()),
             clock,
             executor,
             system_executor,
@@ -77,6 +82,12 @@ impl Runtime {
     /// Starts the timer unless it is running.
     pub(crate) fn start_timer(&self) -> Result<(), Error> {
         self.timer.start(|job| self.spawn(TIMER_THREAD, job))
+    }
+
+    /// Makes the watchdog watch `queue`, in which the caller is a follower.
+    pub(crate) fn watch(&self, queue: &Arc<WaitQueue>) -> Result<(), Error> {
+        self.watchdog
+            .watch(queue, |job| self.spawn(WATCHDOG_THREAD, job))
     }
 
     /// Replaces `alarm` with one that wakes `waker` at the end of `sleep`. This is how a waiter

@@ -21,7 +21,7 @@ pub(crate) struct NewRecord<'a> {
     pending: &'a mut dyn Pending,
     timestamp: Option<Timestamp>,
     /// Present if the log has a byte limit. A push must then publish only one value.
-    pub(super) weight: Option<u64>,
+    pub(crate) weight: Option<u64>,
     /// The owners of the gating sequences that are known not to limit this record.
     exemptions: Vec<Weak<dyn AdvanceSequence>>,
     /// The queue whose owner has last refused an exemption, so that the record waits for it.

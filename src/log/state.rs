@@ -16,7 +16,7 @@ use crate::time::Clock;
 use crate::types::error::Error;
 use crate::types::policy::WhenFull;
 use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::wait::{Registration, Sleep, WaitList};
+use crate::wait::{Registration, Sleep, WaitList, WaitQueue};
 
 pub(crate) struct Log {
     pub(super) ring: Arc<Ring>,
@@ -34,6 +34,8 @@ pub(crate) struct Log {
     record_waiters: Arc<WaitList>,
     /// Publishers, drains and stages that wait for a group to commit.
     commit_waiters: Arc<WaitList>,
+    /// Publishers that wait for the same capacity. Only their leader is in `commit_waiters`.
+    publisher_queue: Arc<WaitQueue>,
     pub(super) counters: CachePadded<LogCounters>,
     /// Makes the groups skip their expired records. It is set if there is a `max_age`.
     pub(super) trim_groups: OnceLock<Box<dyn Fn() + Send + Sync>>,
@@ -108,6 +110,7 @@ impl Log {
             commit_scan: ScanStart::default(),
             record_waiters: Arc::default(),
             commit_waiters: Arc::default(),
+            publisher_queue: Arc::default(),
             counters: CachePadded::new(counters),
             trim_groups: OnceLock::new(),
             external,
@@ -194,6 +197,11 @@ impl Log {
     /// [`check_commits`](Self::check_commits).
     pub(crate) fn commit_waiters(&self) -> &Arc<WaitList> {
         &self.commit_waiters
+    }
+
+    /// Returns the queue of the publishers that wait at a limit which applies to every record.
+    pub(crate) fn publisher_queue(&self) -> &Arc<WaitQueue> {
+        &self.publisher_queue
     }
 
     /// Runs `check`. If that fails, `waker` will be woken when a group commits, joins or leaves and

@@ -8,6 +8,7 @@ mod cancel;
 pub(crate) mod hook;
 mod list;
 mod parker;
+mod queue;
 mod sleep;
 mod strategy;
 
@@ -18,3 +19,4 @@ pub use strategy::WaitStrategy;
 pub(crate) use block::{Interrupted, Wait};
 pub(crate) use list::{Registration, WaitList};
 pub(crate) use parker::Parker;
+pub(crate) use queue::{Place, WaitQueue};

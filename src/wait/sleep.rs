@@ -22,6 +22,11 @@ impl Sleep {
 
     pub(crate) const UNTIL_WOKEN: Self = Self::until(Timestamp::MAX);
 
+    pub(crate) const UNTIL_RECHECK: Self = Self {
+        recheck: true,
+        ..Self::UNTIL_WOKEN
+    };
+
     pub(crate) const fn until(until: Timestamp) -> Self {
         Self {
             until,

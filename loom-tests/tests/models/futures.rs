@@ -23,7 +23,7 @@ use crate::fixture::{
 use crate::harness::{Memory, check, race, race3, uninterrupted};
 
 /// A waker that gives the one guarantee that executors give: a poll sees what preceded its wake-up.
-struct Scheduled(AtomicBool);
+pub(crate) struct Scheduled(pub(crate) AtomicBool);
 
 impl Wake for Scheduled {
     fn wake(self: Arc<Self>) {
@@ -41,7 +41,7 @@ enum Completion {
     Rechecked,
 }
 
-struct AsyncTask<'a, T> {
+pub(crate) struct AsyncTask<'a, T> {
     future: Pin<Box<dyn Future<Output = T> + Send + 'a>>,
     output: Poll<T>,
     scheduled: Arc<Scheduled>,
@@ -49,7 +49,7 @@ struct AsyncTask<'a, T> {
 }
 
 impl<'a, T> AsyncTask<'a, T> {
-    fn new(future: impl Future<Output = T> + Send + 'a) -> Self {
+    pub(crate) fn new(future: impl Future<Output = T> + Send + 'a) -> Self {
         let scheduled = Arc::new(Scheduled(AtomicBool::new(true)));
         Self {
             future: Box::pin(future),
@@ -60,7 +60,7 @@ impl<'a, T> AsyncTask<'a, T> {
     }
 
     /// Returns a task that has been polled and is waiting for a wake-up.
-    fn pending(future: impl Future<Output = T> + Send + 'a) -> Self {
+    pub(crate) fn pending(future: impl Future<Output = T> + Send + 'a) -> Self {
         let mut task = Self::new(future);
         assert!(!task.run(), "the future must wait");
         task
@@ -76,7 +76,7 @@ impl<'a, T> AsyncTask<'a, T> {
     }
 
     /// Polls the future while it is scheduled, and returns `true` if it has completed.
-    fn run(&mut self) -> bool {
+    pub(crate) fn run(&mut self) -> bool {
         while self.output.is_pending() && self.scheduled.0.swap(false, Acquire) {
             let waker = Waker::from(self.scheduled.clone());
             self.output = self.future.as_mut().poll(&mut Context::from_waker(&waker));

@@ -24,6 +24,7 @@ mod overflow;
 mod page_reuse;
 mod pool;
 mod publish;
+mod publisher_queue;
 mod reclaim;
 mod settle;
 mod shared_order;

@@ -6,6 +6,10 @@
 //! 1. It arms its waker and tries again, in [`Log::poll_append`].
 //! 2. It checks whether it is waiting for itself, or during a close for a group without members.
 //! 3. It sleeps. This is the only step in which a thread and a task differ; see [`Waiter`].
+//!
+//! Publishers that wait for the same thing share the log's [queue](crate::wait::WaitQueue), so only
+//! the first of them arms its waker. A publisher that turns out to have a condition of its own
+//! leaves the queue for good, and is then woken by every commit; see [`Refused::may_queue`].
 
 use std::any::Any;
 use std::cell::Cell;
@@ -24,7 +28,7 @@ use crate::ring::Permit;
 use crate::time::Timestamp;
 use crate::trace;
 use crate::types::refusal::Backpressure;
-use crate::wait::{CancellationToken, Interrupted, Registration, Sleep, Wait};
+use crate::wait::{CancellationToken, Interrupted, Place, Registration, Sleep, Wait};
 
 /// The way in which a publisher waits: by blocking its thread, or by suspending its task.
 pub(super) trait Waiter<'a> {
@@ -65,10 +69,26 @@ pub(super) struct SlowAppend<W> {
 
 struct Waiting<W> {
     waiter: W,
-    registration: Option<Registration>,
+    entries: Entries,
     /// The entry for deadlock detection, while the task is suspended.
     blocked: Option<Blocked>,
     _leases: SuspendedLeases,
+}
+
+/// The entries through which a commit wakes a publisher.
+struct Entries {
+    /// The entry in the log's wait list. A follower in the queue has none.
+    registration: Option<Registration>,
+    /// Present while the publisher may wait in the log's queue.
+    place: Option<Place>,
+}
+
+/// The result of an attempt after which the publisher has to sleep.
+struct Refused {
+    sleep: Sleep,
+    /// Whether another publisher can watch the log for this one. It cannot if the limit depends on
+    /// the record, or if a commit could make this call fail, as in a close or a deadlock.
+    may_queue: bool,
 }
 
 impl<W> SlowAppend<W> {
@@ -134,29 +154,9 @@ impl<W> SlowAppend<W> {
         };
         debug_assert!(waiting.blocked.is_none(), "the caller has unblocked");
 
-        let weight = self.weight;
         loop {
             let check = |waker: Option<&Waker>| {
-                let registration = &mut waiting.registration;
-                let sleep = match call.log().poll_append(record, registration, waker) {
-                    Ok(result) => return Ok(result.map_err(ErrorCode::from)),
-                    Err(sleep) => sleep,
-                };
-
-                let queue = record.needed_queue;
-                let awaited = Awaited::Capacity { weight, queue };
-                if call.would_delay_close(awaited) {
-                    return Ok(call.append_or_refuse(record));
-                }
-
-                match call.check_deadlock::<W>(awaited, blocked) {
-                    Deadlock::No => Err(sleep),
-                    Deadlock::Possible => {
-                        let runtime = call.publisher.runtime();
-                        Err(sleep.earlier(until_next_check(runtime, call.task.is_some())))
-                    }
-                    Deadlock::Certain => Ok(Err(ErrorCode::WouldDeadlock)),
-                }
+                call.check_capacity::<W>(record, &mut waiting.entries, waker, blocked)
             };
 
             let Poll::Ready(waited) = waiting.waiter.until(call.task, check) else {
@@ -208,10 +208,95 @@ impl<'a> Call<'a> {
 
         Some(Waiting {
             waiter: W::begin(publisher.runtime(), wait),
-            registration: None,
+            entries: Entries {
+                registration: None,
+                place: (limit == Limit::Capacity).then(|| log.publisher_queue().place()),
+            },
             blocked: None,
             _leases: leases,
         })
+    }
+
+    /// Tries to append the record. If the call has to go on waiting, `waker` will be woken when it
+    /// should try again.
+    fn check_capacity<W: Waiter<'a>>(
+        &self,
+        record: &mut NewRecord<'_>,
+        entries: &mut Entries,
+        waker: Option<&Waker>,
+        blocked: &Cell<Option<Blocked>>,
+    ) -> Result<Result<u64, ErrorCode>, Sleep> {
+        let registration = &mut entries.registration;
+
+        if let (Some(place), Some(waker)) = (&mut entries.place, waker) {
+            let leader_waker = place.enter(waker);
+            let is_leader = leader_waker.is_some();
+            if !is_leader {
+                // A leader that has been replaced is still in the wait list.
+                *registration = None;
+            }
+
+            let refused = match self.attempt::<W>(record, registration, leader_waker, blocked) {
+                Ok(result) => return Ok(result),
+                Err(refused) => refused,
+            };
+
+            if refused.may_queue {
+                if is_leader {
+                    place.report_sleep(refused.sleep);
+                    return Err(refused.sleep);
+                }
+
+                // Without the watchdog, a follower could wait for a suspended leader forever.
+                let runtime = self.publisher.runtime();
+                if runtime.watch(self.log().publisher_queue()).is_ok() {
+                    return Err(Sleep::UNTIL_WOKEN);
+                }
+            }
+
+            entries.place = None;
+        }
+
+        self.attempt::<W>(record, registration, waker, blocked)
+            .map_err(|refused| refused.sleep)
+    }
+
+    /// Arms `waker` in the log's wait list, and returns the result of the call if it has one now.
+    fn attempt<W: Waiter<'a>>(
+        &self,
+        record: &mut NewRecord<'_>,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+        blocked: &Cell<Option<Blocked>>,
+    ) -> Result<Result<u64, ErrorCode>, Refused> {
+        let sleep = match self.log().poll_append(record, registration, waker) {
+            Ok(result) => return Ok(result.map_err(ErrorCode::from)),
+            Err(sleep) => sleep,
+        };
+
+        let awaited = Awaited::Capacity {
+            weight: record.weight,
+            queue: record.needed_queue,
+        };
+        let is_closing = self.publisher.closing.is_cancelled();
+        if is_closing && self.would_delay_close(awaited) {
+            return Ok(self.append_or_refuse(record));
+        }
+
+        match self.check_deadlock::<W>(awaited, blocked) {
+            Deadlock::No => Err(Refused {
+                sleep,
+                may_queue: record.reached_limit == Limit::Capacity && !is_closing,
+            }),
+            Deadlock::Possible => {
+                let next_check = until_next_check(self.publisher.runtime(), self.task.is_some());
+                Err(Refused {
+                    sleep: sleep.earlier(next_check),
+                    may_queue: false,
+                })
+            }
+            Deadlock::Certain => Ok(Err(ErrorCode::WouldDeadlock)),
+        }
     }
 
     /// Suspends the leases of the records that the caller is processing.
@@ -228,13 +313,13 @@ impl<'a> Call<'a> {
         )
     }
 
-    /// Returns `true` if the broker is closing, and the call waits for a group without members.
+    /// Returns `true` if the call waits for a group without members.
     ///
     /// A close does not wait for such a group, but it would wait for the caller's record.
     fn would_delay_close(&self, awaited: Awaited) -> bool {
-        let Publisher { state, closing, .. } = self.publisher;
+        let state = &self.publisher.state;
 
-        closing.is_cancelled() && state.waits_for_new_member(self.partition, awaited)
+        state.waits_for_new_member(self.partition, awaited)
     }
 
     /// Makes a last attempt, because a group may have freed capacity just before it was deleted.

@@ -1,0 +1,149 @@
+//! A task that keeps a suspended publisher from holding up those that wait behind it.
+//!
+//! A future that has been woken may never be polled again, and nothing reports that. The watchdog
+//! therefore inspects each [`WaitQueue`] that has followers, which is step 5 of the queue's
+//! protocol. It starts when it is first needed, and sleeps while no leader is overdue.
+//!
+//! Its interval is [`Sleep::RECHECK_INTERVAL`] of real time, because a manual clock may never
+//! advance. The timer cannot do this work: a commit has to start the interval, and setting an alarm
+//! takes a lock.
+
+use std::mem;
+use std::sync::Arc;
+use std::task::Waker;
+
+use super::task::{Job, Step};
+use crate::sync::Mutex;
+use crate::time::Clock;
+use crate::types::error::Error;
+use crate::wait::{Registration, Sleep, WaitList, WaitQueue};
+
+/// Passes queues to the watchdog's task. Dropping this stops the task.
+pub(super) struct Watchdog {
+    clock: Arc<dyn Clock>,
+    requests: Arc<Mutex<Requests>>,
+    /// The list in which the task sleeps.
+    task: Arc<WaitList>,
+    /// Whether the task has started. No user code runs while a thread starts it.
+    is_started: Mutex<bool>,
+}
+
+#[derive(Default)]
+struct Requests {
+    new_queues: Vec<Arc<WaitQueue>>,
+    stop: bool,
+}
+
+impl Watchdog {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self {
+            clock,
+            requests: Arc::default(),
+            task: Arc::default(),
+            is_started: Mutex::new(false),
+        }
+    }
+
+    /// Watches `queue` until it has no followers. This passes the watchdog's job to `spawn`, unless
+    /// an earlier call has started it.
+    pub(super) fn watch(
+        &self,
+        queue: &Arc<WaitQueue>,
+        spawn: impl FnOnce(WatchdogJob) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        if queue.is_watched() {
+            return Ok(());
+        }
+
+        // Other followers rely on a queue that is watched, so the task must exist by then.
+        self.start(spawn)?;
+
+        if queue.watch(&self.task) {
+            self.requests.lock().new_queues.push(queue.clone());
+            self.task.fence_and_wake();
+        }
+        Ok(())
+    }
+
+    fn start(&self, spawn: impl FnOnce(WatchdogJob) -> Result<(), Error>) -> Result<(), Error> {
+        let mut is_started = self.is_started.lock();
+        if *is_started {
+            return Ok(());
+        }
+
+        spawn(WatchdogJob {
+            clock: self.clock.clone(),
+            requests: self.requests.clone(),
+            list: self.task.clone(),
+            registration: None,
+            queues: Vec::new(),
+            was_idle: false,
+        })?;
+        *is_started = true;
+        Ok(())
+    }
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        self.requests.lock().stop = true;
+        self.task.fence_and_wake();
+    }
+}
+
+/// The job that inspects the queues.
+pub(super) struct WatchdogJob {
+    clock: Arc<dyn Clock>,
+    requests: Arc<Mutex<Requests>>,
+    list: Arc<WaitList>,
+    registration: Option<Registration>,
+    queues: Vec<Arc<WaitQueue>>,
+    /// Whether the last poll has armed the job's waker.
+    was_idle: bool,
+}
+
+impl WatchdogJob {
+    /// Inspects each queue once.
+    fn inspect(&mut self) -> Step {
+        let mut requests = self.requests.lock();
+        if requests.stop {
+            return Step::Done;
+        }
+        self.queues.append(&mut requests.new_queues);
+        drop(requests);
+
+        let now = self.clock.now();
+        let mut sleep = Sleep::UNTIL_WOKEN;
+
+        for queue in mem::take(&mut self.queues) {
+            if let Some(needed) = queue.inspect(now) {
+                sleep = sleep.earlier(needed);
+                self.queues.push(queue);
+            }
+        }
+
+        Step::Idle(sleep)
+    }
+}
+
+impl Job for WatchdogJob {
+    fn poll(&mut self, waker: Option<&Waker>) -> Step {
+        let was_idle = mem::take(&mut self.was_idle);
+        let Step::Idle(sleep) = self.inspect() else {
+            return Step::Done;
+        };
+
+        // The waker stays disarmed for one interval after a wake-up. Otherwise each commit on a
+        // busy topic would make a system call.
+        if sleep.recheck || was_idle {
+            return Step::Idle(Sleep::UNTIL_RECHECK);
+        }
+
+        // A leader may have become overdue before the waker was armed, so inspect again.
+        if let Some(waker) = waker {
+            self.list.arm_and_fence(&mut self.registration, waker);
+            self.was_idle = true;
+        }
+        self.inspect()
+    }
+}
