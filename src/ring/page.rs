@@ -319,19 +319,6 @@ impl Page {
         SlotPtr(unsafe { self.slots.cast::<Slot<T>>().add(self.index(offset)) })
     }
 
-    /// Prefetches the slot that is [`PREFETCH_DISTANCE`] bytes after that of `offset`. Readers
-    /// still share its cache line, so a store to it would miss, and the next claim's
-    /// compare-and-swap would wait for that store.
-    #[inline]
-    pub(super) fn prefetch_after<T>(&self, offset: u64) {
-        let index = self.index(offset);
-        if index + PREFETCH_DISTANCE.div_ceil(size_of::<Slot<T>>()) < self.len {
-            prefetch::for_write(
-                self.slots.addr().get() + index * size_of::<Slot<T>>() + PREFETCH_DISTANCE,
-            );
-        }
-    }
-
     /// Drops the value in the slot of `offset`, if there is one.
     ///
     /// # Safety
@@ -395,13 +382,37 @@ impl Timestamps<'_> {
     }
 }
 
-/// A pointer to a slot of a live page.
+/// A pointer to a slot of a live page. The unsafe methods other than `add` require that it is
+/// neither dangling nor at the end of its page.
 pub(super) struct SlotPtr<T>(NonNull<Slot<T>>);
 
+impl<T> Clone for SlotPtr<T> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<T> Copy for SlotPtr<T> {}
+
 impl<T> SlotPtr<T> {
+    /// Returns a placeholder, which points to no slot.
+    pub(super) fn dangling() -> Self {
+        Self(NonNull::dangling())
+    }
+
+    /// Prefetches the slot that is [`PREFETCH_DISTANCE`] bytes further on, if it is among the
+    /// `remaining` slots from this one to the end of the page. Readers still share its cache line,
+    /// so a store to it would miss, and the next claim's compare-and-swap would wait for that store.
+    #[inline]
+    pub(super) fn prefetch_ahead(&self, remaining: u64) {
+        if remaining > PREFETCH_DISTANCE.div_ceil(size_of::<Slot<T>>()) as u64 {
+            prefetch::for_write(self.0.addr().get() + PREFETCH_DISTANCE);
+        }
+    }
+
     /// # Safety
     ///
-    /// The slot `count` places further on must be on the same page.
+    /// The result must be a slot of the same page, or the end of that page.
     #[inline]
     pub(super) unsafe fn add(&self, count: u64) -> Self {
         // SAFETY: Guaranteed by the caller.
