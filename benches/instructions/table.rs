@@ -71,7 +71,7 @@ const DEFAULT_BUILD: &[Scenario] = &[
     }),
     Scenario::growth("growth, sleeping workers", growth::sleeping_workers).known_miss(406.0),
     Scenario::growth("growth, leased keys", growth::leased_keys),
-    Scenario::growth("growth, idle partitions", growth::idle_partitions).known_miss(370.0),
+    Scenario::growth("growth, idle partitions", growth::idle_partitions),
 ];
 
 #[cfg(not(feature = "async"))]

@@ -1,7 +1,8 @@
 //! Acquiring batches from a worker's partitions, and arranging to be woken when there are none.
 //!
 //! A [`Fetcher`] chooses the partition, and that partition's [`PartitionReader`] acquires from it.
-//! If all are empty, each reader registers for the events that its last acquire has named.
+//! If all are empty, each reader registers for the events that its last acquire has named. A worker
+//! with many partitions tries only its [`ActivePartitions`].
 //!
 //! # The end of a consumer
 //!
@@ -10,10 +11,12 @@
 //! records have been delivered. Its receipts can also belong to other threads, so they stay valid
 //! if it is dropped after that.
 
+use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Waker;
 
+use super::active_partitions::ActivePartitions;
 use super::caller;
 use super::no_records::NoRecords;
 use super::partition_reader::{FILTER_BUDGET, PartitionReader};
@@ -45,6 +48,8 @@ pub(crate) struct Fetcher {
     next: usize,
     /// Replaces `next` if the topic has priorities.
     levels: FairQueue,
+    /// Present if the worker has a ready set, unless the topic has priorities.
+    active: Option<Box<ActivePartitions>>,
     /// Whether the worker is finished once its partitions are.
     is_final: bool,
     /// Whether each fetch must renew the worker's poll deadline.
@@ -73,10 +78,14 @@ pub(crate) struct Fetcher {
 
 impl Fetcher {
     pub(crate) fn new(group: Arc<GroupState>, worker: Arc<Worker>) -> Self {
+        let levels = FairQueue::new(&group.topic.priority_weights);
+        let skips_idle_partitions = worker.ready.is_some() && levels.is_empty();
+
         Self {
             partitions: Vec::new(),
             next: 0,
-            levels: FairQueue::new(&group.topic.priority_weights),
+            levels,
+            active: skips_idle_partitions.then(Box::default),
             is_final: false,
             has_poll_deadline: false,
             notes_fetches: false,
@@ -126,7 +135,8 @@ impl Fetcher {
         }
     }
 
-    /// Does what [`fetch`](Self::fetch) does, but never returns [`NoRecords::Unfinished`].
+    /// Does what [`fetch`](Self::fetch) does, for a caller that does not try again. It never
+    /// returns [`NoRecords::Unfinished`], and does not rely on a wake-up that is yet to come.
     // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
     pub(super) fn fetch_without_yielding(
@@ -136,16 +146,37 @@ impl Fetcher {
     ) -> Result<usize, NoRecords> {
         match self.fetch(max, waker) {
             Err(NoRecords::Unfinished) => self.finish_fetch(|this| this.fetch(max, waker)),
+            Err(NoRecords::Empty(_)) if self.may_be_woken_late() => {
+                self.finish_fetch(|this| this.fetch(max, waker))
+            }
             result => result,
         }
     }
 
-    /// Calls `fetch` without a limit on the records that it filters.
+    /// Returns `true` if the caller could know of a record in an idle partition before the worker
+    /// is woken for it. A drain or a flush can return first, and so can a look at the clock.
+    fn may_be_woken_late(&self) -> bool {
+        if self.active.is_none() {
+            return false;
+        }
+
+        self.group.settings.window.lease.is_some() || !self.group.upstream(0).is_empty()
+    }
+
+    fn activate_all_partitions(&mut self) {
+        if let Some(active) = &mut self.active {
+            active.activate_all(&mut self.partitions);
+        }
+    }
+
+    /// Calls `fetch` for all partitions, without a limit on the records that it filters.
     #[cold]
     pub(super) fn finish_fetch(
         &mut self,
         fetch: impl Fn(&mut Self) -> Result<usize, NoRecords>,
     ) -> Result<usize, NoRecords> {
+        self.activate_all_partitions();
+
         loop {
             self.set_filter_budget(u64::MAX);
             let result = fetch(self);
@@ -220,7 +251,11 @@ impl Fetcher {
             return self.fetch_by_weight(max, is_busy);
         }
 
-        self.fetch_first(max, is_busy, |this| {
+        if self.active.is_some() {
+            return self.fetch_active(max, is_busy);
+        }
+
+        self.fetch_first(max, is_busy, self.partitions.len(), |this| {
             let index = if this.next < this.partitions.len() {
                 this.next
             } else {
@@ -231,10 +266,27 @@ impl Fetcher {
         })
     }
 
+    /// Takes turns among the active partitions.
+    #[cold]
+    fn fetch_active(&mut self, max: u64, is_busy: &[bool]) -> Result<usize, NoRecords> {
+        let (Some(active), Some(ready)) = (&mut self.active, &self.worker.ready) else {
+            unreachable!("the worker skips idle partitions");
+        };
+        active.activate_ready(ready, &mut self.partitions);
+
+        let count = active.len();
+        self.fetch_first(max, is_busy, count, |this| {
+            let active = this.active.as_ref().expect("checked above");
+            let index = active.next_from(this.next);
+            this.next = index + 1;
+            index
+        })
+    }
+
     #[cold]
     fn fetch_by_weight(&mut self, max: u64, is_busy: &[bool]) -> Result<usize, NoRecords> {
         let mut tried = 0;
-        let index = self.fetch_first(max, is_busy, |this| {
+        let index = self.fetch_first(max, is_busy, self.partitions.len(), |this| {
             loop {
                 let partition = this.levels.partition(tried);
                 tried += 1;
@@ -256,21 +308,23 @@ impl Fetcher {
     }
 
     /// Acquires from the first partition that has records. `next_index` must return the index of
-    /// each partition once.
+    /// each of the `count` partitions that are not idle once.
     fn fetch_first(
         &mut self,
         max: u64,
         is_busy: &[bool],
+        count: usize,
         mut next_index: impl FnMut(&mut Self) -> usize,
     ) -> Result<usize, NoRecords> {
         let mut until = Timestamp::MAX;
-        let mut is_closed = self.is_final;
+        let mut is_closed = self.is_final && count == self.partitions.len();
         let mut is_unfinished = false;
         let mut failure = None;
 
-        for _ in 0..self.partitions.len() {
+        for _ in 0..count {
             let index = next_index(self);
             let reader = &mut self.partitions[index];
+            let empty_acquires = mem::take(&mut reader.empty_acquires);
 
             if is_busy.get(reader.partition as usize) == Some(&true) {
                 reader.wake_on = WakeOn::WINDOW;
@@ -288,6 +342,11 @@ impl Fetcher {
                 Err(NoRecords::Empty(sleep)) => {
                     until = until.min(sleep.until);
                     is_closed = false;
+
+                    if let (Some(active), Timestamp::MAX) = (&mut self.active, sleep.until) {
+                        reader.empty_acquires = empty_acquires.saturating_add(1);
+                        active.deactivate_if_quiet(index, reader);
+                    }
                 }
                 // The backlog may have a record that takes priority over those of later partitions.
                 Err(NoRecords::Unfinished) if reader.is_filtering_backlog() => {
@@ -371,10 +430,7 @@ impl Fetcher {
             return result;
         };
 
-        let mut must_recheck = false;
-        for reader in &mut self.partitions {
-            must_recheck |= reader.register();
-        }
+        let must_recheck = self.register();
 
         // An upstream group may have lost its last member before the registration.
         if self.may_collect {
@@ -400,6 +456,20 @@ impl Fetcher {
             })),
             result => result,
         }
+    }
+
+    /// Arranges for the worker to be woken by what its partitions are waiting for. Returns `true`
+    /// if it must fetch again before it relies on that.
+    fn register(&mut self) -> bool {
+        if let Some(active) = &mut self.active {
+            return active.register(&mut self.partitions);
+        }
+
+        let mut must_recheck = false;
+        for reader in &mut self.partitions {
+            must_recheck |= reader.register();
+        }
+        must_recheck
     }
 
     /// Returns an error if the worker's last fetch, which failed with `end`, has left records in
@@ -484,6 +554,7 @@ impl Fetcher {
         self.may_collect = assignment.is_closing && self.worker.member.may_collect();
 
         self.update_readers(&assignment.partitions);
+        self.activate_all_partitions();
     }
 
     /// Keeps one reader for each of the `assigned` partitions, in the same order.

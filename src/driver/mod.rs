@@ -9,6 +9,7 @@
 //! - A stream and `Consumer::run` are built on a consumer. They receive one record at a time, clone
 //!   it, and settle it later through a [`Receipt`](receipt::Receipt).
 
+mod active_partitions;
 pub(crate) mod batch;
 pub(crate) mod caller;
 pub(crate) mod consumer;

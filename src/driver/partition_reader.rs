@@ -71,6 +71,8 @@ pub(super) struct PartitionReader {
     pub(super) filter_budget: u64,
     /// What the last acquire is waiting for, if it returned no records.
     pub(super) wake_on: WakeOn,
+    /// How many fetches in a row have found the partition empty, with no time to wait for.
+    pub(super) empty_acquires: u8,
     wakeups: Wakeups,
     upstream: Upstream,
     has_max_age: bool,
@@ -132,7 +134,8 @@ impl PartitionReader {
             read_ahead: None,
             filter_budget: FILTER_BUDGET,
             wake_on: WakeOn::WINDOW,
-            wakeups: Wakeups::new(log, worker, scheduler),
+            empty_acquires: 0,
+            wakeups: Wakeups::new(log, worker.waker_for(partition), scheduler),
             upstream: upstream.clone(),
             has_max_age,
             lease_clock: lease.map(|_| group.runtime().clock.clone()),
@@ -161,15 +164,8 @@ impl PartitionReader {
     /// Arranges for the worker to be woken by what the last acquire is waiting for. Returns `true`
     /// if the worker must acquire again before it relies on that.
     pub(super) fn register(&mut self) -> bool {
-        let Self {
-            wakeups,
-            wake_on,
-            group,
-            partition,
-            worker,
-            ..
-        } = self;
-        wakeups.register(wake_on, group, *partition, worker)
+        self.wakeups
+            .register(&self.wake_on, &self.group, self.partition)
     }
 
     /// Returns the result of an empty acquire, and remembers what will end the wait.

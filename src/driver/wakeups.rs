@@ -15,10 +15,11 @@
 //! A time needs no entry, because the caller's sleep ends then.
 
 use std::sync::Arc;
+use std::task::Waker;
 
 use crate::delivery::wake_on::WakeOn;
 use crate::executor::{Scheduler, Waiter};
-use crate::group::{GroupState, Worker};
+use crate::group::GroupState;
 use crate::log::Log;
 use crate::wait::Registration;
 
@@ -33,14 +34,14 @@ pub(super) struct Wakeups {
 }
 
 impl Wakeups {
-    pub(super) fn new(log: &Log, worker: &Arc<Worker>, scheduler: Option<&Arc<Scheduler>>) -> Self {
+    pub(super) fn new(log: &Log, waker: Waker, scheduler: Option<&Arc<Scheduler>>) -> Self {
         Self {
-            publish: Waiter::new(log.record_waiters(), worker.clone().into(), scheduler),
+            publish: Waiter::new(log.record_waiters(), waker, scheduler),
             upstream: None,
         }
     }
 
-    /// Arranges for `worker` to be woken by the events in `wake_on`.
+    /// Arranges for the worker to be woken by the events in `wake_on`.
     ///
     /// Returns `true` if one of them may have begun too early to notice that, so that the worker
     /// must acquire again.
@@ -49,7 +50,6 @@ impl Wakeups {
         wake_on: &WakeOn,
         group: &GroupState,
         partition: u32,
-        worker: &Arc<Worker>,
     ) -> bool {
         let mut must_recheck = wake_on.immediately;
         let mut unpublished = wake_on.record;
@@ -59,7 +59,7 @@ impl Wakeups {
         if needs_upstream && !group.upstream(partition).is_empty() {
             let offset = wake_on.record.unwrap_or(NEVER);
 
-            let is_held_back = self.register_upstream(offset, group, partition, worker);
+            let is_held_back = self.register_upstream(offset, group, partition);
             if is_held_back {
                 // The record is published before it is committed, so its publish would wake the
                 // worker for nothing.
@@ -79,20 +79,11 @@ impl Wakeups {
 
     /// Arms the entry for the upstream limit. Returns `true` if that limit is not above `offset`.
     #[cold]
-    fn register_upstream(
-        &mut self,
-        offset: u64,
-        group: &GroupState,
-        partition: u32,
-        worker: &Arc<Worker>,
-    ) -> bool {
+    fn register_upstream(&mut self, offset: u64, group: &GroupState, partition: u32) -> bool {
         let upstream = group.upstream(partition);
         let waiters = upstream.waiters(group.log(partition));
 
-        waiters.arm_and_fence(
-            self.upstream.get_or_insert_default(),
-            &worker.clone().into(),
-        );
+        waiters.arm_and_fence(self.upstream.get_or_insert_default(), self.publish.waker());
         upstream.holds_back(offset)
     }
 }

@@ -36,6 +36,10 @@ impl Waiter {
         }
     }
 
+    pub(crate) fn waker(&self) -> &Waker {
+        self.registration.waker()
+    }
+
     /// Asks for one wake-up. The caller must then synchronize and check its condition.
     #[inline]
     pub(crate) fn arm(&mut self) {

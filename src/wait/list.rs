@@ -16,6 +16,10 @@
 //! An entry is disarmed after its waker has been woken, not before. If the waking thread is
 //! suspended halfway, the next one still finds the entry armed. Each arming has its own generation,
 //! so a late disarm cannot cancel a newer arming.
+//!
+//! When [`WaitList::wake`] returns, the wake-up of each entry that was armed has happened, even if
+//! another thread has carried it out. A consumer's `try_recv` relies on that to find the partition
+//! of a record whose publish has returned.
 
 use std::mem;
 use std::sync::Arc;
@@ -92,7 +96,9 @@ impl WaitList {
     /// before a light barrier.
     #[inline]
     pub(crate) fn wake(&self) {
-        if self.armed.load(Relaxed) != 0 {
+        // Acquire: the caller sees the wake-ups that have lowered the count. Pairs with
+        // `wake_armed`.
+        if self.armed.load(Acquire) != 0 {
             self.wake_armed();
         }
     }
@@ -125,11 +131,14 @@ impl WaitList {
 
                 // This fails if the entry has been armed again, or another thread has disarmed it
                 // and lowered the count.
+                // Release: a thread that passes over the entry sees its wake-up. Pairs with the
+                // load above.
                 let disarmed = entry
                     .generation
-                    .compare_exchange(generation, DISARMED, Relaxed, Relaxed);
+                    .compare_exchange(generation, DISARMED, Release, Relaxed);
                 if disarmed.is_ok() {
-                    self.armed.fetch_sub(1, Relaxed);
+                    // Release: so does a thread that passes over the list. Pairs with `wake`.
+                    self.armed.fetch_sub(1, Release);
                 }
             }
         });
@@ -146,6 +155,10 @@ pub(crate) struct Registration {
 }
 
 impl Registration {
+    pub(crate) fn waker(&self) -> &Waker {
+        &self.entry.waker
+    }
+
     /// Asks for one wake-up. The caller must then synchronize and check its condition.
     pub(crate) fn arm(&mut self) {
         self.generation += 1;

@@ -9,6 +9,7 @@ pub(crate) mod hook;
 mod list;
 mod parker;
 mod queue;
+mod ready;
 mod sleep;
 mod strategy;
 
@@ -20,3 +21,4 @@ pub(crate) use block::{Interrupted, Wait};
 pub(crate) use list::{Registration, WaitList};
 pub(crate) use parker::Parker;
 pub(crate) use queue::{Place, WaitQueue};
+pub(crate) use ready::ReadySet;

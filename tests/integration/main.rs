@@ -33,6 +33,7 @@ mod limits;
 mod loss_prevention;
 mod lost_records;
 mod mailbox;
+mod many_partitions;
 mod max_age;
 mod message_ids;
 mod metrics;

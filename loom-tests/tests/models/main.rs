@@ -25,6 +25,7 @@ mod page_reuse;
 mod pool;
 mod publish;
 mod publisher_queue;
+mod ready_set;
 mod reclaim;
 mod settle;
 mod shared_order;

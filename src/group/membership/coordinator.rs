@@ -230,7 +230,12 @@ impl Membership {
                 .max_poll_interval
                 .map(|lease| PollDeadline::new(self.runtime.clock.clone(), lease, is_exempt));
 
-            Arc::new(Worker::new(member.clone(), partition, deadline))
+            Arc::new(Worker::new(
+                member.clone(),
+                partition,
+                self.cursors.len(),
+                deadline,
+            ))
         };
 
         if member.kind != MemberKind::PushPerPartition {
@@ -374,7 +379,7 @@ impl Membership {
 
         if effects.wake {
             for worker in self.readers(partition) {
-                worker.notify();
+                worker.notify_partition(partition);
             }
         }
 

@@ -8,6 +8,11 @@ use super::poll_deadline::PollDeadline;
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicBool, fence};
 use crate::sync::{ArcCell, unwind};
+use crate::wait::ReadySet;
+
+/// The most partitions that a worker visits at each fetch. Up to this number, that costs less than
+/// keeping a ready set. The loom models use one for any two partitions.
+const MAX_SCANNED_PARTITIONS: usize = if cfg!(ringlog_loom) { 1 } else { 8 };
 
 /// A consumer or a task that acquires records for a member.
 ///
@@ -30,6 +35,9 @@ pub(crate) struct Worker {
     /// Present in partition order, if the group has a lease.
     pub(crate) poll_deadline: Option<Box<PollDeadline>>,
 
+    /// The partitions for which the worker has been woken. Present if it may have many.
+    pub(crate) ready: Option<Box<ReadySet>>,
+
     /// The waker to which wake-ups are forwarded.
     waker: ArcCell<Option<Waker>>,
 
@@ -42,8 +50,11 @@ impl Worker {
     pub(super) fn new(
         member: Arc<Member>,
         partition: Option<u32>,
+        partition_count: usize,
         poll_deadline: Option<PollDeadline>,
     ) -> Self {
+        let has_many = partition.is_none() && partition_count > MAX_SCANNED_PARTITIONS;
+
         Self {
             member,
             partition,
@@ -51,6 +62,7 @@ impl Worker {
             changed: AtomicBool::new(true),
             stalled: AtomicBool::new(false),
             poll_deadline: poll_deadline.map(Box::new),
+            ready: has_many.then(|| Box::new(ReadySet::new(partition_count))),
             waker: ArcCell::default(),
             thread: Default::default(),
         }
@@ -108,7 +120,29 @@ impl Worker {
         })
     }
 
-    /// Wakes the worker after a change to its assignment or to a window. No lock may be held.
+    /// Returns the waker for the worker's entries in the wait lists of `partition`.
+    pub(crate) fn waker_for(self: &Arc<Self>, partition: u32) -> Waker {
+        let worker = self.clone();
+
+        match self.ready {
+            Some(_) => Arc::new(PartitionWaker { worker, partition }).into(),
+            None => worker.into(),
+        }
+    }
+
+    fn mark_ready(&self, partition: u32) {
+        if let Some(ready) = &self.ready {
+            ready.insert(partition);
+        }
+    }
+
+    /// Wakes the worker after a change to the window of `partition`. No lock may be held.
+    pub(super) fn notify_partition(self: &Arc<Self>, partition: u32) {
+        self.mark_ready(partition);
+        self.notify();
+    }
+
+    /// Wakes the worker after a change to its assignment. No lock may be held.
     pub(super) fn notify(self: &Arc<Self>) {
         // Pairs with the fence in `set_waker`.
         fence(SeqCst);
@@ -134,6 +168,26 @@ impl Wake for Worker {
                 waker.wake_by_ref();
             }
         });
+    }
+}
+
+/// Wakes a worker that has a ready set, and tells it which partition to visit.
+struct PartitionWaker {
+    worker: Arc<Worker>,
+    partition: u32,
+}
+
+impl Wake for PartitionWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.worker.mark_ready(self.partition);
+
+        // The entry may have been armed before the worker had its current waker, so only the fence
+        // in `notify` makes sure that either side sees the other.
+        self.worker.notify();
     }
 }
 

@@ -1,0 +1,78 @@
+//! A consumer that passes over idle partitions, against the events that make one active again.
+//!
+//! Under loom, any consumer of two partitions has a ready set.
+
+use std::sync::Arc;
+use std::task::{Context, Wake, Waker};
+
+use loom::sync::atomic::AtomicBool;
+use loom::sync::atomic::Ordering::{Acquire, Release};
+use ringlog::Consumer;
+
+use crate::fixture::{Fixture, Payload, capacity, consume_all};
+use crate::harness::{check, race};
+
+#[derive(Default)]
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Release);
+    }
+}
+
+fn is_ready(consumer: &mut Consumer<Payload>, woken: &Arc<Woken>) -> bool {
+    let waker = Waker::from(woken.clone());
+    consumer
+        .poll_ready(&mut Context::from_waker(&waker))
+        .is_ready()
+}
+
+/// Returns a consumer of two idle partitions.
+fn idle_consumer(fixture: &Fixture) -> Consumer<Payload> {
+    let (_group, mut consumer) = fixture.consumer("group");
+    assert!(!is_ready(&mut consumer, &Arc::default()));
+    consumer
+}
+
+fn publish(fixture: &Fixture, id: u64) -> u64 {
+    let position = fixture.topic.publish_to(1, fixture.payload(id));
+    position.unwrap().offset
+}
+
+/// The partition is not registered again, so only the fences on both sides order the new waker.
+#[test]
+fn new_waker_against_a_publish_to_an_idle_partition() {
+    check(3, ["found", "woken"], || {
+        let fixture = Fixture::new(capacity(1).partitions(2));
+        let mut consumer = idle_consumer(&fixture);
+        let woken = Arc::default();
+
+        let (is_found, _) = race(|| is_ready(&mut consumer, &woken), || publish(&fixture, 0));
+        assert_eq!(consume_all(&mut consumer), [0]);
+
+        if is_found {
+            "found"
+        } else if woken.0.load(Acquire) {
+            "woken"
+        } else {
+            "lost"
+        }
+    });
+}
+
+/// The other publisher may be the one that marks the partition as ready and disarms its entry. The
+/// outcome says whether the consumer has found a record, unless the other's is the first.
+#[test]
+fn try_recv_finds_the_record_that_its_own_thread_has_published() {
+    check(2, [None, Some(true)], || {
+        let fixture = Fixture::new(capacity(2).partitions(2));
+        let mut consumer = idle_consumer(&fixture);
+
+        let publish_and_receive = || {
+            let is_first = publish(&fixture, 0) == 0;
+            is_first.then(|| consumer.try_recv(1).is_ok())
+        };
+        race(publish_and_receive, || publish(&fixture, 1)).0
+    });
+}
