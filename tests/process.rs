@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize};
 use std::sync::{Arc, OnceLock, mpsc};
-use std::task::{Context, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 use std::{env, fs, hint, thread};
 
@@ -371,6 +371,46 @@ mod allocation {
                 topic.publish_batch(&mut vec![0, 1]).unwrap();
                 simulator.run_until_idle();
             });
+        });
+    }
+
+    #[test]
+    fn run_and_a_stream_allocate_nothing_for_a_record() {
+        isolated(|| {
+            let broker = Broker::new();
+            let topic = broker.create_topic("t", config()).unwrap();
+            let groups = ["ready", "waiting", "stream"]
+                .map(|name| topic.group(name, GroupConfig::latest()).unwrap());
+            let [ready, waiting, stream] = groups.each_ref().map(|g| g.consumer("m").unwrap());
+
+            let wait_once = |_| {
+                let mut polls = [Poll::Pending, Poll::Ready(Ok(()))].into_iter();
+                std::future::poll_fn(move |_| polls.next().unwrap())
+            };
+            let deliveries = stream.into_stream();
+            let mut tasks = [
+                ready.run(1, async |_| Ok(())).map(drop).boxed(),
+                waiting.run(1, wait_once).map(drop).boxed(),
+                deliveries.for_each(async |d| d.ack().unwrap()).boxed(),
+            ];
+
+            let mut cx = Context::from_waker(Waker::noop());
+            let mut allocations_in = |rounds| {
+                let before = ALLOCATIONS.get();
+                for value in 0..rounds {
+                    (0..3).for_each(|_| assert!(topic.publish(value).is_ok()));
+                    for task in &mut tasks {
+                        (0..5).for_each(|_| assert!(task.poll_unpin(&mut cx).is_pending()));
+                    }
+                }
+                ALLOCATIONS.get() - before
+            };
+
+            assert!(allocations_in(2 * CAPACITY) > 0, "the warm-up allocates");
+            assert_eq!(allocations_in(2 * CAPACITY), 0);
+            for group in groups {
+                assert_eq!(group.stats().counters.acked, 12 * CAPACITY);
+            }
         });
     }
 

@@ -30,6 +30,11 @@
 //! member can enter until then, so a revoked word cannot reappear under a pending compare-and-swap,
 //! even after a seek to the same offset.
 //!
+//! A receipt can outlive the permit of its batch, so that argument does not cover it. It makes the
+//! same compare-and-swap under the lock, after checking that the fast path still has its delivery
+//! id; see [`Cursor::try_ack_detached`]. The holder acquires no other batch on the fast path before
+//! that ack, because the word is busy.
+//!
 //! # Overflow policies
 //!
 //! A group with its own capacity does not use the fast path. If its policy blocks, a second gating
@@ -170,9 +175,6 @@ pub(crate) struct MemberState {
     member: MemberId,
     /// The delivery id for the fast path, if this member has the permit.
     permit: Option<DeliveryId>,
-    /// Whether the member's last batch was detached. The next one probably will be too, and
-    /// entering the fast path for it would only add a revoke.
-    pub(crate) detached: bool,
     /// The earlier attempts of the records in the member's current batch.
     pub(crate) failed: FailedAttempts,
     /// The number of lost records that the current batch reports.
@@ -184,7 +186,6 @@ impl MemberState {
         Self {
             member,
             permit: None,
-            detached: false,
             failed: FailedAttempts::new(),
             gap: 0,
         }
@@ -413,6 +414,16 @@ impl Cursor {
         }
     }
 
+    /// Acknowledges the rest of a batch that was acquired on the fast path, for a caller that need
+    /// not have the permit. Returns `false` if the caller must settle it in the window instead.
+    pub(crate) fn try_ack_detached(&self, id: DeliveryId, offsets: Range<u64>) -> bool {
+        // The lock keeps the fast path from being revoked and entered again after the check.
+        let state = self.state.lock();
+        let is_current = state.fast_path.is_some_and(|(current, _)| current == id);
+
+        is_current && self.fast_batch(offsets.end).try_ack(offsets)
+    }
+
     /// Acknowledges the first of `rest` under the lock with [`Window::try_ack`]. If that succeeds,
     /// the gating sequence may have moved, and there are no other effects.
     // A handler in shared or key order calls this for each record, and a call adds about 25
@@ -481,7 +492,7 @@ impl Cursor {
 
         // A member that has just been forced off the fast path acquires under the lock once. This
         // guarantees progress when it is forced off every time.
-        let wants_fast_path = !had_permit && !caller.detached && max > 0;
+        let wants_fast_path = !had_permit && max > 0;
         if wants_fast_path && !state.permit_taken {
             caller.permit = state.progress.reserve_fast_path(caller.member);
         }
@@ -495,7 +506,6 @@ impl Cursor {
         let progress = &mut state.progress;
         let acquired = progress.acquire(caller.member, available, max, moment, &mut caller.failed);
         if let Acquired::Records { gap, .. } = acquired {
-            caller.detached = false;
             caller.gap = gap;
         }
 

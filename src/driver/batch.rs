@@ -13,7 +13,7 @@ use super::partition_reader::PartitionReader;
 use super::receipt::Receipt;
 use super::record::Record;
 use crate::delivery::cursor::{Cursor, FastBatch};
-use crate::group::deadlock::{self, HeldRecord};
+use crate::group::deadlock;
 use crate::group::{Action, GroupWorker};
 use crate::log::Log;
 use crate::ring::Records;
@@ -280,10 +280,7 @@ impl<'a, T: 'static> Batch<'a, T> {
                 continue;
             }
 
-            let held = HeldRecord {
-                position: record.position,
-                id: self.partition_reader.delivery.id,
-            };
+            let held = self.partition_reader.held_record(record.offset());
 
             // The scope must not include the settle, in which a dead-letter hook can run.
             let (result, is_interrupted) =
@@ -419,15 +416,9 @@ impl<'a, T: 'static> Batch<'a, T> {
             &mut self.partition_reader.delivery,
             InFlightBatch::new(partition),
         );
-        self.partition_reader.member.detached = true;
 
-        // The fast path would reuse the delivery id for its next batch. Any operation under the
-        // lock revokes it, even an empty one.
-        if self.partition_reader.on_fast_path {
-            self.partition_reader.group.update(partition, |_| ());
-        }
-
-        Receipt::new(self.partition_reader.presence.clone(), delivery)
+        let presence = self.partition_reader.presence.clone();
+        Receipt::new(presence, delivery, self.partition_reader.on_fast_path)
     }
 }
 
@@ -471,7 +462,7 @@ impl<T: 'static> Batch<'_, T> {
 
     /// Acknowledges `offsets` on the fast path, if they are the oldest unsettled records.
     #[inline]
-    fn try_ack(&self, offsets: Range<u64>) -> bool {
+    pub(super) fn try_ack(&self, offsets: Range<u64>) -> bool {
         let is_last = offsets.end == self.offsets().end;
 
         let Some(batch) = self.fast_path() else {
@@ -561,6 +552,26 @@ impl<T: 'static> Batch<'_, T> {
 
         unwind::drop_contained(failure);
         Action::Fail(self.partition_reader.group.shutdown_failure())
+    }
+}
+
+/// What `Consumer::run` needs in order to call its handler for borrowed records.
+#[cfg(feature = "async")]
+impl<T: 'static> Batch<'_, T> {
+    #[inline]
+    pub(super) fn partition_reader(&self) -> &PartitionReader {
+        self.partition_reader
+    }
+
+    /// Returns a receipt for the record at `offset`, and releases the later ones. The earlier ones
+    /// must be settled.
+    pub(super) fn detach_one(self, offset: u64) -> Receipt {
+        if offset + 1 < self.offsets().end {
+            self.partition_reader.truncate_delivery(offset + 1);
+        }
+
+        self.partition_reader.delivery.offsets.start = offset;
+        self.detach()
     }
 }
 

@@ -499,8 +499,36 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         Ok(Batch::new(&mut self.fetcher.partitions[index]))
     }
 
+    /// Acquires up to `max` records for a driver that processes them one by one. It passes over
+    /// the partitions that are set in `is_busy`.
+    ///
+    /// Unlike a receive, this stops at a cancellation even if records are available, and counts
+    /// each record towards the task's turn.
+    pub(super) fn poll_records(
+        &mut self,
+        waker: &Waker,
+        max: u32,
+        is_busy: &[bool],
+    ) -> Poll<Result<Batch<'_, T>, RecvError>> {
+        if self.is_cancelled() {
+            return Poll::Ready(Err(RecvError::Cancelled));
+        }
+
+        // If the turn is over, `poll_fetch` yields instead of fetching.
+        let max = max.min(Self::RECEIVES_PER_TURN - self.receives).into();
+        let fetch =
+            |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch_except(max, waker, is_busy);
+        let index = std::task::ready!(self.poll_fetch(waker, fetch))?;
+
+        // `poll_fetch` has counted the first record.
+        let batch = Batch::new(&mut self.fetcher.partitions[index]);
+        self.receives += batch.len() as u32 - 1;
+
+        Poll::Ready(Ok(batch))
+    }
+
     /// The async counterpart of `wait_for_records`. `fetch` behaves as [`Fetcher::fetch`] does.
-    pub(super) fn poll_fetch(
+    fn poll_fetch(
         &mut self,
         waker: &Waker,
         fetch: impl Fn(&mut Fetcher, &Waker) -> Result<usize, NoRecords>,
@@ -562,7 +590,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         true
     }
 
-    pub(super) fn is_cancelled(&self) -> bool {
+    fn is_cancelled(&self) -> bool {
         self.token
             .as_ref()
             .is_some_and(CancellationToken::is_cancelled)

@@ -195,15 +195,20 @@ impl Fetcher {
         }
     }
 
-    /// Does what [`fetch`](Self::fetch) does for one record, but passes over each partition `p` for
-    /// which `is_busy[p]` exists and is `true`. New records in those do not wake `waker`.
+    /// Does what [`fetch`](Self::fetch) does, but passes over each partition `p` for which
+    /// `is_busy[p]` exists and is `true`. New records in those do not wake `waker`.
     #[cfg(feature = "async")]
-    pub(super) fn fetch_one(
+    pub(super) fn fetch_except(
         &mut self,
+        max: u64,
         waker: &Waker,
         is_busy: &[bool],
     ) -> Result<usize, NoRecords> {
-        self.fetch_or_register(waker, |this| this.fetch_in_turn(1, is_busy))
+        if is_busy.is_empty() {
+            return self.fetch(max, Some(waker));
+        }
+
+        self.fetch_or_register(waker, |this| this.fetch_in_turn(max, is_busy))
     }
 
     /// Returns `true` if the last batch suggests that a publisher is writing just ahead of this

@@ -6,10 +6,12 @@
 //! - A [`Consumer`](consumer::Consumer) returns each batch to its caller. It waits by parking the
 //!   thread or with a task's waker.
 //! - A [`push`] job is a loop that an executor runs, and that passes each batch to a handler.
-//! - A stream and `Consumer::run` are built on a consumer. They receive one record at a time, clone
-//!   it, and settle it later through a [`Receipt`](receipt::Receipt).
+//! - A stream and `Consumer::run` are built on a consumer. They clone one record at a time, and
+//!   can settle it later through a [`Receipt`](receipt::Receipt).
 
 mod active_partitions;
+#[cfg(feature = "async")]
+mod async_call;
 pub(crate) mod batch;
 pub(crate) mod caller;
 pub(crate) mod consumer;

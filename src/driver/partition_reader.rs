@@ -28,6 +28,7 @@ use crate::delivery::progress::Progress;
 use crate::delivery::wake_on::WakeOn;
 use crate::delivery::window::{DeliveryId, Exhausted, Moment, ReadAhead};
 use crate::executor::Scheduler;
+use crate::group::deadlock::HeldRecord;
 use crate::group::{Action, GroupState, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
@@ -156,6 +157,24 @@ impl PartitionReader {
         self.log.ring().may_have_overwritten(committed)
     }
 
+    /// Identifies the record at `offset` in the current batch.
+    #[inline]
+    pub(super) fn held_record(&self, offset: u64) -> HeldRecord {
+        let partition = self.partition;
+
+        HeldRecord {
+            position: Position { partition, offset },
+            id: self.delivery.id,
+        }
+    }
+
+    /// Returns `true` if a record can wait in a batch for the calls before it, and needs only an
+    /// ack after its own. It then uses up no lease, cannot expire, and need not be dropped early.
+    #[cfg(feature = "async")]
+    pub(super) fn allows_plain_loop(&self) -> bool {
+        self.lease_clock.is_none() && !self.needs_checked_loop
+    }
+
     /// Returns `true` if the last acquire delivered nothing because it had not filtered enough.
     pub(super) fn is_filtering_backlog(&self) -> bool {
         self.backlog_end.is_some()
@@ -233,8 +252,8 @@ impl PartitionReader {
         moment.now
     }
 
-    /// Gives back the records from `end` on of the batch that has just been acquired.
-    fn truncate_delivery(&mut self, end: u64) {
+    /// Gives back the records of the current batch from `end` on.
+    pub(super) fn truncate_delivery(&mut self, end: u64) {
         let id = self.delivery.id;
         let offsets = self.delivery.offsets.clone();
 

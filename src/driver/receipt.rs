@@ -11,8 +11,6 @@ use crate::group::{Action, GroupState};
 #[cfg(feature = "async")]
 use crate::group::{Worker, deadlock::HeldRecord};
 #[cfg(feature = "async")]
-use crate::time::Timestamp;
-#[cfg(feature = "async")]
 use crate::types::Position;
 use crate::types::error::SettleError;
 use crate::types::failure::Failure;
@@ -54,11 +52,21 @@ use crate::types::failure::Failure;
 pub struct Receipt {
     presence: Arc<Presence>,
     delivery: InFlightBatch,
+    /// Whether the batch was acquired on the fast path, which may have been revoked since.
+    on_fast_path: bool,
 }
 
 impl Receipt {
-    pub(super) fn new(presence: Arc<Presence>, delivery: InFlightBatch) -> Self {
-        Self { presence, delivery }
+    pub(super) fn new(
+        presence: Arc<Presence>,
+        delivery: InFlightBatch,
+        on_fast_path: bool,
+    ) -> Self {
+        Self {
+            presence,
+            delivery,
+            on_fast_path,
+        }
     }
 
     pub(super) fn group(&self) -> &GroupState {
@@ -67,7 +75,27 @@ impl Receipt {
 
     /// Applies `action` to all records that are not settled yet.
     pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
+        if matches!(action, Action::Ack) && self.try_ack() {
+            return Ok(());
+        }
+
         self.delivery.settle_rest(self.group(), None, action)
+    }
+
+    /// Acknowledges all records without revoking the fast path, if that is possible.
+    fn try_ack(&self) -> bool {
+        if !self.on_fast_path {
+            return false;
+        }
+
+        let cursor = self.group().cursor(self.partition());
+        if !cursor.try_ack_detached(self.delivery.id, self.offsets()) {
+            return false;
+        }
+
+        self.delivery.close();
+        self.group().log(self.partition()).after_commit();
+        true
     }
 
     /// Returns the partition of the records.
@@ -173,6 +201,10 @@ impl Receipt {
 
 #[cfg(feature = "async")]
 impl Receipt {
+    pub(super) fn presence(&self) -> &Presence {
+        &self.presence
+    }
+
     pub(super) fn worker(&self) -> &Arc<Worker> {
         &self.presence.worker
     }
@@ -187,17 +219,6 @@ impl Receipt {
             position,
             id: self.delivery.id,
         }
-    }
-
-    /// Returns the earliest time at which the lease can end. It is in the past if the receipt is
-    /// fenced.
-    pub(super) fn deadline(&self) -> Timestamp {
-        let cursor = self.group().cursor(self.delivery.partition);
-        let now = self.group().runtime().clock.now();
-
-        cursor
-            .inspect(|progress| progress.window.deadline_of(self.delivery.id, now))
-            .unwrap_or(Timestamp::ZERO)
     }
 }
 

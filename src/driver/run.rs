@@ -3,32 +3,33 @@
 //! In key order, the window already delivers only one record of each key at a time. In partition
 //! order it would deliver further records of a partition, so the loop skips each partition for
 //! which a call is running.
+//!
+//! # Calls that do not wait
+//!
+//! A call is polled at once, while its record is still borrowed, in memory that the next call uses
+//! again. It gets a receipt only if it waits, fails or cannot be acknowledged on the fast path.
+//! Only the calls that start while that one waits are allocated.
+//!
+//! While calls succeed in their first poll, the loop acquires more and more records at once. The
+//! first call that gets a receipt releases the rest of its batch, so no record is ever held behind
+//! a call that waits.
 
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
+use super::async_call::{AsyncCall, CallEnd, CallSlot};
+use super::batch::Batch;
 use super::consumer::Consumer;
 use super::current::{Current, Scope};
-use super::handler::{
-    action_for, call, defers_failure, describe, poll_call, watch_for_interruption,
-};
 use super::owned_record::OwnedRecord;
 use super::receipt::Receipt;
-use super::stream::Delivery;
-use crate::executor::Alarm;
-use crate::group::{Action, Member, deadlock};
-use crate::sync::unwind;
-use crate::time::Timestamp;
-use crate::trace;
+use crate::group::deadlock;
 use crate::types::error::Error;
 use crate::types::failure::Failure;
-use crate::wait::Sleep;
-
-/// The deadline of a call in a group without a lease.
-const NO_DEADLINE: Timestamp = Timestamp::MAX;
+use crate::wait::CancellationToken;
 
 impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// Calls an async `handler` for each record, with up to `concurrency` calls running at once.
@@ -112,8 +113,11 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         self.fetcher.settle_while_waiting();
         self.fetcher.ends_at_failure = true;
 
+        // With several partitions, this limits a batch as it does for a push handler.
+        self.fetcher.prefetch = None;
+
         let mut scope = Some(Current::new(self.fetcher.group_worker()));
-        let mut calls = Calls::new(concurrency, self.fetcher.group.partitions().len());
+        let mut calls = Calls::new(concurrency, &self);
 
         // The reason why the consumer receives no more records, once there is one.
         let mut end = None;
@@ -127,10 +131,12 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
             };
             let _call = deadlock::CallScope::between_calls();
 
+            calls.poll_direct(cx);
+
             loop {
-                // This also polls a call that the previous iteration has started. Each remaining
+                // This also polls a call that the previous iteration has added. Each remaining
                 // call will wake the task.
-                calls.settle_finished(cx);
+                calls.poll_others(cx);
 
                 match end {
                     Some(end) if calls.is_empty() => return Poll::Ready(end),
@@ -139,8 +145,8 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
                     None => {}
                 }
 
-                match ready!(self.poll_delivery(cx.waker(), &calls.is_busy)) {
-                    Ok(delivery) => calls.start(delivery, &mut handler),
+                match ready!(self.poll_records(cx.waker(), calls.prefetch, calls.busy())) {
+                    Ok(batch) => calls.start(batch, &mut handler, cx),
                     Err(error) => end = Some(error),
                 }
             }
@@ -153,216 +159,169 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
 
 /// The calls of a handler that are running.
 struct Calls<Fut> {
-    running: FuturesUnordered<Call<Fut>>,
+    /// Makes each call that starts while it is idle. It is polled with the task's own waker.
+    direct: CallSlot<Fut>,
+    /// The calls that have started while `direct` was waiting.
+    others: FuturesUnordered<CallSlot<Fut>>,
     /// The most calls that run at once.
     concurrency: usize,
     /// For each partition, whether its next record must wait for a running call.
     is_busy: Vec<bool>,
+    /// The most records to acquire next. It is 1 while `direct` is waiting.
+    prefetch: u32,
+    /// The consumer's token, which is also checked between the records of a batch.
+    token: Option<CancellationToken>,
 }
 
 impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
-    fn new(concurrency: usize, partition_count: usize) -> Self {
+    fn new<T: Send + Sync + 'static>(concurrency: usize, consumer: &Consumer<T>) -> Self {
         Self {
-            running: FuturesUnordered::new(),
+            direct: CallSlot::new(AsyncCall::new(concurrency)),
+            others: FuturesUnordered::new(),
             concurrency,
-            is_busy: vec![false; partition_count],
+            is_busy: vec![false; consumer.fetcher.group.partitions().len()],
+            prefetch: 1,
+            token: consumer.token().cloned(),
         }
+    }
+
+    fn len(&self) -> usize {
+        usize::from(self.direct.is_waiting()) + self.others.len()
     }
 
     fn is_empty(&self) -> bool {
-        self.running.is_empty()
+        self.len() == 0
     }
 
     fn is_full(&self) -> bool {
-        self.running.len() >= self.concurrency
+        self.len() >= self.concurrency
     }
 
-    fn is_busy(&self, partition: u32) -> bool {
-        self.is_busy[partition as usize]
+    /// Returns the partitions to pass over. An empty list lets the fetcher take its shortest path.
+    fn busy(&self) -> &[bool] {
+        if self.is_empty() { &[] } else { &self.is_busy }
     }
 
-    /// Passes a record to `handler`, and adds the future that it returns.
-    fn start<T>(&mut self, delivery: Delivery<T>, handler: impl FnOnce(OwnedRecord<T>) -> Fut) {
-        let Delivery { record, receipt } = delivery;
-        debug_assert!(!self.is_full() && !self.is_busy(receipt.partition()));
+    fn is_cancelled(&self) -> bool {
+        self.token
+            .as_ref()
+            .is_some_and(CancellationToken::is_cancelled)
+    }
 
-        let config = &receipt.group().settings.window;
-        let deadline = match config.lease {
-            Some(_) => receipt.deadline(),
-            None => NO_DEADLINE,
-        };
+    /// Passes the records of `batch` to `handler`, or releases them.
+    fn start<T: Clone + 'static>(
+        &mut self,
+        batch: Batch<'_, T>,
+        handler: &mut impl FnMut(OwnedRecord<T>) -> Fut,
+        cx: &mut Context<'_>,
+    ) {
+        debug_assert!(!self.is_full() && !self.is_busy[batch.partition() as usize]);
 
-        let member = &receipt.worker().member;
-        let span = trace::Span::new(|| describe(member, record.as_record(), 1));
+        if self.direct.is_waiting() {
+            self.add_other(batch, handler);
+        } else {
+            self.call_directly(batch, handler, cx);
+        }
+    }
 
-        // The handler can panic before it returns its future.
-        let (future, is_interrupted) = watch_for_interruption(member, || {
-            span.in_scope(|| call(|| Ok(Box::pin(handler(record)))))
-        });
-        let future = match future {
-            Ok(future) => future,
-            Err(failure) => {
-                CallEnd::returned(Err(failure), member, is_interrupted).settle(&receipt);
+    /// Calls `handler` for one record after another, until a call needs a receipt.
+    fn call_directly<T: Clone + 'static>(
+        &mut self,
+        batch: Batch<'_, T>,
+        handler: &mut impl FnMut(OwnedRecord<T>) -> Fut,
+        cx: &mut Context<'_>,
+    ) {
+        let reader = batch.partition_reader();
+        let may_continue = reader.allows_plain_loop();
+
+        for record in &batch {
+            if self.is_cancelled() {
+                // If the batch is fenced, the group has already taken its records back.
+                let _ = batch.release();
                 return;
             }
-        };
 
-        self.is_busy[receipt.partition() as usize] = config.is_partition_order();
-        self.running.push(Call {
-            running: Some((future, receipt)),
-            deadline,
-            alarm: Alarm::default(),
-            span,
-            concurrency: self.concurrency,
-            is_interrupted,
-        });
-    }
+            let offset = record.offset();
+            let call = &mut self.direct.call;
+            let progress = match call.begin(reader, record, &mut *handler) {
+                Ok(()) => call.poll(reader.held_record(offset), &reader.presence, cx),
+                Err(end) => Poll::Ready(end),
+            };
 
-    /// Polls the calls that have been woken, and settles the records of those that finish.
-    fn settle_finished(&mut self, cx: &mut Context<'_>) {
-        while let Poll::Ready(Some((receipt, end))) = self.running.poll_next_unpin(cx) {
-            end.settle(&receipt);
-            self.is_busy[receipt.partition() as usize] = false;
-        }
-    }
-}
-
-/// Settles a record with the result of its call. Returns `false` if the receipt is fenced, in which
-/// case the group has already decided what happens to the record.
-fn settle(receipt: &Receipt, result: Result<(), Failure>) -> bool {
-    let action = match result {
-        Ok(()) => Action::Ack,
-        Err(failure) => action_for(failure, receipt.group(), &receipt.worker().member),
-    };
-
-    receipt.settle_rest(action).is_ok()
-}
-
-/// Fails the record of a call that has been dropped at the end of its lease.
-fn settle_expired(receipt: &Receipt) {
-    let was_in_flight = settle(receipt, Err(Failure::lease_expired()));
-
-    // The window reports an expiry only if it notices that first, and then fences the receipt.
-    if was_in_flight {
-        let origin = receipt.group().membership.origin(receipt.partition());
-        let member = &*receipt.worker().member.name;
-
-        trace::lease_expired(origin, Some(member), receipt.offsets().start, 1);
-    }
-}
-
-/// How a call has ended.
-enum CallEnd {
-    /// The handler has returned this result, or has panicked.
-    Returned(Result<(), Failure>),
-    /// The handler has failed after the stop of an enclosing handler had interrupted its publish.
-    Deferred,
-    LeaseExpired,
-}
-
-impl CallEnd {
-    fn returned(result: Result<(), Failure>, member: &Member, is_interrupted: bool) -> Self {
-        match result {
-            Err(failure) if defers_failure(member, is_interrupted) => {
-                unwind::drop_contained(failure);
-                Self::Deferred
+            // A seek, pause, rebalance or stop revokes the fast path, so this ack notices those.
+            let has_succeeded = matches!(progress, Poll::Ready(CallEnd::Returned(Ok(()))));
+            if has_succeeded && may_continue && batch.try_ack(offset..offset + 1) {
+                continue;
             }
-            result => Self::Returned(result),
-        }
-    }
 
-    fn settle(self, receipt: &Receipt) {
-        match self {
-            Self::Returned(result) => {
-                settle(receipt, result);
+            let receipt = batch.detach_one(offset);
+            match progress {
+                Poll::Ready(end) => end.settle(&receipt),
+                Poll::Pending => {
+                    self.mark_busy(&receipt);
+                    self.direct.wait_with(receipt);
+                }
             }
-            Self::Deferred => {
-                // If the receipt is fenced, the group has already decided.
-                let _ = receipt.settle_rest(Action::Defer);
-            }
-            Self::LeaseExpired => settle_expired(receipt),
-        }
-    }
-}
 
-/// One call of the handler.
-struct Call<Fut> {
-    /// `None` once the call has ended.
-    running: Option<(Pin<Box<Fut>>, Receipt)>,
-    /// The earliest time at which the lease can end, or [`NO_DEADLINE`].
-    deadline: Timestamp,
-    /// Wakes the call at its deadline.
-    alarm: Alarm,
-    span: trace::Span,
-    /// The most calls that the member runs at once.
-    concurrency: usize,
-    /// Whether the stop of an enclosing handler has interrupted a publish of this call.
-    is_interrupted: bool,
-}
-
-impl<Fut: Future<Output = Result<(), Failure>>> Call<Fut> {
-    /// Polls the handler's future, unless its lease has expired.
-    fn poll_handler(&mut self, cx: &mut Context<'_>) -> Poll<CallEnd> {
-        let (future, receipt) = self.running.as_mut().expect("the call has not ended");
-        let runtime = receipt.group().runtime();
-
-        if self.deadline != NO_DEADLINE {
-            let now = runtime.clock.now();
-
-            // A wait for capacity may have suspended or renewed the lease.
-            if now >= self.deadline {
-                self.deadline = receipt.deadline();
-            }
-            if now >= self.deadline {
-                return Poll::Ready(CallEnd::LeaseExpired);
-            }
+            self.prefetch = 1;
+            return;
         }
 
-        // A publish that waits must be able to find out which record it holds up.
-        let record = receipt.first_record();
-        let poll = || {
-            deadlock::while_handling(record, self.concurrency, || poll_call(future.as_mut(), cx))
-        };
+        // Doubling keeps the records that are released few, compared to those that were handled.
+        self.prefetch = self.prefetch.max(2 * batch.len() as u32);
+    }
 
-        let member = &receipt.worker().member;
-        let (progress, is_interrupted) =
-            watch_for_interruption(member, || self.span.in_scope(poll));
-        self.is_interrupted |= is_interrupted;
+    /// Passes the only record of `batch` to `handler`, and adds the future that it returns.
+    fn add_other<T: Clone + 'static>(
+        &mut self,
+        batch: Batch<'_, T>,
+        handler: impl FnOnce(OwnedRecord<T>) -> Fut,
+    ) {
+        debug_assert_eq!(batch.len(), 1);
 
-        if progress.is_pending() {
-            runtime.set_alarm(&mut self.alarm, Sleep::until(self.deadline), cx.waker());
+        let record = batch.iter().next().expect("a batch is never empty");
+        let mut slot = CallSlot::new(AsyncCall::new(self.concurrency));
+        let begun = slot.call.begin(batch.partition_reader(), record, handler);
+
+        let receipt = batch.detach();
+        if let Err(end) = begun {
+            return end.settle(&receipt);
         }
 
-        progress.map(|result| CallEnd::returned(result, member, self.is_interrupted))
+        self.mark_busy(&receipt);
+        slot.wait_with(receipt);
+        self.others.push(slot);
     }
-}
 
-impl<Fut> Call<Fut> {
-    /// Drops the handler's future, and returns the receipt.
-    fn finish(&mut self) -> Option<Receipt> {
-        let (future, receipt) = self.running.take()?;
-        unwind::drop_contained(future);
-
-        Some(receipt)
+    fn mark_busy(&mut self, receipt: &Receipt) {
+        let is_partition_order = receipt.group().settings.window.is_partition_order();
+        self.is_busy[receipt.partition() as usize] = is_partition_order;
     }
-}
 
-impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
-    type Output = (Receipt, CallEnd);
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let end = ready!(self.poll_handler(cx));
-        let receipt = self.finish().expect("the call was running");
-
-        Poll::Ready((receipt, end))
-    }
-}
-
-impl<Fut> Drop for Call<Fut> {
-    fn drop(&mut self) {
-        // Cancelling `run` must not use an attempt, which dropping the receipt would.
-        if let Some(receipt) = self.finish() {
-            let _ = receipt.release();
+    /// Polls the direct call if it is waiting, and settles its record if it finishes.
+    fn poll_direct(&mut self, cx: &mut Context<'_>) {
+        if !self.direct.is_waiting() {
+            return;
         }
+
+        if let Poll::Ready((receipt, end)) = self.direct.poll_unpin(cx) {
+            self.settle(receipt, end);
+        }
+    }
+
+    /// Polls the other calls that have been woken, and settles the records of those that finish.
+    fn poll_others(&mut self, cx: &mut Context<'_>) {
+        while !self.others.is_empty() {
+            let Poll::Ready(Some((receipt, end))) = self.others.poll_next_unpin(cx) else {
+                return;
+            };
+
+            self.settle(receipt, end);
+        }
+    }
+
+    fn settle(&mut self, receipt: Receipt, end: CallEnd) {
+        end.settle(&receipt);
+        self.is_busy[receipt.partition() as usize] = false;
     }
 }

@@ -9,10 +9,8 @@ use std::time::Duration;
 
 use futures_util::stream::{FusedStream, Stream, StreamExt};
 
-use super::batch::Batch;
 use super::caller;
 use super::consumer::Consumer;
-use super::fetch::Fetcher;
 use super::handler;
 use super::owned_record::OwnedRecord;
 use super::receipt::Receipt;
@@ -79,20 +77,12 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         }
     }
 
-    /// Acquires and clones one record of a partition that is not set in `is_busy`.
-    pub(super) fn poll_delivery(
-        &mut self,
-        waker: &Waker,
-        is_busy: &[bool],
-    ) -> Poll<Result<Delivery<T>, RecvError>> {
-        let fetch = |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch_one(waker, is_busy);
+    /// Acquires and clones one record.
+    fn poll_delivery(&mut self, waker: &Waker) -> Poll<Result<Delivery<T>, RecvError>> {
+        loop {
+            let batch = ready!(self.poll_records(waker, 1, &[]))?;
 
-        // Unlike a receive, this stops at a cancellation even if records are available.
-        while !self.is_cancelled() {
-            let index = ready!(self.poll_fetch(waker, fetch))?;
-
-            let topic = self.fetcher.group.topic.name.clone();
-            let batch = Batch::<T>::new(&mut self.fetcher.partitions[index]);
+            let topic = batch.partition_reader().group.topic.name.clone();
             let borrowed = batch.iter().next().expect("a batch is never empty");
 
             // A panic in `T::clone` fails the record, as a panic in a handler does.
@@ -106,8 +96,6 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
                 }
             }
         }
-
-        Poll::Ready(Err(RecvError::Cancelled))
     }
 }
 
@@ -249,7 +237,7 @@ impl<T: Clone + Send + Sync + 'static> Stream for Deliveries<T> {
             return Poll::Ready(None);
         };
 
-        match ready!(consumer.poll_delivery(cx.waker(), &[])) {
+        match ready!(consumer.poll_delivery(cx.waker())) {
             Ok(delivery) => Poll::Ready(Some(delivery)),
             Err(end) => {
                 self.error = consumer.fetcher.outcome(end).err();
@@ -305,8 +293,8 @@ impl<T> fmt::Debug for Deliveries<T> {
 #[derive(Debug)]
 #[must_use = "dropping a delivery nacks its record"]
 pub struct Delivery<T> {
-    pub(super) record: OwnedRecord<T>,
-    pub(super) receipt: Receipt,
+    record: OwnedRecord<T>,
+    receipt: Receipt,
 }
 
 impl<T> Delivery<T> {

@@ -19,6 +19,7 @@ pub(crate) struct Call<'a> {
 }
 
 /// The span of one handler call.
+#[derive(Default)]
 pub(crate) struct Span {
     #[cfg(feature = "tracing")]
     inner: Contained<tracing::Span>,

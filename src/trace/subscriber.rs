@@ -100,6 +100,12 @@ fn start_thread() -> SyncSender<Event> {
 /// A value whose destructor calls the subscriber.
 pub(super) struct Contained<T>(pub(super) Option<T>);
 
+impl<T> Default for Contained<T> {
+    fn default() -> Self {
+        Self(None)
+    }
+}
+
 impl<T> Drop for Contained<T> {
     #[inline]
     fn drop(&mut self) {

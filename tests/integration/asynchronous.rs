@@ -958,6 +958,99 @@ mod run {
         assert_eq!(*starts.borrow(), [secs(0), secs(1)]);
         Ok(())
     }
+
+    #[tokio::test]
+    async fn call_that_waits_holds_only_its_own_record() -> TestResult {
+        // These offsets are at the start, in the middle and at the end of a batch.
+        for waiting in 0..16 {
+            let broker = threaded_broker();
+            let topic = keyed_topic(&broker);
+            let group = group_with(&topic, Order::Partition);
+            topic.publish_batch(&mut (0..20).collect())?;
+
+            let calls = RefCell::new(Vec::new());
+            let handler = async |record: OwnedRecord<u64>| {
+                calls.borrow_mut().push((*record, record.attempt()));
+                if *record == waiting {
+                    crate::tasks::yield_now().await;
+                }
+                Ok(())
+            };
+            let mut run = pin!(group.consumer("m")?.run(1, handler));
+
+            assert!(poll!(&mut run).is_pending());
+            let stats = group.stats();
+            assert_eq!(
+                (stats.counters.acked, stats.partitions[0].in_flight),
+                (waiting, 1)
+            );
+
+            assert!(poll!(&mut run).is_pending());
+            assert_eq!(group.stats().counters.acked, 20);
+            assert_eq!(*calls.borrow(), Vec::from_iter((0..20).map(|n| (n, 1))));
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn no_prefetched_record_is_handled_after_a_cancellation_pause_or_seek() -> TestResult {
+        type Control = fn(&Group<u64>, &CancellationToken);
+        let controls: [Control; 3] = [
+            |_, token| token.cancel(),
+            |group, _| group.pause(),
+            |group, _| _ = group.seek(0, StartAt::Latest),
+        ];
+
+        for control in controls {
+            let (broker, token) = (threaded_broker(), CancellationToken::new());
+            let topic = keyed_topic(&broker);
+            let group = group_with(&topic, Order::Partition);
+            topic.publish_batch(&mut (0..20).collect())?;
+
+            let last = Cell::new(0);
+            let handler = async |record: OwnedRecord<u64>| {
+                last.set(*record);
+                if *record == 9 {
+                    assert!(
+                        group.stats().partitions[0].in_flight > 1,
+                        "records are prefetched"
+                    );
+                    control(&group, &token);
+                }
+                Ok(())
+            };
+            let consumer = group.consumer("m")?.with_cancellation(token.clone());
+            let mut run = pin!(consumer.run(1, handler));
+            let _ = poll!(&mut run);
+
+            let stats = group.stats();
+            assert_eq!(last.get(), 9);
+            assert_eq!(
+                (stats.partitions[0].in_flight, stats.counters.retried),
+                (0, 0)
+            );
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn record_does_not_use_up_its_lease_during_earlier_calls() -> TestResult {
+        let clock = ManualClock::new();
+        let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+        let topic = keyed_topic(&broker);
+        let group = topic.group("g", GroupConfig::earliest().lease(secs(3)))?;
+        topic.publish_batch(&mut (0..20).collect())?;
+
+        let run = group.consumer("m")?.run(1, async |_| {
+            clock.advance(secs(2));
+            Ok(())
+        });
+        assert!(poll!(pin!(run)).is_pending());
+
+        let counters = group.stats().counters;
+        assert_eq!((counters.acked, counters.retried), (20, 0));
+        Ok(())
+    }
 }
 
 mod stages {

@@ -72,6 +72,58 @@ fn receive_and_ack_against_seek_to_the_same_offset() {
     );
 }
 
+/// A receipt outlives its permit, so the consumer can recreate the word that its ack expects.
+#[test]
+fn receipt_ack_against_seek_and_receive_of_the_same_offset() {
+    check(3, [(Accepted, 1), (Fenced, 0)], || {
+        let fixture = Fixture::new(capacity(1));
+        let (group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        let first = consumer.try_recv(1).unwrap().detach();
+
+        let receive_again = || {
+            group.seek(0, StartAt::Offset(0)).unwrap();
+
+            // Only the second of these receives can enter the fast path again.
+            consumer.try_recv(1).unwrap().ack().unwrap();
+            group.seek(0, StartAt::Offset(0)).unwrap();
+            consumer.try_recv(1).unwrap().detach()
+        };
+        let (ack, second) = race(|| outcome(first.ack()), receive_again);
+
+        assert_eq!(group.stats().partitions[0].in_flight, 1);
+        second.ack().unwrap();
+        (ack, group.stats().counters.acked - 2)
+    });
+}
+
+/// The consumer stays on the fast path if the ack is first, and otherwise revokes it.
+#[test]
+fn receipt_ack_against_the_next_receive() {
+    check(3, [(Accepted, 1..2)], || {
+        let fixture = Fixture::new(capacity(2));
+        let (group, mut consumer) = fixture.consumer("group");
+        fixture.publish_batch(0..2);
+        let first = consumer.try_recv(1).unwrap().detach();
+
+        let (ack, second) = race(
+            || outcome(first.ack()),
+            || consumer.try_recv(1).unwrap().detach(),
+        );
+
+        let stats = group.stats();
+        assert_eq!(
+            (stats.counters.acked, stats.partitions[0].in_flight),
+            (1, 1)
+        );
+
+        let offsets = second.offsets();
+        second.ack().unwrap();
+        assert_eq!(group.stats().counters.acked, 2);
+        (ack, offsets)
+    });
+}
+
 /// `process` checks each record without the lock, and may miss a concurrent seek. That allows at
 /// most one call for a fenced record, whose ack must fail.
 #[test]

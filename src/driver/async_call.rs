@@ -1,0 +1,265 @@
+//! One call of an async handler: its lease, its panics, and what its end does to its record.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use super::handler::{
+    action_for, call, defers_failure, describe, poll_call, watch_for_interruption,
+};
+use super::owned_record::OwnedRecord;
+use super::partition_reader::PartitionReader;
+use super::presence::Presence;
+use super::receipt::Receipt;
+use super::record::Record;
+use crate::executor::Alarm;
+use crate::group::deadlock::{self, HeldRecord};
+use crate::group::{Action, GroupState, Member};
+use crate::sync::unwind;
+use crate::time::Timestamp;
+use crate::trace;
+use crate::types::failure::Failure;
+use crate::wait::Sleep;
+
+/// The deadline of a call in a group without a lease.
+const NO_DEADLINE: Timestamp = Timestamp::MAX;
+
+/// A call of the handler. When it has ended, another one can begin in the same memory.
+pub(super) struct AsyncCall<Fut> {
+    /// `None` between two calls.
+    future: Pin<Box<Option<Fut>>>,
+    /// The earliest time at which the lease can end, or [`NO_DEADLINE`].
+    deadline: Timestamp,
+    /// Wakes the call at its deadline.
+    alarm: Alarm,
+    span: trace::Span,
+    /// The most calls that the member runs at once.
+    concurrency: usize,
+    /// Whether the stop of an enclosing handler has interrupted a publish of this call.
+    is_interrupted: bool,
+}
+
+impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
+    pub(super) fn new(concurrency: usize) -> Self {
+        Self {
+            future: Box::pin(None),
+            deadline: NO_DEADLINE,
+            alarm: Alarm::default(),
+            span: trace::Span::default(),
+            concurrency,
+            is_interrupted: false,
+        }
+    }
+
+    /// Passes a clone of a record of the `reader`'s batch to `handler`, and keeps the future that
+    /// it returns. The call ends here if either of those steps panics.
+    #[inline]
+    pub(super) fn begin<T: Clone>(
+        &mut self,
+        reader: &PartitionReader,
+        record: Record<'_, T>,
+        handler: impl FnOnce(OwnedRecord<T>) -> Fut,
+    ) -> Result<(), CallEnd> {
+        debug_assert!(self.future.is_none());
+
+        let group = &*reader.group;
+        let member = &*reader.worker.member;
+
+        if group.settings.window.lease.is_some() {
+            self.deadline = deadline_of(reader.held_record(record.offset()), group);
+        }
+        self.span = trace::Span::new(|| describe(member, record, 1));
+
+        let create_future = || {
+            let record = OwnedRecord::new(record, group.topic.name.clone());
+            self.future.set(Some(handler(record)));
+            Ok(())
+        };
+        let (result, is_interrupted) =
+            watch_for_interruption(member, || self.span.in_scope(|| call(create_future)));
+        self.is_interrupted = is_interrupted;
+
+        if result.is_err() {
+            self.clear();
+            return Err(CallEnd::returned(result, member, is_interrupted));
+        }
+        Ok(())
+    }
+
+    /// Polls the handler's future, unless its lease has expired. Drops it if the call ends.
+    #[inline]
+    pub(super) fn poll(
+        &mut self,
+        record: HeldRecord,
+        Presence { group, worker, .. }: &Presence,
+        cx: &mut Context<'_>,
+    ) -> Poll<CallEnd> {
+        if self.deadline != NO_DEADLINE && self.has_expired(record, group) {
+            self.clear();
+            return Poll::Ready(CallEnd::LeaseExpired);
+        }
+
+        // A publish that waits must be able to find out which record it holds up.
+        let future = self.future.as_mut().as_pin_mut();
+        let future = future.expect("the call has begun");
+        let poll = || deadlock::while_handling(record, self.concurrency, || poll_call(future, cx));
+
+        let member = &*worker.member;
+        let (progress, is_interrupted) =
+            watch_for_interruption(member, || self.span.in_scope(poll));
+        self.is_interrupted |= is_interrupted;
+
+        if progress.is_pending() {
+            let sleep = Sleep::until(self.deadline);
+            group
+                .runtime()
+                .set_alarm(&mut self.alarm, sleep, cx.waker());
+        }
+
+        let end = CallEnd::returned(ready!(progress), member, self.is_interrupted);
+        self.clear();
+        Poll::Ready(end)
+    }
+
+    fn has_expired(&mut self, record: HeldRecord, group: &GroupState) -> bool {
+        let now = group.runtime().clock.now();
+
+        // A wait for capacity may have suspended or renewed the lease.
+        if now >= self.deadline {
+            self.deadline = deadline_of(record, group);
+        }
+        now >= self.deadline
+    }
+}
+
+impl<Fut> AsyncCall<Fut> {
+    /// Drops the handler's future, and everything else that belongs to one call.
+    #[inline]
+    fn clear(&mut self) {
+        // The assignment takes effect even if the destructor panics.
+        unwind::contain(|| self.future.set(None));
+
+        self.alarm = Alarm::default();
+        self.span = trace::Span::default();
+    }
+}
+
+/// A call that can outlive the batch of its record, because it has a receipt while it waits.
+pub(super) struct CallSlot<Fut> {
+    pub(super) call: AsyncCall<Fut>,
+    receipt: Option<Receipt>,
+}
+
+impl<Fut> CallSlot<Fut> {
+    pub(super) fn new(call: AsyncCall<Fut>) -> Self {
+        Self {
+            call,
+            receipt: None,
+        }
+    }
+
+    /// Keeps the receipt of a call that has begun. The slot must then be polled until it is ready.
+    pub(super) fn wait_with(&mut self, receipt: Receipt) {
+        debug_assert!(self.call.future.is_some() && !self.is_waiting());
+        self.receipt = Some(receipt);
+    }
+
+    /// Returns `true` from [`wait_with`](Self::wait_with) until the call ends.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.receipt.is_some()
+    }
+}
+
+impl<Fut: Future<Output = Result<(), Failure>>> Future for CallSlot<Fut> {
+    type Output = (Receipt, CallEnd);
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { call, receipt } = &mut *self;
+
+        let held = receipt.as_ref().expect("the call is waiting");
+        let end = ready!(call.poll(held.first_record(), held.presence(), cx));
+
+        Poll::Ready((receipt.take().expect("the call was waiting"), end))
+    }
+}
+
+impl<Fut> Drop for CallSlot<Fut> {
+    fn drop(&mut self) {
+        // The call must have ended before its record can be delivered again.
+        self.call.clear();
+
+        // Cancelling `run` must not use an attempt, which dropping the receipt would.
+        if let Some(receipt) = self.receipt.take() {
+            let _ = receipt.release();
+        }
+    }
+}
+
+/// Returns the earliest time at which the lease of a record can end. It is in the past if the
+/// delivery is fenced.
+fn deadline_of(record: HeldRecord, group: &GroupState) -> Timestamp {
+    let cursor = group.cursor(record.position.partition);
+    let now = group.runtime().clock.now();
+
+    cursor
+        .inspect(|progress| progress.window.deadline_of(record.id, now))
+        .unwrap_or(Timestamp::ZERO)
+}
+
+/// Settles a record with the result of its call. Returns `false` if the receipt is fenced, in which
+/// case the group has already decided what happens to the record.
+fn settle(receipt: &Receipt, result: Result<(), Failure>) -> bool {
+    let action = match result {
+        Ok(()) => Action::Ack,
+        Err(failure) => action_for(failure, receipt.group(), &receipt.worker().member),
+    };
+
+    receipt.settle_rest(action).is_ok()
+}
+
+/// Fails the record of a call that has been dropped at the end of its lease.
+fn settle_expired(receipt: &Receipt) {
+    let was_in_flight = settle(receipt, Err(Failure::lease_expired()));
+
+    // The window reports an expiry only if it notices that first, and then fences the receipt.
+    if was_in_flight {
+        let origin = receipt.group().membership.origin(receipt.partition());
+        let member = &*receipt.worker().member.name;
+
+        trace::lease_expired(origin, Some(member), receipt.offsets().start, 1);
+    }
+}
+
+/// How a call has ended.
+pub(super) enum CallEnd {
+    /// The handler has returned this result, or has panicked.
+    Returned(Result<(), Failure>),
+    /// The handler has failed after the stop of an enclosing handler had interrupted its publish.
+    Deferred,
+    LeaseExpired,
+}
+
+impl CallEnd {
+    #[inline]
+    fn returned(result: Result<(), Failure>, member: &Member, is_interrupted: bool) -> Self {
+        match result {
+            Err(failure) if defers_failure(member, is_interrupted) => {
+                unwind::drop_contained(failure);
+                Self::Deferred
+            }
+            result => Self::Returned(result),
+        }
+    }
+
+    pub(super) fn settle(self, receipt: &Receipt) {
+        match self {
+            Self::Returned(result) => {
+                settle(receipt, result);
+            }
+            Self::Deferred => {
+                // If the receipt is fenced, the group has already decided.
+                let _ = receipt.settle_rest(Action::Defer);
+            }
+            Self::LeaseExpired => settle_expired(receipt),
+        }
+    }
+}
