@@ -168,6 +168,11 @@ async fn drain_for_close(
 ) -> Result<(), Error> {
     for group in groups_of(topics) {
         group.membership.begin_close();
+
+        // The groups are awaited in turn, and a slow one must not delay the batches of the others.
+        for partition in group.partitions() {
+            group.flush(partition, u64::MAX);
+        }
     }
 
     // A handler that waits for a group without members must now give up.

@@ -158,6 +158,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// together, none of them becomes a dead letter unless the failure is a rejection, so each gets
     /// at least one more attempt on its own.
     ///
+    /// A batch has the records that are available. To wait for more, use [`MemberConfig::batch`].
+    ///
     /// # Examples
     ///
     /// ```
@@ -264,6 +266,7 @@ impl<T: Send + Sync + 'static> Group<T> {
             self.topic.backend.require(Capability::FixedPartitions)?;
         }
         config.validate()?;
+        config.validate_batch(group)?;
         context.check_running()?;
 
         let workers = group
@@ -279,7 +282,11 @@ impl<T: Send + Sync + 'static> Group<T> {
             log.wake_commit_waiters();
         }
 
-        let new_fetcher = |worker| Fetcher::new(group.clone(), worker);
+        let new_fetcher = |worker| {
+            let mut fetcher = Fetcher::new(group.clone(), worker);
+            fetcher.batch_limits = config.batch.map(Box::new);
+            fetcher
+        };
         Ok(workers.into_iter().map(new_fetcher).collect())
     }
 
@@ -311,6 +318,9 @@ impl<T: Send + Sync + 'static> Group<T> {
         let runtime = group.runtime();
         let executor = config.executor.as_ref().unwrap_or(&runtime.executor);
         config.validate_for_push(group, &**executor)?;
+
+        let reason = "the handler receives single records; use `subscribe_batch`";
+        Error::require(!H::PER_RECORD || config.batch.is_none(), "batch", reason)?;
 
         let fetchers = self.join(&config, kind)?;
         let member = fetchers[0].member().clone();

@@ -30,6 +30,17 @@ pub(crate) trait Available {
     /// publisher may have overwritten them in the meantime.
     fn truncate(&mut self, end: u64);
 
+    /// Returns `true` if the member receives batches by size or time.
+    fn fills_batches(&self) -> bool {
+        false
+    }
+
+    /// Returns what such a member waits for before it receives `new` records, or `None` if their
+    /// batch is due.
+    fn wait_for_more(&mut self, _new: NewRecords, _now: Timestamp) -> Option<WakeOn> {
+        None
+    }
+
     /// Returns `true` if the caller is trying again after [`Acquired::NeedsKeys`].
     fn has_new_keys(&self) -> bool {
         false
@@ -47,6 +58,16 @@ pub(crate) trait Available {
     fn key_failure(&self, _offset: u64) -> Option<Arc<str>> {
         None
     }
+}
+
+/// The new records, published or not, that the next delivery could have.
+#[derive(Clone, Copy)]
+pub(crate) struct NewRecords {
+    pub(crate) first: u64,
+    /// The most records that the window could deliver, which is at least 1.
+    pub(crate) max_len: u64,
+    /// The records from this offset on can be delivered only by a later acquire.
+    pub(crate) offered_end: u64,
 }
 
 /// The result of [`Progress::acquire`].
@@ -148,6 +169,12 @@ impl Progress {
     ) -> Acquired {
         let mut eligible = self.window.eligible(first_retry, now);
 
+        if available.fills_batches() {
+            if let Some(wake_on) = self.wait_for_batch(&eligible, available, now) {
+                return Acquired::Empty(wake_on);
+            }
+        }
+
         // In key order, a delivery of new records must start with one whose key is known and free.
         let mut needs_keys = false;
         if eligible.offsets.is_empty() && self.window.is_key_order() {
@@ -203,6 +230,37 @@ impl Progress {
         available.truncate(end);
 
         self.deliver(first..end, member, now, failed)
+    }
+
+    /// Returns what will end the wait for a batch of new records, unless that batch is due.
+    #[cold]
+    fn wait_for_batch(
+        &mut self,
+        eligible: &Eligible,
+        available: &mut impl Available,
+        now: Timestamp,
+    ) -> Option<WakeOn> {
+        let first = self.window.next();
+        let max_len = eligible.room.min(self.window.limit().saturating_sub(first));
+
+        // A record that is delivered again has already waited for its batch.
+        if !eligible.offsets.is_empty() || max_len == 0 || first < self.flush_end {
+            return None;
+        }
+
+        let new = NewRecords {
+            first,
+            max_len,
+            offered_end: self.intake.offered_end(),
+        };
+        let for_batch = available.wait_for_more(new, now)?;
+        self.awaits_flush = true;
+
+        // The window would wait for the first record, which the member may already have seen.
+        let mut wake_on = self.begin_wait(eligible, true);
+        wake_on.record = None;
+        wake_on.merge(for_batch);
+        Some(wake_on)
     }
 
     /// In key order, admits up to `max` new records whose keys are busy, so that the records after

@@ -53,6 +53,7 @@
 //! operation updates. The consumer has acquired its records before it publishes, so it sees that
 //! update or a later one without any further ordering.
 
+use std::mem;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -492,7 +493,7 @@ impl Cursor {
 
         // A member that has just been forced off the fast path acquires under the lock once. This
         // guarantees progress when it is forced off every time.
-        let wants_fast_path = !had_permit && max > 0;
+        let wants_fast_path = !had_permit && max > 0 && !available.fills_batches();
         if wants_fast_path && !state.permit_taken {
             caller.permit = state.progress.reserve_fast_path(caller.member);
         }
@@ -560,6 +561,21 @@ impl Cursor {
         state.progress.window.mark_collected(member);
         state.begin_close();
         self.finish(&mut state, committed)
+    }
+
+    /// Makes the records below `end` due for members that wait for a batch to fill. Returns `None`
+    /// if an earlier call has done that. Such members do not use the fast path, so it stays valid.
+    pub(crate) fn flush(&self, end: u64) -> Option<Effects> {
+        let progress = &mut self.state.lock().progress;
+        if end <= progress.flush_end {
+            return None;
+        }
+
+        progress.flush_end = end;
+        Some(Effects {
+            wake: mem::take(&mut progress.awaits_flush),
+            ..Effects::default()
+        })
     }
 
     /// Runs an operation on the up-to-date window.

@@ -28,6 +28,10 @@ pub(crate) struct Progress {
     pub(crate) window: Window,
     pub(super) intake: Intake,
     pub(super) withheld: Withheld,
+    /// The records below this offset are delivered without waiting for their batch to fill.
+    pub(super) flush_end: u64,
+    /// Whether a member has waited for a batch to fill since `flush_end` was last raised.
+    pub(super) awaits_flush: bool,
 }
 
 impl Progress {
@@ -37,6 +41,8 @@ impl Progress {
             window: Window::new(config.clone(), start),
             intake: Intake::new(config, start),
             withheld: Withheld::new(start),
+            flush_end: 0,
+            awaits_flush: false,
         }
     }
 

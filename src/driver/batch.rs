@@ -805,7 +805,7 @@ pub struct BatchIter<'a, T> {
     next: u64,
 }
 
-impl<'a, T> Iterator for BatchIter<'a, T> {
+impl<'a, T: 'static> Iterator for BatchIter<'a, T> {
     type Item = Record<'a, T>;
 
     #[inline]
@@ -817,6 +817,11 @@ impl<'a, T> Iterator for BatchIter<'a, T> {
 
         let offset = self.next;
         self.next += 1;
+
+        // A batch by size or time can continue on another page.
+        if !self.records.contains(offset) {
+            self.records = self.partition_reader.reader.part_with(offset).records()?;
+        }
 
         record_at(self.partition_reader, &self.records, offset)
     }

@@ -12,6 +12,8 @@ use super::no_records::NoRecords;
 use crate::executor::Alarm;
 use crate::time::Clock;
 use crate::types::Position;
+#[cfg(feature = "async")]
+use crate::types::error::Error;
 use crate::types::error::{RecvError, SettleError};
 use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, WaitStrategy};
 
@@ -180,7 +182,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// turn, or by [weight](crate::TopicConfig::priorities). A batch can be shorter than what is
     /// available, because it ends at a page boundary. A page has 256 records, or 1,024 on a
     /// single-producer topic. It has fewer if those would exceed 64 KiB, or the topic's capacity
-    /// rounded up to a power of two.
+    /// rounded up to a power of two. For batches that span pages and wait until they are full, see
+    /// [`MemberConfig::batch`](crate::config::MemberConfig::batch).
     ///
     /// # Errors
     ///
@@ -322,6 +325,13 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         &mut self,
         fetch: impl Fn(&mut Fetcher) -> Result<usize, NoRecords>,
     ) -> Result<usize, RecvError> {
+        // The caller does not wait for a batch to fill either.
+        if self.fetcher.batch_limits.is_some() {
+            for reader in &self.fetcher.partitions {
+                reader.group.flush(reader.partition, reader.reader.end());
+            }
+        }
+
         let fetched = self.fetcher.finish_fetch(fetch);
         fetched.map_err(|_| RecvError::Cancelled)
     }
@@ -497,6 +507,12 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         let index = std::future::poll_fn(|cx| self.poll_fetch(cx.waker(), fetch)).await?;
 
         Ok(Batch::new(&mut self.fetcher.partitions[index]))
+    }
+
+    /// Fails if the member has asked for batches, which a per-record driver cannot deliver.
+    pub(super) fn check_per_record(&self) -> Result<(), Error> {
+        let reason = "`run` and streams deliver single records; use `recv_async`";
+        Error::require(self.fetcher.batch_limits.is_none(), "batch", reason)
     }
 
     /// Acquires up to `max` records for a driver that processes them one by one. It passes over

@@ -25,6 +25,7 @@ use super::priorities::FairQueue;
 use crate::delivery::wake_on::WakeOn;
 use crate::executor::Scheduler;
 use crate::group::{GroupState, GroupWorker, Member, Worker};
+use crate::source::BatchLimits;
 use crate::time::Timestamp;
 #[cfg(feature = "async")]
 use crate::types::error::{Error, RecvError};
@@ -68,6 +69,8 @@ pub(crate) struct Fetcher {
     pub(super) prefetch: Option<u64>,
     /// Whether the worker acquires one record at a time, and only borrows the rest of its prefetch.
     pub(super) reads_ahead: bool,
+    /// Present if the member receives batches by size or time.
+    pub(crate) batch_limits: Option<Box<BatchLimits>>,
     /// The waker that the worker forwards to.
     waker: Option<Waker>,
     /// The pool that runs the worker, if any.
@@ -95,6 +98,7 @@ impl Fetcher {
             ends_at_failure: false,
             prefetch: Some(NO_PREFETCH_LIMIT),
             reads_ahead: false,
+            batch_limits: None,
             waker: None,
             scheduler: None,
             worker,
@@ -600,8 +604,8 @@ impl Fetcher {
         };
 
         for reader in &mut self.partitions {
-            reader.max_batch = max_batch;
             reader.read_ahead = self.reads_ahead.then_some(prefetch);
+            reader.limit_batches(max_batch, self.batch_limits.as_deref());
             reader.needs_no_checks = !reader.has_bounds && !self.notes_fetches;
         }
     }

@@ -32,7 +32,7 @@ use crate::group::deadlock::HeldRecord;
 use crate::group::{Action, GroupState, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
-use crate::source::{KeyHashes, Supply, Upstream, UpstreamState};
+use crate::source::{BatchLimits, Batcher, KeyHashes, Supply, Upstream, UpstreamState};
 use crate::time::{Clock, Timestamp};
 use crate::trace;
 use crate::types::failure::Failure;
@@ -68,6 +68,8 @@ pub(super) struct PartitionReader {
     pub(super) max_batch: u64,
     /// If the reader [reads ahead](self#reading-ahead), the most records that it borrows at once.
     pub(super) read_ahead: Option<u64>,
+    /// Present if the member receives batches by size or time.
+    batcher: Option<Box<Batcher>>,
     /// The most records that one acquire filters or conflates.
     pub(super) filter_budget: u64,
     /// What the last acquire is waiting for, if it returned no records.
@@ -133,6 +135,7 @@ impl PartitionReader {
             needs_no_checks: false,
             max_batch: 1,
             read_ahead: None,
+            batcher: None,
             filter_budget: FILTER_BUDGET,
             wake_on: WakeOn::WINDOW,
             empty_acquires: 0,
@@ -143,6 +146,17 @@ impl PartitionReader {
             keys: None,
             backlog_end: None,
             gaps: trace::Gaps::default(),
+        }
+    }
+
+    /// Sets the most records in a batch. That is `prefetch` unless the member has other `limits`.
+    pub(super) fn limit_batches(&mut self, prefetch: u64, limits: Option<&BatchLimits>) {
+        self.max_batch = limits.map_or(prefetch, |limits| limits.size);
+
+        // A rebalance must not restart the wait in a partition that the member keeps.
+        if let (Some(&limits), None) = (limits, &self.batcher) {
+            let max_bytes = self.log.config().max_bytes;
+            self.batcher = Some(Box::new(Batcher::new(limits, max_bytes)));
         }
     }
 
@@ -360,6 +374,11 @@ impl PartitionReader {
             failed_checks: 0,
         };
 
+        if let Some(batcher) = &mut self.batcher {
+            batcher.begin_acquire(call.max);
+            self.reader.release_later();
+        }
+
         self.filter_new_records(&mut call);
         self.update_backlog_end(&call);
         if self.is_filtering_backlog() {
@@ -429,6 +448,7 @@ impl PartitionReader {
             keys: self.keys.as_deref(),
             has_new_keys: mem::take(&mut call.has_new_keys),
             unreadable: call.unreadable,
+            batcher: self.batcher.as_deref_mut(),
         };
 
         let member = &mut self.member;
@@ -454,6 +474,23 @@ impl PartitionReader {
 
         self.delivery.open(id, offsets);
         self.on_fast_path = false;
+
+        if self.batcher.is_some() {
+            self.borrow_later_pages();
+        }
+    }
+
+    /// Borrows the rest of a batch that spans pages. It ends before a record that has been removed
+    /// or cannot be read, which the next acquire then deals with.
+    fn borrow_later_pages(&mut self) {
+        let end = self.delivery.offsets.end;
+        let borrowed_end = self.reader.extend_to(end, |offset, reader| {
+            self.group.load_copy(self.partition, offset, reader);
+        });
+
+        if borrowed_end < end {
+            self.truncate_delivery(borrowed_end);
+        }
     }
 
     /// Borrows up to `max` records from `first`, which has just been acquired, and returns their

@@ -22,12 +22,16 @@ impl GroupState {
     /// Returns a condition for a wait. It holds when the group has committed everything below `end`
     /// in a partition, or is deleted, or `give_up` returns `true`. `give_up` is checked again when
     /// a member joins, stops or leaves.
+    ///
+    /// This [flushes](Self::flush) those records.
     pub(crate) fn has_committed(
         &self,
         partition: u32,
         end: u64,
         give_up: impl Fn() -> bool,
     ) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
+        self.flush(partition, end);
+
         let log = self.log(partition);
         let sequence = self.cursor(partition).sequence();
         let mut registration = None;
@@ -50,6 +54,20 @@ impl GroupState {
                     Err(Sleep::until(next_expiry))
                 }
             })
+        }
+    }
+
+    /// Makes this group, and those that it runs after, deliver the records below `end` without
+    /// waiting for their batches to fill.
+    pub(crate) fn flush(&self, partition: u32, end: u64) {
+        // Stopping here also keeps a graph with many paths from being visited along each of them.
+        let Some(effects) = self.cursor(partition).flush(end) else {
+            return;
+        };
+        self.apply(partition, effects);
+
+        for upstream in &self.settings.upstream {
+            upstream.flush(partition, end);
         }
     }
 

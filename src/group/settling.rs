@@ -208,7 +208,7 @@ impl GroupState {
             let position = Position { partition, offset };
 
             let reader = match reader {
-                Some(reader) => reader,
+                Some(reader) => reader.part_with(offset),
                 None => {
                     let reader = own_reader.get_or_insert_with(|| Reader::new(log.ring().clone()));
                     self.borrow_if_retained(position, reader);

@@ -3,6 +3,9 @@
 //! A reader pins one page at a time, and keeps the pin until it needs another page. A pin prevents
 //! overwriting. On an eager-drop ring the reader also announces the first offset that it borrows,
 //! which prevents records from being [dropped in place](super::reclaim).
+//!
+//! To borrow records on several pages, a reader owns a further reader for each later page. Each of
+//! those protects its own records, as any other reader does.
 
 use std::mem;
 use std::ops::Range;
@@ -40,6 +43,8 @@ pub(crate) struct Reader {
     protected: Range<u64>,
     /// Records that can be borrowed after the ring has lost them.
     copies: Option<Arc<CopiedRecords>>,
+    /// The readers that borrow the records after `borrowed`, in offset order.
+    later: Box<[Reader]>,
     ring: Arc<Ring>,
 }
 
@@ -58,8 +63,13 @@ impl Reader {
             hazard,
             protected: 0..0,
             copies: None,
+            later: Box::default(),
             ring,
         }
+    }
+
+    pub(crate) fn ring(&self) -> &Ring {
+        &self.ring
     }
 
     /// Returns the offset after the last claimed record.
@@ -128,9 +138,61 @@ impl Reader {
         self.borrowed.end
     }
 
+    /// Also borrows the records between those of the last fetch and `end`, until
+    /// [`release_later`](Self::release_later). Returns the end of those that it could borrow.
+    ///
+    /// `load` is called for an offset that is not in the ring, and can give a reader copies.
+    pub(crate) fn extend_to(&mut self, end: u64, mut load: impl FnMut(u64, &mut Self)) -> u64 {
+        debug_assert!(self.later.is_empty());
+
+        let mut later = Vec::new();
+        let mut next = self.borrowed.end;
+
+        while next < end {
+            let mut reader = Self::new(self.ring.clone());
+            let count = reader.fetch(next, end - next).or_else(|| {
+                load(next, &mut reader);
+                reader.fetch_with_copies(next, end - next)
+            });
+
+            let Some(count @ 1..) = count else {
+                break;
+            };
+            later.push(reader);
+            next += count;
+        }
+
+        self.later = later.into();
+        next
+    }
+
+    /// Returns the reader that borrows the record at `offset`, if any does. That is this one,
+    /// unless [`extend_to`](Self::extend_to) has borrowed the record.
+    pub(crate) fn part_with(&self, offset: u64) -> &Self {
+        if offset < self.borrowed.end {
+            return self;
+        }
+
+        let index = self
+            .later
+            .partition_point(|part| part.borrowed.end <= offset);
+        self.later.get(index).unwrap_or(self)
+    }
+
+    /// Undoes [`extend_to`](Self::extend_to), which may run the destructors of copies.
+    pub(crate) fn release_later(&mut self) {
+        for mut part in mem::take(&mut self.later) {
+            part.release();
+        }
+    }
+
     /// Stops borrowing the records from `end` on.
     pub(crate) fn truncate(&mut self, end: u64) {
         self.borrowed.end = end.min(self.borrowed.end).max(self.borrowed.start);
+
+        for part in &mut self.later {
+            part.borrowed.end = end.clamp(part.borrowed.start, part.borrowed.end);
+        }
     }
 
     /// Replaces the reader's copies, which may run the destructors of the old ones.
@@ -231,6 +293,9 @@ impl Reader {
             let released = mem::take(&mut self.protected);
             self.drop_skipped(released, page.as_deref());
         }
+        if !self.later.is_empty() {
+            self.release_later();
+        }
         true
     }
 
@@ -254,6 +319,10 @@ impl Reader {
     /// On a ring with weights, stops borrowing the records below `offset`, and drops those that
     /// have left the log.
     pub(crate) fn release_below(&mut self, offset: u64) {
+        for part in &mut self.later {
+            part.release_below(offset);
+        }
+
         let Some(hazard) = &self.hazard else {
             return;
         };
@@ -296,11 +365,12 @@ impl Reader {
 
     /// Returns the timestamp of a borrowed record, if the topic has timestamps.
     pub(crate) fn timestamp(&self, offset: u64) -> Option<Timestamp> {
-        if !self.borrowed.contains(&offset) {
+        let part = self.part_with(offset);
+        if !part.borrowed.contains(&offset) {
             return None;
         }
 
-        self.page.as_ref()?.timestamps(offset).get(0)
+        part.page.as_ref()?.timestamps(offset).get(0)
     }
 }
 

@@ -47,6 +47,11 @@ impl<'a, T> Records<'a, T> {
         self.start..self.start + self.len
     }
 
+    #[inline]
+    pub(crate) fn contains(&self, offset: u64) -> bool {
+        offset.wrapping_sub(self.start) < self.len
+    }
+
     /// Returns the value and the timestamp of the record at `offset`, if it is borrowed.
     // If this is optimized before it is inlined, the result goes through the stack, which adds
     // about 7 instructions to each record of a batch.

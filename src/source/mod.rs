@@ -8,8 +8,10 @@
 //!   the group's [`Source`] gives the reader a copy, or says why it cannot.
 //!
 //! [`Supply`] presents the answers to the window during one acquire. The cursor's fast path needs
-//! none of this, and reads the ring directly.
+//! none of this, and reads the ring directly. A member's [`Batcher`] can also make the window wait
+//! for more records.
 
+mod batcher;
 mod copies;
 mod fetched;
 mod nesting;
@@ -18,6 +20,7 @@ mod stored;
 mod supply;
 mod upstream;
 
+pub(crate) use batcher::{BatchLimits, Batcher};
 pub(crate) use copies::{Copies, CopyRecords, FilterAhead};
 pub(crate) use fetched::Fetched;
 pub(crate) use nesting::limit_nesting;

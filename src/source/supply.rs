@@ -5,9 +5,12 @@
 
 use std::sync::Arc;
 
+use super::batcher::Batcher;
 use super::upstream::{Upstream, UpstreamState};
-use crate::delivery::acquire::Available;
+use crate::delivery::acquire::{Available, NewRecords};
+use crate::delivery::wake_on::WakeOn;
 use crate::ring::Reader;
+use crate::time::Timestamp;
 
 /// The key hashes of consecutive records.
 #[derive(Default)]
@@ -42,14 +45,13 @@ pub(crate) struct Supply<'a> {
     /// The lowest record that the member has just failed to read from storage. It tries no later
     /// one.
     pub(crate) unreadable: Option<u64>,
+    /// Present if the member receives batches by size or time.
+    pub(crate) batcher: Option<&'a mut Batcher>,
 }
 
-impl Available for Supply<'_> {
-    fn end(&self) -> u64 {
-        self.reader.end().min(self.upstream.limit())
-    }
-
-    fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
+impl Supply<'_> {
+    /// Does what [`Available::fetch`] does, within one page.
+    fn fetch_page(&mut self, offset: u64, max: u64) -> Option<u64> {
         // The ring of a remote topic would report a record that has not been fetched as lost.
         if self.upstream.is_unstored(offset) {
             return Some(0);
@@ -70,6 +72,44 @@ impl Available for Supply<'_> {
             return Some(0);
         }
         self.reader.fetch_with_copies(offset, max.min(end - offset))
+    }
+
+    /// Returns the length of a batch at `offset` that may span pages, or zero if the member has no
+    /// batcher. This replaces what the reader borrows.
+    fn batch_len(&mut self, offset: u64, max: u64) -> u64 {
+        let Some(batcher) = &mut self.batcher else {
+            return 0;
+        };
+        let UpstreamState::Processed(limit) = self.upstream.state(offset) else {
+            return 0;
+        };
+
+        batcher.published_end(offset..limit.min(offset + max), self.reader) - offset
+    }
+}
+
+impl Available for Supply<'_> {
+    fn end(&self) -> u64 {
+        self.reader.end().min(self.upstream.limit())
+    }
+
+    fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
+        let batch_len = self.batch_len(offset, max);
+
+        match self.fetch_page(offset, max)? {
+            0 => Some(0),
+            count => Some(count.max(batch_len)),
+        }
+    }
+
+    fn fills_batches(&self) -> bool {
+        self.batcher.is_some()
+    }
+
+    fn wait_for_more(&mut self, new: NewRecords, now: Timestamp) -> Option<WakeOn> {
+        let batcher = self.batcher.as_mut()?;
+
+        batcher.wait_for_more(new, self.upstream.limit(), self.reader, now)
     }
 
     fn truncate(&mut self, end: u64) {

@@ -8,6 +8,7 @@
 mod affinity;
 mod asynchronous;
 mod backpressure;
+mod batching;
 mod blocked_publishers;
 mod byte_limits;
 mod close;

@@ -138,7 +138,7 @@ fn call_that_hangs_holds_back_only_its_record_or_key() {
 
             let is_held_back = |value: &u64| order == Order::Key && value % 10 == 3;
             let (held_back, free): (Vec<_>, Vec<_>) = (4..RECORDS).partition(is_held_back);
-            assert_eq!(taken.try_recv()?, (true, free));
+            assert_eq!(taken.try_recv().unwrap(), (true, free));
             assert_eq!(handled, Vec::from_iter((0..=3).chain(held_back)));
             assert_eq!(group.lag()?, 0);
             Ok(())
@@ -167,7 +167,7 @@ fn handler_continues_after_the_records_that_another_member_has_taken() {
 #[test]
 fn later_stage_skips_a_dead_letter_that_an_advancing_handler_commits() {
     each_queue(|_, topic, group| {
-        let stage = topic.group("stage", GroupConfig::earliest().after(group))?;
+        let stage = topic.group("stage", GroupConfig::earliest().after([group.name()]))?;
         let mut stage = stage.consumer("m")?;
         let mut consumer = group.consumer("other")?;
 
@@ -183,7 +183,7 @@ fn later_stage_skips_a_dead_letter_that_an_advancing_handler_commits() {
 
         publish_all(topic);
         worker.poll();
-        assert_eq!(received.try_recv()?, [0]);
+        assert_eq!(received.try_recv().unwrap(), [0]);
         Ok(())
     });
 }
@@ -191,7 +191,7 @@ fn later_stage_skips_a_dead_letter_that_an_advancing_handler_commits() {
 #[test]
 fn pause_or_seek_during_a_call_ends_the_reading_ahead() {
     let actions: [fn(&Group<u64>); 2] = [Group::pause, |group| {
-        group.seek(StartAt::Latest).unwrap();
+        group.seek(0, StartAt::Latest).unwrap();
     }];
 
     for action in actions {

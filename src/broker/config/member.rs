@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::checks::{validate_capacity, validate_name};
 use crate::executor::Executor;
 use crate::group::GroupState;
+use crate::source::BatchLimits;
 use crate::types::error::Error;
+use crate::types::policy::Order;
 use crate::wait::WaitStrategy;
 
 /// The settings of one member of a group. A name converts into the default settings.
@@ -35,6 +38,7 @@ pub struct MemberConfig {
     pub(in crate::broker) executor: Option<Arc<dyn Executor>>,
     pub(in crate::broker) strategy: Option<WaitStrategy>,
     pub(in crate::broker) prefetch: Option<usize>,
+    pub(in crate::broker) batch: Option<BatchLimits>,
 }
 
 impl MemberConfig {
@@ -46,6 +50,7 @@ impl MemberConfig {
             executor: None,
             strategy: None,
             prefetch: None,
+            batch: None,
         }
     }
 
@@ -110,6 +115,116 @@ impl MemberConfig {
             prefetch: Some(prefetch),
             ..self
         }
+    }
+
+    /// Delivers batches of `size` records, or the records that have arrived after `max_wait`,
+    /// whichever comes first.
+    ///
+    /// This applies to [`subscribe_batch`](crate::Group::subscribe_batch), to all receives of a
+    /// [`Consumer`](crate::Consumer), and to [`Select`](crate::select::Select). It is similar to
+    /// Kafka's `fetch.min.bytes` with `fetch.max.wait.ms`.
+    ///
+    /// Each partition has its own batches, which can span [pages](crate::Consumer::recv). The wait
+    /// begins when the member first finds a record of the batch, and follows the broker's clock.
+    /// The records stay in the topic meanwhile, so they use its capacity but not their lease.
+    /// `try_recv` and `recv_timeout` do not return them early. A receive with a `max` below `size`
+    /// waits only for that many.
+    ///
+    /// A shorter batch is delivered without waiting in these cases:
+    ///
+    /// - A close, a drain or an `unsubscribe` waits for its records, or the consumer's
+    ///   [token](crate::Consumer::with_cancellation) is cancelled.
+    /// - Its records have failed or were released.
+    /// - Other batches leave no room for more under the group's
+    ///   [`max_in_flight`](crate::GroupConfig::max_in_flight).
+    /// - Its records use half of the topic's [byte limit](crate::TopicConfig::max_bytes). A record
+    ///   that is heavier than the other half can have to wait for the batch.
+    ///
+    /// A batch is consecutive, so it also ends before a record that the group skips.
+    ///
+    /// # Errors
+    ///
+    /// Adding the member fails with [`Error::InvalidConfig`] if its batches could not fill:
+    ///
+    /// - `size` is 0, or exceeds the group's `max_in_flight`, the limit of its
+    ///   [overflow policy](crate::Overflow), or the capacity of a topic that is not durable.
+    /// - `max_wait` is not shorter than the topic's [`max_age`](crate::TopicConfig::max_age).
+    /// - The group filters, conflates or is in key order, or the topic is remote.
+    /// - The member has a [`prefetch`](Self::prefetch), or a handler for single records.
+    ///
+    /// `Consumer::run` and streams end at once with that error.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::config::MemberConfig;
+    /// use ringlog::{Broker, GroupConfig, TopicConfig};
+    /// use std::time::Duration;
+    ///
+    /// let broker = Broker::new();
+    /// let lines = broker.create_topic("lines", TopicConfig::<String>::new())?;
+    /// let writers = lines.group("writers", GroupConfig::earliest())?;
+    /// let (sender, sizes) = std::sync::mpsc::channel();
+    ///
+    /// let member = MemberConfig::new("writer").batch(500, Duration::from_secs(60));
+    /// writers.subscribe_batch(member, move |batch| Ok(sender.send(batch.len())?))?;
+    ///
+    /// for number in 0..1200 {
+    ///     lines.publish(format!("line {number}"))?;
+    /// }
+    /// broker.close();
+    /// assert_eq!(sizes.iter().collect::<Vec<_>>(), [500, 500, 200]);
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[doc(alias("linger", "chunks_timeout"))]
+    pub fn batch(self, size: usize, max_wait: Duration) -> Self {
+        let size = size as u64;
+
+        Self {
+            batch: Some(BatchLimits { size, max_wait }),
+            ..self
+        }
+    }
+
+    /// Checks that the member's batches can fill in `group`.
+    pub(in crate::broker) fn validate_batch(&self, group: &GroupState) -> Result<(), Error> {
+        let Some(BatchLimits { size, max_wait }) = self.batch else {
+            return Ok(());
+        };
+        let window = &group.settings.window;
+        let log = group.log(0);
+
+        let require = |is_valid, reason: &str| Error::require(is_valid, "batch", reason);
+        require(size > 0, "the size must be at least 1")?;
+        require(self.prefetch.is_none(), "the size replaces `prefetch`")?;
+        require(!log.is_remote(), "a remote topic does not support it")?;
+
+        let reason = "each record that the group filters or conflates would end a batch";
+        require(!window.has_filter, reason)?;
+
+        let reason = "in key order, each repeated key would end a batch";
+        require(window.order != Order::Key, reason)?;
+
+        let reason = "records would exceed the topic's `max_age` during the wait";
+        require(group.topic.max_age.is_none_or(|age| max_wait < age), reason)?;
+
+        let require_within = |limit: u64, name: &str| {
+            let reason = format!("the size of {size} exceeds {name}, which is {limit}");
+            require(size <= limit, &reason)
+        };
+        require_within(window.max_in_flight, "the group's `max_in_flight`")?;
+
+        if let Some(overflow) = window.overflow {
+            require_within(overflow.capacity() as u64, "the group's overflow limit")?;
+            validate_capacity(Some(overflow), size as usize, log.config())?;
+        }
+
+        // The records of a durable topic can wait on disk.
+        if !group.topic.is_durable() {
+            require_within(log.config().capacity as u64, "the topic's capacity")?;
+        }
+
+        Ok(())
     }
 
     pub(in crate::broker) fn validate(&self) -> Result<(), Error> {

@@ -1,0 +1,121 @@
+//! Batches by size or time.
+//!
+//! A member with a [`Batcher`] leaves new records in the log until their batch is *due*. It holds
+//! nothing meanwhile, so no lease runs, and a seek, a pause, a rebalance or a stop needs no special
+//! treatment. A batch is due when one of these is true:
+//!
+//! - It has its full size, or as many records as the window could deliver.
+//! - `max_wait` has passed since the member first saw one of its records.
+//! - Its records use half of the topic's byte limit, so that publishers may soon have to wait.
+//!
+//! The window does not ask the batcher about redeliveries, or about records that a drain or a close
+//! has flushed. It decides under the cursor's lock, so another member cannot shorten a batch
+//! between the decision and the delivery.
+//!
+//! The window's fetch borrows only the first page of a batch, because the others may have to be
+//! read from storage. The member borrows those after unlocking.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::delivery::acquire::NewRecords;
+use crate::delivery::wake_on::WakeOn;
+use crate::ring::Reader;
+use crate::time::Timestamp;
+
+/// The setting of `MemberConfig::batch`.
+#[derive(Clone, Copy)]
+pub(crate) struct BatchLimits {
+    pub(crate) size: u64,
+    pub(crate) max_wait: Duration,
+}
+
+/// Decides when one member's next batch in one partition is due.
+pub(crate) struct Batcher {
+    limits: BatchLimits,
+    /// The topic's byte limit.
+    max_bytes: Option<u64>,
+    /// The number of records that fill a batch in the current acquire.
+    size: u64,
+    /// The end of the published records that the member has seen.
+    seen_end: u64,
+    /// When the records below `seen_end` are due.
+    deadline: Timestamp,
+}
+
+impl Batcher {
+    pub(crate) fn new(limits: BatchLimits, max_bytes: Option<u64>) -> Self {
+        Self {
+            limits,
+            max_bytes,
+            size: limits.size,
+            seen_end: 0,
+            deadline: Timestamp::MAX,
+        }
+    }
+
+    /// Prepares for an acquire of up to `max` records. A `max` of zero checks for a whole batch.
+    pub(crate) fn begin_acquire(&mut self, max: u64) {
+        debug_assert!(max <= self.limits.size);
+
+        self.size = if max == 0 { self.limits.size } else { max };
+    }
+
+    /// Returns what to wait for, or `None` if the batch of `new` records is due. The group may not
+    /// have the records from `upstream_limit` on yet.
+    pub(super) fn wait_for_more(
+        &mut self,
+        new: NewRecords,
+        upstream_limit: u64,
+        reader: &mut Reader,
+        now: Timestamp,
+    ) -> Option<WakeOn> {
+        // The wait starts again only when all records that it was for are gone. Otherwise records
+        // that expire, or go to other members, could postpone the later ones forever.
+        if new.first >= self.seen_end {
+            self.deadline = now.saturating_add(self.limits.max_wait);
+        }
+
+        let full_end = new.first + self.size.min(new.max_len);
+        let limit = full_end.min(new.offered_end).min(upstream_limit);
+        let end = self.published_end(new.first..limit.max(new.first), reader);
+
+        if end == new.first {
+            return Some(WakeOn::record(end));
+        }
+
+        let is_heavy = |max_bytes| reader.ring().weight_from(new.first) >= max_bytes / 2;
+        if end == full_end || now >= self.deadline || self.max_bytes.is_some_and(is_heavy) {
+            return None;
+        }
+
+        Some(WakeOn {
+            at: self.deadline,
+            ..WakeOn::record(end)
+        })
+    }
+
+    /// Returns the first of `offsets` that is not published yet, or their end. This replaces what
+    /// `reader` borrows.
+    ///
+    /// The end of the ring would also count the claimed slots that are still being written. Each
+    /// slot is checked once, so a batch costs the same however often the member is woken.
+    pub(super) fn published_end(&mut self, offsets: Range<u64>, reader: &mut Reader) -> u64 {
+        let mut next = self.seen_end.max(offsets.start);
+
+        while next < offsets.end {
+            next = match reader.fetch(next, offsets.end - next) {
+                Some(0) => break,
+                Some(count) => next + count,
+                // The records that have left the ring are stored, copied or lost.
+                None => reader
+                    .ring()
+                    .start(reader.end())
+                    .clamp(next + 1, offsets.end),
+            };
+        }
+
+        self.seen_end = next;
+        next.min(offsets.end)
+    }
+}
