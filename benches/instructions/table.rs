@@ -69,7 +69,7 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("key order, default handler", 600.0, |broker| {
         receive::default_handler(broker, Key)
     }),
-    Scenario::growth("growth, sleeping workers", growth::sleeping_workers).known_miss(406.0),
+    Scenario::growth("growth, sleeping workers", growth::sleeping_workers),
     Scenario::growth("growth, leased keys", growth::leased_keys),
     Scenario::growth("growth, idle partitions", growth::idle_partitions),
 ];
@@ -87,6 +87,6 @@ const ASYNC_BUILD: &[Scenario] = &[
     Scenario::growth("growth, publishers, 1 slot freed", |broker, tasks| {
         asynchronous::blocked_publishers(broker, tasks, 1)
     }),
-    Scenario::growth("growth, idle async members", asynchronous::idle_members).known_miss(430.0),
+    Scenario::growth("growth, idle async members", asynchronous::idle_members),
     Scenario::growth("growth, running calls", asynchronous::running_calls),
 ];

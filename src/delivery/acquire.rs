@@ -312,6 +312,16 @@ impl Progress {
         }
     }
 
+    /// Returns the event for which to wake a member that has slept since the group last had no
+    /// records, and has not been woken for those that have arrived since.
+    pub(crate) fn wait_of_sleepers(&self) -> WakeOn {
+        WakeOn {
+            // Such a member has not asked to be woken by the ack that frees a key.
+            immediately: self.window.has_blocked_records(),
+            ..WakeOn::record(self.window.next())
+        }
+    }
+
     /// Puts the chosen records in flight.
     fn deliver(
         &mut self,

@@ -54,6 +54,16 @@ impl WakeOn {
         }
     }
 
+    /// Returns `true` if an event needs an entry in a wait list.
+    pub(crate) fn needs_wait_list(&self) -> bool {
+        self.record.is_some() || self.publish.is_some() || self.upstream_stop
+    }
+
+    /// Returns `true` if `record` is the only event that needs an entry, and none has happened.
+    pub(crate) fn needs_only_record(&self) -> bool {
+        self.record.is_some() && self.publish.is_none() && !self.upstream_stop && !self.immediately
+    }
+
     /// Makes the events of `other` end the wait too.
     pub(crate) fn merge(&mut self, other: Self) {
         // Offsets become available in order, so the lower of two is the earlier event.

@@ -12,6 +12,8 @@
 //!    waits for a retry therefore stays active.
 //! 2. A change of the worker's assignment makes all partitions active, because that wake-up names
 //!    no partition.
+//! 3. A partition stays active while the worker waits for it with other workers, because its next
+//!    record may wake one of those instead.
 
 use std::collections::BTreeSet;
 
@@ -62,24 +64,32 @@ impl ActivePartitions {
             return;
         }
 
-        let must_recheck = reader.register();
+        let must_recheck = reader.register(false);
         if !must_recheck {
             self.0.remove(&index);
         }
     }
 
+    /// Keeps the active partitions from becoming idle while the worker spins before it sleeps.
+    pub(super) fn restart_counts(&self, readers: &mut [PartitionReader]) {
+        for &index in &self.0 {
+            let reader = &mut readers[index];
+            reader.empty_acquires = reader.empty_acquires.min(1);
+        }
+    }
+
     /// Registers each active reader after an empty fetch, and makes those idle that can be. Returns
     /// `true` if the worker must fetch again before it sleeps.
-    pub(super) fn register(&mut self, readers: &mut [PartitionReader]) -> bool {
+    pub(super) fn register(&mut self, readers: &mut [PartitionReader], may_share: bool) -> bool {
         let mut must_recheck = false;
 
         self.0.retain(|&index| {
             let reader = &mut readers[index];
-            let may_have_missed_event = reader.register();
+            let may_have_missed_event = reader.register(may_share);
             must_recheck |= may_have_missed_event;
 
-            // Invariant 1.
-            may_have_missed_event || reader.empty_acquires == 0
+            // Invariants 1 and 3.
+            may_have_missed_event || reader.empty_acquires == 0 || reader.is_waiting_with_others()
         });
 
         must_recheck

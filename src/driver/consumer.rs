@@ -310,7 +310,10 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         };
 
         let block = || wait.block_on_steps(&mut self.parker, step);
-        match group.membership.while_blocked(&worker, block) {
+        let waited = group.membership.while_blocked(&worker, block);
+        self.fetcher.stop_waiting();
+
+        match waited {
             Ok(result) => result,
             Err(Interrupted::TimedOut) => Err(RecvError::TimedOut),
             Err(Interrupted::Cancelled) => {
@@ -333,6 +336,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         }
 
         let fetched = self.fetcher.finish_fetch(fetch);
+        self.fetcher.stop_waiting();
+
         fetched.map_err(|_| RecvError::Cancelled)
     }
 
@@ -504,7 +509,11 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         }
 
         let fetch = |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch(max, Some(waker));
-        let index = std::future::poll_fn(|cx| self.poll_fetch(cx.waker(), fetch)).await?;
+
+        let index = {
+            let wait = AsyncWait(self);
+            std::future::poll_fn(|cx| wait.0.poll_fetch(cx.waker(), fetch)).await?
+        };
 
         Ok(Batch::new(&mut self.fetcher.partitions[index]))
     }
@@ -527,6 +536,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         is_busy: &[bool],
     ) -> Poll<Result<Batch<'_, T>, RecvError>> {
         if self.is_cancelled() {
+            self.fetcher.stop_waiting();
             return Poll::Ready(Err(RecvError::Cancelled));
         }
 
@@ -610,6 +620,18 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         self.token
             .as_ref()
             .is_some_and(CancellationToken::is_cancelled)
+    }
+}
+
+/// Ends a consumer's wait when it is dropped, so that a cancelled receive passes its wake-up on.
+#[cfg(feature = "async")]
+struct AsyncWait<'a, T>(&'a mut Consumer<T>);
+
+#[cfg(feature = "async")]
+impl<T> Drop for AsyncWait<'_, T> {
+    #[inline]
+    fn drop(&mut self) {
+        self.0.fetcher.stop_waiting();
     }
 }
 

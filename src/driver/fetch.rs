@@ -51,6 +51,8 @@ pub(crate) struct Fetcher {
     levels: FairQueue,
     /// Present if the worker has a ready set, unless the topic has priorities.
     active: Option<Box<ActivePartitions>>,
+    /// Whether a new record may wake another worker instead of this one.
+    is_waiting_with_others: bool,
     /// Whether the worker is finished once its partitions are.
     is_final: bool,
     /// Whether each fetch must renew the worker's poll deadline.
@@ -89,6 +91,7 @@ impl Fetcher {
             next: 0,
             levels,
             active: skips_idle_partitions.then(Box::default),
+            is_waiting_with_others: false,
             is_final: false,
             has_poll_deadline: false,
             notes_fetches: false,
@@ -129,13 +132,14 @@ impl Fetcher {
     }
 
     /// Acquires up to `max` records from one partition, and returns its index in `partitions`. If
-    /// there are none, `waker` will be woken when there may be.
+    /// there are none, `waker` will be woken when there may be, unless another worker is woken for
+    /// them. A caller that then gives up should call [`stop_waiting`](Self::stop_waiting).
     // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
     pub(super) fn fetch(&mut self, max: u64, waker: Option<&Waker>) -> Result<usize, NoRecords> {
         match waker {
             None => self.try_fetch(max),
-            Some(waker) => self.fetch_or_register(waker, |this| this.try_fetch(max)),
+            Some(waker) => self.fetch_or_register(max, waker, |this| this.try_fetch(max)),
         }
     }
 
@@ -212,7 +216,7 @@ impl Fetcher {
             return self.fetch(max, Some(waker));
         }
 
-        self.fetch_or_register(waker, |this| this.fetch_in_turn(max, is_busy))
+        self.fetch_or_register(max, waker, |this| this.fetch_in_turn(max, is_busy))
     }
 
     /// Returns `true` if the last batch suggests that a publisher is writing just ahead of this
@@ -250,6 +254,26 @@ impl Fetcher {
 
     /// Acquires from the next partition that has records and is not set in `is_busy`.
     fn fetch_in_turn(&mut self, max: u64, is_busy: &[bool]) -> Result<usize, NoRecords> {
+        let result = self.try_partitions(max, is_busy);
+
+        // The other workers must not depend on this one while it is busy with its records.
+        if self.is_waiting_with_others && !matches!(result, Err(NoRecords::Empty(_))) {
+            self.stop_waiting();
+        }
+        result
+    }
+
+    /// Makes sure that no record wakes this worker instead of another, and passes on a wake-up that
+    /// it has received.
+    pub(super) fn stop_waiting(&mut self) {
+        if mem::take(&mut self.is_waiting_with_others) {
+            for reader in &mut self.partitions {
+                reader.stop_waiting();
+            }
+        }
+    }
+
+    fn try_partitions(&mut self, max: u64, is_busy: &[bool]) -> Result<usize, NoRecords> {
         if self.worker.has_changed() {
             self.update_assignment();
         } else if self.notes_fetches {
@@ -284,12 +308,19 @@ impl Fetcher {
         active.activate_ready(ready, &mut self.partitions);
 
         let count = active.len();
-        self.fetch_first(max, is_busy, count, |this| {
+        let result = self.fetch_first(max, is_busy, count, |this| {
             let active = this.active.as_ref().expect("checked above");
             let index = active.next_from(this.next);
             this.next = index + 1;
             index
-        })
+        });
+
+        // A record in an idle partition would wake this worker and also one of the others.
+        if result.is_err() && self.may_wait_with_others(max) {
+            let active = self.active.as_ref().expect("checked above");
+            active.restart_counts(&mut self.partitions);
+        }
+        result
     }
 
     #[cold]
@@ -416,13 +447,17 @@ impl Fetcher {
 
     #[cold]
     fn close(&mut self) -> NoRecords {
+        self.stop_waiting();
+
         self.keeps_receipts |= self.may_collect && !self.group.deleted.is_cancelled();
         NoRecords::Closed
     }
 
-    /// Calls `fetch`, and arranges for `waker` to be woken if that finds no records.
+    /// Calls `fetch`, which acquires up to `max` records, and arranges for `waker` to be woken if
+    /// that finds none.
     fn fetch_or_register(
         &mut self,
+        max: u64,
         waker: &Waker,
         fetch: impl Fn(&mut Self) -> Result<usize, NoRecords>,
     ) -> Result<usize, NoRecords> {
@@ -439,7 +474,7 @@ impl Fetcher {
             return result;
         };
 
-        let must_recheck = self.register();
+        let must_recheck = self.register(max);
 
         // An upstream group may have lost its last member before the registration.
         if self.may_collect {
@@ -469,16 +504,25 @@ impl Fetcher {
 
     /// Arranges for the worker to be woken by what its partitions are waiting for. Returns `true`
     /// if it must fetch again before it relies on that.
-    fn register(&mut self) -> bool {
+    fn register(&mut self, max: u64) -> bool {
+        let may_share = self.may_wait_with_others(max);
+        self.is_waiting_with_others |= may_share;
+
         if let Some(active) = &mut self.active {
-            return active.register(&mut self.partitions);
+            return active.register(&mut self.partitions, may_share);
         }
 
         let mut must_recheck = false;
         for reader in &mut self.partitions {
-            must_recheck |= reader.register();
+            must_recheck |= reader.register(may_share);
         }
         must_recheck
+    }
+
+    /// Returns `true` if the group has other members, and this one would take the next record as
+    /// soon as it is woken. One that only checks for records or fills a batch would not.
+    fn may_wait_with_others(&self, max: u64) -> bool {
+        self.group.membership.should_wake_one() && max > 0 && self.batch_limits.is_none()
     }
 
     /// Returns an error if the worker's last fetch, which failed with `end`, has left records in

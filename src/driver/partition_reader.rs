@@ -194,11 +194,20 @@ impl PartitionReader {
         self.backlog_end.is_some()
     }
 
-    /// Arranges for the worker to be woken by what the last acquire is waiting for. Returns `true`
-    /// if the worker must acquire again before it relies on that.
-    pub(super) fn register(&mut self) -> bool {
+    /// Calls [`Wakeups::register`] for what the last acquire is waiting for.
+    pub(super) fn register(&mut self, may_share: bool) -> bool {
         self.wakeups
-            .register(&self.wake_on, &self.group, self.partition)
+            .register(&self.wake_on, may_share, &self.group, self.partition)
+    }
+
+    /// Returns `true` if a new record may wake another worker instead of this one.
+    pub(super) fn is_waiting_with_others(&self) -> bool {
+        self.wakeups.is_waiting_with_others()
+    }
+
+    /// Calls [`Wakeups::stop_waiting`].
+    pub(super) fn stop_waiting(&mut self) {
+        self.wakeups.stop_waiting(&self.group, self.partition);
     }
 
     /// Returns the result of an empty acquire, and remembers what will end the wait.
@@ -677,6 +686,8 @@ impl PartitionReader {
 
 impl Drop for PartitionReader {
     fn drop(&mut self) {
+        self.stop_waiting();
+
         let effects = self.cursor.leave(&mut self.member);
         self.group.apply(self.partition, effects);
         self.release();

@@ -8,7 +8,7 @@
 //!
 //! A call is polled at once, while its record is still borrowed, in memory that the next call uses
 //! again. It gets a receipt only if it waits, fails or cannot be acknowledged on the fast path.
-//! Only the calls that start while that one waits are allocated.
+//! Only the calls that start while another one waits are allocated.
 //!
 //! While calls succeed in their first poll, the loop acquires more and more records at once. The
 //! first call that gets a receipt releases the rest of its batch, so no record is ever held behind
@@ -133,12 +133,14 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
             };
             let _call = deadlock::CallScope::between_calls();
 
-            calls.poll_direct(cx);
+            if calls.others.is_empty() {
+                calls.poll_direct(cx);
+            }
 
             loop {
                 // This also polls a call that the previous iteration has added. Each remaining
                 // call will wake the task.
-                calls.poll_others(cx);
+                calls.poll_overlapping(cx);
 
                 match end {
                     Some(end) if calls.is_empty() => return Poll::Ready(end),
@@ -161,15 +163,15 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
 
 /// The calls of a handler that are running.
 struct Calls<Fut> {
-    /// Makes each call that starts while it is idle. It is polled with the task's own waker.
+    /// Makes each call that starts while no other is running. It is polled with the task's own waker.
     direct: CallSlot<Fut>,
-    /// The calls that have started while `direct` was waiting.
+    /// The calls that have started while another one was waiting.
     others: FuturesUnordered<CallSlot<Fut>>,
     /// The most calls that run at once.
     concurrency: usize,
     /// For each partition, whether its next record must wait for a running call.
     is_busy: Vec<bool>,
-    /// The most records to acquire next. It is 1 while `direct` is waiting.
+    /// The most records to acquire next. It is 1 while any call is waiting.
     prefetch: u32,
     /// The consumer's token, which is also checked between the records of a batch.
     token: Option<CancellationToken>,
@@ -219,10 +221,10 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
     ) {
         debug_assert!(!self.is_full() && !self.is_busy[batch.partition() as usize]);
 
-        if self.direct.is_waiting() {
-            self.add_other(batch, handler);
-        } else {
+        if self.is_empty() {
             self.call_directly(batch, handler, cx);
+        } else {
+            self.add_other(batch, handler);
         }
     }
 
@@ -311,8 +313,16 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
         }
     }
 
-    /// Polls the other calls that have been woken, and settles the records of those that finish.
-    fn poll_others(&mut self, cx: &mut Context<'_>) {
+    /// If calls overlap, polls those that may have been woken, and settles the records of those
+    /// that finish.
+    fn poll_overlapping(&mut self, cx: &mut Context<'_>) {
+        if self.others.is_empty() {
+            return;
+        }
+
+        // The direct call is the oldest, and the later ones must not keep overtaking it.
+        self.poll_direct(cx);
+
         while !self.others.is_empty() {
             let Poll::Ready(Some((receipt, end))) = self.others.poll_next_unpin(cx) else {
                 return;

@@ -13,77 +13,187 @@
 //! | An upstream group stops | The same | That fence |
 //!
 //! A time needs no entry, because the caller's sleep ends then.
+//!
+//! Workers that wait only for the group's next record can share their entries, so that the record
+//! wakes one of them; see [`IdleMembers`]. The protocol is the same for a shared entry.
 
 use std::sync::Arc;
 use std::task::Waker;
 
+use crate::delivery::progress::Progress;
 use crate::delivery::wake_on::WakeOn;
 use crate::executor::{Scheduler, Waiter};
-use crate::group::GroupState;
+use crate::group::{GroupState, IdleMembers};
 use crate::log::Log;
-use crate::wait::Registration;
+use crate::wait::{ExclusiveWaiter, Registration, WaitList};
 
 /// An offset that no upstream group ever commits.
 const NEVER: u64 = u64::MAX;
 
-/// One worker's entries in the wait lists of one partition.
-pub(super) struct Wakeups {
+/// One worker's entries in the wait lists of one partition. It has only one kind at a time, because
+/// a publisher also has to pass over entries that are not armed.
+pub(super) enum Wakeups {
+    Own(OwnEntries),
+    Shared(Box<SharedEntries>),
+}
+
+impl Wakeups {
+    pub(super) fn new(log: &Log, waker: Waker, scheduler: Option<&Arc<Scheduler>>) -> Self {
+        Self::Own(OwnEntries {
+            publish: Waiter::new(log.record_waiters(), waker, scheduler),
+            upstream: None,
+        })
+    }
+
+    /// Arranges for the worker to be woken by the events in `wake_on`. If `may_share` is set, a
+    /// new record may wake another worker instead, and this one must call
+    /// [`stop_waiting`](Self::stop_waiting) when it no longer waits.
+    ///
+    /// Returns `true` if an event may have begun too early to notice that, so that the worker must
+    /// acquire again.
+    pub(super) fn register(
+        &mut self,
+        wake_on: &WakeOn,
+        may_share: bool,
+        group: &GroupState,
+        partition: u32,
+    ) -> bool {
+        let can_share = may_share && wake_on.needs_only_record();
+        if can_share {
+            self.begin_sharing(group, partition);
+        }
+
+        match self {
+            Self::Own(own) => arm_and_check(own, wake_on, group, partition),
+            Self::Shared(shared) if can_share => shared.wait(wake_on, group, partition),
+            Self::Shared(_) => self.register_alone(wake_on, group, partition),
+        }
+    }
+
+    /// Replaces the worker's own entries, unless it has none or the watchdog cannot start.
+    fn begin_sharing(&mut self, group: &GroupState, partition: u32) {
+        let Self::Own(own) = self else { return };
+        let Ok(members) = group.idle_members(partition) else {
+            return;
+        };
+
+        let waiter = members.list.register(own.publish.waker().clone());
+        *self = Self::Shared(Box::new(SharedEntries { members, waiter }));
+    }
+
+    /// Does what [`register`](Self::register) does, for a worker that can no longer share entries.
+    #[cold]
+    fn register_alone(&mut self, wake_on: &WakeOn, group: &GroupState, partition: u32) -> bool {
+        self.stop_waiting(group, partition);
+
+        // A wait for the window is common under load, and needs no entry of either kind.
+        if !wake_on.needs_wait_list() {
+            return wake_on.immediately;
+        }
+
+        if let Self::Shared(shared) = self {
+            *self = Self::new(group.log(partition), shared.waiter.waker().clone(), None);
+        }
+        self.register(wake_on, false, group, partition)
+    }
+
+    /// Returns `true` if a new record may wake another worker instead of this one.
+    pub(super) fn is_waiting_with_others(&self) -> bool {
+        matches!(self, Self::Shared(shared) if shared.waiter.is_waiting())
+    }
+
+    /// Ends a wait with other workers, and wakes one of those if there are records for it.
+    pub(super) fn stop_waiting(&mut self, group: &GroupState, partition: u32) {
+        let Self::Shared(shared) = self else { return };
+        let SharedEntries { members, waiter } = &mut **shared;
+
+        waiter.leave(|| {
+            let wake_on = group.cursor(partition).inspect(Progress::wait_of_sleepers);
+
+            arm_and_check(&mut &**members, &wake_on, group, partition)
+        });
+    }
+}
+
+/// An entry in each of the two wait lists of a partition.
+trait Entries {
+    fn arm_publish(&mut self);
+
+    /// Arms the entry in `waiters`, and executes a fence.
+    fn arm_upstream(&mut self, waiters: &Arc<WaitList>);
+}
+
+pub(super) struct OwnEntries {
     publish: Waiter,
     /// Allocated on first use, because most groups have nothing upstream.
     upstream: Option<Box<Option<Registration>>>,
 }
 
-impl Wakeups {
-    pub(super) fn new(log: &Log, waker: Waker, scheduler: Option<&Arc<Scheduler>>) -> Self {
-        Self {
-            publish: Waiter::new(log.record_waiters(), waker, scheduler),
-            upstream: None,
-        }
+impl Entries for OwnEntries {
+    fn arm_publish(&mut self) {
+        self.publish.arm();
     }
 
-    /// Arranges for the worker to be woken by the events in `wake_on`.
-    ///
-    /// Returns `true` if one of them may have begun too early to notice that, so that the worker
-    /// must acquire again.
-    pub(super) fn register(
-        &mut self,
-        wake_on: &WakeOn,
-        group: &GroupState,
-        partition: u32,
-    ) -> bool {
-        let mut must_recheck = wake_on.immediately;
-        let mut unpublished = wake_on.record;
-
-        // The high watermark is upstream too, so this includes every durable and remote topic.
-        let needs_upstream = wake_on.record.is_some() || wake_on.upstream_stop;
-        if needs_upstream && !group.upstream(partition).is_empty() {
-            let offset = wake_on.record.unwrap_or(NEVER);
-
-            let is_held_back = self.register_upstream(offset, group, partition);
-            if is_held_back {
-                // The record is published before it is committed, so its publish would wake the
-                // worker for nothing.
-                unpublished = None;
-                must_recheck |= group.has_abandoned_upstream(partition);
-            }
-        }
-
-        // Any publish wakes the entry, so the offset matters only for the check.
-        if let Some(offset) = unpublished.or(wake_on.publish) {
-            self.publish.arm();
-            must_recheck |= group.log(partition).ring().synchronize(offset);
-        }
-
-        must_recheck
-    }
-
-    /// Arms the entry for the upstream limit. Returns `true` if that limit is not above `offset`.
     #[cold]
-    fn register_upstream(&mut self, offset: u64, group: &GroupState, partition: u32) -> bool {
-        let upstream = group.upstream(partition);
-        let waiters = upstream.waiters(group.log(partition));
-
+    fn arm_upstream(&mut self, waiters: &Arc<WaitList>) {
         waiters.arm_and_fence(self.upstream.get_or_insert_default(), self.publish.waker());
-        upstream.holds_back(offset)
     }
+}
+
+pub(super) struct SharedEntries {
+    members: Arc<IdleMembers>,
+    waiter: ExclusiveWaiter,
+}
+
+impl SharedEntries {
+    fn wait(&mut self, wake_on: &WakeOn, group: &GroupState, partition: u32) -> bool {
+        let renew = || arm_and_check(&mut &*self.members, wake_on, group, partition);
+
+        self.waiter.wait(renew)
+    }
+}
+
+impl Entries for &IdleMembers {
+    fn arm_publish(&mut self) {
+        IdleMembers::arm_publish(self);
+    }
+
+    fn arm_upstream(&mut self, _: &Arc<WaitList>) {
+        IdleMembers::arm_upstream(self);
+    }
+}
+
+/// Arms the entries that `wake_on` needs. Returns `true` if one of its events may have begun.
+fn arm_and_check(
+    entries: &mut impl Entries,
+    wake_on: &WakeOn,
+    group: &GroupState,
+    partition: u32,
+) -> bool {
+    let log = group.log(partition);
+    let upstream = group.upstream(partition);
+
+    let mut must_recheck = wake_on.immediately;
+    let mut unpublished = wake_on.record;
+
+    // The high watermark is upstream too, so this includes every durable and remote topic.
+    let needs_upstream = wake_on.record.is_some() || wake_on.upstream_stop;
+    if needs_upstream && !upstream.is_empty() {
+        entries.arm_upstream(upstream.waiters(log));
+
+        if upstream.holds_back(wake_on.record.unwrap_or(NEVER)) {
+            // The record is published before it is committed, so its publish would wake the worker
+            // for nothing.
+            unpublished = None;
+            must_recheck |= group.has_abandoned_upstream(partition);
+        }
+    }
+
+    // Any publish wakes the entry, so the offset matters only for the check.
+    if let Some(offset) = unpublished.or(wake_on.publish) {
+        entries.arm_publish();
+        must_recheck |= log.ring().synchronize(offset);
+    }
+
+    must_recheck
 }

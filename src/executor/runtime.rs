@@ -13,7 +13,7 @@ use crate::sync::yield_now;
 use crate::time::Clock;
 use crate::trace::TIMER_THREAD;
 use crate::types::error::Error;
-use crate::wait::{CancellationToken, Sleep, Wait, WaitQueue, WaitStrategy};
+use crate::wait::{CancellationToken, ExclusiveList, Sleep, Wait, WaitQueue, WaitStrategy};
 
 const WATCHDOG_THREAD: &str = "ringlog-watch";
 
@@ -88,6 +88,12 @@ impl Runtime {
     pub(crate) fn watch(&self, queue: &Arc<WaitQueue>) -> Result<(), Error> {
         self.watchdog
             .watch(queue, |job| self.spawn(WATCHDOG_THREAD, job))
+    }
+
+    /// Creates a list that the watchdog watches.
+    pub(crate) fn new_exclusive_list(&self) -> Result<Arc<ExclusiveList>, Error> {
+        self.watchdog
+            .new_exclusive_list(|job| self.spawn(WATCHDOG_THREAD, job))
     }
 
     /// Replaces `alarm` with one that wakes `waker` at the end of `sleep`. This is how a waiter

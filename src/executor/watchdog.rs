@@ -1,12 +1,12 @@
-//! A task that keeps a suspended publisher from holding up those that wait behind it.
+//! A task that keeps a suspended waiter from holding up others.
 //!
 //! A future that has been woken may never be polled again, and nothing reports that. The watchdog
-//! therefore inspects each [`WaitQueue`] that has followers, which is step 5 of the queue's
-//! protocol. It starts when it is first needed, and sleeps while no leader is overdue.
+//! therefore inspects each [`WaitQueue`] that has followers, and each [`ExclusiveList`]. It starts
+//! when it is first needed, and sleeps while no waiter is overdue.
 //!
 //! Its interval is [`Sleep::RECHECK_INTERVAL`] of real time, because a manual clock may never
-//! advance. The timer cannot do this work: a commit has to start the interval, and setting an alarm
-//! takes a lock.
+//! advance. The timer cannot do this work: a commit or a publish has to start the interval, and
+//! setting an alarm takes a lock.
 
 use std::mem;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::task::{Job, Step};
 use crate::sync::Mutex;
 use crate::time::Clock;
 use crate::types::error::Error;
-use crate::wait::{Registration, Sleep, WaitList, WaitQueue};
+use crate::wait::{ExclusiveList, Registration, Sleep, WaitList, WaitQueue, Watched};
 
 /// Passes queues to the watchdog's task. Dropping this stops the task.
 pub(super) struct Watchdog {
@@ -30,7 +30,7 @@ pub(super) struct Watchdog {
 
 #[derive(Default)]
 struct Requests {
-    new_queues: Vec<Arc<WaitQueue>>,
+    new_queues: Vec<Box<dyn Watched>>,
     stop: bool,
 }
 
@@ -59,10 +59,27 @@ impl Watchdog {
         self.start(spawn)?;
 
         if queue.watch(&self.task) {
-            self.requests.lock().new_queues.push(queue.clone());
-            self.task.fence_and_wake();
+            self.add(queue.clone());
         }
         Ok(())
+    }
+
+    /// Creates a list that is watched until it is dropped. `spawn` is as in [`watch`](Self::watch).
+    pub(super) fn new_exclusive_list(
+        &self,
+        spawn: impl FnOnce(WatchdogJob) -> Result<(), Error>,
+    ) -> Result<Arc<ExclusiveList>, Error> {
+        self.start(spawn)?;
+
+        let list = ExclusiveList::new(self.task.clone());
+        self.add(Arc::downgrade(&list));
+        Ok(list)
+    }
+
+    fn add(&self, queue: impl Watched + 'static) {
+        let queue = Box::new(queue);
+        self.requests.lock().new_queues.push(queue);
+        self.task.fence_and_wake();
     }
 
     fn start(&self, spawn: impl FnOnce(WatchdogJob) -> Result<(), Error>) -> Result<(), Error> {
@@ -97,7 +114,7 @@ pub(super) struct WatchdogJob {
     requests: Arc<Mutex<Requests>>,
     list: Arc<WaitList>,
     registration: Option<Registration>,
-    queues: Vec<Arc<WaitQueue>>,
+    queues: Vec<Box<dyn Watched>>,
     /// Whether the last poll has armed the job's waker.
     was_idle: bool,
 }
@@ -115,12 +132,14 @@ impl WatchdogJob {
         let now = self.clock.now();
         let mut sleep = Sleep::UNTIL_WOKEN;
 
-        for queue in mem::take(&mut self.queues) {
-            if let Some(needed) = queue.inspect(now) {
-                sleep = sleep.earlier(needed);
-                self.queues.push(queue);
-            }
-        }
+        self.queues.retain(|queue| {
+            let Some(needed) = queue.inspect(now) else {
+                return false;
+            };
+
+            sleep = sleep.earlier(needed);
+            true
+        });
 
         Step::Idle(sleep)
     }
@@ -133,13 +152,13 @@ impl Job for WatchdogJob {
             return Step::Done;
         };
 
-        // The waker stays disarmed for one interval after a wake-up. Otherwise each commit on a
+        // The waker stays disarmed for one interval after a wake-up. Otherwise each record of a
         // busy topic would make a system call.
         if sleep.recheck || was_idle {
             return Step::Idle(Sleep::UNTIL_RECHECK);
         }
 
-        // A leader may have become overdue before the waker was armed, so inspect again.
+        // A waiter may have become overdue before the waker was armed, so inspect again.
         if let Some(waker) = waker {
             self.list.arm_and_fence(&mut self.registration, waker);
             self.was_idle = true;

@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 
 use super::awaited_topics::AwaitedTopics;
 use super::dead_letters::DeadLetterQueue;
+use super::idle_members::IdleMembersMap;
 use super::membership::Membership;
 use super::offset_store::OffsetSaver;
 use super::partition::{GroupPartition, Start};
@@ -83,6 +84,7 @@ impl GroupState {
             is_detached: Mutex::new(false),
             offset_saver: OffsetSaver::default(),
             awaited_topics: AwaitedTopics::default(),
+            idle_members: IdleMembersMap::default(),
             dropped_after_refusal: Mutex::default(),
         }))
     }

@@ -7,7 +7,7 @@
 //!
 //! - [`settings`] and [`topic`]: what the group was declared with, and on which logs.
 //! - [`partition`]: its cursor, its source and its [`filter`] in one partition.
-//! - [`membership`], [`dead_letters`] and [`offset_store`].
+//! - [`membership`], [`idle_members`], [`dead_letters`] and [`offset_store`].
 //!
 //! Its operations are in a file for each concern:
 //!
@@ -27,6 +27,7 @@ pub(crate) mod dead_letters;
 pub(crate) mod deadlock;
 mod diagnosis;
 mod filter;
+mod idle_members;
 mod lifecycle;
 mod membership;
 mod offset_store;
@@ -43,6 +44,7 @@ pub(crate) use backpressure::{SuspendedLeases, WaitingDeliveries};
 pub(crate) use create::RestoredGroup;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig, ReadOnly};
 pub(crate) use filter::{AnyFilter, BatchFilter};
+pub(crate) use idle_members::IdleMembers;
 pub(crate) use membership::{Member, MemberKind, Worker};
 pub(crate) use progress::Collected;
 pub(crate) use settings::HashKeys;

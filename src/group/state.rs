@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 
 use super::awaited_topics::AwaitedTopics;
 use super::dead_letters::DeadLetterQueue;
+use super::idle_members::{IdleMembers, IdleMembersMap};
 use super::membership::{Membership, Worker};
 use super::offset_store::OffsetSaver;
 use super::partition::GroupPartition;
@@ -65,6 +66,7 @@ pub(crate) struct GroupState {
     pub(super) is_detached: Mutex<bool>,
     pub(super) offset_saver: OffsetSaver,
     pub(super) awaited_topics: AwaitedTopics,
+    pub(super) idle_members: IdleMembersMap,
     /// The first record of each delivery that was dropped after a close had refused a publish.
     pub(super) dropped_after_refusal: Mutex<BTreeSet<Position>>,
 }
@@ -108,6 +110,15 @@ impl GroupState {
 
     pub(crate) fn source(&self, partition: u32) -> &Source {
         &self.partitions[partition as usize].source
+    }
+
+    /// Returns the list in which members wait together for the next record of a partition.
+    pub(crate) fn idle_members(&self, partition: u32) -> Result<Arc<IdleMembers>, Error> {
+        let log = self.log(partition);
+        let upstream = self.upstream(partition);
+
+        self.idle_members
+            .get_or_create(partition, log, upstream, self.runtime())
     }
 
     pub(crate) fn committed(&self, partition: u32) -> u64 {

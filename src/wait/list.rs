@@ -81,10 +81,12 @@ impl WaitList {
     ) {
         registration.take_if(|registration| !registration.entry.waker.will_wake(waker));
         let registration = registration.get_or_insert_with(|| self.register(waker.clone()));
-        registration.arm();
+        registration.arm_and_fence();
+    }
 
-        // Pairs with the fence in `fence_and_wake`.
-        fence(SeqCst);
+    /// Returns `false` if no entry is armed. This orders nothing.
+    pub(super) fn has_armed(&self) -> bool {
+        self.armed.load(Relaxed) != 0
     }
 
     /// Returns the number of entries, armed or not.
@@ -97,7 +99,7 @@ impl WaitList {
     #[inline]
     pub(crate) fn wake(&self) {
         // Acquire: the caller sees the wake-ups that have lowered the count. Pairs with
-        // `wake_armed`.
+        // `wake_entry`.
         if self.armed.load(Acquire) != 0 {
             self.wake_armed();
         }
@@ -118,30 +120,48 @@ impl WaitList {
 
         self.entries.read(|entries| {
             for (_, entry) in entries.iter_from(first) {
-                // Acquire: the waker sees what the waiter did before this arming, even if the
-                // caller has not synchronized with it, and the decrement below follows the waiter's
-                // increment. Pairs with `Registration::replace_generation`.
-                let generation = entry.generation.load(Acquire);
-                if generation == DISARMED {
-                    continue;
-                }
+                self.wake_entry(entry);
+            }
+        });
+    }
 
-                unwind::contain(|| entry.waker.wake_by_ref());
-                preemption_point();
-
-                // This fails if the entry has been armed again, or another thread has disarmed it
-                // and lowered the count.
-                // Release: a thread that passes over the entry sees its wake-up. Pairs with the
-                // load above.
-                let disarmed = entry
-                    .generation
-                    .compare_exchange(generation, DISARMED, Release, Relaxed);
-                if disarmed.is_ok() {
-                    // Release: so does a thread that passes over the list. Pairs with `wake`.
-                    self.armed.fetch_sub(1, Release);
+    /// Wakes one armed entry, if there is any. The entries take turns.
+    pub(super) fn wake_one(&self) {
+        self.entries.read(|entries| {
+            for (key, entry) in entries.iter_from(self.first.load(Relaxed)) {
+                if self.wake_entry(entry) {
+                    self.first.store(key + 1, Relaxed);
+                    return;
                 }
             }
         });
+    }
+
+    /// Wakes `entry` and returns `true`, unless it is disarmed.
+    #[inline]
+    fn wake_entry(&self, entry: &Entry) -> bool {
+        // Acquire: the waker sees what the waiter did before this arming, even if the caller has
+        // not synchronized with it, and the decrement below follows the waiter's increment. Pairs
+        // with `Registration::replace_generation`.
+        let generation = entry.generation.load(Acquire);
+        if generation == DISARMED {
+            return false;
+        }
+
+        unwind::contain(|| entry.waker.wake_by_ref());
+        preemption_point();
+
+        // This fails if the entry has been armed again, or another thread has disarmed it and
+        // lowered the count.
+        // Release: a thread that passes over the entry sees its wake-up. Pairs with the load above.
+        let disarmed = entry
+            .generation
+            .compare_exchange(generation, DISARMED, Release, Relaxed);
+        if disarmed.is_ok() {
+            // Release: so does a thread that passes over the list. Pairs with `wake`.
+            self.armed.fetch_sub(1, Release);
+        }
+        true
     }
 }
 
@@ -168,9 +188,22 @@ impl Registration {
         self.replace_generation(self.generation);
     }
 
+    /// Arms the entry, for a condition whose changes are followed by `fence_and_wake`.
+    pub(crate) fn arm_and_fence(&mut self) {
+        self.arm();
+
+        // Pairs with the fence in `WaitList::fence_and_wake`.
+        fence(SeqCst);
+    }
+
+    /// Withdraws the request for a wake-up. One that has begun may still arrive.
+    pub(super) fn disarm(&self) {
+        self.replace_generation(DISARMED);
+    }
+
     fn replace_generation(&self, generation: u64) {
         // Release: a thread that sees this arming also sees the increment in `arm`, and the waker
-        // that the entry forwards to. Pairs with `wake_armed`.
+        // that the entry forwards to. Pairs with `WaitList::wake_entry`.
         let old = self.entry.generation.swap(generation, Release);
 
         // The old arming was still counted, and no waking thread can disarm it now.
@@ -182,7 +215,7 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.replace_generation(DISARMED);
+        self.disarm();
         self.list
             .entries
             .update(|entries| (entries.remove(self.key), ()));

@@ -5,6 +5,7 @@
 
 mod block;
 mod cancel;
+mod exclusive;
 pub(crate) mod hook;
 mod list;
 mod parker;
@@ -12,13 +13,16 @@ mod queue;
 mod ready;
 mod sleep;
 mod strategy;
+mod watched;
 
 pub use cancel::CancellationToken;
 pub use sleep::Sleep;
 pub use strategy::WaitStrategy;
 
 pub(crate) use block::{Interrupted, Wait};
+pub(crate) use exclusive::{ExclusiveList, ExclusiveWaiter};
 pub(crate) use list::{Registration, WaitList};
 pub(crate) use parker::Parker;
 pub(crate) use queue::{Place, WaitQueue};
 pub(crate) use ready::ReadySet;
+pub(crate) use watched::Watched;

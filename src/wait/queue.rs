@@ -18,7 +18,7 @@
 //! 4. A waiter leaves by dropping its [`Place`], whatever the reason. Unless it was a sleeping
 //!    follower, it removes the first [`WAKE_ON_LEAVE`] followers and wakes them. The first becomes
 //!    the leader if there is none. Those whose checks fail return to their old positions.
-//! 5. The watchdog calls [`WaitQueue::inspect`]. A leader is *overdue* from its appointment or
+//! 5. The watchdog calls [`Watched::inspect`]. A leader is *overdue* from its appointment or
 //!    wake-up until its next report. If it is overdue in two consecutive inspections, the watchdog
 //!    replaces it as if it had left. The number of followers that it wakes doubles each time, until
 //!    a leader reports or leaves.
@@ -41,6 +41,7 @@ use std::task::{Wake, Waker};
 
 use super::list::WaitList;
 use super::sleep::Sleep;
+use super::watched::Watched;
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicBool, fence};
 use crate::sync::{ArcCell, Mutex, unwind};
@@ -139,9 +140,25 @@ impl WaitQueue {
             .update(|old| (Some(watchdog.clone()), old.is_none()))
     }
 
-    /// Replaces the leader if it has been overdue for too long (step 5), and returns how long the
-    /// watchdog may sleep. Returns `None` if the queue has no followers and is no longer watched.
-    pub(crate) fn inspect(&self, now: Timestamp) -> Option<Sleep> {
+    /// Makes the watchdog inspect the queue, if it watches it. This takes no lock.
+    fn wake_watchdog(&self) {
+        // Either this thread finds the watchdog armed, or the watchdog sees the caller's change.
+        // Pairs with the fence in `WaitList::arm_and_fence`, and for a queue that has just become
+        // watched, with the one in `WaitList::fence_and_wake`.
+        fence(SeqCst);
+
+        self.watchdog.read(|watchdog| {
+            if let Some(watchdog) = watchdog {
+                watchdog.wake();
+            }
+        });
+    }
+}
+
+impl Watched for Arc<WaitQueue> {
+    /// Replaces the leader if it has been overdue for too long (step 5). The watchdog stops
+    /// watching a queue that has no followers.
+    fn inspect(&self, now: Timestamp) -> Option<Sleep> {
         let mut state = self.state.lock();
 
         if state.followers.is_empty() {
@@ -174,20 +191,6 @@ impl WaitQueue {
         }
 
         Some(Sleep::UNTIL_RECHECK)
-    }
-
-    /// Makes the watchdog inspect the queue, if it watches it. This takes no lock.
-    fn wake_watchdog(&self) {
-        // Either this thread finds the watchdog armed, or the watchdog sees the caller's change.
-        // Pairs with the fence in `WaitList::arm_and_fence`, and for a queue that has just become
-        // watched, with the one in `WaitList::fence_and_wake`.
-        fence(SeqCst);
-
-        self.watchdog.read(|watchdog| {
-            if let Some(watchdog) = watchdog {
-                watchdog.wake();
-            }
-        });
     }
 }
 

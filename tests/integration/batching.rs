@@ -398,7 +398,7 @@ fn batch_fills_under_each_overflow_policy() {
     each_case(|case| {
         for overflow in [Overflow::Block, Overflow::DropOldest, Overflow::DropNewest] {
             let topic = case.topic(TopicConfig::new().capacity(8));
-            case.group(&topic, GroupConfig::earliest().overflow(overflow(3)), 3);
+            case.group(&topic, GroupConfig::latest().overflow(overflow(3)), 3);
 
             let batches = case.publish(&topic, 0..10);
             assert_batches(batches, [(0, 3), (3, 6), (6, 9)]);

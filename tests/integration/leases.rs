@@ -176,9 +176,11 @@ fn partition_moves_from_a_silent_consumer_to_a_push_member_that_joins_later() ->
 fn blocked_consumer_keeps_no_timer_running() {
     let mut pair = Pair::new().unwrap();
 
-    // A receipt keeps the consumer off the fast path, which has a timer of its own.
     pair.topic.publish(0).unwrap();
-    pair.owner.recv(1).unwrap().detach().ack().unwrap();
+    pair.owner.recv(1).unwrap().ack().unwrap();
+
+    // A pause keeps the consumer off the fast path, which has a timer of its own.
+    pair.group.pause();
     let _ = pair.owner.recv(1);
 }
 

@@ -7,14 +7,14 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread;
 use std::time::Duration;
+use std::{iter, thread};
 
 use Completion::{Ready, Rechecked, Woken};
 use loom::sync::atomic::AtomicBool;
 use loom::sync::atomic::Ordering::{Acquire, Release};
 use ringlog::PublishErrorKind::{Cancelled, Closed};
-use ringlog::executor::Sleep;
+use ringlog::executor::{Sleep, Step, Task};
 use ringlog::{CancellationToken, Consumer, Group, Order, PublishError, RecvError, StartAt};
 
 use crate::fixture::{
@@ -23,7 +23,7 @@ use crate::fixture::{
 use crate::harness::{Memory, check, race, race3, uninterrupted};
 
 /// A waker that gives the one guarantee that executors give: a poll sees what preceded its wake-up.
-pub(crate) struct Scheduled(pub(crate) AtomicBool);
+struct Scheduled(AtomicBool);
 
 impl Wake for Scheduled {
     fn wake(self: Arc<Self>) {
@@ -89,8 +89,10 @@ impl<'a, T> AsyncTask<'a, T> {
 
     /// Completes the future after all actors have ended.
     fn finish(mut self, fixture: &Fixture) -> (Completion, T) {
+        // The watchdog would make up for a lost wake-up, so it does not run.
+        let mut tasks = iter::from_fn(|| fixture.try_take_task());
         if !self.run()
-            && let Some(mut timer) = fixture.try_take_task()
+            && let Some(mut timer) = tasks.find(|task| task.name() != "ringlog-watch")
         {
             // Rechecks are due in real time. Waiting for them keeps the execution deterministic.
             thread::sleep(Sleep::RECHECK_INTERVAL);
@@ -102,6 +104,40 @@ impl<'a, T> AsyncTask<'a, T> {
             panic!("the future lost a wake-up")
         };
         (self.completion, output)
+    }
+}
+
+/// The watchdog's task, which runs only when it has been woken or has asked for a recheck.
+pub(crate) struct Watchdog {
+    task: Task,
+    scheduled: Arc<Scheduled>,
+    pub(crate) wants_recheck: bool,
+}
+
+impl Watchdog {
+    /// Takes the task, which must be the first that the broker has started.
+    pub(crate) fn take(fixture: &Fixture) -> Self {
+        Self {
+            task: fixture.take_task(),
+            scheduled: Arc::new(Scheduled(AtomicBool::new(true))),
+            wants_recheck: false,
+        }
+    }
+
+    /// Polls the task once if it is due, and returns whether it was.
+    pub(crate) fn step(&mut self) -> bool {
+        if !self.scheduled.0.swap(false, Acquire) && !self.wants_recheck {
+            return false;
+        }
+
+        let waker = Waker::from(self.scheduled.clone());
+        let step = self.task.poll(Some(&waker));
+        self.wants_recheck = matches!(step, Step::Idle(sleep) if sleep.recheck);
+        true
+    }
+
+    pub(crate) fn run_until_idle(&mut self) {
+        while self.step() {}
     }
 }
 
@@ -370,7 +406,7 @@ fn dropped_publish_leaves_the_wake_up_to_another() {
 /// group, but does not ask again.
 #[test]
 fn dropped_recv_leaves_the_wake_up_to_another_member() {
-    check(2, any_completion(Ok(0)), || {
+    check(2, ready_or_woken(Ok(0)), || {
         let fixture = Fixture::new(capacity(1));
         let config = start_at(StartAt::Earliest).order(Order::Shared);
         let (group, mut first) = fixture.consumer_with("group", config);

@@ -20,6 +20,7 @@ mod fixture;
 mod futex;
 mod futures;
 mod harness;
+mod idle_members;
 mod overflow;
 mod page_reuse;
 mod pool;

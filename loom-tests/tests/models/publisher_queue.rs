@@ -3,16 +3,10 @@
 //! The watchdog runs only in the models that name it, so it cannot make up for a wake-up that the
 //! others lose. A future that is never run again stands for a suspended publisher.
 
-use std::sync::Arc;
-use std::task::Waker;
-
-use loom::sync::atomic::AtomicBool;
-use loom::sync::atomic::Ordering::Acquire;
-use ringlog::executor::{Step, Task};
 use ringlog::{Consumer, Group};
 
 use crate::fixture::{Fixture, Payload, capacity};
-use crate::futures::{AsyncTask, Scheduled};
+use crate::futures::{AsyncTask, Watchdog};
 use crate::harness::{check, race, race3, uninterrupted};
 
 /// Returns a topic that is full with `records`, and the consumer that can free it.
@@ -27,40 +21,6 @@ fn full_topic(records: u64) -> (Fixture, Group<Payload>, Consumer<Payload>) {
 async fn publish(fixture: &Fixture, id: u64) {
     let publish = fixture.topic.publish_async(fixture.payload(id));
     publish.await.unwrap();
-}
-
-/// The watchdog's task, which runs only when it has been woken or has asked for a recheck.
-struct Watchdog {
-    task: Task,
-    scheduled: Arc<Scheduled>,
-    wants_recheck: bool,
-}
-
-impl Watchdog {
-    /// Takes the task, which the first follower has started.
-    fn take(fixture: &Fixture) -> Self {
-        Self {
-            task: fixture.take_task(),
-            scheduled: Arc::new(Scheduled(AtomicBool::new(true))),
-            wants_recheck: false,
-        }
-    }
-
-    /// Polls the task once if it is due, and returns whether it was.
-    fn step(&mut self) -> bool {
-        if !self.scheduled.0.swap(false, Acquire) && !self.wants_recheck {
-            return false;
-        }
-
-        let waker = Waker::from(self.scheduled.clone());
-        let step = self.task.poll(Some(&waker));
-        self.wants_recheck = matches!(step, Step::Idle(sleep) if sleep.recheck);
-        true
-    }
-
-    fn run_until_idle(&mut self) {
-        while self.step() {}
-    }
 }
 
 /// Either thread can be the leader, and the other one can enter while the leader leaves.

@@ -100,7 +100,7 @@ fn receipt_ack_against_seek_and_receive_of_the_same_offset() {
 /// The consumer stays on the fast path if the ack is first, and otherwise revokes it.
 #[test]
 fn receipt_ack_against_the_next_receive() {
-    check(3, [(Accepted, 1..2)], || {
+    check(3, [(Accepted, (1, 2))], || {
         let fixture = Fixture::new(capacity(2));
         let (group, mut consumer) = fixture.consumer("group");
         fixture.publish_batch(0..2);
@@ -120,7 +120,7 @@ fn receipt_ack_against_the_next_receive() {
         let offsets = second.offsets();
         second.ack().unwrap();
         assert_eq!(group.stats().counters.acked, 2);
-        (ack, offsets)
+        (ack, (offsets.start, offsets.end))
     });
 }
 

@@ -1,6 +1,8 @@
 //! Joining, stopping and stalling members, and the rebalance that follows each of those.
 
 use std::slice;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::task::Wake;
 use std::time::Duration;
@@ -54,6 +56,10 @@ pub(crate) struct Membership {
     /// timer would keep those of a deleted group for a whole lease.
     alarms: AlarmSet,
 
+    /// A copy of [`State::should_wake_one`]. Each worker may follow an old value, so this is a hint
+    /// that loom need not see.
+    should_wake_one: AtomicBool,
+
     state: Mutex<State>,
 }
 
@@ -83,6 +89,7 @@ impl Membership {
             runtime,
             jitter_seed,
             alarms: AlarmSet::default(),
+            should_wake_one: AtomicBool::new(false),
             state: Mutex::new(state),
         })
     }
@@ -106,6 +113,11 @@ impl Membership {
             now,
             jitter: xxh3_64_with_seed(&now.as_nanos().to_le_bytes(), seed),
         }
+    }
+
+    /// Returns `true` if the workers should wait together, so that a record wakes only one.
+    pub(crate) fn should_wake_one(&self) -> bool {
+        self.should_wake_one.load(Relaxed)
     }
 
     pub(crate) fn members(&self) -> Vec<Arc<Member>> {
@@ -204,6 +216,7 @@ impl Membership {
 
             let was_alone = !state.can_move_partitions();
             state.add(member, workers.clone());
+            self.should_wake_one.store(state.should_wake_one(), Relaxed);
 
             for worker in state.workers() {
                 let (Some(deadline), Some(time)) = (&worker.poll_deadline, first_deadline) else {
@@ -302,6 +315,8 @@ impl Membership {
         let mut state = self.state.lock();
 
         state.remove(worker);
+        self.should_wake_one.store(state.should_wake_one(), Relaxed);
+
         state.workers_of(worker.member.id).is_empty()
     }
 

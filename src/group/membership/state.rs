@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::member::Member;
 use super::plan::plan_owners;
-use super::worker::{MemberEntry, Worker};
+use super::worker::{MAX_SCANNED_PARTITIONS, MemberEntry, Worker};
 use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::error::Error;
@@ -240,6 +240,17 @@ impl State {
         let active = self.members().filter(|member| !member.is_stopping());
 
         !self.is_closed && active.take(2).count() == 2
+    }
+
+    /// Returns `true` if a record should wake one member instead of all.
+    ///
+    /// The one that it wakes has to visit each of its partitions. If the partitions far outnumber
+    /// the members, it costs less to wake all members for the one partition that has the record.
+    pub(super) fn should_wake_one(&self) -> bool {
+        let members = self.members.len();
+        let has_few_partitions = self.owners.len() <= members * MAX_SCANNED_PARTITIONS;
+
+        !self.is_partition_order() && members > 1 && has_few_partitions
     }
 
     /// Returns each worker that currently has a poll deadline, with that deadline.

@@ -12,7 +12,7 @@ use crate::wait::ReadySet;
 
 /// The most partitions that a worker visits at each fetch. Up to this number, that costs less than
 /// keeping a ready set. The loom models use one for any two partitions.
-const MAX_SCANNED_PARTITIONS: usize = if cfg!(ringlog_loom) { 1 } else { 8 };
+pub(super) const MAX_SCANNED_PARTITIONS: usize = if cfg!(ringlog_loom) { 1 } else { 8 };
 
 /// A consumer or a task that acquires records for a member.
 ///

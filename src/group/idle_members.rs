@@ -1,0 +1,74 @@
+//! The members of a group in shared or key order that wait for the next record of one partition.
+//!
+//! Any of them can take that record, so they wait in an [`ExclusiveList`], and a publish wakes only
+//! one. This module holds the list's entries in the log's wait lists.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+
+use crate::executor::Runtime;
+use crate::log::Log;
+use crate::source::Upstream;
+use crate::sync::Mutex;
+use crate::types::error::Error;
+use crate::wait::{ExclusiveList, Registration};
+
+pub(crate) struct IdleMembers {
+    pub(crate) list: Arc<ExclusiveList>,
+    /// The shared entry in the log's record waiters. Only members take this lock, to arm it.
+    publish: Mutex<Registration>,
+    /// The shared entry for the upstream limit, if the group has one.
+    upstream: Option<Mutex<Registration>>,
+}
+
+impl IdleMembers {
+    pub(crate) fn arm_publish(&self) {
+        self.publish.lock().arm();
+    }
+
+    pub(crate) fn arm_upstream(&self) {
+        let entry = self.upstream.as_ref().expect("the group has a limit");
+        entry.lock().arm_and_fence();
+    }
+}
+
+/// A group's [`IdleMembers`] by partition. Each exists only while a member uses it.
+#[derive(Default)]
+pub(super) struct IdleMembersMap(Mutex<BTreeMap<u32, Weak<IdleMembers>>>);
+
+impl IdleMembersMap {
+    /// Returns the entry of `partition`. Creating it fails if the watchdog cannot start.
+    pub(super) fn get_or_create(
+        &self,
+        partition: u32,
+        log: &Log,
+        upstream: &Upstream,
+        runtime: &Runtime,
+    ) -> Result<Arc<IdleMembers>, Error> {
+        let existing = self.0.lock().get(&partition).and_then(Weak::upgrade);
+        if let Some(existing) = existing {
+            return Ok(existing);
+        }
+
+        // Registering can drop a user's waker, so this happens without the lock.
+        let list = runtime.new_exclusive_list()?;
+        let waker = Waker::from(list.clone());
+        let register_upstream = || Mutex::new(upstream.waiters(log).register(waker.clone()));
+        let new = Arc::new(IdleMembers {
+            list,
+            upstream: (!upstream.is_empty()).then(register_upstream),
+            publish: Mutex::new(log.record_waiters().register(waker)),
+        });
+
+        let mut map = self.0.lock();
+        if let Some(winner) = map.get(&partition).and_then(Weak::upgrade) {
+            // Another member was faster. Dropping the new entries can drop a waker too.
+            drop(map);
+            return Ok(winner);
+        }
+
+        map.insert(partition, Arc::downgrade(&new));
+        Ok(new)
+    }
+}
