@@ -29,6 +29,7 @@ impl Withheld {
     }
 
     /// Returns the offset after the last withheld record.
+    #[inline]
     pub(super) fn end(&self) -> u64 {
         match self.ranges.as_ref().and_then(|ranges| ranges.last()) {
             Some(last) => last.end.max(self.start),

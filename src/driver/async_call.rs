@@ -86,7 +86,8 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
     }
 
     /// Polls the handler's future, unless its lease has expired. Drops it if the call ends.
-    #[inline]
+    // With `clear`, the two calls would add a tenth to the instructions for each record of `run`.
+    #[inline(always)]
     pub(super) fn poll(
         &mut self,
         record: HeldRecord,
@@ -133,7 +134,8 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
 
 impl<Fut> AsyncCall<Fut> {
     /// Drops the handler's future, and everything else that belongs to one call.
-    #[inline]
+    // Inlined for the same reason as `poll`.
+    #[inline(always)]
     fn clear(&mut self) {
         // The assignment takes effect even if the destructor panics.
         unwind::contain(|| self.future.set(None));

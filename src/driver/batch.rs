@@ -820,7 +820,7 @@ impl<'a, T: 'static> Iterator for BatchIter<'a, T> {
 
         // A batch by size or time can continue on another page.
         if !self.records.contains(offset) {
-            self.records = self.partition_reader.reader.part_with(offset).records()?;
+            self.records = records_with(self.partition_reader, offset)?;
         }
 
         record_at(self.partition_reader, &self.records, offset)
@@ -833,6 +833,17 @@ impl<T> fmt::Debug for BatchIter<'_, T> {
             .field("next", &self.next)
             .finish_non_exhaustive()
     }
+}
+
+/// Returns those records of the reader's current batch that are on the page of `offset`.
+// If this is inlined, `BatchIter::next` is not, which triples the instructions for each record.
+#[cold]
+#[inline(never)]
+fn records_with<T: 'static>(
+    partition_reader: &PartitionReader,
+    offset: u64,
+) -> Option<Records<'_, T>> {
+    partition_reader.reader.part_with(offset).records()
 }
 
 /// Returns a record of the reader's current batch, or `None` beyond the batch's end.

@@ -529,7 +529,8 @@ impl PartitionReader {
 
     /// Acknowledges the record at `offset`, and returns the one that it has acquired instead. If
     /// this returns `None`, it has changed nothing.
-    #[inline]
+    // A call for each record would add a tenth to the instructions in shared order.
+    #[inline(always)]
     pub(super) fn try_advance(&self, offset: u64, read_ahead: ReadAhead<'_>) -> Option<u64> {
         let is_last = offset + 1 == read_ahead.end;
         if is_last || self.worker.has_changed() || self.worker.member.stopping.is_cancelled() {

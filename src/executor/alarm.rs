@@ -146,13 +146,18 @@ impl Alarm {
 }
 
 impl Drop for Alarm {
+    #[inline]
     fn drop(&mut self) {
         if let Some((schedule, key)) = &self.0 {
-            // A statement of its own releases the lock before the wakers are dropped.
-            let wakers = schedule.lock().remove(*key);
-            drop(wakers);
+            cancel(schedule, *key);
         }
     }
+}
+
+fn cancel(schedule: &Mutex<Schedule>, key: Key) {
+    // A statement of its own releases the lock before the wakers are dropped.
+    let wakers = schedule.lock().remove(key);
+    drop(wakers);
 }
 
 /// Several scheduled wake-ups of one owner. Dropping this cancels those that have not happened.

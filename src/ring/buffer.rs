@@ -133,11 +133,8 @@ impl Ring {
     /// first offset. `max` must be from 1 to the number of values. A `permit` replaces the claim
     /// limit.
     ///
-    /// Returns `None` at the claim limit, or after a [failed allocation](Self::failed_allocations).
-    ///
-    /// # Panics
-    ///
-    /// Panics on a single-producer ring.
+    /// Returns `None` at the claim limit, after a [failed allocation](Self::failed_allocations), or
+    /// on a single-producer ring.
     // Part of the inlined common case of `Publisher::publish`.
     #[inline(always)]
     pub(crate) fn push<T: 'static>(
@@ -148,11 +145,11 @@ impl Ring {
         permit: Option<&Permit>,
     ) -> Option<u64> {
         self.pages.layout().assert_type::<T>();
-        assert!(
-            self.single_producer.is_none(),
-            "the ring has a single producer"
-        );
         debug_assert!(max > 0);
+
+        if self.single_producer.is_some() {
+            return None;
+        }
 
         loop {
             // Acquire: the page table and the claim limit are at least as recent as this tail.

@@ -406,7 +406,7 @@ impl<T> SlotPtr<T> {
     #[inline]
     pub(super) fn prefetch_ahead(&self, remaining: u64) {
         if remaining > PREFETCH_DISTANCE.div_ceil(size_of::<Slot<T>>()) as u64 {
-            prefetch::for_write(self.0.addr().get() + PREFETCH_DISTANCE);
+            prefetch::for_write::<PREFETCH_DISTANCE>(self.0.addr().get());
         }
     }
 

@@ -31,7 +31,7 @@ impl Publisher {
         mut value: T,
         timeout: Duration,
     ) -> Result<Position, PublishError<T>> {
-        let is_open = (W::SINGLE || !self.single_producer) && !self.closing.is_cancelled();
+        let is_open = !self.closing.is_cancelled();
         let log = self.logs.get(partition as usize);
 
         if let Some(log) = log.filter(|log| is_open && log.has_fast_append()) {

@@ -109,13 +109,21 @@ impl Keys {
         };
         let record = &self.records[index];
 
-        let is_busy = key != record.key && self.newest.contains_key(&key);
-        if is_busy || record.newer.is_some() {
+        if record.newer.is_some() {
+            return false;
+        }
+
+        // Adding the new record first saves a lookup, but would find its own key busy.
+        let has_same_key = key == record.key;
+        if !has_same_key && !self.push_if_free(offset, key) {
             return false;
         }
 
         self.remove(old, spans);
-        self.push_if_free(offset, key)
+        if has_same_key {
+            self.push_if_free(offset, key);
+        }
+        true
     }
 
     /// Forgets records that have just become Done, and unblocks their successors.
@@ -139,7 +147,10 @@ impl Keys {
         };
 
         if record.older.is_none() && record.newer.is_none() {
-            self.newest.remove(&record.key);
+            // The compiler does not inline `HashMap::remove`.
+            if let Entry::Occupied(newest) = self.newest.entry(record.key) {
+                newest.remove();
+            }
         } else {
             self.unlink(record, spans);
         }

@@ -142,6 +142,30 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
         }
     }
 
+    /// Changes the key of an entry to `new_key`, which must be greater than all keys. Returns the
+    /// entry's value.
+    #[inline]
+    pub(super) fn move_to_end(&mut self, key: K, new_key: K) -> Option<&mut V> {
+        debug_assert!(key < new_key && self.first_above(new_key).is_none());
+
+        let last = self.entries.as_deref()?.high.last();
+        if last.is_none_or(|&(last, _)| last != key) {
+            self.reinsert(key, new_key)?;
+        }
+
+        let (last, value) = self.entries.as_deref_mut()?.high.last_mut()?;
+        *last = new_key;
+        Some(value)
+    }
+
+    // Out of line, so that the loop of a handler stays small.
+    #[inline(never)]
+    fn reinsert(&mut self, key: K, new_key: K) -> Option<()> {
+        let value = self.remove(key)?;
+        self.insert(new_key, value);
+        Some(())
+    }
+
     #[inline]
     pub(super) fn remove(&mut self, key: K) -> Option<V> {
         let entries = self.entries.as_deref_mut()?;

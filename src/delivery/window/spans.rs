@@ -378,13 +378,16 @@ impl Spans {
     /// puts the next new record in flight with the same delivery.
     #[inline]
     pub(super) fn replace_with_next(&mut self, offset: u64) {
-        let active = &mut self.classes[Class::Active as usize];
-        let old = active.remove(offset + 1).expect("the record is in flight");
-        debug_assert!(old.len() == 1 && matches!(old.state, State::InFlight(_)));
+        let new = self.next..self.next + 1;
+        self.next = new.end;
 
-        let new = Span::new(self.next..self.next + 1, old.state);
-        self.next += 1;
-        active.insert(self.next, new);
+        let span = self.classes[Class::Active as usize].move_to_end(offset + 1, new.end);
+        let span = span.expect("the record is in flight");
+        debug_assert!(span.len() == 1 && matches!(span.state, State::InFlight(_)));
+
+        span.offsets = new;
+        span.attempts = 0;
+        span.was_deferred = false;
 
         if self.committed == offset {
             self.commit();
