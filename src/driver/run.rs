@@ -54,10 +54,9 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// A seek does not interrupt calls, so in key order a replayed record can overlap with one.
     ///
     /// The group's [`max_in_flight`](crate::GroupConfig::max_in_flight) also limits the calls for
-    /// each partition, and the cost of settling a record grows with their number. All calls run on
-    /// the task that awaits this future, so add members on other tasks to use more cores. The
-    /// future yields to other tasks as [`recv_async`](Self::recv_async) does, and is `Send` if the
-    /// handler and its futures are.
+    /// each partition. All calls run on the task that awaits this future, so add members on other
+    /// tasks to use more cores. The future yields to other tasks as
+    /// [`recv_async`](Self::recv_async) does, and is `Send` if the handler and its futures are.
     ///
     /// A call's future cannot borrow from the handler. If the compiler reports that an "async
     /// closure does not implement `FnMut`", write a plain closure that clones what the call needs
