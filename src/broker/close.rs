@@ -171,7 +171,7 @@ async fn drain_for_close(
 
         // The groups are awaited in turn, and a slow one must not delay the batches of the others.
         for partition in group.partitions() {
-            group.flush(partition, u64::MAX);
+            group.make_due(partition, u64::MAX);
         }
     }
 

@@ -244,7 +244,7 @@ impl Progress {
         let max_len = eligible.room.min(self.window.limit().saturating_sub(first));
 
         // A record that is delivered again has already waited for its batch.
-        if !eligible.offsets.is_empty() || max_len == 0 || first < self.flush_end {
+        if !eligible.offsets.is_empty() || max_len == 0 || first < self.due_end {
             return None;
         }
 
@@ -254,7 +254,7 @@ impl Progress {
             offered_end: self.intake.offered_end(),
         };
         let for_batch = available.wait_for_more(new, now)?;
-        self.awaits_flush = true;
+        self.has_batch_waiter = true;
 
         // The window would wait for the first record, which the member may already have seen.
         let mut wake_on = self.begin_wait(eligible, true);
@@ -314,7 +314,7 @@ impl Progress {
 
     /// Returns the event for which to wake a member that has slept since the group last had no
     /// records, and has not been woken for those that have arrived since.
-    pub(crate) fn wait_of_sleepers(&self) -> WakeOn {
+    pub(crate) fn wake_idle_member_on(&self) -> WakeOn {
         WakeOn {
             // Such a member has not asked to be woken by the ack that frees a key.
             immediately: self.window.has_blocked_records(),

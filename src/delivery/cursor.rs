@@ -565,15 +565,15 @@ impl Cursor {
 
     /// Makes the records below `end` due for members that wait for a batch to fill. Returns `None`
     /// if an earlier call has done that. Such members do not use the fast path, so it stays valid.
-    pub(crate) fn flush(&self, end: u64) -> Option<Effects> {
+    pub(crate) fn make_due(&self, end: u64) -> Option<Effects> {
         let progress = &mut self.state.lock().progress;
-        if end <= progress.flush_end {
+        if end <= progress.due_end {
             return None;
         }
 
-        progress.flush_end = end;
+        progress.due_end = end;
         Some(Effects {
-            wake: mem::take(&mut progress.awaits_flush),
+            wake: mem::take(&mut progress.has_batch_waiter),
             ..Effects::default()
         })
     }

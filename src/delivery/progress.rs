@@ -29,9 +29,9 @@ pub(crate) struct Progress {
     pub(super) intake: Intake,
     pub(super) withheld: Withheld,
     /// The records below this offset are delivered without waiting for their batch to fill.
-    pub(super) flush_end: u64,
-    /// Whether a member has waited for a batch to fill since `flush_end` was last raised.
-    pub(super) awaits_flush: bool,
+    pub(super) due_end: u64,
+    /// Whether a member has waited for a batch to fill since `due_end` was last raised.
+    pub(super) has_batch_waiter: bool,
 }
 
 impl Progress {
@@ -41,8 +41,8 @@ impl Progress {
             window: Window::new(config.clone(), start),
             intake: Intake::new(config, start),
             withheld: Withheld::new(start),
-            flush_end: 0,
-            awaits_flush: false,
+            due_end: 0,
+            has_batch_waiter: false,
         }
     }
 

@@ -331,7 +331,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         // The caller does not wait for a batch to fill either.
         if self.fetcher.batch_limits.is_some() {
             for reader in &self.fetcher.partitions {
-                reader.group.flush(reader.partition, reader.reader.end());
+                reader.group.make_due(reader.partition, reader.reader.end());
             }
         }
 

@@ -132,7 +132,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
             };
             let _call = deadlock::CallScope::between_calls();
 
-            if calls.others.is_empty() {
+            if calls.overlapping.is_empty() {
                 calls.poll_direct(cx);
             }
 
@@ -165,7 +165,7 @@ struct Calls<Fut> {
     /// Makes each call that starts while no other is running. It is polled with the task's own waker.
     direct: CallSlot<Fut>,
     /// The calls that have started while another one was waiting.
-    others: FuturesUnordered<CallSlot<Fut>>,
+    overlapping: FuturesUnordered<CallSlot<Fut>>,
     /// The most calls that run at once.
     concurrency: usize,
     /// For each partition, whether its next record must wait for a running call.
@@ -180,7 +180,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
     fn new<T: Send + Sync + 'static>(concurrency: usize, consumer: &Consumer<T>) -> Self {
         Self {
             direct: CallSlot::new(AsyncCall::new(concurrency)),
-            others: FuturesUnordered::new(),
+            overlapping: FuturesUnordered::new(),
             concurrency,
             is_busy: vec![false; consumer.fetcher.group.partitions().len()],
             prefetch: 1,
@@ -189,7 +189,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
     }
 
     fn len(&self) -> usize {
-        usize::from(self.direct.is_waiting()) + self.others.len()
+        usize::from(self.direct.is_waiting()) + self.overlapping.len()
     }
 
     fn is_empty(&self) -> bool {
@@ -223,7 +223,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
         if self.is_empty() {
             self.call_directly(batch, handler, cx);
         } else {
-            self.add_other(batch, handler);
+            self.add_overlapping(batch, handler);
         }
     }
 
@@ -275,7 +275,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
     }
 
     /// Passes the only record of `batch` to `handler`, and adds the future that it returns.
-    fn add_other<T: Clone + 'static>(
+    fn add_overlapping<T: Clone + 'static>(
         &mut self,
         batch: Batch<'_, T>,
         handler: impl FnOnce(OwnedRecord<T>) -> Fut,
@@ -293,7 +293,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
 
         self.mark_busy(&receipt);
         slot.wait_with(receipt);
-        self.others.push(slot);
+        self.overlapping.push(slot);
     }
 
     fn mark_busy(&mut self, receipt: &Receipt) {
@@ -315,15 +315,15 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
     /// If calls overlap, polls those that may have been woken, and settles the records of those
     /// that finish.
     fn poll_overlapping(&mut self, cx: &mut Context<'_>) {
-        if self.others.is_empty() {
+        if self.overlapping.is_empty() {
             return;
         }
 
         // The direct call is the oldest, and the later ones must not keep overtaking it.
         self.poll_direct(cx);
 
-        while !self.others.is_empty() {
-            let Poll::Ready(Some((receipt, end))) = self.others.poll_next_unpin(cx) else {
+        while !self.overlapping.is_empty() {
+            let Poll::Ready(Some((receipt, end))) = self.overlapping.poll_next_unpin(cx) else {
                 return;
             };
 

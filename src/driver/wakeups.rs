@@ -108,7 +108,9 @@ impl Wakeups {
         let SharedEntries { members, waiter } = &mut **shared;
 
         waiter.leave(|| {
-            let wake_on = group.cursor(partition).inspect(Progress::wait_of_sleepers);
+            let wake_on = group
+                .cursor(partition)
+                .inspect(Progress::wake_idle_member_on);
 
             arm_and_check(&mut &**members, &wake_on, group, partition)
         });

@@ -85,7 +85,7 @@ impl Runtime {
     }
 
     /// Makes the watchdog watch `queue`, in which the caller is a follower.
-    pub(crate) fn watch(&self, queue: &Arc<WaitQueue>) -> Result<(), Error> {
+    pub(crate) fn watch_queue(&self, queue: &Arc<WaitQueue>) -> Result<(), Error> {
         self.watchdog
             .watch(queue, |job| self.spawn(WATCHDOG_THREAD, job))
     }

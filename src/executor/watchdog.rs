@@ -18,19 +18,19 @@ use crate::time::Clock;
 use crate::types::error::Error;
 use crate::wait::{ExclusiveList, Registration, Sleep, WaitList, WaitQueue, Watched};
 
-/// Passes queues to the watchdog's task. Dropping this stops the task.
+/// Passes queues and lists to the watchdog's task. Dropping this stops the task.
 pub(super) struct Watchdog {
     clock: Arc<dyn Clock>,
     requests: Arc<Mutex<Requests>>,
     /// The list in which the task sleeps.
-    task: Arc<WaitList>,
+    list: Arc<WaitList>,
     /// Whether the task has started. No user code runs while a thread starts it.
     is_started: Mutex<bool>,
 }
 
 #[derive(Default)]
 struct Requests {
-    new_queues: Vec<Box<dyn Watched>>,
+    to_watch: Vec<Box<dyn Watched>>,
     stop: bool,
 }
 
@@ -39,7 +39,7 @@ impl Watchdog {
         Self {
             clock,
             requests: Arc::default(),
-            task: Arc::default(),
+            list: Arc::default(),
             is_started: Mutex::new(false),
         }
     }
@@ -58,7 +58,7 @@ impl Watchdog {
         // Other followers rely on a queue that is watched, so the task must exist by then.
         self.start(spawn)?;
 
-        if queue.watch(&self.task) {
+        if queue.watch(&self.list) {
             self.add(queue.clone());
         }
         Ok(())
@@ -71,15 +71,15 @@ impl Watchdog {
     ) -> Result<Arc<ExclusiveList>, Error> {
         self.start(spawn)?;
 
-        let list = ExclusiveList::new(self.task.clone());
+        let list = ExclusiveList::new(self.list.clone());
         self.add(Arc::downgrade(&list));
         Ok(list)
     }
 
-    fn add(&self, queue: impl Watched + 'static) {
-        let queue = Box::new(queue);
-        self.requests.lock().new_queues.push(queue);
-        self.task.fence_and_wake();
+    fn add(&self, watched: impl Watched + 'static) {
+        let watched = Box::new(watched);
+        self.requests.lock().to_watch.push(watched);
+        self.list.fence_and_wake();
     }
 
     fn start(&self, spawn: impl FnOnce(WatchdogJob) -> Result<(), Error>) -> Result<(), Error> {
@@ -91,10 +91,10 @@ impl Watchdog {
         spawn(WatchdogJob {
             clock: self.clock.clone(),
             requests: self.requests.clone(),
-            list: self.task.clone(),
+            list: self.list.clone(),
             registration: None,
-            queues: Vec::new(),
-            was_idle: false,
+            watched: Vec::new(),
+            has_armed_waker: false,
         })?;
         *is_started = true;
         Ok(())
@@ -104,36 +104,36 @@ impl Watchdog {
 impl Drop for Watchdog {
     fn drop(&mut self) {
         self.requests.lock().stop = true;
-        self.task.fence_and_wake();
+        self.list.fence_and_wake();
     }
 }
 
-/// The job that inspects the queues.
+/// The job that inspects the queues and lists.
 pub(super) struct WatchdogJob {
     clock: Arc<dyn Clock>,
     requests: Arc<Mutex<Requests>>,
     list: Arc<WaitList>,
     registration: Option<Registration>,
-    queues: Vec<Box<dyn Watched>>,
+    watched: Vec<Box<dyn Watched>>,
     /// Whether the last poll has armed the job's waker.
-    was_idle: bool,
+    has_armed_waker: bool,
 }
 
 impl WatchdogJob {
-    /// Inspects each queue once.
+    /// Inspects each queue and list once.
     fn inspect(&mut self) -> Step {
         let mut requests = self.requests.lock();
         if requests.stop {
             return Step::Done;
         }
-        self.queues.append(&mut requests.new_queues);
+        self.watched.append(&mut requests.to_watch);
         drop(requests);
 
         let now = self.clock.now();
         let mut sleep = Sleep::UNTIL_WOKEN;
 
-        self.queues.retain(|queue| {
-            let Some(needed) = queue.inspect(now) else {
+        self.watched.retain(|watched| {
+            let Some(needed) = watched.inspect(now) else {
                 return false;
             };
 
@@ -147,21 +147,21 @@ impl WatchdogJob {
 
 impl Job for WatchdogJob {
     fn poll(&mut self, waker: Option<&Waker>) -> Step {
-        let was_idle = mem::take(&mut self.was_idle);
+        let has_armed_waker = mem::take(&mut self.has_armed_waker);
         let Step::Idle(sleep) = self.inspect() else {
             return Step::Done;
         };
 
         // The waker stays disarmed for one interval after a wake-up. Otherwise each record of a
         // busy topic would make a system call.
-        if sleep.recheck || was_idle {
+        if sleep.recheck || has_armed_waker {
             return Step::Idle(Sleep::UNTIL_RECHECK);
         }
 
         // A waiter may have become overdue before the waker was armed, so inspect again.
         if let Some(waker) = waker {
             self.list.arm_and_fence(&mut self.registration, waker);
-            self.was_idle = true;
+            self.has_armed_waker = true;
         }
         self.inspect()
     }

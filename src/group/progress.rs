@@ -23,14 +23,14 @@ impl GroupState {
     /// in a partition, or is deleted, or `give_up` returns `true`. `give_up` is checked again when
     /// a member joins, stops or leaves.
     ///
-    /// This [flushes](Self::flush) those records.
+    /// This also [makes those records due](Self::make_due).
     pub(crate) fn has_committed(
         &self,
         partition: u32,
         end: u64,
         give_up: impl Fn() -> bool,
     ) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
-        self.flush(partition, end);
+        self.make_due(partition, end);
 
         let log = self.log(partition);
         let sequence = self.cursor(partition).sequence();
@@ -59,15 +59,15 @@ impl GroupState {
 
     /// Makes this group, and those that it runs after, deliver the records below `end` without
     /// waiting for their batches to fill.
-    pub(crate) fn flush(&self, partition: u32, end: u64) {
+    pub(crate) fn make_due(&self, partition: u32, end: u64) {
         // Stopping here also keeps a graph with many paths from being visited along each of them.
-        let Some(effects) = self.cursor(partition).flush(end) else {
+        let Some(effects) = self.cursor(partition).make_due(end) else {
             return;
         };
         self.apply(partition, effects);
 
         for upstream in &self.settings.upstream {
-            upstream.flush(partition, end);
+            upstream.make_due(partition, end);
         }
     }
 

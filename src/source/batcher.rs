@@ -9,7 +9,7 @@
 //! - Its records use half of the topic's byte limit, so that publishers may soon have to wait.
 //!
 //! The window does not ask the batcher about redeliveries, or about records that a drain or a close
-//! has flushed. It decides under the cursor's lock, so another member cannot shorten a batch
+//! has made due. It decides under the cursor's lock, so another member cannot shorten a batch
 //! between the decision and the delivery.
 //!
 //! The window's fetch borrows only the first page of a batch, because the others may have to be

@@ -69,14 +69,14 @@ pub(super) struct SlowAppend<W> {
 
 struct Waiting<W> {
     waiter: W,
-    entries: Entries,
+    entries: PublisherEntries,
     /// The entry for deadlock detection, while the task is suspended.
     blocked: Option<Blocked>,
     _leases: SuspendedLeases,
 }
 
 /// The entries through which a commit wakes a publisher.
-struct Entries {
+struct PublisherEntries {
     /// The entry in the log's wait list. A follower in the queue has none.
     registration: Option<Registration>,
     /// Present while the publisher may wait in the log's queue.
@@ -208,7 +208,7 @@ impl<'a> Call<'a> {
 
         Some(Waiting {
             waiter: W::begin(publisher.runtime(), wait),
-            entries: Entries {
+            entries: PublisherEntries {
                 registration: None,
                 place: (limit == Limit::Capacity).then(|| log.publisher_queue().place()),
             },
@@ -222,7 +222,7 @@ impl<'a> Call<'a> {
     fn check_capacity<W: Waiter<'a>>(
         &self,
         record: &mut NewRecord<'_>,
-        entries: &mut Entries,
+        entries: &mut PublisherEntries,
         waker: Option<&Waker>,
         blocked: &Cell<Option<Blocked>>,
     ) -> Result<Result<u64, ErrorCode>, Sleep> {
@@ -249,7 +249,7 @@ impl<'a> Call<'a> {
 
                 // Without the watchdog, a follower could wait for a suspended leader forever.
                 let runtime = self.publisher.runtime();
-                if runtime.watch(self.log().publisher_queue()).is_ok() {
+                if runtime.watch_queue(self.log().publisher_queue()).is_ok() {
                     return Err(Sleep::UNTIL_WOKEN);
                 }
             }

@@ -9,10 +9,10 @@ use crate::time::Timestamp;
 use crate::types::MemberId;
 
 /// The deliveries that have records in flight.
-pub(super) type Deliveries = FxHashMap<DeliveryId, Delivery>;
+pub(super) type DeliveryMap = FxHashMap<DeliveryId, DeliveryInfo>;
 
 #[derive(Clone, Debug)]
-pub(super) struct Delivery {
+pub(super) struct DeliveryInfo {
     pub(super) member: MemberId,
     /// A range that contains all records that are still in flight with this delivery.
     pub(super) offsets: Range<u64>,

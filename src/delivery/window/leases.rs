@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::deliveries::{Deliveries, Delivery};
+use super::deliveries::{DeliveryInfo, DeliveryMap};
 use super::sorted_map::SortedMap;
 use super::spans::DeliveryId;
 use crate::time::Timestamp;
@@ -68,7 +68,7 @@ impl Leases {
         now.saturating_add(self.duration)
     }
 
-    pub(super) fn deadline_of(&self, delivery: &Delivery) -> Timestamp {
+    pub(super) fn deadline_of(&self, delivery: &DeliveryInfo) -> Timestamp {
         self.common_deadline.unwrap_or(delivery.deadline)
     }
 
@@ -90,7 +90,7 @@ impl Leases {
     }
 
     /// Starts the lease of a new delivery. `is_only` says that no other one is in flight.
-    pub(super) fn start(&mut self, id: DeliveryId, delivery: &mut Delivery, is_only: bool) {
+    pub(super) fn start(&mut self, id: DeliveryId, delivery: &mut DeliveryInfo, is_only: bool) {
         delivery.deadline = self.deadline(delivery.since);
 
         if let Some(common) = &mut self.common_deadline {
@@ -104,7 +104,7 @@ impl Leases {
     }
 
     /// Ends the lease of a delivery.
-    pub(super) fn end(&mut self, id: DeliveryId, delivery: &Delivery) {
+    pub(super) fn end(&mut self, id: DeliveryId, delivery: &DeliveryInfo) {
         self.running.remove((delivery.deadline, id));
     }
 
@@ -115,7 +115,12 @@ impl Leases {
     }
 
     /// Moves the deadline of a delivery to `deadline`, unless it is later already.
-    pub(super) fn extend(&mut self, id: DeliveryId, delivery: &mut Delivery, deadline: Timestamp) {
+    pub(super) fn extend(
+        &mut self,
+        id: DeliveryId,
+        delivery: &mut DeliveryInfo,
+        deadline: Timestamp,
+    ) {
         self.end(id, delivery);
         delivery.deadline = delivery.deadline.max(deadline);
 
@@ -134,7 +139,7 @@ impl Leases {
     /// Suspends the leases of those of `ids` that are in flight. No id may be listed twice.
     pub(super) fn suspend(
         &mut self,
-        deliveries: &Deliveries,
+        deliveries: &DeliveryMap,
         ids: &[DeliveryId],
         how: Resume,
         now: Timestamp,
@@ -172,7 +177,7 @@ impl Leases {
     /// Ends the suspensions of one call of [`suspend`](Self::suspend).
     pub(super) fn resume(
         &mut self,
-        deliveries: &mut Deliveries,
+        deliveries: &mut DeliveryMap,
         suspensions: &[Suspension],
         now: Timestamp,
     ) {
@@ -195,7 +200,7 @@ impl Leases {
 
     /// Checks the index of deadlines against the deliveries.
     #[cfg(test)]
-    pub(super) fn assert_matches(&self, deliveries: &Deliveries) {
+    pub(super) fn assert_matches(&self, deliveries: &DeliveryMap) {
         let mut running = self.running.clone();
         let mut earliest = Timestamp::MAX;
 

@@ -58,7 +58,7 @@ use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::policy::Order;
 use crate::types::stats::Counters;
-use deliveries::{Deliveries, Delivery};
+use deliveries::{DeliveryInfo, DeliveryMap};
 pub(super) use eligible::Eligible;
 use keys::Keys;
 use leases::Leases;
@@ -81,7 +81,7 @@ const MAX_CHECKED_SPANS: usize = 16;
 pub(crate) struct Window {
     config: Arc<WindowConfig>,
     spans: Spans,
-    deliveries: Deliveries,
+    deliveries: DeliveryMap,
     /// Present in key order.
     keys: Option<Box<Keys>>,
     /// Present if the group has a lease.
@@ -113,7 +113,7 @@ impl Window {
 
         Self {
             spans: Spans::new(start),
-            deliveries: Deliveries::default(),
+            deliveries: DeliveryMap::default(),
             keys: (config.order == Order::Key).then(Box::default),
             leases: config.lease.map(new_leases),
             next_retry: 0,
@@ -209,8 +209,8 @@ impl Window {
         let mut holder = None;
 
         for span in self.spans.iter() {
-            let may_follow_done = unsettled > 0 && span.offsets.start > next;
-            assert!(span.offsets.start == next || may_follow_done, "invariant 1");
+            let follows_done = unsettled > 0 && span.offsets.start > next;
+            assert!(span.offsets.start == next || follows_done, "invariant 1");
 
             next = span.offsets.end;
             unsettled += span.len();
@@ -379,7 +379,7 @@ impl Window {
         offsets: Range<u64>,
         since: Timestamp,
     ) {
-        let mut delivery = Delivery {
+        let mut delivery = DeliveryInfo {
             member,
             offsets,
             since,
@@ -655,9 +655,9 @@ impl Window {
         true
     }
 
-    /// Returns the records in flight among `offsets` whose member matches to Pending.
-    fn release_where(&mut self, mut offsets: Range<u64>, matches: impl Fn(MemberId) -> bool) {
-        let is_match = |state| matches!(state, State::InFlight(held) if matches(held.member));
+    /// Returns the records in flight among `offsets` to Pending, if `applies_to` their member.
+    fn release_where(&mut self, mut offsets: Range<u64>, applies_to: impl Fn(MemberId) -> bool) {
+        let is_match = |state| matches!(state, State::InFlight(held) if applies_to(held.member));
 
         while let Some(mut span) = self.spans.take(Class::Active, offsets.clone(), is_match) {
             offsets.start = span.offsets.end;

@@ -14,18 +14,18 @@ const MAX_HIGH: usize = if cfg!(test) { 2 } else { 16 };
 #[derive(Clone, Debug)]
 pub(super) struct SortedMap<K, V> {
     /// Allocated on first use, because the window of an idle group should take little memory.
-    entries: Option<Box<Entries<K, V>>>,
+    entries: Option<Box<Parts<K, V>>>,
 }
 
 /// Every key in `low` is less than every key in `high`. Either may be empty.
 #[derive(Clone, Debug)]
-struct Entries<K, V> {
+struct Parts<K, V> {
     low: BTreeMap<K, V>,
     /// Sorted by key.
     high: Vec<(K, V)>,
 }
 
-impl<K: Copy + Ord, V> Entries<K, V> {
+impl<K: Copy + Ord, V> Parts<K, V> {
     #[cold]
     fn new() -> Box<Self> {
         Box::new(Self {
@@ -125,7 +125,7 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
     #[inline]
     pub(super) fn insert(&mut self, key: K, value: V) {
         debug_assert!(self.get_mut(key).is_none());
-        let entries = self.entries.get_or_insert_with(Entries::new);
+        let entries = self.entries.get_or_insert_with(Parts::new);
 
         if entries.is_low(key) {
             entries.low.insert(key, value);
