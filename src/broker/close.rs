@@ -169,7 +169,8 @@ async fn drain_for_close(
     for group in groups_of(topics) {
         group.membership.begin_close();
 
-        // The groups are awaited in turn, and a slow one must not delay the batches of the others.
+        // All records are due from now on. The groups are awaited in turn, and a slow one must not
+        // delay the batches of the others.
         for partition in group.partitions() {
             group.make_due(partition, u64::MAX);
         }

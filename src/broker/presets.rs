@@ -97,7 +97,7 @@ pub mod lease {
     }
 
     /// Returns a group that starts at the end, has a lease of 30 seconds, and retries at once and
-    /// without limit. Push members have a [prefetch](crate::config::MemberConfig::prefetch) of 10.
+    /// without limit. Batch handlers [prefetch](crate::config::MemberConfig::prefetch) 10 records.
     /// A rejected record is counted, but no dead letter is kept.
     pub fn group<T: Send + Sync + 'static>() -> GroupConfig<T> {
         let mut config = GroupConfig::without_clone(StartAt::Latest);

@@ -35,7 +35,7 @@ use crate::wait::CancellationToken;
 /// - **User code.** A publish can call the key function, the partitioner, the weigher, the clock,
 ///   the destructors of old values, the wakers of consumers and the global allocator. Waking a
 ///   tokio task may take a lock, and with `BrokerConfig::tokio_clock` the writer of durable topics
-///   is such a task.
+///   and the [watchdog](Self#waiting-for-capacity) are such tasks.
 /// - **Growth.** On Linux, a publish that allocates a page may read from the kernel how much memory
 ///   is left. That happens once for every 64 MiB allocated, and more often when memory is short.
 /// - **The limit of a group that filters or keeps copies.** A publisher that reaches the own
@@ -54,8 +54,8 @@ use crate::wait::CancellationToken;
 /// Publishers that wait for one partition are woken roughly in the order of their arrival, a few at
 /// a time. Nothing is reserved for them, so a new publish can take a free slot first. A publisher
 /// that does not run when it is woken, such as a future that is no longer polled, delays those
-/// behind it by a few milliseconds. The broker starts a thread for that when two publishers first
-/// wait for the same partition.
+/// behind it by a few milliseconds. A watchdog thread then wakes them. The broker starts it when
+/// two publishers first wait for the same partition.
 ///
 /// Each commit wakes all publishers that wait for a [byte limit](crate::TopicConfig::max_bytes) or
 /// for the own capacity of a group that filters or conflates, because any of their records may fit.

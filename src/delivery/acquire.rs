@@ -24,6 +24,8 @@ pub(crate) trait Available {
 
     /// Returns how many consecutive records from `offset` can be delivered together, at most `max`,
     /// or `None` if the record at `offset` no longer exists or an upstream group withholds it.
+    ///
+    /// If the member fills batches, the records can span pages. This borrows only the first page.
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64>;
 
     /// Keeps only the fetched records below `end`. Fetching them again could fail, because a
@@ -312,11 +314,11 @@ impl Progress {
         }
     }
 
-    /// Returns the event for which to wake a member that has slept since the group last had no
-    /// records, and has not been woken for those that have arrived since.
+    /// Returns the events for which one of the group's idle members must be woken. Those members
+    /// have not looked at the window since it last had no records for them.
     pub(crate) fn wake_idle_member_on(&self) -> WakeOn {
         WakeOn {
-            // Such a member has not asked to be woken by the ack that frees a key.
+            // None of them has asked to be woken by the ack that frees a key.
             immediately: self.window.has_blocked_records(),
             ..WakeOn::record(self.window.next())
         }

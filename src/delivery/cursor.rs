@@ -19,7 +19,8 @@
 //! - **Revoke.** Every other change locks, clears both flags, and brings the window up to date.
 //!   A busy word becomes a span in flight. Revoking cancels nothing and waits for no thread.
 //!   [`Cursor::try_ack`] and [`Cursor::try_advance`] lock without revoking. They need a span in
-//!   flight, and the window has none while `fast` is set.
+//!   flight, and the window has none while `fast` is set. Nor does [`Cursor::make_due`] revoke,
+//!   because it does not touch the window.
 //! - If the holder's compare-and-swap fails, it repeats the operation under the lock.
 //!
 //! An ack and a revoke modify the same word, so one of them is first. If the ack is, the seek,
@@ -425,8 +426,8 @@ impl Cursor {
         is_current && self.fast_batch(offsets.end).try_ack(offsets)
     }
 
-    /// Acknowledges the first of `rest` under the lock with [`Window::try_ack`]. If that succeeds,
-    /// the gating sequence may have moved, and there are no other effects.
+    /// Acknowledges the first record in `rest` under the lock with [`Window::try_ack`]. If that
+    /// succeeds, the gating sequence may have moved, and there are no other effects.
     // A handler in shared or key order calls this for each record, and a call adds about 25
     // instructions.
     #[inline(always)]

@@ -1,9 +1,8 @@
 //! The partitions that a worker visits when it has too many to visit all.
 //!
-//! A partition is *active* or *idle*, and a fetch passes over the idle ones. To an idle partition,
-//! the worker is asleep: it has registered for everything that the partition's last acquire was
-//! waiting for. Each wake-up puts its partition into the worker's [`ReadySet`], from which the next
-//! fetch makes it active again.
+//! A partition is *active* or *idle*, and a fetch passes over the idle ones. In an idle partition,
+//! the worker has registered for everything that its last acquire was waiting for. Each wake-up
+//! puts its partition into the worker's [`ReadySet`], and the next fetch makes it active again.
 //!
 //! # Invariants
 //!
@@ -21,7 +20,7 @@ use super::partition_reader::PartitionReader;
 use crate::wait::ReadySet;
 
 /// The number of empty acquires in a row after which a partition becomes idle, even if the worker
-/// never sleeps. Registering costs the worker and the next publisher about as much as these do.
+/// never sleeps. Registering costs the worker and the next publisher about as much as that many.
 const MAX_EMPTY_ACQUIRES: u8 = 32;
 
 /// The indices of a worker's readers whose partitions are active.
@@ -47,7 +46,7 @@ impl ActivePartitions {
         }
     }
 
-    /// Makes the partitions active for which the worker has been woken.
+    /// Activates the partitions for which the worker has been woken.
     pub(super) fn activate_ready(&mut self, ready: &ReadySet, readers: &mut [PartitionReader]) {
         ready.take_each(|partition| {
             // The worker may have lost the partition since the wake-up.
@@ -73,6 +72,7 @@ impl ActivePartitions {
     /// Keeps the active partitions from becoming idle while the worker spins before it sleeps.
     pub(super) fn restart_counts(&self, readers: &mut [PartitionReader]) {
         for &index in &self.0 {
+            // A count of zero would also keep `register` from making the partition idle.
             let reader = &mut readers[index];
             reader.empty_acquires = reader.empty_acquires.min(1);
         }

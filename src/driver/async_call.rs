@@ -86,7 +86,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
     }
 
     /// Polls the handler's future, unless its lease has expired. Drops it if the call ends.
-    // With `clear`, the two calls would add a tenth to the instructions for each record of `run`.
+    // Calls of this and of `clear` would add a tenth to the instructions for each record of `run`.
     #[inline(always)]
     pub(super) fn poll(
         &mut self,

@@ -35,8 +35,8 @@ use crate::wait::Sleep;
 /// of calls for which one partition waits behind another.
 const FAIR_PREFETCH: u64 = 8;
 
-/// The default prefetch of a worker that reads ahead in one partition. Members that share the
-/// partition each count these records, and each handles only some of them.
+/// The default prefetch of a worker that reads ahead in one partition. Each member checks that all
+/// of these records are published, but may handle only a few, so more would waste work.
 const READ_AHEAD: u64 = 64;
 
 /// The prefetch of a worker that acquires as many records as its caller asks for.
@@ -67,7 +67,7 @@ pub(crate) struct Fetcher {
     /// Whether the worker ends at a failure of storage, and must therefore not be told of one while
     /// it may get records from another partition.
     pub(super) ends_at_failure: bool,
-    /// The most records to acquire at once, or `None` to choose by the number of partitions.
+    /// The most records to fetch at once, or `None` to choose by the number of partitions.
     pub(super) prefetch: Option<u64>,
     /// Whether the worker acquires one record at a time, and only borrows the rest of its prefetch.
     pub(super) reads_ahead: bool,
@@ -162,7 +162,8 @@ impl Fetcher {
     }
 
     /// Returns `true` if the caller could know of a record in an idle partition before the worker
-    /// is woken for it. A drain or a flush can return first, and so can a look at the clock.
+    /// is woken for it. The clock can show that a lease has expired before the timer runs, and a
+    /// drain or a flush can return before the upstream commit has woken the worker.
     fn may_be_woken_late(&self) -> bool {
         if self.active.is_none() {
             return false;
@@ -315,7 +316,8 @@ impl Fetcher {
             index
         });
 
-        // A record in an idle partition would wake this worker and also one of the others.
+        // An idle partition has an entry of its own, so its next record would wake this worker as
+        // well as one of those that share an entry.
         if result.is_err() && self.may_wait_with_others(max) {
             let active = self.active.as_ref().expect("checked above");
             active.restart_counts(&mut self.partitions);
@@ -347,8 +349,8 @@ impl Fetcher {
         Ok(index)
     }
 
-    /// Acquires from the first partition that has records. `next_index` must return the index of
-    /// each of the `count` partitions that are not idle once.
+    /// Acquires from the first partition that has records. `count` is the number of partitions that
+    /// are not idle, and `next_index` must return the index of each of them once.
     fn fetch_first(
         &mut self,
         max: u64,
@@ -364,6 +366,8 @@ impl Fetcher {
         for _ in 0..count {
             let index = next_index(self);
             let reader = &mut self.partitions[index];
+
+            // Any result other than an empty acquire restarts the count.
             let empty_acquires = mem::take(&mut reader.empty_acquires);
 
             if is_busy.get(reader.partition as usize) == Some(&true) {
@@ -383,9 +387,12 @@ impl Fetcher {
                     until = until.min(sleep.until);
                     is_closed = false;
 
-                    if let (Some(active), Timestamp::MAX) = (&mut self.active, sleep.until) {
-                        reader.empty_acquires = empty_acquires.saturating_add(1);
-                        active.deactivate_if_quiet(index, reader);
+                    // A partition that waits for a time must stay active.
+                    if let Some(active) = &mut self.active {
+                        if sleep.until == Timestamp::MAX {
+                            reader.empty_acquires = empty_acquires.saturating_add(1);
+                            active.deactivate_if_quiet(index, reader);
+                        }
                     }
                 }
                 // The backlog may have a record that takes priority over those of later partitions.
@@ -641,6 +648,7 @@ impl Fetcher {
             None if self.reads_ahead => READ_AHEAD,
             None => NO_PREFETCH_LIMIT,
         };
+
         let max_batch = if self.reads_ahead {
             1
         } else {

@@ -74,7 +74,8 @@ pub(super) struct PartitionReader {
     pub(super) filter_budget: u64,
     /// What the last acquire is waiting for, if it returned no records.
     pub(super) wake_on: WakeOn,
-    /// How many fetches in a row have found the partition empty, with no time to wait for.
+    /// How many fetches in a row have found the partition empty, with no time to wait for. While
+    /// this is zero, the partition must stay active.
     pub(super) empty_acquires: u8,
     wakeups: Wakeups,
     upstream: Upstream,
@@ -149,12 +150,16 @@ impl PartitionReader {
         }
     }
 
-    /// Sets the most records in a batch. That is `prefetch` unless the member has other `limits`.
+    /// Sets the most records in a batch. That is `prefetch` unless the member has `limits`.
     pub(super) fn limit_batches(&mut self, prefetch: u64, limits: Option<&BatchLimits>) {
-        self.max_batch = limits.map_or(prefetch, |limits| limits.size);
+        let Some(&limits) = limits else {
+            self.max_batch = prefetch;
+            return;
+        };
+        self.max_batch = limits.size;
 
         // A rebalance must not restart the wait in a partition that the member keeps.
-        if let (Some(&limits), None) = (limits, &self.batcher) {
+        if self.batcher.is_none() {
             let max_bytes = self.log.config().max_bytes;
             self.batcher = Some(Box::new(Batcher::new(limits, max_bytes)));
         }
@@ -182,8 +187,8 @@ impl PartitionReader {
         }
     }
 
-    /// Returns `true` if a record can wait in a batch for the calls before it, and needs only an
-    /// ack after its own. It then uses up no lease, cannot expire, and need not be dropped early.
+    /// Returns `true` if `run` may keep records in a batch during the earlier calls: they use up no
+    /// lease, cannot expire, and need not be dropped early.
     #[cfg(feature = "async")]
     pub(super) fn allows_plain_loop(&self) -> bool {
         self.lease_clock.is_none() && !self.needs_checked_loop
@@ -505,13 +510,14 @@ impl PartitionReader {
     /// Borrows up to `max` records from `first`, which has just been acquired, and returns their
     /// end. In key order, a record is of no use without its key hash.
     fn borrow_ahead(&mut self, first: u64, max: u64) -> u64 {
-        let hashed = match self.keys.as_deref() {
+        let usable = match self.keys.as_deref() {
             Some(keys) => keys.hashes_from(first).len() as u64,
             None if self.group.settings.hash_keys.is_some() => 0,
-            None => u64::MAX,
+            None => max,
         };
 
-        self.reader.borrow_more(max.min(hashed).max(1))
+        // The acquired record is borrowed even without its key hash.
+        self.reader.borrow_more(usable.min(max).max(1))
     }
 
     /// Returns the records that were read ahead for the current delivery.
@@ -527,8 +533,8 @@ impl PartitionReader {
         }
     }
 
-    /// Acknowledges the record at `offset`, and returns the one that it has acquired instead. If
-    /// this returns `None`, it has changed nothing.
+    /// Acknowledges the record at `offset`, acquires the next new record, and returns its offset.
+    /// If this returns `None`, it has changed nothing.
     // A call for each record would add a tenth to the instructions in shared order.
     #[inline(always)]
     pub(super) fn try_advance(&self, offset: u64, read_ahead: ReadAhead<'_>) -> Option<u64> {

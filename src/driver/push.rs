@@ -161,8 +161,8 @@ fn yield_step(waker: Option<&Waker>) -> Step {
     Step::Idle(Sleep::UNTIL_WOKEN)
 }
 
-/// Sets how many records a push worker fetches at once, and whether it acquires them. `requested`
-/// is the prefetch of its member. Without a prefetch, the fetcher chooses one.
+/// Sets how many records a push worker fetches at once, and whether it acquires them all or reads
+/// ahead. `requested` is the prefetch of its member, if that has one.
 fn set_prefetch(fetcher: &mut Fetcher, requested: Option<usize>, is_per_record: bool) {
     let group = &*fetcher.group;
     let window = &group.settings.window;
@@ -175,12 +175,13 @@ fn set_prefetch(fetcher: &mut Fetcher, requested: Option<usize>, is_per_record: 
         return;
     }
 
-    // A record that is acquired before its call would use up its lease. It could also escape the
-    // overflow policy, wait while another member is idle, or stay in memory after the byte limit
-    // has removed it, but a user who sets a prefetch accepts that.
+    // A record that is acquired before its call could escape the overflow policy, wait while
+    // another member is idle, or stay in memory after the byte limit has removed it.
     let log = group.log(0);
     let has_lossy_byte_limit = log.is_lossy() && log.config().max_bytes.is_some();
     let is_harmless = window.is_plain() && !has_lossy_byte_limit;
+
+    // A user who sets a prefetch accepts all of that, but not that records use up their lease.
     let may_acquire_ahead = window.lease.is_none() && (is_harmless || requested.is_some());
 
     fetcher.reads_ahead = !may_acquire_ahead && can_read_ahead(group);
@@ -200,7 +201,8 @@ fn can_read_ahead(group: &GroupState) -> bool {
         return false;
     }
 
-    // A priority's share is charged for each acquire, and a byte limit needs exact borrows.
+    // Priorities are charged at each acquire, and under a byte limit a reader protects only the
+    // records that it has acquired.
     let has_priorities = !group.topic.priority_weights.is_empty();
     let has_byte_limit = group.log(0).config().max_bytes.is_some();
     let has_bounds = group.is_lossy() || !group.upstream(0).is_empty();

@@ -6,13 +6,14 @@
 //!
 //! # Calls that do not wait
 //!
-//! A call is polled at once, while its record is still borrowed, in memory that the next call uses
-//! again. It gets a receipt only if it waits, fails or cannot be acknowledged on the fast path.
-//! Only the calls that start while another one waits are allocated.
+//! A call that starts while no other is running is the *direct* call. It reuses the memory of the
+//! previous one, and is polled at once, while its record is still borrowed. It gets a receipt only
+//! if it waits, fails or cannot be acknowledged on the fast path. The calls that start while
+//! another one waits are *overlapping*, and only those are allocated.
 //!
-//! While calls succeed in their first poll, the loop acquires more and more records at once. The
-//! first call that gets a receipt releases the rest of its batch, so no record is ever held behind
-//! a call that waits.
+//! While calls succeed in their first poll, the loop doubles the size of its batches. The first
+//! call that gets a receipt releases the rest of its batch, so no record is ever held behind a call
+//! that waits.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
@@ -132,6 +133,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
             };
             let _call = deadlock::CallScope::between_calls();
 
+            // Otherwise the loop polls the direct call together with the overlapping ones.
             if calls.overlapping.is_empty() {
                 calls.poll_direct(cx);
             }
@@ -162,7 +164,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
 
 /// The calls of a handler that are running.
 struct Calls<Fut> {
-    /// Makes each call that starts while no other is running. It is polled with the task's own waker.
+    /// The call that has started while no other was running. It is polled with the task's waker.
     direct: CallSlot<Fut>,
     /// The calls that have started while another one was waiting.
     overlapping: FuturesUnordered<CallSlot<Fut>>,
@@ -270,7 +272,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
             return;
         }
 
-        // Doubling keeps the records that are released few, compared to those that were handled.
+        // With doubling, a call that waits releases at most about as many as have been handled.
         self.prefetch = self.prefetch.max(2 * batch.len() as u32);
     }
 

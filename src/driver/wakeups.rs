@@ -30,8 +30,10 @@ use crate::wait::{ExclusiveWaiter, Registration, WaitList};
 /// An offset that no upstream group ever commits.
 const NEVER: u64 = u64::MAX;
 
-/// One worker's entries in the wait lists of one partition. It has only one kind at a time, because
-/// a publisher also has to pass over entries that are not armed.
+/// One worker's entries in the wait lists of one partition.
+///
+/// A worker that shares entries gives up its own, because a publisher has to visit even the entries
+/// that are not armed.
 pub(super) enum Wakeups {
     Own(OwnEntries),
     Shared(Box<SharedEntries>),
@@ -49,7 +51,7 @@ impl Wakeups {
     /// new record may wake another worker instead, and this one must call
     /// [`stop_waiting`](Self::stop_waiting) when it no longer waits.
     ///
-    /// Returns `true` if an event may have begun too early to notice that, so that the worker must
+    /// Returns `true` if an event may have begun before the registration, so that the worker must
     /// acquire again.
     pub(super) fn register(
         &mut self,
@@ -70,7 +72,7 @@ impl Wakeups {
         }
     }
 
-    /// Replaces the worker's own entries, unless it has none or the watchdog cannot start.
+    /// Replaces the worker's own entries with shared ones, unless the watchdog cannot start.
     fn begin_sharing(&mut self, group: &GroupState, partition: u32) {
         let Self::Own(own) = self else { return };
         let Ok(members) = group.idle_members(partition) else {
@@ -111,8 +113,9 @@ impl Wakeups {
             let wake_on = group
                 .cursor(partition)
                 .inspect(Progress::wake_idle_member_on);
+            let mut entries: &IdleMembers = members;
 
-            arm_and_check(&mut &**members, &wake_on, group, partition)
+            arm_and_check(&mut entries, &wake_on, group, partition)
         });
     }
 }

@@ -5,8 +5,9 @@
 //! it a timer while the job sleeps:
 //!
 //! - The timer and the delay queues never block, so they are tasks.
-//! - The other jobs do I/O. A task runs each of their turns as a blocking task. A thread runs them
-//!   too, because a caller may block the runtime's only thread while it waits for the job.
+//! - The other jobs do I/O, or in the case of the watchdog sleep in real time. A task runs each of
+//!   their turns as a blocking task. A thread runs them too, because a caller may block the
+//!   runtime's only thread while it waits for the job.
 
 use std::future::poll_fn;
 use std::io;

@@ -402,7 +402,7 @@ impl<T> SlotPtr<T> {
 
     /// Prefetches the slot that is [`PREFETCH_DISTANCE`] bytes further on, if it is among the
     /// `remaining` slots from this one to the end of the page. Readers still share its cache line,
-    /// so a store to it would miss, and the next claim's compare-and-swap would wait for that store.
+    /// so a store to it would miss, and the next claim's compare-and-swap would wait for it.
     #[inline]
     pub(super) fn prefetch_ahead(&self, remaining: u64) {
         if remaining > PREFETCH_DISTANCE.div_ceil(size_of::<Slot<T>>()) as u64 {

@@ -127,8 +127,8 @@ impl Reader {
     pub(crate) fn borrow_more(&mut self, max: u64) -> u64 {
         let Range { start, end } = self.borrowed;
 
-        // The pin protects the whole page, and the hazard offset protects every later record. A
-        // hazard word would protect only the records that it names.
+        // The pin protects the whole page, and the hazard offset protects every later record. On a
+        // ring with weights, the hazard protects only the records that were fetched.
         if let Some(page) = &self.page {
             if start < end && !self.has_weights() {
                 self.borrowed.end = end.max(start + page.count_readable(start, max));

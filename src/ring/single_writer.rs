@@ -154,7 +154,8 @@ impl<T: 'static> SingleWriter<T> {
         // SAFETY: `prepare_page` set the pointer, and the ring keeps the page alive.
         publish(unsafe { self.page.as_ref() }, slot, first, count);
 
-        // SAFETY: The claim ends on this page or at its end, where `prepare_page` replaces the slot.
+        // SAFETY: The claim ends on this page or at its end. In the second case, `prepare_page`
+        // replaces the pointer before it is used.
         self.slot = unsafe { slot.add(count) };
         self.tail = first + count;
 

@@ -81,6 +81,7 @@ impl ExclusiveList {
         self.set_pending();
         self.waiters.wake_one();
 
+        // The other waiters now depend on the one that was woken (invariant 2).
         if self.waiters.has_armed() {
             self.watchdog.wake();
         }
@@ -115,7 +116,7 @@ impl Watched for Weak<ExclusiveList> {
             _ => (INSPECTED, CLEAR),
         };
 
-        // This fails if a waiter has run in the meantime.
+        // Step 4. The exchange fails if a waiter has run in the meantime.
         let changed = list.state.compare_exchange(current, next, Relaxed, Relaxed);
         if changed.is_ok() && next == CLEAR {
             list.waiters.fence_and_wake();
@@ -152,7 +153,7 @@ impl ExclusiveWaiter {
         self.list.state.store(CLEAR, Relaxed);
         let may_have_work = renew();
 
-        // This waiter is now in the position of one that has been woken.
+        // The other waiters now depend on this one, as if it had been woken.
         if may_have_work {
             self.list.set_pending();
             self.list.watchdog.wake();

@@ -126,7 +126,7 @@ impl WaitQueue {
         }
     }
 
-    /// Returns `true` if the watchdog watches the queue. It does not stop while there is a follower.
+    /// Returns `true` if the watchdog watches the queue. It continues while there is a follower.
     pub(crate) fn is_watched(&self) -> bool {
         self.watchdog.read(Option::is_some)
     }
@@ -178,7 +178,7 @@ impl Watched for Arc<WaitQueue> {
             }
         }
 
-        // The first inspection may come right after the wake-up.
+        // The first inspection may come right after the wake-up, so it replaces no leader.
         let earlier_inspections = state.overdue_inspections;
         state.overdue_inspections += 1;
 
@@ -205,7 +205,7 @@ pub(crate) struct Place {
     queue: Arc<WaitQueue>,
     /// Present once the waiter has entered.
     ticket: Option<Ticket>,
-    /// Present once the waiter has been the leader. The second part is the waker of the first.
+    /// Present once the waiter has been the leader. The `Waker` is made from the `Arc`.
     leader_waker: Option<(Arc<LeaderWaker>, Waker)>,
 }
 

@@ -18,7 +18,7 @@ use ringlog::{
 };
 use self_cell::{MutBorrow, self_cell};
 
-use crate::support::{TestResult, consume, millis, secs};
+use crate::support::{TestResult, WATCHDOG, consume, secs};
 
 /// Returns a topic whose values are their own keys, and a group of it.
 fn work_queue(
@@ -308,7 +308,7 @@ fn handler_receives_beside_a_suspended_stream_while_the_clock_stands_still() -> 
     for value in 0..10 {
         assert!(stream.next().now_or_never().is_none());
         topic.publish(value)?;
-        assert_eq!(values.recv().unwrap(), value);
+        assert_eq!(values.recv_timeout(WATCHDOG).unwrap(), value);
     }
     Ok(())
 }
@@ -327,7 +327,7 @@ fn retry_reaches_a_member_after_the_woken_one_is_cancelled() -> TestResult {
     members.cancel(first);
     members.run_until_idle();
 
-    simulator.advance(millis(60_000));
+    simulator.advance(secs(60));
     members.run_until_idle();
     assert_eq!(members.finish_records(), [7]);
     Ok(())

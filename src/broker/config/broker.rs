@@ -164,8 +164,8 @@ impl BrokerConfig {
     /// Sets the executor of the push members that [choose none](super::MemberConfig::executor). The
     /// default is [`Threads`]; see [`Pool`](crate::executor::Pool) for an example.
     ///
-    /// The broker's timer, delayed publishing and the saving of offsets during close always have
-    /// their own threads, so a handler cannot delay them.
+    /// The broker's timer and watchdog, delayed publishing and the saving of offsets during close
+    /// always have their own threads, so a handler cannot delay them.
     pub fn executor(self, executor: impl Executor) -> Self {
         Self {
             executor: Arc::new(executor),

@@ -101,15 +101,14 @@ impl MemberConfig {
     /// one member may handle a whole burst while the others are idle. A batch handler acquires a
     /// page by default.
     ///
-    /// A per-record handler acquires each record only when its call starts:
+    /// By default, a per-record handler acquires each record only when its call starts if the group
+    /// is in shared or key order, so that a call that hangs holds back only its own record or key.
+    /// It does the same with an overflow policy, a filter, conflation, or a byte limit that drops
+    /// records. Otherwise it acquires 8 records while the member has several partitions, and a page
+    /// while it has one.
     ///
-    /// - always in a group with a lease, so that each call has the whole lease;
-    /// - by default in shared and key order, so that a call that hangs holds back only its own
-    ///   record or key;
-    /// - by default with an overflow policy, a filter, or a byte limit that drops records.
-    ///
-    /// The prefetch then only limits how far the member reads ahead in the log. Otherwise the
-    /// default is 8 while the member has several partitions, and a page while it has one.
+    /// In a group with a lease, a per-record handler acquires one record at a time whatever its
+    /// prefetch is, so that each call has the whole lease.
     pub fn prefetch(self, prefetch: usize) -> Self {
         Self {
             prefetch: Some(prefetch),
@@ -137,8 +136,8 @@ impl MemberConfig {
     /// - Its records have failed or were released.
     /// - Other batches leave no room for more under the group's
     ///   [`max_in_flight`](crate::GroupConfig::max_in_flight).
-    /// - Its records use half of the topic's [byte limit](crate::TopicConfig::max_bytes). A record
-    ///   that is heavier than the other half can have to wait for the batch.
+    /// - Its records use half of the topic's [byte limit](crate::TopicConfig::max_bytes). Until
+    ///   then, the publish of a record that does not fit in the rest waits for the batch.
     ///
     /// A batch is consecutive, so it also ends before a record that the group skips.
     ///

@@ -73,7 +73,7 @@ impl Keys {
         });
     }
 
-    /// Returns the index of a record. One whose key function has failed has none.
+    /// Returns the index of a record, or `None` if its key function has failed.
     #[inline]
     fn index_of(&self, offset: u64) -> Option<usize> {
         // The offsets are usually consecutive.
@@ -113,7 +113,8 @@ impl Keys {
             return false;
         }
 
-        // Adding the new record first saves a lookup, but would find its own key busy.
+        // Adding the new record also checks that its key is free. If it has the old record's key,
+        // that one must be removed first.
         let has_same_key = key == record.key;
         if !has_same_key && !self.push_if_free(offset, key) {
             return false;
@@ -170,7 +171,7 @@ impl Keys {
         Some(*record)
     }
 
-    /// Removes a record from a list that has others.
+    /// Removes a record from its key's list, which must have other records.
     fn unlink(&mut self, record: KeyedRecord, spans: &mut Spans) {
         if let Some(older) = record.older {
             self.record_mut(older).newer = record.newer;

@@ -89,7 +89,7 @@ impl Leases {
         is_overdue(self.common_deadline.unwrap_or(deadline), now).then_some(id)
     }
 
-    /// Starts the lease of a new delivery. `is_only` says that no other one is in flight.
+    /// Starts the lease of a new delivery. `is_only` means that no other one is in flight.
     pub(super) fn start(&mut self, id: DeliveryId, delivery: &mut DeliveryInfo, is_only: bool) {
         delivery.deadline = self.deadline(delivery.since);
 

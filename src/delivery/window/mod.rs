@@ -244,8 +244,8 @@ impl Window {
             return false;
         }
 
-        // During a handover, the previous member must first settle what it has.
-        // By invariant 3, any span in flight names that member.
+        // During a handover, the previous member must first settle what it has. By invariant 3, any
+        // span in flight names that member.
         let may_be_handover = self.config.is_partition_order() && !self.deliveries.is_empty();
         if may_be_handover && self.holders().next() != Some(member) {
             self.wake_on_ack();
@@ -462,9 +462,10 @@ impl Window {
         })
     }
 
-    /// Acknowledges the first of `rest`, which are the remaining records of a delivery, as
-    /// [`settle`](Self::settle) would, if the member can continue with the next one and no waiter
-    /// needs a notification. Otherwise this changes nothing and returns `false`.
+    /// Acknowledges the first record in `rest`, which is the remainder of a delivery.
+    ///
+    /// This does what [`settle`](Self::settle) would, if the member can continue with the next
+    /// record and no waiter needs a notification. Otherwise it changes nothing and returns `false`.
     // Inlined for the same reason as `Cursor::try_ack`.
     #[inline(always)]
     pub(super) fn try_ack(&mut self, id: DeliveryId, rest: Range<u64>) -> bool {
@@ -492,8 +493,9 @@ impl Window {
     /// Acknowledges `offset`, the only record of a delivery in shared or key order, and continues
     /// the delivery with the next new record, whose offset it returns.
     ///
-    /// The result is that of a settle and an acquire of one record. If those would do anything
-    /// else, or the member does not have the record in `read_ahead`, this changes nothing.
+    /// The result is that of a settle and an acquire of one record, except that the delivery keeps
+    /// its id. If those would do anything else, or the member does not have the next record in
+    /// `read_ahead`, this changes nothing and returns `None`.
     #[inline]
     pub(super) fn try_advance(
         &mut self,
@@ -820,7 +822,7 @@ impl Window {
             return Some(id);
         }
 
-        // All have the same deadline. The lowest uses an attempt, which releases the later ones.
+        // All deliveries have the same deadline. The lowest expires, and releases the later ones.
         let mut ids = self.spans.in_flight().map(|(_, delivery)| delivery.id);
         ids.find(|&id| !leases.is_suspended(id))
     }

@@ -148,6 +148,7 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
     pub(super) fn move_to_end(&mut self, key: K, new_key: K) -> Option<&mut V> {
         debug_assert!(key < new_key && self.first_above(new_key).is_none());
 
+        // If the entry is the last one already, only its key changes.
         let last = self.entries.as_deref()?.high.last();
         if last.is_none_or(|&(last, _)| last != key) {
             self.reinsert(key, new_key)?;

@@ -105,7 +105,7 @@ impl Span {
 /// The spans of the unsettled records among `committed..next`. The offsets between them are Done.
 ///
 /// To change the state of records, a caller [takes](Self::take) them out and [puts](Self::put) them
-/// back. Those that it does not put back are Done. No two waiting spans can be merged.
+/// back. Those that it does not put back are Done. Equal neighbors that wait are always merged.
 #[derive(Clone, Debug)]
 pub(super) struct Spans {
     committed: u64,
@@ -273,7 +273,7 @@ impl Spans {
         }
     }
 
-    /// Removes and returns the part within `offsets` of the span that [`find`](Self::find) returns.
+    /// [Finds](Self::find) a span, and removes and returns the part of it that is within `offsets`.
     #[inline]
     pub(super) fn take(
         &mut self,
@@ -284,6 +284,7 @@ impl Spans {
         let mut span = self.find(class, offsets.clone(), matches)?.clone();
         let spans = &mut self.classes[class as usize];
 
+        // The part above `offsets` keeps the span's key.
         if offsets.end < span.offsets.end {
             let upper = spans.get_mut(span.offsets.end).expect("the span exists");
             upper.offsets.start = offsets.end;
@@ -292,6 +293,7 @@ impl Spans {
             spans.remove(span.offsets.end);
         }
 
+        // The part below `offsets` becomes a new span.
         if span.offsets.start < offsets.start {
             let mut lower = span.clone();
             lower.offsets.end = offsets.start;

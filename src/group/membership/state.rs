@@ -244,8 +244,8 @@ impl State {
 
     /// Returns `true` if a record should wake one member instead of all.
     ///
-    /// The one that it wakes has to visit each of its partitions. If the partitions far outnumber
-    /// the members, it costs less to wake all members for the one partition that has the record.
+    /// A member that waits with others cannot let its partitions become idle. If the partitions far
+    /// outnumber the members, visiting them all costs more than waking all members for one of them.
     pub(super) fn should_wake_one(&self) -> bool {
         let members = self.members.len();
         let has_few_partitions = self.owners.len() <= members * MAX_SCANNED_PARTITIONS;

@@ -11,7 +11,7 @@ use crate::sync::{ArcCell, unwind};
 use crate::wait::ReadySet;
 
 /// The most partitions that a worker visits at each fetch. Up to this number, that costs less than
-/// keeping a ready set. The loom models use one for any two partitions.
+/// keeping a ready set. Under loom, a worker with two partitions already has one.
 pub(super) const MAX_SCANNED_PARTITIONS: usize = if cfg!(ringlog_loom) { 1 } else { 8 };
 
 /// A consumer or a task that acquires records for a member.
