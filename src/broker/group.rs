@@ -319,8 +319,9 @@ impl<T: Send + Sync + 'static> Group<T> {
         let executor = config.executor.as_ref().unwrap_or(&runtime.executor);
         config.validate_for_push(group, &**executor)?;
 
-        let reason = "the handler receives single records; use `subscribe_batch`";
-        Error::require(!H::PER_RECORD || config.batch.is_none(), "batch", reason)?;
+        if H::PER_RECORD {
+            config.validate_for_record_handler(group)?;
+        }
 
         let fetchers = self.join(&config, kind)?;
         let member = fetchers[0].member().clone();

@@ -181,7 +181,8 @@ fn set_prefetch(fetcher: &mut Fetcher, requested: Option<usize>, is_per_record: 
     let has_lossy_byte_limit = log.is_lossy() && log.config().max_bytes.is_some();
     let is_harmless = window.is_plain() && !has_lossy_byte_limit;
 
-    // A user who sets a prefetch accepts all of that, but not that records use up their lease.
+    // A user who sets a prefetch accepts all of that. With a lease, a prefetch above 1 can only be
+    // a preset's default for batch handlers.
     let may_acquire_ahead = window.lease.is_none() && (is_harmless || requested.is_some());
 
     fetcher.reads_ahead = !may_acquire_ahead && can_read_ahead(group);

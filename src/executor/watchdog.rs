@@ -18,6 +18,10 @@ use crate::time::Clock;
 use crate::types::error::Error;
 use crate::wait::{ExclusiveList, Registration, Sleep, WaitList, WaitQueue, Watched};
 
+/// The most queues and lists that the watchdog inspects for each interval. With more, it inspects
+/// them less often, so that idle ones do not add to the cost of a busy one.
+const INSPECTIONS_PER_INTERVAL: usize = 256;
+
 /// Passes queues and lists to the watchdog's task. Dropping this stops the task.
 pub(super) struct Watchdog {
     clock: Arc<dyn Clock>,
@@ -95,6 +99,7 @@ impl Watchdog {
             registration: None,
             watched: Vec::new(),
             has_armed_waker: false,
+            intervals_to_skip: 0,
         })?;
         *is_started = true;
         Ok(())
@@ -117,6 +122,8 @@ pub(super) struct WatchdogJob {
     watched: Vec<Box<dyn Watched>>,
     /// Whether the last poll has armed the job's waker.
     has_armed_waker: bool,
+    /// The number of polls that pass before the next inspection.
+    intervals_to_skip: usize,
 }
 
 impl WatchdogJob {
@@ -147,6 +154,11 @@ impl WatchdogJob {
 
 impl Job for WatchdogJob {
     fn poll(&mut self, waker: Option<&Waker>) -> Step {
+        if self.intervals_to_skip > 0 {
+            self.intervals_to_skip -= 1;
+            return Step::Idle(Sleep::UNTIL_RECHECK);
+        }
+
         let has_armed_waker = mem::take(&mut self.has_armed_waker);
         let Step::Idle(sleep) = self.inspect() else {
             return Step::Done;
@@ -155,6 +167,7 @@ impl Job for WatchdogJob {
         // The waker stays disarmed for one interval after a wake-up. Otherwise each record of a
         // busy topic would make a system call.
         if sleep.recheck || has_armed_waker {
+            self.intervals_to_skip = self.watched.len() / INSPECTIONS_PER_INTERVAL;
             return Step::Idle(Sleep::UNTIL_RECHECK);
         }
 
@@ -164,5 +177,48 @@ impl Job for WatchdogJob {
             self.has_armed_waker = true;
         }
         self.inspect()
+    }
+}
+
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests {
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering::Relaxed;
+
+    use super::*;
+    use crate::time::{ManualClock, Timestamp};
+
+    /// Counts its inspections, and always asks for another one.
+    struct Busy(Arc<AtomicUsize>);
+
+    impl Watched for Busy {
+        fn inspect(&self, _: Timestamp) -> Option<Sleep> {
+            self.0.fetch_add(1, Relaxed);
+            Some(Sleep::UNTIL_RECHECK)
+        }
+    }
+
+    #[test]
+    fn inspections_per_interval_are_bounded() {
+        const LISTS: usize = 10 * INSPECTIONS_PER_INTERVAL - 1;
+
+        let watchdog = Watchdog::new(Arc::new(ManualClock::new()));
+        let mut job = None;
+        let started = watchdog.start(|new| {
+            job = Some(new);
+            Ok(())
+        });
+        started.unwrap();
+
+        let inspections = Arc::new(AtomicUsize::new(0));
+        for _ in 0..LISTS {
+            watchdog.add(Busy(inspections.clone()));
+        }
+
+        let mut job = job.unwrap();
+        for _ in 0..30 {
+            assert_eq!(job.poll(None), Step::Idle(Sleep::UNTIL_RECHECK));
+        }
+        assert_eq!(inspections.load(Relaxed), 3 * LISTS);
     }
 }

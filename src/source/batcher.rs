@@ -6,7 +6,8 @@
 //!
 //! - It has its full size, or as many records as the window could deliver.
 //! - `max_wait` has passed since the member first saw one of its records.
-//! - Its records use half of the topic's byte limit, so that publishers may soon have to wait.
+//! - Its records use half of the topic's byte limit, so that publishers may soon have to wait. A
+//!   publisher that needs more than the other half makes the batch due itself.
 //!
 //! The window does not ask the batcher about redeliveries, or about records that a drain or a close
 //! has made due. It decides under the cursor's lock, so another member cannot shorten a batch

@@ -79,12 +79,10 @@ impl ExclusiveList {
         }
 
         self.set_pending();
-        self.waiters.wake_one();
 
-        // The other waiters now depend on the one that was woken (invariant 2).
-        if self.waiters.has_armed() {
-            self.watchdog.wake();
-        }
+        // The watchdog comes first, because the waiter's waker is user code and may block.
+        self.watchdog.wake();
+        self.waiters.wake_one();
     }
 
     fn set_pending(&self) {

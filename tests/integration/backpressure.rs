@@ -349,13 +349,16 @@ mod leases {
     }
 
     #[test]
-    fn lease_of_prefetched_records_outlasts_a_blocked_publish() -> TestResult {
+    fn lease_of_a_whole_batch_outlasts_a_blocked_publish() -> TestResult {
         let simulator = Simulator::new(0);
         let (target, _) = slow_topic(simulator.broker())?;
         let group = source(simulator.broker(), strict().lease(secs(1)), 3)?;
         let member = MemberConfig::new("m").prefetch(3);
-        group.subscribe(member, move |record| {
-            Ok(target.publish(*record).map(drop)?)
+        group.subscribe_batch(member, move |batch| {
+            for record in batch {
+                target.publish(*record)?;
+            }
+            Ok(())
         })?;
 
         simulator.run_until_idle();

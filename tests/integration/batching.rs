@@ -394,6 +394,22 @@ fn batch_is_delivered_before_the_byte_limit_blocks_publishers() {
 }
 
 #[test]
+fn heavy_record_does_not_wait_for_a_batch_to_fill() {
+    each_case(|case| {
+        let weigh = |value: &u64| if *value == 2 { 90 } else { 10 };
+        let topic = case.topic(TopicConfig::new().max_bytes(100, weigh));
+        case.group(&topic, GroupConfig::earliest(), 1000);
+        assert_eq!(case.publish(&topic, 0..2), NO_BATCHES);
+
+        let mut publish = topic.publish_async(2).boxed();
+        assert!((&mut publish).now_or_never().is_none());
+        assert_batches(case.advance(Duration::ZERO), [(0, 2)]);
+        assert!(publish.now_or_never().is_some_and(|result| result.is_ok()));
+        Ok(())
+    });
+}
+
+#[test]
 fn batch_fills_under_each_overflow_policy() {
     each_case(|case| {
         for overflow in [Overflow::Block, Overflow::DropOldest, Overflow::DropNewest] {

@@ -1,8 +1,9 @@
 //! A member with many partitions visits only those that have work, and misses none of it.
 
+use std::cell::Cell;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::thread;
 
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
@@ -109,14 +110,18 @@ fn stage_receives_what_is_committed_in_an_idle_partition() {
 /// reads the clock once for each visit.
 #[derive(Clone, Default)]
 struct TestClock {
-    nanos: Arc<AtomicU64>,
     readings: Arc<AtomicUsize>,
+}
+
+thread_local! {
+    /// The time of a [`TestClock`]. It passes only for the test's thread, and not for the timer.
+    static TIME: Cell<Timestamp> = const { Cell::new(Timestamp::ZERO) };
 }
 
 impl Clock for TestClock {
     fn now(&self) -> Timestamp {
         self.readings.fetch_add(1, Relaxed);
-        Timestamp::from_nanos(self.nanos.load(Relaxed))
+        TIME.get()
     }
 }
 
@@ -179,8 +184,7 @@ fn partition_with_a_backlog_does_not_starve_an_idle_one() -> TestResult {
 
 #[test]
 fn try_recv_finds_an_expired_lease_before_the_timer_does() -> TestResult {
-    let clock = TestClock::default();
-    let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+    let broker = Broker::with_config(BrokerConfig::new().clock(TestClock::default()));
     let topic = broker.create_topic("t", config())?;
 
     let group = GroupConfig::earliest()
@@ -193,7 +197,7 @@ fn try_recv_finds_an_expired_lease_before_the_timer_does() -> TestResult {
     let waker = Arc::<CountingWaker>::default();
     assert!(waker.poll(&mut consumer).is_pending());
 
-    clock.nanos.store(secs(7200).as_nanos() as u64, Relaxed);
+    TIME.set(Timestamp::ZERO.saturating_add(secs(7200)));
     assert_eq!(consume(&mut consumer), [7]);
     Ok(())
 }

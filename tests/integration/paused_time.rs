@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use ringlog::PublishErrorKind::Full;
 use ringlog::config::BrokerConfig;
 use ringlog::executor::Pool;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Broker, Error, Failure, GroupConfig, PublishError, RecvError, TopicConfig};
+use ringlog::{Broker, Error, Failure, GroupConfig, Order, PublishError, RecvError, TopicConfig};
 use tokio::runtime::{Builder, Handle};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -148,6 +149,38 @@ fn drop_of_the_broker_ends_while_a_pool_member_waits_for_a_retry() {
         topic.publish(7)?;
         drop(broker);
         assert_eq!(subscription.stats().unacked, 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn watchdog_passes_suspended_futures_before_time_skips_ahead() {
+    with_paused_time(async {
+        let broker = Broker::with_config(config());
+        let topic = broker.create_topic("t", TopicConfig::<u64>::new().capacity(1))?;
+        let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+        let mut suspended = group.consumer("suspended")?;
+        let mut consumer = group.consumer("m")?;
+        let start = Instant::now();
+
+        // Each wake-up goes to the future that has waited first, which is never polled again.
+        let mut suspended_receive = Box::pin(suspended.recv_async(1));
+        assert!((&mut suspended_receive).now_or_never().is_none());
+        let (batch, published) = tokio::join!(consumer.recv_async(1), topic.publish_async(0));
+        published?;
+
+        let mut suspended_publish = Box::pin(topic.publish_async(1));
+        assert!((&mut suspended_publish).now_or_never().is_none());
+        let (published, acked) = tokio::join!(topic.publish_async(2), async {
+            batch?.ack().map_err(Error::from)
+        });
+        published?;
+        acked?;
+        assert_eq!(start.elapsed(), Duration::ZERO);
+
+        // An idle watchdog does not keep the time from advancing.
+        sleep(HOUR).await;
+        assert_eq!(consume(&mut consumer), [2]);
         Ok(())
     });
 }

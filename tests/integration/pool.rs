@@ -328,10 +328,7 @@ fn slow_handler_ends_its_turn_within_a_batch() {
     let member = MemberConfig::new("m");
     let cases = [
         (GroupConfig::earliest(), member.clone()),
-        (
-            GroupConfig::earliest().lease(secs(60)),
-            member.clone().prefetch(100),
-        ),
+        (GroupConfig::earliest().order(Order::Shared), member.clone()),
         (
             GroupConfig::earliest().overflow(Overflow::DropOldest(500)),
             member.clone().prefetch(100),

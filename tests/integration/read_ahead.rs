@@ -219,7 +219,7 @@ fn assert_retried_with_any_prefetch(seconds_for: fn(u64) -> u64, expected: &[u64
 
         for (config, member) in [
             (with_lease(), MemberConfig::new("m")),
-            (with_lease(), MemberConfig::new("m").prefetch(8)),
+            (with_lease(), MemberConfig::new("m").prefetch(1)),
             (lease::group(), MemberConfig::new("m")),
         ] {
             let simulator = Arc::new(Simulator::new(0));

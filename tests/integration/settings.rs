@@ -57,6 +57,20 @@ fn prefetch_of_a_preset_must_fit_beside_the_overflow_limit() -> TestResult {
 }
 
 #[test]
+fn per_record_handler_with_a_lease_rejects_a_prefetch() -> TestResult {
+    let broker = Broker::new();
+    let group = keyed_topic(&broker).group("g", GroupConfig::latest().lease(secs(60)))?;
+    let member = |name, prefetch| MemberConfig::new(name).prefetch(prefetch);
+
+    let subscribed = group.subscribe(member("rejected", 2), |_| Ok(()));
+    assert_eq!(invalid_field(subscribed), "prefetch");
+
+    group.subscribe(member("single", 1), |_| Ok(()))?;
+    group.subscribe_batch(member("batches", 2), |_| Ok(()))?;
+    Ok(())
+}
+
+#[test]
 fn consumer_rejects_the_settings_of_push_members() -> TestResult {
     let broker = Broker::new();
     let group = keyed_topic(&broker).group("g", GroupConfig::latest())?;

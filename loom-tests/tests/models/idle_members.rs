@@ -3,7 +3,7 @@
 //! The watchdog runs only in the models that name it, so it cannot make up for a wake-up that the
 //! others lose. A future that is never run again stands for a suspended member.
 
-use ringlog::{Consumer, Group, Order, StartAt};
+use ringlog::{Consumer, Group, GroupConfig, Order, StartAt};
 
 use crate::fixture::{Fixture, Payload, capacity, start_at};
 use crate::futures::{AsyncTask, Watchdog};
@@ -11,11 +11,20 @@ use crate::harness::{check, race, uninterrupted};
 
 fn work_queue<const N: usize>() -> (Fixture, Group<Payload>, [Consumer<Payload>; N]) {
     let fixture = Fixture::new(capacity(2));
-    let config = start_at(StartAt::Earliest).order(Order::Shared);
-    let group = fixture.topic.group("group", config).unwrap();
-    let consumers = std::array::from_fn(|index| group.consumer(format!("m{index}")).unwrap());
+    let (group, consumers) = members(&fixture, start_at(StartAt::Earliest));
 
     (fixture, group, consumers)
+}
+
+fn members<const N: usize>(
+    fixture: &Fixture,
+    config: GroupConfig<Payload>,
+) -> (Group<Payload>, [Consumer<Payload>; N]) {
+    let group = fixture.topic.group("group", config.order(Order::Shared));
+    let group = group.unwrap();
+    let consumers = std::array::from_fn(|index| group.consumer(format!("m{index}")).unwrap());
+
+    (group, consumers)
 }
 
 async fn receive(consumer: &mut Consumer<Payload>) {
@@ -126,5 +135,42 @@ fn suspended_new_waiter_against_publish() {
         watchdog.run_until_idle();
         assert!(has_completed != other.run(), "the record was left");
         has_completed
+    });
+}
+
+/// The members of a stage share their entry among those that wait for a commit.
+#[test]
+fn woken_stage_member_against_second_commit() {
+    check(2, [true], || {
+        let fixture = Fixture::new(capacity(2));
+        let (_upstream, mut upstream) = fixture.consumer("upstream");
+        let config = start_at(StartAt::Earliest).after(["upstream"]);
+        let (_group, [mut first, mut second]) = members(&fixture, config);
+        fixture.publish_batch([0, 1]);
+
+        let mut woken = AsyncTask::pending(receive(&mut first));
+        let mut other = AsyncTask::pending(receive(&mut second));
+        upstream.try_recv(1).unwrap().ack().unwrap();
+        let batch = upstream.try_recv(1).unwrap();
+
+        race(|| assert!(woken.run()), || batch.ack().unwrap());
+        other.run()
+    });
+}
+
+/// The members have ready sets, and the record is in another partition than the first one.
+#[test]
+fn woken_member_against_publish_to_another_partition() {
+    check(2, [true], || {
+        let fixture = Fixture::new(capacity(2).partitions(2));
+        let (_group, [mut first, mut second]) = members(&fixture, start_at(StartAt::Earliest));
+        let publish = |partition| fixture.topic.publish_to(partition, fixture.payload(0));
+
+        let mut woken = AsyncTask::pending(receive(&mut first));
+        let mut other = AsyncTask::pending(receive(&mut second));
+        publish(0).unwrap();
+
+        race(|| assert!(woken.run()), || publish(1).unwrap());
+        other.run()
     });
 }

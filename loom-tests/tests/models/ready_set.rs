@@ -40,6 +40,16 @@ fn publish(fixture: &Fixture, id: u64) -> u64 {
     position.unwrap().offset
 }
 
+fn outcome(is_found: bool, woken: &Woken) -> &'static str {
+    if is_found {
+        "found"
+    } else if woken.0.load(Acquire) {
+        "woken"
+    } else {
+        "lost"
+    }
+}
+
 /// The partition is not registered again, so only the fences on both sides order the new waker.
 #[test]
 fn new_waker_against_a_publish_to_an_idle_partition() {
@@ -51,13 +61,7 @@ fn new_waker_against_a_publish_to_an_idle_partition() {
         let (is_found, _) = race(|| is_ready(&mut consumer, &woken), || publish(&fixture, 0));
         assert_eq!(consume_all(&mut consumer), [0]);
 
-        if is_found {
-            "found"
-        } else if woken.0.load(Acquire) {
-            "woken"
-        } else {
-            "lost"
-        }
+        outcome(is_found, &woken)
     });
 }
 
@@ -74,5 +78,26 @@ fn try_recv_finds_the_record_that_its_own_thread_has_published() {
             is_first.then(|| consumer.try_recv(1).is_ok())
         };
         race(publish_and_receive, || publish(&fixture, 1)).0
+    });
+}
+
+/// A change of the window has no entry in a wait list, and marks the partition as ready itself.
+#[test]
+fn new_waker_against_a_release_in_an_idle_partition() {
+    check(2, ["found", "woken"], || {
+        let fixture = Fixture::new(capacity(1).partitions(2));
+        let mut consumer = idle_consumer(&fixture);
+        publish(&fixture, 0);
+        let receipt = consumer.try_recv(1).unwrap().detach();
+        assert!(!is_ready(&mut consumer, &Arc::default()));
+
+        let woken = Arc::default();
+        let (is_found, ()) = race(
+            || is_ready(&mut consumer, &woken),
+            || receipt.release().unwrap(),
+        );
+        assert_eq!(consume_all(&mut consumer), [0]);
+
+        outcome(is_found, &woken)
     });
 }

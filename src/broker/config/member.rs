@@ -107,8 +107,8 @@ impl MemberConfig {
     /// records. Otherwise it acquires 8 records while the member has several partitions, and a page
     /// while it has one.
     ///
-    /// In a group with a lease, a per-record handler acquires one record at a time whatever its
-    /// prefetch is, so that each call has the whole lease.
+    /// In a group with a lease, a per-record handler acquires one record at a time, so that each
+    /// call has the whole lease. It rejects a prefetch above 1.
     pub fn prefetch(self, prefetch: usize) -> Self {
         Self {
             prefetch: Some(prefetch),
@@ -131,13 +131,13 @@ impl MemberConfig {
     ///
     /// A shorter batch is delivered without waiting in these cases:
     ///
-    /// - A close, a drain or an `unsubscribe` waits for its records, or the consumer's
-    ///   [token](crate::Consumer::with_cancellation) is cancelled.
+    /// - A close, a drain or an `unsubscribe` waits for its records, or a receive of this or a
+    ///   later group is cancelled by its [token](crate::Consumer::with_cancellation).
     /// - Its records have failed or were released.
     /// - Other batches leave no room for more under the group's
     ///   [`max_in_flight`](crate::GroupConfig::max_in_flight).
-    /// - Its records use half of the topic's [byte limit](crate::TopicConfig::max_bytes). Until
-    ///   then, the publish of a record that does not fit in the rest waits for the batch.
+    /// - Its records use half of the topic's [byte limit](crate::TopicConfig::max_bytes), or a
+    ///   publisher waits for more than the other half.
     ///
     /// A batch is consecutive, so it also ends before a record that the group skips.
     ///
@@ -243,6 +243,20 @@ impl MemberConfig {
 
         let reason = "a consumer runs on the thread or the task that calls it";
         Error::require(self.executor.is_none(), "executor", reason)
+    }
+
+    /// Checks that a handler for single records can apply the settings in `group`.
+    pub(in crate::broker) fn validate_for_record_handler(
+        &self,
+        group: &GroupState,
+    ) -> Result<(), Error> {
+        let reason = "the handler receives single records; use `subscribe_batch`";
+        Error::require(self.batch.is_none(), "batch", reason)?;
+
+        let acquires_ahead = self.prefetch.is_some_and(|prefetch| prefetch > 1);
+        let has_lease = group.settings.window.lease.is_some();
+        let reason = "prefetched records would use up their lease during the earlier calls";
+        Error::require(!(acquires_ahead && has_lease), "prefetch", reason)
     }
 
     /// Checks that a push member of `group` can apply the settings when it runs on `executor`.

@@ -967,7 +967,10 @@ impl Model {
         let exceeds_capacity = group.spec.policy.is_some()
             && (group.spec.capacity + prefetch) as u64 > self.spec.capacity;
         let page_len = self.spec.capacity.next_power_of_two() as usize;
-        if exceeds_capacity || prefetch > page_len.min(group.spec.max_in_flight) {
+        let is_too_large = prefetch > page_len.min(group.spec.max_in_flight);
+        let would_use_lease =
+            prefetch > 1 && group.spec.lease.is_some() && spec.driver != Driver::PushBatches;
+        if exceeds_capacity || is_too_large || would_use_lease {
             Err(Refusal::Invalid)
         } else if self.closed {
             Err(Refusal::Closed)

@@ -377,7 +377,14 @@ impl Scenario {
     fn try_decode(combination: Combination, setup: &Setup, bytes: &[u8]) -> Result<Self> {
         use RetentionPolicy::{Backlog, Recent, Unacked};
         let u = &mut Unstructured::new(setup[..2].as_flattened());
-        let partitions = *u.choose(&[1, 1, 1, 2, 3])?;
+        let weights = WEIGHTS.get(usize::from(setup[1][14] % 8)).copied();
+        let mut partitions = *u.choose(&[1, 1, 1, 2, 3])?;
+
+        // A member of more than eight partitions visits only the active ones.
+        if partitions == 3 && weights.is_none() && setup[1][14] % 2 == 1 {
+            partitions = 9;
+        }
+
         let mut topic = TopicSpec {
             partitions,
             capacity: combination
@@ -391,10 +398,7 @@ impl Scenario {
             has_keys: !chance(u, 2)? || partitions > 1 || combination.order == Order::Key,
             max_bytes: None,
             delay_capacity: None,
-            weights: WEIGHTS
-                .get(usize::from(setup[1][14] % 8))
-                .copied()
-                .filter(|_| partitions > 1),
+            weights: weights.filter(|_| partitions > 1),
             wildcards: setup[1][13],
             has_exclusions: false,
             max_wait: None,
