@@ -75,26 +75,16 @@ impl<T: Send + Sync + 'static> Producer<T> {
         value: T,
         timeout: Duration,
     ) -> Result<Position, PublishError<T>> {
-        // With a constant partition, a publish takes a sixth fewer instructions.
-        if let writers @ [_] = &mut *self.writers {
-            return self.topic.publisher.publish(writers, 0, value, timeout);
-        }
-
-        // As in `Publisher::publish`, only this copy needs an address.
-        self.route_and_publish(std::convert::identity(value), timeout)
-    }
-
-    // Out of line, so that the two cases do not compete for registers.
-    #[inline(never)]
-    fn route_and_publish(
-        &mut self,
-        value: T,
-        timeout: Duration,
-    ) -> Result<Position, PublishError<T>> {
         let Topic { publisher, router } = &self.topic;
-        let partition = router.route(&value);
 
-        publisher.publish(&mut *self.writers, partition, value, timeout)
+        match &mut *self.writers {
+            // With a constant partition, a publish takes a sixth fewer instructions.
+            writers @ [_] => publisher.publish(writers, 0, value, timeout),
+            writers => {
+                let (partition, value) = router.route_owned(value);
+                publisher.publish(writers, partition, value, timeout)
+            }
+        }
     }
 
     /// Publishes a record to the given partition; see [`Topic::publish_to`].

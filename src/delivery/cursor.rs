@@ -448,7 +448,8 @@ impl Cursor {
     /// member still has one record in flight, and its deadline is no earlier than before.
     ///
     /// The group must have no filter and no overflow policy, and must not lose records.
-    #[inline]
+    // Inlined for the same reason as `PartitionReader::try_advance`.
+    #[inline(always)]
     pub(crate) fn try_advance(
         &self,
         id: DeliveryId,

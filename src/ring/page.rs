@@ -319,6 +319,18 @@ impl Page {
         SlotPtr(unsafe { self.slots.cast::<Slot<T>>().add(self.index(offset)) })
     }
 
+    /// Prefetches the slot that is [`PREFETCH_DISTANCE`] bytes after that of `offset`. Readers
+    /// still share its cache line, so a store to it would miss, and the next claim's
+    /// compare-and-swap would wait for that store.
+    #[inline]
+    pub(super) fn prefetch_after<T>(&self, offset: u64) {
+        let index = self.index(offset);
+        if index + PREFETCH_DISTANCE.div_ceil(size_of::<Slot<T>>()) < self.len {
+            let slot = self.slots.addr().get() + index * size_of::<Slot<T>>();
+            prefetch::for_write::<PREFETCH_DISTANCE>(slot);
+        }
+    }
+
     /// Drops the value in the slot of `offset`, if there is one.
     ///
     /// # Safety
@@ -382,37 +394,13 @@ impl Timestamps<'_> {
     }
 }
 
-/// A pointer to a slot of a live page. The unsafe methods other than `add` require that it is
-/// neither dangling nor at the end of its page.
+/// A pointer to a slot of a live page.
 pub(super) struct SlotPtr<T>(NonNull<Slot<T>>);
 
-impl<T> Clone for SlotPtr<T> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-
-impl<T> Copy for SlotPtr<T> {}
-
 impl<T> SlotPtr<T> {
-    /// Returns a placeholder, which points to no slot.
-    pub(super) fn dangling() -> Self {
-        Self(NonNull::dangling())
-    }
-
-    /// Prefetches the slot that is [`PREFETCH_DISTANCE`] bytes further on, if it is among the
-    /// `remaining` slots from this one to the end of the page. Readers still share its cache line,
-    /// so a store to it would miss, and the next claim's compare-and-swap would wait for it.
-    #[inline]
-    pub(super) fn prefetch_ahead(&self, remaining: u64) {
-        if remaining > PREFETCH_DISTANCE.div_ceil(size_of::<Slot<T>>()) as u64 {
-            prefetch::for_write::<PREFETCH_DISTANCE>(self.0.addr().get());
-        }
-    }
-
     /// # Safety
     ///
-    /// The result must be a slot of the same page, or the end of that page.
+    /// The slot `count` places further on must be on the same page.
     #[inline]
     pub(super) unsafe fn add(&self, count: u64) -> Self {
         // SAFETY: Guaranteed by the caller.

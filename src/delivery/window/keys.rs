@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
+use std::mem;
 use std::ops::Range;
 
 use rustc_hash::FxHashMap;
@@ -23,15 +24,40 @@ struct KeyedRecord {
     is_settled: bool,
 }
 
+/// The size below which [`Keys::newest`] grows even if most of its entries are stale.
+const MIN_REBUILD_LEN: usize = if cfg!(test) { 2 } else { 64 };
+
+/// The records in offset order. Removing one from the middle would move the others, so it is only
+/// marked as settled. The first record is never settled, and at most half of them are.
+type Records = VecDeque<KeyedRecord>;
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Keys {
-    /// The records in offset order. Removing one from the middle would move the others, so it is
-    /// only marked as settled. The first record is never settled, and at most half of them are.
-    records: VecDeque<KeyedRecord>,
+    records: Records,
     /// The number of settled records in `records`.
     settled: usize,
-    /// The offset of the newest unsettled record with each key hash.
+    /// The offset of the newest unsettled record with each key hash. The entry of a key that has no
+    /// such record is *stale*. Removing it at once would take an eighth of a record's instructions.
     newest: FxHashMap<u64, u64>,
+}
+
+/// Returns the index of an unsettled record. One whose key function has failed has none.
+#[inline]
+fn index_of(records: &Records, offset: u64) -> Option<usize> {
+    // The offsets are usually consecutive.
+    let guess = offset.checked_sub(records.front()?.offset)? as usize;
+    let index = match records.get(guess) {
+        Some(record) if record.offset == offset => guess,
+        _ => search(records, offset)?,
+    };
+
+    (!records[index].is_settled).then_some(index)
+}
+
+fn search(records: &Records, offset: u64) -> Option<usize> {
+    records
+        .binary_search_by_key(&offset, |record| record.offset)
+        .ok()
 }
 
 impl Keys {
@@ -40,10 +66,12 @@ impl Keys {
         let Some(newest) = self.newest.get_mut(&key) else {
             return false;
         };
-        let older = *newest;
-        *newest = offset;
+        let Some(index) = index_of(&self.records, *newest) else {
+            return false;
+        };
 
-        self.record_mut(older).newer = Some(offset);
+        let older = mem::replace(newest, offset);
+        self.records[index].newer = Some(offset);
         self.push(offset, key, Some(older));
         true
     }
@@ -51,13 +79,37 @@ impl Keys {
     /// Adds a record and returns `true`, unless its key is busy.
     #[inline]
     pub(super) fn push_if_free(&mut self, offset: u64, key: u64) -> bool {
-        let Entry::Vacant(newest) = self.newest.entry(key) else {
-            return false;
-        };
+        if self.newest.len() == self.newest.capacity() {
+            self.drop_stale_entries();
+        }
 
-        newest.insert(offset);
+        match self.newest.entry(key) {
+            Entry::Occupied(mut newest) => {
+                if index_of(&self.records, *newest.get()).is_some() {
+                    return false;
+                }
+                newest.insert(offset);
+            }
+            Entry::Vacant(newest) => {
+                newest.insert(offset);
+            }
+        }
+
         self.push(offset, key, None);
         true
+    }
+
+    /// Rebuilds the map, which is full, if that frees most of it. Otherwise the map will grow.
+    #[cold]
+    fn drop_stale_entries(&mut self) {
+        if self.newest.len() < MIN_REBUILD_LEN.max(4 * self.records.len()) {
+            return;
+        }
+
+        self.newest.clear();
+        for record in self.records.iter().filter(|record| !record.is_settled) {
+            self.newest.insert(record.key, record.offset);
+        }
     }
 
     #[inline]
@@ -73,23 +125,8 @@ impl Keys {
         });
     }
 
-    /// Returns the index of a record, or `None` if its key function has failed.
-    #[inline]
-    fn index_of(&self, offset: u64) -> Option<usize> {
-        // The offsets are usually consecutive.
-        let distance = offset.checked_sub(self.records.front()?.offset)?;
-        let guess = distance as usize;
-        if self.records.get(guess).is_some_and(|r| r.offset == offset) {
-            return Some(guess);
-        }
-
-        self.records
-            .binary_search_by_key(&offset, |record| record.offset)
-            .ok()
-    }
-
     fn record_mut(&mut self, offset: u64) -> &mut KeyedRecord {
-        let index = self.index_of(offset).expect("a linked record exists");
+        let index = index_of(&self.records, offset).expect("a linked record exists");
 
         &mut self.records[index]
     }
@@ -104,7 +141,7 @@ impl Keys {
         key: u64,
         spans: &mut Spans,
     ) -> bool {
-        let Some(index) = self.index_of(old) else {
+        let Some(index) = index_of(&self.records, old) else {
             return false;
         };
         let record = &self.records[index];
@@ -147,12 +184,7 @@ impl Keys {
             return;
         };
 
-        if record.older.is_none() && record.newer.is_none() {
-            // The compiler does not inline `HashMap::remove`.
-            if let Entry::Occupied(newest) = self.newest.entry(record.key) {
-                newest.remove();
-            }
-        } else {
+        if record.older.is_some() || record.newer.is_some() {
             self.unlink(record, spans);
         }
 
@@ -162,9 +194,8 @@ impl Keys {
     }
 
     fn mark_settled(&mut self, offset: u64) -> Option<KeyedRecord> {
-        let index = self.index_of(offset)?;
+        let index = index_of(&self.records, offset)?;
         let record = &mut self.records[index];
-        debug_assert!(!record.is_settled);
 
         record.is_settled = true;
         self.settled += 1;
@@ -221,6 +252,8 @@ impl Keys {
         }
 
         let newest = expected.iter().map(|&(offset, key)| (key, offset));
-        assert_eq!(self.newest, FxHashMap::from_iter(newest));
+        let mut current = self.newest.clone();
+        current.retain(|_, offset| index_of(&self.records, *offset).is_some());
+        assert_eq!(current, FxHashMap::from_iter(newest));
     }
 }
