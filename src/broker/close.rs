@@ -169,10 +169,9 @@ async fn drain_for_close(
     for group in groups_of(topics) {
         group.membership.begin_close();
 
-        // All records are due from now on. The groups are awaited in turn, and a slow one must not
-        // delay the batches of the others.
+        // The groups are awaited in turn, and a slow one must not delay the batches of the others.
         for partition in group.partitions() {
-            group.make_due(partition, u64::MAX);
+            group.make_due(partition, group.log(partition).ring().end());
         }
     }
 

@@ -52,10 +52,13 @@ use crate::wait::CancellationToken;
 /// # Waiting for capacity
 ///
 /// Publishers that wait for one partition are woken roughly in the order of their arrival, a few at
-/// a time. Nothing is reserved for them, so a new publish can take a free slot first. A publisher
-/// that does not run when it is woken, such as a future that is no longer polled, delays those
-/// behind it by a few milliseconds. A watchdog thread then wakes them. The broker starts it when
-/// two publishers first wait for the same partition.
+/// a time. Nothing is reserved for them, so a new publish can take a free slot first. An async one
+/// yields to them once before it does that. In the worst case, a publisher waits for one commit for
+/// each publisher that is ahead of it.
+///
+/// A publisher that does not run when it is woken, such as a future that is no longer polled,
+/// delays those behind it by about ten milliseconds. A watchdog thread then wakes them. The broker
+/// starts it when two publishers first wait for the same partition.
 ///
 /// Each commit wakes all publishers that wait for a [byte limit](crate::TopicConfig::max_bytes) or
 /// for the own capacity of a group that filters or conflates, because any of their records may fit.

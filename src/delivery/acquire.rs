@@ -318,8 +318,9 @@ impl Progress {
     /// have not looked at the window since it last had no records for them.
     pub(crate) fn wake_idle_member_on(&self) -> WakeOn {
         WakeOn {
-            // None of them has asked to be woken by the ack that frees a key.
-            immediately: self.window.has_blocked_records(),
+            // None of them has asked to be woken by the ack that frees a key, which may even have
+            // happened already.
+            immediately: self.window.has_waiting_records(),
             ..WakeOn::record(self.window.next())
         }
     }

@@ -82,7 +82,7 @@ pub struct Consumer<T> {
     alarm: Alarm,
     /// The entry of an async receive in the token's list of waiters.
     #[cfg(feature = "async")]
-    registration: Option<crate::wait::Registration>,
+    registration: Option<crate::wait::TokenRegistration>,
     /// The async receives that have succeeded since the task last yielded.
     #[cfg(feature = "async")]
     receives: u32,
@@ -455,13 +455,14 @@ impl<T: Send + Sync + 'static> Consumer<T> {
 /// These methods need the `async` feature. They never block the thread.
 #[cfg(feature = "async")]
 impl<T: Send + Sync + 'static> Consumer<T> {
-    /// The number of receives after which a task that has not had to wait yields.
-    const RECEIVES_PER_TURN: u32 = 32;
+    /// The number of receives after which a task that has not had to wait yields. Tokio's
+    /// channels have the same budget.
+    const RECEIVES_PER_TURN: u32 = 128;
 
     /// Waits until records are available, and returns from 1 to `max` of them; see
     /// [`recv`](Self::recv).
     ///
-    /// The batch can be held across an `await`. After 32 receives that did not have to wait, the
+    /// The batch can be held across an `await`. After 128 receives that did not have to wait, the
     /// next one first yields to the executor, so a busy consumer does not starve other tasks. It
     /// also yields after a short batch of several records, so that the next batch is longer.
     ///

@@ -32,7 +32,9 @@ use crate::group::deadlock::HeldRecord;
 use crate::group::{Action, GroupState, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
-use crate::source::{BatchLimits, Batcher, KeyHashes, Supply, Upstream, UpstreamState};
+use crate::source::{
+    BacklogLimits, BatchLimits, Batcher, KeyHashes, Supply, Upstream, UpstreamState,
+};
 use crate::time::{Clock, Timestamp};
 use crate::trace;
 use crate::types::failure::Failure;
@@ -160,8 +162,23 @@ impl PartitionReader {
 
         // A rebalance must not restart the wait in a partition that the member keeps.
         if self.batcher.is_none() {
-            let max_bytes = self.log.config().max_bytes;
-            self.batcher = Some(Box::new(Batcher::new(limits, max_bytes)));
+            self.batcher = Some(Box::new(Batcher::new(limits, self.backlog_limits())));
+        }
+    }
+
+    fn backlog_limits(&self) -> BacklogLimits {
+        let log = self.log.config();
+        let records = match self.group.settings.window.overflow {
+            Some(overflow) => Some(overflow.capacity()),
+            // The records of a durable topic can wait on disk.
+            None if self.group.topic.is_durable() => None,
+            None => Some(log.capacity as u64),
+        };
+
+        BacklogLimits {
+            records,
+            bytes: log.max_bytes,
+            has_max_age: self.has_max_age,
         }
     }
 

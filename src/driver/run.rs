@@ -115,8 +115,10 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         self.fetcher.settle_while_waiting();
         self.fetcher.ends_at_failure = true;
 
-        // With several partitions, this limits a batch as it does for a push handler.
-        self.fetcher.prefetch = None;
+        // Priorities must be charged for the calls that start, and a batch may be released after
+        // its first record. Otherwise a batch has the same limit as that of a push handler.
+        let has_priorities = !self.fetcher.group.topic.priority_weights.is_empty();
+        self.fetcher.prefetch = has_priorities.then_some(1);
 
         let mut scope = Some(Current::new(self.fetcher.group_worker()));
         let mut calls = Calls::new(concurrency, &self);

@@ -38,6 +38,11 @@ pub(crate) trait Job: Send {
         false
     }
 
+    /// Returns the real time after which a thread polls a job that has asked for a recheck.
+    fn recheck_interval(&self) -> Duration {
+        Sleep::RECHECK_INTERVAL
+    }
+
     /// Returns the size of the payloads that one of the broker's own jobs moves.
     fn payload_size(&self) -> usize {
         0
@@ -97,7 +102,10 @@ impl Task {
     /// Runs the task on the calling thread until it finishes, waiting as its
     /// [`WaitStrategy`] says.
     pub fn run(mut self) {
-        let wait = Wait::new(&*self.clock, self.strategy, Duration::MAX);
+        let wait = Wait {
+            recheck_interval: self.job.recheck_interval(),
+            ..Wait::new(&*self.clock, self.strategy, Duration::MAX)
+        };
         let mut parker = Parker::default();
 
         loop {

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use super::alarm::Alarm;
 use super::runtime::Runtime;
 use crate::time::Timestamp;
-use crate::wait::{CancellationToken, Interrupted, Registration, Sleep, Wait};
+use crate::wait::{CancellationToken, Interrupted, Sleep, TokenRegistration, Wait};
 
 /// The async counterpart of [`Wait::block_on`]. The broker's timer replaces the parker's timeout.
 ///
@@ -16,7 +17,7 @@ pub(crate) struct TaskWait {
     runtime: Arc<Runtime>,
     deadline: Timestamp,
     tokens: [Option<CancellationToken>; 3],
-    registrations: [Option<Registration>; 3],
+    registrations: [Option<TokenRegistration>; 3],
     alarm: Alarm,
 }
 
@@ -52,10 +53,9 @@ impl TaskWait {
         };
 
         let wait = Wait {
-            clock: &*self.runtime.clock,
-            strategy: self.runtime.strategy,
             deadline: self.deadline,
             tokens: self.tokens.each_ref().map(Option::as_ref),
+            ..self.runtime.wait(Duration::MAX)
         };
         wait.check_interrupted(&mut self.registrations, Some(waker))?;
 

@@ -5,9 +5,10 @@
 //! it a timer while the job sleeps:
 //!
 //! - The timer and the delay queues never block, so they are tasks.
-//! - The other jobs do I/O, or in the case of the watchdog sleep in real time. A task runs each of
-//!   their turns as a blocking task. A thread runs them too, because a caller may block the
-//!   runtime's only thread while it waits for the job.
+//! - The other jobs do I/O. A task runs each of their turns as a blocking task. A thread runs them
+//!   too, because a caller may block the runtime's only thread while it waits for the job.
+//! - So they do for the watchdog. Its task rechecks in the runtime's time and its thread in real
+//!   time, because each record of a work queue would otherwise stop the time for two intervals.
 
 use std::future::poll_fn;
 use std::io;
@@ -21,6 +22,7 @@ use futures_util::task::AtomicWaker;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep_until};
 
+use super::runtime::WATCHDOG_THREAD;
 use super::spawn::Executor;
 use super::stack::with_stack_for;
 use super::task::{Step, Task};
@@ -28,7 +30,7 @@ use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{Mutex, unwind};
 use crate::time::{Clock, SystemClock, Timestamp};
 use crate::trace::{DELAY_THREAD, TIMER_THREAD};
-use crate::wait::{Parker, Sleep};
+use crate::wait::Parker;
 
 /// How often a blocked thread reads the clock. Tokio reports a jump in time only to its own timers.
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(1);
@@ -158,7 +160,10 @@ impl TokioClock {
             let turn = self
                 .handle
                 .spawn_blocking(move || job.upgrade()?.run_until_idle());
-            let Ok(Some(until)) = turn.await else { return };
+            let Ok(Some((until, recheck))) = turn.await else {
+                return;
+            };
+            let until = recheck.map_or(until, |after| until.min(self.now().saturating_add(after)));
 
             let mut timer = pin!(sleep_until(self.start));
             poll_fn(|cx| {
@@ -211,8 +216,8 @@ impl Executor for TokioClock {
         let weak = Arc::downgrade(&job);
 
         builder.spawn(move || {
-            while job.run_until_idle().is_some() {
-                parker.park(None);
+            while let Some((_, recheck)) = job.run_until_idle() {
+                parker.park(recheck);
             }
         })?;
         self.handle.spawn(self.clone().run_blocking(weak, signal));
@@ -228,20 +233,23 @@ struct BlockingJob {
 }
 
 impl BlockingJob {
-    /// Returns the end of the job's next sleep, or `None` if it has finished.
-    fn run_until_idle(&self) -> Option<Timestamp> {
+    /// Returns the end of the job's next sleep and the interval of its recheck, if any. Returns
+    /// `None` if the job has finished.
+    fn run_until_idle(&self) -> Option<(Timestamp, Option<Duration>)> {
         let mut slot = self.task.lock();
         let mut task = slot.take()?;
+        let interval = task.job.recheck_interval();
+        let stops_time = task.name() != WATCHDOG_THREAD;
 
         loop {
             // A job that panics has finished.
             let step = unwind::contain(|| task.poll(Some(&self.waker)));
             match step.unwrap_or(Step::Done) {
                 Step::Progress => {}
-                Step::Idle(sleep) if sleep.recheck => std::thread::sleep(Sleep::RECHECK_INTERVAL),
+                Step::Idle(sleep) if sleep.recheck && stops_time => std::thread::sleep(interval),
                 Step::Idle(sleep) => {
                     *slot = Some(task);
-                    return Some(sleep.until);
+                    return Some((sleep.until, sleep.recheck.then_some(interval)));
                 }
                 Step::Done => break,
             }

@@ -4,13 +4,14 @@
 //! therefore inspects each [`WaitQueue`] that has followers, and each [`ExclusiveList`]. It starts
 //! when it is first needed, and sleeps while no waiter is overdue.
 //!
-//! Its interval is [`Sleep::RECHECK_INTERVAL`] of real time, because a manual clock may never
+//! Its [`INTERVAL`] is real time, because a manual clock may never
 //! advance. The timer cannot do this work: a commit or a publish has to start the interval, and
 //! setting an alarm takes a lock.
 
 use std::mem;
 use std::sync::Arc;
 use std::task::Waker;
+use std::time::Duration;
 
 use super::task::{Job, Step};
 use crate::sync::Mutex;
@@ -18,9 +19,13 @@ use crate::time::Clock;
 use crate::types::error::Error;
 use crate::wait::{ExclusiveList, Registration, Sleep, WaitList, WaitQueue, Watched};
 
+/// The time between two inspections. A busy topic keeps the watchdog inspecting, and a shorter
+/// interval would add half to the CPU time of a work queue with 1,000 records a second.
+const INTERVAL: Duration = Duration::from_millis(5);
+
 /// The most queues and lists that the watchdog inspects for each interval. With more, it inspects
 /// them less often, so that idle ones do not add to the cost of a busy one.
-const INSPECTIONS_PER_INTERVAL: usize = 256;
+const INSPECTIONS_PER_INTERVAL: usize = 1024;
 
 /// Passes queues and lists to the watchdog's task. Dropping this stops the task.
 pub(super) struct Watchdog {
@@ -153,6 +158,10 @@ impl WatchdogJob {
 }
 
 impl Job for WatchdogJob {
+    fn recheck_interval(&self) -> Duration {
+        INTERVAL
+    }
+
     fn poll(&mut self, waker: Option<&Waker>) -> Step {
         if self.intervals_to_skip > 0 {
             self.intervals_to_skip -= 1;

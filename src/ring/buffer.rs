@@ -188,6 +188,12 @@ impl Ring {
         }
     }
 
+    /// Returns `true` if a push would not have to recompute the claim limit.
+    #[cfg(feature = "async")]
+    pub(crate) fn has_known_capacity(&self) -> bool {
+        self.limit.available(self.end()).is_some()
+    }
+
     /// Recomputes the claim limit after a push has reached it. `scan` receives the end of the log
     /// and returns the limit that the gating sequences allow.
     pub(crate) fn refresh_limit(&self, scan: impl FnOnce(u64) -> u64) -> Capacity {

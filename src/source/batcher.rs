@@ -5,7 +5,10 @@
 //! treatment. A batch is due when one of these is true:
 //!
 //! - It has its full size, or as many records as the window could deliver.
-//! - `max_wait` has passed since the member first saw one of its records.
+//! - `max_wait` has passed since the member first saw one of its records. On a topic with a
+//!   `max_age`, that time counts from the publish, so that no record expires because of the wait.
+//! - The group's backlog is at its limit, and an upstream group has yet to commit the rest. That
+//!   group may be waiting for a batch too.
 //! - Its records use half of the topic's byte limit, so that publishers may soon have to wait. A
 //!   publisher that needs more than the other half makes the batch due itself.
 //!
@@ -31,27 +34,35 @@ pub(crate) struct BatchLimits {
     pub(crate) max_wait: Duration,
 }
 
+/// The limits of a topic and a group that a batch must not reach while it waits.
+#[derive(Clone, Copy)]
+pub(crate) struct BacklogLimits {
+    /// The number of uncommitted records at which publishers wait or records are dropped.
+    pub(crate) records: Option<u64>,
+    pub(crate) bytes: Option<u64>,
+    pub(crate) has_max_age: bool,
+}
+
 /// Decides when one member's next batch in one partition is due.
 pub(crate) struct Batcher {
     limits: BatchLimits,
-    /// The topic's byte limit.
-    max_bytes: Option<u64>,
+    backlog: BacklogLimits,
     /// The number of records that fill a batch in the current acquire.
     size: u64,
     /// The end of the published records that the member has seen.
     seen_end: u64,
-    /// When the records below `seen_end` are due.
+    /// When the records below `seen_end` are due. A redelivery sees records without waiting.
     deadline: Timestamp,
 }
 
 impl Batcher {
-    pub(crate) fn new(limits: BatchLimits, max_bytes: Option<u64>) -> Self {
+    pub(crate) fn new(limits: BatchLimits, backlog: BacklogLimits) -> Self {
         Self {
             limits,
-            max_bytes,
+            backlog,
             size: limits.size,
             seen_end: 0,
-            deadline: Timestamp::MAX,
+            deadline: Timestamp::ZERO,
         }
     }
 
@@ -85,15 +96,46 @@ impl Batcher {
             return Some(WakeOn::record(end));
         }
 
+        if end == full_end {
+            return None;
+        }
+
+        let deadline = self.deadline_of(new.first, reader);
         let is_heavy = |max_bytes| reader.ring().weight_from(new.first) >= max_bytes / 2;
-        if end == full_end || now >= self.deadline || self.max_bytes.is_some_and(is_heavy) {
+        if now >= deadline || self.backlog.bytes.is_some_and(is_heavy) {
+            return None;
+        }
+
+        // The offset of the publish that takes the backlog to its limit, while the batch waits for
+        // an upstream group.
+        let last_publish = match self.backlog.records {
+            Some(records) if end == upstream_limit => Some(new.first + records - 1),
+            _ => None,
+        };
+        if last_publish.is_some_and(|last| reader.end() > last) {
             return None;
         }
 
         Some(WakeOn {
-            at: self.deadline,
+            at: deadline,
+            publish: last_publish,
             ..WakeOn::record(end)
         })
+    }
+
+    /// Returns the time at which the batch that starts at `first` is due. This replaces what
+    /// `reader` borrows.
+    fn deadline_of(&self, first: u64, reader: &mut Reader) -> Timestamp {
+        if !self.backlog.has_max_age {
+            return self.deadline;
+        }
+
+        // The age of a record that has left the ring is unknown here, so it must not wait.
+        reader.fetch(first, 1);
+        match reader.timestamp(first) {
+            Some(published) => published.saturating_add(self.limits.max_wait),
+            None => Timestamp::ZERO,
+        }
     }
 
     /// Returns the first of `offsets` that is not published yet, or their end. This replaces what

@@ -20,7 +20,7 @@ mod stored;
 mod supply;
 mod upstream;
 
-pub(crate) use batcher::{BatchLimits, Batcher};
+pub(crate) use batcher::{BacklogLimits, BatchLimits, Batcher};
 pub(crate) use copies::{Copies, CopyRecords, FilterAhead};
 pub(crate) use fetched::Fetched;
 pub(crate) use nesting::limit_nesting;

@@ -23,7 +23,7 @@ pub use futex::PortableFutex;
 pub(crate) use loom_hooks::{RaceDetector, preemption_point};
 #[cfg(test)]
 pub(crate) use primitives::LOCKS_TAKEN;
-pub(crate) use primitives::{Condvar, Mutex, atomic, spin_loop, yield_now};
+pub(crate) use primitives::{Condvar, Mutex, MutexGuard, atomic, spin_loop, yield_now};
 pub(crate) use queue::{BlockingQueue, Node};
 pub(crate) use slab::Slab;
 pub(crate) use snapshot::ArcCell;

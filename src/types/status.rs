@@ -10,8 +10,9 @@ use std::fmt;
 pub enum PartitionStatus {
     /// There is no unsettled record.
     CaughtUp,
-    /// The record can be delivered, but no member has asked for it. The members may be busy with
-    /// other partitions, or their executor may be.
+    /// The record can be delivered, but no member has received it. The members or their executor
+    /// may be busy, or a member may be waiting for its [batch](crate::config::MemberConfig::batch)
+    /// to fill.
     Pending,
     /// A member has the record and has not settled it.
     InFlight,
@@ -61,7 +62,7 @@ impl fmt::Display for PartitionStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::CaughtUp => "every record is settled",
-            Self::Pending => "no member has asked for the oldest record",
+            Self::Pending => "no member has received the oldest record yet",
             Self::InFlight => "the oldest record is in flight",
             Self::RetryScheduled => "the oldest record is waiting for a retry",
             Self::Paused => "the group is paused",

@@ -4,8 +4,8 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::cancel::CancellationToken;
+use super::cancel::TokenRegistration;
 use super::hook;
-use super::list::Registration;
 use super::parker::Parker;
 use super::sleep::Sleep;
 use super::strategy::WaitStrategy;
@@ -36,6 +36,8 @@ pub(crate) struct Wait<'a> {
     pub(crate) clock: &'a dyn Clock,
     pub(crate) strategy: WaitStrategy,
     pub(crate) deadline: Timestamp,
+    /// The real time after which a thread [rechecks](Sleep::recheck).
+    pub(crate) recheck_interval: Duration,
     /// Cancelling any of these tokens ends the wait.
     pub(crate) tokens: [Option<&'a CancellationToken>; 3],
 }
@@ -52,6 +54,7 @@ impl<'a> Wait<'a> {
             clock,
             strategy,
             deadline,
+            recheck_interval: Sleep::RECHECK_INTERVAL,
             tokens: [None; 3],
         }
     }
@@ -60,7 +63,7 @@ impl<'a> Wait<'a> {
     #[inline]
     pub(crate) fn check_interrupted(
         &self,
-        registrations: &mut [Option<Registration>; 3],
+        registrations: &mut [Option<TokenRegistration>; 3],
         waker: Option<&Waker>,
     ) -> Result<(), Interrupted> {
         for (token, registration) in self.tokens.iter().zip(registrations) {
@@ -148,11 +151,7 @@ impl<'a> Wait<'a> {
 
             let mut timeout = self.timeout_until(until, waker, &mut clock_registration);
             if sleep.recheck {
-                timeout = Some(
-                    timeout
-                        .unwrap_or(Duration::MAX)
-                        .min(Sleep::RECHECK_INTERVAL),
-                );
+                timeout = Some(timeout.unwrap_or(Duration::MAX).min(self.recheck_interval));
             }
 
             // Spin again after a wake-up, so that this thread competes on equal terms with threads

@@ -1,12 +1,19 @@
 //! Cancellation of calls that wait.
+//!
+//! A waiter adds its waker under the token's lock, and then reads the flag. `cancel` sets the flag,
+//! and then takes the wakers under that lock, so one of the two sees the other.
+//!
+//! Every wait adds and removes a waker, and most tokens are never cancelled. A
+//! [`WaitList`](super::WaitList) has the opposite costs, because it is copied on each change.
 
-use std::fmt;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
+use std::{fmt, mem};
 
-use super::list::{Registration, WaitList};
 use crate::sync::atomic::AtomicBool;
 use crate::sync::atomic::Ordering::{Acquire, Release};
+use crate::sync::{Mutex, unwind};
 
 /// Interrupts blocking and async calls from another thread or task.
 ///
@@ -37,7 +44,31 @@ pub struct CancellationToken(Arc<State>);
 #[derive(Default)]
 struct State {
     cancelled: AtomicBool,
-    waiters: Arc<WaitList>,
+    waiters: Mutex<Waiters>,
+}
+
+/// Wakers are user code, so they are cloned, woken and dropped without the lock.
+#[derive(Default)]
+struct Waiters {
+    /// The keys are in the order of registration.
+    wakers: BTreeMap<u64, Waker>,
+    last_key: u64,
+}
+
+/// A waker that a token wakes when it is cancelled, until this is dropped.
+pub(crate) struct TokenRegistration {
+    state: Arc<State>,
+    key: u64,
+    waker: Waker,
+}
+
+impl Drop for TokenRegistration {
+    fn drop(&mut self) {
+        let registered = self.state.waiters.lock().wakers.remove(&self.key);
+
+        unwind::drop_contained(registered);
+        unwind::drop_contained(mem::replace(&mut self.waker, Waker::noop().clone()));
+    }
 }
 
 impl CancellationToken {
@@ -51,7 +82,11 @@ impl CancellationToken {
         // Release: a thread that sees the flag also sees what preceded it. Pairs with
         // `is_cancelled`.
         self.0.cancelled.store(true, Release);
-        self.0.waiters.fence_and_wake();
+
+        let wakers = mem::take(&mut self.0.waiters.lock().wakers);
+        for waker in wakers.into_values() {
+            unwind::contain(|| waker.wake());
+        }
     }
 
     /// Returns `true` if [`cancel`](Self::cancel) has been called.
@@ -65,13 +100,30 @@ impl CancellationToken {
     /// `waker`, if there is one.
     pub(crate) fn check(
         &self,
-        registration: &mut Option<Registration>,
+        registration: &mut Option<TokenRegistration>,
         waker: Option<&Waker>,
     ) -> bool {
         if let Some(waker) = waker {
-            self.0.waiters.arm_and_fence(registration, waker);
+            registration.take_if(|old| !old.waker.will_wake(waker));
+            registration.get_or_insert_with(|| self.register(waker));
         }
         self.is_cancelled()
+    }
+
+    fn register(&self, waker: &Waker) -> TokenRegistration {
+        let own = waker.clone();
+        let registered = waker.clone();
+
+        let mut waiters = self.0.waiters.lock();
+        waiters.last_key += 1;
+        let key = waiters.last_key;
+        waiters.wakers.insert(key, registered);
+
+        TokenRegistration {
+            state: self.0.clone(),
+            key,
+            waker: own,
+        }
     }
 }
 

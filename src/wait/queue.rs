@@ -44,7 +44,7 @@ use super::sleep::Sleep;
 use super::watched::Watched;
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicBool, fence};
-use crate::sync::{ArcCell, Mutex, unwind};
+use crate::sync::{ArcCell, Mutex, MutexGuard, unwind};
 use crate::time::Timestamp;
 
 /// The number of followers that a waiter wakes when it leaves. With two, the number of running
@@ -60,6 +60,8 @@ pub(crate) struct WaitQueue {
     state: Mutex<State>,
     /// Whether the leader has been woken since it began its last check.
     is_leader_woken: AtomicBool,
+    /// Whether `state` had followers when it last changed. This is a hint, and orders nothing.
+    has_followers: std::sync::atomic::AtomicBool,
     /// The list in which the watchdog sleeps, while it watches this queue. It changes only while
     /// `state` is locked.
     watchdog: ArcCell<Option<Arc<WaitList>>>,
@@ -126,6 +128,19 @@ impl WaitQueue {
         }
     }
 
+    /// Returns `true` if waiters have recently been sleeping in the queue. This takes no lock.
+    #[cfg(feature = "async")]
+    #[inline]
+    pub(crate) fn has_followers(&self) -> bool {
+        self.has_followers.load(Relaxed)
+    }
+
+    /// Unlocks `state` after a change of its followers.
+    fn unlock(&self, state: MutexGuard<'_, State>) {
+        self.has_followers
+            .store(!state.followers.is_empty(), Relaxed);
+    }
+
     /// Returns `true` if the watchdog watches the queue. It continues while there is a follower.
     pub(crate) fn is_watched(&self) -> bool {
         self.watchdog.read(Option::is_some)
@@ -186,7 +201,7 @@ impl Watched for Arc<WaitQueue> {
             state.leader = None;
             let wakers = state.take_followers(2_usize.saturating_pow(earlier_inspections));
 
-            drop(state);
+            self.unlock(state);
             wake_all(wakers);
         }
 
@@ -227,7 +242,7 @@ impl Place {
 
         let Some(leader) = state.leader_with(ticket) else {
             let replaced = state.followers.insert(ticket, waker);
-            drop(state);
+            self.queue.unlock(state);
 
             unwind::drop_contained(replaced);
             return None;
@@ -284,7 +299,7 @@ impl Drop for Place {
 
         // A sleeping follower has no wake-up to pass on.
         if let Some(waker) = state.followers.remove(&ticket) {
-            drop(state);
+            self.queue.unlock(state);
             unwind::drop_contained(waker);
             return;
         }
@@ -294,7 +309,7 @@ impl Drop for Place {
             state.overdue_inspections = 0;
         }
         let wakers = state.take_followers(WAKE_ON_LEAVE);
-        drop(state);
+        self.queue.unlock(state);
 
         // The watchdog comes first, because the wakers are user code and may block.
         self.queue.wake_watchdog();

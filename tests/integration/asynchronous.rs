@@ -462,7 +462,7 @@ mod scheduling {
                 }),
             };
             let waker = Arc::default();
-            for acked in [32, 64] {
+            for acked in [128, 256] {
                 assert!(poll_with(&mut task, &waker).is_pending() && waker.take());
                 assert_eq!(group.stats().counters.acked, acked, "{driver}");
             }

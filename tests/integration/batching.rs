@@ -410,6 +410,70 @@ fn heavy_record_does_not_wait_for_a_batch_to_fill() {
 }
 
 #[test]
+fn replayed_records_are_due_after_a_first_batch_that_was_a_redelivery() {
+    each_case(|case| {
+        let topic = case.topic(TopicConfig::new());
+        let group = topic.group("g", GroupConfig::earliest().order(case.order))?;
+        topic.publish_batch(&mut vec![0, 1, 2])?;
+        group.consumer("first")?.try_recv(3)?.release()?;
+
+        case.join(&group, member(10), |_| Ok(()));
+        assert_batches(case.run(), [(0, 3)]);
+
+        group.replay(StartAt::Earliest)?;
+        assert_batches(case.advance(WAIT), [(0, 3)]);
+        Ok(())
+    });
+}
+
+#[test]
+fn wait_counts_from_the_publish_if_records_can_expire() {
+    each_case(|case| {
+        let topic = case.topic(TopicConfig::new().max_age(WAIT * 5 / 4));
+        topic.publish_batch(&mut vec![0, 1])?;
+        case.simulator.advance(WAIT / 2);
+
+        case.group(&topic, GroupConfig::earliest(), 5);
+        assert_eq!(case.run(), NO_BATCHES);
+        assert_batches(case.advance(WAIT / 2), [(0, 2)]);
+        Ok(())
+    });
+}
+
+#[test]
+fn batches_of_two_stages_do_not_wait_for_each_other_on_a_full_topic() {
+    each_case(|case| {
+        let topic = case.topic(TopicConfig::new().capacity(8));
+        let first = topic.group("first", GroupConfig::earliest())?;
+        first.subscribe_batch(member(5), |_| Ok(()))?;
+        case.group(&topic, GroupConfig::earliest().after(["first"]), 7);
+
+        assert_eq!(case.publish(&topic, 0..7), NO_BATCHES);
+        assert_batches(case.publish(&topic, 7..8), [(0, 5)]);
+        Ok(())
+    });
+}
+
+#[test]
+fn output_of_a_draining_group_still_fills_batches_during_a_close() {
+    each_case(|case| {
+        let source = case.topic(TopicConfig::new());
+        let target = case.topic(TopicConfig::new());
+        case.group(&target, GroupConfig::earliest(), 5);
+        let group = source.group("g", GroupConfig::earliest())?;
+        let output = group.output(&target)?;
+        let mut consumer = group.consumer("m")?;
+        source.publish(0)?;
+        let _batch = consumer.try_recv(1)?;
+
+        let mut close = Box::pin(case.simulator.broker().close_async());
+        assert!(close.as_mut().now_or_never().is_none());
+        assert_batches(case.publish(&output, 0..7), [(0, 5)]);
+        Ok(())
+    });
+}
+
+#[test]
 fn batch_fills_under_each_overflow_policy() {
     each_case(|case| {
         for overflow in [Overflow::Block, Overflow::DropOldest, Overflow::DropNewest] {

@@ -168,6 +168,30 @@ fn number_of_woken_publishers_doubles_while_there_is_capacity() -> TestResult {
 }
 
 #[test]
+fn tasks_that_publish_in_a_loop_share_the_free_slots() -> TestResult {
+    const TASKS: u64 = 300;
+
+    let simulator = Simulator::new(0);
+    let (topic, mut consumer) = full_topic(simulator.broker(), TopicConfig::new(), 64)?;
+    let mut publishers = Publishers::new(&topic, 0..TASKS);
+
+    for _ in 0..30 {
+        free(&mut consumer, 40);
+
+        while let Some(task) = publishers.next_woken() {
+            publishers.poll(task);
+            while !publishers.pending.contains_key(&task) {
+                publishers.start(task);
+            }
+        }
+    }
+
+    let served = BTreeSet::from_iter(&publishers.published);
+    assert_eq!(served.len() as u64, TASKS);
+    Ok(())
+}
+
+#[test]
 fn random_cancellations_lose_no_wake_up_and_no_record() -> TestResult {
     const WAITERS: usize = 1000;
     const CANCELLATIONS: usize = 100_000;

@@ -236,6 +236,25 @@ fn ack_wakes_a_member_that_slept_while_its_key_became_blocked() -> TestResult {
 }
 
 #[test]
+fn wake_up_is_passed_on_for_records_whose_keys_were_freed_meanwhile() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, group) = work_queue(simulator.broker(), Order::Key, 1)?;
+    let mut awake = group.consumer("awake")?;
+    topic.publish_batch(&mut vec![1, 2])?;
+    let first = awake.try_recv(2)?.detach();
+    let mut members = Members::new(&group, 2)?;
+
+    // Before the woken member runs, two records become blocked and are unblocked again.
+    topic.publish_batch(&mut vec![1, 2, 3])?;
+    awake.try_recv(1)?.ack()?;
+    first.ack()?;
+
+    members.run_until_idle();
+    assert_eq!(members.finish_records(), [1, 2]);
+    Ok(())
+}
+
+#[test]
 fn member_that_has_timed_out_is_not_woken() -> TestResult {
     let clock = ManualClock::new();
     let config = BrokerConfig::new().clock(clock.clone());

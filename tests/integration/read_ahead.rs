@@ -5,7 +5,9 @@
 
 use std::sync::{Arc, mpsc};
 use std::task::Waker;
+use std::thread;
 
+use futures::FutureExt;
 use ringlog::config::{MemberConfig, RetentionPolicy, lease};
 use ringlog::executor::{Step, Task};
 use ringlog::testing::Simulator;
@@ -255,4 +257,41 @@ fn each_call_has_the_whole_lease() {
 #[test]
 fn expiry_uses_an_attempt_of_only_the_running_call() {
     assert_retried_with_any_prefetch(|value| if value == 3 { 30 } else { 1 }, &[3]);
+}
+
+#[test]
+fn suspension_of_a_lease_does_not_pass_to_the_next_record() -> TestResult {
+    let simulator = Arc::new(Simulator::new(0));
+    let topic = keyed_topic(simulator.broker());
+    let config = GroupConfig::earliest().order(Order::Shared).lease(secs(10));
+    let group = topic.group("g", config)?;
+
+    let config = TopicConfig::new().capacity(1);
+    let full = simulator.broker().create_topic("full", config)?;
+    let _sink = full.group("sink", GroupConfig::earliest())?;
+    full.publish(0_u64)?;
+
+    let output = group.output(&full)?;
+    let mut publish = Box::pin(async move { output.publish_async(1).await });
+    let timer = simulator.clone();
+    let mut worker = Worker::join(&group, "m", move |record| {
+        if *record == 0 {
+            // On another thread the publish could be for any record, so it suspends all leases.
+            let begin_wait = || (&mut publish).now_or_never().is_none();
+            assert!(thread::scope(|scope| scope
+                .spawn(begin_wait)
+                .join()
+                .unwrap()));
+        } else {
+            timer.advance(secs(10));
+        }
+        Ok(())
+    });
+
+    topic.publish_batch(&mut vec![0, 1])?;
+    assert_eq!(worker.run(), [0, 1]);
+
+    let counters = group.stats().counters;
+    assert_eq!((counters.acked, counters.retried), (1, 1));
+    Ok(())
 }

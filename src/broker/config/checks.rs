@@ -25,8 +25,8 @@ pub(super) fn validate_capacity(
 
     if capacity.saturating_add(prefetch as u64) > log.capacity as u64 {
         let reason = format!(
-            "the group's limit of {capacity} plus a member's prefetch of {prefetch} exceeds the \
-             topic's capacity of {}",
+            "the group's limit of {capacity} plus a member's prefetch or batch of {prefetch} \
+             exceeds the topic's capacity of {}",
             log.capacity
         );
         return Err(Error::invalid("overflow", reason));

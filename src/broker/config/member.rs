@@ -116,18 +116,23 @@ impl MemberConfig {
         }
     }
 
-    /// Delivers batches of `size` records, or the records that have arrived after `max_wait`,
-    /// whichever comes first.
+    /// Delivers batches of `size` records, or fewer once the member has waited for `max_wait`.
     ///
     /// This applies to [`subscribe_batch`](crate::Group::subscribe_batch), to all receives of a
     /// [`Consumer`](crate::Consumer), and to [`Select`](crate::select::Select). It is similar to
     /// Kafka's `fetch.min.bytes` with `fetch.max.wait.ms`.
     ///
     /// Each partition has its own batches, which can span [pages](crate::Consumer::recv). The wait
-    /// begins when the member first finds a record of the batch, and follows the broker's clock.
+    /// follows the broker's clock, and begins when the member first finds a record of the batch. A
+    /// member that is busy with the previous batch finds none. On a topic with a
+    /// [`max_age`](crate::TopicConfig::max_age), the wait begins when the record is published.
+    ///
     /// The records stay in the topic meanwhile, so they use its capacity but not their lease.
-    /// `try_recv` and `recv_timeout` do not return them early. A receive with a `max` below `size`
-    /// waits only for that many.
+    /// `try_recv` and `recv_timeout` do not return them early. A receive returns at most `size`
+    /// records, and one with a lower `max` waits only for that many.
+    ///
+    /// The records of a batch that fails are [retried one at a time](crate::Batch::nack), unless the
+    /// group has [unlimited attempts](crate::RetryPolicy::unlimited_attempts).
     ///
     /// A shorter batch is delivered without waiting in these cases:
     ///
@@ -138,6 +143,7 @@ impl MemberConfig {
     ///   [`max_in_flight`](crate::GroupConfig::max_in_flight).
     /// - Its records use half of the topic's [byte limit](crate::TopicConfig::max_bytes), or a
     ///   publisher waits for more than the other half.
+    /// - The partition is full, and an upstream group has not committed the rest of the batch.
     ///
     /// A batch is consecutive, so it also ends before a record that the group skips.
     ///
@@ -147,6 +153,7 @@ impl MemberConfig {
     ///
     /// - `size` is 0, or exceeds the group's `max_in_flight`, the limit of its
     ///   [overflow policy](crate::Overflow), or the capacity of a topic that is not durable.
+    /// - `size` and the limit of the overflow policy together exceed the topic's capacity.
     /// - `max_wait` is not shorter than the topic's [`max_age`](crate::TopicConfig::max_age).
     /// - The group filters, conflates or is in key order, or the topic is remote.
     /// - The member has a [`prefetch`](Self::prefetch), or a handler for single records.
@@ -201,7 +208,7 @@ impl MemberConfig {
         let reason = "each record that the group filters or conflates would end a batch";
         require(!window.has_filter, reason)?;
 
-        let reason = "in key order, each repeated key would end a batch";
+        let reason = "in key order, each repeated key would end a batch; use partition order";
         require(window.order != Order::Key, reason)?;
 
         let reason = "records would exceed the topic's `max_age` during the wait";
@@ -214,7 +221,7 @@ impl MemberConfig {
         require_within(window.max_in_flight, "the group's `max_in_flight`")?;
 
         if let Some(overflow) = window.overflow {
-            require_within(overflow.capacity() as u64, "the group's overflow limit")?;
+            require_within(overflow.capacity(), "the group's overflow limit")?;
             validate_capacity(Some(overflow), size as usize, log.config())?;
         }
 

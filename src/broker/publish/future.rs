@@ -204,7 +204,7 @@ impl<T: 'static> Append<'_, T> {
 
         // A future that has waited for capacity has yielded too.
         self.has_yielded |= suspended.is_some();
-        if !self.has_yielded && ends_turn(log, max) {
+        if !self.has_yielded && (ends_turn(log, max) || would_overtake(log)) {
             self.has_yielded = true;
             waker.wake_by_ref();
             return Poll::Pending;
@@ -333,6 +333,15 @@ impl<'a> Waiter<'a> for TaskWait {
 fn ends_turn(log: &Log, count: u64) -> bool {
     // In a loom model, this load could hide a missing ordering.
     !cfg!(ringlog_loom) && count >= RECORDS_PER_TURN - log.ring().end() % RECORDS_PER_TURN
+}
+
+/// Returns `true` if an append would take a slot for which other publishers are being woken.
+///
+/// Each of those wakes the next ones only when it runs. Unless it yields to them, a task that
+/// publishes in a loop takes every slot that a commit has freed.
+#[inline]
+fn would_overtake(log: &Log) -> bool {
+    !cfg!(ringlog_loom) && log.publisher_queue().has_followers() && log.ring().has_known_capacity()
 }
 
 /// Values of which one poll is to publish up to `max`.

@@ -77,7 +77,8 @@ impl Keys {
     }
 
     /// Adds a record and returns `true`, unless its key is busy.
-    #[inline]
+    // Inlined for the same reason as `remove`.
+    #[inline(always)]
     pub(super) fn push_if_free(&mut self, offset: u64, key: u64) -> bool {
         if self.newest.len() == self.newest.capacity() {
             self.drop_stale_entries();

@@ -294,6 +294,10 @@ impl Window {
         self.spans.has(Class::Blocked)
     }
 
+    pub(super) fn has_waiting_records(&self) -> bool {
+        self.has_blocked_records() || self.spans.has(Class::Ready)
+    }
+
     /// If `key` is busy, adds the next new record as Blocked and returns `true`.
     pub(super) fn admit_if_busy(&mut self, key: u64) -> bool {
         let Some(keys) = &mut self.keys else {
@@ -496,7 +500,8 @@ impl Window {
     /// The result is that of a settle and an acquire of one record, except that the delivery keeps
     /// its id. If those would do anything else, or the member does not have the next record in
     /// `read_ahead`, this changes nothing and returns `None`.
-    #[inline]
+    // Inlined for the same reason as `Cursor::try_advance`.
+    #[inline(always)]
     pub(super) fn try_advance(
         &mut self,
         id: DeliveryId,
@@ -512,10 +517,16 @@ impl Window {
         }
 
         // The window's own records come before new ones, including those of an expired lease.
-        let has_expired =
-            |leases: &Leases| leases.find_expired(now).is_some() || !leases.unclaimed.is_empty();
-        if self.spans.has(Class::Ready) || self.leases.as_deref().is_some_and(has_expired) {
+        if self.spans.has(Class::Ready) {
             return None;
+        }
+        if let Some(leases) = &self.leases {
+            let has_expired = leases.find_expired(now).is_some() || !leases.unclaimed.is_empty();
+
+            // The next record must not inherit a suspension, or its call could hang forever.
+            if has_expired || leases.is_suspended(id) {
+                return None;
+            }
         }
 
         // Invariant 2: a fenced delivery changes nothing.

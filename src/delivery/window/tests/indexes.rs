@@ -52,7 +52,7 @@ fn check_spans(window: &Window, spans: &[&Span]) {
     assert_eq!(window.first_waiting(), first_where(State::is_waiting));
     assert_eq!(
         window.unsettled(),
-        spans.iter().map(|span| span.len()).sum()
+        spans.iter().map(|span| span.len()).sum::<u64>()
     );
 
     let offsets = spans.iter().map(|span| span.offsets.clone());
