@@ -178,6 +178,33 @@ pub(crate) fn running_calls(broker: &Broker, calls: usize) -> Result<u64> {
     })
 }
 
+/// A consumer has a number of `receipts` while the broker closes. In each round it acknowledges the
+/// oldest one and receives another record.
+pub(crate) fn receipts_during_close(broker: &Broker, receipts: usize) -> Result<u64> {
+    let topic = broker.create_topic("topic", TopicConfig::new())?;
+    let group = topic.group("group", GroupConfig::earliest().order(Order::Shared))?;
+    let mut consumer = group.consumer("member")?;
+    Sequence::default().publish(&topic, 2048);
+
+    let mut held = VecDeque::new();
+    for _ in 0..receipts {
+        held.push_back(consumer.try_recv(1)?.detach());
+    }
+
+    let mut executor = Executor::default();
+    let closing = broker.clone();
+    executor.spawn(async move { drop(closing.close_timeout_async(Duration::MAX).await) });
+    executor.run_until_idle();
+
+    Rounds::short(1).run(|measure| {
+        measure(&mut || {
+            held.pop_front().unwrap().ack().unwrap();
+            held.push_back(consumer.try_recv(1).unwrap().detach());
+        });
+        Ok(())
+    })
+}
+
 /// Suspends futures, and releases them one at a time in the order of their arrival.
 #[derive(Default)]
 struct Gate {

@@ -89,4 +89,8 @@ const ASYNC_BUILD: &[Scenario] = &[
     }),
     Scenario::growth("growth, idle async members", asynchronous::idle_members),
     Scenario::growth("growth, running calls", asynchronous::running_calls),
+    Scenario::growth(
+        "growth, receipts during a close",
+        asynchronous::receipts_during_close,
+    ),
 ];

@@ -57,7 +57,7 @@ use crate::wait::CancellationToken;
 /// each publisher that is ahead of it.
 ///
 /// A publisher that does not run when it is woken, such as a future that is no longer polled,
-/// delays those behind it by about ten milliseconds. A watchdog thread then wakes them. The broker
+/// delays those behind it by 10 to 20 milliseconds. A watchdog thread then wakes them. The broker
 /// starts it when two publishers first wait for the same partition.
 ///
 /// Each commit wakes all publishers that wait for a [byte limit](crate::TopicConfig::max_bytes) or

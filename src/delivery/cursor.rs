@@ -58,8 +58,6 @@ use std::mem;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
-use rustc_hash::FxHashSet;
-
 use crate::delivery::acquire::{Acquired, Available};
 use crate::delivery::config::WindowConfig;
 use crate::delivery::progress::Progress;
@@ -595,6 +593,7 @@ impl Cursor {
 
         let mut state = self.state.lock();
         self.holdings.get_or_init(|| holdings);
+        state.progress.window.count_holders();
         state.begin_close();
         self.update_holdings(&state);
     }
@@ -604,12 +603,12 @@ impl Cursor {
         let Some(holdings) = self.holdings.get() else {
             return;
         };
-        let holders: FxHashSet<_> = state.progress.window.holders().collect();
+        let window = &state.progress.window;
 
         for holding in holdings {
             let held = match state.fast_path {
                 Some((_, member)) if member == holding.member => Held::FastPath,
-                _ if holders.contains(&holding.member) => Held::Records,
+                _ if window.is_holder(holding.member) => Held::Records,
                 _ => Held::Nothing,
             };
             holding.set(held);

@@ -1,6 +1,7 @@
 //! One call of an async handler: its lease, its panics, and what its end does to its record.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use super::handler::{
@@ -57,6 +58,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
         &mut self,
         reader: &PartitionReader,
         record: Record<'_, T>,
+        topic: &Arc<str>,
         handler: impl FnOnce(OwnedRecord<T>) -> Fut,
     ) -> Result<(), CallEnd> {
         debug_assert!(self.future.is_none());
@@ -70,7 +72,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
         self.span = trace::Span::new(|| describe(member, record, 1));
 
         let create_future = || {
-            let record = OwnedRecord::new(record, group.topic.name.clone());
+            let record = OwnedRecord::new(record, topic.clone());
             self.future.set(Some(handler(record)));
             Ok(())
         };

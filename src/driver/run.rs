@@ -16,6 +16,7 @@
 //! that waits.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_util::FutureExt;
@@ -178,6 +179,9 @@ struct Calls<Fut> {
     prefetch: u32,
     /// The consumer's token, which is also checked between the records of a batch.
     token: Option<CancellationToken>,
+    /// A copy of the topic's name for the records. If all groups shared one, its reference count
+    /// would move between their cores for each record.
+    topic: Arc<str>,
 }
 
 impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
@@ -189,6 +193,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
             is_busy: vec![false; consumer.fetcher.group.partitions().len()],
             prefetch: 1,
             token: consumer.token().cloned(),
+            topic: Arc::from(&*consumer.fetcher.group.topic.name),
         }
     }
 
@@ -250,7 +255,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
 
             let offset = record.offset();
             let call = &mut self.direct.call;
-            let progress = match call.begin(reader, record, &mut *handler) {
+            let progress = match call.begin(reader, record, &self.topic, &mut *handler) {
                 Ok(()) => call.poll(reader.held_record(offset), &reader.presence, cx),
                 Err(end) => Poll::Ready(end),
             };
@@ -288,7 +293,8 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
 
         let record = batch.iter().next().expect("a batch is never empty");
         let mut slot = CallSlot::new(AsyncCall::new(self.concurrency));
-        let begun = slot.call.begin(batch.partition_reader(), record, handler);
+        let reader = batch.partition_reader();
+        let begun = slot.call.begin(reader, record, &self.topic, handler);
 
         let receipt = batch.detach();
         if let Err(end) = begun {

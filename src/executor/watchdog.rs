@@ -19,9 +19,9 @@ use crate::time::Clock;
 use crate::types::error::Error;
 use crate::wait::{ExclusiveList, Registration, Sleep, WaitList, WaitQueue, Watched};
 
-/// The time between two inspections. A busy topic keeps the watchdog inspecting, and a shorter
-/// interval would add half to the CPU time of a work queue with 1,000 records a second.
-const INTERVAL: Duration = Duration::from_millis(5);
+/// The time between two inspections. A busy topic keeps the watchdog inspecting, and one
+/// millisecond would add half to the CPU time of a work queue with 1,000 records a second.
+const INTERVAL: Duration = Duration::from_millis(10);
 
 /// The most queues and lists that the watchdog inspects for each interval. With more, it inspects
 /// them less often, so that idle ones do not add to the cost of a busy one.

@@ -189,7 +189,7 @@ impl GroupState {
 
         for partition in self.partitions() {
             let cursor = self.cursor(partition);
-            if cursor.inspect(|progress| progress.window.holders().any(|holder| holder == member)) {
+            if cursor.inspect(|progress| progress.window.is_holder(member)) {
                 self.apply(partition, cursor.mark_collected(member));
                 has_records = true;
             }

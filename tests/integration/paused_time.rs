@@ -176,7 +176,7 @@ fn watchdog_passes_suspended_futures_while_time_is_paused() {
         });
         published?;
         acked?;
-        assert!(start.elapsed() <= millis(50));
+        assert!(start.elapsed() <= millis(100));
 
         // An idle watchdog does not keep the time from advancing.
         sleep(HOUR).await;

@@ -58,7 +58,7 @@ use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::policy::Order;
 use crate::types::stats::Counters;
-use deliveries::{DeliveryInfo, DeliveryMap};
+use deliveries::{DeliveryInfo, DeliveryMap, HolderCounts};
 pub(super) use eligible::Eligible;
 use keys::Keys;
 use leases::Leases;
@@ -82,6 +82,8 @@ pub(crate) struct Window {
     config: Arc<WindowConfig>,
     spans: Spans,
     deliveries: DeliveryMap,
+    /// Present during a close, which asks after each operation which members have deliveries.
+    holder_counts: Option<Box<HolderCounts>>,
     /// Present in key order.
     keys: Option<Box<Keys>>,
     /// Present if the group has a lease.
@@ -114,6 +116,7 @@ impl Window {
         Self {
             spans: Spans::new(start),
             deliveries: DeliveryMap::default(),
+            holder_counts: None,
             keys: (config.order == Order::Key).then(Box::default),
             leases: config.lease.map(new_leases),
             next_retry: 0,
@@ -218,6 +221,7 @@ impl Window {
             if let State::InFlight(delivery) = &span.state {
                 assert!(delivery.id <= self.last_id, "invariant 2");
                 assert!(self.deliveries.contains_key(&delivery.id), "invariant 6");
+                assert!(self.is_holder(delivery.member), "invariant 6");
 
                 let is_only_holder = holder.is_none_or(|member| member == delivery.member);
                 assert!(
@@ -393,6 +397,9 @@ impl Window {
 
         if let Some(leases) = &mut self.leases {
             leases.start(id, &mut delivery, self.deliveries.is_empty());
+        }
+        if let Some(counts) = &mut self.holder_counts {
+            counts.add(member);
         }
         self.deliveries.insert(id, delivery);
     }
@@ -701,6 +708,9 @@ impl Window {
         if let Some(leases) = &mut self.leases {
             leases.end(id, &delivery);
         }
+        if let Some(counts) = &mut self.holder_counts {
+            counts.remove(delivery.member);
+        }
         false
     }
 
@@ -938,6 +948,24 @@ impl Window {
         }
     }
 
+    /// Makes [`is_holder`](Self::is_holder) take constant time from now on.
+    pub(super) fn count_holders(&mut self) {
+        let mut counts = HolderCounts::default();
+        for delivery in self.deliveries.values() {
+            counts.add(delivery.member);
+        }
+
+        self.holder_counts = Some(Box::new(counts));
+    }
+
+    /// Returns `true` if `member` has records in flight.
+    pub(crate) fn is_holder(&self, member: MemberId) -> bool {
+        match &self.holder_counts {
+            Some(counts) => counts.contains(member),
+            None => self.holders().any(|holder| holder == member),
+        }
+    }
+
     pub(crate) fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
         self.wake();
@@ -1005,6 +1033,9 @@ impl Window {
     fn fence_all(&mut self) {
         self.deliveries.clear();
 
+        if let Some(counts) = &mut self.holder_counts {
+            **counts = HolderCounts::default();
+        }
         if let Some(keys) = &mut self.keys {
             **keys = Keys::default();
         }
