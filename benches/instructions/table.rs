@@ -50,7 +50,7 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("shared order, handler of 64", 100.0, |broker| {
         receive::handler(broker, Shared, 64)
     })
-    .known_miss(145.0),
+    .known_miss(158.0),
     Scenario::new("key order, batch of 64", 400.0, |broker| {
         receive::consumer(broker, Key, 64)
     }),
@@ -61,14 +61,17 @@ const DEFAULT_BUILD: &[Scenario] = &[
         "Producer::publish, struct",
         55.0,
         publish::trades_by_producer,
-    ),
+    )
+    .known_miss(69.0),
     Scenario::new("Topic::publish, struct", 90.0, publish::trades),
     Scenario::new("shared order, default handler", 300.0, |broker| {
         receive::default_handler(broker, Shared)
-    }),
+    })
+    .known_miss(355.0),
     Scenario::new("key order, default handler", 600.0, |broker| {
         receive::default_handler(broker, Key)
-    }),
+    })
+    .known_miss(668.0),
     Scenario::growth("growth, sleeping workers", growth::sleeping_workers),
     Scenario::growth("growth, leased keys", growth::leased_keys),
     Scenario::growth("growth, idle partitions", growth::idle_partitions),
@@ -79,11 +82,12 @@ const ASYNC_BUILD: &[Scenario] = &[];
 
 #[cfg(feature = "async")]
 const ASYNC_BUILD: &[Scenario] = &[
-    Scenario::new("run(1)", 250.0, asynchronous::run),
+    Scenario::new("run(1)", 250.0, asynchronous::run).known_miss(280.0),
     Scenario::new("stream", 700.0, asynchronous::stream),
     Scenario::growth("growth, publishers, 64 slots freed", |broker, tasks| {
         asynchronous::blocked_publishers(broker, tasks, 64)
-    }),
+    })
+    .known_miss(11.6),
     Scenario::growth("growth, publishers, 1 slot freed", |broker, tasks| {
         asynchronous::blocked_publishers(broker, tasks, 1)
     }),

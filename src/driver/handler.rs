@@ -59,7 +59,8 @@ pub(super) fn describe<'a, T>(
 
 /// Calls or polls the handler of a consumer. Also returns `true` if the stop of an enclosing
 /// handler has interrupted a publish meanwhile. Pass that to [`defers_failure`].
-#[inline]
+// Inlined for the same reason as `AsyncCall::poll`.
+#[inline(always)]
 pub(super) fn watch_for_interruption<R>(member: &Member, handle: impl FnOnce() -> R) -> (R, bool) {
     // A consumer runs the code of one call at a time, so no other call can set the flag.
     member.call_interrupted.store(false, Relaxed);

@@ -5,7 +5,7 @@
 
 use std::{mem, ptr};
 
-use super::page::Page;
+use super::page::{Page, SlotPtr};
 use crate::sync::unwind::drop_contained;
 use crate::time::Timestamp;
 
@@ -27,10 +27,11 @@ pub(crate) trait Values<T> {
 /// # Safety
 ///
 /// The caller must have claimed those offsets, and `count` must not be zero. `page` must be their
-/// page, and `T` must be its payload type.
+/// page, and `slots` must be the result of `page.slots(first)`.
 #[inline]
 pub(super) unsafe fn write<T>(
     page: &Page,
+    slots: SlotPtr<T>,
     first: u64,
     count: u64,
     values: &mut impl Values<T>,
@@ -44,9 +45,6 @@ pub(super) unsafe fn write<T>(
     // SAFETY: The caller owns `count` slots of this page, and `Values::store` passes each index
     // below `count` once. All later slots are therefore published before the first one.
     unsafe {
-        let slots = page.slots::<T>(first);
-        page.prefetch_after::<T>(first);
-
         values.store(count, |index, value| {
             let slot = slots.add(index);
             let old = slot.replace(value);

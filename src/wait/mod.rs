@@ -19,6 +19,7 @@ mod strategy;
 mod watched;
 
 pub use cancel::CancellationToken;
+#[cfg(feature = "async")]
 pub(crate) use cancel::TokenRegistration;
 pub use sleep::Sleep;
 pub use strategy::WaitStrategy;

@@ -7,6 +7,7 @@ use ringlog::{Consumer, StartAt};
 
 use crate::fixture::{Fixture, Payload, capacity, consume, start_at};
 use crate::futures::AsyncTask;
+use crate::futures::Completion::{Ready, Rechecked, Woken};
 use crate::harness::{check, race, uninterrupted};
 
 /// Returns a consumer of the records from now on, which waits for two without a time limit.
@@ -22,22 +23,20 @@ async fn receive(consumer: &mut Consumer<Payload>, expected: &[u64]) {
     assert_eq!(consume(batch), expected);
 }
 
-/// The outcome is whether the receive has completed before the race ended.
 #[test]
 fn wait_against_the_publish_that_fills_the_batch() {
-    check(2, [false, true], || {
+    check(2, [Ready, Woken, Rechecked], || {
         let fixture = Fixture::new(capacity(2));
         let mut consumer = consumer_of_pairs(&fixture);
         fixture.publish(0);
         let mut task = AsyncTask::new(receive(&mut consumer, &[0, 1]));
 
-        let (has_completed, _) = race(|| task.run(), || fixture.publish(1));
-        assert!(task.run(), "the member lost a wake-up");
-        has_completed
+        race(|| task.run(), || fixture.publish(1));
+        task.finish(&fixture).0
     });
 }
 
-/// The outcome is as above.
+/// The outcome is whether the receive has completed before the race ended.
 #[test]
 fn wait_against_a_drain() {
     check(1, [false, true], || {

@@ -32,7 +32,7 @@ impl Wake for Scheduled {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Completion {
+pub(crate) enum Completion {
     /// The first poll with the latest waker completed the future.
     Ready,
     /// Another actor woke the future.
@@ -88,7 +88,7 @@ impl<'a, T> AsyncTask<'a, T> {
     }
 
     /// Completes the future after all actors have ended.
-    fn finish(mut self, fixture: &Fixture) -> (Completion, T) {
+    pub(crate) fn finish(mut self, fixture: &Fixture) -> (Completion, T) {
         // The watchdog would make up for a lost wake-up, so it does not run.
         let mut tasks = iter::from_fn(|| fixture.try_take_task());
         if !self.run()

@@ -51,10 +51,7 @@ impl Publisher {
         // The call takes the address of its argument, and `identity` gives it a copy. Otherwise the
         // common case would also have to build the value on the stack, and then read it back.
         let value = std::convert::identity(value);
-
-        // If the call wrote the caller's result, the common case would have to store its own too.
-        let position = self.publish_general(writer, partition, value, timeout)?;
-        Ok(position)
+        self.publish_general(writer, partition, value, timeout)
     }
 
     // Out of line, so that only this path needs the value in memory.
