@@ -12,6 +12,7 @@
 //! if it is dropped after that.
 
 use std::mem;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Waker;
@@ -230,7 +231,7 @@ impl Fetcher {
         };
 
         let len = only.delivery.offsets.end - only.delivery.offsets.start;
-        let prefetch = || only.read_ahead.unwrap_or(only.max_batch);
+        let prefetch = || only.read_ahead.map_or(only.max_batch, NonZeroU64::get);
 
         len > 1 && len < max.min(prefetch()).min(only.log.ring().page_len() / 2)
     }
@@ -656,7 +657,7 @@ impl Fetcher {
         };
 
         for reader in &mut self.partitions {
-            reader.read_ahead = self.reads_ahead.then_some(prefetch);
+            reader.read_ahead = NonZeroU64::new(prefetch).filter(|_| self.reads_ahead);
             reader.limit_batches(max_batch, self.batch_limits.as_deref());
             reader.needs_no_checks = !reader.has_bounds && !self.notes_fetches;
         }

@@ -13,6 +13,7 @@
 //! are new records like any other: every member can acquire them, and they have no lease.
 
 use std::mem;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -69,7 +70,7 @@ pub(super) struct PartitionReader {
     pub(super) needs_checked_loop: bool,
     pub(super) max_batch: u64,
     /// If the reader [reads ahead](self#reading-ahead), the most records that it borrows at once.
-    pub(super) read_ahead: Option<u64>,
+    pub(super) read_ahead: Option<NonZeroU64>,
     /// Present if the member receives batches by size or time.
     batcher: Option<Box<Batcher>>,
     /// The most records that one acquire filters or conflates.
@@ -500,7 +501,7 @@ impl PartitionReader {
 
         // After a retry, the next record is probably far ahead or another retry.
         if let Some(max) = self.read_ahead.filter(|_| self.member.failed.is_empty()) {
-            offsets.end = self.borrow_ahead(offsets.start, max);
+            offsets.end = self.borrow_ahead(offsets.start, max.get());
         }
 
         self.delivery.open(id, offsets);

@@ -3,7 +3,7 @@
 //! Any of them can take that record, so they wait in an [`ExclusiveList`], and a publish wakes only
 //! one. This module holds the list's entries in the log's wait lists.
 
-use std::collections::BTreeMap;
+use std::mem;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
@@ -35,7 +35,7 @@ impl IdleMembers {
 
 /// A group's [`IdleMembers`] by partition. Each exists only while a member uses it.
 #[derive(Default)]
-pub(super) struct IdleMembersMap(Mutex<BTreeMap<u32, Weak<IdleMembers>>>);
+pub(super) struct IdleMembersMap(Mutex<Box<[Weak<IdleMembers>]>>);
 
 impl IdleMembersMap {
     /// Returns the entry of `partition`. Creating it fails if the watchdog cannot start.
@@ -46,7 +46,8 @@ impl IdleMembersMap {
         upstream: &Upstream,
         runtime: &Runtime,
     ) -> Result<Arc<IdleMembers>, Error> {
-        let existing = self.0.lock().get(&partition).and_then(Weak::upgrade);
+        let index = partition as usize;
+        let existing = self.0.lock().get(index).and_then(Weak::upgrade);
         if let Some(existing) = existing {
             return Ok(existing);
         }
@@ -62,13 +63,20 @@ impl IdleMembersMap {
         });
 
         let mut map = self.0.lock();
-        if let Some(winner) = map.get(&partition).and_then(Weak::upgrade) {
+        if let Some(winner) = map.get(index).and_then(Weak::upgrade) {
             // Another member was faster. Dropping the new entries can drop a waker too.
             drop(map);
             return Ok(winner);
         }
 
-        map.insert(partition, Arc::downgrade(&new));
+        // Most groups never need an entry, so the map starts empty.
+        if map.len() <= index {
+            let mut entries = mem::take(&mut *map).into_vec();
+            entries.resize_with((index + 1).next_power_of_two(), Weak::new);
+            *map = entries.into();
+        }
+
+        map[index] = Arc::downgrade(&new);
         Ok(new)
     }
 }

@@ -44,7 +44,8 @@ pub struct CancellationToken(Arc<State>);
 #[derive(Default)]
 struct State {
     cancelled: AtomicBool,
-    waiters: Mutex<Waiters>,
+    /// Allocated on first use, because each idle subscription has three tokens.
+    waiters: Mutex<Option<Box<Waiters>>>,
 }
 
 /// Wakers are user code, so they are cloned, woken and dropped without the lock.
@@ -64,7 +65,10 @@ pub(crate) struct TokenRegistration {
 
 impl Drop for TokenRegistration {
     fn drop(&mut self) {
-        let registered = self.state.waiters.lock().wakers.remove(&self.key);
+        let registered = match &mut *self.state.waiters.lock() {
+            Some(waiters) => waiters.wakers.remove(&self.key),
+            None => None,
+        };
 
         unwind::drop_contained(registered);
         unwind::drop_contained(mem::replace(&mut self.waker, Waker::noop().clone()));
@@ -83,7 +87,10 @@ impl CancellationToken {
         // `is_cancelled`.
         self.0.cancelled.store(true, Release);
 
-        let wakers = mem::take(&mut self.0.waiters.lock().wakers);
+        let wakers = match &mut *self.0.waiters.lock() {
+            Some(waiters) => mem::take(&mut waiters.wakers),
+            None => return,
+        };
         for waker in wakers.into_values() {
             unwind::contain(|| waker.wake());
         }
@@ -115,6 +122,7 @@ impl CancellationToken {
         let registered = waker.clone();
 
         let mut waiters = self.0.waiters.lock();
+        let waiters = waiters.get_or_insert_default();
         waiters.last_key += 1;
         let key = waiters.last_key;
         waiters.wakers.insert(key, registered);
