@@ -394,7 +394,8 @@ mod allocation {
                 deliveries.for_each(async |d| d.ack().unwrap()).boxed(),
             ];
 
-            let mut cx = Context::from_waker(Waker::noop());
+            // A clone of `Waker::noop` need not compare equal, so each poll would replace it.
+            let mut cx = Context::from_waker(futures::task::noop_waker_ref());
             let mut allocations_in = |rounds| {
                 let before = ALLOCATIONS.get();
                 for value in 0..rounds {

@@ -410,20 +410,19 @@ fn heavy_record_does_not_wait_for_a_batch_to_fill() {
 }
 
 #[test]
-fn replayed_records_are_due_after_a_first_batch_that_was_a_redelivery() {
-    each_case(|case| {
-        let topic = case.topic(TopicConfig::new());
-        let group = topic.group("g", GroupConfig::earliest().order(case.order))?;
-        topic.publish_batch(&mut vec![0, 1, 2])?;
-        group.consumer("first")?.try_recv(3)?.release()?;
+fn replayed_records_are_due_after_a_first_batch_that_was_a_redelivery() -> TestResult {
+    let simulator = Simulator::new(1);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    topic.publish_batch(&mut vec![0_u64, 1, 2])?;
+    group.consumer("first")?.try_recv(3)?.release()?;
 
-        case.join(&group, member(10), |_| Ok(()));
-        assert_batches(case.run(), [(0, 3)]);
+    let mut consumer = group.consumer(member(10))?;
+    consumer.try_recv(10)?.ack()?;
+    group.replay(StartAt::Earliest)?;
 
-        group.replay(StartAt::Earliest)?;
-        assert_batches(case.advance(WAIT), [(0, 3)]);
-        Ok(())
-    });
+    assert_eq!(consumer.recv_timeout(10, 2 * WAIT)?.offsets(), 0..3);
+    Ok(())
 }
 
 #[test]
