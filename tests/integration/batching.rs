@@ -375,7 +375,9 @@ fn rejected_batch_keeps_the_payloads_of_all_its_pages() {
         assert_batches(case.publish(&topic, 0..600), [(0, 600)]);
 
         let dead_letters = group.dead_letters()?;
-        let payloads = dead_letters.iter().map(|letter| letter.payload().copied());
+        let payloads = dead_letters
+            .iter()
+            .map(|dead_letter| dead_letter.payload().copied());
         assert!(payloads.eq((0..600).map(Some)));
         Ok(())
     });

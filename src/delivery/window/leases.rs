@@ -41,7 +41,7 @@ pub(super) struct Leases {
     /// In partition order, the latest deadline since the window last had nothing in flight. It
     /// applies to all deliveries, because one expiry releases the later records anyway.
     common_deadline: Option<Timestamp>,
-    /// The records that an expiry has exhausted, and whose dead letters nobody is building yet.
+    /// The records that an expiry has exhausted, and that no member has claimed yet.
     pub(super) unclaimed: BTreeSet<u64>,
     /// The members whose leases have expired, and that have not been marked as stalled yet.
     pub(super) pending_stalls: Vec<MemberId>,
