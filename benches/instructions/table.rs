@@ -62,7 +62,7 @@ const DEFAULT_BUILD: &[Scenario] = &[
         55.0,
         publish::trades_by_producer,
     )
-    .known_miss(69.0),
+    .known_miss(66.5),
     Scenario::new("Topic::publish, struct", 90.0, publish::trades),
     Scenario::new("shared order, default handler", 300.0, |broker| {
         receive::default_handler(broker, Shared)

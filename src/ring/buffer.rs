@@ -180,13 +180,9 @@ impl Ring {
             if claimed.is_ok() {
                 preemption_point();
 
-                // SAFETY: The type was checked above.
-                let slots = unsafe { page.slots::<T>(tail) };
-                slots.prefetch_ahead(0, page.remaining(tail));
-
-                // SAFETY: The claim gives this thread `count` slots of the page (invariants 1
-                // and 2).
-                unsafe { write(page, slots, tail, count, values, timestamp) };
+                // SAFETY: The type was checked above. The claim gives this thread `count` slots of
+                // the page (invariants 1 and 2).
+                unsafe { write(page, tail, count, values, timestamp) };
                 return Some(tail);
             }
         }

@@ -319,6 +319,19 @@ impl Page {
         SlotPtr(unsafe { self.slots.cast::<Slot<T>>().add(self.index(offset)) })
     }
 
+    /// Prefetches the slot that is [`PREFETCH_DISTANCE`] bytes after that of `offset`. Readers
+    /// still share its cache line, so a store to it would miss, and the next claim's
+    /// compare-and-swap would wait for that store.
+    #[inline]
+    pub(super) fn prefetch_after<T>(&self, offset: u64) {
+        let index = self.index(offset);
+        if index + PREFETCH_DISTANCE.div_ceil(size_of::<Slot<T>>()) < self.len {
+            prefetch::for_write(
+                self.slots.addr().get() + index * size_of::<Slot<T>>() + PREFETCH_DISTANCE,
+            );
+        }
+    }
+
     /// Drops the value in the slot of `offset`, if there is one.
     ///
     /// # Safety
@@ -382,39 +395,13 @@ impl Timestamps<'_> {
     }
 }
 
-/// A pointer to a slot of a live page. The unsafe methods other than `add` require that it is
-/// neither dangling nor at the end of its page.
+/// A pointer to a slot of a live page.
 pub(super) struct SlotPtr<T>(NonNull<Slot<T>>);
 
-impl<T> Clone for SlotPtr<T> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-
-impl<T> Copy for SlotPtr<T> {}
-
 impl<T> SlotPtr<T> {
-    /// Returns a placeholder, which points to no slot.
-    pub(super) fn dangling() -> Self {
-        Self(NonNull::dangling())
-    }
-
-    /// Prefetches the slot that is [`PREFETCH_DISTANCE`] bytes after this one, unless the page ends
-    /// first. Readers still share its cache line, so a store to it would miss, and the next claim's
-    /// compare-and-swap would wait for it.
-    ///
-    /// `position` is that of this slot, and `page_end` that of the page's end, from any origin.
-    #[inline]
-    pub(super) fn prefetch_ahead(&self, position: u64, page_end: u64) {
-        if position + (PREFETCH_DISTANCE.div_ceil(size_of::<Slot<T>>()) as u64) < page_end {
-            prefetch::for_write::<PREFETCH_DISTANCE>(self.0.addr().get());
-        }
-    }
-
     /// # Safety
     ///
-    /// The result must be a slot of the same page, or the end of that page.
+    /// The slot `count` places further on must be on the same page.
     #[inline]
     pub(super) unsafe fn add(&self, count: u64) -> Self {
         // SAFETY: Guaranteed by the caller.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::buffer::{BUSY, Ring};
 use super::limit::Permit;
-use super::page::{Page, SlotPtr};
+use super::page::Page;
 use super::values::{Values, write};
 use crate::sync::AsymmetricBarrier;
 use crate::sync::atomic::Ordering::{Relaxed, Release};
@@ -22,8 +22,6 @@ pub(crate) struct SingleWriter<T> {
     tail: u64,
     /// The page of `tail`, if `tail` is below `page_end`.
     page: NonNull<Page>,
-    /// The slot of `tail` on that page. Computing it would take eight instructions.
-    slot: SlotPtr<T>,
     page_end: u64,
     /// The offset at which [`prepare_next`](Self::prepare_next) has work to do. It is only a hint.
     prepared_end: u64,
@@ -53,15 +51,14 @@ impl<T: 'static> SingleWriter<T> {
             ring,
             barrier,
             page: NonNull::dangling(),
-            slot: SlotPtr::dangling(),
             page_end: 0,
             prepared_end: 0,
             payload: PhantomData,
         }
     }
 
-    /// Makes `self.page` and `self.slot` those of the tail. Returns `None` if that needs a higher
-    /// claim limit or more memory.
+    /// Makes `self.page` the page of the tail. Returns `None` if that needs a higher claim limit or
+    /// more memory.
     #[inline]
     fn prepare_page(&mut self, permit: Option<&Permit>) -> Option<()> {
         if self.tail < self.page_end {
@@ -84,8 +81,6 @@ impl<T: 'static> SingleWriter<T> {
             .find(self.tail)
             .expect("only this writer replaces pages");
 
-        // SAFETY: `new` checked the type.
-        self.slot = unsafe { page.slots(self.tail) };
         self.page = NonNull::from(page);
         self.page_end = pages.end_of(self.tail);
         Some(())
@@ -116,14 +111,13 @@ impl<T: 'static> SingleWriter<T> {
         self.prepared_end = self.page_end.min(self.tail + available);
     }
 
-    /// Claims up to `max` offsets and calls `publish` with their page, their first slot, the first
-    /// offset and the count.
+    /// Claims up to `max` offsets and calls `publish` with their page, the first one and the count.
     #[inline]
     fn claim(
         &mut self,
         max: u64,
         permit: Option<&Permit>,
-        publish: impl FnOnce(&Page, SlotPtr<T>, u64, u64),
+        publish: impl FnOnce(&Page, u64, u64),
     ) -> Option<u64> {
         self.prepare_page(permit)?;
         let ring = &*self.ring;
@@ -148,15 +142,9 @@ impl<T: 'static> SingleWriter<T> {
             max.min(available).min(self.page_end - first)
         };
 
-        let slot = self.slot;
-        slot.prefetch_ahead(first, self.page_end);
-
         // SAFETY: `prepare_page` set the pointer, and the ring keeps the page alive.
-        publish(unsafe { self.page.as_ref() }, slot, first, count);
+        publish(unsafe { self.page.as_ref() }, first, count);
 
-        // SAFETY: The claim ends on this page or at its end. In the second case, `prepare_page`
-        // replaces the pointer before it is used.
-        self.slot = unsafe { slot.add(count) };
         self.tail = first + count;
 
         // Release: a thread that sees this end also sees the records. Pairs with `Ring::end`.
@@ -173,9 +161,9 @@ impl<T: 'static> SingleWriter<T> {
         timestamp: Option<Timestamp>,
         permit: Option<&Permit>,
     ) -> Option<u64> {
-        // SAFETY: `claim` passes claimed offsets with their page and their first slot.
-        self.claim(max, permit, |page, slots, first, count| unsafe {
-            write(page, slots, first, count, values, timestamp);
+        // SAFETY: `new` checked the type, and `claim` passes claimed offsets with their page.
+        self.claim(max, permit, |page, first, count| unsafe {
+            write(page, first, count, values, timestamp);
         })
     }
 
@@ -194,17 +182,20 @@ impl<T: 'static> SingleWriter<T> {
         self.ring.limit.available(self.tail)?;
         self.prepare_page(None)?;
 
-        // SAFETY: `prepare_page` set the slot, and the ring keeps its page alive. Only this writer
-        // can claim the slot, other threads touch only published slots, and the page was unpinned
-        // when it was installed (invariant 3).
-        let value = unsafe { self.slot.get_or_default() };
+        // SAFETY: `new` checked the type, `prepare_page` set the pointer, and the ring keeps the
+        // page alive.
+        let slot = unsafe { self.page.as_ref().slots::<T>(self.tail) };
+
+        // SAFETY: Only this writer can claim the slot, other threads touch only published slots,
+        // and the page was unpinned when it was installed (invariant 3).
+        let value = unsafe { slot.get_or_default() };
 
         // `fill` is user code, so it runs before the claim (invariant 1).
         if let Some(fill) = fill.take() {
             fill(value);
         }
 
-        self.claim(1, None, |page, slot, offset, _| {
+        self.claim(1, None, |page, offset, _| {
             page.set_timestamps(offset, 1, timestamp);
 
             // SAFETY: This is the slot of the claimed offset, and it contains a value.

@@ -5,7 +5,7 @@
 
 use std::{mem, ptr};
 
-use super::page::{Page, SlotPtr};
+use super::page::Page;
 use crate::sync::unwind::drop_contained;
 use crate::time::Timestamp;
 
@@ -27,11 +27,10 @@ pub(crate) trait Values<T> {
 /// # Safety
 ///
 /// The caller must have claimed those offsets, and `count` must not be zero. `page` must be their
-/// page, and `slots` must be the result of `page.slots(first)`.
+/// page, and `T` must be its payload type.
 #[inline]
 pub(super) unsafe fn write<T>(
     page: &Page,
-    slots: SlotPtr<T>,
     first: u64,
     count: u64,
     values: &mut impl Values<T>,
@@ -45,6 +44,9 @@ pub(super) unsafe fn write<T>(
     // SAFETY: The caller owns `count` slots of this page, and `Values::store` passes each index
     // below `count` once. All later slots are therefore published before the first one.
     unsafe {
+        let slots = page.slots::<T>(first);
+        page.prefetch_after::<T>(first);
+
         values.store(count, |index, value| {
             let slot = slots.add(index);
             let old = slot.replace(value);

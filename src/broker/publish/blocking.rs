@@ -48,9 +48,6 @@ impl Publisher {
             value = pending.expect("a failed push does not take the value");
         }
 
-        // The call takes the address of its argument, and `identity` gives it a copy. Otherwise the
-        // common case would also have to build the value on the stack, and then read it back.
-        let value = std::convert::identity(value);
         self.publish_general(writer, partition, value, timeout)
     }
 
