@@ -753,8 +753,6 @@ impl Cursor {
     }
 
     /// Copies the window's offsets to the gating sequences, and collects the effects.
-    // Two calls for each batch would add 2% to the instructions in shared order.
-    #[inline(always)]
     fn finish(&self, state: &mut State, previous: u64) -> Effects {
         debug_assert!(state.fast_path.is_none(), "the window is the state");
         let progress = &state.progress;

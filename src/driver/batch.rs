@@ -698,7 +698,6 @@ impl<T: 'static> Batch<'_, T> {
 
     /// Acquires each record with the ack of the previous one. Any other settle ends the delivery,
     /// because only one record is in flight.
-    #[inline(never)]
     fn settle_each_reading_ahead(&self, handler: impl FnMut(Record<'_, T>) -> Action) {
         let partition_reader = &*self.partition_reader;
         let read_ahead = partition_reader.records_ahead();

@@ -32,8 +32,8 @@ impl Eligible {
             next_due: Timestamp::MAX,
         };
 
-        if spans.has(Class::Ready) {
-            only_new.with_ready_spans(spans, config, first_retry, now)
+        if spans.has(Class::Pending) {
+            only_new.with_pending_spans(spans, config, first_retry, now)
         } else {
             only_new
         }
@@ -41,7 +41,7 @@ impl Eligible {
 
     /// Puts the window's own records before the new ones. Apart from retries, this visits at most
     /// two spans, because equal neighbors are merged.
-    fn with_ready_spans(
+    fn with_pending_spans(
         self,
         spans: &Spans,
         config: &WindowConfig,
@@ -54,9 +54,9 @@ impl Eligible {
         let mut next_due = Timestamp::MAX;
         let mut reaches_end = true;
 
-        for span in spans.of_class(Class::Ready) {
+        for span in spans.of_class(Class::Pending) {
             // Equal retries share a span, so `first_retry` can be in the middle of one.
-            let first_ready = match span.state {
+            let first_due = match span.state {
                 State::Pending => Some(span.offsets.start),
                 State::Retry(due) if due <= now => {
                     let first = span.offsets.start.max(first_retry);
@@ -81,13 +81,13 @@ impl Eligible {
             let is_alone = (can_exhaust && span.attempts > 0) || span.was_deferred;
 
             if let Some(offsets) = &mut found {
-                if is_alone || first_ready != Some(offsets.end) {
+                if is_alone || first_due != Some(offsets.end) {
                     reaches_end = false;
                     break;
                 }
 
                 offsets.end = span.offsets.end;
-            } else if let Some(first) = first_ready {
+            } else if let Some(first) = first_due {
                 if is_alone {
                     found = Some(first..first + 1);
                     reaches_end = false;

@@ -265,7 +265,7 @@ impl Window {
             span.map_or(self.next(), |span| span.offsets.start)
         };
 
-        first_of(Class::Ready).min(first_of(Class::Blocked))
+        first_of(Class::Pending).min(first_of(Class::Blocked))
     }
 
     /// Returns the number of records in flight.

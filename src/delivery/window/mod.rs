@@ -270,7 +270,7 @@ impl Window {
 
         let id = self.new_id();
         self.spans
-            .set_state(Class::Active, offset, State::Exhausted(Some(id)));
+            .set_state(Class::InFlight, offset, State::Exhausted(Some(id)));
 
         Some(Exhausted {
             id,
@@ -299,7 +299,7 @@ impl Window {
     }
 
     pub(super) fn has_waiting_records(&self) -> bool {
-        self.has_blocked_records() || self.spans.has(Class::Ready)
+        self.has_blocked_records() || self.spans.has(Class::Pending)
     }
 
     /// If `key` is busy, adds the next new record as Blocked and returns `true`.
@@ -354,7 +354,7 @@ impl Window {
 
         // Only a record that is already in the window can have failed before.
         let mut old = offsets.start..offsets.end.min(next);
-        while let Some(span) = self.spans.take(Class::Ready, old.clone(), |_| true) {
+        while let Some(span) = self.spans.take(Class::Pending, old.clone(), |_| true) {
             debug_assert_eq!(span.offsets.start, old.start, "the records are eligible");
             old.start = span.offsets.end;
 
@@ -524,7 +524,7 @@ impl Window {
         }
 
         // The window's own records come before new ones, including those of an expired lease.
-        if self.spans.has(Class::Ready) {
+        if self.spans.has(Class::Pending) {
             return None;
         }
         if let Some(leases) = &self.leases {
@@ -565,7 +565,7 @@ impl Window {
     #[inline]
     fn take_in_flight(&mut self, id: DeliveryId, offsets: &mut Range<u64>) -> Option<Span> {
         let is_own = |state: State| state.is_in_flight_with(id);
-        let span = self.spans.take(Class::Active, offsets.clone(), is_own)?;
+        let span = self.spans.take(Class::InFlight, offsets.clone(), is_own)?;
 
         offsets.start = span.offsets.end;
         Some(span)
@@ -579,7 +579,7 @@ impl Window {
     ) -> impl Iterator<Item = Range<u64>> {
         iter::from_fn(move || {
             let is_own = |state: State| state.is_in_flight_with(id);
-            let span = self.spans.find(Class::Active, offsets.clone(), is_own)?;
+            let span = self.spans.find(Class::InFlight, offsets.clone(), is_own)?;
 
             let found = span.offsets.start.max(offsets.start)..span.offsets.end.min(offsets.end);
             offsets.start = found.end;
@@ -616,7 +616,6 @@ impl Window {
 
     /// Applies an outcome other than an ack or an extension to those of `offsets` that are in
     /// flight with `id`. Returns `false` if none is.
-    #[inline(never)]
     fn give_back(
         &mut self,
         id: DeliveryId,
@@ -679,7 +678,7 @@ impl Window {
     fn release_where(&mut self, mut offsets: Range<u64>, applies_to: impl Fn(MemberId) -> bool) {
         let is_match = |state| matches!(state, State::InFlight(held) if applies_to(held.member));
 
-        while let Some(mut span) = self.spans.take(Class::Active, offsets.clone(), is_match) {
+        while let Some(mut span) = self.spans.take(Class::InFlight, offsets.clone(), is_match) {
             offsets.start = span.offsets.end;
 
             if let State::InFlight(delivery) = mem::replace(&mut span.state, State::Pending) {
@@ -698,7 +697,7 @@ impl Window {
         let offsets = &mut entry.get_mut().offsets;
 
         let is_own = |state: State| state.is_in_flight_with(id);
-        if let Some(first) = self.spans.find(Class::Active, offsets.clone(), is_own) {
+        if let Some(first) = self.spans.find(Class::InFlight, offsets.clone(), is_own) {
             // The next search need not pass the spans of other deliveries again.
             offsets.start = first.offsets.start;
             return true;
@@ -754,7 +753,8 @@ impl Window {
             return false;
         }
 
-        self.spans.set_state(Class::Active, offset, State::Pending);
+        self.spans
+            .set_state(Class::InFlight, offset, State::Pending);
         self.update_delivery(id);
         self.commit();
         self.wake();
@@ -771,7 +771,7 @@ impl Window {
         debug_assert!(self.is_claimed(record), "invariant 2");
 
         self.spans
-            .set_state(Class::Active, record.offset, State::Done);
+            .set_state(Class::InFlight, record.offset, State::Done);
         self.release_keys(record.offset..record.offset + 1);
         self.counters.dead_lettered += 1;
         self.commit();
@@ -786,7 +786,7 @@ impl Window {
         let mut skipped = Skipped::default();
 
         // The blocked records come first, so that no record in `offsets` is unblocked on the way.
-        for class in [Class::Blocked, Class::Ready] {
+        for class in [Class::Blocked, Class::Pending] {
             while let Some(span) = self.spans.take(class, offsets.clone(), |_| true) {
                 skipped.count += span.len();
                 skipped.end = skipped.end.max(span.offsets.end);
@@ -868,7 +868,7 @@ impl Window {
         // to the next acquire.
         for record in settled.exhausted {
             self.spans
-                .set_state(Class::Active, record.offset, State::Exhausted(None));
+                .set_state(Class::InFlight, record.offset, State::Exhausted(None));
             leases.unclaimed.insert(record.offset);
         }
 
@@ -1017,7 +1017,7 @@ impl Window {
         self.read_only = true;
 
         // The records stay in the stats as unsettled.
-        for class in [Class::Ready, Class::Blocked, Class::Active] {
+        for class in [Class::Pending, Class::Blocked, Class::InFlight] {
             let mut offsets = ALL_OFFSETS;
 
             while let Some(mut span) = self.spans.take(class, offsets.clone(), |_| true) {
@@ -1029,7 +1029,7 @@ impl Window {
         self.fence_all();
     }
 
-    /// Forgets all deliveries and keys, after the caller has removed the active and blocked spans.
+    /// Forgets all deliveries and keys, after the caller has removed the spans that have them.
     fn fence_all(&mut self) {
         self.deliveries.clear();
 

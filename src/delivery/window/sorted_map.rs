@@ -159,8 +159,6 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
         Some(value)
     }
 
-    // Out of line, so that the loop of a handler stays small.
-    #[inline(never)]
     fn reinsert(&mut self, key: K, new_key: K) -> Option<()> {
         let value = self.remove(key)?;
         self.insert(new_key, value);

@@ -44,9 +44,9 @@ impl State {
 
     fn class(self) -> Class {
         match self {
-            Self::Pending | Self::Retry(_) => Class::Ready,
+            Self::Pending | Self::Retry(_) => Class::Pending,
             Self::Blocked => Class::Blocked,
-            Self::InFlight(_) | Self::Exhausted(_) => Class::Active,
+            Self::InFlight(_) | Self::Exhausted(_) => Class::InFlight,
             Self::Done => unreachable!("no span is Done"),
         }
     }
@@ -56,9 +56,9 @@ impl State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
     /// InFlight and Exhausted.
-    Active,
+    InFlight,
     /// Pending and Retry.
-    Ready,
+    Pending,
     Blocked,
 }
 
@@ -157,14 +157,14 @@ impl Spans {
     #[inline]
     pub(super) fn first(&self) -> Option<&Span> {
         // The oldest record cannot be waiting for an earlier one.
-        let active = self.first_of(Class::Active);
-        let Some(ready) = self.first_of(Class::Ready) else {
-            return active;
+        let in_flight = self.first_of(Class::InFlight);
+        let Some(pending) = self.first_of(Class::Pending) else {
+            return in_flight;
         };
 
-        match active {
-            Some(active) if active.offsets.start < ready.offsets.start => Some(active),
-            _ => Some(ready),
+        match in_flight {
+            Some(in_flight) if in_flight.offsets.start < pending.offsets.start => Some(in_flight),
+            _ => Some(pending),
         }
     }
 
@@ -219,7 +219,7 @@ impl Spans {
     }
 
     pub(super) fn in_flight(&self) -> impl Iterator<Item = (Range<u64>, InFlight)> {
-        self.of_class(Class::Active)
+        self.of_class(Class::InFlight)
             .filter_map(|span| match span.state {
                 State::InFlight(delivery) => Some((span.offsets.clone(), delivery)),
                 _ => None,
@@ -312,7 +312,9 @@ impl Spans {
         self.unsettled += span.len();
 
         match span.state.class() {
-            Class::Active => self.classes[Class::Active as usize].insert(span.offsets.end, span),
+            Class::InFlight => {
+                self.classes[Class::InFlight as usize].insert(span.offsets.end, span)
+            }
             class => self.put_waiting(class, span),
         }
     }
@@ -355,7 +357,7 @@ impl Spans {
         offsets: Range<u64>,
         accept: impl Fn(&InFlight) -> bool,
     ) -> bool {
-        let Some(span) = self.classes[Class::Active as usize].get_mut(offsets.end) else {
+        let Some(span) = self.classes[Class::InFlight as usize].get_mut(offsets.end) else {
             return false;
         };
 
@@ -383,7 +385,7 @@ impl Spans {
         let new = self.next..self.next + 1;
         self.next = new.end;
 
-        let span = self.classes[Class::Active as usize].move_to_end(offset + 1, new.end);
+        let span = self.classes[Class::InFlight as usize].move_to_end(offset + 1, new.end);
         let span = span.expect("the record is in flight");
         debug_assert!(span.len() == 1 && matches!(span.state, State::InFlight(_)));
 

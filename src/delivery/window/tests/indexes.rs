@@ -15,7 +15,7 @@ use crate::delivery::window::spans::{Class, Span, State};
 pub(super) fn check_indexes(fixture: &Fixture) {
     let window = fixture.window();
 
-    let classes = [Class::Active, Class::Ready, Class::Blocked];
+    let classes = [Class::InFlight, Class::Pending, Class::Blocked];
     let spans = classes
         .iter()
         .flat_map(|&class| window.spans.of_class(class));
