@@ -15,7 +15,7 @@ use crate::trace::TIMER_THREAD;
 use crate::types::error::Error;
 use crate::wait::{CancellationToken, ExclusiveList, Sleep, Wait, WaitQueue, WaitStrategy};
 
-pub(super) const WATCHDOG_THREAD: &str = "ringlog-watch";
+const WATCHDOG_THREAD: &str = "ringlog-watch";
 
 /// The clock, the executors and the timer of one broker.
 pub(crate) struct Runtime {

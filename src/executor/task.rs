@@ -43,6 +43,13 @@ pub(crate) trait Job: Send {
         Sleep::RECHECK_INTERVAL
     }
 
+    /// Returns `true` if a paused tokio runtime must not skip ahead while the job waits for a
+    /// recheck.
+    #[cfg(feature = "tokio")]
+    fn stops_time_for_recheck(&self) -> bool {
+        true
+    }
+
     /// Returns the size of the payloads that one of the broker's own jobs moves.
     fn payload_size(&self) -> usize {
         0

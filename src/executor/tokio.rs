@@ -7,8 +7,8 @@
 //! - The timer and the delay queues never block, so they are tasks.
 //! - The other jobs do I/O. A task runs each of their turns as a blocking task. A thread runs them
 //!   too, because a caller may block the runtime's only thread while it waits for the job.
-//! - So they do for the watchdog. Its task rechecks in the runtime's time and its thread in real
-//!   time, because each record of a work queue would otherwise stop the time for two intervals.
+//! - The watchdog also has a task and a thread. It lets the time pass while it waits for a recheck,
+//!   because each record of a work queue would otherwise stop the time for two intervals.
 
 use std::future::poll_fn;
 use std::io;
@@ -22,7 +22,6 @@ use futures_util::task::AtomicWaker;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep_until};
 
-use super::runtime::WATCHDOG_THREAD;
 use super::spawn::Executor;
 use super::stack::with_stack_for;
 use super::task::{Step, Task};
@@ -211,6 +210,7 @@ impl Executor for TokioClock {
         let builder = task.thread_builder();
         let job = Arc::new(BlockingJob {
             task: Mutex::new(Some(task)),
+            next_recheck: Mutex::default(),
             waker: signal.clone().into(),
         });
         let weak = Arc::downgrade(&job);
@@ -229,6 +229,9 @@ impl Executor for TokioClock {
 struct BlockingJob {
     /// `None` once the job has finished. Only that thread and that task wait for this lock.
     task: Mutex<Option<Task>>,
+    /// The end of the recheck interval in real time and on the job's clock. The thread and the task
+    /// are both woken, and the second one must not begin the next turn before either has passed.
+    next_recheck: Mutex<Option<(std::time::Instant, Timestamp)>>,
     waker: Waker,
 }
 
@@ -239,7 +242,15 @@ impl BlockingJob {
         let mut slot = self.task.lock();
         let mut task = slot.take()?;
         let interval = task.job.recheck_interval();
-        let stops_time = task.name() != WATCHDOG_THREAD;
+        let stops_time = task.job.stops_time_for_recheck();
+
+        let next_recheck = *self.next_recheck.lock();
+        if let Some((real_time, time)) = next_recheck {
+            if std::time::Instant::now() < real_time && task.clock.now() < time {
+                *slot = Some(task);
+                return Some((time, Some(interval)));
+            }
+        }
 
         loop {
             // A job that panics has finished.
@@ -248,6 +259,10 @@ impl BlockingJob {
                 Step::Progress => {}
                 Step::Idle(sleep) if sleep.recheck && stops_time => std::thread::sleep(interval),
                 Step::Idle(sleep) => {
+                    let real_time = std::time::Instant::now() + interval;
+                    let time = task.clock.now().saturating_add(interval);
+                    *self.next_recheck.lock() = sleep.recheck.then_some((real_time, time));
+
                     *slot = Some(task);
                     return Some((sleep.until, sleep.recheck.then_some(interval)));
                 }
@@ -294,5 +309,60 @@ impl Wake for Signal {
         self.is_woken.swap(true, Release);
         self.task.wake();
         self.thread.wake_by_ref();
+    }
+}
+
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+    use crate::executor::Job;
+    use crate::time::ManualClock;
+    use crate::wait::{Sleep, WaitStrategy};
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// Reports each poll, and always asks for a recheck.
+    struct Rechecking(mpsc::Sender<()>);
+
+    impl Job for Rechecking {
+        fn poll(&mut self, _: Option<&Waker>) -> Step {
+            self.0.send(()).unwrap();
+            Step::Idle(Sleep::UNTIL_RECHECK)
+        }
+
+        fn recheck_interval(&self) -> Duration {
+            HOUR
+        }
+
+        fn stops_time_for_recheck(&self) -> bool {
+            false
+        }
+    }
+
+    #[test]
+    fn thread_and_task_together_poll_once_for_each_interval() {
+        let clock = ManualClock::new();
+        let (sender, polls) = mpsc::channel();
+        let task = Task {
+            name: String::new(),
+            payload_size: 0,
+            clock: Arc::new(clock.clone()),
+            strategy: WaitStrategy::Park,
+            job: Box::new(Rechecking(sender)),
+        };
+        let job = BlockingJob {
+            task: Mutex::new(Some(task)),
+            next_recheck: Mutex::default(),
+            waker: Waker::noop().clone(),
+        };
+
+        for _ in 0..2 {
+            job.run_until_idle();
+            job.run_until_idle();
+            assert_eq!(polls.try_iter().count(), 1);
+            clock.advance(HOUR);
+        }
     }
 }

@@ -4,9 +4,8 @@
 //! therefore inspects each [`WaitQueue`] that has followers, and each [`ExclusiveList`]. It starts
 //! when it is first needed, and sleeps while no waiter is overdue.
 //!
-//! Its [`INTERVAL`] is real time, because a manual clock may never
-//! advance. The timer cannot do this work: a commit or a publish has to start the interval, and
-//! setting an alarm takes a lock.
+//! Its [`INTERVAL`] is real time, because a manual clock may never advance. The timer cannot do
+//! this work: a commit or a publish has to start the interval, and setting an alarm takes a lock.
 
 use std::mem;
 use std::sync::Arc;
@@ -160,6 +159,11 @@ impl WatchdogJob {
 impl Job for WatchdogJob {
     fn recheck_interval(&self) -> Duration {
         INTERVAL
+    }
+
+    #[cfg(feature = "tokio")]
+    fn stops_time_for_recheck(&self) -> bool {
+        false
     }
 
     fn poll(&mut self, waker: Option<&Waker>) -> Step {

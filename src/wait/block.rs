@@ -3,8 +3,7 @@
 use std::task::Waker;
 use std::time::Duration;
 
-use super::cancel::CancellationToken;
-use super::cancel::TokenRegistration;
+use super::cancel::{CancellationToken, TokenRegistration};
 use super::hook;
 use super::parker::Parker;
 use super::sleep::Sleep;
