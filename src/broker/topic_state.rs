@@ -64,21 +64,31 @@ impl TopicState {
             groups: Mutex::default(),
         });
 
-        // An idle group holds on to its expired records until a waiting publisher trims it.
         for (partition, log) in (0..).zip(state.topic.logs.iter()) {
-            if log.config().max_age.is_none() {
-                continue;
+            // An idle group holds on to its expired records until a waiting publisher trims it.
+            if log.config().max_age.is_some() {
+                log.set_trim_groups(state.for_each_group(move |group| _ = group.trim(partition)));
             }
 
-            let weak = Arc::downgrade(&state);
-            log.set_trim_groups(move || {
-                let groups = weak.upgrade().map(|state| state.groups());
-                for group in groups.unwrap_or_default() {
-                    group.trim(partition);
-                }
-            });
+            if log.config().max_bytes.is_some() {
+                log.set_make_batches_due(state.for_each_group(move |group| {
+                    group.make_due(partition, group.log(partition).ring().end());
+                }));
+            }
         }
         state
+    }
+
+    /// Returns a function that calls `visit` with each group, and does not keep the topic alive.
+    fn for_each_group<F: Fn(&GroupState)>(self: &Arc<Self>, visit: F) -> impl Fn() + use<F> {
+        let weak = Arc::downgrade(self);
+
+        move || {
+            let groups = weak.upgrade().map(|state| state.groups());
+            for group in groups.unwrap_or_default() {
+                visit(&group);
+            }
+        }
     }
 
     /// Notes that a publish has been refused or cancelled. Each member whose handler this thread is

@@ -39,6 +39,8 @@ pub(crate) struct Log {
     pub(super) counters: CachePadded<LogCounters>,
     /// Makes the groups skip their expired records. It is set if there is a `max_age`.
     pub(super) trim_groups: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// Makes the groups deliver their batches before those are full. It is set under a byte limit.
+    pub(super) make_batches_due: OnceLock<Box<dyn Fn() + Send + Sync>>,
     external: Option<Box<ExternalLog>>,
 }
 
@@ -113,6 +115,7 @@ impl Log {
             publisher_queue: Arc::default(),
             counters: CachePadded::new(counters),
             trim_groups: OnceLock::new(),
+            make_batches_due: OnceLock::new(),
             external,
         })
     }
@@ -121,6 +124,11 @@ impl Log {
     /// records.
     pub(crate) fn set_trim_groups(&self, trim: impl Fn() + Send + Sync + 'static) {
         self.trim_groups.get_or_init(|| Box::new(trim));
+    }
+
+    /// Sets the function with which a waiting publisher ends the groups' waits for full batches.
+    pub(crate) fn set_make_batches_due(&self, make_due: impl Fn() + Send + Sync + 'static) {
+        self.make_batches_due.get_or_init(|| Box::new(make_due));
     }
 
     #[inline]

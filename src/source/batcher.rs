@@ -100,9 +100,8 @@ impl Batcher {
             return None;
         }
 
-        let deadline = self.deadline_of(new.first, reader);
         let is_heavy = |max_bytes| reader.ring().weight_from(new.first) >= max_bytes / 2;
-        if now >= deadline || self.backlog.bytes.is_some_and(is_heavy) {
+        if now >= self.deadline || self.backlog.bytes.is_some_and(is_heavy) {
             return None;
         }
 
@@ -117,25 +116,10 @@ impl Batcher {
         }
 
         Some(WakeOn {
-            at: deadline,
+            at: self.deadline,
             publish: last_publish,
             ..WakeOn::record(end)
         })
-    }
-
-    /// Returns the time at which the batch that starts at `first` is due. This replaces what
-    /// `reader` borrows.
-    fn deadline_of(&self, first: u64, reader: &mut Reader) -> Timestamp {
-        if !self.backlog.has_max_age {
-            return self.deadline;
-        }
-
-        // The age of a record that has left the ring is unknown here, so it must not wait.
-        reader.fetch(first, 1);
-        match reader.timestamp(first) {
-            Some(published) => published.saturating_add(self.limits.max_wait),
-            None => Timestamp::ZERO,
-        }
     }
 
     /// Returns the first of `offsets` that is not published yet, or their end. This replaces what
@@ -147,7 +131,7 @@ impl Batcher {
         let mut next = self.seen_end.max(offsets.start);
 
         while next < offsets.end {
-            next = match reader.fetch(next, offsets.end - next) {
+            let end = match reader.fetch(next, offsets.end - next) {
                 Some(0) => break,
                 Some(count) => next + count,
                 // The records that have left the ring are stored, copied or lost.
@@ -156,9 +140,29 @@ impl Batcher {
                     .start(reader.end())
                     .clamp(next + 1, offsets.end),
             };
+
+            if self.backlog.has_max_age {
+                self.count_wait_from_publish(next..end, reader);
+            }
+            next = end;
         }
 
         self.seen_end = next;
         next.min(offsets.end)
+    }
+
+    /// Lowers the deadline to that of the oldest of `offsets`. That need not be the first, because
+    /// a publish that has waited is older than those that have overtaken it.
+    fn count_wait_from_publish(&mut self, offsets: Range<u64>, reader: &Reader) {
+        for offset in offsets {
+            // The age of a record that has left the ring is unknown here, so it must not wait.
+            let Some(published) = reader.timestamp(offset) else {
+                self.deadline = Timestamp::ZERO;
+                return;
+            };
+
+            let deadline = published.saturating_add(self.limits.max_wait);
+            self.deadline = self.deadline.min(deadline);
+        }
     }
 }

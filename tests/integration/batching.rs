@@ -412,6 +412,65 @@ fn heavy_record_does_not_wait_for_a_batch_to_fill() {
 }
 
 #[test]
+fn heavy_delayed_record_does_not_wait_for_a_batch_to_fill() {
+    each_case(|case| {
+        let weigh = |value: &u64| if *value == 2 { 90 } else { 10 };
+        let topic = case.topic(TopicConfig::new().max_bytes(100, weigh));
+        case.group(&topic, GroupConfig::earliest(), 1000);
+        assert_eq!(case.publish(&topic, 0..2), NO_BATCHES);
+
+        topic.publish_after(2, secs(1))?;
+        assert_eq!(case.advance(secs(1)).first(), Some(&(0..2)));
+        Ok(())
+    });
+}
+
+#[test]
+fn wait_counts_from_the_oldest_record_even_if_it_was_overtaken() {
+    each_case(|case| {
+        let topic = case.topic(TopicConfig::new().capacity(4).max_age(WAIT * 5 / 4));
+        let gate = topic.group("gate", GroupConfig::earliest())?;
+        topic.publish_batch(&mut vec![0, 1, 2, 3])?;
+        case.group(&topic, GroupConfig::latest(), 3);
+
+        let mut late = topic.publish_async(5).boxed();
+        assert!((&mut late).now_or_never().is_none());
+        assert_eq!(case.advance(WAIT / 2), NO_BATCHES);
+
+        gate.delete()?;
+        topic.try_publish(4)?;
+        assert!(late.now_or_never().is_some_and(|result| result.is_ok()));
+        assert_eq!(case.run(), NO_BATCHES);
+        assert_batches(case.advance(WAIT / 2), [(4, 6)]);
+        Ok(())
+    });
+}
+
+#[test]
+fn close_that_times_out_delivers_the_batches_that_handlers_have_begun() {
+    each_case(|case| {
+        let source = case.topic(TopicConfig::new());
+        let target = case.topic(TopicConfig::new());
+        case.group(&target, GroupConfig::earliest(), 5);
+        let group = source.group("g", GroupConfig::earliest())?;
+        let output = group.output(&target)?;
+        let mut consumer = group.consumer("m")?;
+        source.publish(0)?;
+        let _batch = consumer.try_recv(1)?;
+
+        // The default timeout is two seconds, which is less than the wait of the batch.
+        let mut close = Box::pin(case.simulator.broker().close_async());
+        assert!(close.as_mut().now_or_never().is_none());
+        assert_eq!(case.publish(&output, 0..2), NO_BATCHES);
+
+        case.simulator.advance(secs(1));
+        assert!(close.as_mut().now_or_never().is_none());
+        assert_batches(case.run(), [(0, 2)]);
+        Ok(())
+    });
+}
+
+#[test]
 fn replayed_records_are_due_after_a_first_batch_that_was_a_redelivery() -> TestResult {
     let simulator = Simulator::new(1);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
@@ -626,6 +685,44 @@ fn concurrent_publishers_and_members_produce_only_full_batches() -> TestResult {
         assert_eq!(total, 2999 * 3000);
     }
     Ok(())
+}
+
+/// Compares a consumer with a model of the two rules, under random publishes and steps of the clock.
+#[test]
+fn random_arrivals_give_the_batches_of_a_model() {
+    const SIZE: u64 = 5;
+
+    each_case(|case| {
+        let topic = case.topic(TopicConfig::new().capacity(16));
+        case.group(&topic, GroupConfig::earliest(), SIZE);
+        let mut rng = fastrand::Rng::with_seed(1);
+
+        // The records that wait for their batch, and the time for which the first has waited.
+        let mut waiting = 0..0;
+        let mut waited = Duration::ZERO;
+
+        for _ in 0..500 {
+            let batches = if rng.bool() {
+                waiting.end += 1;
+                case.publish(&topic, waiting.end - 1..waiting.end)
+            } else {
+                let time = secs(rng.u64(..5));
+                if !waiting.is_empty() {
+                    waited += time;
+                }
+                case.advance(time)
+            };
+
+            if waiting.end - waiting.start == SIZE || waited >= WAIT {
+                assert_batches(batches, [(waiting.start, waiting.end)]);
+                waiting.start = waiting.end;
+                waited = Duration::ZERO;
+            } else {
+                assert_eq!(batches, NO_BATCHES);
+            }
+        }
+        Ok(())
+    });
 }
 
 #[test]

@@ -274,10 +274,6 @@ impl<'a> Call<'a> {
             Err(sleep) => sleep,
         };
 
-        if record.reached_limit == Limit::Bytes {
-            self.make_batches_due(record.weight);
-        }
-
         let awaited = Awaited::Capacity {
             weight: record.weight,
             queue: record.needed_queue,
@@ -300,19 +296,6 @@ impl<'a> Call<'a> {
                 })
             }
             Deadlock::Certain => Ok(Err(ErrorCode::WouldDeadlock)),
-        }
-    }
-
-    /// Keeps a record of this weight from waiting for a batch to fill. A batch is due anyway once
-    /// it uses half of the byte limit, so that is needed only for a record above the other half.
-    fn make_batches_due(&self, weight: Option<u64>) {
-        let log = self.log();
-        if weight <= log.config().max_bytes.map(|max_bytes| max_bytes / 2) {
-            return;
-        }
-
-        for group in self.publisher.state.groups() {
-            group.make_due(self.partition, log.ring().end());
         }
     }
 
