@@ -193,7 +193,7 @@ async fn drain_for_close(
                 || group.is_stalled_by_upstream(partition, &|up| cannot_advance(up, partition))
         };
 
-        catch_up(context, topics, waits, Extent::Close, skip).await?;
+        catch_up_for_close(context, topics, waits, skip).await?;
         if !has_skipped.load(Relaxed) {
             return Ok(());
         }
@@ -202,6 +202,30 @@ async fn drain_for_close(
             topic.seal();
         }
     }
+}
+
+/// Calls [`catch_up`]. The records that handlers publish meanwhile may fill batches for half of the
+/// timeout. After that, a group that never finishes could keep them from being delivered at all.
+async fn catch_up_for_close(
+    context: &Context,
+    topics: &[Arc<TopicState>],
+    waits: Waits<'_>,
+    skip: impl Fn(&GroupState, u32) -> bool,
+) -> Result<(), Error> {
+    if let Some(first_half) = waits.shortened_to(waits.timeout / 2) {
+        let result = catch_up(context, topics, first_half, Extent::Close, &skip).await;
+        if result.is_ok() || !first_half.has_expired() {
+            return result;
+        }
+
+        for group in groups_of(topics) {
+            for partition in group.partitions() {
+                group.make_due(partition, u64::MAX);
+            }
+        }
+    }
+
+    catch_up(context, topics, waits, Extent::Close, skip).await
 }
 
 /// Returns the topics that must be sealed for consumers to settle their collected records.
@@ -292,6 +316,9 @@ async fn stop_push_members(
     caller: &Caller,
     waits: Waits<'_>,
 ) -> Vec<String> {
+    // If the drain has used up the timeout, not even an idle member has the time to finish.
+    let has_time = !waits.has_expired();
+
     // All members are stopped before the first wait, so that they finish in parallel.
     let mut stopping = Vec::new();
     for group in groups {
@@ -306,7 +333,7 @@ async fn stop_push_members(
     let mut running = Vec::new();
     for (group, member) in stopping {
         let has_finished = !caller.is(&member) && waits.until_cancelled(&member.finished).await;
-        if !has_finished {
+        if !has_finished && (has_time || group.membership.is_working(&member)) {
             running.push(format!(
                 "{}/{}/{}",
                 group.topic.name, group.name, member.name

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Broker;
 use super::config::{GroupConfig, MemberConfig, TopicConfig};
 use super::topic::Topic;
-use crate::executor::Step;
+use crate::executor::{Pool, Step};
 use crate::sync::LOCKS_TAKEN;
 use crate::time::ManualClock;
 use crate::types::policy::{Order, RetentionPolicy};
@@ -270,4 +270,37 @@ fn topics_that_together_outgrow_the_control_group_refuse_a_publish() {
     set_usage(0);
     topic.try_publish(error.into_value()).unwrap();
     INJECTED.set(None);
+}
+
+#[test]
+#[cfg_attr(miri, ignore = "too slow")]
+fn idle_work_queues_on_a_pool_share_its_relay() {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new()).unwrap();
+    let pool = Pool::new(1).unwrap();
+    let member = |name| MemberConfig::new(name).executor(pool.clone());
+
+    let mut groups = Vec::new();
+    for index in 0..100 {
+        let config = GroupConfig::latest().order(Order::Shared);
+        let group = topic.group(&format!("g{index}"), config).unwrap();
+        for name in ["a", "b"] {
+            group.subscribe(member(name), |_| Ok(())).unwrap();
+        }
+        groups.push(group);
+    }
+
+    // The pool's only thread takes its tasks in order, so the others are idle when this one runs.
+    let last = broker.create_topic("last", TopicConfig::new()).unwrap();
+    let group = last.group("g", GroupConfig::earliest()).unwrap();
+    group.subscribe(member("m"), |_| Ok(())).unwrap();
+    last.publish(0).unwrap();
+    broker.drain(Duration::MAX).unwrap();
+
+    let entries = topic.state().topic.logs[0].record_waiters().len();
+    assert!(entries <= 17, "a publisher visits {entries} entries");
+
+    topic.publish(1).unwrap();
+    broker.drain(Duration::MAX).unwrap();
+    assert!(groups.iter().all(|group| group.stats().counters.acked == 1));
 }

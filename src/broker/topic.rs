@@ -52,13 +52,13 @@ use crate::wait::CancellationToken;
 /// # Waiting for capacity
 ///
 /// Publishers that wait for one partition are woken roughly in the order of their arrival, a few at
-/// a time. Nothing is reserved for them, so a new publish can take a free slot first. An async one
-/// yields to them once before it does that. In the worst case, a publisher waits for one commit for
-/// each publisher that is ahead of it.
+/// a time. Nothing is reserved for them, so a new publish can take a free slot first. A task that
+/// publishes in a loop yields to them before it takes further slots.
 ///
 /// A publisher that does not run when it is woken, such as a future that is no longer polled,
-/// delays those behind it by 10 to 20 milliseconds. A watchdog thread then wakes them. The broker
-/// starts it when two publishers first wait for the same partition.
+/// delays those behind it by 10 to 20 milliseconds for every 1,024 partitions that have waiters. A
+/// watchdog thread then wakes them. The broker starts it when two publishers first wait for the
+/// same partition.
 ///
 /// Each commit wakes all publishers that wait for a [byte limit](crate::TopicConfig::max_bytes) or
 /// for the own capacity of a group that filters or conflates, because any of their records may fit.

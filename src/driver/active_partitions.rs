@@ -15,8 +15,10 @@
 //!    record may wake one of those instead.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use super::partition_reader::PartitionReader;
+use crate::executor::Scheduler;
 use crate::wait::ReadySet;
 
 /// The number of empty acquires in a row after which a partition becomes idle, even if the worker
@@ -58,12 +60,17 @@ impl ActivePartitions {
     }
 
     /// Makes the partition of `reader` idle if it has had no records for a while.
-    pub(super) fn deactivate_if_quiet(&mut self, index: usize, reader: &mut PartitionReader) {
+    pub(super) fn deactivate_if_quiet(
+        &mut self,
+        index: usize,
+        reader: &mut PartitionReader,
+        pool: Option<&Arc<Scheduler>>,
+    ) {
         if reader.empty_acquires < MAX_EMPTY_ACQUIRES {
             return;
         }
 
-        let must_recheck = reader.register(false);
+        let must_recheck = reader.register(false, pool);
         if !must_recheck {
             self.0.remove(&index);
         }
@@ -80,17 +87,29 @@ impl ActivePartitions {
 
     /// Registers each active reader after an empty fetch, and makes those idle that can be. Returns
     /// `true` if the worker must fetch again before it sleeps.
-    pub(super) fn register(&mut self, readers: &mut [PartitionReader], may_share: bool) -> bool {
+    pub(super) fn register(
+        &mut self,
+        readers: &mut [PartitionReader],
+        may_share: bool,
+        pool: Option<&Arc<Scheduler>>,
+    ) -> bool {
         let mut must_recheck = false;
+        let mut next = self.0.first().copied();
 
-        self.0.retain(|&index| {
+        while let Some(index) = next {
+            next = self.0.range(index + 1..).next().copied();
+
             let reader = &mut readers[index];
-            let may_have_missed_event = reader.register(may_share);
-            must_recheck |= may_have_missed_event;
+            if reader.register(may_share, pool) {
+                must_recheck = true;
+                continue;
+            }
 
             // Invariants 1 and 3.
-            may_have_missed_event || reader.empty_acquires == 0 || reader.is_waiting_with_others()
-        });
+            if reader.empty_acquires > 0 && !reader.is_waiting_with_others() {
+                self.0.remove(&index);
+            }
+        }
 
         must_recheck
     }

@@ -392,7 +392,7 @@ impl Fetcher {
                     if let Some(active) = &mut self.active {
                         if sleep.until == Timestamp::MAX {
                             reader.empty_acquires = empty_acquires.saturating_add(1);
-                            active.deactivate_if_quiet(index, reader);
+                            active.deactivate_if_quiet(index, reader, self.scheduler.as_ref());
                         }
                     }
                 }
@@ -515,14 +515,15 @@ impl Fetcher {
     fn register(&mut self, max: u64) -> bool {
         let may_share = self.may_wait_with_others(max);
         self.is_waiting_with_others |= may_share;
+        let pool = self.scheduler.as_ref();
 
         if let Some(active) = &mut self.active {
-            return active.register(&mut self.partitions, may_share);
+            return active.register(&mut self.partitions, may_share, pool);
         }
 
         let mut must_recheck = false;
         for reader in &mut self.partitions {
-            must_recheck |= reader.register(may_share);
+            must_recheck |= reader.register(may_share, pool);
         }
         must_recheck
     }

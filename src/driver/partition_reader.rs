@@ -218,9 +218,9 @@ impl PartitionReader {
     }
 
     /// Calls [`Wakeups::register`] for what the last acquire is waiting for.
-    pub(super) fn register(&mut self, may_share: bool) -> bool {
+    pub(super) fn register(&mut self, may_share: bool, pool: Option<&Arc<Scheduler>>) -> bool {
         self.wakeups
-            .register(&self.wake_on, may_share, &self.group, self.partition)
+            .register(&self.wake_on, may_share, pool, &self.group, self.partition)
     }
 
     /// Returns `true` if a new record may wake another worker instead of this one.

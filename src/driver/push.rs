@@ -2,6 +2,7 @@
 
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::Waker;
 
 use super::batch::Batch;
@@ -249,9 +250,16 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
         // must not wait for its own member.
         let _scope = Scope::enter(&mut self.scope);
 
+        // A member that is stopping acquires nothing, and so calls no user code.
+        let is_working = !self.context.member.is_stopping();
+        self.fetcher.worker().is_working.store(is_working, Relaxed);
+
         let index = match self.fetcher.fetch(u64::MAX, waker) {
             Ok(index) => index,
-            Err(NoRecords::Empty(sleep)) => return Step::Idle(sleep),
+            Err(NoRecords::Empty(sleep)) => {
+                self.fetcher.worker().is_working.store(false, Relaxed);
+                return Step::Idle(sleep);
+            }
             Err(NoRecords::Unfinished) => return yield_step(waker),
             Err(_) => return Step::Done,
         };

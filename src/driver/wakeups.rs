@@ -40,16 +40,16 @@ pub(super) enum Wakeups {
 }
 
 impl Wakeups {
-    pub(super) fn new(log: &Log, waker: Waker, scheduler: Option<&Arc<Scheduler>>) -> Self {
+    pub(super) fn new(log: &Log, waker: Waker, pool: Option<&Arc<Scheduler>>) -> Self {
         Self::Own(OwnEntries {
-            publish: Waiter::new(log.record_waiters(), waker, scheduler),
+            publish: Waiter::new(log.record_waiters(), waker, pool),
             upstream: None,
         })
     }
 
     /// Arranges for the worker to be woken by the events in `wake_on`. If `may_share` is set, a
     /// new record may wake another worker instead, and this one must call
-    /// [`stop_waiting`](Self::stop_waiting) when it no longer waits.
+    /// [`stop_waiting`](Self::stop_waiting) when it no longer waits. `pool` runs the worker.
     ///
     /// Returns `true` if an event may have begun before the registration, so that the worker must
     /// acquire again.
@@ -57,25 +57,26 @@ impl Wakeups {
         &mut self,
         wake_on: &WakeOn,
         may_share: bool,
+        pool: Option<&Arc<Scheduler>>,
         group: &GroupState,
         partition: u32,
     ) -> bool {
         let can_share = may_share && wake_on.needs_only_record();
         if can_share {
-            self.begin_sharing(group, partition);
+            self.begin_sharing(pool, group, partition);
         }
 
         match self {
             Self::Own(own) => arm_and_check(own, wake_on, group, partition),
             Self::Shared(shared) if can_share => shared.wait(wake_on, group, partition),
-            Self::Shared(_) => self.register_alone(wake_on, group, partition),
+            Self::Shared(_) => self.register_alone(wake_on, pool, group, partition),
         }
     }
 
     /// Replaces the worker's own entries with shared ones, unless the watchdog cannot start.
-    fn begin_sharing(&mut self, group: &GroupState, partition: u32) {
+    fn begin_sharing(&mut self, pool: Option<&Arc<Scheduler>>, group: &GroupState, partition: u32) {
         let Self::Own(own) = self else { return };
-        let Ok(members) = group.idle_members(partition) else {
+        let Ok(members) = group.idle_members(partition, pool) else {
             return;
         };
 
@@ -85,7 +86,13 @@ impl Wakeups {
 
     /// Does what [`register`](Self::register) does, for a worker that can no longer share entries.
     #[cold]
-    fn register_alone(&mut self, wake_on: &WakeOn, group: &GroupState, partition: u32) -> bool {
+    fn register_alone(
+        &mut self,
+        wake_on: &WakeOn,
+        pool: Option<&Arc<Scheduler>>,
+        group: &GroupState,
+        partition: u32,
+    ) -> bool {
         self.stop_waiting(group, partition);
 
         // A wait for the window is common under load, and needs no entry of either kind.
@@ -94,9 +101,9 @@ impl Wakeups {
         }
 
         if let Self::Shared(shared) = self {
-            *self = Self::new(group.log(partition), shared.waiter.waker().clone(), None);
+            *self = Self::new(group.log(partition), shared.waiter.waker().clone(), pool);
         }
-        self.register(wake_on, false, group, partition)
+        self.register(wake_on, false, pool, group, partition)
     }
 
     /// Returns `true` if a new record may wake another worker instead of this one.

@@ -33,6 +33,7 @@
 //! ```
 
 mod alarm;
+mod clock;
 pub(crate) mod mode;
 mod offload;
 mod pinned;
@@ -59,6 +60,7 @@ pub use spawn::{Executor, Threads};
 pub use task::{Step, Task};
 
 pub(crate) use alarm::{Alarm, AlarmSet};
+pub(crate) use clock::ContainedClock;
 pub(crate) use offload::offload;
 pub(crate) use runtime::Runtime;
 pub(crate) use scheduler::Scheduler;

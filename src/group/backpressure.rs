@@ -22,8 +22,6 @@ use super::membership::{Member, Worker};
 use super::settling::{Action, DEFAULT_DELAY};
 use super::state::GroupState;
 use crate::delivery::window::{DeliveryId, Outcome, Resume, Suspension};
-use crate::sync::unwind;
-use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::failure::{Disposition, Failure};
 use crate::types::refusal::{Backpressure, Closed, Refusal};
@@ -320,7 +318,6 @@ struct SuspendedPartition {
     group: Arc<GroupState>,
     partition: u32,
     suspensions: Vec<Suspension>,
-    suspended_at: Timestamp,
     /// The consumers that have the deliveries. Their poll deadlines are suspended too.
     consumers: Vec<Arc<Worker>>,
 }
@@ -344,16 +341,13 @@ impl SuspendedPartition {
             group: group.clone(),
             partition,
             suspensions,
-            suspended_at: moment.now,
             consumers,
         }
     }
 
     fn resume(&self) {
         let group = &self.group;
-
-        // The leases and poll deadlines must resume even if the clock panics.
-        let now = unwind::contain(|| group.runtime().clock.now()).unwrap_or(self.suspended_at);
+        let now = group.runtime().clock.now();
 
         group.update(self.partition, |progress| {
             progress.window.resume_leases(&self.suspensions, now);

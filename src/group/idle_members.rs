@@ -2,12 +2,16 @@
 //!
 //! Any of them can take that record, so they wait in an [`ExclusiveList`], and a publish wakes only
 //! one. This module holds the list's entries in the log's wait lists.
+//!
+//! The members that run on one pool have a list of their own. It can then be woken through the
+//! pool's relay, without making the other members depend on that pool. A publish wakes one member
+//! of each list.
 
-use std::mem;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
-use crate::executor::Runtime;
+use crate::executor::{Runtime, Scheduler, Waiter};
 use crate::log::Log;
 use crate::source::Upstream;
 use crate::sync::Mutex;
@@ -17,7 +21,7 @@ use crate::wait::{ExclusiveList, Registration};
 pub(crate) struct IdleMembers {
     pub(crate) list: Arc<ExclusiveList>,
     /// The shared entry in the log's record waiters. Only members take this lock, to arm it.
-    publish: Mutex<Registration>,
+    publish: Mutex<Waiter>,
     /// The shared entry for the upstream limit, if the group has one.
     upstream: Option<Mutex<Registration>>,
 }
@@ -33,21 +37,26 @@ impl IdleMembers {
     }
 }
 
-/// A group's [`IdleMembers`] by partition. Each exists only while a member uses it.
+/// A partition, and the address of the members' pool if they run on one.
+type Key = (u32, Option<usize>);
+
+/// A group's [`IdleMembers`]. Each exists only while a member uses it.
 #[derive(Default)]
-pub(super) struct IdleMembersMap(Mutex<Box<[Weak<IdleMembers>]>>);
+pub(super) struct IdleMembersMap(Mutex<BTreeMap<Key, Weak<IdleMembers>>>);
 
 impl IdleMembersMap {
-    /// Returns the entry of `partition`. Creating it fails if the watchdog cannot start.
+    /// Returns the entry of `partition` for a member that runs on `pool`. Creating it fails if the
+    /// watchdog cannot start.
     pub(super) fn get_or_create(
         &self,
         partition: u32,
+        pool: Option<&Arc<Scheduler>>,
         log: &Log,
         upstream: &Upstream,
         runtime: &Runtime,
     ) -> Result<Arc<IdleMembers>, Error> {
-        let index = partition as usize;
-        let existing = self.0.lock().get(index).and_then(Weak::upgrade);
+        let key = (partition, pool.map(|pool| Arc::as_ptr(pool).addr()));
+        let existing = self.0.lock().get(&key).and_then(Weak::upgrade);
         if let Some(existing) = existing {
             return Ok(existing);
         }
@@ -59,24 +68,17 @@ impl IdleMembersMap {
         let new = Arc::new(IdleMembers {
             list,
             upstream: (!upstream.is_empty()).then(register_upstream),
-            publish: Mutex::new(log.record_waiters().register(waker)),
+            publish: Mutex::new(Waiter::new(log.record_waiters(), waker, pool)),
         });
 
         let mut map = self.0.lock();
-        if let Some(winner) = map.get(index).and_then(Weak::upgrade) {
+        if let Some(winner) = map.get(&key).and_then(Weak::upgrade) {
             // Another member was faster. Dropping the new entries can drop a waker too.
             drop(map);
             return Ok(winner);
         }
 
-        // Most groups never need an entry, so the map starts empty.
-        if map.len() <= index {
-            let mut entries = mem::take(&mut *map).into_vec();
-            entries.resize_with((index + 1).next_power_of_two(), Weak::new);
-            *map = entries.into();
-        }
-
-        map[index] = Arc::downgrade(&new);
+        map.insert(key, Arc::downgrade(&new));
         Ok(new)
     }
 }

@@ -14,7 +14,7 @@ use super::settings::Settings;
 use super::topic::TopicLogs;
 use crate::delivery::cursor::{Cursor, Effects};
 use crate::delivery::progress::Progress;
-use crate::executor::Runtime;
+use crate::executor::{Runtime, Scheduler};
 use crate::log::Log;
 use crate::source::{Source, Upstream};
 use crate::sync::Mutex;
@@ -113,12 +113,16 @@ impl GroupState {
     }
 
     /// Returns the list in which members wait together for the next record of a partition.
-    pub(crate) fn idle_members(&self, partition: u32) -> Result<Arc<IdleMembers>, Error> {
+    pub(crate) fn idle_members(
+        &self,
+        partition: u32,
+        pool: Option<&Arc<Scheduler>>,
+    ) -> Result<Arc<IdleMembers>, Error> {
         let log = self.log(partition);
         let upstream = self.upstream(partition);
 
         self.idle_members
-            .get_or_create(partition, log, upstream, self.runtime())
+            .get_or_create(partition, pool, log, upstream, self.runtime())
     }
 
     pub(crate) fn committed(&self, partition: u32) -> u64 {

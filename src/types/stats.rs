@@ -372,9 +372,8 @@ pub struct CloseReport {
     /// The topics that have unpublished [delayed](TopicStats::delayed) records, with the number of
     /// those. [`Topic::take_delayed`](crate::Topic::take_delayed) returns their values.
     pub delayed: Vec<(String, u64)>,
-    /// The push members, as `topic/group/member`, that had not finished when the timeout passed.
-    /// They stop when their current handler call returns. After a timeout, this can include an idle
-    /// member whose thread has not exited yet.
+    /// The push members, as `topic/group/member`, that were still busy when the timeout passed.
+    /// They stop when their current handler call returns.
     pub running_members: Vec<String>,
     /// The errors from offset stores and from the storage of durable and remote topics.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize_messages"))]

@@ -424,9 +424,10 @@ mod cancellation {
             })
         ));
         let report = second.now_or_never().unwrap();
+        assert_eq!(report.unacked(), 1);
         assert_eq!(
-            (report.unacked(), report.running_members),
-            (1, vec!["t/g/m".into()])
+            report.running_members, [""; 0],
+            "no handler has been called"
         );
         tasks.recv().unwrap().run();
         assert_eq!(group.stats().counters.acked, 0);

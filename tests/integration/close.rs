@@ -1,13 +1,13 @@
 //! Draining and closing a broker.
 
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Barrier, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use ringlog::PublishErrorKind::Closed;
-use ringlog::config::{BrokerConfig, handbook};
+use ringlog::config::{BrokerConfig, MemberConfig, handbook};
 use ringlog::stats::BrokerState;
-use ringlog::testing::{FlakyHandler, RecordingHandler, Simulator};
+use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler, Simulator};
 use ringlog::{
     Broker, Error, GroupConfig, PublishError, RecvError, RetryPolicy, Topic, TopicConfig,
 };
@@ -468,4 +468,46 @@ fn members_that_join_during_a_close_or_a_deletion_are_refused_or_stopped() {
         }
         Ok(())
     });
+}
+
+#[test]
+fn close_that_times_out_reports_only_the_members_that_are_busy() -> TestResult {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    let stuck = BlockingHandler::new();
+    let group = topic.group("stuck", GroupConfig::earliest())?;
+    group.subscribe("m", stuck.handler())?;
+    topic.publish(1_u64)?;
+    assert!(stuck.wait_for(1, WATCHDOG));
+
+    // This task is not polled, so it stands for a thread that has not been scheduled yet.
+    let (executor, _tasks) = mpsc::channel();
+    let group = topic.group("idle", GroupConfig::latest())?;
+    group.subscribe(MemberConfig::new("m").executor(executor), |_| Ok(()))?;
+
+    let report = broker.close_timeout(Duration::ZERO);
+    stuck.release();
+    assert_eq!(report.running_members, ["t/stuck/m"]);
+    Ok(())
+}
+
+#[test]
+fn close_that_times_out_reports_a_member_whose_filter_blocks() -> TestResult {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+    let barrier = Arc::new(Barrier::new(2));
+    let in_filter = barrier.clone();
+    let config = GroupConfig::earliest().filter(move |_| {
+        in_filter.wait();
+        in_filter.wait();
+        true
+    });
+    topic.group("g", config)?.subscribe("m", |_| Ok(()))?;
+    topic.publish(1)?;
+    barrier.wait();
+
+    let report = broker.close_timeout(Duration::ZERO);
+    barrier.wait();
+    assert_eq!(report.running_members, ["t/g/m"]);
+    Ok(())
 }

@@ -1,23 +1,24 @@
 //! User code that panics, or that calls back into the broker.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, panic_any};
+use std::panic::{AssertUnwindSafe, catch_unwind, panic_any, resume_unwind};
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
-use std::{error, fmt};
+use std::{error, fmt, thread};
 
 use ringlog::PublishErrorKind::{Closed, PartitionNotFound};
 use ringlog::config::{BrokerConfig, Partitioner, RetentionPolicy};
 use ringlog::stats::BrokerState;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::{RecordingHandler, Simulator};
+use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{Broker, Error, Failure, Group, GroupConfig, PublishError, RetryPolicy, StartAt};
 use ringlog::{Subscription, TopicConfig};
 
 use crate::fixtures::{JoinableThreads, LiveCounts, Tracked, with_watchdog};
-use crate::support::{TestResult, WATCHDOG};
+use crate::support::{TestResult, WATCHDOG, secs, wait_until};
 
 /// A payload or an error whose destructor panics.
 #[derive(Clone, Debug)]
@@ -643,5 +644,68 @@ fn functions_in_the_settings_may_panic_when_they_are_dropped() -> TestResult {
     // The members drop their groups on the executor's thread.
     simulator.run_until_idle();
     counts.assert_all_dropped_once();
+    Ok(())
+}
+
+/// A manual clock that can panic once.
+#[derive(Clone, Default)]
+struct FailingClock {
+    clock: ManualClock,
+    /// The name of the thread on which the next reading panics.
+    failing_thread: Arc<Mutex<Option<String>>>,
+}
+
+impl FailingClock {
+    fn panic_on(&self, thread: Option<&str>) {
+        *self.failing_thread.lock().unwrap() = thread.map(String::from);
+    }
+}
+
+impl Clock for FailingClock {
+    fn now(&self) -> Timestamp {
+        let is_current = |name: &mut String| thread::current().name() == Some(name);
+        let failing_thread = self.failing_thread.lock().unwrap().take_if(is_current);
+        if failing_thread.is_some() {
+            resume_unwind(Box::new(()));
+        }
+        self.clock.now()
+    }
+
+    fn wake_at(&self, deadline: Timestamp, waker: &Waker) -> Option<Duration> {
+        self.clock.wake_at(deadline, waker)
+    }
+}
+
+#[test]
+fn leases_expire_after_the_clock_has_panicked_on_the_timer() -> TestResult {
+    let clock = FailingClock::default();
+    clock.panic_on(Some("ringlog-timer"));
+    let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    let group = topic.group("g", GroupConfig::earliest().lease(secs(1)))?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish(1_u64)?;
+    let _batch = consumer.recv(1)?;
+    wait_until(|| clock.failing_thread.lock().unwrap().is_none());
+
+    // Nothing but the timer can notice the expiry.
+    clock.clock.advance(secs(1));
+    wait_until(|| group.stats().members[0].stalled);
+    Ok(())
+}
+
+#[test]
+fn record_does_not_expire_because_the_clock_has_panicked_in_its_publish() -> TestResult {
+    let clock = FailingClock::default();
+    let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+    let topic = broker.create_topic("t", TopicConfig::new().max_age(secs(1)))?;
+    let mut consumer = topic.consumer(GroupConfig::earliest())?;
+
+    clock.clock.advance(secs(60));
+    clock.panic_on(thread::current().name());
+    topic.publish(1_u64)?;
+
+    assert_eq!(consumer.try_recv(1)?.len(), 1);
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::topic::TopicConfig;
-use crate::executor::{Executor, Threads};
+use crate::executor::{ContainedClock, Executor, Threads};
 use crate::time::{Clock, SystemClock};
 use crate::types::message::IdGenerator;
 use crate::wait::WaitStrategy;
@@ -56,9 +56,12 @@ impl BrokerConfig {
     }
 
     /// Sets the clock for timeouts, leases, backoff and timestamps. The default is [`SystemClock`].
+    ///
+    /// If the clock panics, the broker contains the panic and reads it again. After three panics
+    /// in a row it uses the latest time that it has read, as if the clock had stood still.
     pub fn clock(self, clock: impl Clock) -> Self {
         Self {
-            clock: Arc::new(clock),
+            clock: Arc::new(ContainedClock::new(clock)),
             // The executor that `tokio_clock` has set belongs to the clock that this replaces.
             system_executor: Arc::new(Threads),
             ..self

@@ -16,7 +16,7 @@ use super::worker::Worker;
 use crate::delivery::cursor::{Cursor, Effects};
 use crate::delivery::window::{ExpiredLease, Moment};
 use crate::executor::{AlarmSet, Runtime};
-use crate::sync::{Mutex, unwind};
+use crate::sync::Mutex;
 use crate::time::Timestamp;
 use crate::trace::{self, Origin};
 use crate::types::MemberId;
@@ -133,6 +133,14 @@ impl Membership {
     /// Returns the workers of the pull consumers.
     pub(crate) fn consumers(&self) -> Vec<Arc<Worker>> {
         self.state.lock().consumers().cloned().collect()
+    }
+
+    /// Returns `true` if one of a push member's workers may be running user code.
+    pub(crate) fn is_working(&self, member: &Member) -> bool {
+        let state = self.state.lock();
+        let mut workers = state.workers_of(member.id).iter();
+
+        workers.any(|worker| worker.is_working.load(Relaxed))
     }
 
     /// Returns the workers that may acquire from a partition.
@@ -460,9 +468,7 @@ impl Membership {
         state.has_poll_check = true;
         drop(state);
 
-        // A clock that panics must not leave the flag set without a check.
-        let now = unwind::contain(|| self.runtime.clock.now()).unwrap_or_default();
-
+        let now = self.runtime.clock.now();
         let time = earliest.min(now.saturating_add(interval));
         if time != Timestamp::MAX {
             self.set_alarm(time, PollCheck(Arc::downgrade(self)));
@@ -471,7 +477,7 @@ impl Membership {
 
     /// Stalls the workers that have missed their poll deadlines. This runs on the timer.
     fn check_poll_deadlines(self: &Arc<Self>) {
-        let now = unwind::contain(|| self.runtime.clock.now()).unwrap_or_default();
+        let now = self.runtime.clock.now();
 
         // The rebalance schedules the next check.
         self.rebalance(|state, changed| {
@@ -547,7 +553,7 @@ impl Membership {
         worker: &Worker,
         wait: impl FnOnce() -> R,
     ) -> R {
-        // A guard ends the exemption even if `wait` unwinds, because the clock has panicked.
+        // A guard ends the exemption even if `wait` unwinds, because a waker has panicked.
         let _exemption = worker
             .poll_deadline
             .as_deref()
@@ -668,9 +674,8 @@ impl<'a> Exemption<'a> {
 impl Drop for Exemption<'_> {
     fn drop(&mut self) {
         // The old deadline may have passed during the wait, so it is renewed before it applies
-        // again. If the clock panics, the consumer is at worst stalled until its next fetch.
-        unwind::contain(|| self.deadline.renew());
-
+        // again.
+        self.deadline.renew();
         self.deadline.set_exempt(false);
         self.membership.schedule_poll_check();
     }

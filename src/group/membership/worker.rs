@@ -44,6 +44,10 @@ pub(crate) struct Worker {
     /// The id of the thread that receives the worker's records, or zero if a task does. It is a
     /// hint that synchronizes nothing, so loom need not see it.
     pub(crate) thread: std::sync::atomic::AtomicUsize,
+
+    /// Set when a push worker looks for records, and cleared when it finds none. Only the report of
+    /// a close reads it, so loom need not see it.
+    pub(crate) is_working: std::sync::atomic::AtomicBool,
 }
 
 impl Worker {
@@ -65,6 +69,7 @@ impl Worker {
             ready: has_many.then(|| Box::new(ReadySet::new(partition_count))),
             waker: ArcCell::default(),
             thread: Default::default(),
+            is_working: false.into(),
         }
     }
 
@@ -159,8 +164,7 @@ impl Wake for Worker {
 
     fn wake_by_ref(self: &Arc<Self>) {
         if let Some(deadline) = &self.poll_deadline {
-            // The consumer must be woken even if the clock panics.
-            unwind::contain(|| deadline.wake());
+            deadline.wake();
         }
 
         self.waker.read(|waker| {
