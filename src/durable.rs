@@ -32,7 +32,10 @@
 //! A process crash and a power failure have the same guarantees, provided that the disk has stored
 //! the data when it reports a sync. After either, the directory has the state of the last complete
 //! transaction. Recovery cannot distinguish a damaged last transaction from an incomplete one, and
-//! discards it even if its records were confirmed. It reports all other damage.
+//! discards it even if its records were confirmed. It reports that in
+//! [`StorageStats::rolled_back`](crate::stats::StorageStats::rolled_back), and later records have
+//! another [epoch](crate::Topic::epoch). All other damage is an error, which [`Directory::salvage`]
+//! can repair.
 //!
 //! | What | Is certain to survive once |
 //! |---|---|
@@ -45,7 +48,9 @@
 //! acknowledgement survives, so does everything that was published to the broker's durable topics
 //! before it, such as a handler's output.
 //!
-//! Settings, members, pauses, counters and the attempts of unsettled records are not stored.
+//! Some settings of [topics](crate::TopicConfig::replace_stored_settings) and of
+//! [groups](crate::GroupConfig::replace_stored_settings) are stored too.
+//! Members, pauses, counters and the attempts of unsettled records are not stored.
 //! Neither are [ephemeral](crate::GroupConfig::ephemeral) groups and groups with generated names,
 //! such as that of [`Topic::subscribe`](crate::Topic::subscribe).
 //!
@@ -62,7 +67,8 @@
 //!
 //! A group that falls behind the ring reads from disk until it has caught up, so it does not make
 //! publishers wait unless it has [`Overflow::Block`](crate::Overflow::Block). Its members read and
-//! decode about 64 KiB at a time on their own threads, even in `try_recv` and in async code.
+//! decode about 64 KiB at a time on their own threads, even in `try_recv`. For an async member, a
+//! thread of the broker does that.
 //! Records are kept until [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes) or
 //! [`max_age`](crate::TopicConfig::max_age) removes them.
 //!
@@ -71,23 +77,34 @@
 //! Every failure has a [`StorageError`](crate::StorageError) with a specific
 //! [kind](crate::StorageErrorKind).
 //!
-//! - **Writing.** If a transaction fails or a value cannot be encoded, the broker closes the
-//!   directory. All of its durable topics then fail each publish with
+//! - **Encoding.** A value that cannot be encoded fails only its own publish, which returns it.
+//! - **Writing.** If a transaction fails, the broker closes the directory. All of its durable
+//!   topics then fail each publish with
 //!   [`PublishErrorKind::Storage`](crate::PublishErrorKind::Storage), and the records that were not
 //!   stored fail to confirm and are never delivered. The stored groups stop too, and their
 //!   deliveries are [fenced](crate::SettleError::Fenced). What was stored is intact. To continue,
 //!   remove the cause and open a new broker.
 //! - **Reading.** If a stored record cannot be read or decoded, the group stops at that record, in
-//!   that partition only. A [seek](crate::Group::seek) makes it try again or pass the record.
+//!   that partition only. A [seek](crate::Group::seek) makes it try again or pass the record. A
+//!   group can also [dead-letter](crate::GroupConfig::dead_letter_undecodable) the records that
+//!   cannot be decoded. A failed read is repeated before it counts. If the disk keeps failing, or
+//!   the index of the file is damaged, the broker closes the directory.
 //!
-//! In both cases a consumer gets [`RecvError::Storage`](crate::RecvError::Storage), and other
+//! In the last two cases a consumer gets [`RecvError::Storage`](crate::RecvError::Storage), and other
 //! members continue with their other partitions.
 //! [`Broker::storage_errors`](crate::Broker::storage_errors),
 //! [`Group::diagnose`](crate::Group::diagnose) and
 //! [`CloseReport::store_errors`](crate::CloseReport::store_errors) have the error, and a drain
 //! returns it.
 
-pub use crate::backend::codec::{Codec, CodecError, Postcard, RawBytes};
+pub use crate::backend::codec::{Codec, CodecError, Json, MessagePack, Postcard, RawBytes};
 #[cfg(any(ringlog_loom, miri))]
 pub use crate::backend::redb::MemoryStore;
-pub use crate::backend::redb::StorageConfig;
+#[cfg(all(feature = "testing", not(ringlog_loom)))]
+#[doc(hidden)]
+pub use crate::backend::redb::tools::decode_for_fuzzing;
+#[cfg(not(ringlog_loom))]
+pub use crate::backend::redb::tools::{
+    Directory, LostRecords, Progress, RawDeadLetter, RawRecord, SalvageReport,
+};
+pub use crate::backend::redb::{GroupInfo, StorageConfig, TopicInfo};

@@ -114,6 +114,7 @@
 //! | `ringlog::rebalance` | `INFO` between two members, otherwise `DEBUG` | In partition order, a partition gets another member, or none. | the members `from` and `to`, if any |
 //! | `ringlog::publish` | `DEBUG` | A blocking or async publish begins to wait for capacity. | `topic`, `partition`, and the gating `group` and its `reason`, if any |
 //! | `ringlog::storage` | `ERROR` | The storage of durable topics has failed, a group cannot read a stored record, or a request to a NATS server has begun to fail. | `error` |
+//! | `ringlog::storage` | `WARN` | Opening has discarded the last transaction, or a group resumes below its saved offset because its [epoch](Topic::epoch) ends there. | for the second, `topic`, `group`, `partition`, `saved` and `offset` |
 //! | `ringlog::close` | `INFO` | The broker begins to close, and when it has closed cleanly. | |
 //! | `ringlog::close` | `WARN` | The broker has closed with unfinished work. | the counts `unacked`, `delayed`, `running_members` and `store_errors` |
 //!
@@ -281,7 +282,7 @@ pub mod future {
 /// Records that the server's retention has removed are reported as a [gap](Record::gap).
 #[cfg(feature = "jetstream")]
 pub mod jetstream {
-    pub use crate::backend::codec::{Codec, CodecError, Postcard, RawBytes};
+    pub use crate::backend::codec::{Codec, CodecError, Json, MessagePack, Postcard, RawBytes};
     pub use crate::backend::jetstream::{Confirmation, JetStreamConfig, PartitionOwner};
     pub use crate::broker::jetstream::RemoteTopic;
 }

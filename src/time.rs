@@ -104,6 +104,14 @@ pub trait Clock: Send + Sync + 'static {
     /// Returns the current time, which should never decrease.
     fn now(&self) -> Timestamp;
 
+    /// Returns the time of day, which steps when the system time is set.
+    ///
+    /// A durable topic uses it for the timestamps of its records, because those are compared with
+    /// the time of a later process. The default implementation returns [`now`](Clock::now).
+    fn wall_time(&self) -> Timestamp {
+        self.now()
+    }
+
     /// Prepares the caller to sleep until `deadline`.
     ///
     /// Returns how long the caller should sleep in real time, or `None` if the clock will wake
@@ -157,17 +165,20 @@ pub struct SystemClock {
 impl SystemClock {
     /// Creates a clock that starts at the current wall time.
     pub fn new() -> Self {
-        // Miri's isolation provides a monotonic clock but no wall clock.
-        let wall = if cfg!(miri) {
-            Duration::ZERO
-        } else {
-            SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
-        };
-
         Self {
-            offset: saturating_nanos(wall).wrapping_sub(monotonic_nanos()),
+            offset: system_time().0.wrapping_sub(monotonic_nanos()),
         }
     }
+}
+
+fn system_time() -> Timestamp {
+    // Miri's isolation provides a monotonic clock but no wall clock.
+    if cfg!(miri) {
+        return Timestamp(monotonic_nanos());
+    }
+
+    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    Timestamp::ZERO.saturating_add(elapsed)
 }
 
 impl Default for SystemClock {
@@ -180,6 +191,10 @@ impl Clock for SystemClock {
     #[inline]
     fn now(&self) -> Timestamp {
         Timestamp(self.offset.wrapping_add(monotonic_nanos()))
+    }
+
+    fn wall_time(&self) -> Timestamp {
+        system_time()
     }
 }
 

@@ -861,6 +861,10 @@ mod large_payloads {
         struct Fill;
 
         impl Codec<Huge> for Fill {
+            fn name(&self) -> &str {
+                "test"
+            }
+
             fn encode(&self, value: &Huge, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
                 buffer.push(value[0]);
                 Ok(())

@@ -9,6 +9,8 @@ use crate::time::Timestamp;
 /// A codec whose payload type is known only at run time. Its methods do not panic, and its errors
 /// are messages.
 pub(crate) trait AnyCodec: Send + Sync {
+    fn name(&self) -> &str;
+
     /// Returns the size of a decoded value, without the memory that it owns.
     fn payload_size(&self) -> usize;
 
@@ -26,9 +28,10 @@ pub(crate) trait AnyCodec: Send + Sync {
     fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String>;
 
     /// Decodes records up to the first one that fails. That is an error only for the first record.
+    /// Returns `None` if there is not enough memory.
     fn decode_records(
         &self,
         first_offset: u64,
         records: &[(Timestamp, &[u8])],
-    ) -> Result<CopiedRecords, String>;
+    ) -> Result<Option<CopiedRecords>, String>;
 }

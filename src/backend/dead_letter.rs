@@ -11,8 +11,7 @@ use super::any_codec::AnyCodec;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
-use crate::types::dead_letter::{AnyDeadLetter, Details};
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::types::dead_letter::{AnyDeadLetter, Details, RestoredError};
 
 /// The most distinct kinds of error that restored dead letters can have.
 const MAX_KINDS: usize = 4096;
@@ -34,29 +33,27 @@ pub(super) struct DeadLetterRow {
     pub(super) payload: Option<Vec<u8>>,
 }
 
+/// Returns the row of a dead letter. If its payload cannot be encoded, the row's error says so.
 pub(super) fn encode_dead_letter(
     dead_letter: &AnyDeadLetter,
     codec: &dyn AnyCodec,
-) -> Result<DeadLetterRow, StorageError> {
+) -> DeadLetterRow {
     let details = &dead_letter.details;
-    let (error, mut payload) = match details.error.downcast_ref::<RestoredError>() {
-        Some(restored) => (restored.message.clone(), restored.stored_payload.clone()),
-        None => (describe(&*details.error), None),
+    let mut error = match details.error.downcast_ref::<RestoredError>() {
+        Some(restored) => restored.message.clone(),
+        None => describe(&*details.error),
     };
+    let mut payload = dead_letter.bytes().map(<[u8]>::to_vec);
 
     if let (None, Some(value)) = (&payload, dead_letter.payload()) {
         let mut bytes = Vec::new();
-        if let Err(reason) = codec.encode(value, &mut bytes) {
-            let message = format!(
-                "the dead letter of {}/{} in group `{}`: {reason}",
-                details.topic, details.position, details.group
-            );
-            return Err(StorageError::new(StorageErrorKind::Encode, message));
+        match codec.encode(value, &mut bytes) {
+            Ok(()) => payload = Some(bytes),
+            Err(reason) => error += &format!(" (the payload cannot be encoded: {reason})"),
         }
-        payload = Some(bytes);
     }
 
-    Ok(DeadLetterRow {
+    DeadLetterRow {
         partition: details.position.partition,
         offset: details.position.offset,
         timestamp: details.timestamp.map(Timestamp::as_nanos),
@@ -65,7 +62,7 @@ pub(super) fn encode_dead_letter(
         error,
         failed_at: details.failed_at.as_nanos(),
         payload,
-    })
+    }
 }
 
 pub(super) fn decode_dead_letter(
@@ -101,38 +98,6 @@ pub(super) fn decode_dead_letter(
 
     AnyDeadLetter { payload, details }
 }
-
-/// The error of a dead letter that was stored before a restart.
-struct RestoredError {
-    message: String,
-    /// The bytes of the payload, which are stored again unchanged. Encoding the decoded value would
-    /// lose whatever the declared type or codec ignores.
-    stored_payload: Option<Vec<u8>>,
-    /// Why the codec cannot decode those bytes.
-    decode_error: Option<String>,
-}
-
-impl fmt::Debug for RestoredError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RestoredError")
-            .field("message", &self.message)
-            .field("decode_error", &self.decode_error)
-            .finish_non_exhaustive()
-    }
-}
-
-impl fmt::Display for RestoredError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
-
-        let Some(reason) = &self.decode_error else {
-            return Ok(());
-        };
-        write!(f, " (the payload cannot be decoded: {reason})")
-    }
-}
-
-impl Error for RestoredError {}
 
 /// Leaks each distinct kind of error once. Kinds are type names, so there are normally few of them,
 /// but any NATS client can write one.

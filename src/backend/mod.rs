@@ -24,6 +24,8 @@ mod any_codec;
 pub(crate) mod codec;
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 mod dead_letter;
+#[cfg(any(feature = "durable", feature = "jetstream"))]
+mod decode;
 #[cfg(feature = "jetstream")]
 pub(crate) mod jetstream;
 mod memory;
@@ -37,4 +39,6 @@ pub(crate) use any_codec::AnyCodec;
 pub(crate) use memory::Memory;
 #[cfg(feature = "async")]
 pub(crate) use operation::Operation;
-pub(crate) use traits::{Backend, Capability, NewGroup, NewTopic, TopicBackend, TopicHost};
+pub(crate) use traits::{
+    Backend, Capability, Declaration, NewGroup, NewTopic, TopicBackend, TopicHost,
+};

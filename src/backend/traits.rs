@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::any_codec::AnyCodec;
 use super::operation::{BoxFuture, Operation, ready};
@@ -10,7 +11,8 @@ use super::redrive::{QueuePass, RedrivePass};
 use crate::executor::Runtime;
 use crate::executor::mode::Waits;
 use crate::group::{
-    GroupList, GroupSettings, GroupState, Member, ReadOnly, RestoredGroup, TopicLogs,
+    GroupList, GroupSettings, GroupState, Member, ReadOnly, RestoredGroup, StoredSettings,
+    TopicLogs,
 };
 use crate::log::{ExternalLog, LogConfig};
 use crate::ring::SlotLayout;
@@ -18,7 +20,7 @@ use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::AnyDeadLetter;
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
-use crate::types::stats::Diagnosis;
+use crate::types::stats::{Diagnosis, StorageStats};
 use crate::types::storage::StorageError;
 use crate::types::{Extent, Position};
 
@@ -51,6 +53,21 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Returns the failures that have stopped the backend, and those that it is retrying.
     fn errors(&self) -> Vec<StorageError> {
+        Vec::new()
+    }
+
+    /// Returns the backend as its own type, for the calls that only it supports.
+    fn as_any(&self) -> Option<&dyn Any> {
+        None
+    }
+
+    /// Returns the counters of the backend's files, if it has any.
+    fn stats(&self) -> Option<StorageStats> {
+        None
+    }
+
+    /// Returns the stored groups that had a backlog and were not declared when the backend closed.
+    fn undeclared_groups(&self) -> Vec<(String, u64)> {
         Vec::new()
     }
 
@@ -96,6 +113,16 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         None
     }
 
+    /// Returns the limit on the age of records that the backend has stored for the topic.
+    fn max_age(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Fails if the backend could not store a value of the payload type. This runs the codec.
+    fn check_value(&self, _value: &dyn Any) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Returns the stored records of a partition whose ring has this capacity.
     fn external_log(
         &self,
@@ -136,6 +163,15 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     }
 
     // Its groups.
+
+    /// Returns the settings that are stored for a group, and the number of records in its backlog.
+    fn stored_group(
+        &self,
+        _topic: &TopicLogs,
+        _name: &str,
+    ) -> Result<Option<(StoredSettings, u64)>, StorageError> {
+        Ok(None)
+    }
 
     /// Creates a group with its stored state, if there is any. The caller holds no lock.
     fn open_group(&self, group: NewGroup) -> Result<Arc<GroupState>, Error> {
@@ -279,8 +315,27 @@ pub(crate) struct NewTopic<'a> {
     /// Present if the topic must be stored.
     pub(crate) codec: Option<ContainedArc<dyn AnyCodec>>,
     pub(crate) max_disk_bytes: Option<u64>,
+    pub(crate) declaration: Declaration,
     /// A number from the broker's generator, for the id of a new log.
     pub(crate) random: u64,
+}
+
+/// How a topic that is being created relates to the stored one of its name.
+#[derive(Clone, Default)]
+pub(crate) struct Declaration {
+    /// The name and the version of the payload type.
+    pub(crate) schema: Option<(String, u32)>,
+    pub(crate) must_exist: bool,
+    pub(crate) replaces_settings: bool,
+}
+
+impl Declaration {
+    /// Fails if anything is set, because the topic's backend would ignore it.
+    pub(crate) fn reject(&self, reason: &'static str) -> Result<(), Error> {
+        Error::require(self.schema.is_none(), "schema", reason)?;
+        Error::require(!self.must_exist, "must_exist", reason)?;
+        Error::require(!self.replaces_settings, "replace_stored_settings", reason)
+    }
 }
 
 /// The valid settings of a group that is being created.

@@ -87,6 +87,7 @@ pub(super) async fn close(
         dropped: count_dropped(topics),
         delayed: count_delayed(topics),
         groups: groups.iter().map(|group| group.stats()).collect(),
+        undeclared: context.local_backend().undeclared_groups(),
         running_members,
         store_errors,
         in_progress: false,

@@ -17,6 +17,7 @@ use crate::log::LogConfig;
 use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::Order;
+use crate::types::storage::{StorageError, StorageErrorKind};
 
 impl<T: Send + Sync + 'static> Topic<T> {
     /// Returns the group with this name, creating it if there is none.
@@ -27,7 +28,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// declared only once. [`find_group`](Self::find_group) returns any existing group.
     ///
     /// On a durable topic, a group that was stored before a restart resumes at its committed
-    /// offsets instead of the configured start.
+    /// offsets instead of the configured start, and keeps the stored settings that `config` does not
+    /// set.
     ///
     /// # Errors
     ///
@@ -52,7 +54,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
         validate_name("group name", name)?;
 
-        declare_group(self.state(), name, self.settings_for(config)?)
+        declare_group(self.state(), name, self.settings_of_named(name, config)?)
     }
 
     /// Returns an existing group, with the settings that it was created with.
@@ -191,8 +193,38 @@ impl<T: Send + Sync + 'static> Topic<T> {
         joined
     }
 
+    /// Does what [`settings_for`](Self::settings_for) does, after adding the settings that are
+    /// stored under the group's name.
+    pub(super) fn settings_of_named(
+        &self,
+        name: &str,
+        config: GroupConfig<T>,
+    ) -> Result<GroupSettings, Error> {
+        let state = self.state();
+        if !(state.backend.is_durable() && config.settings.is_stored()) {
+            return self.settings_for(config);
+        }
+
+        let stored = state.stored_group(name)?;
+        let (stored, backlog) = stored
+            .filter(|_| !config.replaces_settings)
+            .unwrap_or_default();
+
+        let change = config.declared.or(stored).unsafe_change_from(&stored);
+        if let Some(setting) = change.filter(|_| backlog > 0) {
+            let details = format!(
+                "{}/{name} has a backlog of {backlog}, and is stored with another `{setting}`; \
+                 drain it first, or use `GroupConfig::replace_stored_settings`",
+                self.name()
+            );
+            return Err(StorageError::new(StorageErrorKind::SettingsMismatch, details).into());
+        }
+
+        self.settings_for(config.inherit(stored))
+    }
+
     /// Checks a group's settings against the topic's, and completes them.
-    pub(super) fn settings_for(&self, config: GroupConfig<T>) -> Result<GroupSettings, Error> {
+    fn settings_for(&self, config: GroupConfig<T>) -> Result<GroupSettings, Error> {
         let state = self.state();
         let log = &state.topic.logs[0];
 
@@ -280,6 +312,18 @@ fn require_capabilities<T>(
     config: &GroupConfig<T>,
 ) -> Result<(), Error> {
     let settings = &config.settings;
+
+    let has_codec = backend.is_durable() || backend.is_remote();
+    let is_applied = has_codec || !settings.dead_letters.takes_undecodable;
+    Error::require(
+        is_applied,
+        "dead_letter_undecodable",
+        "the topic is in memory",
+    )?;
+
+    let is_applied = settings.stored.is_some() || !config.replaces_settings;
+    let reason = "only the named groups of a durable topic have stored settings";
+    Error::require(is_applied, "replace_stored_settings", reason)?;
 
     for (is_used, capability) in [
         (!config.after.is_empty(), Capability::UpstreamGroups),

@@ -1,11 +1,12 @@
 //! The methods of brokers and topics that need the `durable` feature.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::config::BrokerConfig;
 use super::handle::Broker;
 use super::topic::Topic;
-use crate::backend::redb::{self, StorageConfig};
+use crate::backend::redb::{self, Storage, StorageConfig, TopicInfo};
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::types::Position;
 use crate::types::error::Error;
@@ -51,6 +52,74 @@ impl Broker {
         context.local_backend.get_or_init(|| Box::new(storage));
 
         Ok(broker)
+    }
+
+    /// Returns the topics that the broker's directory has, with their groups, whether or not they
+    /// have been declared. This needs the `durable` feature.
+    ///
+    /// The call blocks while it reads the disk. The result lacks what has not been stored yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the broker has no directory, and [`Error::Storage`] if
+    /// reading fails or the broker has closed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let directory = tempfile::tempdir().unwrap();
+    /// let broker = Broker::open(&directory)?;
+    /// for tenant in broker.stored_topics()? {
+    ///     broker.create_topic(&tenant.name, TopicConfig::<String>::new().durable())?;
+    /// }
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn stored_topics(&self) -> Result<Vec<TopicInfo>, Error> {
+        Ok(self.storage()?.describe_topics()?)
+    }
+
+    /// Copies the broker's directory to `target`, while publishers and groups continue. This needs
+    /// the `durable` feature.
+    ///
+    /// The copy has everything that happened before the call, in a state that a crash could have
+    /// left. To restore it, open a broker on it. The call blocks until the copy is on disk, and
+    /// calls `progress` meanwhile. The data file reuses no space during that time.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the broker has no directory, and [`Error::Spawn`] if the
+    /// thread that copies cannot start. Returns [`Error::Storage`] if `target` already has a data
+    /// file, if reading or writing fails, or if the broker closes first. `target` then has no new
+    /// data file.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let [directory, backups] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    /// # let broker = Broker::open(&directory)?;
+    /// broker.backup(backups.path().join("monday"), |progress| {
+    ///     println!("{} of {} bytes", progress.done, progress.total);
+    /// })?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[cfg(not(ringlog_loom))]
+    pub fn backup(
+        &self,
+        target: impl AsRef<std::path::Path>,
+        progress: impl FnMut(redb::tools::Progress),
+    ) -> Result<(), Error> {
+        let waits = self.0.context.waits(Mode::Block);
+
+        redb::tools::backup(self.storage()?, target.as_ref(), waits, progress)
+    }
+
+    fn storage(&self) -> Result<&Arc<Storage>, Error> {
+        let backend = self.0.context.local_backend().as_any();
+        let storage = backend.and_then(|backend| backend.downcast_ref());
+
+        storage.ok_or_else(|| Error::invalid("broker", "it was not opened on a directory"))
     }
 }
 

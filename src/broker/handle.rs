@@ -10,7 +10,7 @@ use super::config::{BrokerConfig, TopicConfig};
 use super::context::Context;
 use super::registry::Registry;
 use super::save_offsets::is_saving_offsets;
-use super::topic_state::TopicState;
+use super::topic_state::{TopicState, storage_stats};
 use crate::driver::current::current_member;
 use crate::executor::Runtime;
 use crate::executor::mode::{Mode, Waits, complete};
@@ -251,11 +251,12 @@ impl Broker {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn stats(&self) -> BrokerStats {
-        let topics = self.0.topics().iter().map(|topic| topic.stats()).collect();
+        let topics = self.0.topics();
 
         BrokerStats {
             state: self.state(),
-            topics,
+            topics: topics.iter().map(|topic| topic.stats()).collect(),
+            storage: storage_stats(&self.0.context, &topics),
         }
     }
 

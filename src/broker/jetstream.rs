@@ -279,7 +279,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     }
 
     /// Returns a number that is the same in all processes, and that changes if a stream of the
-    /// topic is deleted and created again; see [`Topic::log_id`](crate::Topic::log_id).
+    /// topic is deleted and created again.
     pub fn log_id(&self) -> u64 {
         self.inner.state.topic.log_id
     }
@@ -642,7 +642,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         // that are on their way there. A group can therefore keep all of them or none.
         let keeps_none = config.settings.dead_letters.capacity == 0;
         let reason = "a remote group keeps all of its dead letters, or none with a capacity of 0";
-        let is_supported = keeps_none || !config.has_dead_letter_capacity;
+        let is_supported = keeps_none || config.declared.dead_letter_capacity.is_none();
         Error::require(is_supported, "dead_letter_capacity", reason)?;
         let local_capacity = if keeps_none { 0 } else { usize::MAX };
 

@@ -2,13 +2,14 @@
 
 use std::sync::{Arc, Weak};
 
+use super::context::Context;
 use super::handle::Broker;
 use super::registry::Registry;
-use super::topic_state::TopicState;
+use super::topic_state::{TopicState, storage_stats};
 use crate::group::GroupState;
 use crate::sync::ArcCell;
 use crate::time::Timestamp;
-use crate::types::stats::{GroupStats, PartitionStats};
+use crate::types::stats::{GroupStats, PartitionStats, StorageStats};
 
 /// Distinguishes a topic or a group from a later one with the same name.
 pub(crate) type Identity = Weak<dyn Send + Sync>;
@@ -19,7 +20,7 @@ pub(crate) struct TopicSnapshot {
     pub(crate) delayed: u64,
     pub(crate) partitions: Vec<PartitionStats>,
     pub(crate) groups: Vec<GroupSnapshot>,
-    /// The broker's time after the stats were read.
+    /// The time after the stats were read, on the clock of the topic's timestamps.
     pub(crate) time: Timestamp,
 }
 
@@ -32,32 +33,54 @@ pub(crate) struct GroupSnapshot {
     pub(crate) timestamps: Vec<Option<Timestamp>>,
 }
 
-pub(crate) struct Monitor(Weak<ArcCell<Registry>>);
+pub(crate) struct Monitor {
+    registry: Weak<ArcCell<Registry>>,
+    context: Weak<Context>,
+}
 
 impl Monitor {
     pub(crate) fn new(broker: &Broker) -> Self {
-        Self(Arc::downgrade(&broker.0.topics))
+        Self {
+            registry: Arc::downgrade(&broker.0.topics),
+            context: Arc::downgrade(&broker.0.context),
+        }
     }
 
     /// Reads the topics one after another. A broker that has been dropped has none.
     pub(crate) fn topics(&self) -> impl Iterator<Item = TopicSnapshot> {
-        let states = match self.0.upgrade() {
+        self.states().into_iter().map(read_topic)
+    }
+
+    pub(crate) fn storage(&self) -> Option<StorageStats> {
+        storage_stats(&*self.context.upgrade()?, &self.states())
+    }
+
+    fn states(&self) -> Vec<Arc<TopicState>> {
+        match self.registry.upgrade() {
             Some(registry) => registry.read(Registry::topics),
             None => Vec::new(),
-        };
-
-        states.into_iter().map(read_topic)
+        }
     }
 }
 
 fn read_topic(state: Arc<TopicState>) -> TopicSnapshot {
+    let partitions = state.partition_stats();
+    let groups = state.groups().iter().map(read_group).collect();
+
+    let clock = &state.context.runtime.clock;
+    let time = if state.backend.is_durable() {
+        clock.wall_time()
+    } else {
+        clock.now()
+    };
+
     TopicSnapshot {
         identity: Arc::<TopicState>::downgrade(&state),
         name: state.topic.name.clone(),
         delayed: state.delayed(),
-        partitions: state.partition_stats(),
-        groups: state.groups().iter().map(read_group).collect(),
-        time: state.context.runtime.clock.now(),
+        partitions,
+        groups,
+        time,
     }
 }
 

@@ -144,8 +144,7 @@ impl<T: Send + Sync + 'static> Producer<T> {
     where
         T: Default,
     {
-        // A weight must be reserved before the slot is claimed, so the value must exist by then.
-        if self.topic.publisher.weigher.is_some() {
+        if self.topic.publisher.inspects_values() {
             let mut value = T::default();
             fill(&mut value);
 

@@ -115,10 +115,27 @@ impl<T: Send + Sync + 'static> Topic<T> {
         self.router.partitions
     }
 
-    /// Returns a random number that distinguishes this topic from earlier ones of the same name,
-    /// whose offsets refer to other records. A durable topic keeps it across restarts.
-    pub fn log_id(&self) -> u64 {
-        self.state().topic.log_id
+    /// Returns the epoch of the record at `position`. The two together identify the record, and no
+    /// other one, so they can be a unique key in your database.
+    ///
+    /// A position alone is used again if a topic is created again, or if a crash or restoring a
+    /// backup has shortened a durable one. An epoch is a random number. A topic in memory has one.
+    /// A durable topic begins a new one in each broker that opens it, and its stored records keep
+    /// theirs.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let payments = broker.create_topic("payments", TopicConfig::<u64>::new())?;
+    /// let position = payments.publish(250)?;
+    /// let idempotency_key = format!("{:x}/{position}", payments.epoch(position));
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[doc(alias = "log_id")]
+    pub fn epoch(&self, position: Position) -> u64 {
+        self.state().topic.epoch(position)
     }
 
     /// Returns a handle whose publishes fail with [`Cancelled`](PublishErrorKind::Cancelled)
@@ -241,8 +258,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// The batch is not atomic: records of other publishers can come between its records, and it
     /// can be larger than the capacity. Each time that a partition is full, this waits as
-    /// [`publish`](Self::publish) does. On a topic with one partition it is several times as fast
-    /// as publishing one by one.
+    /// [`publish`](Self::publish) does. On an in-memory topic with one partition it is several
+    /// times as fast as publishing one by one.
     ///
     /// # Errors
     ///

@@ -13,13 +13,13 @@ use crate::backend::{NewGroup, TopicBackend, TopicHost};
 use crate::driver::current::current_members;
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::deadlock::{Awaited, BlockedCall};
-use crate::group::{GroupList, GroupSettings, GroupState, TopicLogs};
+use crate::group::{GroupList, GroupSettings, GroupState, StoredSettings, TopicLogs};
 use crate::sync::Mutex;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
 use crate::types::error::Error;
 use crate::types::refusal::{Backpressure, Shortage};
-use crate::types::stats::{PartitionStats, TopicStats};
+use crate::types::stats::{PartitionStats, StorageStats, TopicStats};
 use crate::types::storage::StorageErrorKind;
 
 /// A topic with its typed handle, as the registry keeps it.
@@ -176,6 +176,24 @@ impl TopicState {
     /// Returns the groups in name order.
     pub(super) fn groups(&self) -> Vec<Arc<GroupState>> {
         self.groups.lock().all()
+    }
+
+    /// Returns the settings that a declaration of a group inherits, and the number of records that
+    /// wait under those settings.
+    pub(super) fn stored_group(&self, name: &str) -> Result<Option<(StoredSettings, u64)>, Error> {
+        // A second declaration must get the same settings as the first, to be comparable with it.
+        if let Some(existing) = self.find_group(name).filter(|group| !group.has_ended()) {
+            let inherited = existing.settings.stored.as_ref();
+            return Ok(inherited.map(|stored| (stored.inherited, 0)));
+        }
+
+        // Reading would fail with a less useful error.
+        self.context.check_running()?;
+
+        if self.groups.lock().is_erasing(name) {
+            return Ok(None);
+        }
+        Ok(self.backend.stored_group(&self.topic, name)?)
     }
 
     /// Returns the group with this name, and `true` if this call created it.
@@ -470,4 +488,17 @@ impl GroupList for TopicState {
         let removed = self.groups.lock().remove(group);
         self.finish_deletions(&removed);
     }
+}
+
+/// Returns the stats of the broker's directory, if it has one.
+pub(super) fn storage_stats(context: &Context, topics: &[Arc<TopicState>]) -> Option<StorageStats> {
+    let mut stats = context.local_backend().stats()?;
+
+    for log in topics.iter().flat_map(|state| &*state.topic.logs) {
+        if let Some(external) = log.external() {
+            let stored_end = external.high_watermark.offset();
+            stats.unconfirmed += log.ring().end().saturating_sub(stored_end);
+        }
+    }
+    Some(stats)
 }

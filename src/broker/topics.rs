@@ -127,7 +127,7 @@ impl Broker {
                 Some((weights, _)) => weights.clone(),
                 None => Box::default(),
             },
-            max_age: config.log.max_age,
+            max_age: backend.max_age().or(config.log.max_age),
             blocked_calls: Default::default(),
         };
         let state = TopicState::new(
@@ -179,6 +179,7 @@ impl Broker {
             layout: SlotLayout::of::<T>(),
             codec: config.codec.clone(),
             max_disk_bytes: config.max_disk_bytes,
+            declaration: config.declaration.clone(),
             random,
         })
     }

@@ -51,6 +51,11 @@ pub(crate) trait Available {
     /// Returns the key hash of a record, if the caller has computed it. Only key order calls this.
     fn key_hash(&self, offset: u64) -> Option<u64>;
 
+    /// Returns `true` if the caller has found that the record cannot be decoded, and will reject it.
+    fn is_undecodable(&self, _offset: u64) -> bool {
+        false
+    }
+
     /// Returns `false` if an upstream group withholds a record, or has not committed it.
     fn has_passed_upstream(&self, _offset: u64) -> bool {
         true
@@ -90,6 +95,8 @@ pub(crate) enum Acquired {
         offset: u64,
         check: Check,
     },
+    /// The caller has the record in flight that it has found undecodable, and must reject it.
+    Undecodable(DeliveryId),
     /// The caller asked for no records, and at least one could be delivered.
     Ready,
     /// The caller must build the dead letter of a record whose last lease expired.
@@ -200,6 +207,12 @@ impl Progress {
         };
 
         let count = match fetched {
+            None if available.is_undecodable(first) => {
+                // In key order, the record enters the window without a key.
+                let id = self.window.deliver(first..first + 1, member, now, failed);
+                self.intake.remove_admitted(&mut self.window, first + 1);
+                return Acquired::Undecodable(id);
+            }
             None => return Acquired::Lost(first),
             Some(0) => return Acquired::Empty(self.begin_wait(&eligible, wanted > 0)),
             Some(count) => count,

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
+#[cfg(feature = "async")]
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -377,7 +379,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let fetched = self.fetcher.fetch(CHECK_ONLY, Some(cx.waker()));
+        let fetched = self
+            .fetcher
+            .in_poll(|fetcher| fetcher.fetch(CHECK_ONLY, Some(cx.waker())));
         self.readiness(fetched, cx.waker()).map(drop)
     }
 
@@ -568,7 +572,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         }
 
         let fetch = |fetcher: &mut Fetcher| {
-            let result = fetch(fetcher, waker);
+            let result = fetcher.in_poll(|fetcher| fetch(fetcher, waker));
 
             // The fetch may have noted this thread as the receiver, which is wrong for a task.
             super::caller::note_async_receive(fetcher.worker());
@@ -583,18 +587,35 @@ impl<T: Send + Sync + 'static> Consumer<T> {
                     return Poll::Pending;
                 }
 
-                self.fetch_after_cancellation(fetch)
+                std::task::ready!(self.poll_after_cancellation(waker, fetch))
             }
             NextStep::Sleep(sleep) => {
                 if self.try_sleep(sleep, waker) {
                     return Poll::Pending;
                 }
 
-                self.fetch_after_cancellation(fetch)
+                std::task::ready!(self.poll_after_cancellation(waker, fetch))
             }
         };
 
         self.receives = receives + 1;
+        Poll::Ready(result)
+    }
+
+    /// Does what `fetch_after_cancellation` does, but yields while a record is being loaded.
+    #[cold]
+    fn poll_after_cancellation(
+        &mut self,
+        waker: &Waker,
+        fetch: impl Fn(&mut Fetcher) -> Result<usize, NoRecords>,
+    ) -> Poll<Result<usize, RecvError>> {
+        self.fetcher.worker().awaits_load.store(false, Relaxed);
+        let result = self.fetch_after_cancellation(fetch);
+
+        if result.is_err() && self.fetcher.worker().awaits_load.load(Relaxed) {
+            waker.wake_by_ref();
+            return Poll::Pending;
+        }
         Poll::Ready(result)
     }
 

@@ -126,6 +126,16 @@ impl Fetcher {
         }
     }
 
+    /// Runs a `fetch` for a task, so that it does not read the disk itself.
+    #[inline]
+    pub(super) fn in_poll<R>(&mut self, fetch: impl FnOnce(&mut Self) -> R) -> R {
+        self.worker.is_in_poll.store(true, Relaxed);
+        let result = fetch(self);
+        self.worker.is_in_poll.store(false, Relaxed);
+
+        result
+    }
+
     /// Declares that the caller does not wait to be closed before it settles its records.
     pub(super) fn settle_while_waiting(&mut self) {
         self.worker.member.never_collects.store(true, Relaxed);

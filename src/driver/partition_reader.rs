@@ -16,6 +16,7 @@ use std::mem;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::caller;
 use super::in_flight::InFlightBatch;
@@ -30,7 +31,7 @@ use crate::delivery::wake_on::WakeOn;
 use crate::delivery::window::{DeliveryId, Exhausted, Moment, ReadAhead};
 use crate::executor::Scheduler;
 use crate::group::deadlock::HeldRecord;
-use crate::group::{Action, GroupState, Worker};
+use crate::group::{Action, AfterMiss, DiskAccess, GroupState, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
 use crate::source::{
@@ -38,6 +39,7 @@ use crate::source::{
 };
 use crate::time::{Clock, Timestamp};
 use crate::trace;
+use crate::types::dead_letter::Undecodable;
 use crate::types::failure::Failure;
 use crate::types::{LogStart, Position};
 use crate::wait::Sleep;
@@ -104,6 +106,8 @@ struct LockedAcquire {
     has_new_keys: bool,
     /// The lowest record that could not be read from storage.
     unreadable: Option<u64>,
+    /// The record that could not be decoded, until it has been rejected.
+    undecodable: Option<(u64, Arc<Undecodable>)>,
     /// The number of retries in a row that have failed in the filter.
     failed_checks: u32,
 }
@@ -403,6 +407,7 @@ impl PartitionReader {
             unfiltered: None,
             has_new_keys: false,
             unreadable: None,
+            undecodable: None,
             failed_checks: 0,
         };
 
@@ -415,7 +420,7 @@ impl PartitionReader {
         self.update_backlog_end(&call);
         if self.is_filtering_backlog() {
             self.release_all();
-            return Err(NoRecords::Unfinished);
+            return Err(self.check_storage(NoRecords::Unfinished));
         }
 
         let Err(reason) = self.ask_until_answered(&mut call) else {
@@ -459,6 +464,15 @@ impl PartitionReader {
                 }
                 Acquired::NeedsKeys => self.hash_keys(call),
                 Acquired::Lost(offset) => self.load_or_skip(offset, call),
+                Acquired::Undecodable(id) => {
+                    self.reject_undecodable(id, call);
+
+                    // A whole log can be undecodable, and the task must still yield.
+                    call.filter_budget = call.filter_budget.saturating_sub(1);
+                    if call.filter_budget == 0 {
+                        return Err(NoRecords::Unfinished);
+                    }
+                }
                 Acquired::Exhausted(record) => self.dead_letter_expired(record, moment.now),
                 Acquired::Unchecked { id, offset, check } => {
                     self.check_record(id, offset, check, call);
@@ -480,6 +494,7 @@ impl PartitionReader {
             keys: self.keys.as_deref(),
             has_new_keys: mem::take(&mut call.has_new_keys),
             unreadable: call.unreadable,
+            undecodable: call.undecodable.as_ref().map(|&(offset, _)| offset),
             batcher: self.batcher.as_deref_mut(),
         };
 
@@ -516,8 +531,12 @@ impl PartitionReader {
     /// or cannot be read, which the next acquire then deals with.
     fn borrow_later_pages(&mut self) {
         let end = self.delivery.offsets.end;
+        let partition = self.partition;
+        let access = disk_access(&self.worker, &self.group, partition);
+
         let borrowed_end = self.reader.extend_to(end, |offset, reader| {
-            self.group.load_copy(self.partition, offset, reader);
+            self.group
+                .load_copy(Position { partition, offset }, reader, access);
         });
 
         if borrowed_end < end {
@@ -579,14 +598,28 @@ impl PartitionReader {
 
     /// Deals with a record that is not in the ring, or that an upstream group has withheld.
     fn load_or_skip(&mut self, offset: u64, call: &mut LockedAcquire) {
-        match self
-            .group
-            .handle_lost(self.partition, offset, &mut self.reader)
-        {
-            Some(log_start) => call.log_start = log_start,
+        let partition = self.partition;
+        let position = Position { partition, offset };
+        let access = disk_access(&self.worker, &self.group, partition);
+
+        match self.group.handle_lost(position, &mut self.reader, access) {
+            AfterMiss::Continue(log_start) => call.log_start = log_start,
             // The window may still have an earlier record to deliver.
-            None => call.unreadable = Some(offset),
+            AfterMiss::Unreadable => call.unreadable = Some(offset),
+            AfterMiss::Undecodable(record) => call.undecodable = Some((offset, record)),
         }
+    }
+
+    fn reject_undecodable(&self, id: DeliveryId, call: &mut LockedAcquire) {
+        let undecodable = call.undecodable.take();
+        let (offset, record) = undecodable.expect("the member has named the record");
+        let action = Action::Fail(Failure::reject(Arc::unwrap_or_clone(record)));
+
+        // If this is fenced, the next acquire finds the record again.
+        let reader = Some(&self.reader);
+        let _ = self
+            .group
+            .settle(self.partition, id, offset..offset + 1, action, reader);
     }
 
     /// Builds the dead letter of a record whose last lease has expired.
@@ -616,9 +649,10 @@ impl PartitionReader {
 
     fn filter_new_records(&mut self, call: &mut LockedAcquire) {
         let budget = &mut call.filter_budget;
-        call.unfiltered = self
-            .group
-            .filter_new_records(self.partition, &mut self.reader, budget);
+        let access = disk_access(&self.worker, &self.group, self.partition);
+        call.unfiltered =
+            self.group
+                .filter_new_records(self.partition, &mut self.reader, access, budget);
     }
 
     /// Filters more records if filtering had stopped because the group's queue was long enough.
@@ -669,7 +703,7 @@ impl PartitionReader {
         self.wait_for(wake_on)
     }
 
-    /// Replaces `reason` if a failure of the topic's storage is the cause.
+    /// Replaces `reason` if a failure of the topic's storage, or a read from it, is the cause.
     fn check_storage(&mut self, reason: NoRecords) -> NoRecords {
         let source = self.group.source(self.partition);
         if !source.is_storage() {
@@ -677,13 +711,16 @@ impl PartitionReader {
         }
 
         // The record is published but unreadable, so waiting for its publication would spin.
-        if self
-            .wake_on
-            .record
-            .is_some_and(|next| source.error_at(next).is_some())
-        {
+        let is_loading = source.on_disk().is_some_and(|stored| stored.is_loading());
+        let has_failed = |next| source.error_at(next).is_some();
+        if is_loading || self.wake_on.record.is_some_and(has_failed) {
             self.wake_on.record = None;
             self.wake_on.publish = None;
+        }
+
+        // The end of the load wakes the member, so it need not keep asking.
+        if is_loading && reason == NoRecords::Unfinished {
+            return self.wait_for(WakeOn::WINDOW);
         }
 
         // A push member has no caller to tell, so it waits for a seek instead.
@@ -706,6 +743,19 @@ impl PartitionReader {
     fn release_all(&mut self) {
         self.reader.set_copies(None);
         self.release();
+    }
+}
+
+/// Returns how `worker` may read the records that are only on disk.
+fn disk_access<'a>(worker: &'a Worker, group: &'a GroupState, partition: u32) -> DiskAccess<'a> {
+    if worker.is_in_poll.load(Relaxed) {
+        DiskAccess::Background {
+            membership: &group.membership,
+            partition,
+            is_awaited: &worker.awaits_load,
+        }
+    } else {
+        DiskAccess::Blocking
     }
 }
 

@@ -1,13 +1,12 @@
 //! Reading the records that a group has not settled, without delivering them.
 
-use std::sync::Arc;
-
 use super::record::Record;
 use crate::delivery::intake::FilterResult;
 use crate::delivery::progress::Progress;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
-use crate::group::GroupState;
+use crate::group::{DiskAccess, GroupState};
+use crate::log::Read;
 use crate::ring::Reader;
 use crate::source::UpstreamState;
 use crate::types::Position;
@@ -108,11 +107,16 @@ impl Borrow<'_> {
                 let external = log.external().expect("the log is stored");
                 Ok(external.records.read(offset)?)
             };
-            let copies = offload(waits, size_of::<T>(), read).await?;
-            self.reader.set_copies(copies.map(Arc::new));
+            match offload(waits, size_of::<T>(), read).await? {
+                Read::Records(copies) => self.reader.set_copies(Some(copies)),
+                Read::Undecodable(record) => return Err(record.error.clone().into()),
+                Read::NotYet | Read::Lost(_) => return Ok(false),
+            }
         } else {
+            let partition = self.partition;
+            let position = Position { partition, offset };
             self.group
-                .load_copy(self.partition, offset, &mut self.reader);
+                .load_copy(position, &mut self.reader, DiskAccess::Blocking);
         }
 
         Ok(self.reader.fetch_with_copies(offset, 1) == Some(1))

@@ -46,6 +46,10 @@ impl<C: Clock> Clock for ContainedClock<C> {
         Timestamp::from_nanos(self.latest.load(Relaxed))
     }
 
+    fn wall_time(&self) -> Timestamp {
+        unwind::contain(|| self.clock.wall_time()).unwrap_or_else(|| self.now())
+    }
+
     fn wake_at(&self, deadline: Timestamp, waker: &Waker) -> Option<Duration> {
         unwind::contain(|| self.clock.wake_at(deadline, waker)).unwrap_or(Some(RETRY_INTERVAL))
     }

@@ -44,6 +44,7 @@ impl GroupState {
         }
 
         // Everything that can fail comes first, so that a failure leaves no gating sequence behind.
+        let is_restored = !restored.partitions.is_empty();
         let mut stored = restored.partitions.into_iter();
         let mut starts = Vec::with_capacity(topic.logs.len());
         for partition in 0..topic.logs.len() as u32 {
@@ -76,6 +77,7 @@ impl GroupState {
             settings,
             membership,
             dead_letters: DeadLetterQueue::new(capacity, restored.dead_letters),
+            is_restored,
             deleted: CancellationToken::new(),
             partitions: partitions.into(),
             list,

@@ -1,8 +1,7 @@
 //! A group's bounded queue of dead letters.
 //!
 //! The capacity applies only to the dead letters that the group has added since it was declared.
-//! Those that it has restored are never evicted, because the storage does not know the capacity
-//! under which they were kept.
+//! Those that it has restored are never evicted, so that no declaration can remove stored data.
 
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +23,8 @@ pub(crate) type Hook = dyn Fn(AnyDeadLetter) + Send + Sync;
 #[derive(Clone)]
 pub(crate) struct DeadLetterConfig {
     pub(crate) capacity: usize,
+    /// Whether a record that cannot be decoded becomes a dead letter instead of stopping the group.
+    pub(crate) takes_undecodable: bool,
     pub(crate) copy_payload: ContainedArc<CopyPayload>,
     /// The type of the user's copy function, if that has no state, so that its type identifies it.
     pub(crate) copy_type: Option<TypeId>,

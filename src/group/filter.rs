@@ -19,6 +19,7 @@ use std::iter;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
+use super::loading::DiskAccess;
 use super::membership::Membership;
 use crate::delivery::cursor::{Cursor, Effects};
 use crate::delivery::intake::FilterResult;
@@ -54,16 +55,18 @@ impl PartitionFilter {
     /// Offers the new records below `end` to the window, as far as they are published and the
     /// upstream groups have committed them. Returns the offset at which filtering can continue.
     ///
-    /// Each record is subtracted from `budget`, and the call returns when that reaches zero.
+    /// Each record is subtracted from `budget`, and the call returns when that reaches zero. A record
+    /// that is being loaded uses up the rest.
     pub(super) fn filter_as_member(
         &self,
         reader: &mut Reader,
+        access: DiskAccess<'_>,
         end: u64,
         budget: &mut u64,
         apply: impl Fn(Effects),
     ) -> Option<u64> {
         let upstream_state = |offset| self.upstream.state(offset);
-        self.filter_with(upstream_state, reader, end, budget, apply)
+        self.filter_with(upstream_state, reader, access, end, budget, apply)
     }
 
     /// Filters all the records below `end` that it can, and returns the first of them that is left
@@ -77,7 +80,14 @@ impl PartitionFilter {
         let upstream_state = |offset| self.upstream.state_of_groups(offset);
         let apply = |effects| self.apply_as_publisher(effects);
 
-        let next = self.filter_with(upstream_state, &mut reader, end, &mut budget, apply);
+        let next = self.filter_with(
+            upstream_state,
+            &mut reader,
+            DiskAccess::Blocking,
+            end,
+            &mut budget,
+            apply,
+        );
         next.map_or(end, |next| next.min(end))
     }
 
@@ -87,6 +97,7 @@ impl PartitionFilter {
         &self,
         upstream_state: impl Fn(u64) -> UpstreamState,
         reader: &mut Reader,
+        access: DiskAccess<'_>,
         end: u64,
         budget: &mut u64,
         apply: impl Fn(Effects),
@@ -107,17 +118,31 @@ impl PartitionFilter {
                 UpstreamState::Processed(limit) => {
                     let max = (limit.min(offsets.end) - first).min(*budget);
 
+                    // A stage must not load a record before it knows whether that is withheld.
+                    if max == 0 && self.source.is_storage() {
+                        break;
+                    }
+
                     match reader.fetch_with_copies(first, max) {
                         Some(0) => break,
                         Some(count) => self.call_filter(reader, count, &mut results),
-                        None => match self.source.fetch(first, reader) {
+                        None => match access.fetch(&self.source, first, reader) {
                             Fetched::Records => continue,
                             Fetched::NotYet => break,
                             Fetched::Failed => return None,
+                            // The rest of the backlog could replace the records before it.
+                            Fetched::Loading => {
+                                *budget = 0;
+                                break;
+                            }
+                            // If a member can decode it after all, the filter is called again.
+                            Fetched::Undecodable(record) => {
+                                results.push(FilterResult::Failed(record.to_string().into()));
+                            }
                             // The record is lost, but a member that has pinned its page could
                             // deliver it. Only a group that keeps copies still needs a result
                             // after the trim.
-                            Fetched::Gone => {
+                            Fetched::Gone | Fetched::Lost(_) => {
                                 self.trim(&apply);
                                 results.push(FilterResult::Accept);
                             }

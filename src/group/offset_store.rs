@@ -3,7 +3,10 @@
 use super::topic::TopicLogs;
 use crate::sync::Mutex;
 use crate::sync::unwind;
+use crate::trace::{self, Origin};
+use crate::types::Position;
 use crate::types::error::Error;
+use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 
 /// Returns the offset that `store` has for a group in one partition of this instance of the topic.
@@ -15,10 +18,56 @@ pub(super) fn load_offset(
 ) -> Result<Option<u64>, Error> {
     let key = OffsetKey::new(group, &*topic.name, partition);
 
-    match call_store(|| store.load(&key))? {
-        // An offset in another log of the same name says nothing about this one.
-        Some(stored) if stored.log_id == topic.log_id => Ok(Some(stored.offset)),
-        _ => Ok(None),
+    let Some(StoredOffset { epoch, offset }) = call_store(|| store.load(&key))? else {
+        return Ok(None);
+    };
+
+    let Some(external) = topic.logs[partition as usize].external() else {
+        // An earlier topic of this name was in memory too, so all of its records are gone.
+        return Ok((epoch == topic.log_id).then_some(offset));
+    };
+
+    // No record precedes this offset, so it is the same in every epoch.
+    if offset == 0 {
+        return Ok(Some(0));
+    }
+
+    // There is no way to tell which of the stored records the group has processed.
+    let Some(end) = external.epochs.end_of(epoch) else {
+        let details = format!(
+            "group `{group}` has offset {offset} of {}/{partition} in epoch {epoch:016x}, which \
+             the directory does not have; remove or correct that entry of the offset store",
+            topic.name
+        );
+        return Err(StorageError::new(StorageErrorKind::UnknownEpoch, details).into());
+    };
+
+    // The log has lost the later records of that epoch, and has new ones at their offsets.
+    if offset > end {
+        let origin = Origin {
+            topic: &topic.name,
+            group,
+            partition,
+        };
+        trace::offset_lowered(origin, offset, end);
+    }
+    Ok(Some(offset.min(end)))
+}
+
+/// Returns the entry for a group that has committed the records below `offset`.
+fn to_stored(topic: &TopicLogs, partition: u32, mut offset: u64) -> StoredOffset {
+    // A group can start beyond the stored records, and a crash would lose the epoch of those.
+    if let Some(external) = topic.logs[partition as usize].external() {
+        offset = offset.min(external.high_watermark.offset());
+    }
+
+    let last = Position {
+        partition,
+        offset: offset.saturating_sub(1),
+    };
+    StoredOffset {
+        epoch: topic.epoch(last),
+        offset,
     }
 }
 
@@ -48,8 +97,7 @@ impl OffsetSaver {
             loop {
                 let started = *self.started.lock();
                 let offset = committed(partition);
-                let log_id = topic.log_id;
-                call_store(|| store.save(&key, StoredOffset { log_id, offset }))?;
+                call_store(|| store.save(&key, to_stored(topic, partition, offset)))?;
 
                 // If another save has started meanwhile, this write may have replaced a newer one.
                 let is_alone = *self.started.lock() == started;

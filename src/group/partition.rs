@@ -55,7 +55,7 @@ impl GroupPartition {
                 _ => offset,
             };
 
-            let mut source = Source::of_log(log);
+            let mut source = Source::of_log(log, settings.dead_letters.takes_undecodable);
             let (cursor, filter) =
                 new_cursor(name, settings, partition, log, &upstream, &source, start);
             skip_to(offset, &cursor, resumed, log);

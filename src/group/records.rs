@@ -3,14 +3,29 @@
 //! A log does not tell its groups when it removes a record. Each group finds out when it is next
 //! used, by comparing its committed offset with the start of the log.
 
+use std::sync::Arc;
+
 use super::filter::PartitionFilter;
+use super::loading::DiskAccess;
 use super::state::GroupState;
 use crate::delivery::intake::SkipReason;
 use crate::delivery::wake_on::WakeOn;
+use crate::log::retention_time;
 use crate::ring::Reader;
 use crate::source::{Fetched, UpstreamState};
 use crate::time::Timestamp;
-use crate::types::LogStart;
+use crate::types::dead_letter::Undecodable;
+use crate::types::{LogStart, Position};
+
+/// What a member does after [`GroupState::handle_lost`].
+pub(crate) enum AfterMiss {
+    /// It acquires again, and skips to this start of the log.
+    Continue(LogStart),
+    /// It acquires nothing from this record on, because that cannot be read now.
+    Unreadable,
+    /// It acquires the record without its payload, and rejects it.
+    Undecodable(Arc<Undecodable>),
+}
 
 impl GroupState {
     pub(super) fn filter(&self, partition: u32) -> Option<&PartitionFilter> {
@@ -25,13 +40,14 @@ impl GroupState {
         &self,
         partition: u32,
         reader: &mut Reader,
+        access: DiskAccess<'_>,
         budget: &mut u64,
     ) -> Option<u64> {
         let filter = self.filter(partition)?;
         let end = self.trim(partition);
 
         let apply = |effects| self.apply(partition, effects);
-        filter.filter_as_member(reader, end, budget, apply)
+        filter.filter_as_member(reader, access, end, budget, apply)
     }
 
     /// Returns `true` if the group filters or conflates, but only a limited number of records ahead
@@ -42,21 +58,25 @@ impl GroupState {
     }
 
     /// Gives `reader` a copy of a record that is not in the ring. Returns `false` if there is none.
-    pub(crate) fn load_copy(&self, partition: u32, offset: u64, reader: &mut Reader) -> bool {
-        self.source(partition).fetch(offset, reader) == Fetched::Records
+    pub(crate) fn load_copy(
+        &self,
+        Position { partition, offset }: Position,
+        reader: &mut Reader,
+        access: DiskAccess<'_>,
+    ) -> bool {
+        let fetched = access.fetch(self.source(partition), offset, reader);
+
+        matches!(fetched, Fetched::Records)
     }
 
     /// Deals with a record that `reader` has failed to fetch, so that the next acquire gets
     /// further.
-    ///
-    /// Returns the start of the log, to which that acquire must skip, or `None` if the record is
-    /// stored but cannot be read.
     pub(crate) fn handle_lost(
         &self,
-        partition: u32,
-        offset: u64,
+        Position { partition, offset }: Position,
         reader: &mut Reader,
-    ) -> Option<LogStart> {
+        access: DiskAccess<'_>,
+    ) -> AfterMiss {
         let (start, _) = self.log_bounds(partition);
 
         // A record that has also left the log is counted as lost, and not as withheld.
@@ -65,18 +85,26 @@ impl GroupState {
                 self.update(partition, |progress| {
                     progress.skip(offset..end, SkipReason::Withheld)
                 });
-                return Some(start);
+                return AfterMiss::Continue(start);
             }
             _ => {}
         }
 
         // An expired record must not be delivered, even if the group still has a copy of it.
         if offset < start.expired_end {
-            return Some(start);
+            return AfterMiss::Continue(start);
         }
 
-        match self.source(partition).fetch(offset, reader) {
-            Fetched::Failed => return None,
+        match access.fetch(self.source(partition), offset, reader) {
+            Fetched::Failed | Fetched::Loading => return AfterMiss::Unreadable,
+            Fetched::Undecodable(record) => return AfterMiss::Undecodable(record),
+            Fetched::Lost(end) => {
+                // A stage must not pass its upstream groups.
+                let end = end.min(self.upstream(partition).limit()).max(offset + 1);
+                self.update(partition, |progress| {
+                    progress.skip(offset..end, SkipReason::Overwritten)
+                });
+            }
             // Such a group does not skip to the start of the log, so it must drop the record.
             Fetched::Gone if self.settings.window.keeps_copies() => {
                 self.update(partition, |progress| {
@@ -85,7 +113,7 @@ impl GroupState {
             }
             Fetched::Records | Fetched::NotYet | Fetched::Gone => {}
         }
-        Some(start)
+        AfterMiss::Continue(start)
     }
 
     /// Returns `true` if records can leave the log before the group has committed them.
@@ -167,9 +195,16 @@ impl GroupState {
 
     /// Returns the earliest timestamp that a record may have if it is delivered now.
     pub(crate) fn oldest_deliverable(&self) -> Timestamp {
-        match self.topic.max_age {
-            Some(max_age) => self.runtime().clock.now().saturating_sub(max_age),
-            None => Timestamp::ZERO,
-        }
+        let Some(max_age) = self.topic.max_age else {
+            return Timestamp::ZERO;
+        };
+
+        let clock = &*self.runtime().clock;
+        let now = if self.topic.is_durable() {
+            retention_time(clock)
+        } else {
+            clock.now()
+        };
+        now.saturating_sub(max_age)
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::dead_letters::DeadLetterConfig;
 use super::filter::{AnyFilter, BatchFilter};
+use super::stored_settings::SettingsOrigin;
 use crate::delivery::config::WindowConfig;
 use crate::log::Log;
 use crate::ring::{Reader, UNLIMITED};
@@ -38,6 +39,8 @@ pub(crate) struct Settings<G> {
     pub(crate) filter: Option<Arc<AnyFilter>>,
     /// Present if the group filters or conflates.
     pub(crate) batch_filter: Option<Arc<BatchFilter>>,
+    /// Present if a durable topic stores the group.
+    pub(crate) stored: Option<Arc<SettingsOrigin>>,
     /// The groups that must commit a record before this group receives it.
     pub(crate) upstream: Box<[Arc<G>]>,
 }
@@ -52,6 +55,7 @@ impl<G> Clone for Settings<G> {
             hash_keys: self.hash_keys.clone(),
             filter: self.filter.clone(),
             batch_filter: self.batch_filter.clone(),
+            stored: self.stored.clone(),
             upstream: self.upstream.clone(),
             ..*self
         }
@@ -100,6 +104,10 @@ impl<G> Settings<G> {
             (
                 "dead_letter_capacity",
                 self.dead_letters.capacity == requested.dead_letters.capacity,
+            ),
+            (
+                "dead_letter_undecodable",
+                self.dead_letters.takes_undecodable == requested.dead_letters.takes_undecodable,
             ),
             ("ephemeral", self.is_stored() == requested.is_stored()),
             (

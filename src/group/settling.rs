@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::deadlock::{self, HeldRecord};
+use super::loading::DiskAccess;
 use super::state::GroupState;
 use crate::delivery::intake::{Check, FilterResult};
 use crate::delivery::window::{DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled};
@@ -11,7 +12,7 @@ use crate::ring::Reader;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
-use crate::types::dead_letter::Details;
+use crate::types::dead_letter::{Details, Undecodable};
 use crate::types::error::SettleError;
 use crate::types::failure::Failure;
 use crate::types::{MemberId, Position};
@@ -203,6 +204,10 @@ impl GroupState {
         let log = self.log(partition);
         let mut own_reader = None;
 
+        // No reader can borrow such a record.
+        let undecodable = error.downcast_ref::<Undecodable>();
+        let stored_timestamp = undecodable.map(|record| record.timestamp);
+
         for &record in records {
             let offset = record.offset;
             let position = Position { partition, offset };
@@ -220,7 +225,7 @@ impl GroupState {
                 topic: self.topic.name.clone(),
                 group: self.name.clone(),
                 position,
-                timestamp: reader.timestamp(offset),
+                timestamp: stored_timestamp.or(reader.timestamp(offset)),
                 attempts: record.attempts,
                 kind,
                 error: error.clone().into(),
@@ -245,12 +250,13 @@ impl GroupState {
     }
 
     /// Makes `reader` borrow one record. If the record is gone, its dead letter has no payload.
-    fn borrow_if_retained(&self, Position { partition, offset }: Position, reader: &mut Reader) {
+    fn borrow_if_retained(&self, position: Position, reader: &mut Reader) {
+        let offset = position.offset;
         if reader.fetch(offset, 1).is_some() {
             return;
         }
 
-        if self.load_copy(partition, offset, reader) {
+        if self.load_copy(position, reader, DiskAccess::Blocking) {
             reader.fetch_with_copies(offset, 1);
         }
     }

@@ -55,6 +55,8 @@ pub(crate) struct GroupState {
     pub(crate) settings: GroupSettings,
     pub(crate) membership: Arc<Membership>,
     pub(crate) dead_letters: DeadLetterQueue,
+    /// Whether the topic's storage had the group when it was created.
+    pub(crate) is_restored: bool,
     /// Cancelled when the group is deleted.
     pub(crate) deleted: CancellationToken,
     pub(super) partitions: Box<[GroupPartition]>,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::blocked_calls::BlockedCalls;
 use crate::log::Log;
+use crate::types::Position;
 
 /// The name and the logs of a topic.
 pub(crate) struct TopicLogs {
@@ -21,6 +22,17 @@ pub(crate) struct TopicLogs {
 impl TopicLogs {
     pub(crate) fn is_durable(&self) -> bool {
         self.logs[0].external().is_some()
+    }
+
+    /// Returns the epoch of a record. A topic in memory has only one, whose id is that of its log.
+    pub(crate) fn epoch(&self, Position { partition, offset }: Position) -> u64 {
+        let external = self
+            .logs
+            .get(partition as usize)
+            .and_then(|log| log.external());
+        let epoch = external.and_then(|external| external.epochs.of(offset));
+
+        epoch.unwrap_or(self.log_id)
     }
 
     /// Makes everything that waits for a commit in any partition check its condition again.

@@ -57,6 +57,11 @@ impl Log {
             return None;
         }
 
+        // A stored timestamp outlives the process. The backend removes the old records.
+        if self.external().is_some() {
+            return Some(self.clock.wall_time());
+        }
+
         let now = self.clock.now();
         self.expire(now);
         Some(now)

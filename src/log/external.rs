@@ -20,20 +20,44 @@
 
 use std::sync::{Arc, OnceLock};
 
+use super::epochs::Epochs;
 use crate::ring::{CopiedRecords, GatingSequence};
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::Relaxed;
-use crate::time::Timestamp;
+use crate::time::{Clock, Timestamp};
 use crate::types::LogStart;
+use crate::types::dead_letter::Undecodable;
 use crate::types::storage::StorageError;
 use crate::wait::WaitList;
+
+/// Returns the time from which the ages of stored records are computed.
+///
+/// The wall time may have stepped forward by mistake, or the broker may have started while it was
+/// ahead. Taking the earlier time keeps a record for too long in both cases, instead of losing it.
+pub(crate) fn retention_time(clock: &dyn Clock) -> Timestamp {
+    clock.now().min(clock.wall_time())
+}
+
+/// The result of [`ReadStored::read`].
+#[derive(Clone)]
+pub(crate) enum Read {
+    /// The record, and perhaps those that follow it.
+    Records(Arc<CopiedRecords>),
+    /// The high watermark has moved back since the caller checked it.
+    NotYet,
+    Undecodable(Arc<Undecodable>),
+    /// Damage has destroyed the records up to this offset, and a salvage has noted that.
+    Lost(u64),
+}
 
 /// Reads the stored records of one partition. The methods block and may run user code, but they do
 /// not panic.
 pub(crate) trait ReadStored: Send + Sync {
-    /// Returns at least one record from `offset` on, or `None` if the high watermark has moved back
-    /// since the caller checked it.
-    fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError>;
+    /// Reads and decodes the record at `offset`.
+    fn read(&self, offset: u64) -> Result<Read, StorageError>;
+
+    /// Returns the size of a decoded value, which `read` keeps on its stack.
+    fn payload_size(&self) -> usize;
 
     /// Returns the timestamp of a stored record, if it can be read.
     #[cfg(feature = "metrics")]
@@ -54,6 +78,7 @@ pub(crate) struct ExternalLog {
     /// The backend's access to the stored records.
     pub(crate) records: Box<dyn ReadStored>,
     pub(crate) is_remote: bool,
+    pub(crate) epochs: Epochs,
     /// The end of the stored records.
     pub(crate) high_watermark: Arc<GatingSequence>,
     /// Consumers and publishers that wait for the high watermark.
@@ -78,6 +103,7 @@ impl ExternalLog {
         Box::new(Self {
             records,
             is_remote: false,
+            epochs: Epochs::default(),
             high_watermark: GatingSequence::high_watermark(end, ring_capacity as u64),
             waiters: Arc::default(),
             awaited_end: AtomicU64::new(0),

@@ -22,6 +22,7 @@ mod append;
 mod byte_limit;
 mod claim_limit;
 mod config;
+mod epochs;
 mod external;
 mod gating_group;
 mod groups;
@@ -33,10 +34,11 @@ mod stats;
 
 pub(crate) use append::{AppendError, Attempt};
 pub(crate) use config::LogConfig;
-pub(crate) use external::ExternalLog;
-#[allow(unused_imports, reason = "only the optional backends implement it")]
-pub(crate) use external::ReadStored;
+pub(crate) use external::{ExternalLog, Read, retention_time};
 pub(crate) use memory::check_memory;
 pub(crate) use new_record::{Limit, NewRecord, Pending};
 pub(crate) use retention::expiry;
 pub(crate) use state::Log;
+
+#[allow(unused_imports, reason = "only the storage backends use these")]
+pub(crate) use {epochs::Epochs, external::ReadStored};

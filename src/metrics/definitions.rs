@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use metrics::{Unit, describe_counter, describe_gauge};
 
-use crate::types::stats::{GroupPartitionStats, GroupStats, PartitionStats};
+use crate::types::stats::{GroupPartitionStats, GroupStats, PartitionStats, StorageStats};
 
 /// A metric's name, its `reason` label if it has one, its description and its value in an `S`.
 pub(super) type Metric<S> = (&'static str, Option<&'static str>, &'static str, Value<S>);
@@ -89,6 +89,23 @@ pub(super) const GROUP: &[Metric<GroupStats>] = &[
     ("ringlog_members", None, "The group's members.", Gauge(|s| s.members.len() as f64)),
 ];
 
+#[rustfmt::skip]
+pub(super) const STORAGE: &[Metric<StorageStats>] = &[
+    ("ringlog_storage_syncs_total", None, "Syncs of the data file.", Counter(|s| s.syncs)),
+    ("ringlog_storage_sync_microseconds_total", None,
+        "The time that those syncs have taken.", Counter(|s| s.sync_time.as_micros() as u64)),
+    ("ringlog_storage_written_bytes_total", None,
+        "Bytes that were written to the data file.", Counter(|s| s.bytes_written)),
+    ("ringlog_storage_errors_total", None,
+        "Operations on the data file that failed.", Counter(|s| s.errors)),
+    ("ringlog_storage_rollbacks_total", None,
+        "Transactions that opening has discarded.", Counter(|s| s.rolled_back.into())),
+    ("ringlog_storage_file_bytes", None,
+        "The length of the data file.", Gauge(|s| s.file_bytes as f64)),
+    ("ringlog_storage_unconfirmed_records", None,
+        "Published records that are not on disk yet.", Gauge(|s| s.unconfirmed as f64)),
+];
+
 /// Gives the recorder the descriptions of all metrics.
 pub(super) fn describe_all() {
     describe(TOPIC);
@@ -97,7 +114,7 @@ pub(super) fn describe_all() {
     describe(GROUP);
 }
 
-fn describe<S>(metrics: &[Metric<S>]) {
+pub(super) fn describe<S>(metrics: &[Metric<S>]) {
     for &(name, _, description, ref value) in metrics {
         match value {
             Counter(_) => describe_counter!(name, description),

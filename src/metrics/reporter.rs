@@ -109,6 +109,9 @@ impl Reporter {
         for topic in self.monitor.topics() {
             state.report_topic(topic, &self.labels);
         }
+        if let Some(stats) = self.monitor.storage() {
+            state.report_storage(stats, &self.labels);
+        }
         state.finish_report(&self.labels);
     }
 }

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use metrics::{Label, counter, gauge};
 
 use super::definitions::Value::{Counter, Gauge, MaxGauge};
-use super::definitions::{GROUP, GROUP_PARTITION, Metric, PARTITION, TOPIC};
+use super::definitions::{GROUP, GROUP_PARTITION, Metric, PARTITION, STORAGE, TOPIC, describe};
 use super::names::{Names, UNNAMED};
 use super::samples::Samples;
 use crate::broker::monitor::{GroupSnapshot, Identity, TopicSnapshot};
 use crate::time::Timestamp;
+use crate::types::stats::StorageStats;
 
 /// A topic, a partition, a group or a group's partition, either by its name or by its labels.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -94,6 +95,8 @@ pub(super) struct State {
     /// The subjects that the latest report has included.
     live: HashMap<Key, Entry>,
     names: Names,
+    /// The stats of the directory in the last report.
+    storage: StorageStats,
     /// The value of each gauge in the current report, by its name and labels. It is `None` if only
     /// the previous report had that gauge.
     gauges: HashMap<(&'static str, Key), Option<f64>>,
@@ -126,6 +129,24 @@ impl State {
         for group in topic.groups {
             self.report_group(&subject, group, topic.time, extra);
         }
+    }
+
+    pub(super) fn report_storage(&mut self, stats: StorageStats, extra: &[Label]) {
+        describe(STORAGE);
+
+        for &(name, _, _, ref value) in STORAGE {
+            let labels = extra.to_vec();
+
+            match value {
+                Counter(read) => {
+                    let increase = read(&stats).saturating_sub(read(&self.storage));
+                    counter!(name, labels).increment(increase);
+                }
+                Gauge(read) | MaxGauge(read) => gauge!(name, labels).set(read(&stats)),
+            }
+        }
+
+        self.storage = stats;
     }
 
     fn report_group(

@@ -25,5 +25,6 @@ pub(crate) use copies::{Copies, CopyRecords, FilterAhead};
 pub(crate) use fetched::Fetched;
 pub(crate) use nesting::limit_nesting;
 pub(crate) use payloads::Source;
+pub(crate) use stored::StoredRecords;
 pub(crate) use supply::{KeyHashes, Supply};
 pub(crate) use upstream::{Upstream, UpstreamState};

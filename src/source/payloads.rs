@@ -24,15 +24,23 @@ pub(crate) enum Source {
 
 impl Source {
     /// Returns the source of a group that reads what `log` has, and keeps no copies.
-    pub(crate) fn of_log(log: &Arc<Log>) -> Self {
+    pub(crate) fn of_log(log: &Arc<Log>, takes_undecodable: bool) -> Self {
         match log.external() {
-            Some(_) => Self::Storage(Arc::new(StoredRecords::new(log.clone()))),
+            Some(_) => Self::Storage(Arc::new(StoredRecords::new(log.clone(), takes_undecodable))),
             None => Self::Ring,
         }
     }
 
     pub(crate) fn is_storage(&self) -> bool {
         matches!(self, Self::Storage(_))
+    }
+
+    /// Returns the stored records, if reading them needs I/O. A remote topic has fetched its own.
+    pub(crate) fn on_disk(&self) -> Option<&Arc<StoredRecords>> {
+        match self {
+            Self::Storage(stored) if !stored.external().is_remote => Some(stored),
+            _ => None,
+        }
     }
 
     /// Returns the gating sequence that the source needs in its log, if any.

@@ -5,11 +5,12 @@
 //! first for each batch, so a group that catches up returns to the ring without any handover.
 
 use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::fetched::Fetched;
-use crate::log::{ExternalLog, Log};
-use crate::ring::{CopiedRecords, Reader};
+use crate::log::{ExternalLog, Log, Read};
+use crate::ring::Reader;
 use crate::sync::Mutex;
 use crate::trace;
 use crate::types::storage::StorageError;
@@ -17,16 +18,20 @@ use crate::types::storage::StorageError;
 /// What one group has read from one partition's external log.
 pub(crate) struct StoredRecords {
     log: Arc<Log>,
+    /// Whether the group dead-letters an undecodable record, instead of stopping at it.
+    takes_undecodable: bool,
     /// Dropping copies runs user code, so they are always taken out of this lock first.
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The records that were read last, which the members share.
-    copies: Option<Arc<CopiedRecords>>,
+    /// The result of the last read, which the members share, with the offsets that it is for.
+    last: Option<(Range<u64>, Read)>,
     /// The last record that could not be read. It is not read again until the group seeks.
     unreadable: Option<Unreadable>,
+    /// Whether a job is reading in the background.
+    is_loading: bool,
 }
 
 struct Unreadable {
@@ -35,64 +40,115 @@ struct Unreadable {
 }
 
 impl StoredRecords {
-    pub(super) fn new(log: Arc<Log>) -> Self {
+    pub(super) fn new(log: Arc<Log>, takes_undecodable: bool) -> Self {
         debug_assert!(log.external().is_some());
 
         Self {
             log,
+            takes_undecodable,
             state: Mutex::default(),
         }
     }
 
-    fn external(&self) -> &ExternalLog {
+    pub(super) fn external(&self) -> &ExternalLog {
         self.log.external().expect("the log has an external part")
+    }
+
+    pub(crate) fn payload_size(&self) -> usize {
+        self.external().records.payload_size()
     }
 
     /// Gives `reader` a copy of the record at `offset`. This blocks and runs the codec.
     pub(super) fn fetch(&self, offset: u64, reader: &mut Reader) -> Fetched {
+        if let Some(fetched) = self.fetch_loaded(offset, reader) {
+            return fetched;
+        }
+
+        // Another member may replace the shared result at once, so this uses its own.
+        match self.load(offset) {
+            Some(read) => supply(read, reader),
+            None if self.is_removed(offset) => Fetched::Gone,
+            None => Fetched::Failed,
+        }
+    }
+
+    /// Does what [`fetch`](Self::fetch) does, or returns `None` if that would have to read.
+    pub(crate) fn fetch_loaded(&self, offset: u64, reader: &mut Reader) -> Option<Fetched> {
         if self.is_removed(offset) {
-            return Fetched::Gone;
+            return Some(Fetched::Gone);
         }
         if self.error_at(offset).is_some() {
-            return Fetched::Failed;
+            return Some(Fetched::Failed);
         }
 
-        match self.read(offset) {
-            Ok(Some(copies)) => {
-                let old = self.state.lock().copies.replace(copies.clone());
-                drop(old);
+        let (offsets, read) = self.state.lock().last.clone()?;
+        let has_record = match &read {
+            // The copies end before the first record that has failed to decode.
+            Read::Records(copies) => copies.contains(offset),
+            _ => offsets.contains(&offset),
+        };
 
-                reader.set_copies(Some(copies));
-                Fetched::Records
-            }
-            Ok(None) => Fetched::NotYet,
-            // Retention may have removed the record since the check above.
-            Err(_) if self.is_removed(offset) => Fetched::Gone,
+        has_record.then(|| supply(read, reader))
+    }
+
+    /// Reads the record at `offset`, and keeps the result for all members. Returns `None` if the
+    /// group cannot pass the record, or if it has been removed.
+    pub(crate) fn load(&self, offset: u64) -> Option<Read> {
+        let read = match self.external().records.read(offset) {
+            Ok(Read::Undecodable(record)) if !self.takes_undecodable => Err(record.error.clone()),
+            result => result,
+        };
+
+        let read = match read {
+            Ok(read) => read,
             Err(error) => {
-                trace::storage_failed(&error);
-                self.state.lock().unreadable = Some(Unreadable { offset, error });
-
-                // A drain or a close must stop waiting for the group.
-                self.log.wake_commit_waiters();
-                Fetched::Failed
+                self.stop_at(offset, error);
+                return None;
             }
+        };
+
+        let offsets = match &read {
+            Read::Records(copies) => copies.offsets().clone(),
+            Read::Undecodable(_) => offset..offset + 1,
+            Read::Lost(end) => offset..*end,
+            Read::NotYet => return Some(read),
+        };
+
+        let old = self.state.lock().last.replace((offsets, read.clone()));
+        drop(old);
+        Some(read)
+    }
+
+    fn stop_at(&self, offset: u64, error: StorageError) {
+        // Retention may have removed the record while it was being read.
+        if self.is_removed(offset) {
+            return;
         }
+
+        trace::storage_failed(&error);
+        self.state.lock().unreadable = Some(Unreadable { offset, error });
+
+        // A drain or a close must stop waiting for the group.
+        self.log.wake_commit_waiters();
+    }
+
+    /// Returns `true` if the caller may start a job that loads, because none is running. That job
+    /// must call [`end_load`](Self::end_load).
+    pub(crate) fn begin_load(&self) -> bool {
+        !mem::replace(&mut self.state.lock().is_loading, true)
+    }
+
+    pub(crate) fn end_load(&self) {
+        self.state.lock().is_loading = false;
+    }
+
+    pub(crate) fn is_loading(&self) -> bool {
+        self.state.lock().is_loading
     }
 
     fn is_removed(&self, offset: u64) -> bool {
         let (start, _) = self.log.bounds();
         offset < start.offset
-    }
-
-    /// Returns the last copies if they include `offset`, and reads new ones otherwise.
-    fn read(&self, offset: u64) -> Result<Option<Arc<CopiedRecords>>, StorageError> {
-        let last = self.state.lock().copies.clone();
-        if let Some(copies) = last.filter(|copies| copies.contains(offset)) {
-            return Ok(Some(copies));
-        }
-
-        let copies = self.external().records.read(offset)?;
-        Ok(copies.map(Arc::new))
     }
 
     /// Returns the reason why the record at `offset` cannot be delivered, if there is one.
@@ -120,9 +176,7 @@ impl StoredRecords {
     /// reached or passed an unreadable record, so that the members which wait at it must be woken.
     pub(super) fn after_commit(&self, committed: u64) -> bool {
         let mut state = self.state.lock();
-        let old = state
-            .copies
-            .take_if(|copies| copies.offsets().end <= committed);
+        let old = state.last.take_if(|(offsets, _)| offsets.end <= committed);
 
         let unreadable = state.unreadable.as_ref().map(|record| record.offset);
         let is_reached = unreadable.is_some_and(|offset| offset <= committed);
@@ -135,7 +189,24 @@ impl StoredRecords {
 
     /// Drops the copies, and lets the group try an unreadable record again.
     pub(super) fn clear(&self) {
-        let old = mem::take(&mut *self.state.lock());
+        let mut state = self.state.lock();
+        let old = state.last.take();
+        state.unreadable = None;
+
+        drop(state);
         drop(old);
+    }
+}
+
+/// Gives `reader` the records of `read`, if it has any.
+fn supply(read: Read, reader: &mut Reader) -> Fetched {
+    match read {
+        Read::Records(copies) => {
+            reader.set_copies(Some(copies));
+            Fetched::Records
+        }
+        Read::NotYet => Fetched::NotYet,
+        Read::Undecodable(record) => Fetched::Undecodable(record),
+        Read::Lost(end) => Fetched::Lost(end),
     }
 }

@@ -45,6 +45,8 @@ pub(crate) struct Supply<'a> {
     /// The lowest record that the member has just failed to read from storage. It tries no later
     /// one.
     pub(crate) unreadable: Option<u64>,
+    /// The record that the member has just failed to decode, if its group dead-letters those.
+    pub(crate) undecodable: Option<u64>,
     /// Present if the member receives batches by size or time.
     pub(crate) batcher: Option<&'a mut Batcher>,
 }
@@ -68,7 +70,9 @@ impl Supply<'_> {
             return None;
         };
 
-        if self.unreadable.is_some_and(|first| offset >= first) {
+        // A stage must not load a record before it knows whether that is withheld.
+        let is_undecided = end == offset && self.upstream.is_stored();
+        if is_undecided || self.unreadable.is_some_and(|first| offset >= first) {
             return Some(0);
         }
         self.reader.fetch_with_copies(offset, max.min(end - offset))
@@ -125,6 +129,10 @@ impl Available for Supply<'_> {
         let index = offset.checked_sub(keys.first_offset)?;
 
         keys.hashes.get(usize::try_from(index).ok()?).copied()
+    }
+
+    fn is_undecodable(&self, offset: u64) -> bool {
+        self.undecodable == Some(offset) && self.has_passed_upstream(offset)
     }
 
     fn has_passed_upstream(&self, offset: u64) -> bool {

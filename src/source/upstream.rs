@@ -70,6 +70,11 @@ impl Upstream {
         !self.groups.is_empty()
     }
 
+    /// Returns `true` if the topic is durable or remote.
+    pub(crate) fn is_stored(&self) -> bool {
+        self.high_watermark.is_some()
+    }
+
     /// Returns the length of the longest chain of groups that this one runs after.
     pub(crate) fn depth(&self) -> usize {
         let depths = self.groups.iter().map(|cursor| cursor.depth() + 1);

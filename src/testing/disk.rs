@@ -45,7 +45,7 @@ pub struct SimulatedDisk(Arc<Shared>);
 
 struct Shared {
     state: Mutex<State>,
-    /// Notified when a sync pauses, when syncs resume and when the power fails.
+    /// Notified when a read or a sync pauses or resumes, and when the power fails.
     changed: Condvar,
 }
 
@@ -64,6 +64,9 @@ struct State {
     operations_until_off: Option<u64>,
     write_error: Option<io::ErrorKind>,
     syncs_until_failure: Option<u64>,
+    failing_reads: u64,
+    pauses_reads: bool,
+    paused_reads: usize,
     ignores_syncs: bool,
     pauses_syncs: bool,
     paused_syncs: usize,
@@ -151,6 +154,29 @@ impl SimulatedDisk {
         self.state().syncs_until_failure = Some(syncs);
     }
 
+    /// Makes the next `reads` reads fail. Later ones succeed again. The database has a
+    /// [cache](StorageConfig::cache_bytes), so not every record that a group reads causes one.
+    pub fn fail_reads(&self, reads: u64) {
+        self.state().failing_reads = reads;
+    }
+
+    /// Makes reads block until [`resume_reads`](Self::resume_reads) is called or the power fails.
+    pub fn pause_reads(&self) {
+        self.state().pauses_reads = true;
+    }
+
+    /// Lets paused and later reads complete.
+    pub fn resume_reads(&self) {
+        self.state().pauses_reads = false;
+        self.0.changed.notify_all();
+    }
+
+    /// Blocks until a read is paused by [`pause_reads`](Self::pause_reads) or the power fails.
+    pub fn wait_for_paused_read(&self) {
+        let is_paused = |state: &State| state.pauses_reads && state.paused_reads > 0;
+        drop(self.wait_until(self.state(), is_paused));
+    }
+
     /// Makes syncs block until [`resume_syncs`](Self::resume_syncs) is called or the power fails.
     pub fn pause_syncs(&self) {
         self.state().pauses_syncs = true;
@@ -185,7 +211,14 @@ impl SimulatedDisk {
     /// disk.
     pub fn storage(&self) -> StorageConfig {
         let disk = self.clone();
-        StorageConfig::with_store(move |cache_bytes| Ok(Arc::new(disk.open(cache_bytes)?)))
+        StorageConfig::with_store(move |config| {
+            if config.must_exist && !disk.state().is_created {
+                let details = "the simulated disk is empty";
+                return Err(StorageError::new(StorageErrorKind::NotFound, details));
+            }
+
+            Ok(Arc::new(disk.open(config.cache_bytes)?))
+        })
     }
 
     pub(crate) fn open(&self, cache_bytes: usize) -> Result<RedbStore, StorageError> {
@@ -359,8 +392,19 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        let state = self.disk.state();
+        let mut state = self.disk.state();
+        if state.pauses_reads {
+            state.paused_reads += 1;
+            self.disk.0.changed.notify_all();
+            state = self.disk.wait_until(state, |state| !state.pauses_reads);
+            state.paused_reads -= 1;
+        }
+
         state.check_power()?;
+        if let Some(later) = state.failing_reads.checked_sub(1) {
+            state.failing_reads = later;
+            return Err(io::Error::other("the simulated disk has failed a read").into());
+        }
 
         let data = state
             .current

@@ -10,6 +10,7 @@ use crate::broker::config::BrokerConfig;
 use crate::executor::{Executor, Step, Task};
 use crate::sync::Mutex;
 use crate::time::{Clock, ManualClock, Timestamp};
+use crate::trace::READ_THREAD;
 use crate::types::message::SequentialIds;
 
 /// The number of steps after which a call is assumed never to end.
@@ -145,7 +146,14 @@ impl Scheduler {
 }
 
 impl Executor for Scheduler {
-    fn spawn(&self, task: Task) -> io::Result<()> {
+    fn spawn(&self, mut task: Task) -> io::Result<()> {
+        // A read takes no simulated time, so a test need not run the tasks between two receives.
+        if task.name() == READ_THREAD {
+            let step = task.poll(None);
+            debug_assert_eq!(step, Step::Done);
+            return Ok(());
+        }
+
         let mut state = self.state.lock();
         if state.stopped {
             drop(state);

@@ -56,6 +56,30 @@ pub(crate) fn storage_failed(error: &StorageError) {
     emit(|| tracing::error!(target: "ringlog::storage", %error, "storage failed"));
 }
 
+/// Reports that opening a directory has discarded its last transaction.
+#[inline]
+pub(crate) fn rolled_back() {
+    #[cfg(feature = "tracing")]
+    emit(|| tracing::warn!(target: "ringlog::storage", "last transaction discarded"));
+}
+
+/// Reports that a group resumes at `offset`, because the log has lost the records from there up to
+/// its `saved` offset.
+#[inline]
+pub(crate) fn offset_lowered(origin: Origin<'_>, saved: u64, offset: u64) {
+    #[cfg(feature = "tracing")]
+    emit(|| {
+        partition_event!(
+            warn,
+            "ringlog::storage",
+            origin,
+            saved,
+            offset,
+            "offset lowered"
+        )
+    });
+}
+
 /// Reports that the unsettled records from `offset` on have failed and will be retried.
 #[inline]
 pub(crate) fn retry(origin: Origin<'_>, offset: u64, error: &Failure) {

@@ -18,9 +18,9 @@ mod span;
 mod subscriber;
 
 pub(crate) use events::{
-    Gaps, closed, closing, dead_letter, lease_expired, partition_assigned, publisher_blocked,
-    retry, storage_failed,
+    Gaps, closed, closing, dead_letter, lease_expired, offset_lowered, partition_assigned,
+    publisher_blocked, retry, rolled_back, storage_failed,
 };
 pub(crate) use list::List;
-pub(crate) use origin::{DELAY_THREAD, Origin, TIMER_THREAD};
+pub(crate) use origin::{DELAY_THREAD, Origin, READ_THREAD, TIMER_THREAD};
 pub(crate) use span::{Call, Span};

@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::Position;
+use super::storage::StorageError;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
 
@@ -52,13 +53,84 @@ pub(crate) struct Details {
     pub(crate) failed_at: Timestamp,
 }
 
+/// A stored record that the topic's codec cannot decode. It is also the error of its dead letter.
+#[derive(Clone)]
+pub(crate) struct Undecodable {
+    pub(crate) error: StorageError,
+    /// `None` if the record was stored without its payload.
+    pub(crate) bytes: Option<Vec<u8>>,
+    pub(crate) timestamp: Timestamp,
+}
+
+impl fmt::Debug for Undecodable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.error)
+    }
+}
+
+impl fmt::Display for Undecodable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.error)
+    }
+}
+
+impl Error for Undecodable {}
+
+/// The error of a dead letter that was stored before a restart.
+pub(crate) struct RestoredError {
+    pub(crate) message: String,
+    /// The bytes of the payload, which are stored again unchanged. Encoding the decoded value would
+    /// lose whatever the declared type or codec ignores.
+    pub(crate) stored_payload: Option<Vec<u8>>,
+    /// Why the codec cannot decode those bytes.
+    pub(crate) decode_error: Option<String>,
+}
+
+impl fmt::Debug for RestoredError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RestoredError")
+            .field("message", &self.message)
+            .field("decode_error", &self.decode_error)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Display for RestoredError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+
+        let Some(reason) = &self.decode_error else {
+            return Ok(());
+        };
+        write!(f, " (the payload cannot be decoded: {reason})")
+    }
+}
+
+impl Error for RestoredError {}
+
 impl<T: ?Sized> DeadLetter<T> {
     /// Returns the copy of the record's value that this dead letter keeps.
     ///
-    /// This is `None` if the group was configured to omit it, if copying it panicked, or if the
-    /// topic had already dropped the record by its age or overflow rule.
+    /// This is `None` if the group was configured to omit it, if copying it panicked, if the
+    /// topic had already dropped the record by its age or overflow rule, or if its
+    /// [bytes](Self::bytes) cannot be decoded.
     pub fn payload(&self) -> Option<&T> {
         self.payload.as_deref()
+    }
+
+    /// Returns the encoded payload, if the record was
+    /// [undecodable](crate::GroupConfig::dead_letter_undecodable) or the dead letter has been read
+    /// from storage.
+    pub fn bytes(&self) -> Option<&[u8]> {
+        let error = self.error();
+
+        match error.downcast_ref::<Undecodable>() {
+            Some(undecodable) => undecodable.bytes.as_deref(),
+            None => error
+                .downcast_ref::<RestoredError>()?
+                .stored_payload
+                .as_deref(),
+        }
     }
 
     /// Returns the name of the record's topic.
@@ -88,8 +160,8 @@ impl<T: ?Sized> DeadLetter<T> {
     }
 
     /// Returns the short type name of the error, or `Error` for a string or a boxed error. Failures
-    /// that the broker detects have the kinds `Panic`, `LeaseExpired` and `Unsettled`, the last for
-    /// a dropped batch or receipt.
+    /// that the broker detects have the kinds `Panic`, `LeaseExpired`, `Undecodable` and
+    /// `Unsettled`, the last for a dropped batch or receipt.
     pub fn kind(&self) -> &'static str {
         self.details.kind
     }

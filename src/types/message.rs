@@ -32,6 +32,7 @@ use crate::time::Timestamp;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Message<P> {
     id: String,
     topic: Arc<str>,

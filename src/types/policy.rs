@@ -67,6 +67,7 @@ pub enum StartAt {
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum Order {
     /// Each partition is assigned to one member, which receives its records in order. A retry
@@ -119,6 +120,7 @@ pub enum Order {
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum Overflow {
     /// Publishers wait, for as long as [the topic allows](crate::TopicConfig::block). The topic

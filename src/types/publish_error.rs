@@ -171,8 +171,8 @@ pub enum PublishErrorKind {
     OutOfMemory,
     /// Only the topic's [`Producer`](crate::Producer) can publish to it.
     SingleProducer,
-    /// The storage of a durable topic has failed and accepts no more records, or the codec of a
-    /// remote topic cannot encode this value.
+    /// The storage of a durable topic has failed and accepts no more records, or the topic's codec
+    /// cannot [encode](crate::StorageErrorKind::Encode) this value.
     Storage {
         /// The first failure.
         error: StorageError,

@@ -29,6 +29,7 @@ use std::time::Duration;
 /// assert!(!policy.should_retry(4));
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[must_use]
 pub struct RetryPolicy {
     max_attempts: Option<u32>,

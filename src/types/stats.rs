@@ -138,6 +138,31 @@ pub struct BrokerStats {
     pub state: BrokerState,
     /// The topics in name order.
     pub topics: Vec<TopicStats>,
+    /// The stats of the directory, if the broker was opened on one.
+    pub storage: Option<StorageStats>,
+}
+
+/// The stats of the directory of a broker's durable topics. The counts start when it is opened.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct StorageStats {
+    /// The number of times that the data file has been synced.
+    pub syncs: u64,
+    /// The total time of those syncs, in real time.
+    pub sync_time: Duration,
+    /// The bytes that have been written to the data file.
+    pub bytes_written: u64,
+    /// The length of the data file, including its free space.
+    pub file_bytes: u64,
+    /// The records that have been published and are not on disk yet.
+    pub unconfirmed: u64,
+    /// The operations on the data file that have failed, including reads that succeeded when they
+    /// were repeated.
+    pub errors: u64,
+    /// Whether opening has discarded the last transaction of the previous broker. Either a crash
+    /// has interrupted that transaction, or it was damaged and confirmed records may be missing.
+    pub rolled_back: bool,
 }
 
 /// The stats of a topic and its groups.
@@ -372,6 +397,9 @@ pub struct CloseReport {
     /// The topics that have unpublished [delayed](TopicStats::delayed) records, with the number of
     /// those. [`Topic::take_delayed`](crate::Topic::take_delayed) returns their values.
     pub delayed: Vec<(String, u64)>,
+    /// The stored groups, as `topic/group`, that were not declared and have a backlog, with the
+    /// number of its records.
+    pub undeclared: Vec<(String, u64)>,
     /// The push members, as `topic/group/member`, that were still busy when the timeout passed.
     /// They stop when their current handler call returns.
     pub running_members: Vec<String>,
@@ -389,9 +417,13 @@ fn serialize_messages<S: serde::Serializer>(errors: &[Error], to: S) -> Result<S
 }
 
 impl CloseReport {
-    /// Returns the number of records that are not settled, summed over all groups.
+    /// Returns the number of records that are not settled, summed over all groups. That includes
+    /// the [undeclared](Self::undeclared) ones.
     pub fn unacked(&self) -> u64 {
-        self.groups.iter().map(|group| group.unacked).sum()
+        let declared = self.groups.iter().map(|group| group.unacked);
+        let undeclared = self.undeclared.iter().map(|&(_, backlog)| backlog);
+
+        declared.chain(undeclared).sum()
     }
 
     /// Returns `true` if every group, with or without members, has settled all of its records,
@@ -422,6 +454,9 @@ impl fmt::Display for CloseReport {
             write_group_line(f, group)?;
         }
 
+        for (group, count) in &self.undeclared {
+            write!(f, "\n{group}: {count} unacked, and not declared")?;
+        }
         for (topic, count) in &self.dropped {
             write!(f, "\n{topic}: {count} dropped from the log unacknowledged")?;
         }

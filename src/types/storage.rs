@@ -28,10 +28,15 @@ pub enum StorageErrorKind {
     Truncated,
     /// Another broker, in this process or another one, has the directory open.
     Locked,
+    /// The directory has no data file.
+    NotFound,
     /// The directory was written in a format that this version of ringlog does not know.
     UnknownVersion,
     /// The topic is stored with a different number of partitions.
     PartitionCount,
+    /// An offset store has an offset from an [epoch](crate::Topic::epoch) that the topic never had,
+    /// for example because the directory was restored from a backup.
+    UnknownEpoch,
     /// The codec failed or panicked while it encoded a value.
     Encode,
     /// The codec failed or panicked while it decoded a value. The stored bytes are intact.
@@ -46,7 +51,7 @@ pub enum StorageErrorKind {
     JetStreamDisabled,
     /// The NATS server is older than 2.10.27.
     ServerTooOld,
-    /// A stream on the NATS server has other settings than the topic needs.
+    /// The topic or the group is stored with settings that its declaration cannot change.
     SettingsMismatch,
     /// The NATS server has refused a request, for example because its storage is full.
     Rejected,
@@ -58,6 +63,21 @@ impl StorageError {
             kind,
             details: details.to_string(),
         }
+    }
+
+    /// Creates an error about a data file, which names the remedy if the file may be damaged.
+    pub(crate) fn damaged(kind: StorageErrorKind, details: impl fmt::Display) -> Self {
+        let remedy = match kind {
+            StorageErrorKind::Corrupt | StorageErrorKind::Truncated => {
+                "; restore a backup, or recover the intact records with `Directory::salvage`"
+            }
+            StorageErrorKind::UnknownVersion => {
+                "; use the version that wrote it or, if it is damaged, `Directory::salvage`"
+            }
+            _ => "",
+        };
+
+        Self::new(kind, format_args!("{details}{remedy}"))
     }
 
     pub(crate) fn details(&self) -> &str {
@@ -86,8 +106,10 @@ impl fmt::Display for StorageErrorKind {
             Self::Corrupt => "the stored data is corrupt",
             Self::Truncated => "the data file is truncated",
             Self::Locked => "another broker has the directory open",
+            Self::NotFound => "the directory has no data file",
             Self::UnknownVersion => "the storage format has an unknown version",
             Self::PartitionCount => "the number of partitions has changed",
+            Self::UnknownEpoch => "a saved offset belongs to other records",
             Self::Encode => "a value cannot be encoded",
             Self::Decode => "a stored value cannot be decoded",
             Self::Closed => "the storage is closed",
@@ -95,7 +117,7 @@ impl fmt::Display for StorageErrorKind {
             Self::Unauthorized => "the NATS server has rejected the credentials",
             Self::JetStreamDisabled => "JetStream is not enabled",
             Self::ServerTooOld => "the NATS server is too old",
-            Self::SettingsMismatch => "a stream has different settings",
+            Self::SettingsMismatch => "the stored settings are different",
             Self::Rejected => "the NATS server has rejected a request",
         })
     }

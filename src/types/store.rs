@@ -31,15 +31,16 @@ impl OffsetKey {
     }
 }
 
-/// A committed offset and the identity of the log that it refers to.
+/// A committed offset and the identity of the records that it refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct StoredOffset {
-    /// Identifies one incarnation of the topic; see [`Topic::log_id`](crate::Topic::log_id).
+    /// The [epoch](crate::Topic::epoch) of the record before `offset`.
     ///
-    /// A topic that is created again under the same name has different records at the same offsets.
-    /// The broker therefore ignores an entry with another log id, and the group starts at the
-    /// earliest record.
-    pub log_id: u64,
+    /// If a topic in memory has another epoch, it was created again, and the group starts at its
+    /// earliest record. If a durable topic has lost the last records of the epoch, the group resumes
+    /// after those that it still has. If it does not know the epoch, creating the group or seeking
+    /// fails with [`UnknownEpoch`](crate::StorageErrorKind::UnknownEpoch).
+    pub epoch: u64,
     /// The offset of the next record that the group will read.
     pub offset: u64,
 }
@@ -82,7 +83,7 @@ pub trait OffsetStore: Send + Sync + 'static {
 /// let key = OffsetKey::new("billing", "orders", 0);
 /// assert_eq!(store.offset(&key), 0);
 ///
-/// store.save(&key, StoredOffset { log_id: 1, offset: 42 })?;
+/// store.save(&key, StoredOffset { epoch: 1, offset: 42 })?;
 /// assert_eq!(store.offset(&key), 42);
 /// # Ok::<(), ringlog::store::StoreError>(())
 /// ```
@@ -107,7 +108,7 @@ impl MemoryOffsetStore {
 
     /// Atomically stores `new` if the current [`offset`](Self::offset) equals `expected`.
     ///
-    /// Returns `false` and changes nothing otherwise. Log ids are not compared.
+    /// Returns `false` and changes nothing otherwise. Epochs are not compared.
     ///
     /// # Examples
     ///
@@ -116,8 +117,8 @@ impl MemoryOffsetStore {
     /// let store = MemoryOffsetStore::new();
     /// let key = OffsetKey::new("billing", "orders", 0);
     ///
-    /// assert!(store.advance(&key, 0, StoredOffset { log_id: 1, offset: 5 }));
-    /// assert!(!store.advance(&key, 0, StoredOffset { log_id: 1, offset: 9 }));
+    /// assert!(store.advance(&key, 0, StoredOffset { epoch: 1, offset: 5 }));
+    /// assert!(!store.advance(&key, 0, StoredOffset { epoch: 1, offset: 9 }));
     /// assert_eq!(store.offset(&key), 5);
     /// ```
     #[must_use = "the offset is not stored if the result is false"]
@@ -154,7 +155,7 @@ mod tests {
     use super::*;
 
     const fn at(offset: u64) -> StoredOffset {
-        StoredOffset { log_id: 9, offset }
+        StoredOffset { epoch: 9, offset }
     }
 
     #[test]

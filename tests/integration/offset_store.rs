@@ -85,7 +85,7 @@ fn stored_offsets_are_clamped_and_a_missing_one_means_the_earliest() -> TestResu
     topic.publish_batch(&mut vec![0; 4 * 5])?;
     for (partition, offset) in [(1, 1), (2, 4), (3, u64::MAX)] {
         let stored = StoredOffset {
-            log_id: topic.log_id(),
+            epoch: topic.epoch(crate::support::at(partition, 0)),
             offset,
         };
         store

@@ -36,7 +36,10 @@ fn lookups_find_what_exists_and_name_what_does_not() -> TestResult {
     ));
 
     let found = broker.topic::<u64>("orders")?;
-    assert_eq!((found.name(), found.log_id()), ("orders", created.log_id()));
+    assert_eq!(
+        (found.name(), found.epoch(at(0, 0))),
+        ("orders", created.epoch(at(0, 0)))
+    );
     created.group("email", GroupConfig::earliest())?;
     created.group("billing", GroupConfig::earliest())?;
     assert_eq!(found.group_names(), ["billing", "email"]);

@@ -42,7 +42,7 @@ fn stats_round_trip() -> TestResult {
     });
     let topics =
         json!([{ "name": "t", "delayed": 0, "partitions": [partition], "groups": [group] }]);
-    let expected = json!({ "state": "running", "topics": topics });
+    let expected = json!({ "state": "running", "storage": null, "topics": topics });
     let stats = simulator.broker().stats();
     assert_eq!(json!(stats), expected);
     assert_eq!(from_value::<BrokerStats>(expected).unwrap(), stats);
@@ -93,6 +93,7 @@ fn close_report_has_errors_as_messages() -> TestResult {
     let expected = json!({
         "groups": [group.stats()], "dropped": [["t", 2]], "delayed": [], "running_members": [],
         "store_errors": ["the offset store failed: disk full"], "in_progress": false,
+        "undeclared": [],
     });
     assert_eq!(json!(report), expected);
     Ok(())

@@ -394,7 +394,10 @@ fn auto_creation_uses_the_template_only_for_a_missing_topic() -> TestResult {
         (created.partitions(), created.stats().partitions[0].capacity),
         (3, 5)
     );
-    assert_eq!(broker.topic::<u64>("created")?.log_id(), created.log_id());
+    assert_eq!(
+        broker.topic::<u64>("created")?.epoch(at(0, 0)),
+        created.epoch(at(0, 0))
+    );
     assert!(matches!(
         broker.topic::<u8>("created"),
         Err(Error::WrongType { .. })
@@ -407,7 +410,10 @@ fn auto_creation_uses_the_template_only_for_a_missing_topic() -> TestResult {
     broker.create_topic("explicit", TopicConfig::<u8>::new())?;
     assert_eq!(broker.topic::<u8>("explicit")?.partitions(), 1);
     broker.delete_topic("created")?;
-    assert_ne!(broker.topic::<u8>("created")?.log_id(), created.log_id());
+    assert_ne!(
+        broker.topic::<u8>("created")?.epoch(at(0, 0)),
+        created.epoch(at(0, 0))
+    );
     broker.close();
     assert!(matches!(broker.topic::<u8>("late"), Err(Error::Closed)));
     Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
 use ringlog::config::{BrokerConfig, MemberConfig};
-use ringlog::durable::{Codec, CodecError, Postcard};
+use ringlog::durable::{Codec, CodecError, MessagePack};
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
@@ -357,16 +357,20 @@ fn run_reports_the_backlog_of_a_deleted_group() -> TestResult {
 
 const UNDECODABLE: u64 = 1000;
 
-/// Postcard, except that it cannot decode [`UNDECODABLE`].
+/// MessagePack, except that it cannot decode [`UNDECODABLE`].
 struct PartialCodec;
 
 impl Codec<u64> for PartialCodec {
+    fn name(&self) -> &str {
+        "msgpack"
+    }
+
     fn encode(&self, value: &u64, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        Postcard.encode(value, buffer)
+        MessagePack.encode(value, buffer)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
-        match Postcard.decode(bytes)? {
+        match MessagePack.decode(bytes)? {
             UNDECODABLE => Err("unknown field".into()),
             value => Ok(value),
         }

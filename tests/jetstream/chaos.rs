@@ -27,7 +27,7 @@ use async_nats::jetstream::stream::Info;
 use async_nats::{ConnectOptions, Message, jetstream};
 use fastrand::Rng;
 use futures::{FutureExt, StreamExt};
-use ringlog::jetstream::{JetStreamConfig, PartitionOwner, RemoteTopic};
+use ringlog::jetstream::{Codec, JetStreamConfig, MessagePack, PartitionOwner, RemoteTopic};
 use ringlog::{Broker, Group, GroupConfig, TopicConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -717,7 +717,7 @@ impl<'a> Cluster<'a> {
     /// Checks that the streams contain each departure once, and returns the rows of each stream.
     fn audit_streams(&self) -> Vec<Vec<u32>> {
         let decode = |message: &Message| {
-            let stored: Departure = postcard::from_bytes(&message.payload).unwrap();
+            let stored: Departure = MessagePack.decode(&message.payload).unwrap();
             assert_eq!(stored, self.departures[stored.row as usize]);
             stored.row
         };

@@ -253,6 +253,10 @@ fn unencodable_record_is_returned() {
     struct EvenOnly;
 
     impl Codec<Event> for EvenOnly {
+        fn name(&self) -> &str {
+            "test"
+        }
+
         fn encode(&self, value: &Event, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
             assert!(value.id != 3, "a bug in the codec");
             if value.id == 1 {

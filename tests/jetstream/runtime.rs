@@ -99,6 +99,10 @@ fn codec_cannot_block_the_thread_of_the_connection() -> TestResult {
     );
 
     impl Codec<Event> for AsksForLag {
+        fn name(&self) -> &str {
+            "test"
+        }
+
         fn encode(&self, value: &Event, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
             if let Some(group) = self.0.get() {
                 self.1.send(group.lag())?;

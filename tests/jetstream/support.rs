@@ -63,6 +63,10 @@ pub(crate) fn assert_once_in_key_order(received: &[Event], count: u64) {
 pub(crate) struct Json;
 
 impl Codec<Event> for Json {
+    fn name(&self) -> &str {
+        "json"
+    }
+
     fn encode(&self, value: &Event, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
         Ok(serde_json::to_writer(buffer, value)?)
     }

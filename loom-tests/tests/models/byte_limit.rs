@@ -12,7 +12,10 @@ fn limited(slots: usize) -> TopicConfig<Payload> {
 /// Returns the ids of the live payloads, after checking that the log counts exactly those.
 fn counted(fixture: &Fixture) -> Vec<u64> {
     let live = fixture.live();
-    assert_eq!(fixture.topic.stats().partitions[0].bytes, live.iter().sum());
+    assert_eq!(
+        fixture.topic.stats().partitions[0].bytes,
+        live.iter().sum::<u64>()
+    );
     live
 }
 

@@ -73,7 +73,7 @@ struct LivePayloads(Arc<Mutex<Vec<u64>>>);
 
 impl Drop for LivePayloads {
     fn drop(&mut self) {
-        assert_eq!(*self.0.lock().unwrap(), [], "leaked payloads");
+        assert_eq!(*self.0.lock().unwrap(), [0_u64; 0], "leaked payloads");
     }
 }
 
@@ -83,6 +83,10 @@ struct PayloadCodec {
 }
 
 impl Codec<Payload> for PayloadCodec {
+    fn name(&self) -> &str {
+        "test"
+    }
+
     fn encode(&self, payload: &Payload, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
         buffer.extend(payload.id().to_le_bytes());
         Ok(())

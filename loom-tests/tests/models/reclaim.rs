@@ -57,7 +57,7 @@ fn two_publishers_without_groups() {
     check(2, [(0, 1), (1, 0)], || {
         let fixture = Fixture::new(eager(2));
         let offsets = race(|| fixture.publish(0), || fixture.publish(1));
-        assert_eq!(fixture.live(), []);
+        assert_eq!(fixture.live(), [0_u64; 0]);
         offsets
     });
 }
@@ -89,7 +89,7 @@ fn seek_against_a_reader_that_begins_to_borrow() {
             Some(batch.ack().is_ok())
         };
         let (acked, _) = race(read, || group.seek(0, StartAt::Latest).unwrap());
-        assert_eq!(fixture.live(), []);
+        assert_eq!(fixture.live(), [0_u64; 0]);
         acked
     });
 }
@@ -107,7 +107,7 @@ fn age_expiry_against_a_reader_that_begins_to_borrow() {
             fixture.topic.stats();
         };
         let (ids, ()) = race(|| consumer.try_recv(1).map_or(Vec::new(), consume), expire);
-        assert_eq!(fixture.live(), []);
+        assert_eq!(fixture.live(), [0_u64; 0]);
         ids
     });
 }

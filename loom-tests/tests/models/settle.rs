@@ -285,7 +285,7 @@ fn receive_and_ack_against_pause() {
                 .collect()
         };
         let (early, ()): (Vec<_>, _) = race(receive, || group.pause());
-        assert_eq!(consume_all(&mut consumer), []);
+        assert_eq!(consume_all(&mut consumer), [0_u64; 0]);
         assert_eq!(group.stats().counters.acked, early.len() as u64);
         group.resume();
         assert_eq!([early.clone(), consume_all(&mut consumer)].concat(), [0, 1]);

@@ -147,7 +147,7 @@ fn sleep_against_rebalance() {
         let (group, first) = fixture.consumer("group");
         let mut second = group.consumer("second").unwrap();
         fixture.publish(0);
-        assert_eq!(consume_all(&mut second), []);
+        assert_eq!(consume_all(&mut second), [0_u64; 0]);
         race(|| consume(second.recv(1).unwrap()), || drop(first)).0
     });
 }

@@ -105,7 +105,7 @@ fn stage_against_replay_of_a_dead_letter() {
             || group.replay(StartAt::Earliest).unwrap(),
             || consume_all(&mut stage),
         );
-        assert_eq!(ids, []);
+        assert_eq!(ids, [0_u64; 0]);
         fixture
             .topic
             .find_group("stage")

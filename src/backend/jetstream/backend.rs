@@ -45,6 +45,10 @@ impl Backend for Arc<Connection> {
                 "a remote topic needs a codec",
             )));
         };
+        if let Err(error) = topic.declaration.reject("the topic is remote") {
+            return ready(Err(error));
+        }
+
         let limits = StreamLimits {
             partitions: topic.partitions,
             max_age: topic.log.max_age,

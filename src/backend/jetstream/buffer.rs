@@ -9,13 +9,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::backend::AnyCodec;
-use crate::log::{ExternalLog, Log, ReadStored};
-use crate::ring::{CopiedRecords, GatingSequence};
+use crate::backend::decode::decode_records;
+use crate::log::{ExternalLog, Log, Read, ReadStored};
+use crate::ring::GatingSequence;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
 use crate::types::LogStart;
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::types::Position;
+use crate::types::storage::StorageError;
 
 /// The most records, and the most memory for their slots, that one read decodes.
 const MAX_READ_RECORDS: usize = 256;
@@ -210,13 +212,13 @@ impl Buffer {
 }
 
 impl ReadStored for Arc<Buffer> {
-    fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError> {
+    fn read(&self, offset: u64) -> Result<Read, StorageError> {
         let slot_size = self.codec.payload_size() + SLOT_OVERHEAD;
         let max_records = (MAX_SLOT_BYTES / slot_size).clamp(1, MAX_READ_RECORDS);
 
         let state = self.state.lock();
         if !state.offsets().contains(&offset) {
-            return Ok(None);
+            return Ok(Read::NotYet);
         }
 
         // The codec is user code, so it must not run under the lock.
@@ -233,13 +235,15 @@ impl ReadStored for Arc<Buffer> {
             .iter()
             .map(|(time, payload)| (*time, &payload[..]))
             .collect();
-        match self.codec.decode_records(offset, &records) {
-            Ok(copies) => Ok(Some(copies)),
-            Err(reason) => {
-                let details = format!("{}/{}@{offset}: {reason}", self.topic, self.partition);
-                Err(StorageError::new(StorageErrorKind::Decode, details))
-            }
-        }
+        let first = Position {
+            partition: self.partition,
+            offset,
+        };
+        decode_records(&*self.codec, &self.topic, first, &records)
+    }
+
+    fn payload_size(&self) -> usize {
+        self.codec.payload_size()
     }
 
     #[cfg(feature = "metrics")]

@@ -93,17 +93,7 @@ impl DeadLetterStream {
     /// A payload that cannot be encoded or sent is left out, so that it cannot keep the group from
     /// committing. The partition's stream still has it.
     fn encode(&self, dead_letter: AnyDeadLetter) -> PublishMessage {
-        let row = match encode_dead_letter(&dead_letter, &*self.codec) {
-            Ok(row) => row,
-            Err(_) => {
-                let without_payload = AnyDeadLetter {
-                    payload: None,
-                    ..dead_letter
-                };
-                encode_dead_letter(&without_payload, &*self.codec)
-                    .expect("only a payload can fail to encode")
-            }
-        };
+        let row = encode_dead_letter(&dead_letter, &*self.codec);
 
         let epoch = self.epochs.lock()[row.partition as usize].clone();
         let id = format!("{epoch}-{}", row.offset);

@@ -1,20 +1,22 @@
 //! The directory as a [`Backend`]. Each operation is a request to the writer, and a wait for it.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use super::config::StoredTopicConfig;
-use super::storage::{Storage, StoredTopic, Ticket};
+use super::storage::{Storage, Ticket};
+use super::stored_topic::StoredTopic;
 use super::writer::is_writer_thread;
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::{Backend, Memory, NewGroup, NewTopic, TopicBackend, TopicHost};
 use crate::executor::mode::Waits;
-use crate::group::{GroupState, RestoredGroup, TopicLogs};
+use crate::group::{GroupState, RestoredGroup, StoredSettings, TopicLogs};
 use crate::log::ExternalLog;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
 use crate::types::error::Error;
+use crate::types::stats::StorageStats;
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::Sleep;
 
@@ -37,12 +39,7 @@ impl Backend for Arc<Storage> {
             return Memory.open_topic(topic, waits);
         };
 
-        let config = StoredTopicConfig {
-            codec,
-            max_bytes: topic.max_disk_bytes,
-            max_age: topic.log.max_age,
-        };
-        match self.reserve_topic(name, topic.partitions, config, topic.random) {
+        match StoredTopic::reserve(self, &topic, codec) {
             Ok(stored) => ready(Ok(Arc::new(stored))),
             Err(error) => ready(Err(error)),
         }
@@ -66,6 +63,18 @@ impl Backend for Arc<Storage> {
 
     fn errors(&self) -> Vec<StorageError> {
         Vec::from_iter(self.failure())
+    }
+
+    fn as_any(&self) -> Option<&dyn Any> {
+        Some(self)
+    }
+
+    fn stats(&self) -> Option<StorageStats> {
+        Some(self.store.stats())
+    }
+
+    fn undeclared_groups(&self) -> Vec<(String, u64)> {
+        self.undeclared()
     }
 
     fn close<'a>(&'a self, waits: Waits<'a>) -> BoxFuture<'a, Vec<StorageError>> {
@@ -98,6 +107,14 @@ impl TopicBackend for StoredTopic {
         Some(self.row.log_id)
     }
 
+    fn max_age(&self) -> Option<Duration> {
+        self.row.max_age
+    }
+
+    fn check_value(&self, value: &dyn Any) -> Result<(), StorageError> {
+        self.check(value)
+    }
+
     fn external_log(
         &self,
         partition: u32,
@@ -117,7 +134,7 @@ impl TopicBackend for StoredTopic {
         }
 
         // No group may receive the records that have become too old while the broker was down.
-        if self.config.max_age.is_some() && !is_writer_thread() {
+        if self.row.max_age.is_some() && !is_writer_thread() {
             return self.flush(waits);
         }
         ready(Ok(()))
@@ -145,6 +162,14 @@ impl TopicBackend for StoredTopic {
 
     fn flush<'a>(&'a self, waits: Waits<'a>) -> Operation<'a, ()> {
         Box::pin(wait_for_request(&self.storage, self.storage.flush(), waits))
+    }
+
+    fn stored_group(
+        &self,
+        topic: &TopicLogs,
+        name: &str,
+    ) -> Result<Option<(StoredSettings, u64)>, StorageError> {
+        self.read_group(topic, name)
     }
 
     fn open_group(&self, group: NewGroup) -> Result<Arc<GroupState>, Error> {
@@ -177,7 +202,7 @@ impl TopicBackend for StoredTopic {
     }
 }
 
-async fn wait_for_request(
+pub(super) async fn wait_for_request(
     storage: &Storage,
     ticket: Ticket,
     waits: Waits<'_>,

@@ -5,14 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 #[cfg(not(ringlog_loom))]
-use super::database::RedbStore;
+use super::database::{Access, RedbStore};
 use super::store::Store;
-use crate::backend::AnyCodec;
-use crate::sync::unwind::ContainedArc;
 use crate::types::storage::StorageError;
 
-/// Opens a store with a cache of this many bytes.
-type OpenStore = dyn Fn(usize) -> Result<Arc<dyn Store>, StorageError> + Send + Sync;
+type OpenStore = dyn Fn(&StorageConfig) -> Result<Arc<dyn Store>, StorageError> + Send + Sync;
 
 /// Where and how a broker stores its durable topics.
 ///
@@ -33,7 +30,8 @@ type OpenStore = dyn Fn(usize) -> Result<Arc<dyn Store>, StorageError> + Send + 
 #[must_use]
 pub struct StorageConfig {
     open: Arc<OpenStore>,
-    cache_bytes: usize,
+    pub(crate) cache_bytes: usize,
+    pub(crate) must_exist: bool,
     pub(super) save_interval: Duration,
 }
 
@@ -42,16 +40,38 @@ impl StorageConfig {
     #[cfg(not(ringlog_loom))]
     pub fn new(directory: impl AsRef<std::path::Path>) -> Self {
         let directory = directory.as_ref().to_owned();
-        Self::with_store(move |cache| Ok(Arc::new(RedbStore::open(&directory, cache)?)))
+
+        Self::with_store(move |config| {
+            let access = if config.must_exist {
+                Access::Write
+            } else {
+                Access::Create
+            };
+            Ok(Arc::new(RedbStore::open(
+                &directory,
+                access,
+                config.cache_bytes,
+            )?))
+        })
     }
 
     pub(crate) fn with_store(
-        open: impl Fn(usize) -> Result<Arc<dyn Store>, StorageError> + Send + Sync + 'static,
+        open: impl Fn(&Self) -> Result<Arc<dyn Store>, StorageError> + Send + Sync + 'static,
     ) -> Self {
         Self {
             open: Arc::new(open),
             cache_bytes: 16 << 20,
+            must_exist: false,
             save_interval: Duration::from_millis(100),
+        }
+    }
+
+    /// Makes opening fail with [`NotFound`](crate::StorageErrorKind::NotFound), and create nothing,
+    /// unless a broker has created the directory before.
+    pub fn must_exist(self) -> Self {
+        Self {
+            must_exist: true,
+            ..self
         }
     }
 
@@ -66,8 +86,8 @@ impl StorageConfig {
     /// Sets how long the changes to groups, such as acknowledgements, may stay unsaved, on the
     /// broker's clock. The default is 100 ms.
     ///
-    /// Every transaction that stores a record saves them too, so this matters only while nothing is
-    /// published. A longer interval causes fewer syncs, and more redeliveries after a crash.
+    /// Storing records saves them too, so this matters only while nothing is published.
+    /// A longer interval causes fewer syncs, and more redeliveries after a crash.
     pub fn save_interval(self, save_interval: Duration) -> Self {
         Self {
             save_interval,
@@ -76,7 +96,7 @@ impl StorageConfig {
     }
 
     pub(super) fn open_store(&self) -> Result<Arc<dyn Store>, StorageError> {
-        (self.open)(self.cache_bytes)
+        (self.open)(self)
     }
 }
 
@@ -84,15 +104,8 @@ impl fmt::Debug for StorageConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StorageConfig")
             .field("cache_bytes", &self.cache_bytes)
+            .field("must_exist", &self.must_exist)
             .field("save_interval", &self.save_interval)
             .finish_non_exhaustive()
     }
-}
-
-/// The codec and the retention limits of a durable topic.
-#[derive(Clone)]
-pub(crate) struct StoredTopicConfig {
-    pub(crate) codec: ContainedArc<dyn AnyCodec>,
-    pub(crate) max_bytes: Option<u64>,
-    pub(crate) max_age: Option<Duration>,
 }

@@ -1,9 +1,10 @@
 //! One group's offsets and dead letters in the store: restoring them and saving them.
 
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use super::format::{GroupField, Key, corrupt, parse};
+use super::catalog::{read_group, read_rows};
+use super::format::{GroupField, GroupRow, Key, corrupt};
 use super::store::{Change, Store};
 use crate::backend::AnyCodec;
 use crate::backend::dead_letter::{decode_dead_letter, encode_dead_letter};
@@ -11,24 +12,13 @@ use crate::delivery::checkpoint::Checkpoint;
 use crate::delivery::withheld::Withheld;
 use crate::group::dead_letters::DeadLetterIds;
 use crate::group::{GroupState, RestoredGroup, TopicLogs};
+use crate::ring::GatingSequence;
 use crate::types::dead_letter::AnyDeadLetter;
 use crate::types::storage::StorageError;
 
 /// The withheld ranges that a group keeps for a future stage if it has never had one. Otherwise its
 /// memory would grow with the number of its dead letters.
 const MAX_UNUSED_WITHHELD: usize = 1024;
-
-/// Returns the values of the rows whose keys start with `prefix`.
-pub(super) fn read_rows(store: &dyn Store, prefix: &Key) -> Result<Vec<Vec<u8>>, StorageError> {
-    let Range { start, end } = prefix.prefixed();
-
-    let mut values = Vec::new();
-    store.scan(&start[..]..&end[..], &mut |_, value| {
-        values.push(value.to_vec());
-        ControlFlow::Continue(())
-    })?;
-    Ok(values)
-}
 
 /// Reads the state of a group, which is empty if the group has never been stored.
 pub(super) fn restore(
@@ -37,9 +27,9 @@ pub(super) fn restore(
     topic: &TopicLogs,
     name: &Arc<str>,
 ) -> Result<RestoredGroup, StorageError> {
-    let key = Key::group(&topic.name, name);
-    let offsets = read_rows(store, &key.field(GroupField::Offset))?;
-    let withheld = read_rows(store, &key.field(GroupField::Withheld))?;
+    let key = Key::group(topic.log_id, name);
+    let offsets: Vec<u64> = read_rows(store, &key.field(GroupField::Offset))?;
+    let withheld: Vec<Vec<Range<u64>>> = read_rows(store, &key.field(GroupField::Withheld))?;
 
     // The first save of a group writes both rows of every partition in one transaction.
     let has_all_or_none = offsets.is_empty() || offsets.len() == topic.logs.len();
@@ -49,17 +39,17 @@ pub(super) fn restore(
     }
 
     let mut restored = RestoredGroup::default();
-    for (offset, ranges) in offsets.iter().zip(&withheld) {
+    for (offset, ranges) in offsets.into_iter().zip(withheld) {
         let mut withheld = Withheld::new(0);
-        for range in parse::<Vec<Range<u64>>>(ranges)? {
+        for range in ranges {
             withheld.insert(range, 0);
         }
 
-        restored.partitions.push((parse(offset)?, withheld));
+        restored.partitions.push((offset, withheld));
     }
 
-    for value in read_rows(store, &key.field(GroupField::DeadLetter))? {
-        let dead_letter = decode_dead_letter(parse(&value)?, codec, &topic.name, name);
+    for row in read_rows(store, &key.field(GroupField::DeadLetter))? {
+        let dead_letter = decode_dead_letter(row, codec, &topic.name, name);
         restored.dead_letters.push(dead_letter);
     }
 
@@ -73,6 +63,22 @@ pub(super) struct Snapshot {
     new_dead_letters: Vec<(u64, AnyDeadLetter)>,
 }
 
+impl Snapshot {
+    /// Returns the state with which a group that has never been stored was created.
+    pub(super) fn at_start(mut self) -> Self {
+        for partition in &mut self.partitions {
+            partition.committed = partition.start;
+            partition.unreported = 0;
+        }
+
+        Self {
+            partitions: self.partitions,
+            dead_letter_ids: DeadLetterIds::default(),
+            new_dead_letters: Vec::new(),
+        }
+    }
+}
+
 /// The writer's state for one group: what the store has, or will have after the next commit.
 pub(super) struct GroupWriter {
     group: Weak<GroupState>,
@@ -80,24 +86,38 @@ pub(super) struct GroupWriter {
     /// Empty until the group is first saved.
     partitions: Vec<Checkpoint>,
     dead_letter_ids: DeadLetterIds,
-    /// Whether a stage has run after the group, possibly before a restart.
-    pub(super) has_stages: bool,
-    saved_has_stages: bool,
+    /// What is added to the id of a dead letter in the store. It is random, so that a salvage cannot
+    /// mistake a row of an earlier run for one of this run.
+    id_base: u64,
+    pub(super) row: GroupRow,
+    saved_row: Option<GroupRow>,
 }
 
 impl GroupWriter {
-    pub(super) fn new(store: &dyn Store, group: &Arc<GroupState>) -> Result<Self, StorageError> {
-        let key = Key::group(&group.topic.name, &group.name);
-        let has_stages = !read_rows(store, &key.field(GroupField::HasStages))?.is_empty();
+    pub(super) fn new(store: &dyn Store, group: &Arc<GroupState>) -> Self {
+        let key = Key::group(group.topic.log_id, &group.name);
 
-        Ok(Self {
+        // A failed read must not stop the writer. Assuming stages only costs memory.
+        let has_stages = match read_group(store, &key) {
+            Ok(stored) => stored.is_some_and(|stored| stored.has_stages),
+            Err(_) => true,
+        };
+        let origin = group.settings.stored.as_ref();
+        let settings = origin.map(|origin| origin.combined()).unwrap_or_default();
+
+        Self {
             group: Arc::downgrade(group),
             key,
             partitions: Vec::new(),
             dead_letter_ids: DeadLetterIds::default(),
-            has_stages,
-            saved_has_stages: false,
-        })
+            // All of these have the same encoded length, and leave room for the ids.
+            id_base: fastrand::u64(1 << 60..1 << 62),
+            row: GroupRow {
+                settings,
+                has_stages,
+            },
+            saved_row: None,
+        }
     }
 
     pub(super) fn is_for(&self, group: &Arc<GroupState>) -> bool {
@@ -114,11 +134,10 @@ impl GroupWriter {
         self.partitions.is_empty()
     }
 
-    /// Returns `true` if the group differs from what is stored. This synchronizes with the group's
-    /// gating sequences.
-    pub(super) fn has_changed(&self, group: &GroupState) -> bool {
+    /// Returns `true` if the group differs from what is stored. `read` returns a committed offset.
+    pub(super) fn has_changed(&self, group: &GroupState, read: fn(&GatingSequence) -> u64) -> bool {
         for partition in group.partitions() {
-            let committed = group.cursor(partition).sequence().synchronize();
+            let committed = read(group.cursor(partition).sequence());
 
             let saved = self.partitions.get(partition as usize);
             if saved.is_none_or(|saved| saved.committed != committed) {
@@ -158,7 +177,7 @@ impl GroupWriter {
         let (log_start, _) = group.log(partition).bounds();
         let mut end = log_start.offset;
 
-        if !self.has_stages && withheld.len() > MAX_UNUSED_WITHHELD {
+        if !self.row.has_stages && withheld.len() > MAX_UNUSED_WITHHELD {
             if let Some(last_unused) = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2) {
                 end = end.max(last_unused.end);
             }
@@ -172,43 +191,35 @@ impl GroupWriter {
     }
 
     /// Adds the rows in which `snapshot` differs from what is stored. `ends` has the end of each
-    /// partition in the same transaction. With `at_start`, the saved offsets are those at which the
-    /// group was created.
+    /// partition in the same transaction.
     pub(super) fn save(
         &mut self,
         snapshot: &Snapshot,
-        at_start: bool,
         ends: &[u64],
         codec: &dyn AnyCodec,
         changes: &mut Vec<Change>,
-    ) -> Result<(), StorageError> {
+    ) {
         if self.is_new() {
             // Restored dead letters have new ids, so the old rows are replaced.
             changes.push(Change::Remove(self.key.prefixed()));
         }
 
-        if self.has_stages && !self.saved_has_stages {
-            changes.push(self.key.field(GroupField::HasStages).put(&()));
-            self.saved_has_stages = true;
+        if self.saved_row != Some(self.row) {
+            self.saved_row = Some(self.row);
+            changes.push(self.key.field(GroupField::Row).put(&self.saved_row));
         }
 
         let mut partitions = snapshot.partitions.clone();
         for (partition, new) in partitions.iter_mut().enumerate() {
-            if at_start {
-                new.committed = new.start;
-                new.unreported = 0;
-            }
-
             // A group that starts at or seeks to the end can be ahead of the stored records.
             new.committed = new.committed.min(ends[partition]);
             self.save_partition(partition, new, changes);
         }
 
-        self.save_dead_letters(snapshot, codec, changes)?;
+        self.save_dead_letters(snapshot, codec, changes);
 
         self.partitions = partitions;
         self.dead_letter_ids = snapshot.dead_letter_ids.clone();
-        Ok(())
     }
 
     /// Adds the rows in which `new` differs from what is stored for a partition.
@@ -232,20 +243,25 @@ impl GroupWriter {
         snapshot: &Snapshot,
         codec: &dyn AnyCodec,
         changes: &mut Vec<Change>,
-    ) -> Result<(), StorageError> {
-        let key = self.key.field(GroupField::DeadLetter);
+    ) {
+        let in_store = |ids: &Range<u64>| self.id_base + ids.start..self.id_base + ids.end;
 
+        let present = &snapshot.dead_letter_ids.present;
+        if self.is_new() || *present != self.dead_letter_ids.present {
+            let ranges = Vec::from_iter(present.iter().map(in_store));
+            changes.push(self.key.field(GroupField::DeadLetterIds).put(&ranges));
+        }
+
+        let key = self.key.field(GroupField::DeadLetter);
         for stored in self.dead_letter_ids.present.iter() {
-            for removed in snapshot.dead_letter_ids.present.gaps(stored) {
-                changes.push(Change::Remove(key.numbered(removed)));
+            for removed in present.gaps(stored) {
+                changes.push(Change::Remove(key.numbered(in_store(&removed))));
             }
         }
 
         for (id, dead_letter) in &snapshot.new_dead_letters {
-            let row = encode_dead_letter(dead_letter, codec)?;
-            changes.push(key.number(*id).put(&row));
+            let row = encode_dead_letter(dead_letter, codec);
+            changes.push(key.number(self.id_base + id).put(&row));
         }
-
-        Ok(())
     }
 }

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
+use serde::de::DeserializeOwned;
+
 use super::config::StorageConfig;
-use super::format::{GroupField, Key, PartitionRow, parse};
-use super::store::{Change, Store, Visitor};
+use super::format::{GroupField, Key, PartitionRow, TopicField, TopicRow, parse};
+use super::store::{Change, Row, Store, Visitor};
 use crate::sync::preemption_point;
+use crate::types::stats::StorageStats;
 use crate::types::storage::StorageError;
 
 /// A store whose contents a loom model can inspect. Its lock is the standard library's, so it adds
@@ -24,44 +27,69 @@ impl MemoryStore {
 
     /// Returns the end of the stored records of a topic's first partition.
     pub fn end(&self, topic: &str) -> u64 {
-        let rows = self.0.lock().unwrap();
-        let row = rows.get(&Key::partition(topic, 0).0);
-        row.map_or(0, |row| parse::<PartitionRow>(row).unwrap().end)
+        let key = self.log_id(topic).map(|log_id| Key::partition(log_id, 0));
+        let row = key.and_then(|key| self.get::<PartitionRow>(&key));
+
+        row.map_or(0, |row| row.end)
     }
 
     /// Returns the stored offset of a group in a topic's first partition.
     pub fn offset(&self, topic: &str, group: &str) -> u64 {
-        let key = Key::group(topic, group)
-            .field(GroupField::Offset)
-            .number(0_u32);
-        parse(&self.0.lock().unwrap()[&key.0]).unwrap()
+        let key = Key::group(self.log_id(topic).unwrap(), group);
+
+        self.get(&key.field(GroupField::Offset).number(0_u32))
+            .unwrap()
+    }
+
+    fn get<R: DeserializeOwned>(&self, key: &Key) -> Option<R> {
+        Some(parse(self.0.lock().unwrap().get(&key.0)?).unwrap())
+    }
+
+    // A scan would be a point at which loom switches threads.
+    fn log_id(&self, topic: &str) -> Option<u64> {
+        let keys = Vec::from_iter(self.0.lock().unwrap().keys().cloned());
+
+        keys.iter().find_map(|key| {
+            let key = Key::of_topic(Key::log_id_in(key)?, TopicField::Row);
+            let row = self.get::<Option<TopicRow>>(&key)??;
+            (row.name == topic).then_some(row.log_id)
+        })
     }
 }
 
 impl Store for MemoryStore {
-    fn scan(&self, keys: Range<&[u8]>, visit: &mut Visitor<'_>) -> Result<(), StorageError> {
+    fn scan(&self, keys: Range<Vec<u8>>, visit: &mut Visitor<'_>) -> Result<(), StorageError> {
         preemption_point();
 
         let rows = self.0.lock().unwrap();
-        for (key, value) in rows.range(keys.start.to_vec()..keys.end.to_vec()) {
-            if visit(key, value).is_break() {
+        for (key, value) in rows.range(keys) {
+            let row = Row {
+                key,
+                value: Ok(value),
+                len: value.len(),
+            };
+            if visit(row)?.is_break() {
                 break;
             }
         }
         Ok(())
     }
 
-    fn commit(&self, changes: Vec<Change>) -> Result<(), StorageError> {
+    fn commit(&self, changes: &[Change]) -> Result<(), StorageError> {
         preemption_point();
 
         let mut rows = self.0.lock().unwrap();
         for change in changes {
             match change {
-                Change::Put(key, value) => drop(rows.insert(key, value)),
+                Change::Put(key, value) => drop(rows.insert(key.clone(), value.clone())),
                 Change::Remove(keys) => rows.retain(|key, _| !keys.contains(key)),
             }
         }
         Ok(())
+    }
+
+    fn stats(&self) -> StorageStats {
+        StorageStats::default()
     }
 
     /// Each record gets a chunk of its own.

@@ -1,11 +1,24 @@
 //! The backend of durable topics: a directory with one redb database, and the job that writes it.
 //!
 //! [`crate::durable`] states the guarantees, and [`writer`] has the protocol that provides them.
+//!
+//! | Layer | Modules |
+//! |---|---|
+//! | An ordered map of bytes | `store`, `database`, `memory` |
+//! | What the rows mean | `format`, `catalog`, `chunks`, `declaration` |
+//! | The writer | `writer`, `topic`, `partition`, `group`, `activity`, `deletion` |
+//! | The broker's side | `backend`, `storage`, `stored_topic`, `config` |
+//! | Inspection and repair | `tools` |
 
+mod activity;
 mod backend;
+mod catalog;
+mod chunks;
 mod config;
 #[cfg(not(ringlog_loom))]
 pub(crate) mod database;
+mod declaration;
+mod deletion;
 mod format;
 mod group;
 #[cfg(any(ringlog_loom, miri))]
@@ -13,10 +26,15 @@ mod memory;
 mod partition;
 mod storage;
 pub(crate) mod store;
+mod stored_topic;
+#[cfg(not(ringlog_loom))]
+pub(crate) mod tools;
 mod topic;
 mod writer;
 
+pub use catalog::{GroupInfo, TopicInfo};
 pub use config::StorageConfig;
 #[cfg(any(ringlog_loom, miri))]
 pub use memory::MemoryStore;
+pub(crate) use storage::Storage;
 pub(crate) use writer::open;

@@ -1,171 +1,30 @@
-//! One partition's records in the store: reading them, appending them and removing them.
+//! Appending and removing the records of one partition.
 
-use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::task::Waker;
+use std::time::Duration;
 
-use super::config::StoredTopicConfig;
-use super::format::{Chunk, ChunkBuilder, Key, PartitionRow, corrupt};
-use super::store::{Change, Store};
-use crate::log::{ExternalLog, Log, ReadStored, expiry};
-use crate::ring::{CopiedRecords, Reader};
+use super::chunks::Chunks;
+use super::format::{Chunk, ChunkBuilder, Key, PartitionRow, TopicRow, corrupt};
+use super::store::Change;
+use crate::backend::AnyCodec;
+use crate::log::{ExternalLog, Log, expiry};
+use crate::ring::Reader;
 use crate::sync::atomic::Ordering::Relaxed;
+use crate::sync::unwind::ContainedArc;
 use crate::sync::yield_now;
 use crate::time::Timestamp;
+use crate::trace;
 use crate::types::LogStart;
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::Registration;
 
-/// A read takes further chunks until it has this many bytes, because chunks can be tiny.
-const MIN_READ_BYTES: usize = 32 * 1024;
-/// The most memory for the slots of the records that one read decodes.
-const MAX_SLOT_BYTES: usize = 256 * 1024;
-/// An estimate of the memory that a slot needs besides its payload.
-const SLOT_OVERHEAD: usize = 16;
+/// The disk space that one transaction frees. It is well above what one can add, so that retention
+/// keeps up.
+const MAX_REMOVED_BYTES: u64 = 2 << 20;
 
-/// The most bytes that one transaction appends to a partition, which bounds the writer's memory.
-const MAX_APPEND_BYTES: u64 = 8 << 20;
-
-/// The chunks of one partition. Groups read them through [`ReadStored`].
-#[derive(Clone)]
-pub(super) struct Chunks {
-    pub(super) store: Arc<dyn Store>,
-    pub(super) config: StoredTopicConfig,
-    pub(super) topic: Arc<str>,
-    pub(super) partition: u32,
-}
-
-impl Chunks {
-    fn key(&self) -> Key {
-        Key::chunks(&self.topic).number(self.partition)
-    }
-
-    /// Calls `visit` with the value of each chunk that ends after `offset`, until it breaks.
-    fn scan(
-        &self,
-        offset: u64,
-        mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
-    ) -> Result<(), StorageError> {
-        // The key of a chunk has its end.
-        let keys = self.key().numbered(offset + 1..u64::MAX);
-
-        self.store
-            .scan(&keys.start[..]..&keys.end[..], &mut |_, value| visit(value))
-    }
-
-    /// Calls `read` with the first chunk that ends after `offset` and its length, if there is one.
-    fn find<R>(
-        &self,
-        offset: u64,
-        read: impl Fn(Chunk<'_>, usize) -> Result<R, StorageError>,
-    ) -> Result<Option<R>, StorageError> {
-        let mut result = None;
-        self.scan(offset, |value| {
-            result = Some(Chunk::parse(value).and_then(|chunk| read(chunk, value.len())));
-            ControlFlow::Break(())
-        })?;
-
-        result.transpose()
-    }
-
-    /// Returns an error about the record at `offset`.
-    fn error(&self, kind: StorageErrorKind, offset: u64, reason: &str) -> StorageError {
-        let details = format!("{}/{}@{offset}: {reason}", self.topic, self.partition);
-        StorageError::new(kind, details)
-    }
-
-    /// Returns copies of the chunks for one read, starting with the first that ends after `offset`.
-    fn copy_from(&self, offset: u64) -> Result<Vec<Vec<u8>>, StorageError> {
-        let mut values = Vec::new();
-        let mut len = 0;
-
-        self.scan(offset, |value| {
-            values.push(value.to_vec());
-            len += value.len();
-
-            if len < MIN_READ_BYTES {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        })?;
-        Ok(values)
-    }
-}
-
-impl ReadStored for Chunks {
-    fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError> {
-        let codec = &self.config.codec;
-        let max_records = (MAX_SLOT_BYTES / (codec.payload_size() + SLOT_OVERHEAD)).max(1);
-
-        // The bytes are copied, so that the codec does not run inside the store's transaction.
-        let values = self.copy_from(offset)?;
-
-        let mut records = Vec::new();
-        for value in &values {
-            for record in Chunk::parse(value)?.records() {
-                let (found, timestamp, payload) = record?;
-
-                // The first chunk can start before `offset`.
-                let is_next = found == offset + records.len() as u64;
-                if is_next && records.len() < max_records {
-                    records.push((timestamp, payload));
-                }
-            }
-        }
-        if records.is_empty() {
-            return Err(self.error(StorageErrorKind::Corrupt, offset, "the record is missing"));
-        }
-
-        match codec.decode_records(offset, &records) {
-            Ok(copies) => Ok(Some(copies)),
-            Err(message) => Err(self.error(StorageErrorKind::Decode, offset, &message)),
-        }
-    }
-
-    #[cfg(feature = "metrics")]
-    fn timestamp(&self, offset: u64) -> Option<Timestamp> {
-        let timestamp = self.find(offset, |chunk, _| {
-            for (found, timestamp, _) in chunk.records().flatten() {
-                if found >= offset {
-                    return Ok(Some(timestamp));
-                }
-            }
-            Ok(None)
-        });
-
-        timestamp.ok().flatten().flatten()
-    }
-
-    /// This is a binary search over the offsets.
-    fn find_time(&self, time: Timestamp, end: u64) -> Result<Option<u64>, StorageError> {
-        let mut candidates = 0..end;
-        let mut first = None;
-
-        while !candidates.is_empty() {
-            let middle = candidates.start.midpoint(candidates.end);
-            let chunk = self.find(middle, |chunk, _| {
-                let found = chunk.find_time(time)?;
-                Ok((chunk.offsets, chunk.max_time, found))
-            })?;
-
-            let Some((offsets, max_time, found)) = chunk else {
-                candidates.end = middle;
-                continue;
-            };
-
-            if max_time < time {
-                candidates.start = offsets.end;
-            } else {
-                // The record that has the maximum is in an earlier chunk if none is found.
-                first = Some(found.unwrap_or(offsets.end));
-                candidates.end = offsets.start.min(middle);
-            }
-        }
-
-        Ok(first)
-    }
-}
+/// How long retention waits after a failed read.
+const READ_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The oldest stored chunk of a partition.
 #[derive(Clone, Copy)]
@@ -179,27 +38,55 @@ struct OldestChunk {
 /// The writer's state for one partition.
 pub(super) struct PartitionWriter {
     chunks: Chunks,
+    codec: ContainedArc<dyn AnyCodec>,
+    max_bytes: Option<u64>,
+    max_age: Option<Duration>,
     pub(super) log: Arc<Log>,
     reader: Reader,
     /// The state after the changes that have been prepared so far.
     row: PartitionRow,
     /// The state that the store has.
     stored: PartitionRow,
+    /// The id of this broker's epoch, until it is stored with its first record.
+    new_epoch: Option<u64>,
+    /// The end of the log in the current round.
+    round_end: u64,
+    /// The end of the log when the current checkpoint began.
+    checkpoint_end: u64,
     /// `None` if it has not been read, or if there is none.
     oldest: Option<OldestChunk>,
+    /// When retention tries again, if it has failed to read that chunk.
+    read_again_at: Option<Timestamp>,
     record_waiter: Option<Registration>,
     commit_waiter: Option<Registration>,
 }
 
 impl PartitionWriter {
-    pub(super) fn new(chunks: Chunks, log: Arc<Log>, row: PartitionRow) -> Self {
+    pub(super) fn new(
+        topic: &TopicRow,
+        codec: ContainedArc<dyn AnyCodec>,
+        chunks: Chunks,
+        log: Arc<Log>,
+        row: PartitionRow,
+    ) -> Self {
+        let new_epoch = log
+            .external()
+            .and_then(|external| external.epochs.of(row.end));
+
         Self {
             chunks,
+            codec,
+            max_bytes: topic.max_bytes,
+            max_age: topic.max_age,
             reader: Reader::new(log.ring().clone()),
             log,
             row,
             stored: row,
+            new_epoch,
+            round_end: row.end,
+            checkpoint_end: row.end,
             oldest: None,
+            read_again_at: None,
             record_waiter: None,
             commit_waiter: None,
         }
@@ -243,23 +130,30 @@ impl PartitionWriter {
             .arm_and_fence(&mut self.commit_waiter, waker);
     }
 
-    /// Returns when retention will next have a chunk to remove.
-    pub(super) fn next_removal(&mut self) -> Result<Timestamp, StorageError> {
-        let config = &self.chunks.config;
-        let is_too_large = config.max_bytes.is_some_and(|max| self.row.footprint > max);
-        let can_expire = config.max_age.is_some();
+    /// Returns when retention will next have a chunk to remove, or `Timestamp::MAX` if never. The
+    /// chunk is then in `oldest`, unless reading it has failed.
+    pub(super) fn next_removal(&mut self, now: Timestamp) -> Timestamp {
+        let is_too_large = self.max_bytes.is_some_and(|max| self.row.footprint > max);
+        let can_expire = self.max_age.is_some();
 
         // Retention removes only the chunks that an earlier transaction has stored.
         let has_stored_chunks = self.row.start != self.stored.end;
         if !has_stored_chunks || !(is_too_large || can_expire) {
-            return Ok(Timestamp::MAX);
+            return Timestamp::MAX;
+        }
+        if let Some(time) = self.read_again_at.filter(|&time| time > now) {
+            return time;
         }
 
-        let oldest = self.oldest()?;
-        if is_too_large {
-            return Ok(Timestamp::ZERO);
+        match self.oldest() {
+            Ok(_) if is_too_large => Timestamp::ZERO,
+            Ok(oldest) => oldest.expiry,
+            // A failed read delays the retention of this partition, and must not stop the writer.
+            Err(error) => {
+                trace::storage_failed(&error);
+                *self.read_again_at.insert(now.saturating_add(READ_BACKOFF))
+            }
         }
-        Ok(oldest.expiry)
     }
 
     fn oldest(&mut self) -> Result<OldestChunk, StorageError> {
@@ -267,69 +161,82 @@ impl PartitionWriter {
             return Ok(oldest);
         }
 
-        let Chunks { store, config, .. } = &self.chunks;
-        let key_len = self.chunks.key().number(0_u64).0.len();
+        let missing = || corrupt("the oldest records of a partition are missing");
 
-        self.oldest = self.chunks.find(self.row.start, |chunk, len| {
-            let expiry = match config.max_age {
-                Some(max_age) => expiry(chunk.max_time, max_age),
-                None => Timestamp::MAX,
+        self.oldest = self.chunks.first_after(self.row.start, |row| {
+            // A damaged chunk must not stop the writer. None of its records is newer than the
+            // partition's newest.
+            let max_time = match row.value.and_then(Chunk::parse) {
+                Ok(chunk) => chunk.max_time,
+                Err(_) => Timestamp::from_nanos(self.stored.max_time),
             };
 
             Ok(OldestChunk {
-                end: chunk.offsets.end,
-                footprint: store.footprint(key_len, len),
-                expiry,
+                end: Key::last_number_in(row.key).ok_or_else(missing)?,
+                footprint: self.chunks.store.footprint(row.key.len(), row.len),
+                expiry: self
+                    .max_age
+                    .map_or(Timestamp::MAX, |max_age| expiry(max_time, max_age)),
             })
         })?;
 
-        self.oldest
-            .ok_or_else(|| corrupt("the oldest records of a partition are missing"))
+        self.oldest.ok_or_else(missing)
     }
 
-    /// Encodes the records below `end` as new chunks, or as many as fit in one transaction. After
-    /// an error, the chunks have the records before the one that failed.
-    pub(super) fn append(
-        &mut self,
-        end: u64,
-        changes: &mut Vec<Change>,
-    ) -> Result<(), StorageError> {
-        if end == self.row.end {
-            return Ok(());
+    /// Reads the end of the log for a round, and perhaps for the checkpoint that begins with it.
+    pub(super) fn read_end(&mut self, begins_checkpoint: bool) {
+        self.round_end = self.log.ring().end();
+
+        if begins_checkpoint {
+            self.checkpoint_end = self.round_end;
+        }
+    }
+
+    pub(super) fn has_checkpoint_records(&self) -> bool {
+        self.row.end >= self.checkpoint_end
+    }
+
+    /// Encodes the records of this round as new chunks, and stops once they have `share` bytes.
+    /// Returns their bytes.
+    pub(super) fn append(&mut self, share: usize, changes: &mut Vec<Change>) -> usize {
+        if self.row.end >= self.round_end {
+            return 0;
         }
 
+        if let Some(epoch) = self.new_epoch.take() {
+            let epochs = Key::epochs(self.chunks.log_id, self.chunks.partition);
+            changes.push(epochs.number(self.row.end).put(&epoch.to_le_bytes()));
+        }
+
+        // Retention frees space only after a transaction, so a transaction must be much smaller
+        // than the limit.
+        let max_len = match self.max_bytes {
+            Some(max_bytes) => (max_bytes / 16).min(share as u64) as usize,
+            None => share,
+        };
+
         let prefix = self.chunks.key();
-        let key_len = prefix.number(end).0.len();
+        let key_len = prefix.number(0_u64).0.len();
         let mut builder = ChunkBuilder::new(&self.row, self.chunks.store.chunk_len(key_len));
 
-        let result = self.encode(self.row.end..end, &mut builder);
+        self.encode(max_len, &mut builder);
         self.reader.release();
 
+        let len = builder.len();
         for (end, value) in builder.finish(&mut self.row) {
             self.row.footprint += self.chunks.store.footprint(key_len, value.len());
             changes.push(Change::Put(prefix.number(end).0, value));
         }
-        result
+        len
     }
 
-    fn encode(
-        &mut self,
-        mut offsets: Range<u64>,
-        builder: &mut ChunkBuilder,
-    ) -> Result<(), StorageError> {
-        let Self { chunks, reader, .. } = self;
-        let codec = &chunks.config.codec;
-
-        // Retention frees space only after a transaction, so a transaction must be much smaller
-        // than the limit.
-        let max_len = match chunks.config.max_bytes {
-            Some(max_bytes) => (max_bytes / 16).min(MAX_APPEND_BYTES),
-            None => MAX_APPEND_BYTES,
-        };
-
+    fn encode(&mut self, max_len: usize, builder: &mut ChunkBuilder) {
+        let mut offsets = self.row.end..self.round_end;
         let mut payload = Vec::new();
+
         while !offsets.is_empty() {
-            let count = reader
+            let count = self
+                .reader
                 .fetch(offsets.start, offsets.end - offsets.start)
                 .expect("the high watermark retains the record");
             if count == 0 {
@@ -338,35 +245,51 @@ impl PartitionWriter {
             }
 
             for offset in offsets.by_ref().take(count as usize) {
-                if let Err(message) = codec.encode_record(reader, offset, &mut payload) {
-                    return Err(chunks.error(StorageErrorKind::Encode, offset, &message));
+                let timestamp = self.reader.timestamp(offset);
+                let timestamp = timestamp.expect("a durable topic has timestamps");
+
+                match self.codec.encode_record(&self.reader, offset, &mut payload) {
+                    Ok(()) => builder.push(timestamp, Some(&payload)),
+                    // The publish has encoded the value, so the codec or the value has changed.
+                    Err(reason) => {
+                        self.report_unencodable(offset, &reason);
+                        builder.push(timestamp, None);
+                    }
                 }
 
-                let timestamp = reader
-                    .timestamp(offset)
-                    .expect("a durable topic has timestamps");
-                builder.push(timestamp, &payload);
-
-                if builder.len() as u64 >= max_len {
-                    return Ok(());
+                if builder.len() >= max_len {
+                    return;
                 }
             }
         }
-
-        Ok(())
     }
 
-    /// Removes the stored chunks that are too old or that exceed the size limit. Returns `true` if
-    /// there were any.
-    pub(super) fn apply_retention(
-        &mut self,
-        now: Timestamp,
-        changes: &mut Vec<Change>,
-    ) -> Result<bool, StorageError> {
-        let is_due = |time| time != Timestamp::MAX && time <= now;
-        while is_due(self.next_removal()?) {
-            let oldest = self.oldest()?;
-            self.oldest = None;
+    /// Makes sure that a record which is stored without its payload does not go unnoticed.
+    fn report_unencodable(&self, offset: u64, reason: &str) {
+        let Chunks {
+            topic, partition, ..
+        } = &self.chunks;
+        let details = format!("{topic}/{partition}@{offset} is stored without its value: {reason}");
+
+        trace::storage_failed(&StorageError::new(StorageErrorKind::Encode, details));
+    }
+
+    pub(super) fn is_removal_due(&mut self, now: Timestamp) -> bool {
+        let time = self.next_removal(now);
+
+        time != Timestamp::MAX && time <= now
+    }
+
+    /// Removes some of the stored chunks that are too old or that exceed the size limit. Returns
+    /// `true` if there were any.
+    pub(super) fn apply_retention(&mut self, now: Timestamp, changes: &mut Vec<Change>) -> bool {
+        let mut removed_bytes = 0;
+        while removed_bytes < MAX_REMOVED_BYTES && self.is_removal_due(now) {
+            let oldest = self
+                .oldest
+                .take()
+                .expect("a chunk that is due has been read");
+            removed_bytes += oldest.footprint;
 
             self.row.start = oldest.end;
             self.row.footprint = self.row.footprint.saturating_sub(oldest.footprint);
@@ -377,7 +300,7 @@ impl PartitionWriter {
 
         let start = self.row.start;
         if start <= self.stored.start {
-            return Ok(false);
+            return false;
         }
 
         // The log's start advances before the commit that removes the chunks.
@@ -389,13 +312,13 @@ impl PartitionWriter {
         // The key of a chunk has its end, so this includes the chunk that ends at `start`.
         let keys = self.chunks.key().numbered(0..start + 1);
         changes.push(Change::Remove(keys));
-        Ok(true)
+        true
     }
 
     /// Adds the partition's own row if that has changed.
     pub(super) fn save_row(&self, changes: &mut Vec<Change>) {
         if self.row != self.stored {
-            changes.push(Key::partition(&self.chunks.topic, self.chunks.partition).put(&self.row));
+            changes.push(Key::partition(self.chunks.log_id, self.chunks.partition).put(&self.row));
         }
     }
 

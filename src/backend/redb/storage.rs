@@ -1,35 +1,32 @@
 //! The state that a broker shares with the writer: the names of the stored topics, and requests.
 
-use std::collections::BTreeMap;
-use std::ops::{ControlFlow, Range};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::config::{StorageConfig, StoredTopicConfig};
-use super::format::{Key, PartitionRow, TopicRow, parse};
-use super::group::{read_rows, restore};
-use super::partition::{Chunks, PartitionWriter};
+use super::catalog::{Catalog, TopicInfo, describe_topic};
+use super::config::StorageConfig;
+use super::declaration;
+use super::format::TopicRow;
 use super::store::Store;
 use super::topic::TopicWriter;
-use crate::backend::TopicHost;
-use crate::group::{GroupState, RestoredGroup, TopicLogs};
-use crate::log::ExternalLog;
+use crate::backend::Declaration;
+use crate::group::GroupState;
 use crate::sync::Mutex;
-use crate::time::{Clock, Timestamp};
+use crate::time::Clock;
 use crate::trace;
-use crate::types::LogStart;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{CancellationToken, Registration, Sleep, WaitList};
 
 pub(super) enum Request {
-    AddTopic(TopicWriter),
-    /// Stops writing a topic and frees its name.
+    AddTopic(Box<TopicWriter>),
+    /// Stops writing a topic and frees its name. Unless it is erased, it keeps the settings in `row`.
     RemoveTopic {
-        name: String,
+        row: TopicRow,
         erase: bool,
     },
     EraseGroup(Arc<GroupState>),
@@ -44,10 +41,10 @@ pub(crate) struct Ticket(u64);
 pub(crate) struct Storage {
     pub(super) store: Arc<dyn Store>,
     pub(super) save_interval: Duration,
-    clock: Arc<dyn Clock>,
+    pub(super) clock: Arc<dyn Clock>,
     state: Mutex<State>,
-    /// The writer, while it waits for a request.
-    writer: Arc<WaitList>,
+    /// The writer, while it waits for a request or for a topic to become active.
+    pub(super) writer: Arc<WaitList>,
     /// The callers that wait for their requests.
     waiters: Arc<WaitList>,
     /// Cancelled when the writer has finished and the directory is free.
@@ -57,11 +54,26 @@ pub(crate) struct Storage {
 #[derive(Default)]
 struct State {
     topics: BTreeMap<String, CatalogEntry>,
+    /// The log ids of the deleted topics, which are not used again.
+    deleted: BTreeSet<u64>,
+    /// The stored groups that had a backlog and were not declared when the writer finished.
+    undeclared: Vec<(String, u64)>,
     requests: Vec<Request>,
     requested: Ticket,
     completed: Ticket,
     /// Why the writer has finished. The kind is `Closed` if nothing has failed.
     end: Option<StorageError>,
+}
+
+impl State {
+    fn new_log_id(&self, name: &str, random: u64) -> u64 {
+        // A seeded broker repeats its random numbers after a restart.
+        let mut log_id = xxh3_64_with_seed(name.as_bytes(), random);
+        while self.deleted.contains(&log_id) {
+            log_id = xxh3_64_with_seed(name.as_bytes(), log_id);
+        }
+        log_id
+    }
 }
 
 struct CatalogEntry {
@@ -83,10 +95,18 @@ impl Storage {
     /// Opens the store, and reads the names of its topics.
     pub(super) fn open(config: StorageConfig, clock: Arc<dyn Clock>) -> Result<Arc<Self>, Error> {
         let store = config.open_store()?;
-        let state = State {
-            topics: read_catalog(&*store)?,
-            ..State::default()
-        };
+        if store.stats().rolled_back {
+            trace::rolled_back();
+        }
+
+        let catalog = Catalog::read(&*store)?;
+        let mut state = State::default();
+        state.deleted.extend(catalog.deleted);
+        for row in catalog.topics {
+            state
+                .topics
+                .insert(row.name.clone(), CatalogEntry::closed(row));
+        }
 
         Ok(Arc::new(Self {
             store,
@@ -99,8 +119,40 @@ impl Storage {
         }))
     }
 
-    pub(super) fn now(&self) -> Timestamp {
-        self.clock.now()
+    pub(super) fn deleted_topics(&self) -> Vec<u64> {
+        self.state.lock().deleted.iter().copied().collect()
+    }
+
+    /// Describes the topics as the store has them.
+    pub(crate) fn describe_topics(&self) -> Result<Vec<TopicInfo>, StorageError> {
+        let catalog = Catalog::read(&*self.store)?;
+        let rows = catalog.topics.iter();
+
+        rows.map(|row| describe_topic(&*self.store, row)).collect()
+    }
+
+    /// Finds the stored groups that have a backlog, and that none of the `declared` topics has.
+    pub(super) fn note_undeclared_groups(&self, declared: &[TopicWriter]) {
+        let declared: BTreeMap<_, _> = declared.iter().map(|t| (&t.row.name, t)).collect();
+        let mut undeclared = Vec::new();
+
+        // Everything is stored by now, so a failed read must not fail the close.
+        for topic in self.describe_topics().unwrap_or_default() {
+            let writer = declared.get(&topic.name);
+
+            for group in topic.groups {
+                let is_declared = writer.is_some_and(|w| w.groups.contains_key(&*group.name));
+                if group.backlog > 0 && !is_declared {
+                    undeclared.push((format!("{}/{}", topic.name, group.name), group.backlog));
+                }
+            }
+        }
+
+        self.state.lock().undeclared = undeclared;
+    }
+
+    pub(super) fn undeclared(&self) -> Vec<(String, u64)> {
+        self.state.lock().undeclared.clone()
     }
 
     /// Returns `true` if the directory has a topic with this name.
@@ -108,56 +160,38 @@ impl Storage {
         self.state.lock().topics.contains_key(name)
     }
 
-    /// Reserves a topic's name and reads the state of its partitions. A new topic gets a log id
-    /// that is derived from `random`.
-    pub(crate) fn reserve_topic(
-        self: &Arc<Self>,
-        name: &str,
-        partitions: u32,
-        config: StoredTopicConfig,
-        random: u64,
-    ) -> Result<StoredTopic, Error> {
-        // A seeded broker repeats its random numbers after a restart.
-        let log_id = xxh3_64_with_seed(name.as_bytes(), random);
-
+    /// Reserves the name of a `declared` topic, whose log id is only a random number so far. Returns
+    /// the settings that the topic has from now on, and those that it had, if any.
+    pub(super) fn reserve_topic(
+        &self,
+        mut declared: TopicRow,
+        declaration: &Declaration,
+    ) -> Result<(TopicRow, Option<TopicRow>), Error> {
         let mut state = self.state.lock();
         if let Some(end) = &state.end {
             return Err(end.clone().into());
         }
 
-        let is_new = !state.topics.contains_key(name);
-        let new_row = TopicRow {
-            name: name.into(),
-            log_id,
-            partitions,
+        let (row, previous) = match state.topics.get(&declared.name) {
+            Some(entry) if entry.is_open => return Err(Error::TopicExists(declared.name)),
+            Some(entry) => {
+                let replaces = declaration.replaces_settings;
+                let row = declaration::combine(&entry.row, declared, replaces)?;
+                (row, Some(entry.row.clone()))
+            }
+            None if declaration.must_exist => return Err(Error::TopicNotFound(declared.name)),
+            None => {
+                declared.log_id = state.new_log_id(&declared.name, declared.log_id);
+                (declared, None)
+            }
         };
-        let entry = state
-            .topics
-            .entry(name.into())
-            .or_insert(CatalogEntry::closed(new_row));
 
-        if entry.is_open {
-            return Err(Error::TopicExists(name.into()));
-        }
-
-        let stored = entry.row.partitions;
-        if stored != partitions {
-            let details = format!(
-                "topic `{name}` is stored with {stored} partitions and declared with {partitions}"
-            );
-            return Err(StorageError::new(StorageErrorKind::PartitionCount, details).into());
-        }
-
-        entry.is_open = true;
-        let row = entry.row.clone();
-        drop(state);
-
-        Ok(StoredTopic {
-            storage: self.clone(),
-            row,
-            config,
-            is_new,
-        })
+        let entry = CatalogEntry {
+            row: row.clone(),
+            is_open: true,
+        };
+        state.topics.insert(row.name.clone(), entry);
+        Ok((row, previous))
     }
 
     /// Requests that a stored topic is erased. Returns `None` if there is none, or if the topic has
@@ -171,12 +205,10 @@ impl Storage {
 
         // The name stays reserved until the writer has erased the topic.
         entry.is_open = true;
+        let row = entry.row.clone();
         drop(state);
 
-        Some(self.request(Request::RemoveTopic {
-            name: name.into(),
-            erase: true,
-        }))
+        Some(self.request(Request::RemoveTopic { row, erase: true }))
     }
 
     /// Requests that the state of a deleted group is erased.
@@ -194,7 +226,7 @@ impl Storage {
         self.request(Request::Stop);
     }
 
-    fn request(&self, request: Request) -> Ticket {
+    pub(super) fn request(&self, request: Request) -> Ticket {
         let mut state = self.state.lock();
         state.requested.0 += 1;
         let ticket = state.requested;
@@ -262,31 +294,33 @@ impl Storage {
         (std::mem::take(&mut state.requests), state.requested)
     }
 
-    /// Returns the topics that requests add, and leaves the other requests for the next round.
+    /// Returns the topics that requests add, and leaves the other requests for the next checkpoint.
     pub(super) fn take_new_topics(&self) -> Vec<TopicWriter> {
         let mut state = self.state.lock();
 
         let mut topics = Vec::new();
         for request in std::mem::take(&mut state.requests) {
             match request {
-                Request::AddTopic(topic) => topics.push(topic),
+                Request::AddTopic(topic) => topics.push(*topic),
                 other => state.requests.push(other),
             }
         }
         topics
     }
 
-    /// Completes the requests up to `ticket`. `removed` has the names of the topics that they have
+    /// Completes the requests up to `ticket`. `removed` has the rows of the topics that they have
     /// removed, and whether each was erased.
-    pub(super) fn complete(&self, ticket: Ticket, removed: Vec<(String, bool)>) {
+    pub(super) fn complete(&self, ticket: Ticket, removed: Vec<(TopicRow, bool)>) {
         let mut state = self.state.lock();
         debug_assert!(ticket >= state.completed, "requests are completed in order");
         state.completed = ticket;
 
-        for (name, is_erased) in removed {
+        for (row, is_erased) in removed {
             if is_erased {
-                state.topics.remove(&name);
-            } else if let Some(entry) = state.topics.get_mut(&name) {
+                let entry = state.topics.remove(&row.name);
+                state.deleted.extend(entry.map(|entry| entry.row.log_id));
+            } else if let Some(entry) = state.topics.get_mut(&row.name) {
+                entry.row = row;
                 entry.is_open = false;
             }
         }
@@ -336,108 +370,5 @@ impl Storage {
 fn fail_request(request: Request, error: &StorageError) {
     if let Request::AddTopic(topic) = request {
         topic.fail(error);
-    }
-}
-
-fn read_catalog(store: &dyn Store) -> Result<BTreeMap<String, CatalogEntry>, StorageError> {
-    let mut topics = BTreeMap::new();
-    let Range { mut start, end } = Key::topics().prefixed();
-
-    loop {
-        // A topic's own row is its first one.
-        let mut next = None;
-        store.scan(&start[..]..&end[..], &mut |_, value| {
-            next = Some(parse::<TopicRow>(value));
-            ControlFlow::Break(())
-        })?;
-        let Some(row) = next.transpose()? else {
-            return Ok(topics);
-        };
-
-        // Skip the rows of the topic's groups and partitions.
-        start = Key::topic(&row.name).prefixed().end;
-        topics.insert(row.name.clone(), CatalogEntry::closed(row));
-    }
-}
-
-/// A durable topic whose name is reserved.
-pub(crate) struct StoredTopic {
-    pub(crate) storage: Arc<Storage>,
-    pub(super) row: TopicRow,
-    pub(super) config: StoredTopicConfig,
-    is_new: bool,
-}
-
-impl StoredTopic {
-    fn partition(&self, partition: u32) -> Result<(Chunks, PartitionRow), StorageError> {
-        let chunks = Chunks {
-            store: self.storage.store.clone(),
-            config: self.config.clone(),
-            topic: Arc::from(&*self.row.name),
-            partition,
-        };
-
-        // A partition has no row until its first record is stored.
-        let rows = read_rows(&*chunks.store, &Key::partition(&chunks.topic, partition))?;
-        let row = match rows.first() {
-            Some(value) => parse(value)?,
-            None => PartitionRow::default(),
-        };
-
-        Ok((chunks, row))
-    }
-
-    /// Returns the external log of a partition whose ring has this capacity.
-    pub(crate) fn open_log(
-        &self,
-        partition: u32,
-        capacity: usize,
-    ) -> Result<Box<ExternalLog>, StorageError> {
-        let (chunks, row) = self.partition(partition)?;
-        let start = LogStart {
-            offset: row.start,
-            expired_end: row.expired_end,
-        };
-
-        Ok(ExternalLog::new(Box::new(chunks), start, row.end, capacity))
-    }
-
-    /// Makes the writer store the records and the groups of `topic`.
-    pub(crate) fn add_to_writer(
-        &self,
-        topic: &TopicLogs,
-        host: Arc<dyn TopicHost>,
-    ) -> Result<(), StorageError> {
-        let mut partitions = Vec::new();
-        for (partition, log) in (0..).zip(topic.logs.iter()) {
-            let (chunks, row) = self.partition(partition)?;
-            partitions.push(PartitionWriter::new(chunks, log.clone(), row));
-        }
-
-        self.storage.request(Request::AddTopic(TopicWriter {
-            row: self.row.clone(),
-            codec: self.config.codec.clone(),
-            host,
-            partitions,
-            groups: BTreeMap::new(),
-        }));
-        Ok(())
-    }
-
-    /// Frees the name of a topic that could not be created. What was stored before stays.
-    pub(crate) fn request_removal(&self) -> Ticket {
-        self.storage.request(Request::RemoveTopic {
-            name: self.row.name.clone(),
-            erase: self.is_new,
-        })
-    }
-
-    /// Reads the offsets and the dead letters of a group.
-    pub(crate) fn restore_group(
-        &self,
-        topic: &TopicLogs,
-        name: &Arc<str>,
-    ) -> Result<RestoredGroup, StorageError> {
-        restore(&*self.storage.store, &*self.config.codec, topic, name)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::ops::{ControlFlow, Range};
 
+use crate::types::stats::StorageStats;
 use crate::types::storage::StorageError;
 
 /// One change in a transaction.
@@ -12,19 +13,28 @@ pub(crate) enum Change {
     Remove(Range<Vec<u8>>),
 }
 
-/// Receives the key and the value of each row of a scan.
-pub(crate) type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+/// A row that a scan has found.
+pub(crate) struct Row<'a> {
+    pub(crate) key: &'a [u8],
+    /// An error if the value is damaged.
+    pub(crate) value: Result<&'a [u8], StorageError>,
+    /// The length of the value, even if it is damaged.
+    pub(crate) len: usize,
+}
 
-/// An ordered map of byte strings with atomic, durable transactions.
+/// Receives each row of a scan.
+pub(crate) type Visitor<'a> = dyn FnMut(Row<'_>) -> Result<ControlFlow<()>, StorageError> + 'a;
+
+/// An ordered map of byte strings with atomic, durable transactions. Keys are not empty.
 ///
 /// No method panics, and a scan never returns a row that differs from what was stored.
 pub(crate) trait Store: Send + Sync {
-    /// Visits the committed rows among `keys` in order, until `visit` breaks. This does not wait
-    /// for a commit that is in progress.
-    fn scan(&self, keys: Range<&[u8]>, visit: &mut Visitor<'_>) -> Result<(), StorageError>;
+    /// Visits the rows of one transaction among `keys` in order, until `visit` breaks or fails.
+    /// This does not wait for a commit that is in progress.
+    fn scan(&self, keys: Range<Vec<u8>>, visit: &mut Visitor<'_>) -> Result<(), StorageError>;
 
     /// Applies the changes in order and atomically, and returns when they are on disk.
-    fn commit(&self, changes: Vec<Change>) -> Result<(), StorageError>;
+    fn commit(&self, changes: &[Change]) -> Result<(), StorageError>;
 
     /// Returns the largest value that a row with a key of this length stores efficiently.
     fn chunk_len(&self, key_len: usize) -> usize;
@@ -32,7 +42,42 @@ pub(crate) trait Store: Send + Sync {
     /// Returns the disk space that retention charges for a row of this size.
     fn footprint(&self, key_len: usize, value_len: usize) -> u64;
 
+    /// Returns the counters of the store's file.
+    fn stats(&self) -> StorageStats;
+
     /// Waits for the calls in progress, and releases the file. Later scans and commits fail with
     /// `cause`, or with `Closed` if there is none.
     fn close(&self, cause: Option<&StorageError>) -> Result<(), StorageError>;
+}
+
+impl dyn Store + '_ {
+    /// Passes the first row among `keys` to `read`, if there is one.
+    pub(super) fn first<R>(
+        &self,
+        keys: Range<Vec<u8>>,
+        mut read: impl FnMut(Row<'_>) -> Result<R, StorageError>,
+    ) -> Result<Option<R>, StorageError> {
+        let mut result = None;
+        self.scan(keys, &mut |row| {
+            result = Some(read(row)?);
+            Ok(ControlFlow::Break(()))
+        })?;
+
+        Ok(result)
+    }
+
+    /// Passes each row among `keys` to `read`, and collects the results.
+    pub(super) fn collect<R>(
+        &self,
+        keys: Range<Vec<u8>>,
+        mut read: impl FnMut(Row<'_>) -> Result<R, StorageError>,
+    ) -> Result<Vec<R>, StorageError> {
+        let mut results = Vec::new();
+        self.scan(keys, &mut |row| {
+            results.push(read(row)?);
+            Ok(ControlFlow::Continue(()))
+        })?;
+
+        Ok(results)
+    }
 }

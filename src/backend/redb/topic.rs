@@ -2,44 +2,121 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
+use std::task::Waker;
 
+use super::activity::Activity;
 use super::format::TopicRow;
 use super::group::{GroupWriter, Snapshot};
 use super::partition::PartitionWriter;
 use super::store::{Change, Store};
 use crate::backend::{AnyCodec, TopicHost};
 use crate::group::GroupState;
+use crate::ring::GatingSequence;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
-pub(super) struct GroupSnapshot {
-    group: Arc<GroupState>,
-    snapshot: Snapshot,
-    /// Whether it was taken in step 4.
-    is_late: bool,
-}
+/// The bytes of records that a topic may add to one transaction, before compression. A record of
+/// another topic waits for at most two such transactions.
+const BYTES_PER_ROUND: usize = 512 * 1024;
 
 /// The writer's state for one topic.
 pub(super) struct TopicWriter {
     pub(super) row: TopicRow,
-    pub(super) codec: ContainedArc<dyn AnyCodec>,
-    pub(super) host: Arc<dyn TopicHost>,
+    codec: ContainedArc<dyn AnyCodec>,
+    host: Arc<dyn TopicHost>,
     pub(super) partitions: Vec<PartitionWriter>,
     pub(super) groups: BTreeMap<Arc<str>, GroupWriter>,
+
+    activity: Arc<Activity>,
+    /// Whether the topic takes part in rounds. An idle one waits for its activity to be woken.
+    pub(super) is_active: bool,
+    /// Whether some group is known to differ from what is stored.
+    pub(super) has_unsaved_groups: bool,
+    /// When retention has a chunk to remove, as of the time at which the topic became idle.
+    pub(super) next_removal: Timestamp,
+
+    /// The state of the groups in the current checkpoint.
+    snapshots: Vec<(Arc<GroupState>, Snapshot)>,
+    /// The partition that is first in the next round.
+    next_partition: usize,
 }
 
+/// Becoming idle and active.
 impl TopicWriter {
-    /// Returns `true` if some group differs from what is stored.
-    pub(super) fn has_changed_group(&self) -> bool {
-        for group in self.host.groups() {
-            if !group.settings.is_stored() {
-                continue;
-            }
+    pub(super) fn new(
+        row: TopicRow,
+        codec: ContainedArc<dyn AnyCodec>,
+        host: Arc<dyn TopicHost>,
+        partitions: Vec<PartitionWriter>,
+        activity: Arc<Activity>,
+    ) -> Self {
+        Self {
+            row,
+            codec,
+            host,
+            partitions,
+            groups: BTreeMap::new(),
+            activity,
+            is_active: true,
+            has_unsaved_groups: false,
+            next_removal: Timestamp::MAX,
+            snapshots: Vec::new(),
+            next_partition: 0,
+        }
+    }
 
+    pub(super) fn activate_if_woken(&mut self) {
+        self.is_active |= self.activity.take();
+    }
+
+    /// Makes the topic active if retention has a chunk to remove.
+    pub(super) fn activate_for_retention(&mut self, now: Timestamp) {
+        self.is_active |= self.next_removal != Timestamp::MAX && self.next_removal <= now;
+    }
+
+    pub(super) fn has_new_records(&self) -> bool {
+        self.partitions.iter().any(|p| p.new_records() > 0)
+    }
+
+    /// Makes the topic idle, unless it has new records or a publish has begun. `now` returns the time
+    /// for retention.
+    pub(super) fn try_become_idle(&mut self, now: impl FnOnce() -> Timestamp) {
+        if self.has_new_records() || !self.snapshots.is_empty() {
+            return;
+        }
+
+        let waker = Waker::from(self.activity.clone());
+        for partition in &mut self.partitions {
+            if partition.wait_for_record(&waker) {
+                return;
+            }
+        }
+
+        // After the first change, further commits need not wake the writer.
+        if !self.has_unsaved_groups {
+            for partition in &mut self.partitions {
+                partition.wait_for_commit(&waker);
+            }
+            self.has_unsaved_groups = self.has_changed_group(GatingSequence::synchronize);
+        }
+
+        let now = now();
+        self.next_removal = Timestamp::MAX;
+        for partition in &mut self.partitions {
+            self.next_removal = self.next_removal.min(partition.next_removal(now));
+        }
+
+        self.is_active = false;
+    }
+
+    /// Returns `true` if some group differs from what is stored. `read` returns a committed offset.
+    pub(super) fn has_changed_group(&self, read: fn(&GatingSequence) -> u64) -> bool {
+        for group in self.stored_groups() {
             let has_changed = match self.writer_of(&group) {
-                Some(writer) => writer.has_changed(&group),
+                Some(writer) => writer.has_changed(&group, read),
                 None => true,
             };
             if has_changed {
@@ -49,122 +126,149 @@ impl TopicWriter {
         false
     }
 
+    fn stored_groups(&self) -> Vec<Arc<GroupState>> {
+        let mut groups = self.host.groups();
+        groups.retain(|group| group.settings.is_stored());
+        groups
+    }
+
     /// Returns the state for this group, but not that for an earlier one with its name.
     fn writer_of(&self, group: &Arc<GroupState>) -> Option<&GroupWriter> {
         self.groups
             .get(&group.name)
             .filter(|writer| writer.is_for(group))
     }
+}
 
-    /// Reads the state of all groups, or only of those that the writer has not seen before.
-    pub(super) fn snapshots(
-        &mut self,
-        store: &dyn Store,
-        only_new: bool,
-    ) -> Result<Vec<GroupSnapshot>, StorageError> {
+/// The steps of a round.
+impl TopicWriter {
+    /// Reads the state of all groups for a new checkpoint (step 2).
+    pub(super) fn read_groups(&mut self, store: &dyn Store) {
+        debug_assert!(self.snapshots.is_empty());
+
+        let mut groups = self.stored_groups();
+        self.add_groups(store, &groups);
+
+        // Read a stage before its upstream groups (invariant 4).
+        groups.sort_by_key(|group| Reverse(group.cursor(0).depth()));
+
+        for group in groups {
+            let snapshot = self.groups[&group.name].snapshot(&group);
+            self.snapshots.push((group, snapshot));
+        }
+        self.has_unsaved_groups = false;
+    }
+
+    /// Gives each of `groups` a writer, unless it has one.
+    fn add_groups(&mut self, store: &dyn Store, groups: &[Arc<GroupState>]) {
         // A wildcard subscription deletes its groups without erasing them.
         self.groups.retain(|_, writer| !writer.is_obsolete());
 
-        let all = self.host.groups();
-        let mut selected = Vec::new();
-        for group in all.iter().filter(|group| group.settings.is_stored()) {
-            let is_new = self.writer_of(group).is_none();
-            if is_new {
-                self.groups
-                    .insert(group.name.clone(), GroupWriter::new(store, group)?);
-            }
-            if is_new || !only_new {
-                selected.push(group);
+        for group in groups {
+            if self.writer_of(group).is_none() {
+                let writer = GroupWriter::new(store, group);
+                self.groups.insert(group.name.clone(), writer);
             }
         }
 
-        for upstream in all.iter().flat_map(|group| &group.settings.upstream) {
-            if let Some(writer) = self.groups.get_mut(&upstream.name) {
-                writer.has_stages = true;
+        for group in self.host.groups() {
+            for upstream in &group.settings.upstream {
+                if let Some(writer) = self.groups.get_mut(&upstream.name) {
+                    writer.row.has_stages = true;
+                }
             }
         }
-
-        // Read a stage before its upstream groups (invariant 4).
-        selected.sort_by_key(|group| Reverse(group.cursor(0).depth()));
-
-        let mut snapshots = Vec::new();
-        for group in selected {
-            snapshots.push(GroupSnapshot {
-                snapshot: self.groups[&group.name].snapshot(group),
-                group: group.clone(),
-                is_late: only_new,
-            });
-        }
-        Ok(snapshots)
     }
 
-    /// Adds the changes for the next records below `ends`, and for retention.
-    ///
-    /// A failure to encode is kept in `encoded`, so that the records before it are still stored.
-    pub(super) fn append(
-        &mut self,
-        ends: &[u64],
-        now: Timestamp,
-        encoded: &mut Result<(), StorageError>,
-        changes: &mut Vec<Change>,
-    ) -> Result<(), StorageError> {
-        for ((index, partition), &end) in (0..).zip(&mut self.partitions).zip(ends) {
-            let appended = partition.append(end, changes);
-            if encoded.is_ok() {
-                *encoded = appended;
-            }
+    /// Reads the ends of the partitions (step 3). If `begins_checkpoint` is set, that checkpoint
+    /// is complete only when they are stored.
+    pub(super) fn read_ends(&mut self, begins_checkpoint: bool) {
+        for partition in &mut self.partitions {
+            partition.read_end(begins_checkpoint);
+        }
+    }
 
-            if partition.apply_retention(now, changes)? {
+    /// Adds the changes for the topic's share of the records that step 3 has found (step 4).
+    pub(super) fn append(&mut self, changes: &mut Vec<Change>) {
+        let count = self.partitions.len();
+        let first = self.next_partition;
+        let mut share = BYTES_PER_ROUND;
+
+        for index in (first..count).chain(0..first) {
+            let bytes = self.partitions[index].append(share, changes);
+            share = share.saturating_sub(bytes);
+
+            // The partitions take turns, so that a busy one cannot starve the others.
+            if share == 0 {
+                self.next_partition = (index + 1) % count;
+                break;
+            }
+        }
+    }
+
+    /// Adds the changes for retention, and the partitions' rows (step 4). Returns `true` if chunks
+    /// are left that are due to be removed.
+    pub(super) fn apply_retention(&mut self, now: Timestamp, changes: &mut Vec<Change>) -> bool {
+        let mut has_more = false;
+
+        for (index, partition) in (0..).zip(&mut self.partitions) {
+            if partition.apply_retention(now, changes) {
                 for group in self.host.groups() {
                     group.trim(index);
                 }
             }
+
+            has_more |= partition.is_removal_due(now);
             partition.save_row(changes);
         }
-        Ok(())
+        has_more
     }
 
-    /// Returns the end of each partition, including the records that are not stored.
-    pub(super) fn log_ends(&self) -> Vec<u64> {
+    /// Returns `true` if the records that the current checkpoint needs are stored or prepared.
+    pub(super) fn has_checkpoint_records(&self) -> bool {
         self.partitions
             .iter()
-            .map(|partition| partition.log.ring().end())
-            .collect()
+            .all(PartitionWriter::has_checkpoint_records)
+    }
+
+    /// Adds the changes to the groups, because the checkpoint is complete (step 5).
+    pub(super) fn save_checkpoint(&mut self, changes: &mut Vec<Change>) {
+        let ends = self.prepared_ends();
+
+        for (group, snapshot) in mem::take(&mut self.snapshots) {
+            let writer = self.groups.get_mut(&group.name);
+
+            if let Some(writer) = writer.filter(|writer| writer.is_for(&group)) {
+                writer.save(&snapshot, &ends, &*self.codec, changes);
+            }
+        }
+    }
+
+    /// Adds the starts of the groups that have never been saved (step 5).
+    pub(super) fn save_new_groups(&mut self, store: &dyn Store, changes: &mut Vec<Change>) {
+        let groups = self.stored_groups();
+        self.add_groups(store, &groups);
+        let ends = self.prepared_ends();
+
+        for group in groups {
+            let writer = self.groups.get_mut(&group.name);
+
+            // The rows of a restored group stay until a checkpoint replaces them (invariant 1).
+            if let Some(writer) = writer.filter(|writer| writer.is_new() && !group.is_restored) {
+                let snapshot = writer.snapshot(&group).at_start();
+                writer.save(&snapshot, &ends, &*self.codec, changes);
+            }
+        }
     }
 
     /// Returns the end of the stored or prepared records of each partition.
-    pub(super) fn prepared_ends(&self) -> Vec<u64> {
+    fn prepared_ends(&self) -> Vec<u64> {
         self.partitions.iter().map(PartitionWriter::end).collect()
     }
+}
 
-    /// Adds the changes to groups. Only the last transaction of a round saves acknowledgements
-    /// (invariant 1). Earlier ones save the starts of new groups (invariant 2).
-    pub(super) fn save_groups(
-        &mut self,
-        snapshots: &[GroupSnapshot],
-        is_last: bool,
-        changes: &mut Vec<Change>,
-    ) -> Result<(), StorageError> {
-        let ends = self.prepared_ends();
-
-        for GroupSnapshot {
-            group,
-            snapshot,
-            is_late,
-        } in snapshots
-        {
-            let Some(writer) = self.groups.get_mut(&group.name) else {
-                continue;
-            };
-
-            if writer.is_for(group) && (is_last || writer.is_new()) {
-                let at_start = *is_late || !is_last;
-                writer.save(snapshot, at_start, &ends, &*self.codec, changes)?;
-            }
-        }
-        Ok(())
-    }
-
+/// The end of the writer.
+impl TopicWriter {
     /// Makes the stored groups refuse acks, seeks and the removal of dead letters.
     pub(super) fn make_read_only(&self) {
         for group in self.host.groups() {

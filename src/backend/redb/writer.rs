@@ -2,24 +2,30 @@
 //!
 //! # Protocol
 //!
-//! In each round, the writer:
+//! The writer works in *rounds*, each of which is one transaction. A *checkpoint* is the state of
+//! the groups at one time. It begins in one round, and is saved in that round or a later one. If no
+//! checkpoint is in progress, a round begins one:
 //!
-//! 1. takes the requests to add, remove and flush;
-//! 2. reads the offsets and the dead letters of every group of every topic;
-//! 3. adds the topics that have been created since step 1, and reads the end of every partition;
-//! 4. reads the start offsets of the groups that have been created since step 2;
-//! 5. encodes the new records, applies retention, and commits;
-//! 6. raises the high watermarks, and completes the requests.
+//! 1. It takes the requests to add, remove and flush.
+//! 2. It reads the offsets and the dead letters of the groups.
 //!
-//! Records that are published during a round share the next one. If the records are too large for
-//! one transaction, steps 5 and 6 repeat, and only the last transaction has the acknowledgements.
+//! Every round then does the following:
+//!
+//! 3. It adds the topics that have been created meanwhile, and reads the ends of the partitions.
+//! 4. It encodes a bounded share of each topic's new records, and applies retention.
+//! 5. If that reaches the ends which the checkpoint's first round has read, it saves the checkpoint.
+//!    It also saves the starts of new groups.
+//! 6. It commits and raises the high watermarks. With a checkpoint, it completes its requests.
+//!
+//! Only the topics that are [active](super::activity) take part, so an idle one costs little.
 //!
 //! # Invariants
 //!
 //! 1. A handler publishes its output before it acknowledges its input, and step 2 precedes step 3.
 //!    So if an acknowledgement is stored, the handler's output to any durable topic is stored too.
-//! 2. A group's start is stored no later than any record that is published after its creation
-//!    (step 4). So a group that starts at the latest record misses none after a restart.
+//! 2. A group's start is stored no later than any record that is published after its creation,
+//!    because step 5 follows step 3. So a group that starts at the latest record misses none after
+//!    a restart.
 //! 3. No stored offset is above the stored end of its partition.
 //! 4. Step 2 reads a stage before its upstream groups. So if a stage's stored offset has passed a
 //!    record that an upstream group has dead-lettered, that dead letter is stored too.
@@ -30,13 +36,16 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use super::config::StorageConfig;
-use super::format::Key;
+use super::deletion::Deletions;
+use super::format::{GroupField, GroupRow, Key, TopicField, TopicRow};
 use super::partition::PartitionWriter;
-use super::storage::{Request, Storage};
+use super::storage::{Request, Storage, Ticket};
 use super::store::Change;
 use super::topic::TopicWriter;
 use crate::executor::{Job, Runtime, Step};
 use crate::group::GroupState;
+use crate::log::retention_time;
+use crate::ring::GatingSequence;
 use crate::time::Timestamp;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
@@ -53,6 +62,10 @@ const BURST_GAP: Duration = Duration::from_micros(50);
 /// Reading the end of a ring slows its publishers down, so a lingering writer does it rarely.
 const LINGER_INTERVAL: Duration = Duration::from_micros(5);
 
+/// The time after the last transaction at which the writer commits an empty one. Recovery discards
+/// a damaged transaction if it is the last, because a crash could have interrupted it.
+const EMPTY_COMMIT_DELAY: Duration = Duration::from_secs(1);
+
 thread_local! {
     #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
     static IS_WRITING: Cell<bool> = Cell::new(false);
@@ -63,8 +76,8 @@ pub(crate) fn is_writer_thread() -> bool {
     IS_WRITING.with(Cell::get)
 }
 
-/// Marks the thread as a writer until it is dropped. The clock can make a poll unwind, after which
-/// the thread may run other code.
+/// Marks the thread as a writer until it is dropped. After a poll that unwinds, the thread may run
+/// other code.
 struct Writing {
     was_writing: bool,
 }
@@ -94,11 +107,24 @@ pub(crate) fn open(config: StorageConfig, runtime: &Runtime) -> Result<Arc<Stora
 struct Writer {
     storage: Arc<Storage>,
     topics: Vec<TopicWriter>,
+    deletions: Deletions,
+    checkpoint: Option<PendingCheckpoint>,
     /// When the changes to groups are saved if no record needs a transaction before.
     save_at: Option<Timestamp>,
+    /// When the last transaction is followed by an empty one.
+    empty_commit_at: Option<Timestamp>,
     request_waiter: Option<Registration>,
     /// The reason for stopping. The destructor reports it.
     outcome: Result<(), StorageError>,
+}
+
+/// The requests that are complete once the checkpoint is saved. The topics have its snapshots.
+struct PendingCheckpoint {
+    ticket: Ticket,
+    has_requests: bool,
+    /// The removed topics, and whether each was erased.
+    removed: Vec<(TopicRow, bool)>,
+    is_last: bool,
 }
 
 impl Writer {
@@ -106,59 +132,83 @@ impl Writer {
         // This is the outcome if the job is dropped before it finishes.
         let stopped = StorageError::new(StorageErrorKind::Io, "the storage thread has stopped");
 
+        // An earlier broker may have stopped before it had removed all of their rows.
+        let mut deletions = Deletions::default();
+        for log_id in storage.deleted_topics() {
+            deletions.add(log_id);
+        }
+
         Self {
             storage,
             topics: Vec::new(),
+            deletions,
+            checkpoint: None,
             save_at: None,
+            empty_commit_at: None,
             request_waiter: None,
             outcome: Err(stopped),
         }
     }
 
+    fn active_topics(&mut self) -> impl Iterator<Item = &mut TopicWriter> {
+        self.topics.iter_mut().filter(|topic| topic.is_active)
+    }
+
+    /// Returns the partitions of the active topics.
     fn partitions(&mut self) -> impl Iterator<Item = &mut PartitionWriter> {
-        self.topics
-            .iter_mut()
-            .flat_map(|topic| &mut topic.partitions)
+        self.active_topics().flat_map(|topic| &mut topic.partitions)
     }
 
-    /// Returns when the next round is due. If that is in the future, `waker` will be woken
-    /// when a request or a change to a group makes it earlier.
-    fn next_round(&mut self, waker: Option<&Waker>) -> Result<Timestamp, StorageError> {
+    /// Returns how long the writer may sleep, or `None` if a round is due. `waker` will be woken
+    /// when a request, a publish or a change to a group needs an earlier one.
+    fn sleep(&mut self, waker: Option<&Waker>) -> Option<Sleep> {
         let has_requests = self.storage.has_requests(&mut self.request_waiter, waker);
-        if has_requests || self.partitions().any(|p| p.new_records() > 0) {
-            return Ok(Timestamp::ZERO);
-        }
+        let mut has_work = has_requests || self.checkpoint.is_some() || !self.deletions.is_empty();
+        let mut recheck = false;
+        let mut has_unsaved_groups = false;
+        let mut next_removal = Timestamp::MAX;
 
-        // After the first change, further commits need not wake the writer.
-        if self.save_at.is_none() {
-            if let Some(waker) = waker {
-                for partition in self.partitions() {
-                    partition.wait_for_commit(waker);
-                }
+        for topic in &mut self.topics {
+            topic.activate_if_woken();
+            if topic.is_active {
+                topic.try_become_idle(|| retention_time(&*self.storage.clock));
             }
 
-            if self.topics.iter().any(TopicWriter::has_changed_group) {
-                let now = self.storage.now();
-                self.save_at = Some(now.saturating_add(self.storage.save_interval));
+            if topic.is_active {
+                // Otherwise a publish has begun, and may not notice the topic's waker.
+                has_work |= topic.has_new_records();
+                recheck = true;
+            } else {
+                next_removal = next_removal.min(topic.next_removal);
             }
+            has_unsaved_groups |= topic.has_unsaved_groups;
+        }
+        if has_work {
+            return None;
         }
 
-        let mut due = self.save_at.unwrap_or(Timestamp::MAX);
-        for partition in self.partitions() {
-            due = due.min(partition.next_removal()?);
+        let now = self.storage.clock.now();
+        if has_unsaved_groups && self.save_at.is_none() {
+            self.save_at = Some(now.saturating_add(self.storage.save_interval));
         }
-        Ok(due)
+
+        let mut until = self.removal_deadline(next_removal, now);
+        for time in [self.save_at, self.empty_commit_at].into_iter().flatten() {
+            until = until.min(time);
+        }
+
+        let is_due = until != Timestamp::MAX && until <= now;
+        (!is_due).then_some(Sleep { until, recheck })
     }
 
-    /// Arranges for the next publish to wake `waker`. Returns `true` if one has already begun, and
-    /// may not notice the waker.
-    fn wait_for_record(&mut self, waker: &Waker) -> bool {
-        for partition in self.partitions() {
-            if partition.wait_for_record(waker) {
-                return true;
-            }
+    /// Returns the time on the broker's clock at which the time for retention reaches `removal`.
+    fn removal_deadline(&self, removal: Timestamp, now: Timestamp) -> Timestamp {
+        if removal == Timestamp::MAX {
+            return removal;
         }
-        false
+
+        let remaining = removal.saturating_duration_since(retention_time(&*self.storage.clock));
+        now.saturating_add(remaining)
     }
 
     /// Spins while records keep arriving and no caller waits for them. Otherwise the first record
@@ -193,48 +243,129 @@ impl Writer {
 
     /// Runs one round. Returns `false` if it was the last one.
     fn run_round(&mut self) -> Result<bool, StorageError> {
-        let (requests, ticket) = self.storage.take_requests();
-
+        let store = self.storage.store.clone();
         let mut changes = Vec::new();
-        let mut released = Vec::new();
-        let mut is_last = false;
-        for request in requests {
-            match request {
-                Request::AddTopic(topic) => self.add_topic(topic, &mut changes),
-                Request::RemoveTopic { name, erase } => {
-                    self.remove_topic(&name, erase, &mut changes);
-                    released.push((name, erase));
-                }
-                Request::EraseGroup(group) => self.erase_group(&group, &mut changes),
-                // Every round stores everything that has happened before it.
-                Request::Flush => {}
-                Request::Stop => is_last = true,
+
+        // This comes before the requests, so that it finds all rows of a deleted topic committed.
+        self.deletions.remove_some(&*store, &mut changes);
+
+        // Steps 1 and 2.
+        let begins_checkpoint = self.checkpoint.is_none();
+        let checkpoint = match self.checkpoint.take() {
+            Some(checkpoint) => checkpoint,
+            None => self.begin_checkpoint(&mut changes),
+        };
+
+        // Step 3. A handler may have published its output to a new topic.
+        for topic in self.storage.take_new_topics() {
+            self.add_topic(topic, &mut changes);
+        }
+
+        let now = retention_time(&*self.storage.clock);
+        for topic in &mut self.topics {
+            // The output may also be in a topic that has not been activated yet (invariant 1).
+            topic.is_active |= begins_checkpoint && topic.has_new_records();
+            topic.activate_for_retention(now);
+
+            if topic.is_active {
+                topic.read_ends(begins_checkpoint);
             }
         }
 
-        self.store_topics(changes)?;
-        self.save_at = None;
+        // Step 4.
+        let mut has_all_records = true;
+        let mut must_remove_more = false;
+        for topic in self.active_topics() {
+            topic.append(&mut changes);
+            must_remove_more |= topic.apply_retention(now, &mut changes);
+            has_all_records &= topic.has_checkpoint_records();
+        }
 
-        self.storage.complete(ticket, released);
-        Ok(!is_last)
+        // A caller that flushes also waits for retention, but a close does not.
+        let awaits_retention = must_remove_more && checkpoint.has_requests && !checkpoint.is_last;
+        let is_complete = has_all_records && !awaits_retention;
+
+        // Step 5.
+        for topic in self.active_topics() {
+            if is_complete {
+                topic.save_checkpoint(&mut changes);
+            }
+            topic.save_new_groups(&*store, &mut changes);
+        }
+
+        // Step 6.
+        self.commit(&changes)?;
+        if !is_complete {
+            self.checkpoint = Some(checkpoint);
+            return Ok(true);
+        }
+
+        self.storage.complete(checkpoint.ticket, checkpoint.removed);
+        if checkpoint.is_last {
+            self.storage.note_undeclared_groups(&self.topics);
+        }
+        Ok(!checkpoint.is_last)
+    }
+
+    fn begin_checkpoint(&mut self, changes: &mut Vec<Change>) -> PendingCheckpoint {
+        let (requests, ticket) = self.storage.take_requests();
+        let mut checkpoint = PendingCheckpoint {
+            ticket,
+            has_requests: !requests.is_empty(),
+            removed: Vec::new(),
+            is_last: false,
+        };
+
+        for request in requests {
+            match request {
+                Request::AddTopic(topic) => self.add_topic(*topic, changes),
+                Request::RemoveTopic { row, erase } => {
+                    self.remove_topic(&row, erase, changes);
+                    checkpoint.removed.push((row, erase));
+                }
+                Request::EraseGroup(group) => self.erase_group(&group, changes),
+                // Every checkpoint stores everything that has happened before it.
+                Request::Flush => {}
+                Request::Stop => checkpoint.is_last = true,
+            }
+        }
+
+        self.save_at = None;
+        for topic in &mut self.topics {
+            // A request covers the acknowledgements that have not activated their topic yet.
+            topic.is_active = topic.is_active
+                || topic.has_unsaved_groups
+                || (checkpoint.has_requests && topic.has_changed_group(GatingSequence::offset));
+
+            if topic.is_active {
+                topic.read_groups(&*self.storage.store);
+            }
+        }
+
+        checkpoint
     }
 
     fn add_topic(&mut self, topic: TopicWriter, changes: &mut Vec<Change>) {
-        changes.push(Key::topic(&topic.row.name).put(&topic.row));
+        let key = Key::of_topic(topic.row.log_id, TopicField::Row);
+        changes.push(key.put(&Some(&topic.row)));
+
         self.topics.push(topic);
     }
 
-    fn remove_topic(&mut self, name: &str, erase: bool, changes: &mut Vec<Change>) {
-        if let Some(index) = self.topics.iter().position(|topic| topic.row.name == name) {
+    fn remove_topic(&mut self, row: &TopicRow, erase: bool, changes: &mut Vec<Change>) {
+        if let Some(index) = self.topics.iter().position(|t| t.row.log_id == row.log_id) {
             let topic = self.topics.remove(index);
-            let details = format!("topic `{name}` has been deleted");
+            let details = format!("topic `{}` has been deleted", row.name);
             topic.fail(&StorageError::new(StorageErrorKind::Closed, details));
         }
 
         // A stored topic can be erased although it has not been declared.
+        let key = Key::of_topic(row.log_id, TopicField::Row);
         if erase {
-            changes.push(Change::Remove(Key::topic(name).prefixed()));
-            changes.push(Change::Remove(Key::chunks(name).prefixed()));
+            changes.push(key.put(&None::<TopicRow>));
+            self.deletions.add(row.log_id);
+        } else {
+            changes.push(key.put(&Some(row)));
         }
     }
 
@@ -247,72 +378,37 @@ impl Writer {
         // If the name already has a new group, this makes the writer save all of it again.
         topic.groups.remove(&group.name);
 
-        let key = Key::group(&topic.row.name, &group.name);
+        let key = Key::group(log_id, &group.name);
         changes.push(Change::Remove(key.prefixed()));
+        changes.push(key.field(GroupField::Row).put(&None::<GroupRow>));
     }
 
-    /// Performs steps 2 to 6. `changes` are those of the requests.
-    fn store_topics(&mut self, mut changes: Vec<Change>) -> Result<(), StorageError> {
-        // Step 2. Acknowledgements are read before the ends of the partitions (invariant 1).
-        let mut snapshots = Vec::new();
-        for topic in &mut self.topics {
-            snapshots.push(topic.snapshots(&*self.storage.store, false)?);
+    /// Commits the changes of a round, and lets groups and publishers continue.
+    fn commit(&mut self, changes: &[Change]) -> Result<(), StorageError> {
+        let now = self.storage.clock.now();
+
+        if !changes.is_empty() {
+            self.storage.store.commit(changes)?;
+            self.empty_commit_at = Some(now.saturating_add(EMPTY_COMMIT_DELAY));
+        } else if self.empty_commit_at.is_some_and(|time| time <= now) {
+            self.storage.store.commit(&[])?;
+            self.empty_commit_at = None;
         }
 
-        // Step 3. A handler may have published its output to a new topic.
-        for topic in self.storage.take_new_topics() {
-            self.add_topic(topic, &mut changes);
-            snapshots.push(Vec::new());
+        for partition in self.partitions() {
+            partition.finish_commit();
         }
-        let ends: Vec<_> = self.topics.iter().map(TopicWriter::log_ends).collect();
-        debug_assert_eq!(snapshots.len(), ends.len());
-
-        // Step 4. New groups are read after the ends (invariant 2).
-        for (topic, snapshots) in self.topics.iter_mut().zip(&mut snapshots) {
-            snapshots.extend(topic.snapshots(&*self.storage.store, true)?);
-        }
-
-        loop {
-            // Step 5. The records before one that cannot be encoded are still committed.
-            let now = self.storage.now();
-            let mut encoded = Ok(());
-            let mut is_last = true;
-            for (topic, ends) in self.topics.iter_mut().zip(&ends) {
-                topic.append(ends, now, &mut encoded, &mut changes)?;
-                is_last &= topic.prepared_ends() == *ends;
-            }
-
-            for (topic, snapshots) in self.topics.iter_mut().zip(&snapshots) {
-                topic.save_groups(snapshots, is_last, &mut changes)?;
-            }
-
-            if !changes.is_empty() {
-                self.storage.store.commit(std::mem::take(&mut changes))?;
-            }
-
-            // Step 6.
-            for partition in self.partitions() {
-                partition.finish_commit();
-            }
-
-            if is_last || encoded.is_err() {
-                return encoded;
-            }
-        }
+        Ok(())
     }
 
     fn step(&mut self, waker: Option<&Waker>) -> Result<Step, StorageError> {
-        let recheck = match waker {
-            Some(waker) => self.wait_for_record(waker),
-            None => false,
-        };
-
-        let until = self.next_round(waker)?;
-        if until == Timestamp::MAX || until > self.storage.now() {
-            return Ok(Step::Idle(Sleep { until, recheck }));
+        if let Some(sleep) = self.sleep(waker) {
+            return Ok(Step::Idle(sleep));
         }
 
-        self.linger();
+        if self.checkpoint.is_none() {
+            self.linger();
+        }
 
         if self.run_round()? {
             Ok(Step::Progress)

@@ -9,7 +9,10 @@ use super::checks::validate_capacity;
 use crate::broker::publish::DigestKey;
 use crate::delivery::config::WindowConfig;
 use crate::delivery::intake::FilterResult;
-use crate::group::{AnyFilter, BatchFilter, CopyPayload, DeadLetterConfig, GroupSettings};
+use crate::group::{
+    AnyFilter, BatchFilter, CopyPayload, DeadLetterConfig, GroupSettings, SettingsOrigin,
+    StoredSettings,
+};
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
 use crate::sync::unwind::{self, ContainedArc};
@@ -44,8 +47,9 @@ pub struct GroupConfig<T> {
     pub(in crate::broker) settings: GroupSettings,
     pub(in crate::broker) after: Vec<String>,
     filters: Vec<ContainedArc<Filter<T>>>,
-    /// Whether the user has chosen the capacity for dead letters, which a remote topic must know.
-    pub(in crate::broker) has_dead_letter_capacity: bool,
+    /// The settings that the user has chosen, which take precedence over stored ones.
+    pub(in crate::broker) declared: StoredSettings,
+    pub(in crate::broker) replaces_settings: bool,
 }
 
 type Filter<T> = dyn Fn(&T) -> bool + Send + Sync;
@@ -126,6 +130,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
         let dead_letters = DeadLetterConfig {
             capacity: 1024,
+            takes_undecodable: false,
             copy_payload: ContainedArc::<CopyPayload>::new(copy_payload),
             copy_type,
             hook: None,
@@ -144,6 +149,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             hash_keys: None,
             filter: None,
             batch_filter: None,
+            stored: None,
             upstream: Box::default(),
         };
 
@@ -151,7 +157,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             settings,
             after: Vec::new(),
             filters: Vec::new(),
-            has_dead_letter_capacity: false,
+            declared: StoredSettings::default(),
+            replaces_settings: false,
         }
     }
 
@@ -164,12 +171,14 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// Sets how the members share the records. The default is [`Order::Partition`].
     pub fn order(mut self, order: Order) -> Self {
         Arc::make_mut(&mut self.settings.window).order = order;
+        self.declared.order = Some(order);
         self
     }
 
     /// Gives the group a capacity and an overflow policy of its own. By default the topic's apply.
     pub fn overflow(mut self, overflow: Overflow) -> Self {
         Arc::make_mut(&mut self.settings.window).overflow = Some(overflow);
+        self.declared.overflow = Some(overflow);
         self
     }
 
@@ -376,6 +385,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// too.
     pub fn retry(mut self, retry: RetryPolicy) -> Self {
         Arc::make_mut(&mut self.settings.window).retry = retry;
+        self.declared.retry = Some(retry);
         self
     }
 
@@ -407,6 +417,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
     pub fn lease(mut self, lease: Duration) -> Self {
         Arc::make_mut(&mut self.settings.window).lease = Some(lease);
+        self.declared.lease = Some(lease);
         self
     }
 
@@ -414,6 +425,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// their key. The default is 1,024, and the minimum is 1.
     pub fn max_in_flight(mut self, max_in_flight: usize) -> Self {
         Arc::make_mut(&mut self.settings.window).max_in_flight = max_in_flight as u64;
+        self.declared.max_in_flight = Some(max_in_flight);
         self
     }
 
@@ -431,7 +443,56 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// capacity. They stay until they are taken or redriven.
     pub fn dead_letter_capacity(mut self, capacity: usize) -> Self {
         self.settings.dead_letters.capacity = capacity;
-        self.has_dead_letter_capacity = true;
+        self.declared.dead_letter_capacity = Some(capacity);
+        self
+    }
+
+    /// Makes a stored record that the topic's codec cannot decode a dead letter, which has its
+    /// [bytes](DeadLetter::bytes) and no payload. The topic must be durable or remote.
+    ///
+    /// By default, the group stops at such a record, in that partition only. That is safer if the
+    /// cause may be a wrong payload type, which would turn every record into a dead letter.
+    #[cfg(any(feature = "durable", feature = "jetstream"))]
+    pub fn dead_letter_undecodable(mut self) -> Self {
+        self.settings.dead_letters.takes_undecodable = true;
+        self
+    }
+
+    /// Replaces the settings that a durable topic has stored for the group. This needs the
+    /// `durable` feature.
+    ///
+    /// Without this, the stored [order](Self::order), [overflow policy](Self::overflow),
+    /// [retry policy](Self::retry), [lease](Self::lease), [`max_in_flight`](Self::max_in_flight) and
+    /// [`dead_letter_capacity`](Self::dead_letter_capacity) apply unless you set them. Changing the
+    /// order or the overflow policy of a group that has a backlog then fails with
+    /// [`SettingsMismatch`](crate::StorageErrorKind::SettingsMismatch).
+    #[cfg(feature = "durable")]
+    pub fn replace_stored_settings(mut self) -> Self {
+        self.replaces_settings = true;
+        self
+    }
+
+    /// Applies those of the `stored` settings that the user has not chosen.
+    pub(in crate::broker) fn inherit(mut self, stored: StoredSettings) -> Self {
+        let origin = SettingsOrigin {
+            declared: self.declared,
+            inherited: stored,
+        };
+        let combined = origin.combined();
+        self.settings.stored = Some(Arc::new(origin));
+
+        let window = Arc::make_mut(&mut self.settings.window);
+        window.order = combined.order.unwrap_or(window.order);
+        window.overflow = combined.overflow;
+        window.retry = combined.retry.unwrap_or(window.retry);
+        window.lease = combined.lease;
+
+        if let Some(max_in_flight) = combined.max_in_flight {
+            window.max_in_flight = max_in_flight as u64;
+        }
+        if let Some(capacity) = combined.dead_letter_capacity {
+            self.settings.dead_letters.capacity = capacity;
+        }
         self
     }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::backend::AnyCodec;
 #[cfg(any(feature = "durable", feature = "jetstream"))]
-use crate::backend::codec::{self, Codec, Postcard};
+use crate::backend::codec::{self, Codec, MessagePack};
+use crate::backend::{AnyCodec, Declaration};
 use crate::broker::partitioner::{KeyHash, Partitioner, RecordKey};
 use crate::broker::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of};
 use crate::log::LogConfig;
@@ -56,6 +56,7 @@ pub struct TopicConfig<T> {
     /// Present if the topic is durable.
     pub(in crate::broker) codec: Option<ContainedArc<dyn AnyCodec>>,
     pub(in crate::broker) max_disk_bytes: Option<u64>,
+    pub(in crate::broker) declaration: Declaration,
 }
 
 impl<T> TopicConfig<T> {
@@ -85,6 +86,7 @@ impl<T> TopicConfig<T> {
             delay_capacity: None,
             codec: None,
             max_disk_bytes: None,
+            declaration: Declaration::default(),
         }
     }
 
@@ -405,6 +407,7 @@ impl<T> TopicConfig<T> {
     fn validate_durable(&self) -> Result<(), Error> {
         if self.codec.is_none() {
             let reason = "the topic is not durable";
+            self.declaration.reject(reason)?;
             return Error::require(self.max_disk_bytes.is_none(), "max_disk_bytes", reason);
         }
 
@@ -460,6 +463,7 @@ impl<T> TopicConfig<T> {
             delay_capacity: self.delay_capacity,
             codec: None,
             max_disk_bytes: self.max_disk_bytes,
+            declaration: self.declaration.clone(),
         })
     }
 
@@ -481,7 +485,7 @@ impl<T> TopicConfig<T> {
 /// These methods need the `durable` or the `jetstream` feature.
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 impl<T> TopicConfig<T> {
-    /// Makes the topic [durable](crate::durable), with the [`Postcard`] codec. The broker must have
+    /// Makes the topic [durable](crate::durable), with the [`MessagePack`] codec. The broker must have
     /// been [opened](crate::Broker::open) on a directory, unless this is for
     /// `Broker::remote_topic`, which only takes the codec from it.
     ///
@@ -515,7 +519,7 @@ impl<T> TopicConfig<T> {
     where
         T: serde::Serialize + serde::de::DeserializeOwned + Send + Sync + 'static,
     {
-        self.durable_with(Postcard)
+        self.durable_with(MessagePack)
     }
 
     /// Makes the topic [durable](Self::durable) with another codec.
@@ -546,14 +550,60 @@ impl<T> TopicConfig<T> {
     /// The oldest records are removed, even if a group has not received them, though groups can
     /// still read those that are in memory. The group counts them as
     /// [skipped](crate::stats::Counters::skipped) and reports a [gap](crate::Record::gap). The
-    /// limit includes the database's overhead. Payloads use about two thirds of it, or a third if
-    /// each small record is synced separately. The data file also has free space. With limits of 4
-    /// MiB or more, it uses at most twice the limits of all partitions together.
+    /// limit includes the database's overhead. The compressed payloads use about two thirds of it,
+    /// or a third if each small record is synced separately. The data file also has free space. With
+    /// limits of 4 MiB or more, it uses at most twice the limits of all partitions together.
     pub fn max_disk_bytes(self, limit: u64) -> Self {
         Self {
             max_disk_bytes: Some(limit),
             ..self
         }
+    }
+}
+
+/// These methods need the `durable` feature and a durable topic.
+#[cfg(feature = "durable")]
+impl<T> TopicConfig<T> {
+    /// Stores a name and a version for the payload type with the topic.
+    ///
+    /// A later declaration fails if its schema has another name or a lower version. That keeps a
+    /// program from reading another type's records, or those of a newer version of itself. Raise
+    /// the version when old code would misread new records.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let directory = tempfile::tempdir().unwrap();
+    /// let config = TopicConfig::<u64>::new().durable();
+    /// Broker::open(&directory)?.create_topic("payments", config.clone().schema("cents", 2))?;
+    ///
+    /// let broker = Broker::open(&directory)?;
+    /// assert!(broker.create_topic("payments", config.schema("cents", 1)).is_err());
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn schema(mut self, name: impl Into<String>, version: u32) -> Self {
+        self.declaration.schema = Some((name.into(), version));
+        self
+    }
+
+    /// Makes creating the topic fail with [`Error::TopicNotFound`] unless the directory has it.
+    pub fn must_exist(mut self) -> Self {
+        self.declaration.must_exist = true;
+        self
+    }
+
+    /// Replaces the settings that the directory has stored for the topic, even if that removes
+    /// records or makes them unreadable.
+    ///
+    /// Without this, the stored [`max_age`](Self::max_age),
+    /// [`max_disk_bytes`](Self::max_disk_bytes) and [`schema`](Self::schema) apply unless you set
+    /// them. Lowering a limit, or changing the codec or the schema's name, then fails with
+    /// [`SettingsMismatch`](crate::StorageErrorKind::SettingsMismatch). The number of partitions
+    /// cannot be replaced.
+    pub fn replace_stored_settings(mut self) -> Self {
+        self.declaration.replaces_settings = true;
+        self
     }
 }
 
@@ -579,6 +629,7 @@ impl<T> Clone for TopicConfig<T> {
             weigher: self.weigher.clone(),
             partitioner: self.partitioner.clone(),
             codec: self.codec.clone(),
+            declaration: self.declaration.clone(),
             ..*self
         }
     }

@@ -60,6 +60,10 @@ impl Publisher {
         value: T,
         timeout: Duration,
     ) -> Result<Position, PublishError<T>> {
+        if let Err(kind) = self.check_value(&value) {
+            return Err(kind.with_value(value));
+        }
+
         let weight = self.weigh(&value);
         let mut value = Some(value);
 
@@ -92,9 +96,12 @@ impl Publisher {
         let mut values = ValueBatch::new(values);
 
         while let Some((first, len)) = values.peek() {
-            // Under a byte limit, each record makes its own reservation.
+            if let Err(kind) = self.check_value(first) {
+                return Err(kind.with_value(()));
+            }
+
             let weight = self.weigh(first);
-            let len = if weight.is_some() { 1 } else { len };
+            let len = if self.inspects_values() { 1 } else { len };
             let (partition, max) = router.route_batch(first, len);
 
             let result = self.append(W::SINGLE, partition, weight, Duration::MAX, |log| {

@@ -164,6 +164,8 @@ struct Append<'a, T> {
     weight: Option<u64>,
     /// Present while the future waits for capacity.
     suspended: Option<Box<SlowAppend<TaskWait>>>,
+    /// Why the storage has refused the next value. It replaces the code that `poll` has returned.
+    refusal: Option<Box<PublishErrorKind>>,
     /// Whether this future has let other tasks run.
     has_yielded: bool,
 }
@@ -181,6 +183,7 @@ impl<'a, T> Append<'a, T> {
             partition,
             weight: None,
             suspended: None,
+            refusal: None,
             has_yielded: false,
         }
     }
@@ -218,6 +221,11 @@ impl<T: 'static> Append<'_, T> {
             }
             None if log.has_fast_append() => (None, None),
             None => {
+                if let Err(kind) = publisher.check_value(values.first()) {
+                    self.refusal = Some(kind);
+                    return Poll::Ready(Err(ErrorCode::Closed));
+                }
+
                 self.weight = publisher.weigh(values.first());
                 (log.before_append(), self.weight)
             }
@@ -228,8 +236,7 @@ impl<T: 'static> Append<'_, T> {
             writer: writers.map(|writers| &mut writers[partition as usize]),
             log,
             values,
-            // Under a byte limit, each record makes its own reservation.
-            max: if weight.is_some() { 1 } else { max },
+            max: if publisher.inspects_values() { 1 } else { max },
         };
 
         // Only the log can reserve a weight.
@@ -258,7 +265,11 @@ impl<T: 'static> Append<'_, T> {
         Poll::Ready(Ok(offset))
     }
 
-    fn error(&self, code: ErrorCode) -> PublishErrorKind {
+    fn error(&mut self, code: ErrorCode) -> PublishErrorKind {
+        if let Some(kind) = self.refusal.take() {
+            return *kind;
+        }
+
         self.publisher
             .error(code, self.partition, self.weight, Duration::MAX)
     }

@@ -15,6 +15,7 @@ use crate::group::{Member, deadlock};
 use crate::log::Log;
 use crate::sync::unwind::{self, ContainedArc};
 use crate::types::policy::WhenFull;
+use crate::types::publish_error::PublishErrorKind;
 use crate::wait::{CancellationToken, Wait};
 
 /// Returns the weight of a value, which must have the topic's payload type.
@@ -43,7 +44,8 @@ pub(in crate::broker) fn is_processing(context: &Context, task: Option<&Waker>) 
 #[derive(Clone)]
 pub(in crate::broker) struct Publisher {
     pub(in crate::broker) state: Arc<TopicState>,
-    // These three are copied from `state` to save loads on each publish.
+    // These four are copied from `state` to save loads on each publish.
+    is_durable: bool,
     pub(super) logs: Arc<[Arc<Log>]>,
     pub(super) single_producer: bool,
     pub(super) closing: CancellationToken,
@@ -59,6 +61,7 @@ impl Publisher {
         weigher: Option<ContainedArc<Weigher>>,
     ) -> Self {
         Self {
+            is_durable: state.backend.is_durable(),
             logs: state.topic.logs.clone(),
             single_producer: state.single_producer,
             closing: state.context.closing.clone(),
@@ -79,6 +82,23 @@ impl Publisher {
         let weigher = self.weigher.as_ref()?;
 
         Some(unwind::contain(|| weigher(value)).unwrap_or(UNKNOWN_WEIGHT))
+    }
+
+    /// Fails if the topic's storage could not store a value. After the claim, nobody could be told.
+    #[inline]
+    pub(super) fn check_value(&self, value: &dyn Any) -> Result<(), Box<PublishErrorKind>> {
+        if !self.is_durable {
+            return Ok(());
+        }
+
+        let checked = self.state.backend.check_value(value);
+        checked.map_err(|error| Box::new(PublishErrorKind::Storage { error }))
+    }
+
+    /// Returns `true` if each value must be checked or weighed before its slot is claimed.
+    #[inline]
+    pub(in crate::broker) fn inspects_values(&self) -> bool {
+        self.is_durable || self.weigher.is_some()
     }
 
     /// Returns a partition's log if the caller may publish to it. `task` is present if the publish

@@ -24,7 +24,7 @@ thread_local! {
 
 /// The operations of a wildcard that need its payload type or run user code.
 trait GroupFactory: Send + Sync {
-    fn settings(&self, entry: &Entry) -> Result<GroupSettings, Error>;
+    fn settings(&self, entry: &Entry, name: &str) -> Result<GroupSettings, Error>;
     fn on_group(&self, entry: &Entry, group: Arc<GroupState>) -> Result<(), Error>;
 }
 
@@ -37,8 +37,8 @@ impl<T: Send + Sync + 'static, F> GroupFactory for TypedFactory<T, F>
 where
     F: Fn(Group<T>) -> Result<(), Error> + Send + Sync,
 {
-    fn settings(&self, entry: &Entry) -> Result<GroupSettings, Error> {
-        downcast(entry).settings_for(self.config.clone())
+    fn settings(&self, entry: &Entry, name: &str) -> Result<GroupSettings, Error> {
+        downcast(entry).settings_of_named(name, self.config.clone())
     }
 
     fn on_group(&self, entry: &Entry, group: Arc<GroupState>) -> Result<(), Error> {
@@ -92,7 +92,7 @@ impl Wildcard {
     /// Returns `None` if the topic has been deleted or the subscription has stopped.
     fn create_group(&self, entry: &Entry) -> Result<Option<Arc<GroupState>>, Error> {
         let topic = &entry.state;
-        let settings = self.factory.settings(entry)?;
+        let settings = self.factory.settings(entry, &self.shared.name)?;
 
         let (group, is_new) = match topic.find_or_create_group(&self.shared.name, settings) {
             // Unless the broker is closing, only this topic is gone, which is no error.

@@ -48,6 +48,12 @@ pub(crate) struct Worker {
     /// Set when a push worker looks for records, and cleared when it finds none. Only the report of
     /// a close reads it, so loom need not see it.
     pub(crate) is_working: std::sync::atomic::AtomicBool,
+
+    /// Set while the worker fetches for a task, which must not block. Only that task reads it.
+    pub(crate) is_in_poll: std::sync::atomic::AtomicBool,
+
+    /// Set when such a fetch has missed a record that is being loaded. Only that task uses it.
+    pub(crate) awaits_load: std::sync::atomic::AtomicBool,
 }
 
 impl Worker {
@@ -70,6 +76,8 @@ impl Worker {
             waker: ArcCell::default(),
             thread: Default::default(),
             is_working: false.into(),
+            is_in_poll: false.into(),
+            awaits_load: false.into(),
         }
     }
 

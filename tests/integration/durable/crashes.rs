@@ -14,13 +14,14 @@ use anyhow::{Context, ensure};
 use fastrand::Rng;
 use ringlog::PublishErrorKind::Storage;
 use ringlog::config::BrokerConfig;
-use ringlog::durable::StorageConfig;
+use ringlog::durable::{Directory, StorageConfig};
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
     Broker, Error, Failure, Group, GroupConfig, Order, PublishError, Record, RecvError, Topic,
     TopicConfig,
 };
 use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
 
 use crate::support::WATCHDOG;
 
@@ -157,9 +158,12 @@ fn publish_and_consume(
     }
     let stage = GroupId::Stage.declare(&inputs)?;
     let (output, stage_report) = (stage.output(&outputs)?, report.clone());
+
+    // Large outputs need several transactions, and their acknowledgements must wait for the last.
+    let output_len = [0, 0, 0, 300_000][rng.usize(..4)];
     stage.subscribe("a", move |record| {
         stage_report(Event::Received(GroupId::Stage, record.0, record.offset()));
-        output.publish((record.0, String::new()))?;
+        output.publish((record.0, "x".repeat(output_len)))?;
         Ok(())
     })?;
 
@@ -477,14 +481,43 @@ fn repeat(
     println!("{crashes} crashes: {coverage:#?}");
 }
 
-/// Cuts the power `RUNS` times.
+/// Runs the workload until a sync fails, without restarting the machine afterwards.
+fn run_until_failed_sync(
+    disk: &SimulatedDisk,
+    run: u32,
+    rng: &mut Rng,
+    sender: mpsc::Sender<Event>,
+) -> anyhow::Result<()> {
+    // The next run can reuse the offsets that are not confirmed, before the checker sees them.
+    let report = Arc::new(move |event| {
+        if matches!(event, Event::Confirmed(..) | Event::Received(..)) {
+            _ = sender.send(event);
+        }
+    });
+
+    disk.fail_sync_after(rng.u64(..20));
+    let error = run_workload(disk.storage(), run, rng.u64(..), report);
+    ensure!(
+        error.to_string().contains("failed a sync"),
+        "run {run} has failed: {error}"
+    );
+    Ok(())
+}
+
+/// Cuts the power `RUNS` times, sometimes after a failed sync.
 fn cut_power(seed: u64, coverage: &mut Coverage) -> anyhow::Result<()> {
     let (mut rng, mut checker) = (Rng::with_seed(seed), Checker::default());
     let mut disk = SimulatedDisk::new(seed);
     for run in 0..RUNS {
+        let (sender, events) = mpsc::channel();
+        let has_failed_sync = rng.u32(..4) == 0;
+        if has_failed_sync {
+            run_until_failed_sync(&disk, RUNS + run, &mut rng, sender.clone())?;
+        }
+        *coverage.entry("failed syncs").or_default() += usize::from(has_failed_sync);
+
         let max_operations = [4, 30, 200, 200][rng.usize(..4)];
         disk.cut_power_after(rng.u64(..max_operations));
-        let (sender, events) = mpsc::channel();
         let report = Arc::new(move |event| _ = sender.send(event));
         let error = run_workload(disk.storage(), run, rng.u64(..), report);
         ensure!(
@@ -505,6 +538,61 @@ fn cut_power(seed: u64, coverage: &mut Coverage) -> anyhow::Result<()> {
 #[test]
 fn power_failures_lose_nothing_confirmed() {
     repeat("RINGLOG_POWER_FAILURES", 40, cut_power);
+}
+
+/// Takes `count` backups while the workload runs. Returns each with the events that preceded it,
+/// and also returns the later events.
+fn back_up_during_a_run(seed: u64, count: usize) -> (Vec<(TempDir, Vec<Event>)>, Vec<Event>) {
+    let disk = SimulatedDisk::new(seed);
+    let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new()).unwrap();
+    let (sender, events) = mpsc::channel();
+    let report: Report = Arc::new(move |event| _ = sender.send(event));
+
+    let backups = thread::scope(|scope| {
+        scope.spawn(|| publish_and_consume(&broker, 0, Rng::with_seed(seed), &report));
+
+        let take_backup = |_| {
+            let mut earlier = Vec::from_iter(events.try_iter());
+            earlier.extend(events.iter().take(50));
+
+            let directory = tempfile::tempdir()?;
+            broker.backup(&directory, |_| {})?;
+            Ok((directory, earlier))
+        };
+        let backups: anyhow::Result<_> = (0..count).map(take_backup).collect();
+
+        disk.cut_power();
+        backups
+    });
+
+    broker.close_timeout(Duration::ZERO);
+    (backups.unwrap(), events.try_iter().collect())
+}
+
+#[test]
+fn backups_of_a_running_broker_are_consistent() -> anyhow::Result<()> {
+    const BACKUPS_PER_RUN: usize = 2;
+    let count: usize = env::var("RINGLOG_BACKUPS").map_or(4, |count| count.parse().unwrap());
+
+    for seed in 0..count.div_ceil(BACKUPS_PER_RUN) as u64 {
+        let (backups, later) = back_up_during_a_run(seed, BACKUPS_PER_RUN);
+
+        // A backup can have the acknowledgement of a record that was received during the call.
+        let mut checker = Checker::default();
+        for event in backups.iter().flat_map(|(_, events)| events).chain(&later) {
+            if let Event::Received(group, id, _) = *event {
+                checker.received.insert((group, id));
+            }
+        }
+
+        for (directory, events) in &backups {
+            Directory::open(directory)?.verify(|_| {})?;
+            let checked =
+                checker.check(StorageConfig::new(directory), events, &mut Coverage::new());
+            checked.with_context(|| format!("seed {seed}"))?;
+        }
+    }
+    Ok(())
 }
 
 /// Confirms records on a disk that ignores its syncs, cuts the power, and runs the checker.

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::ops::Range;
 
 use futures::FutureExt;
-use ringlog::durable::{Codec, CodecError};
+use ringlog::durable::{Codec, CodecError, Postcard};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{Error, Failure, Group, GroupConfig, StorageErrorKind, Topic, TopicConfig};
 
@@ -114,7 +114,7 @@ fn declaring_with_fewer_fields_keeps_the_stored_payloads() -> TestResult {
     let service = simulator_on(&disk);
     let topic = service
         .broker()
-        .create_topic("t", TopicConfig::<(u8, u8)>::new().durable())?;
+        .create_topic("t", TopicConfig::<(u8, u8)>::new().durable_with(Postcard))?;
     let group = topic.group("g", GroupConfig::earliest())?;
     topic.confirm(topic.publish((1, 2))?)?;
     group.consumer("m")?.recv(1)?.nack(Failure::reject("no"))?;
@@ -137,7 +137,7 @@ fn declaring_with_fewer_fields_keeps_the_stored_payloads() -> TestResult {
     let service = simulator_on(&disk);
     let topic = service
         .broker()
-        .create_topic("t", TopicConfig::<(u8, u8)>::new().durable())?;
+        .create_topic("t", TopicConfig::<(u8, u8)>::new().durable_with(Postcard))?;
     let group = topic.group("g", GroupConfig::earliest())?;
     assert_eq!(group.dead_letters().unwrap()[0].payload(), Some(&(1, 2)));
     Ok(())
@@ -147,6 +147,10 @@ fn declaring_with_fewer_fields_keeps_the_stored_payloads() -> TestResult {
 struct FirstByte;
 
 impl Codec<u8> for FirstByte {
+    fn name(&self) -> &str {
+        "postcard"
+    }
+
     fn encode(&self, value: &u8, out: &mut Vec<u8>) -> Result<(), CodecError> {
         out.push(*value);
         Ok(())

@@ -1,5 +1,6 @@
 //! Errors of the disk, the codec and the settings.
 
+use std::cell::RefCell;
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -10,7 +11,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use ringlog::PublishErrorKind::{DelayNotDurable, Full, Storage};
 use ringlog::config::RetentionPolicy;
-use ringlog::durable::{Codec, CodecError, Postcard};
+use ringlog::durable::{Codec, CodecError, MessagePack, Postcard};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::time::Timestamp;
@@ -22,30 +23,34 @@ use ringlog::{
 use super::{config, open, simulator, simulator_on, storage_kind, store, take};
 use crate::support::{ORDERS, TestResult, WATCHDOG, at, consume, each_driver_on, each_order, secs};
 
-/// Postcard, except that it calls a function first.
-struct Checked<E, D>(E, D);
+/// MessagePack, except that it calls a function first.
+pub(super) struct Checked<E, D>(pub(super) E, pub(super) D);
 
 impl<E, D> Codec<u64> for Checked<E, D>
 where
     E: Fn(u64) -> Result<(), CodecError> + Send + Sync + 'static,
     D: Fn(u64) -> Result<(), CodecError> + Send + Sync + 'static,
 {
+    fn name(&self) -> &str {
+        "msgpack"
+    }
+
     fn encode(&self, value: &u64, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
         self.0(*value)?;
-        Postcard.encode(value, buffer)
+        MessagePack.encode(value, buffer)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
-        let value = Postcard.decode(bytes)?;
+        let value = MessagePack.decode(bytes)?;
         self.1(value).map(|()| value)
     }
 }
 
-fn accept(_: u64) -> Result<(), CodecError> {
+pub(super) fn accept(_: u64) -> Result<(), CodecError> {
     Ok(())
 }
 
-fn refuse_3(value: u64) -> Result<(), CodecError> {
+pub(super) fn refuse_3(value: u64) -> Result<(), CodecError> {
     if value == 3 {
         Err("unknown field".into())
     } else {
@@ -53,7 +58,7 @@ fn refuse_3(value: u64) -> Result<(), CodecError> {
     }
 }
 
-fn panic_at_3(value: u64) -> Result<(), CodecError> {
+pub(super) fn panic_at_3(value: u64) -> Result<(), CodecError> {
     assert_ne!(value, 3, "injected panic");
     Ok(())
 }
@@ -143,20 +148,30 @@ fn stored_group_accepts_no_change_after_a_write_error() {
 
 #[test]
 fn write_error_stops_every_driver_of_a_stored_group() {
+    thread_local!(static DISK: RefCell<SimulatedDisk> = RefCell::new(SimulatedDisk::new(0)));
+
+    let simulator = |seed| {
+        DISK.set(SimulatedDisk::new(seed));
+        DISK.with_borrow(simulator_on)
+    };
+
     each_driver_on(simulator, &ORDERS, &[8], |fixture| {
-        let topic = fixture.durable_topic(config().durable_with(Checked(refuse_3, accept)));
+        let topic = fixture.durable_topic(config());
         let group = fixture.group(&topic, "g", GroupConfig::earliest())?;
         let member = fixture.join(&group, "m");
         group.pause();
-        topic.publish_batch(&mut (0..4).collect())?;
-        assert_eq!(storage_kind(topic.flush()), StorageErrorKind::Encode);
+        store(&topic, 0..3);
+
+        DISK.with_borrow(|disk| disk.fail_with(ErrorKind::StorageFull));
+        topic.publish(3)?;
+        assert_eq!(storage_kind(topic.flush()), StorageErrorKind::DiskFull);
 
         group.resume();
         fixture.run();
         assert_eq!((member.values(), group.lag().unwrap()), (vec![], 4));
 
         let drained = fixture.simulator.broker().drain(secs(1));
-        assert_eq!(storage_kind(drained), StorageErrorKind::Encode);
+        assert_eq!(storage_kind(drained), StorageErrorKind::DiskFull);
         Ok(())
     });
 }
@@ -187,54 +202,6 @@ fn close_reports_unstored_records_of_a_topic_without_groups() -> TestResult {
 }
 
 #[test]
-fn encode_error_keeps_earlier_records_and_no_acknowledgement() -> TestResult {
-    for (encode, cause) in [refuse_3, panic_at_3]
-        .into_iter()
-        .zip(["unknown field", "injected"])
-    {
-        let disk = SimulatedDisk::new(1);
-        let simulator = simulator_on(&disk);
-        let input = simulator.broker().create_topic("input", config())?;
-        let output = config().durable_with(Checked(encode, accept));
-        let output = simulator.broker().create_topic("output", output)?;
-        let mut stage = input
-            .group("stage", GroupConfig::earliest())?
-            .consumer("m")?;
-        store(&input, 0..5);
-        output.group("late", GroupConfig::latest())?;
-        output.publish_batch(&mut consume(&mut stage))?;
-        output.confirm(at(0, 2))?;
-        let error = output.confirm(at(0, 3)).unwrap_err().to_string();
-        assert!(
-            error.starts_with("a value cannot be encoded: output/0@3: "),
-            "{error}"
-        );
-        assert!(error.contains(cause), "{error}");
-
-        let restarted = simulator_on(&disk.restart());
-        let [input, output] =
-            ["input", "output"].map(|n| restarted.broker().create_topic(n, config()));
-        assert_eq!(
-            input?
-                .group("stage", GroupConfig::earliest())?
-                .lag()
-                .unwrap(),
-            5
-        );
-        assert_eq!(
-            consume(
-                &mut output?
-                    .group("late", GroupConfig::latest())?
-                    .consumer("m")?
-            ),
-            [0, 1, 2]
-        );
-    }
-    Ok(())
-}
-
-#[test]
-#[cfg(debug_assertions)]
 fn postcard_refuses_a_type_that_it_could_not_decode() -> TestResult {
     #[derive(serde::Serialize, serde::Deserialize)]
     #[serde(untagged)]
@@ -245,12 +212,9 @@ fn postcard_refuses_a_type_that_it_could_not_decode() -> TestResult {
     let simulator = simulator(1);
     let topic = simulator
         .broker()
-        .create_topic("t", TopicConfig::new().durable())?;
-    let position = topic.publish(Untagged::Number(1))?;
-    assert_eq!(
-        storage_kind(topic.confirm(position)),
-        StorageErrorKind::Encode
-    );
+        .create_topic("t", TopicConfig::new().durable_with(Postcard))?;
+    let refused = topic.publish(Untagged::Number(1)).unwrap_err().kind;
+    assert!(matches!(refused, Storage { error } if error.kind() == StorageErrorKind::Encode));
     Ok(())
 }
 
@@ -354,13 +318,19 @@ fn codec_that_waits_for_the_storage_gets_an_error() -> TestResult {
         Arc::new(OnceLock::<Topic<u64>>::new()),
     );
     let weak = Arc::downgrade(&handle);
-    let encode = move |_| match weak.upgrade().unwrap().get().unwrap().flush() {
-        Err(Error::TimedOut) => Ok(()),
-        other => Err(format!("{other:?}").into()),
+    let (sender, results) = std::sync::mpsc::channel();
+    let encode = move |_| {
+        let flushed = weak.upgrade().unwrap().get().unwrap().flush();
+        Ok(sender.send(flushed)?)
     };
     let topic = broker.create_topic("t", config().durable_with(Checked(encode, accept)))?;
     handle.get_or_init(|| topic.clone());
-    topic.confirm_timeout(topic.publish(1)?, WATCHDOG)
+    topic.confirm_timeout(topic.publish(1)?, WATCHDOG)?;
+
+    // The publisher may wait, and the storage thread may not.
+    let results = Vec::from_iter(results.try_iter());
+    assert!(matches!(results[..], [Ok(()), Err(Error::TimedOut)]));
+    Ok(())
 }
 
 #[test]
@@ -532,15 +502,21 @@ fn codec_that_publishes_to_a_full_durable_topic_does_not_wait() -> TestResult {
     let audit = simulator
         .broker()
         .create_topic("audit", config().capacity(1))?;
-    let encode = move |value| match audit.publish(value).and_then(|_| audit.publish(value)) {
-        Err(PublishError {
-            kind: Full { .. }, ..
-        }) => Ok(()),
-        other => Err(format!("{other:?}").into()),
+    let (sender, results) = std::sync::mpsc::channel();
+    let calls = AtomicU32::new(0);
+    let encode = move |value| {
+        // The first call is that of the publish, which may wait.
+        if calls.fetch_add(1, Relaxed) == 0 {
+            return Ok(());
+        }
+
+        let published = audit.publish(value).and_then(|_| audit.publish(value));
+        Ok(sender.send(published.map_err(|error| error.kind))?)
     };
-    let topic = config().durable_with(Checked(encode, accept));
-    let topic = simulator.broker().create_topic("t", topic)?;
+    let config = config().capacity(1).durable_with(Checked(encode, accept));
+    let topic = simulator.broker().create_topic("t", config)?;
     topic.confirm(topic.publish(1)?)?;
+    assert!(matches!(results.try_recv(), Ok(Err(Full { .. }))));
     assert_eq!(simulator.now(), Timestamp::ZERO);
     Ok(())
 }

@@ -207,7 +207,7 @@ fn record_is_delivered_and_confirmed_only_after_its_sync() -> TestResult {
 }
 
 #[test]
-fn waiting_records_share_a_sync_and_an_idle_broker_makes_none() -> TestResult {
+fn waiting_records_share_a_sync_and_an_idle_broker_stops_syncing() -> TestResult {
     let disk = SimulatedDisk::new(1);
     let simulator = simulator_on(&disk);
     let [first, second] = ["a", "b"].map(|name| simulator.broker().create_topic(name, config()));
@@ -218,13 +218,16 @@ fn waiting_records_share_a_sync_and_an_idle_broker_makes_none() -> TestResult {
     let positions = [first.publish(1)?, second.publish(2)?, second.publish(3)?];
     second.confirm(positions[2])?;
     first.confirm(positions[0])?;
-    simulator.advance(secs(10));
     assert_eq!(disk.syncs() - before, 1);
+
+    // One empty transaction follows the last one.
+    simulator.advance(secs(10));
+    assert_eq!(disk.syncs() - before, 2);
 
     // Acknowledgements are saved after the interval.
     consume(&mut consumer);
     simulator.advance(millis(99));
-    assert_eq!(disk.syncs() - before, 1);
+    assert_eq!(disk.syncs() - before, 2);
     simulator.advance(millis(1));
     let restarted = simulator_on(&disk.restart());
     let topic = restarted.broker().create_topic("a", config())?;
@@ -243,7 +246,7 @@ fn size_retention_removes_the_oldest_records_and_reports_a_gap() -> TestResult {
     let topic = simulator.broker().create_topic("t", config.clone())?;
     let live = topic.group("live", GroupConfig::earliest())?;
     topic.group("resumed", GroupConfig::earliest())?;
-    topic.publish_batch(&mut (0..200).map(|index| vec![index; 2000]).collect())?;
+    topic.publish_batch(&mut (0..200).map(|index| super::noise(index, 2000)).collect())?;
     simulator.run_until_idle();
     let start = topic.stats().partitions[0].start;
     assert!((150..196).contains(&start), "{start}");
@@ -257,8 +260,8 @@ fn size_retention_removes_the_oldest_records_and_reports_a_gap() -> TestResult {
     let mut consumer = reopened.find_group("resumed")?.consumer("m")?;
     let batch = consumer.try_recv(1)?;
     assert_eq!(
-        (batch.gap(), batch.iter().next().unwrap()[0]),
-        (start, start as u8)
+        (batch.gap(), batch.iter().next().unwrap().value()),
+        (start, &super::noise(start, 2000))
     );
     Ok(())
 }

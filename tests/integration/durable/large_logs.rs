@@ -6,7 +6,7 @@ use ringlog::durable::RawBytes;
 use ringlog::{Broker, GroupConfig, TopicConfig};
 use tempfile::TempDir;
 
-use super::DATA_FILE;
+use super::{DATA_FILE, noise};
 use crate::support::{TestResult, WATCHDOG};
 
 const KIB: u64 = 1 << 10;
@@ -21,9 +21,11 @@ fn config() -> TopicConfig<Vec<u8>> {
     TopicConfig::new().durable_with(RawBytes).block(WATCHDOG)
 }
 
-/// Returns a record that consists of its offset, repeated. `len` is a multiple of 8.
+/// Returns a record that starts with its offset, and that cannot be compressed.
 fn value(offset: u64, len: u64) -> Vec<u8> {
-    offset.to_le_bytes().repeat(len as usize / 8)
+    let mut value = noise(offset, len as usize);
+    value[..8].copy_from_slice(&offset.to_le_bytes());
+    value
 }
 
 /// Writes ten times `limit` in records of `len` bytes, and waits for the disk after each `batch`.

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use futures::FutureExt;
-use ringlog::durable::{Codec, CodecError, Postcard};
+use ringlog::durable::{Codec, CodecError, MessagePack};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
@@ -29,12 +29,16 @@ impl Drop for OnDrop {
 }
 
 impl Codec<u64> for OnDrop {
+    fn name(&self) -> &str {
+        "msgpack"
+    }
+
     fn encode(&self, value: &u64, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        Postcard.encode(value, buffer)
+        MessagePack.encode(value, buffer)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
-        Postcard.decode(bytes)
+        MessagePack.decode(bytes)
     }
 }
 
@@ -227,8 +231,7 @@ fn settling_after_the_close_is_fenced() {
         assert_eq!(unacked, [1, 2, 3, 4]);
 
         let restarted = simulator_on(&disk);
-        let topic = restarted.broker().create_topic("t", config())?;
-        assert_eq!(topic.group("g", GroupConfig::earliest())?.lag().unwrap(), 4);
+        assert_eq!(restarted.broker().stored_topics()?[0].groups[0].backlog, 4);
         Ok(())
     });
 }

@@ -1,14 +1,20 @@
 //! Durable topics.
 
+mod codecs;
+mod containment;
 mod corruption;
 mod crashes;
 mod dead_letters;
 mod failed_syncs;
 mod failures;
+mod fixture;
 mod history;
+mod identity;
 mod large_logs;
 mod lifecycle;
 mod recovery;
+mod settings;
+mod tools;
 
 use ringlog::config::BrokerConfig;
 use ringlog::testing::{SimulatedDisk, Simulator};
@@ -62,6 +68,24 @@ fn take<T: Clone + Send + Sync + 'static>(consumer: &mut Consumer<T>, count: usi
         batch.ack().unwrap();
     }
     values
+}
+
+/// Returns bytes that cannot be compressed. A shorter result is a prefix of a longer one.
+fn noise(seed: u64, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len.next_multiple_of(8)];
+    fastrand::Rng::with_seed(seed).fill(&mut bytes);
+    bytes.truncate(len);
+    bytes
+}
+
+/// Returns each index at which `bytes` contain `part`. There must be one.
+fn find_all(bytes: &[u8], part: &[u8]) -> Vec<usize> {
+    let starts = 0..bytes.len();
+    let found =
+        Vec::from_iter(starts.filter(|&i| bytes[i] == part[0] && bytes[i..].starts_with(part)));
+
+    assert!(!found.is_empty(), "the file does not have these bytes");
+    found
 }
 
 fn storage_kind<T: std::fmt::Debug>(result: Result<T, Error>) -> StorageErrorKind {

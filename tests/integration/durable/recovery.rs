@@ -21,7 +21,7 @@ fn close_and_reopen_keep_records_and_offsets() -> TestResult {
     // The old handles are still alive, and must not keep the directory locked.
     let broker = Broker::open(&directory)?;
     let reopened = broker.create_topic("t", config())?;
-    assert_eq!(reopened.log_id(), topic.log_id());
+    assert_eq!(reopened.epoch(at(0, 0)), topic.epoch(at(0, 0)));
     assert_eq!(reopened.publish(10)?, at(0, 10));
     let mut consumer = reopened.group("g", GroupConfig::latest())?.consumer("m")?;
     assert_eq!(take(&mut consumer, 7), Vec::from_iter(4..=10));

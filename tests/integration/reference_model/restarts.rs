@@ -57,11 +57,18 @@ pub(super) struct PayloadCodec {
 }
 
 impl Codec<Payload> for PayloadCodec {
+    fn name(&self) -> &str {
+        "test"
+    }
+
     fn encode(&self, value: &Payload, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        self.calls.push(Call::Encode {
-            payload: value.id(),
-        });
-        self.scripts.lock().unwrap().insert(value.id, value.script);
+        // The first call for a value is the publisher's check, and the second one is the writer's.
+        let earlier = self.scripts.lock().unwrap().insert(value.id, value.script);
+        if earlier.is_some() {
+            self.calls.push(Call::Encode {
+                payload: value.id(),
+            });
+        }
 
         buffer.extend(value.id.to_le_bytes());
         Ok(())

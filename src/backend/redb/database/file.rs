@@ -1,15 +1,21 @@
 //! The layer between redb and its file, which verifies reads and translates errors.
 
 use std::fmt::{self, Display};
+use std::ops::Range;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 use std::{io, mem};
 
 use redb::{BackendError, StorageBackend};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::unsynced::{UnsyncedPages, ranges_to_rewrite};
+use super::frame;
+use super::unsynced::{FileHeader, UnsyncedPages};
 use crate::sync::Mutex;
 use crate::sync::unwind::contain;
+use crate::types::stats::StorageStats;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The size of redb's smallest page. Every page is a power of two of these blocks, and redb reads
@@ -22,14 +28,32 @@ const UNKNOWN_CHECKSUM: u32 = 0;
 /// The most bytes that opening reads and writes again at once.
 const MAX_REWRITE_LEN: usize = 1 << 20;
 
+/// How often a read is attempted before redb sees it fail.
+const MAX_READ_ATTEMPTS: usize = 3;
+
+/// The first byte of a leaf of the B-tree.
+const LEAF: u8 = 1;
+
+/// The counters of a file, which outlive each opening of it.
+#[derive(Default)]
+pub(super) struct FileStats(Mutex<StorageStats>);
+
+impl FileStats {
+    pub(super) fn read(&self) -> StorageStats {
+        self.0.lock().clone()
+    }
+}
+
 pub(super) struct DataFile {
     name: String,
-    backend: Box<dyn StorageBackend>,
+    backend: Arc<dyn StorageBackend>,
+    stats: Arc<FileStats>,
     /// The first failed operation. redb fails all later ones without giving the cause.
     failure: OnceLock<StorageError>,
-    /// For each page that has been read or written, the checksum of its first block, indexed by
-    /// block number. This takes 1 MiB per GiB of the file. Unless keys are several kilobytes long,
-    /// the other blocks contain only values, which have row checksums.
+    /// Whether a write, a resize or a sync has failed.
+    has_failed_write: AtomicBool,
+    /// For each page that has been read or written, the checksum of its structure, indexed by block
+    /// number. This takes 1 MiB per GiB of the file.
     checksums: Mutex<Vec<u32>>,
     deferred: Mutex<Deferred>,
     unsynced: Mutex<UnsyncedPages>,
@@ -44,14 +68,22 @@ struct Deferred {
     headers: Vec<Vec<u8>>,
     /// Whether a sync must precede the first of `headers`.
     needs_sync: bool,
+    /// The number of the transaction that the headers belong to.
+    transaction: u64,
 }
 
 impl DataFile {
-    pub(super) fn new(name: String, backend: impl StorageBackend) -> Arc<Self> {
+    pub(super) fn new(
+        name: String,
+        backend: Arc<dyn StorageBackend>,
+        stats: Arc<FileStats>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             name,
-            backend: Box::new(backend),
+            backend,
+            stats,
             failure: OnceLock::new(),
+            has_failed_write: AtomicBool::new(false),
             checksums: Mutex::default(),
             deferred: Mutex::default(),
             unsynced: Mutex::default(),
@@ -63,35 +95,57 @@ impl DataFile {
     }
 
     pub(super) fn len(&self) -> Result<u64, StorageError> {
-        self.check(self.backend.len())
+        let len = self.check(self.backend.len())?;
+        self.stats.0.lock().file_bytes = len;
+        Ok(len)
+    }
+
+    /// Reads the first block, which the file must have.
+    pub(super) fn read_header(&self) -> Result<FileHeader, StorageError> {
+        let mut block = vec![0; BLOCK_LEN];
+        self.read_backend(0, &mut block)?;
+
+        let header = FileHeader::parse(&block);
+        self.begin_transaction(header.transaction);
+        Ok(header)
+    }
+
+    /// Sets the number that the next headers have.
+    pub(super) fn begin_transaction(&self, transaction: u64) {
+        self.deferred.lock().transaction = transaction;
+    }
+
+    /// Returns `true` if redb has failed because of a read, so that opening it again may help.
+    pub(super) fn has_only_failed_reads(&self) -> bool {
+        let failure = self.failure.get();
+
+        failure.is_some_and(|error| error.kind() == StorageErrorKind::Io)
+            && !self.has_failed_write.load(Relaxed)
     }
 
     /// Makes sure that the disk has everything that reads return for the last transaction, even if
-    /// its sync has failed. This changes no byte. The file must have at least one block.
+    /// its sync has failed. This changes no byte.
     ///
     /// It must precede the verification of the file, because the cache can drop a page that the
     /// disk does not have at any time.
-    pub(super) fn rewrite_last_transaction(&self) -> Result<(), StorageError> {
-        let mut buffer = vec![0; BLOCK_LEN];
-        self.check(self.backend.read(0, &mut buffer))?;
-
-        let ranges = ranges_to_rewrite(&buffer);
+    pub(super) fn rewrite(&self, ranges: &[Range<u64>]) -> Result<(), StorageError> {
         if ranges.is_empty() {
             return Ok(());
         }
 
         let file_len = self.len()?;
+        let mut buffer = Vec::new();
         for range in ranges {
             let end = range.end.min(file_len);
             for offset in (range.start..end).step_by(MAX_REWRITE_LEN) {
                 let len = (end - offset).min(MAX_REWRITE_LEN as u64);
                 buffer.resize(len as usize, 0);
-                self.check(self.backend.read(offset, &mut buffer))?;
-                self.check(self.backend.write(offset, &buffer))?;
+                self.read_backend(offset, &mut buffer)?;
+                self.write_backend(offset, &buffer)?;
             }
         }
 
-        self.check(self.backend.sync_data())
+        self.sync_backend()
     }
 
     /// Keeps the file unchanged until `apply_deferred_writes`. This is needed while redb opens
@@ -119,35 +173,33 @@ impl DataFile {
             return Ok(());
         }
 
-        let Deferred {
-            headers,
-            needs_sync,
-            ..
-        } = mem::take(&mut *deferred);
+        let headers = mem::take(&mut deferred.headers);
+        let needs_sync = mem::take(&mut deferred.needs_sync);
+        let transaction = deferred.transaction;
         drop(deferred);
 
         let mut unsynced = mem::take(&mut *self.unsynced.lock());
         if needs_sync {
-            self.check(self.backend.sync_data())?;
+            self.sync_backend()?;
             unsynced = UnsyncedPages::default();
         }
 
         for mut header in headers {
             // The pages are on disk after the first header's sync, so later lists are empty.
-            mem::take(&mut unsynced).append_to(&mut header);
+            mem::take(&mut unsynced).append_to(&mut header, transaction);
             debug_assert!(header.len() <= BLOCK_LEN);
 
-            self.check(self.backend.write(0, &header))?;
-            self.check(self.backend.sync_data())?;
+            self.write_backend(0, &header)?;
+            self.sync_backend()?;
         }
 
         Ok(())
     }
 
-    /// Passes the stored and the actual checksum of a page's first block to `f`.
+    /// Passes the stored and the actual checksum of a page's structure to `f`.
     fn with_checksum<R>(&self, offset: u64, page: &[u8], f: impl FnOnce(&mut u32, u32) -> R) -> R {
-        let first_block = &page[..page.len().min(BLOCK_LEN)];
-        let actual = (xxh3_64(first_block) as u32).max(UNKNOWN_CHECKSUM + 1);
+        let structure = &page[..structure_len(page)];
+        let actual = (xxh3_64(structure) as u32).max(UNKNOWN_CHECKSUM + 1);
         let block = (offset / BLOCK_LEN as u64) as usize;
 
         let mut checksums = self.checksums.lock();
@@ -159,7 +211,7 @@ impl DataFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), StorageError> {
-        self.check(self.backend.read(offset, out))?;
+        self.read_backend(offset, out)?;
 
         // The file header is not a page.
         if offset == 0 {
@@ -178,7 +230,37 @@ impl DataFile {
         }
 
         let details = format!("the checksum of the page at byte {offset} does not match");
+        self.count_error();
         Err(self.fail(self.error(StorageErrorKind::Corrupt, details)))
+    }
+
+    fn read_backend(&self, offset: u64, out: &mut [u8]) -> Result<(), StorageError> {
+        for _ in 1..MAX_READ_ATTEMPTS {
+            if self.backend.read(offset, out).is_ok() {
+                return Ok(());
+            }
+            self.count_error();
+        }
+
+        self.check(self.backend.read(offset, out))
+    }
+
+    fn write_backend(&self, offset: u64, data: &[u8]) -> Result<(), StorageError> {
+        self.check_write(self.backend.write(offset, data))?;
+
+        self.stats.0.lock().bytes_written += data.len() as u64;
+        Ok(())
+    }
+
+    fn sync_backend(&self) -> Result<(), StorageError> {
+        let start = Instant::now();
+        self.check_write(self.backend.sync_data())?;
+        let elapsed = start.elapsed();
+
+        let mut stats = self.stats.0.lock();
+        stats.syncs += 1;
+        stats.sync_time += elapsed;
+        Ok(())
     }
 
     /// Calls redb, and translates its errors and panics.
@@ -196,17 +278,53 @@ impl DataFile {
     }
 
     pub(super) fn error(&self, kind: StorageErrorKind, details: impl Display) -> StorageError {
-        StorageError::new(kind, format_args!("{}: {details}", self.name))
+        StorageError::damaged(kind, format_args!("{}: {details}", self.name))
+    }
+
+    pub(super) fn count_error(&self) {
+        self.stats.0.lock().errors += 1;
     }
 
     /// Records the error of a backend operation.
     fn check<R>(&self, result: Result<R, BackendError>) -> Result<R, StorageError> {
-        result.map_err(|error| self.fail(io_error(&self.name, &error.into())))
+        result.map_err(|error| {
+            self.count_error();
+            self.fail(io_error(&self.name, &error.into()))
+        })
+    }
+
+    fn check_write(&self, result: Result<(), BackendError>) -> Result<(), StorageError> {
+        // The flag comes first, so that a thread which finds the failure does not take it for a read.
+        if result.is_err() {
+            self.has_failed_write.store(true, Relaxed);
+        }
+        self.check(result)
     }
 
     fn fail(&self, error: StorageError) -> StorageError {
         self.failure.get_or_init(|| error).clone()
     }
+}
+
+/// Returns the length of the part of a page that no row's checksum covers.
+///
+/// A leaf of rows has its type, its number of rows, the ends of its keys and of its values, its keys
+/// and then its frames. In any other page, the first block has the structure, unless keys are
+/// several kilobytes long.
+pub(super) fn structure_len(page: &[u8]) -> usize {
+    let first_frame = || {
+        let [LEAF, _, low, high, ends @ ..] = page else {
+            return None;
+        };
+
+        let last_key = usize::from(u16::from_le_bytes([*low, *high])).checked_sub(1)?;
+        let keys_end = u32::from_le_bytes(*ends.get(4 * last_key..)?.first_chunk()?) as usize;
+        page.get(keys_end..)?
+            .starts_with(&frame::MAGIC)
+            .then_some(keys_end)
+    };
+
+    first_frame().unwrap_or(page.len().min(BLOCK_LEN))
 }
 
 /// The view that redb has of a [`DataFile`].
@@ -227,7 +345,10 @@ impl StorageBackend for Backend {
             return Err(BackendError::Unsupported);
         }
 
-        file.check(file.backend.set_len(len)).map_err(backend_error)
+        file.check_write(file.backend.set_len(len))
+            .map_err(backend_error)?;
+        file.stats.0.lock().file_bytes = len;
+        Ok(())
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
@@ -244,15 +365,14 @@ impl StorageBackend for Backend {
             return Ok(());
         }
 
-        // redb writes a page at this point only when a rejected database is closed.
+        // redb writes a page at this point only when it closes a file that is rejected or read-only.
         if deferred.is_read_only {
             return Err(BackendError::Unsupported);
         }
         drop(deferred);
 
         file.with_checksum(offset, data, |stored, actual| *stored = actual);
-        file.check(file.backend.write(offset, data))
-            .map_err(backend_error)?;
+        file.write_backend(offset, data).map_err(backend_error)?;
 
         // Listing the page earlier would let a concurrent sync remove it before it is written.
         let page = offset..offset + data.len() as u64;
@@ -298,5 +418,5 @@ pub(super) fn io_error(path: impl Display, error: &io::Error) -> StorageError {
         UnexpectedEof => StorageErrorKind::Truncated,
         _ => StorageErrorKind::Io,
     };
-    StorageError::new(kind, format_args!("{path}: {error}"))
+    StorageError::damaged(kind, format_args!("{path}: {error}"))
 }

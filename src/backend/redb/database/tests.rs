@@ -2,15 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::mpsc;
-use std::thread;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
+use std::{fs, io, thread};
 
 use redb::backends::InMemoryBackend;
-use redb::{BackendError, ReadableTableMetadata, StorageBackend};
+use redb::{BackendError, Database, ReadableDatabase, ReadableTableMetadata, StorageBackend};
 
-use super::*;
+use super::directory::{Access, DATA_FILE, NEW_FILE};
+use super::file::BLOCK_LEN;
+use super::redb_store::{CHUNK_PAGE_LEN, FORMAT_VERSION, ROWS, RedbStore, VERSION};
+use super::unsynced::FileHeader;
+use crate::backend::redb::store::{Change, Store};
 use crate::testing::SimulatedDisk;
+use crate::types::storage::{StorageError, StorageErrorKind};
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -21,10 +28,11 @@ const HEADER_LEN: usize = 320;
 
 fn read_all(store: &RedbStore) -> Result<Rows, StorageError> {
     let mut rows = Rows::new();
-    store.scan(&[][..]..&[0xff][..], &mut |key, value| {
+    store.scan(vec![0]..vec![0xff], &mut |row| {
+        let key = row.key;
         assert!(rows.last_key_value().is_none_or(|(last, _)| **last < *key));
-        rows.insert(key.to_vec(), value.to_vec());
-        ControlFlow::Continue(())
+        rows.insert(key.to_vec(), row.value?.to_vec());
+        Ok(ControlFlow::Continue(()))
     })?;
     Ok(rows)
 }
@@ -45,9 +53,9 @@ fn error_kind<T>(result: Result<T, StorageError>) -> Option<StorageErrorKind> {
 fn reopen_returns_committed_rows() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("a/b");
-    let store = RedbStore::open(&dir, CACHE_BYTES).unwrap();
+    let store = RedbStore::open(&dir, Access::Create, CACHE_BYTES).unwrap();
     store
-        .commit(vec![
+        .commit(&[
             put(1, 5),
             put(2, 5),
             Change::Remove(key(0)..key(2)),
@@ -56,14 +64,14 @@ fn reopen_returns_committed_rows() {
         .unwrap();
 
     assert_eq!(
-        error_kind(RedbStore::open(&dir, CACHE_BYTES)),
+        error_kind(RedbStore::open(&dir, Access::Create, CACHE_BYTES)),
         Some(StorageErrorKind::Locked)
     );
 
     store.close(None).unwrap();
     assert_eq!(error_kind(read_all(&store)), Some(StorageErrorKind::Closed));
 
-    let rows = read_all(&RedbStore::open(&dir, CACHE_BYTES).unwrap()).unwrap();
+    let rows = read_all(&RedbStore::open(&dir, Access::Create, CACHE_BYTES).unwrap()).unwrap();
     assert_eq!(rows, Rows::from([(key(0), vec![]), (key(2), vec![2; 5])]));
 }
 
@@ -78,7 +86,7 @@ fn survives_power_failures(prepare: fn(&SimulatedDisk)) -> bool {
         let result = disk.open(CACHE_BYTES).and_then(|store| {
             prepare(&disk);
             for index in 0..6 {
-                store.commit(vec![put(2 * index, 20_000), put(2 * index + 1, 40)])?;
+                store.commit(&[put(2 * index, 20_000), put(2 * index + 1, 40)])?;
                 confirmed += 2;
             }
             store.close(None)
@@ -124,7 +132,7 @@ fn power_failure_while_the_file_grows_is_not_reported_as_truncation() {
 
         disk.pause_syncs();
         thread::scope(|scope| {
-            scope.spawn(|| store.commit(vec![put(0, 100_000)]));
+            scope.spawn(|| store.commit(&[put(0, 100_000)]));
             disk.wait_for_paused_sync();
             disk.cut_power();
         });
@@ -145,17 +153,22 @@ fn reopening_after_a_failed_sync_stores_a_transaction_of_scattered_pages() {
     let store = disk.open(CACHE_BYTES).unwrap();
     let remove = |index| Change::Remove(key(index)..key(index + 1));
     store
-        .commit((0..ROWS).map(|index| put(index, 3000)).collect())
+        .commit(&(0..ROWS).map(|index| put(index, 3000)).collect::<Vec<_>>())
         .unwrap();
     store
-        .commit((0..ROWS).step_by(2).map(remove).collect())
+        .commit(&(0..ROWS).step_by(2).map(remove).collect::<Vec<_>>())
         .unwrap();
-    store.commit(vec![put(ROWS, 10)]).unwrap();
+    store.commit(&[put(ROWS, 10)]).unwrap();
 
     // These rows fill more gaps than a header can list.
     disk.fail_sync_after(0);
     store
-        .commit((0..ROWS).step_by(3).map(|index| put(index, 2900)).collect())
+        .commit(
+            &(0..ROWS)
+                .step_by(3)
+                .map(|index| put(index, 2900))
+                .collect::<Vec<_>>(),
+        )
         .unwrap_err();
     drop(store);
 
@@ -172,12 +185,13 @@ fn open_rewrites_only_the_last_transaction_unless_its_list_is_damaged() {
     let file = MemoryFile::default();
     let store = file.open().unwrap();
     store
-        .commit((0..20).map(|index| put(index, 60_000)).collect())
+        .commit(&(0..20).map(|index| put(index, 60_000)).collect::<Vec<_>>())
         .unwrap();
-    store.commit(vec![put(20, 10)]).unwrap();
+    store.commit(&[put(20, 10)]).unwrap();
 
     let rewritten_bytes = |block: &[u8]| -> u64 {
-        unsynced::ranges_to_rewrite(block)
+        FileHeader::parse(block)
+            .unsynced
             .iter()
             .map(|range| range.end - range.start)
             .sum()
@@ -186,7 +200,6 @@ fn open_rewrites_only_the_last_transaction_unless_its_list_is_damaged() {
     let mut block = file.bytes()[..BLOCK_LEN].to_vec();
     assert!((2 * BLOCK_LEN as u64..100_000).contains(&rewritten_bytes(&block)));
 
-    // A file of version 0.2 has no list.
     block[HEADER_LEN..].fill(0);
     assert_eq!(rewritten_bytes(&block), u64::MAX);
 
@@ -202,12 +215,12 @@ fn full_disk_is_reported_by_every_later_commit() {
         error_kind(disk.open(CACHE_BYTES)),
         Some(StorageErrorKind::Locked)
     );
-    store.commit(vec![put(0, 10)]).unwrap();
+    store.commit(&[put(0, 10)]).unwrap();
 
     disk.fail_with(io::ErrorKind::StorageFull);
     for index in 1..3 {
         assert_eq!(
-            error_kind(store.commit(vec![put(index, 10)])),
+            error_kind(store.commit(&[put(index, 10)])),
             Some(StorageErrorKind::DiskFull)
         );
     }
@@ -229,11 +242,11 @@ fn full_disk_is_reported_by_every_later_commit() {
 fn scan_does_not_wait_for_a_commit_that_grows_the_file() {
     let disk = SimulatedDisk::new(0);
     let store = disk.open(CACHE_BYTES).unwrap();
-    store.commit(vec![put(0, 10)]).unwrap();
+    store.commit(&[put(0, 10)]).unwrap();
 
     disk.pause_syncs();
     thread::scope(|scope| {
-        let commit = scope.spawn(|| store.commit(vec![put(1, 1 << 20)]));
+        let commit = scope.spawn(|| store.commit(&[put(1, 1 << 20)]));
         disk.wait_for_paused_sync();
 
         let (sender, receiver) = mpsc::channel();
@@ -254,10 +267,10 @@ fn commit_syncs_once() {
     let store = disk.open(CACHE_BYTES).unwrap();
 
     // This leaves free pages, so that the file does not have to grow.
-    store.commit(vec![put(0, 100_000)]).unwrap();
+    store.commit(&[put(0, 100_000)]).unwrap();
 
     let before = disk.syncs();
-    store.commit(vec![put(1, 10)]).unwrap();
+    store.commit(&[put(1, 10)]).unwrap();
     assert_eq!(disk.syncs() - before, 1);
 }
 
@@ -266,7 +279,7 @@ fn open_discards_an_interrupted_creation() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join(NEW_FILE), [1; 5000]).unwrap();
     assert_eq!(
-        read_all(&RedbStore::open(dir.path(), CACHE_BYTES).unwrap()),
+        read_all(&RedbStore::open(dir.path(), Access::Create, CACHE_BYTES).unwrap()),
         Ok(Rows::new())
     );
 }
@@ -277,7 +290,9 @@ fn open_rejects_other_formats_without_modifying_them() {
     let path = dir.path().join(DATA_FILE);
     let assert_rejected = |expected| {
         let before = fs::read(&path).unwrap();
-        let error = RedbStore::open(dir.path(), CACHE_BYTES).err().unwrap();
+        let error = RedbStore::open(dir.path(), Access::Create, CACHE_BYTES)
+            .err()
+            .unwrap();
         assert_eq!(error.kind(), expected, "{error}");
         assert!(error.to_string().contains(DATA_FILE), "{error}");
         assert!(fs::read(&path).unwrap() == before);
@@ -301,7 +316,7 @@ fn open_rejects_other_formats_without_modifying_them() {
 
     // Other versions of redb's format.
     fs::remove_file(&path).unwrap();
-    drop(RedbStore::open(dir.path(), CACHE_BYTES).unwrap());
+    drop(RedbStore::open(dir.path(), Access::Create, CACHE_BYTES).unwrap());
     let mut bytes = fs::read(&path).unwrap();
     for redb_version in [2, 4] {
         // Each of redb's two commit slots starts with the version.
@@ -320,7 +335,11 @@ fn open_rejects_other_formats_without_modifying_them() {
 
 /// A file in memory that a test can damage. Clones share the contents.
 #[derive(Clone, Debug, Default)]
-struct MemoryFile(Arc<InMemoryBackend>);
+struct MemoryFile {
+    contents: Arc<InMemoryBackend>,
+    /// How many of the next reads fail.
+    failing_reads: Arc<AtomicUsize>,
+}
 
 impl MemoryFile {
     fn new(bytes: &[u8]) -> Self {
@@ -348,17 +367,26 @@ impl MemoryFile {
 
 impl StorageBackend for MemoryFile {
     fn len(&self) -> Result<u64, BackendError> {
-        self.0.len()
+        self.contents.len()
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        self.0
+        let count_down = |reads: usize| reads.checked_sub(1);
+        if self
+            .failing_reads
+            .fetch_update(SeqCst, SeqCst, count_down)
+            .is_ok()
+        {
+            return Err(io::Error::other("the read fails").into());
+        }
+
+        self.contents
             .read(offset, out)
             .map_err(|_| io::Error::from(io::ErrorKind::UnexpectedEof).into())
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
-        self.0.set_len(len)
+        self.contents.set_len(len)
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
@@ -368,7 +396,7 @@ impl StorageBackend for MemoryFile {
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         // A write after the end extends a real file.
         self.set_len(self.len()?.max(offset + data.len() as u64))?;
-        self.0.write(offset, data)
+        self.contents.write(offset, data)
     }
 }
 
@@ -393,7 +421,7 @@ impl Sample {
                 put(30 * commit, 7000),
                 Change::Remove(key(0)..key(5 * commit)),
             ]);
-            store.commit(changes).unwrap();
+            store.commit(&changes).unwrap();
         }
 
         let rows = read_all(&store).unwrap();
@@ -499,6 +527,50 @@ fn corruption_after_crash_rolls_back_at_most_one_commit() {
     check_corruptions_before_open(&sample.crashed, &allowed_rows);
 }
 
+/// Returns an open store with two commits, and its file with the second one damaged.
+fn with_damaged_last_commit() -> (RedbStore, MemoryFile) {
+    // Without a cache, redb overwrites the pages of a commit as soon as the next one is on disk.
+    let file = MemoryFile::default();
+    let store = RedbStore::with_backend(file.clone(), CACHE_BYTES).unwrap();
+
+    // These do not fit in the cache.
+    let rows = Vec::from_iter((10..50).map(|index| put(index, 60_000)));
+    store.commit(&rows).unwrap();
+    store.commit(&[put(2, 7000)]).unwrap();
+
+    let mut bytes = file.bytes();
+    let start = bytes.windows(7000).position(|row| row == [2; 7000]);
+    bytes[start.unwrap() + 5000] ^= 1;
+    file.replace(&bytes);
+
+    (store, file)
+}
+
+#[test]
+fn rollback_after_a_crash_is_reported_once() {
+    let (_crashed, file) = with_damaged_last_commit();
+
+    let file = MemoryFile::new(&file.bytes());
+    let store = file.open().unwrap();
+    assert!(store.stats().rolled_back);
+    assert_eq!(read_all(&store).unwrap().len(), 40);
+
+    let store = MemoryFile::new(&file.bytes()).open().unwrap();
+    assert!(!store.stats().rolled_back);
+}
+
+#[test]
+fn opening_again_after_a_failed_read_does_not_discard_a_commit() {
+    let (store, file) = with_damaged_last_commit();
+    file.failing_reads.store(3, SeqCst);
+
+    // The scan has begun, so it is not repeated.
+    assert_eq!(error_kind(read_all(&store)), Some(StorageErrorKind::Io));
+
+    let error = read_all(&store).unwrap_err().to_string();
+    assert!(error.contains("the last transaction is damaged"), "{error}");
+}
+
 #[test]
 fn corruption_while_open_loses_no_rows_silently() {
     let sample = Sample::new();
@@ -518,7 +590,7 @@ fn corruption_while_open_loses_no_rows_silently() {
                 .iter()
                 .nth(rng.usize(..sample.rows.len()))
                 .unwrap();
-            result = store.commit(vec![Change::Put(key.clone(), value.clone())]);
+            result = store.commit(&[Change::Put(key.clone(), value.clone())]);
 
             // Its writes can extend a truncated file, whose missing pages then read as zeros.
             kinds = &[StorageErrorKind::Corrupt, StorageErrorKind::Truncated];
@@ -534,19 +606,17 @@ fn chunk_fills_one_page() {
     let chunk_len = store.chunk_len(key(0).len());
     let unused_bytes = |len| {
         store
-            .commit(vec![Change::Remove(key(0)..key(1)), put(0, len)])
+            .commit(&[Change::Remove(key(0)..key(1)), put(0, len)])
             .unwrap();
-        store.with_database(|database| {
-            Ok(database
-                .begin_read()?
-                .open_table(ROWS)?
-                .stats()?
-                .fragmented_bytes())
+        store.with_redb(|database| {
+            let stats = database.begin_read()?.open_table(ROWS)?.stats()?;
+            Ok(stats.fragmented_bytes() as usize)
         })
     };
 
-    assert_eq!(unused_bytes(chunk_len), Ok(0));
-    assert_eq!(unused_bytes(chunk_len + 1), Ok(CHUNK_PAGE_LEN as u64 - 1));
+    // The store's own row has a leaf, and the two leaves have a branch.
+    assert!(unused_bytes(chunk_len) < 2 * BLOCK_LEN);
+    assert!(unused_bytes(chunk_len + 1) >= CHUNK_PAGE_LEN);
 }
 
 #[test]
@@ -581,7 +651,7 @@ fn retention_by_footprint_keeps_the_file_within_twice_the_limit() {
                 start += 1;
             }
             changes.push(Change::Remove(key(0)..key(start)));
-            store.commit(changes).unwrap();
+            store.commit(&changes).unwrap();
 
             // The worst limit is just below a length that the file takes as it grows.
             let len = file.len().unwrap();

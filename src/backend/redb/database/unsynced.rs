@@ -17,8 +17,10 @@
 //! the header in the cache as well as for the one on disk, because a file is not written after a
 //! failed sync until step 2 has succeeded.
 //!
-//! A checksum ties the list to its header. If it does not match, because the write was torn or the
-//! file is older than the list, and the file was not closed, step 2 covers the whole file.
+//! A checksum ties the list to its header. If it does not match, because the write was torn, and the
+//! file was not closed, step 2 covers the whole file.
+//!
+//! The number of the header's transaction precedes the list, with a checksum of its own.
 
 use std::ops::Range;
 
@@ -33,9 +35,10 @@ const MAGIC: &[u8] = b"redb";
 const FLAGS_OFFSET: usize = 9;
 const RECOVERY_REQUIRED: u8 = 2;
 
-/// The most ranges in a list. With two words for each, a count and a checksum, it fits the block.
+/// The most ranges in a list. With two words for each and four more, it fits the block.
 const MAX_RANGES: usize = 232;
 const WORD_LEN: usize = size_of::<u64>();
+const LIST_OFFSET: usize = HEADER_LEN + 2 * WORD_LEN;
 
 /// The byte ranges of the pages that have been written since the last sync.
 #[derive(Default)]
@@ -46,8 +49,9 @@ impl UnsyncedPages {
         self.0.insert(bytes);
     }
 
-    /// Appends the list to `header`. If there are too many ranges, it joins those that are closest.
-    pub(super) fn append_to(mut self, header: &mut Vec<u8>) {
+    /// Appends `transaction` and the list to `header`. If there are too many ranges, it joins those
+    /// that are closest.
+    pub(super) fn append_to(mut self, header: &mut Vec<u8>, transaction: u64) {
         debug_assert_eq!(header.len(), HEADER_LEN);
 
         let excess = self.0.len().saturating_sub(MAX_RANGES);
@@ -58,6 +62,10 @@ impl UnsyncedPages {
             self.0.extend(gaps.into_iter().take(excess));
         }
 
+        let number = transaction.to_le_bytes();
+        header.extend(number);
+        header.extend(xxh3_64(&number).to_le_bytes());
+
         header.extend((self.0.len() as u64).to_le_bytes());
         for range in self.0 {
             header.extend(range.start.to_le_bytes());
@@ -67,27 +75,52 @@ impl UnsyncedPages {
     }
 }
 
-/// Returns the byte ranges that opening must write again, given the first block of the file. They
-/// can extend beyond the end of the file.
-pub(super) fn ranges_to_rewrite(block: &[u8]) -> Vec<Range<u64>> {
-    let was_left_open = block.starts_with(MAGIC) && block[FLAGS_OFFSET] & RECOVERY_REQUIRED != 0;
-    if !was_left_open {
-        return Vec::new();
+/// What the first block of the file says about its last transaction.
+pub(super) struct FileHeader {
+    pub(super) was_left_open: bool,
+    /// The number of the last transaction that began to commit, or zero if that is damaged.
+    pub(super) transaction: u64,
+    /// The byte ranges that opening must write again. They can extend beyond the end of the file.
+    pub(super) unsynced: Vec<Range<u64>>,
+}
+
+#[clippy::msrv = "1.90"]
+impl FileHeader {
+    pub(super) fn parse(block: &[u8]) -> Self {
+        let was_left_open =
+            block.starts_with(MAGIC) && block[FLAGS_OFFSET] & RECOVERY_REQUIRED != 0;
+
+        let (words, _) = block[HEADER_LEN..].as_chunks::<WORD_LEN>();
+        let has_number = xxh3_64(&words[0]).to_le_bytes() == words[1];
+        let transaction = if has_number {
+            u64::from_le_bytes(words[0])
+        } else {
+            0
+        };
+
+        let mut unsynced = Vec::new();
+        if was_left_open {
+            match parse_list(block) {
+                Some(ranges) => {
+                    unsynced = ranges;
+                    unsynced.push(0..block.len() as u64);
+                }
+                None => unsynced.push(0..u64::MAX),
+            }
+        }
+
+        Self {
+            was_left_open,
+            transaction,
+            unsynced,
+        }
     }
-
-    let whole_file = 0..u64::MAX;
-    let Some(mut ranges) = parse(block) else {
-        return vec![whole_file];
-    };
-
-    ranges.push(0..block.len() as u64);
-    ranges
 }
 
 /// Returns the list that follows the header, unless it is missing or damaged.
 #[clippy::msrv = "1.90"]
-fn parse(block: &[u8]) -> Option<Vec<Range<u64>>> {
-    let (words, _) = block[HEADER_LEN..].as_chunks::<WORD_LEN>();
+fn parse_list(block: &[u8]) -> Option<Vec<Range<u64>>> {
+    let (words, _) = block[LIST_OFFSET..].as_chunks::<WORD_LEN>();
     let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
 
     let mut ranges = Vec::new();
@@ -95,7 +128,7 @@ fn parse(block: &[u8]) -> Option<Vec<Range<u64>>> {
         ranges.push(words.next()?..words.next()?);
     }
 
-    let checked_len = HEADER_LEN + (1 + 2 * ranges.len()) * WORD_LEN;
+    let checked_len = LIST_OFFSET + (1 + 2 * ranges.len()) * WORD_LEN;
     let is_intact = words.next()? == xxh3_64(&block[..checked_len]);
     is_intact.then_some(ranges)
 }

@@ -355,6 +355,7 @@ impl Checker {
         }
 
         match acquired {
+            Acquired::Undecodable(_) => unreachable!("no record is undecodable"),
             Acquired::Records { id, offsets, .. } => {
                 assert!(
                     self.deliveries.iter().all(|(old, _)| *old != id),

@@ -1,0 +1,94 @@
+//! Hiding the payload type of a codec, and containing its panics.
+
+use std::any::Any;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use super::interface::{Codec, CodecError};
+use crate::backend::any_codec::AnyCodec;
+use crate::ring::{CopiedRecords, Reader};
+use crate::sync::unwind;
+use crate::time::Timestamp;
+
+pub(crate) fn erase<T: Send + Sync + 'static>(codec: impl Codec<T>) -> Arc<dyn AnyCodec> {
+    Arc::new(Erased {
+        name: codec.name().to_owned(),
+        codec,
+        payload: PhantomData,
+    })
+}
+
+struct Erased<C, T> {
+    codec: C,
+    name: String,
+    payload: PhantomData<fn(T)>,
+}
+
+/// Runs user code, and converts its error or panic to a message.
+fn call<R>(codec: impl FnOnce() -> Result<R, CodecError>) -> Result<R, String> {
+    let result = unwind::contain_with_message(|| codec().map_err(|error| error.to_string()));
+    result.unwrap_or_else(|message| Err(format!("the codec panicked: {message}")))
+}
+
+impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn payload_size(&self) -> usize {
+        size_of::<T>()
+    }
+
+    fn encode(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String> {
+        let value = value
+            .downcast_ref()
+            .expect("the value has the topic's payload type");
+
+        buffer.clear();
+        call(|| self.codec.encode(value, buffer))
+    }
+
+    fn encode_record(
+        &self,
+        reader: &Reader,
+        offset: u64,
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), String> {
+        let (value, ..) = reader
+            .records::<T>()
+            .and_then(|records| records.get(offset))
+            .expect("the record is borrowed");
+
+        self.encode(value, buffer)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String> {
+        // The value moves to the heap at once, so that a large one is not copied on the stack.
+        call(|| Ok(Arc::new(self.codec.decode(bytes)?) as Arc<dyn Any + Send + Sync>))
+    }
+
+    fn decode_records(
+        &self,
+        first_offset: u64,
+        records: &[(Timestamp, &[u8])],
+    ) -> Result<Option<CopiedRecords>, String> {
+        let offsets = first_offset..first_offset + records.len() as u64;
+        let Some(mut copies) = CopiedRecords::empty::<T>(offsets.clone(), true) else {
+            return Ok(None);
+        };
+
+        for (offset, &(timestamp, bytes)) in offsets.zip(records) {
+            let decoded = call(|| {
+                copies.insert(offset, self.codec.decode(bytes)?, Some(timestamp));
+                Ok(())
+            });
+            match decoded {
+                Ok(()) => {}
+                Err(message) if offset == first_offset => return Err(message),
+                // The error is reported when a read starts at this record.
+                Err(_) => break,
+            }
+        }
+        Ok(Some(copies))
+    }
+}

@@ -1,0 +1,140 @@
+//! The codecs that ringlog provides.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::deserializer::deserialize;
+use super::interface::{Codec, CodecError};
+use super::serializer::{Checked, Limits};
+
+/// The default [`Codec`]: serde with [MessagePack](https://msgpack.org), including the names of
+/// fields and variants.
+///
+/// Stored records stay readable if the payload type reorders or removes fields, reorders or adds
+/// variants, adds a field that is an `Option` or has `#[serde(default)]`, or changes an integer
+/// type that still holds the stored values. For a renamed field or variant, use `#[serde(alias)]`.
+/// A value that does not fit the new type fails to decode.
+///
+/// A value can be nested up to 60 levels deep. Each struct, collection, variant and `Some` is a
+/// level. As in most serde formats, `Some(None)` and `Some(())` decode as `None`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MessagePack;
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for MessagePack {
+    fn name(&self) -> &str {
+        "msgpack"
+    }
+
+    fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        // serde buffers the contents of tagged enums and flattened structs, and always decodes
+        // those as human-readable.
+        let mut serializer = rmp_serde::Serializer::new(buffer)
+            .with_struct_map()
+            .with_human_readable();
+
+        Ok(Checked(value, Limits::ANY_FLOAT).serialize(&mut serializer)?)
+    }
+
+    fn decode(&self, mut bytes: &[u8]) -> Result<T, CodecError> {
+        let value = {
+            let mut deserializer = rmp_serde::Deserializer::new(&mut bytes).with_human_readable();
+            deserialize(&mut deserializer)?
+        };
+
+        check_end(bytes)?;
+        Ok(value)
+    }
+}
+
+/// A [`Codec`] that uses serde with JSON, which programs in other languages can read.
+///
+/// Types evolve and nest as with [`MessagePack`]. JSON cannot represent an infinite float or NaN,
+/// nor a map whose keys are neither strings nor numbers, so publishing those fails.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Json;
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
+    fn name(&self) -> &str {
+        "json"
+    }
+
+    fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        let value = Checked(value, Limits::FINITE_FLOATS);
+
+        Ok(serde_json::to_writer(buffer, &value)?)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
+        let mut deserializer = serde_json::Deserializer::from_slice(bytes);
+        let value = deserialize(&mut deserializer)?;
+
+        deserializer.end()?;
+        Ok(value)
+    }
+}
+
+/// A [`Codec`] that uses serde with the compact binary format of the `postcard` crate.
+///
+/// The format has no field names or type tags. Stored records therefore stay readable only while
+/// the payload type keeps its fields, their types and their order; adding variants at the end of an
+/// enum is safe. After any other change, old records **can decode to wrong values**. Values can be
+/// nested as with [`MessagePack`].
+///
+/// postcard can encode some types that it cannot decode, such as those with `#[serde(untagged)]`,
+/// `tag` or `skip_serializing_if`. Encoding therefore decodes each value again, and publishing such
+/// a value fails.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Postcard;
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
+    fn name(&self) -> &str {
+        "postcard"
+    }
+
+    fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        let value = Checked(value, Limits::ANY_FLOAT);
+        *buffer = postcard::to_extend(&value, std::mem::take(buffer))?;
+
+        if let Err(error) = Codec::<T>::decode(self, buffer) {
+            let advice = "the type needs another codec, because postcard cannot decode it";
+            return Err(format!("{advice}: {error}").into());
+        }
+        Ok(())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
+        let mut deserializer = postcard::Deserializer::from_bytes(bytes);
+        let value = deserialize(&mut deserializer)?;
+
+        check_end(deserializer.finalize()?)?;
+        Ok(value)
+    }
+}
+
+/// A [`Codec`] that stores byte strings as they are, such as `Vec<u8>`, `Box<[u8]>` and `Bytes`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RawBytes;
+
+impl<T: AsRef<[u8]> + From<Vec<u8>>> Codec<T> for RawBytes {
+    fn name(&self) -> &str {
+        "raw"
+    }
+
+    fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        buffer.extend_from_slice(value.as_ref());
+        Ok(())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
+        Ok(bytes.to_vec().into())
+    }
+}
+
+/// Fails if bytes follow a value, which shows that they were not written for its type.
+fn check_end(rest: &[u8]) -> Result<(), CodecError> {
+    if rest.is_empty() {
+        return Ok(());
+    }
+
+    Err(format!("{} bytes are left after the value", rest.len()).into())
+}

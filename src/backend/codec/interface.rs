@@ -1,0 +1,66 @@
+//! The trait that a user implements for another format.
+
+use std::error::Error;
+
+/// The error type of a [`Codec`].
+pub type CodecError = Box<dyn Error + Send + Sync>;
+
+/// Converts the payloads of a topic to bytes and back.
+///
+/// Each value is encoded in its publish call, so that a value which cannot be stored fails only
+/// that call. A durable topic encodes it again on the storage thread, where a slow `encode` delays
+/// every durable topic. A remote topic converts dead letters on the thread of its connection, where
+/// a slow call delays the heartbeats. Records are decoded on the thread of the member that reads
+/// them, or on a thread of the broker for an async member. A panic counts as an error.
+///
+/// On the storage thread, `encode` cannot wait for the storage. If it publishes to a durable topic
+/// that is full, that publish fails at once.
+///
+/// # Examples
+///
+/// ```
+/// # #[cfg(not(feature = "durable"))] use ringlog::jetstream::{Codec, CodecError};
+/// # #[cfg(feature = "durable")]
+/// use ringlog::durable::{Codec, CodecError};
+///
+/// struct BigEndian;
+///
+/// impl Codec<u32> for BigEndian {
+///     fn name(&self) -> &str {
+///         "big-endian"
+///     }
+///
+///     fn encode(&self, value: &u32, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+///         buffer.extend(value.to_be_bytes());
+///         Ok(())
+///     }
+///
+///     fn decode(&self, bytes: &[u8]) -> Result<u32, CodecError> {
+///         Ok(u32::from_be_bytes(bytes.try_into()?))
+///     }
+/// }
+///
+/// let config = ringlog::TopicConfig::new().durable_with(BigEndian);
+/// ```
+pub trait Codec<T>: Send + Sync + 'static {
+    /// Returns the name of the format. A directory stores it with the topic, and refuses a later
+    /// declaration whose codec has another name.
+    fn name(&self) -> &str;
+
+    /// Writes `value` to `buffer`, which is empty.
+    ///
+    /// # Errors
+    ///
+    /// An error fails the publish, which returns the value. If only the second call for a value
+    /// fails, the record is stored as one that cannot be decoded.
+    fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError>;
+
+    /// Rebuilds a value from the bytes that `encode` wrote, possibly in an earlier version of the
+    /// program.
+    ///
+    /// # Errors
+    ///
+    /// An error stops the group at that record, unless the group
+    /// [dead-letters such records](crate::GroupConfig::dead_letter_undecodable).
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError>;
+}

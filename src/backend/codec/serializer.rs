@@ -1,0 +1,176 @@
+//! A serializer that refuses the values which could not be decoded again.
+
+use serde::ser::{self, Error, Serialize, Serializer};
+
+/// The most levels in a value that is encoded. A level can count twice when it is decoded, and
+/// serde_json decodes at most 127.
+pub(super) const MAX_DEPTH: usize = 60;
+
+/// What the rest of a value may contain.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    depth: usize,
+    needs_finite_floats: bool,
+}
+
+impl Limits {
+    pub(super) const ANY_FLOAT: Self = Self {
+        depth: MAX_DEPTH,
+        needs_finite_floats: false,
+    };
+
+    /// For a format that would write other floats as null.
+    pub(super) const FINITE_FLOATS: Self = Self {
+        needs_finite_floats: true,
+        ..Self::ANY_FLOAT
+    };
+
+    /// Returns the limits of the next level.
+    fn descend<E: Error>(self) -> Result<Self, E> {
+        match self.depth.checked_sub(1) {
+            Some(depth) => Ok(Self { depth, ..self }),
+            None => Err(E::custom(format_args!(
+                "the value has more than {MAX_DEPTH} levels"
+            ))),
+        }
+    }
+
+    fn check_float<E: Error>(self, value: f64) -> Result<(), E> {
+        if self.needs_finite_floats && !value.is_finite() {
+            let message = format_args!("the format cannot represent {value}");
+            return Err(E::custom(message));
+        }
+        Ok(())
+    }
+}
+
+/// A value, a serializer or the state of a compound value, with the limits that apply to it.
+pub(super) struct Checked<T>(pub(super) T, pub(super) Limits);
+
+impl<T: Serialize + ?Sized> Serialize for Checked<&T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(Checked(serializer, self.1))
+    }
+}
+
+/// Forwards methods that write a value without contents.
+macro_rules! forward_scalars {
+    ($($method:ident($($argument:ident: $type:ty),*);)*) => {$(
+        fn $method(self, $($argument: $type),*) -> Result<S::Ok, S::Error> {
+            self.0.$method($($argument),*)
+        }
+    )*};
+}
+
+/// Forwards methods that write one value on the next level.
+macro_rules! forward_wrappers {
+    ($($method:ident($($argument:ident: $type:ty),*);)*) => {$(
+        fn $method<T>(self, $($argument: $type,)* value: &T) -> Result<S::Ok, S::Error>
+        where
+            T: Serialize + ?Sized,
+        {
+            self.0.$method($($argument,)* &Checked(value, self.1.descend()?))
+        }
+    )*};
+}
+
+/// Forwards methods that begin a compound value, whose contents are on the next level.
+macro_rules! forward_compounds {
+    ($($method:ident($($argument:ident: $type:ty),*) -> $state:ident;)*) => {$(
+        type $state = Checked<S::$state>;
+
+        fn $method(self, $($argument: $type),*) -> Result<Self::$state, S::Error> {
+            let limits = self.1.descend()?;
+            Ok(Checked(self.0.$method($($argument),*)?, limits))
+        }
+    )*};
+}
+
+type Name = &'static str;
+
+impl<S: Serializer> Serializer for Checked<S> {
+    type Ok = S::Ok;
+    type Error = S::Error;
+
+    forward_scalars! {
+        serialize_bool(value: bool);
+        serialize_i8(value: i8);
+        serialize_i16(value: i16);
+        serialize_i32(value: i32);
+        serialize_i64(value: i64);
+        serialize_i128(value: i128);
+        serialize_u8(value: u8);
+        serialize_u16(value: u16);
+        serialize_u32(value: u32);
+        serialize_u64(value: u64);
+        serialize_u128(value: u128);
+        serialize_char(value: char);
+        serialize_str(value: &str);
+        serialize_bytes(value: &[u8]);
+        serialize_none();
+        serialize_unit();
+        serialize_unit_struct(name: Name);
+        serialize_unit_variant(name: Name, index: u32, variant: Name);
+    }
+
+    forward_wrappers! {
+        serialize_some();
+        serialize_newtype_struct(name: Name);
+        serialize_newtype_variant(name: Name, index: u32, variant: Name);
+    }
+
+    forward_compounds! {
+        serialize_seq(len: Option<usize>) -> SerializeSeq;
+        serialize_tuple(len: usize) -> SerializeTuple;
+        serialize_tuple_struct(name: Name, len: usize) -> SerializeTupleStruct;
+        serialize_tuple_variant(name: Name, index: u32, variant: Name, len: usize)
+            -> SerializeTupleVariant;
+        serialize_map(len: Option<usize>) -> SerializeMap;
+        serialize_struct(name: Name, len: usize) -> SerializeStruct;
+        serialize_struct_variant(name: Name, index: u32, variant: Name, len: usize)
+            -> SerializeStructVariant;
+    }
+
+    fn serialize_f32(self, value: f32) -> Result<S::Ok, S::Error> {
+        self.1.check_float(value.into())?;
+        self.0.serialize_f32(value)
+    }
+
+    fn serialize_f64(self, value: f64) -> Result<S::Ok, S::Error> {
+        self.1.check_float(value)?;
+        self.0.serialize_f64(value)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.0.is_human_readable()
+    }
+}
+
+/// Implements the trait of a compound value's state, given the methods that add to the value.
+macro_rules! forward_state {
+    ($state:ident: $($method:ident($($argument:ident: $type:ty),*)),*) => {
+        impl<S: ser::$state> ser::$state for Checked<S> {
+            type Ok = S::Ok;
+            type Error = S::Error;
+
+            $(fn $method<T>(&mut self, $($argument: $type,)* value: &T) -> Result<(), S::Error>
+            where
+                T: Serialize + ?Sized,
+            {
+                self.0.$method($($argument,)* &Checked(value, self.1))
+            })*
+
+            fn end(self) -> Result<S::Ok, S::Error> {
+                self.0.end()
+            }
+        }
+    };
+}
+
+forward_state!(SerializeSeq: serialize_element());
+forward_state!(SerializeTuple: serialize_element());
+forward_state!(SerializeTupleStruct: serialize_field());
+forward_state!(SerializeTupleVariant: serialize_field());
+forward_state!(SerializeMap: serialize_key(), serialize_value());
+forward_state!(SerializeStruct: serialize_field(key: Name));
+forward_state!(SerializeStructVariant: serialize_field(key: Name));

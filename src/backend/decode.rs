@@ -1,0 +1,47 @@
+//! Turning the stored form of records into the result of a read, for every backend.
+
+use std::sync::Arc;
+
+use super::any_codec::AnyCodec;
+use crate::log::Read;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::dead_letter::Undecodable;
+use crate::types::storage::{StorageError, StorageErrorKind};
+
+/// Decodes consecutive `records` of `topic` up to the first that fails. There must be at least one.
+pub(super) fn decode_records(
+    codec: &dyn AnyCodec,
+    topic: &str,
+    first: Position,
+    records: &[(Timestamp, &[u8])],
+) -> Result<Read, StorageError> {
+    match codec.decode_records(first.offset, records) {
+        Ok(Some(copies)) => Ok(Read::Records(Arc::new(copies))),
+        // The record is intact, so it must not become a dead letter.
+        Ok(None) => {
+            let details = format!("{topic}/{first}: there is not enough memory to decode it");
+            Err(StorageError::new(StorageErrorKind::Io, details))
+        }
+        Err(reason) => {
+            let (timestamp, bytes) = records[0];
+            Ok(undecodable(topic, first, timestamp, Some(bytes), &reason))
+        }
+    }
+}
+
+pub(super) fn undecodable(
+    topic: &str,
+    position: Position,
+    timestamp: Timestamp,
+    bytes: Option<&[u8]>,
+    reason: &str,
+) -> Read {
+    let details = format!("{topic}/{position}: {reason}");
+
+    Read::Undecodable(Arc::new(Undecodable {
+        error: StorageError::new(StorageErrorKind::Decode, details),
+        bytes: bytes.map(<[u8]>::to_vec),
+        timestamp,
+    }))
+}

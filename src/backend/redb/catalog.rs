@@ -1,0 +1,197 @@
+//! Reading which topics and groups a store has, without their payload types.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+
+use super::format::{
+    GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, corrupt, parse,
+};
+use super::store::Store;
+use crate::types::policy::{Order, Overflow};
+use crate::types::storage::StorageError;
+
+/// A topic as a directory has stored it.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct TopicInfo {
+    /// The topic's name.
+    pub name: String,
+    /// The [name](crate::durable::Codec::name) of its codec.
+    pub codec: String,
+    /// The name and the version of its [schema](crate::TopicConfig::schema).
+    pub schema: Option<(String, u32)>,
+    /// Its [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes).
+    pub max_disk_bytes: Option<u64>,
+    /// Its [`max_age`](crate::TopicConfig::max_age).
+    pub max_age: Option<Duration>,
+    /// The offsets of the stored records in each partition.
+    pub partitions: Vec<Range<u64>>,
+    /// The disk space that the records of all partitions use, as `max_disk_bytes` counts it.
+    pub disk_bytes: u64,
+    /// Its groups in name order.
+    pub groups: Vec<GroupInfo>,
+}
+
+/// A group as a directory has stored it.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct GroupInfo {
+    /// The group's name.
+    pub name: String,
+    /// Its order.
+    pub order: Order,
+    /// Its overflow policy, if it has one of its own.
+    pub overflow: Option<Overflow>,
+    /// Its committed offset in each partition.
+    pub committed: Vec<u64>,
+    /// The number of stored records from those offsets on.
+    pub backlog: u64,
+    /// The number of its dead letters.
+    pub dead_letters: u64,
+}
+
+/// The topics of a store.
+#[derive(Default)]
+pub(super) struct Catalog {
+    pub(super) topics: Vec<TopicRow>,
+    /// The log ids of the deleted topics.
+    pub(super) deleted: Vec<u64>,
+}
+
+impl Catalog {
+    pub(super) fn read(store: &dyn Store) -> Result<Self, StorageError> {
+        let mut catalog = Self::default();
+        let Range { mut start, end } = Key::topics().prefixed();
+
+        // A topic's own row is its first one.
+        while let Some((log_id, row)) = store.first(start..end.clone(), |row| {
+            let log_id = Key::log_id_in(row.key).ok_or_else(|| corrupt("a key is malformed"))?;
+            Ok((log_id, parse::<Option<TopicRow>>(row.value?)?))
+        })? {
+            match row {
+                Some(row) => catalog.topics.push(row),
+                None => catalog.deleted.push(log_id),
+            }
+            start = Key::topic(log_id).prefixed().end;
+        }
+
+        catalog.topics.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(catalog)
+    }
+}
+
+/// Returns the value of the row with this key, if there is one.
+pub(super) fn read_row<R: DeserializeOwned>(
+    store: &dyn Store,
+    key: &Key,
+) -> Result<Option<R>, StorageError> {
+    store.first(key.prefixed(), |row| parse(row.value?))
+}
+
+/// Returns the values of the rows whose keys start with `prefix`.
+pub(super) fn read_rows<R: DeserializeOwned>(
+    store: &dyn Store,
+    prefix: &Key,
+) -> Result<Vec<R>, StorageError> {
+    store.collect(prefix.prefixed(), |row| parse(row.value?))
+}
+
+pub(super) fn read_partition(
+    store: &dyn Store,
+    log_id: u64,
+    partition: u32,
+) -> Result<PartitionRow, StorageError> {
+    // A partition has no row until its first record is stored.
+    let row = read_row(store, &Key::partition(log_id, partition))?;
+
+    Ok(row.unwrap_or_default())
+}
+
+/// Returns the row of the group with this prefix, unless that group is deleted or was never stored.
+pub(super) fn read_group(store: &dyn Store, key: &Key) -> Result<Option<GroupRow>, StorageError> {
+    let row = read_row::<Option<GroupRow>>(store, &key.field(GroupField::Row))?;
+
+    Ok(row.flatten())
+}
+
+/// Returns the number of records from the `committed` offsets on in `partitions`.
+pub(super) fn backlog(committed: &[u64], partitions: &[Range<u64>]) -> u64 {
+    let mut backlog = 0_u64;
+    for (&committed, offsets) in committed.iter().zip(partitions) {
+        let count = offsets.end.saturating_sub(committed.max(offsets.start));
+        backlog = backlog.saturating_add(count);
+    }
+    backlog
+}
+
+pub(super) fn describe_topic(store: &dyn Store, row: &TopicRow) -> Result<TopicInfo, StorageError> {
+    let mut partitions = Vec::new();
+    let mut disk_bytes = 0_u64;
+    for partition in 0..row.partitions {
+        let stored = read_partition(store, row.log_id, partition)?;
+
+        partitions.push(stored.start..stored.end);
+        disk_bytes = disk_bytes.saturating_add(stored.footprint);
+    }
+
+    let mut groups = Vec::new();
+    for name in group_names(store, row.log_id)? {
+        groups.extend(describe_group(store, row.log_id, name, &partitions)?);
+    }
+
+    Ok(TopicInfo {
+        name: row.name.clone(),
+        codec: row.codec.clone(),
+        schema: row.schema.clone(),
+        max_disk_bytes: row.max_bytes,
+        max_age: row.max_age,
+        partitions,
+        disk_bytes,
+        groups,
+    })
+}
+
+/// Returns the names of a topic's groups, including the deleted ones.
+fn group_names(store: &dyn Store, log_id: u64) -> Result<Vec<String>, StorageError> {
+    let mut names = Vec::new();
+    let Range { mut start, end } = Key::of_topic(log_id, TopicField::Group).prefixed();
+
+    while let Some(name) = store.first(start..end.clone(), |row| {
+        let name = Key::group_name_in(row.key).ok_or_else(|| corrupt("a key is malformed"))?;
+        Ok(name.to_owned())
+    })? {
+        start = Key::group(log_id, &name).prefixed().end;
+        names.push(name);
+    }
+    Ok(names)
+}
+
+fn describe_group(
+    store: &dyn Store,
+    log_id: u64,
+    name: String,
+    partitions: &[Range<u64>],
+) -> Result<Option<GroupInfo>, StorageError> {
+    let key = Key::group(log_id, &name);
+    let Some(GroupRow { settings, .. }) = read_group(store, &key)? else {
+        return Ok(None);
+    };
+
+    let committed = read_rows(store, &key.field(GroupField::Offset))?;
+    let ids = read_row::<Vec<Range<u64>>>(store, &key.field(GroupField::DeadLetterIds))?;
+    let counts = ids
+        .iter()
+        .flatten()
+        .map(|ids| ids.end.saturating_sub(ids.start));
+
+    Ok(Some(GroupInfo {
+        name,
+        order: settings.order.unwrap_or_default(),
+        overflow: settings.overflow,
+        backlog: backlog(&committed, partitions),
+        committed,
+        dead_letters: counts.fold(0, u64::saturating_add),
+    }))
+}

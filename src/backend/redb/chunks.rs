@@ -1,0 +1,197 @@
+//! Reading the stored records of one partition.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::format::{Chunk, Key, corrupt};
+use super::store::{Row, Store};
+use crate::backend::AnyCodec;
+use crate::backend::decode::{decode_records, undecodable};
+use crate::log::{Read, ReadStored};
+use crate::sync::unwind::ContainedArc;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::storage::StorageError;
+
+/// A read takes further chunks until it has this many bytes, because chunks can be tiny.
+const MIN_READ_BYTES: usize = 8 * 1024;
+/// The most memory for the slots of the records that one read decodes.
+const MAX_SLOT_BYTES: usize = 256 * 1024;
+/// An estimate of the memory that a slot needs besides its payload.
+const SLOT_OVERHEAD: usize = 16;
+
+/// The chunks of one partition.
+#[derive(Clone)]
+pub(super) struct Chunks {
+    pub(super) store: Arc<dyn Store>,
+    pub(super) log_id: u64,
+    pub(super) topic: Arc<str>,
+    pub(super) partition: u32,
+}
+
+impl Chunks {
+    pub(super) fn key(&self) -> Key {
+        Key::chunks(self.log_id).number(self.partition)
+    }
+
+    /// Calls `read` with the first chunk that ends after `offset`, if there is one.
+    pub(super) fn first_after<R>(
+        &self,
+        offset: u64,
+        read: impl FnMut(Row<'_>) -> Result<R, StorageError>,
+    ) -> Result<Option<R>, StorageError> {
+        // The key of a chunk has its end.
+        let keys = self.key().numbered(offset + 1..u64::MAX);
+
+        self.store.first(keys, read)
+    }
+
+    /// Returns copies of the chunks for one read, starting with the first that ends after `offset`.
+    pub(super) fn copy_from(&self, offset: u64) -> Result<Vec<Vec<u8>>, StorageError> {
+        let keys = self.key().numbered(offset + 1..u64::MAX);
+        let mut values = Vec::new();
+        let mut len = 0;
+
+        let scanned = self.store.scan(keys, &mut |row| {
+            values.push(row.value?.to_vec());
+            len += row.len;
+
+            if len < MIN_READ_BYTES {
+                Ok(ControlFlow::Continue(()))
+            } else {
+                Ok(ControlFlow::Break(()))
+            }
+        });
+
+        // A failure is reported when a read starts at the chunk that has it.
+        match scanned {
+            Err(error) if values.is_empty() => Err(self.locate(offset, &error)),
+            _ => Ok(values),
+        }
+    }
+
+    pub(super) fn missing(&self, offset: u64) -> StorageError {
+        self.locate(offset, &corrupt("the record is missing"))
+    }
+
+    /// Adds the position of the record at `offset` to an error.
+    fn locate(&self, offset: u64, error: &StorageError) -> StorageError {
+        let details = format!(
+            "{}/{}@{offset}: {}",
+            self.topic,
+            self.partition,
+            error.details()
+        );
+
+        StorageError::new(error.kind(), details)
+    }
+}
+
+/// The chunks of one partition, as groups read them.
+pub(super) struct DecodedChunks {
+    pub(super) chunks: Chunks,
+    pub(super) codec: ContainedArc<dyn AnyCodec>,
+}
+
+impl ReadStored for DecodedChunks {
+    fn read(&self, offset: u64) -> Result<Read, StorageError> {
+        let Chunks {
+            topic, partition, ..
+        } = &self.chunks;
+        let position = Position {
+            partition: *partition,
+            offset,
+        };
+
+        // The bytes are copied, so that the codec does not run inside the store's transaction.
+        let values = self.chunks.copy_from(offset)?;
+
+        let mut contents = Vec::new();
+        for value in &values {
+            let chunk = Chunk::parse(value)?;
+            if chunk.is_lost() && chunk.offsets.contains(&offset) {
+                return Ok(Read::Lost(chunk.offsets.end));
+            }
+            contents.push(chunk.records()?);
+        }
+
+        let mut records = Vec::new();
+        for content in &contents {
+            records.append(&mut content.parse()?);
+        }
+
+        // The first chunk can start before `offset`.
+        let Some(first) = records.iter().position(|record| record.offset == offset) else {
+            return Err(self.chunks.missing(offset));
+        };
+
+        let max_records = (MAX_SLOT_BYTES / (self.payload_size() + SLOT_OVERHEAD)).max(1);
+        let mut payloads = Vec::new();
+        for (expected, record) in (offset..).zip(&records[first..]).take(max_records) {
+            match record.payload {
+                Some(payload) if record.offset == expected => {
+                    payloads.push((record.timestamp, payload))
+                }
+                _ => break,
+            }
+        }
+
+        if payloads.is_empty() {
+            let reason = "the value could not be encoded when it was stored";
+            return Ok(undecodable(
+                topic,
+                position,
+                records[first].timestamp,
+                None,
+                reason,
+            ));
+        }
+        decode_records(&*self.codec, topic, position, &payloads)
+    }
+
+    fn payload_size(&self) -> usize {
+        self.codec.payload_size()
+    }
+
+    #[cfg(feature = "metrics")]
+    fn timestamp(&self, offset: u64) -> Option<Timestamp> {
+        let timestamp = self.chunks.first_after(offset, |row| {
+            let records = Chunk::parse(row.value?)?.records()?;
+            let found = records.parse()?.into_iter().find(|r| r.offset >= offset);
+
+            Ok(found.map(|record| record.timestamp))
+        });
+
+        timestamp.ok().flatten().flatten()
+    }
+
+    /// This is a binary search over the offsets.
+    fn find_time(&self, time: Timestamp, end: u64) -> Result<Option<u64>, StorageError> {
+        let mut candidates = 0..end;
+        let mut first = None;
+
+        while !candidates.is_empty() {
+            let middle = candidates.start.midpoint(candidates.end);
+            let chunk = self.chunks.first_after(middle, |row| {
+                let chunk = Chunk::parse(row.value?)?;
+                let found = chunk.find_time(time)?;
+                Ok((chunk.offsets, chunk.max_time, found))
+            })?;
+
+            let Some((offsets, max_time, found)) = chunk else {
+                candidates.end = middle;
+                continue;
+            };
+
+            if max_time < time {
+                candidates.start = offsets.end;
+            } else {
+                // The record that has the maximum is in an earlier chunk if none is found.
+                first = Some(found.unwrap_or(offsets.end));
+                candidates.end = offsets.start.min(middle);
+            }
+        }
+
+        Ok(first)
+    }
+}

@@ -1,0 +1,34 @@
+//! The keys and values of the rows in the store.
+//!
+//! ```text
+//! key                                     value
+//! 0 topic 0                               Option<TopicRow>; `None` once the topic is deleted
+//! 0 topic 'e' partition start             the id of the epoch that begins at `start`
+//! 0 topic 'g' group 0 0                   Option<GroupRow>; `None` once the group is deleted
+//! 0 topic 'g' group 0 'd' id              DeadLetterRow
+//! 0 topic 'g' group 0 'i'                 the ids of the dead letters, as ranges
+//! 0 topic 'g' group 0 'o' partition       the committed offset
+//! 0 topic 'g' group 0 'r' ...             reserved for records that wait for a retry
+//! 0 topic 'g' group 0 'w' partition       the withheld records, as ranges
+//! 0 topic 'p' partition                   PartitionRow
+//! 1 topic partition end                   Chunk: the records before `end`
+//! 2 topic ...                             reserved for delayed records
+//! ```
+//!
+//! A topic is identified by its log id, so its rows can be removed gradually while a new topic has
+//! its name. Group names contain no zero byte, and numbers in keys are big-endian `u64`, so rows sort
+//! as their fields do. The small rows that each transaction rewrites are next to each other, which
+//! keeps them on few pages. Values are in postcard's format.
+//!
+//! A salvage also finds rows that have been removed. Each removal therefore leaves a trace in a row
+//! that stays: a `None`, the ids of the dead letters, or the start of a partition.
+//!
+//! A change to any of this needs a new format version, and a new fixture in `tests/fixtures`.
+
+mod chunk;
+mod key;
+mod rows;
+
+pub(super) use chunk::{Chunk, ChunkBuilder};
+pub(super) use key::{GroupField, Key, TopicField};
+pub(super) use rows::{GroupRow, PartitionRow, TopicRow, corrupt, parse};

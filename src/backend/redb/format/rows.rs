@@ -1,0 +1,60 @@
+//! The values of the rows other than chunks.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::group::StoredSettings;
+use crate::types::storage::{StorageError, StorageErrorKind};
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct TopicRow {
+    pub(crate) name: String,
+    pub(crate) log_id: u64,
+    pub(crate) partitions: u32,
+    pub(crate) codec: String,
+    pub(crate) schema: Option<(String, u32)>,
+    pub(crate) max_bytes: Option<u64>,
+    pub(crate) max_age: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PartitionRow {
+    pub(crate) start: u64,
+    /// The records below this offset were removed by age.
+    pub(crate) expired_end: u64,
+    pub(crate) end: u64,
+    /// The disk space of the chunks.
+    pub(crate) footprint: u64,
+    /// The latest timestamp of any record so far, in nanoseconds.
+    pub(crate) max_time: u64,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct GroupRow {
+    pub(crate) settings: StoredSettings,
+    /// Whether a stage has ever run after the group.
+    pub(crate) has_stages: bool,
+}
+
+pub(super) fn append(bytes: &mut Vec<u8>, row: &impl Serialize) {
+    *bytes = postcard::to_extend(row, std::mem::take(bytes)).expect("a row can be encoded");
+}
+
+/// Decodes a value from the front of `bytes`, and advances `bytes` past it.
+pub(super) fn take<'a, R: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<R, StorageError> {
+    let (row, rest) = postcard::take_from_bytes(bytes)
+        .map_err(|error| corrupt(format_args!("a row is malformed: {error}")))?;
+
+    *bytes = rest;
+    Ok(row)
+}
+
+pub(crate) fn parse<'a, R: Deserialize<'a>>(mut bytes: &'a [u8]) -> Result<R, StorageError> {
+    take(&mut bytes)
+}
+
+pub(crate) fn corrupt(details: impl Display) -> StorageError {
+    StorageError::damaged(StorageErrorKind::Corrupt, details)
+}

@@ -1,0 +1,192 @@
+//! A durable topic, as the broker's threads see it.
+
+use std::any::Any;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+
+use super::activity::Activity;
+use super::catalog::{backlog, read_group, read_partition, read_rows};
+use super::chunks::{Chunks, DecodedChunks};
+use super::format::{GroupField, Key, TopicRow, corrupt, parse};
+use super::group::restore;
+use super::partition::PartitionWriter;
+use super::storage::{Request, Storage, Ticket};
+use super::topic::TopicWriter;
+use crate::backend::{AnyCodec, NewTopic, TopicHost};
+use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
+use crate::log::{Epochs, ExternalLog};
+use crate::sync::unwind::ContainedArc;
+use crate::types::LogStart;
+use crate::types::error::Error;
+use crate::types::storage::{StorageError, StorageErrorKind};
+
+/// The largest encoded value. The database could not store a row of three times this size.
+const MAX_VALUE_BYTES: usize = 1 << 30;
+
+/// The capacity of the buffer in which a publish encodes its value, which is enough for most.
+const INITIAL_BUFFER_BYTES: usize = 512;
+
+/// A durable topic whose name is reserved.
+pub(crate) struct StoredTopic {
+    pub(super) storage: Arc<Storage>,
+    pub(super) row: TopicRow,
+    codec: ContainedArc<dyn AnyCodec>,
+    /// The id of the epoch in which this broker appends.
+    epoch: u64,
+    /// The settings that were stored before this declaration.
+    previous: Option<TopicRow>,
+}
+
+impl StoredTopic {
+    pub(super) fn reserve(
+        storage: &Arc<Storage>,
+        topic: &NewTopic<'_>,
+        codec: ContainedArc<dyn AnyCodec>,
+    ) -> Result<Self, Error> {
+        let declared = TopicRow {
+            name: topic.name.into(),
+            log_id: topic.random,
+            partitions: topic.partitions,
+            codec: codec.name().into(),
+            schema: topic.declaration.schema.clone(),
+            max_bytes: topic.max_disk_bytes,
+            max_age: topic.log.max_age,
+        };
+        let (row, previous) = storage.reserve_topic(declared, &topic.declaration)?;
+
+        Ok(Self {
+            storage: storage.clone(),
+            // Even a seeded broker must not repeat an epoch after a backup has been restored.
+            epoch: RandomState::new().hash_one(row.log_id),
+            row,
+            codec,
+            previous,
+        })
+    }
+
+    /// Fails if the writer could not store a value.
+    pub(super) fn check(&self, value: &dyn Any) -> Result<(), StorageError> {
+        let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
+
+        let reason = match self.codec.encode(value, &mut bytes) {
+            Ok(()) if bytes.len() <= MAX_VALUE_BYTES => return Ok(()),
+            Ok(()) => "the encoded value is larger than 1 GiB".into(),
+            Err(reason) => reason,
+        };
+
+        let details = format!("topic `{}`: {reason}", self.row.name);
+        Err(StorageError::new(StorageErrorKind::Encode, details))
+    }
+
+    fn chunks(&self, partition: u32) -> Chunks {
+        Chunks {
+            store: self.storage.store.clone(),
+            log_id: self.row.log_id,
+            topic: Arc::from(&*self.row.name),
+            partition,
+        }
+    }
+
+    /// Returns the external log of a partition whose ring has this capacity.
+    pub(super) fn open_log(
+        &self,
+        partition: u32,
+        capacity: usize,
+    ) -> Result<Box<ExternalLog>, StorageError> {
+        let row = read_partition(&*self.storage.store, self.row.log_id, partition)?;
+        let start = LogStart {
+            offset: row.start,
+            expired_end: row.expired_end,
+        };
+        let records = DecodedChunks {
+            chunks: self.chunks(partition),
+            codec: self.codec.clone(),
+        };
+
+        let mut log = ExternalLog::new(Box::new(records), start, row.end, capacity);
+        log.epochs = self.read_epochs(partition)?;
+        log.epochs.push(row.end, self.epoch);
+        Ok(log)
+    }
+
+    fn read_epochs(&self, partition: u32) -> Result<Epochs, StorageError> {
+        let keys = Key::epochs(self.row.log_id, partition).prefixed();
+        let mut epochs = Epochs::default();
+
+        self.storage.store.collect(keys, |row| {
+            let start =
+                Key::last_number_in(row.key).ok_or_else(|| corrupt("a key is malformed"))?;
+            epochs.push(start, u64::from_le_bytes(parse(row.value?)?));
+            Ok(())
+        })?;
+        Ok(epochs)
+    }
+
+    /// Makes the writer store the records and the groups of `topic`.
+    pub(super) fn add_to_writer(
+        &self,
+        topic: &TopicLogs,
+        host: Arc<dyn TopicHost>,
+    ) -> Result<(), StorageError> {
+        let mut partitions = Vec::new();
+        for (partition, log) in (0..).zip(topic.logs.iter()) {
+            let row = read_partition(&*self.storage.store, self.row.log_id, partition)?;
+            let codec = self.codec.clone();
+            let chunks = self.chunks(partition);
+
+            partitions.push(PartitionWriter::new(
+                &self.row,
+                codec,
+                chunks,
+                log.clone(),
+                row,
+            ));
+        }
+
+        let activity = Activity::new(self.storage.writer.clone());
+        let codec = self.codec.clone();
+        let writer = TopicWriter::new(self.row.clone(), codec, host, partitions, activity);
+
+        self.storage.request(Request::AddTopic(Box::new(writer)));
+        Ok(())
+    }
+
+    /// Frees the name of a topic that could not be created. What was stored before stays.
+    pub(super) fn request_removal(&self) -> Ticket {
+        self.storage.request(Request::RemoveTopic {
+            row: self.previous.as_ref().unwrap_or(&self.row).clone(),
+            erase: self.previous.is_none(),
+        })
+    }
+
+    /// Reads the settings of a group, and counts its backlog.
+    pub(super) fn read_group(
+        &self,
+        topic: &TopicLogs,
+        name: &str,
+    ) -> Result<Option<(StoredSettings, u64)>, StorageError> {
+        let store = &*self.storage.store;
+        let key = Key::group(self.row.log_id, name);
+        let Some(row) = read_group(store, &key)? else {
+            return Ok(None);
+        };
+
+        let mut partitions = Vec::new();
+        for log in topic.logs.iter() {
+            let (start, end) = log.bounds();
+            partitions.push(start.offset..end);
+        }
+
+        let committed = read_rows(store, &key.field(GroupField::Offset))?;
+        Ok(Some((row.settings, backlog(&committed, &partitions))))
+    }
+
+    /// Reads the offsets and the dead letters of a group.
+    pub(super) fn restore_group(
+        &self,
+        topic: &TopicLogs,
+        name: &Arc<str>,
+    ) -> Result<RestoredGroup, StorageError> {
+        restore(&*self.storage.store, &*self.codec, topic, name)
+    }
+}

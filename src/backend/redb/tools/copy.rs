@@ -1,0 +1,91 @@
+//! Copying one transaction to a new file, as a backup or to free the unused space.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use super::progress::{Progress, Reporter, with_progress};
+use crate::backend::redb::backend::wait_for_request;
+use crate::backend::redb::database::NewFile;
+use crate::backend::redb::format::{GroupField, GroupRow, Key, TopicField, TopicRow, parse};
+use crate::backend::redb::storage::Storage;
+use crate::backend::redb::store::{Change, Store};
+use crate::executor::mode::{Waits, complete};
+use crate::types::error::Error;
+use crate::types::storage::{StorageError, StorageErrorKind};
+
+/// Copies the directory of a running broker to `target`.
+pub(crate) fn backup(
+    storage: &Storage,
+    target: &Path,
+    waits: Waits<'_>,
+    progress: impl FnMut(Progress),
+) -> Result<(), Error> {
+    complete(wait_for_request(storage, storage.flush(), waits))?;
+
+    // Closing the store waits for the scan.
+    let sealed = &waits.runtime.sealed;
+    let check_open = || {
+        if sealed.is_cancelled() {
+            return Err(StorageError::new(
+                StorageErrorKind::Closed,
+                "the broker has closed",
+            ));
+        }
+        Ok(())
+    };
+
+    with_progress(progress, |reporter| {
+        let mut file = NewFile::create(target)?;
+        copy_rows(&*storage.store, &mut file, reporter, check_open)?;
+        file.finish()
+    })
+}
+
+pub(super) fn compact(directory: &Path, reporter: &mut Reporter) -> Result<(), StorageError> {
+    let (mut file, present) = NewFile::replacing(directory)?;
+    copy_rows(&present, &mut file, reporter, || Ok(()))?;
+
+    present.close(None)?;
+    file.finish()
+}
+
+/// Copies all rows other than those of deleted topics and groups. Stops if `check` fails.
+fn copy_rows(
+    source: &dyn Store,
+    target: &mut NewFile,
+    reporter: &mut Reporter,
+    check: impl Fn() -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    reporter.set_total(source.stats().file_bytes);
+    let mut deleted_topics = BTreeSet::new();
+
+    source.scan(Key::all(), &mut |row| {
+        check()?;
+        reporter.advance(row.len as u64);
+
+        // A topic's own row precedes its other rows.
+        let log_id = Key::log_id_in(row.key).unwrap_or_default();
+        if deleted_topics.contains(&log_id) {
+            return Ok(ControlFlow::Continue(()));
+        }
+
+        let value = row.value?;
+        if row.key == Key::of_topic(log_id, TopicField::Row).0 {
+            if parse::<Option<TopicRow>>(value)?.is_none() {
+                deleted_topics.insert(log_id);
+                return Ok(ControlFlow::Continue(()));
+            }
+        } else if is_group_row(log_id, row.key) && parse::<Option<GroupRow>>(value)?.is_none() {
+            return Ok(ControlFlow::Continue(()));
+        }
+
+        target.apply(Change::Put(row.key.to_vec(), value.to_vec()))?;
+        Ok(ControlFlow::Continue(()))
+    })
+}
+
+fn is_group_row(log_id: u64, key: &[u8]) -> bool {
+    Key::group_name_in(key)
+        .is_some_and(|name| key == Key::group(log_id, name).field(GroupField::Row).0)
+}

@@ -1,0 +1,381 @@
+//! A directory that is open for reading only.
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::Arc;
+use std::{fmt, iter};
+
+use super::copy::compact;
+use super::progress::{Progress, Reporter, with_progress};
+use super::salvage::{SalvageReport, salvage};
+use crate::backend::dead_letter::DeadLetterRow;
+use crate::backend::redb::catalog::{
+    Catalog, TopicInfo, describe_topic, read_group, read_partition,
+};
+use crate::backend::redb::chunks::Chunks;
+use crate::backend::redb::database::{Access, RedbStore};
+use crate::backend::redb::format::{Chunk, GroupField, Key, TopicRow, corrupt, parse};
+use crate::backend::redb::store::Store;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::error::Error;
+use crate::types::storage::StorageError;
+
+const CACHE_BYTES: usize = 16 << 20;
+
+/// The directory of a broker that is not running, for inspection and repair.
+///
+/// It needs no payload types, and changes no byte, even after a crash. A broker cannot open the
+/// directory until this is dropped. All methods block.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::durable::{Directory, Json};
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// # let path = tempfile::tempdir().unwrap();
+/// let broker = Broker::open(&path)?;
+/// let jobs = broker.create_topic("jobs", TopicConfig::<[u32; 2]>::new().durable_with(Json))?;
+/// jobs.group("workers", GroupConfig::earliest())?;
+/// jobs.publish([7, 8])?;
+/// broker.close();
+///
+/// let directory = Directory::open(&path)?;
+/// assert_eq!(directory.topics()?[0].groups[0].backlog, 1);
+/// for record in directory.records("jobs", 0, 0)? {
+///     assert_eq!(record?.bytes.unwrap(), b"[7,8]");
+/// }
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Directory {
+    store: Arc<dyn Store>,
+    catalog: Catalog,
+}
+
+/// A stored record whose payload has not been decoded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RawRecord {
+    /// The record's partition and offset.
+    pub position: Position,
+    /// The time of its publish.
+    pub timestamp: Timestamp,
+    /// What the topic's codec has written, or `None` if it failed on the storage thread.
+    pub bytes: Option<Vec<u8>>,
+}
+
+/// A stored [`DeadLetter`](crate::DeadLetter) whose payload has not been decoded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RawDeadLetter {
+    /// The record's partition and offset.
+    pub position: Position,
+    /// The number of deliveries that failed.
+    pub attempts: u32,
+    /// The [kind](crate::DeadLetter::kind) of the last error.
+    pub kind: String,
+    /// The messages of that error and its causes.
+    pub error: String,
+    /// The time of the last failure.
+    pub failed_at: Timestamp,
+    /// What the topic's codec has written, if the dead letter has a payload.
+    pub bytes: Option<Vec<u8>>,
+}
+
+/// Reading.
+impl Directory {
+    /// Opens a directory, and verifies the checksums of all of its pages.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Storage`] if the directory has no data file, if a broker has it open, or if
+    /// it is damaged, in an unknown format or not accessible.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
+        let store = RedbStore::open(path.as_ref(), Access::Read, CACHE_BYTES)?;
+
+        Ok(Self {
+            catalog: Catalog::read(&store)?,
+            store: Arc::new(store),
+        })
+    }
+
+    /// Returns `true` if the file's last transaction is incomplete or damaged, and is ignored; see
+    /// [`StorageStats::rolled_back`](crate::stats::StorageStats::rolled_back).
+    pub fn is_rolled_back(&self) -> bool {
+        self.store.stats().rolled_back
+    }
+
+    /// Returns the topics in name order, with their groups.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Storage`] if reading fails.
+    pub fn topics(&self) -> Result<Vec<TopicInfo>, Error> {
+        let rows = self.catalog.topics.iter();
+
+        rows.map(|row| Ok(describe_topic(&*self.store, row)?))
+            .collect()
+    }
+
+    /// Returns the records of a partition from `offset` on, or from its start if that is later. It
+    /// omits the records that a salvage has reported as lost, and reads about 64 KiB at a time.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TopicNotFound`] or [`Error::PartitionNotFound`]. If reading fails, the last
+    /// item is an [`Error::Storage`].
+    pub fn records(
+        &self,
+        topic: &str,
+        partition: u32,
+        offset: u64,
+    ) -> Result<impl Iterator<Item = Result<RawRecord, Error>> + '_, Error> {
+        let row = self.find_topic(topic)?;
+        if partition >= row.partitions {
+            return Err(Error::PartitionNotFound(partition));
+        }
+
+        let stored = read_partition(&*self.store, row.log_id, partition)?;
+        let chunks = self.chunks(row, partition);
+        let mut next = offset.max(stored.start);
+
+        Ok(in_pages(move |page| {
+            if next >= stored.end {
+                return Ok(false);
+            }
+
+            next = read_records(&chunks, next, page)?;
+            Ok(true)
+        }))
+    }
+
+    /// Returns the dead letters of a group, oldest first. It reads one at a time.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TopicNotFound`] or [`Error::GroupNotFound`]. If reading fails, the last item
+    /// is an [`Error::Storage`].
+    pub fn dead_letters(
+        &self,
+        topic: &str,
+        group: &str,
+    ) -> Result<impl Iterator<Item = Result<RawDeadLetter, Error>> + '_, Error> {
+        let key = Key::group(self.find_topic(topic)?.log_id, group);
+        if read_group(&*self.store, &key)?.is_none() {
+            return Err(Error::GroupNotFound(group.into()));
+        }
+
+        let mut keys = key.field(GroupField::DeadLetter).prefixed();
+
+        Ok(in_pages(move |page| {
+            let next = self.store.first(keys.clone(), |row| {
+                page.push_back(RawDeadLetter::from(parse::<DeadLetterRow>(row.value?)?));
+                Ok([row.key, &[0]].concat())
+            })?;
+
+            let Some(next) = next else { return Ok(false) };
+            keys.start = next;
+            Ok(true)
+        }))
+    }
+
+    fn find_topic(&self, name: &str) -> Result<&TopicRow, Error> {
+        let row = self.catalog.topics.iter().find(|row| row.name == name);
+
+        row.ok_or_else(|| Error::TopicNotFound(name.into()))
+    }
+
+    fn chunks(&self, topic: &TopicRow, partition: u32) -> Chunks {
+        Chunks {
+            store: self.store.clone(),
+            log_id: topic.log_id,
+            topic: Arc::from(&*topic.name),
+            partition,
+        }
+    }
+}
+
+/// Checking and repairing. Each of these calls `progress` on the calling thread.
+impl Directory {
+    /// Reads every row, and checks that each partition has all of its records and each group all of
+    /// its offsets. It does not decode payloads.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Storage`] with the first problem, or [`Error::Spawn`] if the thread that
+    /// does the work cannot start.
+    pub fn verify(&self, progress: impl FnMut(Progress)) -> Result<(), Error> {
+        with_progress(progress, |reporter| {
+            reporter.set_total(self.store.stats().file_bytes);
+
+            for topic in &self.catalog.topics {
+                self.verify_topic(topic, reporter)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn verify_topic(&self, row: &TopicRow, reporter: &mut Reporter) -> Result<(), StorageError> {
+        self.store
+            .collect(Key::topic(row.log_id).prefixed(), |row| row.value.map(drop))?;
+        let topic = describe_topic(&*self.store, row)?;
+
+        for group in &topic.groups {
+            let mut offsets = iter::zip(&group.committed, &topic.partitions);
+            let is_within = offsets.all(|(&committed, stored)| committed <= stored.end);
+
+            if !is_within || group.committed.len() != topic.partitions.len() {
+                let details = format!("the offsets of {}/{} are wrong", topic.name, group.name);
+                return Err(corrupt(details));
+            }
+        }
+
+        for (partition, offsets) in (0..).zip(topic.partitions) {
+            let chunks = self.chunks(row, partition);
+            let mut next = offsets.start;
+
+            while next < offsets.end {
+                let mut records = VecDeque::new();
+                next = read_records(&chunks, next, &mut records)?;
+
+                let payloads = records.iter().flat_map(|record| &record.bytes);
+                reporter.advance(payloads.map(|bytes| bytes.len() as u64).sum());
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes everything that is intact in the `damaged` directory to `target`, which is created if
+    /// it does not exist. The damaged directory does not change.
+    ///
+    /// Records keep their offsets, and groups see the lost ones as a [gap](crate::Record::gap).
+    /// Records are stored in chunks of up to 64 KiB, and damage inside one loses only that chunk. If
+    /// a group's latest offset is damaged or was written just before a crash, it resumes at an earlier
+    /// one. The call searches the whole file, and needs about 150 bytes of memory for each row that it
+    /// finds.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Storage`] if a broker has either directory open, if `target` already has a
+    /// data file or cannot be written, or if nothing is found. Returns [`Error::Spawn`] if the thread
+    /// that does the work cannot start.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::durable::Directory;
+    ///
+    /// # let [damaged, repaired] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    /// # ringlog::Broker::open(&damaged)?.create_topic("t", ringlog::TopicConfig::<u8>::new().durable())?;
+    /// let report = Directory::salvage(&damaged, &repaired, |_| {})?;
+    /// for lost in &report.lost_records {
+    ///     eprintln!("{}/{} has lost {:?}", lost.topic, lost.partition, lost.offsets);
+    /// }
+    /// let broker = ringlog::Broker::open(&repaired)?;
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn salvage(
+        damaged: impl AsRef<Path>,
+        target: impl AsRef<Path>,
+        progress: impl FnMut(Progress),
+    ) -> Result<SalvageReport, Error> {
+        let damaged = damaged.as_ref();
+        let target = target.as_ref();
+
+        with_progress(progress, |reporter| salvage(damaged, target, reporter))
+    }
+
+    /// Replaces the data file with a copy that has no unused space, for example after a large topic
+    /// has been deleted. The disk needs room for that copy. A crash leaves either file intact.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`open`](Self::open) does, also if a `Directory` has the path open or the copy cannot
+    /// be written. Returns [`Error::Spawn`] if the thread that does the work cannot start.
+    pub fn compact(path: impl AsRef<Path>, progress: impl FnMut(Progress)) -> Result<(), Error> {
+        let path = path.as_ref();
+
+        with_progress(progress, |reporter| compact(path, reporter))
+    }
+}
+
+impl fmt::Debug for Directory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Directory").finish_non_exhaustive()
+    }
+}
+
+impl RawDeadLetter {
+    fn from(row: DeadLetterRow) -> Self {
+        Self {
+            position: Position {
+                partition: row.partition,
+                offset: row.offset,
+            },
+            attempts: row.attempts,
+            kind: row.kind,
+            error: row.error,
+            failed_at: Timestamp::from_nanos(row.failed_at),
+            bytes: row.payload,
+        }
+    }
+}
+
+/// Appends the next records from `offset` on to `records`, and returns the offset after them.
+fn read_records(
+    chunks: &Chunks,
+    mut offset: u64,
+    records: &mut VecDeque<RawRecord>,
+) -> Result<u64, StorageError> {
+    let values = chunks.copy_from(offset)?;
+    if values.is_empty() {
+        return Err(chunks.missing(offset));
+    }
+
+    for value in values {
+        let chunk = Chunk::parse(&value)?;
+        if !chunk.offsets.contains(&offset) {
+            return Err(chunks.missing(offset));
+        }
+
+        for record in chunk
+            .records()?
+            .parse()?
+            .iter()
+            .filter(|r| r.offset >= offset)
+        {
+            records.push_back(RawRecord {
+                position: Position {
+                    partition: chunks.partition,
+                    offset: record.offset,
+                },
+                timestamp: record.timestamp,
+                bytes: record.payload.map(<[u8]>::to_vec),
+            });
+        }
+        offset = chunk.offsets.end;
+    }
+    Ok(offset)
+}
+
+/// Returns the items that `read_page` adds to a queue, until it returns `false` or fails.
+fn in_pages<T>(
+    mut read_page: impl FnMut(&mut VecDeque<T>) -> Result<bool, StorageError>,
+) -> impl Iterator<Item = Result<T, Error>> {
+    let mut page = VecDeque::new();
+    let mut state = Ok(true);
+
+    iter::from_fn(move || {
+        while page.is_empty() && state == Ok(true) {
+            state = read_page(&mut page);
+        }
+
+        if let Some(item) = page.pop_front() {
+            return Some(Ok(item));
+        }
+
+        let error = std::mem::replace(&mut state, Ok(false)).err()?;
+        Some(Err(error.into()))
+    })
+}

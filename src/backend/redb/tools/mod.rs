@@ -1,0 +1,15 @@
+//! Inspecting, copying and repairing a directory, without the payload types of its topics.
+
+mod copy;
+mod directory;
+#[cfg(feature = "testing")]
+mod fuzzing;
+mod progress;
+mod salvage;
+
+pub(crate) use copy::backup;
+pub use directory::{Directory, RawDeadLetter, RawRecord};
+#[cfg(feature = "testing")]
+pub use fuzzing::decode_for_fuzzing;
+pub use progress::Progress;
+pub use salvage::{LostRecords, SalvageReport};

@@ -1,0 +1,337 @@
+//! Building a consistent directory from the rows that were found in a damaged one.
+//!
+//! The rows can include removed ones, and an earlier version of a row can stand in for a damaged
+//! one. The rules below use the traces that removals leave (see the format), and prefer repeating a
+//! record to losing it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+
+use super::progress::Reporter;
+use crate::backend::redb::database::{CarvedRows, NewFile};
+use crate::backend::redb::format::{
+    Chunk, GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, parse,
+};
+use crate::backend::redb::store::Change;
+use crate::types::storage::StorageError;
+
+/// What a [salvage](crate::durable::Directory::salvage) could not recover.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct SalvageReport {
+    /// The records that are lost, by topic, partition and offset. If the file has lost its end, it
+    /// may also have lost later records, of which no trace is left.
+    pub lost_records: Vec<LostRecords>,
+    /// The groups, as `topic/group`, that have lost dead letters, with the number of those.
+    pub lost_dead_letters: Vec<(String, u64)>,
+    /// The groups, as `topic/group`, that have lost an offset, and start again at the oldest record
+    /// of that partition.
+    pub reset_groups: Vec<String>,
+    /// The names that were generated for topics that have lost their name and settings. Declare such
+    /// a topic with [`replace_stored_settings`](crate::TopicConfig::replace_stored_settings).
+    pub renamed_topics: Vec<String>,
+}
+
+/// Consecutive records that a salvage has not found.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct LostRecords {
+    /// The name of their topic.
+    pub topic: String,
+    /// Their partition.
+    pub partition: u32,
+    /// Their offsets.
+    pub offsets: Range<u64>,
+}
+
+/// The most partitions that a topic can have.
+const MAX_PARTITIONS: u32 = 1 << 16;
+
+pub(super) fn salvage(
+    damaged: &Path,
+    target: &Path,
+    reporter: &mut Reporter,
+) -> Result<SalvageReport, StorageError> {
+    // An acknowledgement must not survive without the output that was stored with it.
+    let is_group_row = |key: &[u8]| Key::group_name_in(key).is_some();
+
+    // The file is read once to find the rows, and once to copy them.
+    let rows = CarvedRows::search(damaged, is_group_row, &mut |searched, file_len| {
+        reporter.set_total(2 * file_len);
+        reporter.advance_to(searched);
+    })?;
+
+    let mut salvage = Salvage {
+        rows: &rows,
+        target: NewFile::create(target)?,
+        reporter,
+        report: SalvageReport::default(),
+    };
+    for topic in salvage.find_topics() {
+        salvage.copy_topic(&topic)?;
+    }
+
+    salvage.target.finish()?;
+    Ok(salvage.report)
+}
+
+struct Salvage<'a> {
+    rows: &'a CarvedRows,
+    target: NewFile,
+    reporter: &'a mut Reporter,
+    report: SalvageReport,
+}
+
+impl Salvage<'_> {
+    fn row<R: DeserializeOwned>(&self, key: &Key) -> Option<R> {
+        parse(&self.rows.value(&key.0)?).ok()
+    }
+
+    /// Copies a row, and returns `false` if it was not found.
+    fn copy_row(&mut self, key: &[u8]) -> Result<bool, StorageError> {
+        let Some(value) = self.rows.value(key) else {
+            return Ok(false);
+        };
+
+        self.target.apply(Change::Put(key.to_vec(), value))?;
+        Ok(true)
+    }
+
+    /// Returns the topics that have not been deleted, in name order.
+    fn find_topics(&mut self) -> Vec<TopicRow> {
+        let log_ids = BTreeSet::from_iter(self.rows.keys(Key::all()).filter_map(Key::log_id_in));
+        let mut topics = Vec::new();
+
+        for log_id in log_ids {
+            let key = Key::of_topic(log_id, TopicField::Row);
+            let row = match self.row::<Option<TopicRow>>(&key) {
+                Some(row) => row,
+                None => self.unnamed_topic(log_id),
+            };
+
+            let is_valid =
+                |row: &TopicRow| row.log_id == log_id && row.partitions <= MAX_PARTITIONS;
+            if let Some(row) = row.filter(is_valid) {
+                topics.push((self.rows.transaction(&key.0), row));
+            }
+        }
+
+        // If the deletion of a topic is lost, a later topic can have its name.
+        topics.sort_by_key(|&(transaction, _)| transaction);
+        let by_name = topics.into_iter().map(|(_, row)| (row.name.clone(), row));
+        BTreeMap::from_iter(by_name).into_values().collect()
+    }
+
+    /// Returns a row for a topic whose own row is lost, if it has records.
+    fn unnamed_topic(&mut self, log_id: u64) -> Option<TopicRow> {
+        let last_chunk = self.rows.keys(Key::chunks(log_id).prefixed()).last()?;
+        let (partition_key, _) = last_chunk.split_last_chunk::<8>()?;
+        let last_partition = u32::try_from(Key::last_number_in(partition_key)?).ok()?;
+
+        let name = format!("salvaged-{log_id:016x}");
+        self.report.renamed_topics.push(name.clone());
+
+        Some(TopicRow {
+            name,
+            log_id,
+            partitions: last_partition.saturating_add(1),
+            codec: "unknown".into(),
+            schema: None,
+            max_bytes: None,
+            max_age: None,
+        })
+    }
+
+    fn copy_topic(&mut self, topic: &TopicRow) -> Result<(), StorageError> {
+        let key = Key::of_topic(topic.log_id, TopicField::Row);
+        self.target.apply(key.put(&Some(topic)))?;
+
+        let group_keys = Key::of_topic(topic.log_id, TopicField::Group).prefixed();
+        let names = self.rows.keys(group_keys).filter_map(Key::group_name_in);
+
+        // A group's offset also shows how long its partition was.
+        let mut min_ends = vec![0; topic.partitions as usize];
+        for name in BTreeSet::from_iter(names) {
+            self.copy_group(topic, name, &mut min_ends)?;
+        }
+
+        for (partition, min_end) in (0..).zip(min_ends) {
+            self.copy_partition(topic, partition, min_end)?;
+        }
+        Ok(())
+    }
+
+    /// Copies a group unless it has been deleted, and raises `min_ends` to its offsets.
+    fn copy_group(
+        &mut self,
+        topic: &TopicRow,
+        name: &str,
+        min_ends: &mut [u64],
+    ) -> Result<(), StorageError> {
+        let key = Key::group(topic.log_id, name);
+        let label = format!("{}/{name}", topic.name);
+
+        let row = match self.row::<Option<GroupRow>>(&key.field(GroupField::Row)) {
+            Some(None) => return Ok(()),
+            Some(Some(row)) => row,
+            None => GroupRow::default(),
+        };
+        self.target
+            .apply(key.field(GroupField::Row).put(&Some(row)))?;
+
+        let mut is_reset = false;
+        for (partition, min_end) in (0_u32..).zip(min_ends) {
+            let offset_key = key.field(GroupField::Offset).number(partition);
+            let withheld_key = key.field(GroupField::Withheld).number(partition);
+
+            // Without the withheld records, a stage would receive what this group has rejected.
+            let withheld = self.row::<Vec<Range<u64>>>(&withheld_key);
+            let position = self.row::<u64>(&offset_key).zip(withheld);
+            is_reset |= position.is_none();
+
+            let (offset, withheld) = position.unwrap_or_default();
+            *min_end = offset.max(*min_end);
+            self.target.apply(offset_key.put(&offset))?;
+            self.target.apply(withheld_key.put(&withheld))?;
+        }
+
+        if is_reset {
+            self.report.reset_groups.push(label.clone());
+        }
+
+        let lost = self.copy_dead_letters(&key)?;
+        if lost > 0 {
+            self.report.lost_dead_letters.push((label, lost));
+        }
+        Ok(())
+    }
+
+    /// Copies the dead letters that a group has not removed. Returns the number that are lost.
+    fn copy_dead_letters(&mut self, group: &Key) -> Result<u64, StorageError> {
+        let ids_key = group.field(GroupField::DeadLetterIds);
+        let listed = self.row::<Vec<Range<u64>>>(&ids_key);
+        let listed_in = self.rows.transaction(&ids_key.0);
+
+        let rows = self.rows;
+        let mut kept = rangemap::RangeSet::new();
+        let mut found_listed = 0;
+
+        for key in rows.keys(group.field(GroupField::DeadLetter).prefixed()) {
+            let Some(id) = Key::last_number_in(key).filter(|&id| id < u64::MAX) else {
+                continue;
+            };
+
+            // The list can be missing, or older than the dead letter.
+            let is_listed = listed.iter().flatten().any(|ids| ids.contains(&id));
+            let is_later = rows.transaction(key) > listed_in;
+
+            if (is_listed || is_later) && self.copy_row(key)? {
+                kept.insert(id..id + 1);
+                found_listed += u64::from(is_listed);
+            }
+        }
+
+        self.target.apply(ids_key.put(&Vec::from_iter(kept)))?;
+
+        let counts = listed
+            .iter()
+            .flatten()
+            .map(|ids| ids.end.saturating_sub(ids.start));
+        Ok(counts
+            .fold(0, u64::saturating_add)
+            .saturating_sub(found_listed))
+    }
+
+    /// Copies a partition's chunks and epochs, and fills the holes up to at least `min_end`.
+    fn copy_partition(
+        &mut self,
+        topic: &TopicRow,
+        partition: u32,
+        min_end: u64,
+    ) -> Result<(), StorageError> {
+        let rows = self.rows;
+        let key = Key::partition(topic.log_id, partition);
+        let stored = self.row::<PartitionRow>(&key).unwrap_or_default();
+
+        let mut copy = PartitionCopy {
+            topic,
+            partition,
+            row: PartitionRow {
+                end: stored.start,
+                footprint: 0,
+                max_time: 0,
+                ..stored
+            },
+        };
+
+        for key in rows.keys(Key::chunks(topic.log_id).number(partition).prefixed()) {
+            let Some(value) = rows.value(key) else {
+                continue;
+            };
+            let Ok(chunk) = Chunk::parse(&value) else {
+                continue;
+            };
+            self.reporter.advance(value.len() as u64);
+
+            // Retention has removed the chunks before the start.
+            if chunk.offsets.start < copy.row.end {
+                continue;
+            }
+
+            self.fill_hole(&mut copy, chunk.offsets.start)?;
+            copy.row.max_time = copy.row.max_time.max(chunk.max_time.as_nanos());
+
+            let end = chunk.offsets.end;
+            self.add_chunk(&mut copy, end, value)?;
+        }
+        self.fill_hole(&mut copy, stored.end.max(min_end))?;
+
+        for key in rows.keys(Key::epochs(topic.log_id, partition).numbered(0..copy.row.end)) {
+            self.copy_row(key)?;
+        }
+        self.target.apply(key.put(&copy.row))
+    }
+
+    /// Notes the records from the end of `copy` up to `end` as lost, if there are any.
+    fn fill_hole(&mut self, copy: &mut PartitionCopy<'_>, end: u64) -> Result<(), StorageError> {
+        let offsets = copy.row.end..end;
+        if offsets.is_empty() {
+            return Ok(());
+        }
+
+        self.report.lost_records.push(LostRecords {
+            topic: copy.topic.name.clone(),
+            partition: copy.partition,
+            offsets: offsets.clone(),
+        });
+
+        let value = Chunk::lost(offsets, copy.row.max_time);
+        self.add_chunk(copy, end, value)
+    }
+
+    fn add_chunk(
+        &mut self,
+        copy: &mut PartitionCopy<'_>,
+        end: u64,
+        value: Vec<u8>,
+    ) -> Result<(), StorageError> {
+        let key = Key::chunks(copy.topic.log_id)
+            .number(copy.partition)
+            .number(end);
+
+        copy.row.end = end;
+        copy.row.footprint += self.target.footprint(key.0.len(), value.len());
+        self.target.apply(Change::Put(key.0, value))
+    }
+}
+
+/// A partition whose chunks are being copied.
+struct PartitionCopy<'a> {
+    topic: &'a TopicRow,
+    partition: u32,
+    /// The row for the chunks so far.
+    row: PartitionRow,
+}

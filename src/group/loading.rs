@@ -1,0 +1,109 @@
+//! Reading stored records in the background, for members that must not block.
+//!
+//! # Protocol
+//!
+//! 1. A member that misses a record starts a job, unless one is running for its partition.
+//! 2. The job stores its result in the group's source, and then wakes the partition's members.
+//! 3. The member's waker is in place before it looks at the source, as for any change of the
+//!    window. So it either finds the result or is woken.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+
+use super::membership::Membership;
+use crate::delivery::cursor::Effects;
+use crate::executor::{Job, Step};
+use crate::ring::Reader;
+use crate::source::{Fetched, Source, StoredRecords};
+use crate::trace::READ_THREAD;
+
+/// How a member reads a record that is only on disk.
+#[derive(Clone, Copy)]
+pub(crate) enum DiskAccess<'a> {
+    Blocking,
+    /// A job reads it, and then wakes the members of this partition.
+    Background {
+        membership: &'a Arc<Membership>,
+        partition: u32,
+        /// Set if the member has to wait for the job.
+        is_awaited: &'a AtomicBool,
+    },
+}
+
+impl DiskAccess<'_> {
+    /// Does what [`Source::fetch`] does.
+    pub(super) fn fetch(self, source: &Source, offset: u64, reader: &mut Reader) -> Fetched {
+        let Self::Background {
+            membership,
+            partition,
+            is_awaited,
+        } = self
+        else {
+            return source.fetch(offset, reader);
+        };
+        let Some(stored) = source.on_disk() else {
+            return source.fetch(offset, reader);
+        };
+
+        if let Some(fetched) = stored.fetch_loaded(offset, reader) {
+            return fetched;
+        }
+
+        if stored.begin_load() {
+            let job = Load {
+                stored: stored.clone(),
+                offset,
+                membership: Arc::downgrade(membership),
+                partition,
+            };
+
+            // Without a thread, blocking is the only way to continue.
+            if membership.runtime.spawn(READ_THREAD, job).is_err() {
+                return source.fetch(offset, reader);
+            }
+        }
+
+        if let Some(fetched) = stored.fetch_loaded(offset, reader) {
+            return fetched;
+        }
+
+        is_awaited.store(true, Relaxed);
+        Fetched::Loading
+    }
+}
+
+/// The job that reads and decodes the records from one offset on.
+struct Load {
+    stored: Arc<StoredRecords>,
+    offset: u64,
+    membership: Weak<Membership>,
+    partition: u32,
+}
+
+impl Job for Load {
+    fn poll(&mut self, _: Option<&Waker>) -> Step {
+        self.stored.load(self.offset);
+        Step::Done
+    }
+
+    fn payload_size(&self) -> usize {
+        self.stored.payload_size()
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        // The members must also try again if the executor has dropped the job.
+        self.stored.end_load();
+
+        if let Some(membership) = self.membership.upgrade() {
+            let effects = Effects {
+                wake: true,
+                ..Effects::default()
+            };
+            membership.apply(self.partition, effects);
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The settings of a group that a durable topic keeps across restarts.
+
+use std::time::Duration;
+
+use crate::types::policy::{Order, Overflow};
+use crate::types::retry::RetryPolicy;
+
+/// The settings that a declaration has set explicitly. The fields are part of the file format.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub(crate) struct StoredSettings {
+    pub(crate) order: Option<Order>,
+    pub(crate) overflow: Option<Overflow>,
+    pub(crate) retry: Option<RetryPolicy>,
+    pub(crate) lease: Option<Duration>,
+    pub(crate) max_in_flight: Option<usize>,
+    pub(crate) dead_letter_capacity: Option<usize>,
+}
+
+impl StoredSettings {
+    /// Returns these settings, and those of `earlier` where these have none.
+    pub(crate) fn or(self, earlier: Self) -> Self {
+        Self {
+            order: self.order.or(earlier.order),
+            overflow: self.overflow.or(earlier.overflow),
+            retry: self.retry.or(earlier.retry),
+            lease: self.lease.or(earlier.lease),
+            max_in_flight: self.max_in_flight.or(earlier.max_in_flight),
+            dead_letter_capacity: self.dead_letter_capacity.or(earlier.dead_letter_capacity),
+        }
+    }
+
+    /// Returns the name of a setting that differs from `earlier`, and that would reorder or drop
+    /// records which were published under the earlier one.
+    pub(crate) fn unsafe_change_from(&self, earlier: &Self) -> Option<&'static str> {
+        if self.order.unwrap_or_default() != earlier.order.unwrap_or_default() {
+            Some("order")
+        } else if self.overflow != earlier.overflow {
+            Some("overflow")
+        } else {
+            None
+        }
+    }
+}
+
+/// Where the settings of a stored group have come from.
+pub(crate) struct SettingsOrigin {
+    pub(crate) declared: StoredSettings,
+    /// What was stored when the group was declared.
+    pub(crate) inherited: StoredSettings,
+}
+
+impl SettingsOrigin {
+    pub(crate) fn combined(&self) -> StoredSettings {
+        self.declared.or(self.inherited)
+    }
+}

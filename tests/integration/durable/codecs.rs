@@ -1,0 +1,203 @@
+//! Stored bytes are read as they were written, or refused.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::net::Ipv4Addr;
+
+use ringlog::durable::{Codec, Json, MessagePack, Postcard};
+use ringlog::message::Message;
+use ringlog::testing::SimulatedDisk;
+use ringlog::{GroupConfig, RecvError, StorageErrorKind, TopicConfig};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::simulator_on;
+use crate::support::{TestResult, consume};
+
+trait Payload:
+    Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static
+{
+}
+
+impl<T> Payload for T where
+    T: Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static
+{
+}
+
+/// Stores a value with the default codec, and reads it as another type after a restart.
+fn read_as<Old: Payload, New: Payload>(value: Old) -> Result<New, RecvError> {
+    let disk = SimulatedDisk::new(1);
+    let simulator = simulator_on(&disk);
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().durable());
+    topic.unwrap().publish(value).unwrap();
+    simulator.broker().close();
+
+    let simulator = simulator_on(&disk);
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<New>::new().durable());
+    let mut consumer = topic.unwrap().consumer(GroupConfig::earliest()).unwrap();
+    let batch = consumer.try_recv(1)?;
+
+    Ok(batch.iter().next().unwrap().value().clone())
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum OldPayment {
+    Charge(u32),
+    Refund(u32),
+    Transfer { from: u32, to: u32 },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Payment {
+    Transfer {
+        to: u32,
+        from: u32,
+        note: Option<String>,
+    },
+    Refund(i32),
+    Charge(i32),
+}
+
+#[test]
+fn reordered_variants_and_fields_and_new_options_keep_their_meaning() {
+    assert_eq!(read_as(OldPayment::Charge(1251)), Ok(Payment::Charge(1251)));
+    assert_eq!(read_as(OldPayment::Refund(500)), Ok(Payment::Refund(500)));
+
+    let expected = Payment::Transfer {
+        from: 1,
+        to: 2,
+        note: None,
+    };
+    assert_eq!(
+        read_as(OldPayment::Transfer { from: 1, to: 2 }),
+        Ok(expected)
+    );
+}
+
+#[test]
+fn value_that_does_not_fit_the_new_type_is_refused() {
+    let refused = Err(RecvError::Storage(StorageErrorKind::Decode));
+
+    assert_eq!(read_as::<_, Payment>(OldPayment::Charge(u32::MAX)), refused);
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+enum Event {
+    Login {
+        address: Ipv4Addr,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        user: Option<String>,
+        #[serde(flatten)]
+        rest: BTreeMap<String, Value>,
+    },
+}
+
+#[test]
+fn types_that_need_a_self_describing_format_are_readable() {
+    let event = Event::Login {
+        address: Ipv4Addr::LOCALHOST,
+        user: None,
+        rest: BTreeMap::from([("extra".into(), json!({"a": [1, -2, 0.1, null, "b"]}))]),
+    };
+
+    assert_eq!(read_as(event.clone()), Ok(event));
+}
+
+#[test]
+fn message_keeps_its_id_key_and_headers_across_a_restart() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let config = TopicConfig::<Message<u64>>::new().durable();
+
+    let simulator = simulator_on(&disk);
+    let topic = simulator.broker().create_topic("t", config.clone())?;
+    let message = topic.message(7).with_key("k").with_header("tenant", "a");
+    topic.publish(message.clone())?;
+    simulator.broker().close();
+
+    let simulator = simulator_on(&disk);
+    let topic = simulator.broker().create_topic("t", config)?;
+    assert_eq!(
+        consume(&mut topic.consumer(GroupConfig::earliest())?),
+        [message]
+    );
+    Ok(())
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+enum Tree {
+    Leaf,
+    Node(Box<Tree>),
+    Named { child: Box<Tree> },
+}
+
+/// A type whose levels take no bytes in a self-describing format.
+#[derive(Debug, Serialize, Deserialize)]
+struct Endless(Option<Box<Endless>>);
+
+#[test]
+fn bytes_that_are_nested_a_million_deep_fail_to_decode() {
+    fn assert_too_deep<T: Debug>(codec: impl Codec<T>, level: &[u8]) {
+        assert!(codec.decode(&level.repeat(1_000_000)).is_err());
+    }
+
+    assert_too_deep::<Tree>(MessagePack, b"\x81\xa4Node");
+    assert_too_deep::<Tree>(Json, br#"{"Node":"#);
+    assert_too_deep::<Tree>(Postcard, &[1]);
+
+    assert_too_deep::<Endless>(MessagePack, &[1]);
+    assert_too_deep::<Endless>(Json, b"1");
+    assert_too_deep::<Endless>(Postcard, &[1]);
+
+    assert_too_deep::<Value>(MessagePack, &[0x91]);
+}
+
+#[test]
+fn every_depth_that_can_be_encoded_can_be_decoded() {
+    let codecs: [&dyn Codec<Tree>; 3] = [&MessagePack, &Json, &Postcard];
+    let levels = [Tree::Node, |child| Tree::Named { child }];
+
+    for codec in codecs {
+        for add_level in levels {
+            let mut tree = Tree::Leaf;
+            for _ in 0..60 {
+                tree = add_level(Box::new(tree));
+            }
+
+            let mut bytes = Vec::new();
+            codec.encode(&tree, &mut bytes).unwrap();
+            assert_eq!(codec.decode(&bytes).unwrap(), tree, "{}", codec.name());
+
+            let deeper = add_level(Box::new(tree));
+            assert!(codec.encode(&deeper, &mut Vec::new()).is_err());
+        }
+    }
+}
+
+#[test]
+fn json_keeps_floats_exactly_or_refuses_them() {
+    let round_trip = |value: Option<f64>| {
+        let mut bytes = Vec::new();
+        Json.encode(&value, &mut bytes).ok()?;
+        Codec::<Option<f64>>::decode(&Json, &bytes).ok()
+    };
+
+    let exact = Some(-36.573994842753436);
+    assert_eq!(round_trip(exact), Some(exact));
+    assert_eq!(round_trip(Some(f64::NAN)), None);
+}
+
+#[test]
+fn bytes_after_a_value_are_refused() {
+    let codecs: [&dyn Codec<u32>; 3] = [&MessagePack, &Json, &Postcard];
+
+    for codec in codecs {
+        assert!(codec.decode(b"1 2").is_err(), "{}", codec.name());
+        assert!(codec.decode(b"").is_err(), "{}", codec.name());
+    }
+}

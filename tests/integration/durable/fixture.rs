@@ -1,0 +1,113 @@
+//! A directory that is committed to the repository, so that a change of the format is deliberate.
+//!
+//! After a change, raise the format's version, and write a new fixture with
+//! `cargo test --test integration -- --ignored write_fixture`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ringlog::config::BrokerConfig;
+use ringlog::durable::{Directory, StorageConfig};
+use ringlog::testing::Simulator;
+use ringlog::{Error, Failure, GroupConfig, Order, Overflow, RetryPolicy, Topic, TopicConfig};
+use serde::{Deserialize, Serialize};
+
+use super::{DATA_FILE, take};
+use crate::support::{TestResult, at, consume, secs};
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Payment {
+    customer: String,
+    cents: u64,
+}
+
+fn payment(cents: u64) -> Payment {
+    let customer = format!("customer {}", cents % 3);
+
+    Payment { customer, cents }
+}
+
+fn fixture() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("fixtures/format-2")
+        .join(DATA_FILE)
+}
+
+fn open(
+    directory: &Path,
+    config: TopicConfig<Payment>,
+) -> Result<(Simulator, Topic<Payment>), Error> {
+    let simulator = Simulator::open(1, StorageConfig::new(directory), BrokerConfig::new())?;
+    let config = config.durable().key(|payment| &payment.customer);
+    let topic = simulator.broker().create_topic("payments", config)?;
+
+    Ok((simulator, topic))
+}
+
+#[test]
+#[ignore = "replaces the fixture"]
+fn write_fixture() -> TestResult {
+    let directory = tempfile::tempdir().unwrap();
+    let config = TopicConfig::new()
+        .schema("payment", 4)
+        .max_age(secs(3600))
+        .max_disk_bytes(1 << 20);
+
+    // The first epoch has a compressed chunk, and the second one a plain chunk.
+    let (simulator, topic) = open(directory.path(), config.clone())?;
+    topic.publish_batch(&mut (0..100).map(payment).collect())?;
+    simulator.broker().close();
+
+    let (simulator, topic) = open(directory.path(), config)?;
+    topic.confirm(topic.publish(payment(100))?)?;
+
+    let config = GroupConfig::earliest()
+        .order(Order::Key)
+        .overflow(Overflow::Block(500))
+        .retry(RetryPolicy::immediate(1))
+        .lease(secs(30));
+    let mut consumer = topic.group("billing", config)?.consumer("m")?;
+    consumer.try_recv(1)?.nack(Failure::from("declined"))?;
+    take(&mut consumer, 9);
+    simulator.broker().close_timeout(Duration::ZERO);
+
+    Directory::compact(&directory, |_| {})?;
+    fs::create_dir_all(fixture().parent().unwrap()).unwrap();
+    fs::copy(directory.path().join(DATA_FILE), fixture()).unwrap();
+    Ok(())
+}
+
+#[test]
+fn fixture_is_readable() -> TestResult {
+    let directory = tempfile::tempdir().unwrap();
+    fs::copy(fixture(), directory.path().join(DATA_FILE)).unwrap();
+    let (simulator, topic) = open(directory.path(), TopicConfig::new().must_exist())?;
+
+    let info = simulator.broker().stored_topics()?.remove(0);
+    assert_eq!(info.schema, Some(("payment".into(), 4)));
+    assert_eq!(
+        (info.max_age, info.max_disk_bytes),
+        (Some(secs(3600)), Some(1 << 20))
+    );
+    assert_eq!(info.groups[0].order, Order::Key);
+    assert_eq!(info.groups[0].overflow, Some(Overflow::Block(500)));
+
+    let epochs = [0, 99, 100, 101].map(|offset| topic.epoch(at(0, offset)));
+    assert!(epochs[0] == epochs[1] && epochs[1] != epochs[2] && epochs[2] != epochs[3]);
+
+    let billing = topic.group("billing", GroupConfig::latest())?;
+    assert_eq!(
+        consume(&mut billing.consumer("m")?),
+        Vec::from_iter((10..=100).map(payment))
+    );
+
+    let dead_letter = billing.dead_letters()?.remove(0);
+    assert_eq!(dead_letter.payload(), Some(&payment(0)));
+    assert_eq!(dead_letter.error().to_string(), "declined");
+
+    // The dead letter is withheld from a stage.
+    let mut stage = topic.consumer(GroupConfig::earliest().after(["billing"]))?;
+    assert_eq!(consume(&mut stage), Vec::from_iter((1..=100).map(payment)));
+    Ok(())
+}

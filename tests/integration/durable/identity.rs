@@ -1,0 +1,245 @@
+//! The identity and the age of stored records, across backups, crashes and steps of the clock.
+
+use std::collections::HashSet;
+use std::fs;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
+use std::time::Duration;
+
+use ringlog::config::BrokerConfig;
+use ringlog::durable::{Directory, RawBytes, StorageConfig};
+use ringlog::store::{MemoryOffsetStore, OffsetKey};
+use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::time::{Clock, ManualClock, Timestamp};
+use ringlog::{Broker, Error, GroupConfig, StartAt, StorageErrorKind, Topic, TopicConfig};
+
+use super::{DATA_FILE, config, find_all, noise, simulator_on, storage_kind, store};
+use crate::support::{TestResult, at, consume, secs};
+
+fn open(directory: &Path) -> Result<(Simulator, Topic<u64>), Error> {
+    let simulator = Simulator::open(1, StorageConfig::new(directory), BrokerConfig::new())?;
+    let topic = simulator.broker().create_topic("t", config())?;
+
+    Ok((simulator, topic))
+}
+
+/// Returns the records that a group receives from the offset in `offsets` on, and saves its offset.
+fn resume(topic: &Topic<u64>, offsets: &MemoryOffsetStore) -> Result<Vec<u64>, Error> {
+    let config = GroupConfig::new(StartAt::Committed).offset_store(offsets.clone());
+    let group = topic.group("g", config)?;
+    let values = consume(&mut group.consumer("m")?);
+
+    group.save_offsets()?;
+    group.delete()?;
+    Ok(values)
+}
+
+#[test]
+fn records_after_a_restore_have_new_identities_and_reach_an_offset_store() -> TestResult {
+    let [original, backup] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let offsets = MemoryOffsetStore::new();
+    let identities = |topic: &Topic<u64>, end| {
+        HashSet::<_>::from_iter((0..end).map(|offset| (topic.epoch(at(0, offset)), offset)))
+    };
+
+    let (simulator, topic) = open(original.path())?;
+    store(&topic, 0..100);
+    simulator.broker().backup(&backup, |_| {})?;
+    store(&topic, 100..200);
+    assert_eq!(resume(&topic, &offsets)?.len(), 200);
+    let seen = identities(&topic, 200);
+
+    let (_simulator, topic) = open(backup.path())?;
+    store(&topic, 1000..1150);
+    assert_eq!(resume(&topic, &offsets)?, Vec::from_iter(1000..1150));
+    assert_eq!(identities(&topic, 250).difference(&seen).count(), 150);
+    Ok(())
+}
+
+#[test]
+fn offset_from_an_epoch_after_the_backup_is_an_error() -> TestResult {
+    let [original, backup] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let offsets = MemoryOffsetStore::new();
+
+    let (simulator, topic) = open(original.path())?;
+    store(&topic, 0..10);
+    simulator.broker().backup(&backup, |_| {})?;
+    simulator.broker().close();
+
+    let (_simulator, topic) = open(original.path())?;
+    store(&topic, 10..20);
+    resume(&topic, &offsets)?;
+
+    let (_simulator, topic) = open(backup.path())?;
+    assert_eq!(
+        storage_kind(resume(&topic, &offsets)),
+        StorageErrorKind::UnknownEpoch
+    );
+    Ok(())
+}
+
+#[test]
+fn saved_offset_stays_valid_across_restarts_and_crashes() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let offsets = MemoryOffsetStore::new();
+
+    for run in 0..4 {
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config())?;
+        store(&topic, (run % 2 == 0).then_some(run));
+        assert_eq!(
+            resume(&topic, &offsets)?,
+            Vec::from_iter((run % 2 == 0).then_some(run))
+        );
+
+        // This group starts after a record that the crash loses.
+        topic.publish(99)?;
+        let config = GroupConfig::latest().offset_store(offsets.clone());
+        let late = topic.group("g", config.ephemeral())?;
+        disk.cut_power();
+        // The offset is saved first, and the flush that follows fails.
+        let _ = late.save_offsets();
+        disk = disk.restart();
+    }
+
+    assert_eq!(offsets.offset(&OffsetKey::new("g", "t", 0)), 2);
+    Ok(())
+}
+
+/// Confirms two records, lets `idle_time` pass, and returns a copy of the directory as a crash leaves
+/// it, with one bit of the second record flipped. Also returns that record's epoch.
+#[cfg(unix)]
+fn crash_and_flip(idle_time: Duration) -> Result<(tempfile::TempDir, u64), Error> {
+    let [original, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let simulator = Simulator::open(1, StorageConfig::new(&original), BrokerConfig::new())?;
+    let config = TopicConfig::new().durable_with(RawBytes);
+    let topic = simulator.broker().create_topic("t", config)?;
+    for seed in 0..2 {
+        topic.confirm(topic.publish(noise(seed, 5000))?)?;
+    }
+    simulator.advance(idle_time);
+
+    let mut bytes = fs::read(original.path().join(DATA_FILE)).unwrap();
+    for start in find_all(&bytes, &noise(1, 32)) {
+        bytes[start] ^= 1;
+    }
+    fs::write(copy.path().join(DATA_FILE), bytes).unwrap();
+    Ok((copy, topic.epoch(at(0, 1))))
+}
+
+#[test]
+#[cfg(unix)]
+fn damage_to_the_last_transaction_is_reported_and_reuses_no_identity() -> TestResult {
+    let (directory, lost_epoch) = crash_and_flip(Duration::ZERO)?;
+    assert!(Directory::open(&directory)?.is_rolled_back());
+
+    let broker = Broker::open(&directory)?;
+    assert!(broker.stats().storage.unwrap().rolled_back);
+
+    let topic = broker.create_topic("t", TopicConfig::new().durable_with(RawBytes))?;
+    assert_eq!(topic.publish(vec![1])?, at(0, 1));
+    assert_eq!(topic.epoch(at(0, 0)), lost_epoch);
+    assert_ne!(topic.epoch(at(0, 1)), lost_epoch);
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
+fn damage_after_an_idle_second_is_not_taken_for_an_interrupted_transaction() -> TestResult {
+    let (directory, _) = crash_and_flip(secs(1))?;
+
+    assert_eq!(
+        storage_kind(Broker::open(&directory)),
+        StorageErrorKind::Corrupt
+    );
+    Ok(())
+}
+
+const DAY: u64 = 24 * 3600;
+
+/// A clock whose wall time a test can set, as an administrator can set the system time.
+#[derive(Clone)]
+struct SteppingClock {
+    monotonic: ManualClock,
+    wall: Arc<Mutex<Timestamp>>,
+}
+
+impl SteppingClock {
+    fn at_day(day: u64) -> Self {
+        let monotonic = ManualClock::new();
+        monotonic.advance(secs(day * DAY));
+
+        let wall = Arc::new(Mutex::new(monotonic.now()));
+        Self { monotonic, wall }
+    }
+
+    fn set_wall_time(&self, day: u64) {
+        *self.wall.lock().unwrap() = Timestamp::ZERO.saturating_add(secs(day * DAY));
+    }
+}
+
+impl Clock for SteppingClock {
+    fn now(&self) -> Timestamp {
+        self.monotonic.now()
+    }
+
+    fn wall_time(&self) -> Timestamp {
+        *self.wall.lock().unwrap()
+    }
+
+    fn wake_at(&self, deadline: Timestamp, waker: &Waker) -> Option<Duration> {
+        self.monotonic.wake_at(deadline, waker)
+    }
+}
+
+/// Opens a broker whose topic keeps records for one day.
+fn open_with(disk: &SimulatedDisk, clock: &SteppingClock) -> Result<(Broker, Topic<u64>), Error> {
+    let settings = BrokerConfig::new()
+        .clock(clock.clone())
+        .close_timeout(Duration::ZERO);
+    let broker = Broker::open_with_config(disk.storage(), settings)?;
+    let topic = broker.create_topic("t", config().capacity(8).max_age(secs(DAY)))?;
+
+    Ok((broker, topic))
+}
+
+fn count_readable(topic: &Topic<u64>) -> Result<usize, Error> {
+    topic.flush()?;
+
+    Ok(consume(&mut topic.consumer(GroupConfig::earliest())?).len())
+}
+
+#[test]
+fn records_do_not_expire_because_the_broker_started_at_a_wrong_time() -> TestResult {
+    // Starting two days behind is also what a machine that was suspended for two days sees.
+    for first_day in [8, 12] {
+        let disk = SimulatedDisk::new(1);
+        let clock = SteppingClock::at_day(first_day);
+        let (broker, topic) = open_with(&disk, &clock)?;
+
+        clock.set_wall_time(10);
+        store(&topic, 0..100);
+        assert_eq!(count_readable(&topic)?, 100);
+        broker.close();
+
+        for (day, expected) in [(10, 100), (12, 0)] {
+            let (broker, topic) = open_with(&disk, &SteppingClock::at_day(day))?;
+            assert_eq!(count_readable(&topic)?, expected);
+            broker.close();
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn records_do_not_expire_because_the_wall_time_steps_forward() -> TestResult {
+    let clock = SteppingClock::at_day(10);
+    let (_broker, topic) = open_with(&SimulatedDisk::new(1), &clock)?;
+    store(&topic, 0..100);
+
+    clock.set_wall_time(12);
+    store(&topic, [100]);
+    assert_eq!(count_readable(&topic)?, 101);
+    Ok(())
+}

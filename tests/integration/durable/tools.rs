@@ -1,0 +1,493 @@
+//! Inspection, backup, verification, salvage and compaction.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+use std::{env, fs};
+
+use fastrand::Rng;
+use ringlog::config::BrokerConfig;
+use ringlog::durable::{Directory, Progress, RawBytes, SalvageReport, StorageConfig};
+use ringlog::testing::Simulator;
+use ringlog::{Broker, Error, Failure, GroupConfig, StorageErrorKind, TopicConfig};
+use tempfile::TempDir;
+
+use super::{DATA_FILE, find_all, noise, storage_kind, take};
+use crate::support::{TestResult, at, consume};
+
+const RECORDS: u64 = 40;
+/// The records in each chunk of the sample.
+const CHUNK: u64 = 4;
+const COMMITTED: u64 = 10;
+
+fn config() -> TopicConfig<Vec<u8>> {
+    TopicConfig::new().durable_with(RawBytes)
+}
+
+fn value(offset: u64) -> Vec<u8> {
+    noise(offset, [40, 300, 3000][(offset / CHUNK) as usize % 3])
+}
+
+fn open(directory: impl AsRef<Path>) -> Result<Simulator, Error> {
+    Simulator::open(1, StorageConfig::new(directory), BrokerConfig::new())
+}
+
+fn new_directory() -> TempDir {
+    tempfile::tempdir().unwrap()
+}
+
+fn directory_with(data_file: &[u8]) -> TempDir {
+    let directory = new_directory();
+    fs::write(directory.path().join(DATA_FILE), data_file).unwrap();
+    directory
+}
+
+fn files(directory: &TempDir) -> BTreeMap<OsString, Vec<u8>> {
+    let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
+
+    entries
+        .map(|file| (file.file_name(), fs::read(file.path()).unwrap()))
+        .collect()
+}
+
+/// Stores the sample. It also has a topic, a group and a dead letter that have been removed.
+fn store_sample(broker: &Broker) -> TestResult {
+    let deleted = broker.create_topic("deleted", config())?;
+    deleted.confirm(deleted.publish(noise(99, 20_000))?)?;
+
+    let topic = broker.create_topic("t", config().schema("noise", 3))?;
+    let deleted_group = topic.group("deleted", GroupConfig::earliest())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    for first in (0..RECORDS).step_by(CHUNK as usize) {
+        topic.publish_batch(&mut (first..first + CHUNK).map(value).collect())?;
+        topic.flush()?;
+    }
+
+    let mut consumer = group.consumer("m")?;
+    consumer.try_recv(1)?.nack(Failure::reject("taken"))?;
+    topic.flush()?;
+    group.take_dead_letters()?;
+    for _ in 0..2 {
+        consumer.try_recv(1)?.nack(Failure::reject("rejected"))?;
+    }
+    take(&mut consumer, COMMITTED as usize - 3);
+
+    deleted_group.delete()?;
+    broker.delete_topic("deleted")?;
+    topic.flush()
+}
+
+/// Returns the sample's data file as a close leaves it, and as a crash does.
+fn samples() -> Result<[Vec<u8>; 2], Error> {
+    let directory = new_directory();
+    let read = || fs::read(directory.path().join(DATA_FILE)).unwrap();
+    let simulator = open(&directory)?;
+    store_sample(simulator.broker())?;
+
+    // Only then is the last transaction with rows known to be complete.
+    simulator.advance(Duration::from_secs(2));
+    let crashed = read();
+    simulator.broker().close_timeout(Duration::ZERO);
+    Ok([read(), crashed])
+}
+
+/// Checks that `directory` has exactly the sample.
+fn assert_is_sample(directory: impl AsRef<Path>) -> TestResult {
+    let directory = Directory::open(directory)?;
+    directory.verify(|_| {})?;
+
+    let [topic] = &directory.topics()?[..] else {
+        panic!("there must be one topic");
+    };
+    assert_eq!((&*topic.name, &*topic.codec), ("t", "raw"));
+    assert_eq!(topic.schema, Some(("noise".into(), 3)));
+    assert_eq!(topic.partitions[0], 0..RECORDS);
+
+    let [group] = &topic.groups[..] else {
+        panic!("there must be one group");
+    };
+    assert_eq!(
+        (&*group.name, &group.committed[..]),
+        ("g", &[COMMITTED][..])
+    );
+    assert_eq!(
+        (group.backlog, group.dead_letters),
+        (RECORDS - COMMITTED, 2)
+    );
+
+    let records = directory
+        .records("t", 0, 0)?
+        .map(|record| record.unwrap().bytes.unwrap());
+    assert!(records.eq((0..RECORDS).map(value)));
+    assert_eq!(
+        directory.records("t", 0, 6)?.next().unwrap()?.position,
+        at(0, 6)
+    );
+
+    let dead_letters = directory.dead_letters("t", "g")?.map(Result::unwrap);
+    let found = dead_letters.map(|dead| (dead.position.offset, dead.error, dead.bytes));
+    assert!(found.eq([1, 2].map(|offset| (offset, "rejected".into(), Some(value(offset))))));
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
+fn inspection_lists_everything_and_changes_no_file() -> TestResult {
+    for sample in samples()? {
+        let directory = directory_with(&sample);
+        let before = files(&directory);
+
+        assert_is_sample(&directory)?;
+        assert!(files(&directory) == before);
+    }
+    Ok(())
+}
+
+#[test]
+fn reader_and_broker_exclude_each_other() -> TestResult {
+    let [directory, target] = [(); 2].map(|()| new_directory());
+    let locked = StorageErrorKind::Locked;
+
+    let broker = Broker::open(&directory)?;
+    assert_eq!(storage_kind(Directory::open(&directory)), locked);
+    assert_eq!(storage_kind(Directory::compact(&directory, |_| {})), locked);
+    assert_eq!(
+        storage_kind(Directory::salvage(&directory, &target, |_| {})),
+        locked
+    );
+    broker.close();
+
+    let readers = [Directory::open(&directory)?, Directory::open(&directory)?];
+    assert_eq!(storage_kind(Broker::open(&directory)), locked);
+    assert!(matches!(
+        readers[0].records("t", 0, 0).err(),
+        Some(Error::TopicNotFound(_))
+    ));
+    drop(readers);
+
+    Broker::open(&directory).map(drop)
+}
+
+#[track_caller]
+fn assert_is_complete(reports: &[Progress]) {
+    let last = reports.last().unwrap();
+
+    assert!(last.total > 0 && last.done == last.total);
+    assert!(reports.is_sorted_by_key(|report| report.done));
+}
+
+#[test]
+fn backup_has_everything_before_the_call_and_overwrites_nothing() -> TestResult {
+    let [directory, target] = [(); 2].map(|()| new_directory());
+    let simulator = open(&directory)?;
+    let broker = simulator.broker();
+    store_sample(broker)?;
+
+    // The callback may use the broker.
+    let mut reports = Vec::new();
+    broker.backup(&target, |progress| {
+        broker.topic::<Vec<u8>>("t").unwrap().flush().unwrap();
+        reports.push(progress);
+    })?;
+    assert_is_complete(&reports);
+    assert_is_sample(&target)?;
+
+    broker.topic("t")?.publish(vec![1_u8])?;
+    assert!(broker.backup(&target, |_| {}).is_err());
+    assert!(broker.backup(&directory, |_| {}).is_err());
+    assert_is_sample(&target)?;
+
+    let later = new_directory();
+    broker.backup(&later, |_| {})?;
+    assert_eq!(
+        Directory::open(&later)?.topics()?[0].partitions[0],
+        0..RECORDS + 1
+    );
+    Ok(())
+}
+
+#[test]
+fn interrupted_backup_is_not_opened_as_an_empty_directory() {
+    let directory = new_directory();
+    fs::write(directory.path().join("ringlog.redb.partial"), [1; 5000]).unwrap();
+
+    assert_eq!(
+        storage_kind(Broker::open(&directory)),
+        StorageErrorKind::Truncated
+    );
+}
+
+#[test]
+fn compaction_frees_the_space_of_a_deleted_topic() -> TestResult {
+    let directory = new_directory();
+    let file_len = || {
+        fs::metadata(directory.path().join(DATA_FILE))
+            .unwrap()
+            .len()
+    };
+    let simulator = open(&directory)?;
+    let large = simulator.broker().create_topic("large", config())?;
+    large.publish_batch(&mut (0..100).map(|seed| noise(seed, 60_000)).collect())?;
+    store_sample(simulator.broker())?;
+    simulator.broker().delete_topic("large")?;
+    simulator.broker().close_timeout(Duration::ZERO);
+
+    let before = file_len();
+    let mut reports = Vec::new();
+    Directory::compact(&directory, |progress| reports.push(progress))?;
+
+    assert_is_complete(&reports);
+    assert!(
+        reports.len() > 2 && file_len() < before / 4,
+        "{before} to {}",
+        file_len()
+    );
+    assert_is_sample(&directory)
+}
+
+#[test]
+#[cfg(unix)]
+fn salvage_of_an_intact_directory_copies_it_without_what_was_removed() -> TestResult {
+    for sample in samples()? {
+        let damaged = directory_with(&sample);
+        let target = new_directory();
+        let before = files(&damaged);
+
+        let mut reports = Vec::new();
+        let report = Directory::salvage(&damaged, &target, |progress| reports.push(progress))?;
+
+        assert_eq!(report, SalvageReport::default());
+        assert_is_complete(&reports);
+        assert_is_sample(&target)?;
+        assert!(files(&damaged) == before);
+    }
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
+fn flip_inside_a_chunk_loses_only_that_chunk_which_groups_see_as_a_gap() -> TestResult {
+    let [sample, _] = samples()?;
+
+    for first in (0..RECORDS).step_by(CHUNK as usize) {
+        // Free pages can have copies of a small chunk, from which a salvage would recover it.
+        let mut bytes = sample.clone();
+        for start in find_all(&sample, &value(first + 3)[..32]) {
+            bytes[start] ^= 1;
+        }
+        let damaged = directory_with(&bytes);
+        let error = Broker::open(&damaged).unwrap_err().to_string();
+        assert!(error.contains("Directory::salvage"), "{error}");
+
+        let target = new_directory();
+        let report = Directory::salvage(&damaged, &target, |_| {})?;
+        let [lost] = &report.lost_records[..] else {
+            panic!("{report:?}");
+        };
+        assert_eq!(
+            (&*lost.topic, lost.offsets.clone()),
+            ("t", first..first + CHUNK)
+        );
+
+        let simulator = open(&target)?;
+        let topic = simulator.broker().create_topic("t", config())?;
+        topic.confirm(topic.publish(value(RECORDS))?)?;
+        let expected = Vec::from_iter(
+            (0..=RECORDS)
+                .filter(|o| !lost.offsets.contains(o))
+                .map(value),
+        );
+
+        let group = topic.group("new", GroupConfig::earliest())?;
+        let stage = topic.group("stage", GroupConfig::earliest().after(["new"]))?;
+        let filtering = topic.group("filtering", GroupConfig::earliest().filter(|_| true))?;
+        for group in [group, stage, filtering] {
+            let mut consumer = group.consumer("m")?;
+            assert!(take(&mut consumer, first as usize) == expected[..first as usize]);
+
+            let batch = consumer.try_recv(1)?;
+            assert_eq!(
+                batch.iter().next().unwrap().gap(),
+                CHUNK,
+                "{}",
+                group.name()
+            );
+            batch.ack()?;
+            assert!(consume(&mut consumer) == expected[first as usize + 1..]);
+            assert_eq!(group.stats().counters.skipped, CHUNK);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
+fn salvage_ignores_the_rows_of_a_transaction_that_was_rolled_back() -> TestResult {
+    let directory = new_directory();
+    let simulator = open(&directory)?;
+    let topic = simulator.broker().create_topic("t", config())?;
+    topic.confirm(topic.publish(noise(0, 10))?)?;
+    topic.publish_batch(&mut (1..5).map(|seed| noise(seed, 40_000)).collect())?;
+    topic.flush()?;
+
+    // This stands for a crash before all pages were written. The other three chunks are intact.
+    let mut bytes = fs::read(directory.path().join(DATA_FILE)).unwrap();
+    let start = find_all(&bytes, &noise(1, 32))[0];
+    bytes[start] ^= 1;
+    let recovered = directory_with(&bytes);
+
+    // The copy is taken before a close can shorten the file.
+    let _simulator = open(&recovered)?;
+    let damaged = directory_with(&fs::read(recovered.path().join(DATA_FILE)).unwrap());
+    let target = new_directory();
+
+    assert_eq!(
+        Directory::salvage(&damaged, &target, |_| {})?,
+        SalvageReport::default()
+    );
+    assert_eq!(Directory::open(&target)?.topics()?[0].partitions[0], 0..1);
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
+fn salvage_keeps_no_ack_of_a_transaction_that_may_be_incomplete() -> TestResult {
+    let directory = new_directory();
+    let simulator = open(&directory)?;
+    let topic = simulator.broker().create_topic("t", config())?;
+    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+    topic.confirm(topic.publish(noise(0, 10))?)?;
+
+    // The record's output would be in the same transaction, and could be missing.
+    take(&mut consumer, 1);
+    topic.flush()?;
+    let crashed = directory_with(&fs::read(directory.path().join(DATA_FILE)).unwrap());
+
+    let target = new_directory();
+    Directory::salvage(&crashed, &target, |_| {})?;
+    assert_eq!(
+        Directory::open(&target)?.topics()?[0].groups[0].committed,
+        [0]
+    );
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
+fn salvage_does_not_replace_a_dead_letter_with_one_of_an_earlier_run() -> TestResult {
+    let directory = new_directory();
+    let path = directory.path().join(DATA_FILE);
+    let mut bytes = Vec::new();
+
+    for reason in ["the first reason", "the second reason"] {
+        let simulator = open(&directory)?;
+        let topic = simulator.broker().create_topic("t", config())?;
+        let group = topic.group("g", GroupConfig::earliest())?;
+        topic.confirm(topic.publish(vec![0])?)?;
+
+        group
+            .consumer("m")?
+            .try_recv(1)?
+            .nack(Failure::reject(reason))?;
+        topic.flush()?;
+        simulator.advance(Duration::from_secs(2));
+
+        // Appending each version stands for free pages that have not been used again.
+        bytes.extend(fs::read(&path).unwrap());
+        group.take_dead_letters()?;
+        simulator.broker().close();
+    }
+    for start in find_all(&bytes, b"the second reason") {
+        bytes[start] ^= 1;
+    }
+
+    let report = Directory::salvage(directory_with(&bytes), new_directory(), |_| {})?;
+    assert_eq!(report.lost_dead_letters, [("t/g".to_owned(), 1)]);
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
+fn compaction_keeps_the_permissions_of_the_data_file() -> TestResult {
+    use std::os::unix::fs::PermissionsExt;
+
+    let directory = directory_with(&samples()?[0]);
+    let path = directory.path().join(DATA_FILE);
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+
+    Directory::compact(&directory, |_| {})?;
+    let mode = fs::metadata(&path).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+    Ok(())
+}
+
+/// After each flip, the directory either has the right data or names the remedy, and a salvage
+/// reports exactly the records that it lacks.
+#[test]
+#[cfg(unix)]
+fn random_bit_flips_are_refused_and_salvaged() -> TestResult {
+    let flips = env::var("RINGLOG_FLIPS").map_or(30, |flips| flips.parse().unwrap());
+    let [sample, _] = samples()?;
+    let used = Vec::from_iter((0..sample.len()).filter(|&index| sample[index] != 0));
+    let mut refused = 0;
+    let mut with_loss = 0;
+
+    for seed in 0..flips {
+        println!("seed {seed}");
+        let mut rng = Rng::with_seed(seed);
+        let mut bytes = sample.clone();
+
+        // Most of the structure is at the start of a block.
+        let mut index = used[rng.usize(..used.len())];
+        if rng.bool() {
+            index = index - index % 4096 + rng.usize(..320);
+        }
+        bytes[index] ^= 1 << rng.u8(..8);
+        let damaged = directory_with(&bytes);
+
+        let opened = open(&damaged).map(|simulator| simulator.broker().close());
+        let Err(error) = opened else {
+            assert_is_sample(&damaged)?;
+            continue;
+        };
+        assert!(error.to_string().contains("Directory::salvage"), "{error}");
+        refused += 1;
+
+        let target = new_directory();
+        let report = Directory::salvage(&damaged, &target, |_| {})?;
+        let salvaged = Directory::open(&target)?;
+        salvaged.verify(|_| {})?;
+
+        let lost = report.lost_records.iter().filter(|lost| lost.topic == "t");
+        let lost = Vec::from_iter(lost.flat_map(|lost| lost.offsets.clone()));
+        assert!(lost.len() as u64 <= CHUNK, "{report:?}");
+        with_loss += u64::from(!lost.is_empty());
+
+        let records = salvaged.records("t", 0, 0)?.map(Result::unwrap);
+        let expected = (0..RECORDS).filter(|offset| !lost.contains(offset));
+        assert!(
+            records
+                .map(|r| (r.position.offset, r.bytes))
+                .eq(expected.map(|o| (o, Some(value(o)))))
+        );
+
+        let topics = salvaged.topics()?;
+        let groups = &topics
+            .iter()
+            .find(|topic| topic.name == "t")
+            .unwrap()
+            .groups;
+        let group = groups.iter().find(|group| group.name == "g").unwrap();
+        let lost_dead_letters: u64 = report
+            .lost_dead_letters
+            .iter()
+            .map(|(_, count)| count)
+            .sum();
+        assert!(group.committed[0] <= COMMITTED && group.dead_letters + lost_dead_letters >= 2);
+    }
+
+    println!("{refused} of {flips} were refused, and {with_loss} lost records");
+    assert!(with_loss > 0 && refused > with_loss);
+    Ok(())
+}
