@@ -51,13 +51,16 @@ require_rust_source() {
 }
 
 # Usage: fuzz SECONDS [CARGO_FUZZ_OPTION...]
-# Runs the reference model under libFuzzer.
+# Runs each fuzz target for that long.
 fuzz() {
     command -v c++ >/dev/null || skip "libFuzzer needs a C++ compiler"
     command -v cargo-fuzz >/dev/null || install_or_skip cargo-fuzz cargo install cargo-fuzz --locked
     install_or_skip "the fuzzer's dependencies" cargo fetch --manifest-path fuzz/Cargo.toml
 
-    cargo fuzz run --sanitizer none --codegen-units 16 "${@:2}" reference_model -- \
-        -max_total_time="$1" -len_control=0 -timeout=60 \
-        -verbosity=0 -print_funcs=0 -print_final_stats=1
+    local target
+    for target in reference_model decoders; do
+        cargo fuzz run --sanitizer none --codegen-units 16 "${@:2}" "$target" -- \
+            -max_total_time="$1" -len_control=0 -timeout=60 -malloc_limit_mb=256 \
+            -verbosity=0 -print_funcs=0 -print_final_stats=1
+    done
 }

@@ -1,0 +1,43 @@
+//! Gives arbitrary bytes to the decoders of the file format and to the codecs.
+//!
+//! Run it with `cargo fuzz run -s none decoders -- -malloc_limit_mb=256 -max_total_time=60`.
+#![no_main]
+
+use std::collections::BTreeMap;
+
+use ringlog::durable::{Codec, Json, MessagePack, Postcard, decode_for_fuzzing};
+use ringlog::message::Message;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// A type that recurses in each way that serde offers. The names are short for the fuzzer's sake.
+#[derive(Serialize, Deserialize)]
+enum Tree {
+    A(i64, String),
+    B(Option<Box<Tree>>),
+    C(Vec<Tree>),
+    D(BTreeMap<String, Tree>),
+    E { e: Box<Tree> },
+}
+
+/// A type whose input serde buffers before it chooses a variant.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Untagged {
+    Number(f64),
+    List(Vec<Untagged>),
+}
+
+fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
+    _ = Codec::<T>::decode(&MessagePack, bytes);
+    _ = Codec::<T>::decode(&Json, bytes);
+    _ = Codec::<T>::decode(&Postcard, bytes);
+}
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
+    decode_for_fuzzing(bytes);
+
+    decode::<Tree>(bytes);
+    decode::<Untagged>(bytes);
+    decode::<Message<String>>(bytes);
+});
