@@ -3,9 +3,12 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::{iter, thread};
 
+use flights::{Departure, FlightReader};
 use kafko::{LogConfig, Partition};
-use ringlog::durable::RawBytes;
+use ringlog::durable::{Codec, RawBytes};
 use ringlog::{Broker, GroupConfig, Topic, TopicConfig};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 use tempfile::TempDir;
@@ -19,9 +22,18 @@ fn directory() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-/// Returns the batches of a run. Each record consists of copies of its payload.
+/// Returns the batches of a run. Each record is its payload and then random bytes, so that
+/// compression saves ringlog no I/O.
 fn batches(records: u64, batch: u64) -> Vec<Vec<Vec<u8>>> {
-    let record = |n| payload(n).to_bytes().repeat(RECORD_LEN / 32);
+    let record = |n| {
+        let mut record = vec![0; RECORD_LEN];
+        fastrand::Rng::with_seed(n).fill(&mut record);
+        record[..32].copy_from_slice(&payload(n).to_bytes());
+
+        // The last bytes repeat the first ones, which a reader checks.
+        record.copy_within(..8, RECORD_LEN - 8);
+        record
+    };
     let firsts = (0..records).step_by(batch as usize);
     firsts
         .map(|first| (first..records.min(first + batch)).map(record).collect())
@@ -29,7 +41,7 @@ fn batches(records: u64, batch: u64) -> Vec<Vec<Vec<u8>>> {
 }
 
 fn check(verifier: &mut Verifier, record: &[u8]) {
-    assert!(record.len() == RECORD_LEN && record[32..] == record[..RECORD_LEN - 32]);
+    assert!(record.len() == RECORD_LEN && record[..8] == record[RECORD_LEN - 8..]);
     verifier.check(&Payload::from_bytes(record));
 }
 
@@ -100,6 +112,103 @@ pub(crate) fn ringlog(setup: &Setup, publish_batch: bool) -> (Sample, Sample) {
     let replay = stopwatch.stop(setup.records);
     verify(&[verifier], setup.records, 0);
     (publish, replay)
+}
+
+/// Publishes the sample of flights until the run has enough records, and replays them after a restart.
+pub(crate) fn flights(setup: &Setup, codec: impl Codec<Departure> + Copy) -> Sample {
+    let mut input = flights::input::open(None).unwrap();
+    let mut reader = FlightReader::new(input.reader().unwrap().0, "tailnum").unwrap();
+    let sample = Vec::from_iter(iter::from_fn(|| reader.next_departure(drop).unwrap()));
+    let departures = || sample.iter().cycle().take(setup.records as usize);
+
+    let directory = directory();
+    let open = || {
+        let broker = Broker::open(directory.path()).unwrap();
+        let config = TopicConfig::new().durable_with(codec).block(WATCHDOG);
+        let topic = broker.create_topic("flights", config).unwrap();
+        (broker, topic)
+    };
+
+    let stopwatch = Stopwatch::start();
+    let (broker, topic) = open();
+    for departure in departures() {
+        topic.publish(departure.clone()).unwrap();
+    }
+    assert!(broker.close().store_errors.is_empty());
+
+    let (_broker, topic) = open();
+    let mut consumer = topic.consumer(GroupConfig::earliest()).unwrap();
+    let mut expected = departures();
+    while let Ok(batch) = consumer.try_recv(usize::MAX) {
+        assert!(batch.iter().all(|record| Some(&*record) == expected.next()));
+        batch.ack().unwrap();
+    }
+
+    assert!(expected.next().is_none());
+    stopwatch.stop(setup.records)
+}
+
+/// The other topics in the directory.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Neighbors {
+    None,
+    /// One topic, to which a thread publishes records of 16 KiB as fast as it can.
+    Saturated,
+    /// 100 topics without traffic, each with 16 partitions and 4 groups.
+    Idle,
+}
+
+/// Publishes and confirms one record at a time.
+pub(crate) fn confirm_beside(setup: &Setup, neighbors: Neighbors) -> Sample {
+    let directory = directory();
+    let (broker, topic) = open(directory.path());
+    let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+
+    if neighbors == Neighbors::Idle {
+        for index in 0..100 {
+            let config = config.clone().partitions(16);
+            let idle = broker
+                .create_topic(&format!("idle{index}"), config)
+                .unwrap();
+            for group in ["a", "b", "c", "d"] {
+                idle.group(group, GroupConfig::earliest()).unwrap();
+            }
+        }
+    }
+    topic.flush().unwrap();
+
+    let is_done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        if neighbors == Neighbors::Saturated {
+            let config = config.block(WATCHDOG).max_disk_bytes(256 << 20);
+            let busy = broker.create_topic("busy", config).unwrap();
+            let is_done = &is_done;
+
+            // Copies of one record would compress.
+            let records = Vec::from_iter(batches(1024, 64).iter().map(|batch| batch.concat()));
+            let mut records = records.into_iter().cycle();
+
+            // The measurement begins with a backlog.
+            for record in records.by_ref().take(2048) {
+                busy.publish(record).unwrap();
+            }
+            scope.spawn(move || {
+                for record in records.take_while(|_| !is_done.load(Relaxed)) {
+                    busy.publish(record).unwrap();
+                }
+            });
+        }
+
+        let records = batches(setup.records, 1).concat();
+        let stopwatch = Stopwatch::start();
+        for record in records {
+            topic.confirm(topic.publish(record).unwrap()).unwrap();
+        }
+        let sample = stopwatch.stop(setup.records);
+
+        is_done.store(true, Relaxed);
+        sample
+    })
 }
 
 /// kafko's writer is a task. On this scheduler, a call to it does not wake another thread.

@@ -13,7 +13,7 @@ use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::{self, Context, Message};
 use async_nats::{Client, Subject};
 use futures_util::{Stream, StreamExt};
-use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
+use ringlog::jetstream::{Codec, JetStreamConfig, MessagePack, RemoteTopic};
 use ringlog::{Broker, GroupConfig, TopicConfig};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 use server::{Cores, Server};
@@ -188,7 +188,7 @@ async fn read(context: &Context, stream: &str, consumer: Consumer, verifiers: &m
     ) {
         for _ in 0..count {
             let message = messages.next().await.unwrap().unwrap();
-            verifiers.check(&postcard::from_bytes(&message.payload).unwrap());
+            verifiers.check(&MessagePack.decode(&message.payload).unwrap());
         }
     }
 
@@ -241,7 +241,8 @@ pub(crate) fn direct_publish(
         );
         let (stopwatch, mut unconfirmed) = (Stopwatch::start(), VecDeque::new());
         for n in 0..load.records {
-            let bytes = postcard::to_stdvec(&payload(n)).unwrap();
+            let mut bytes = Vec::new();
+            MessagePack.encode(&payload(n), &mut bytes).unwrap();
             let message = PublishMessage::build().payload(bytes.into());
             let message = message.message_id(format!("{name}-{n}"));
             unconfirmed.push_back(

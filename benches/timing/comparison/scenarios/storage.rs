@@ -1,10 +1,14 @@
 //! Durable topics, against a plain file and another embedded log.
 
+use ringlog::durable::{MessagePack, Postcard};
+
 use super::common::{PUBLISH_BATCH, THROUGHPUT};
-use crate::durable;
+use crate::durable::{self, Neighbors};
 use crate::harness::Setup;
-use crate::scenario::Metric::Time;
+use crate::scenario::Metric::{Cpu, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
+
+const ALONE: &[&str] = &["the same, alone"];
 
 pub(super) fn all() -> Vec<Scenario> {
     const FILE: &[&str] = &["write + fdatasync"];
@@ -60,5 +64,52 @@ pub(super) fn all() -> Vec<Scenario> {
             ],
             [against_kafko()],
         ),
+        default_codec(),
+        scenario(
+            "Durable confirm beside a saturated topic",
+            Setup {
+                records: 200,
+                ..THROUGHPUT
+            },
+            beside(Neighbors::Saturated),
+            [compare(Time, ALONE).required(10.0).goal(2.0)],
+        ),
+        scenario(
+            "Durable confirm beside 100 idle topics",
+            Setup {
+                records: 300,
+                ..THROUGHPUT
+            },
+            beside(Neighbors::Idle),
+            [compare(Cpu, ALONE).required(1.5).goal(1.0)],
+        ),
+    ]
+}
+
+fn default_codec() -> Scenario {
+    const POSTCARD: &[&str] = &["the same with postcard"];
+
+    scenario(
+        "Durable flights with the default codec",
+        Setup {
+            records: 100_000,
+            ..THROUGHPUT
+        },
+        [
+            Queue::new("ringlog", |setup| durable::flights(setup, MessagePack)),
+            Queue::new(POSTCARD[0], |setup| durable::flights(setup, Postcard)),
+        ],
+        [compare(Time, POSTCARD).required(2.0).goal(1.2)],
+    )
+}
+
+fn beside(neighbors: Neighbors) -> [Queue; 2] {
+    [
+        Queue::new("ringlog", move |setup| {
+            durable::confirm_beside(setup, neighbors)
+        }),
+        Queue::new(ALONE[0], |setup| {
+            durable::confirm_beside(setup, Neighbors::None)
+        }),
     ]
 }
