@@ -82,6 +82,27 @@ impl Server {
         server
     }
 
+    /// Starts a server with the JetStream domain `hub`, and a leaf node of it with the domain `leaf`.
+    pub(crate) fn hub_and_leaf() -> [Self; 2] {
+        let port = Port::reserve();
+        let address = format!("127.0.0.1:{}", port.number);
+        let start = |name, leaf_nodes| {
+            let jetstream = format!("jetstream {{ store_dir: \".\", domain: {name} }}");
+            let config = format!("{jetstream}\nleafnodes {{ {leaf_nodes} }}");
+            let mut server = Self::configure(&binary(), name, &config);
+            server.restart();
+            server
+        };
+
+        let mut hub = start("hub", format!("listen: \"{address}\""));
+        hub.route_port = Some(port);
+        let leaf = start(
+            "leaf",
+            format!("remotes: [{{ url: \"nats://{address}\" }}]"),
+        );
+        [hub, leaf]
+    }
+
     /// Starts the servers `n1`, `n2` and so on, and waits until they can all store a stream.
     ///
     /// A cluster that does not form in time is replaced with a new one. See [`Cores`] for a cause.

@@ -33,6 +33,8 @@ mod operation;
 #[cfg(feature = "durable")]
 pub(crate) mod redb;
 mod redrive;
+#[cfg(any(feature = "durable", feature = "jetstream"))]
+mod topic_settings;
 mod traits;
 
 pub(crate) use any_codec::AnyCodec;

@@ -23,7 +23,7 @@ use crate::backend::jetstream::{
     Confirmation, Connection, JetStreamConfig, OutgoingRecord, PartitionOwner, ServerTopic,
     unsupported,
 };
-use crate::backend::{Operation, TopicBackend};
+use crate::backend::{Backend, Operation, TopicBackend};
 use crate::driver::caller;
 use crate::driver::current::{current_member, running_handlers};
 use crate::executor::mode::{Mode, Waits, complete};
@@ -129,8 +129,9 @@ impl Broker {
     /// the server has answered.
     ///
     /// `config` needs a codec, from [`durable`](TopicConfig::durable) or
-    /// [`durable_with`](TopicConfig::durable_with). All processes must use the same codec, key
-    /// function and partitioner, which the server cannot check. It enforces
+    /// [`durable_with`](TopicConfig::durable_with). All processes must use the same key function
+    /// and partitioner, which the server cannot check. It
+    /// [stores the other settings](TopicConfig::replace_stored_settings), and enforces
     /// [`max_age`](TopicConfig::max_age) and [`max_disk_bytes`](TopicConfig::max_disk_bytes) for
     /// each partition. The [`capacity`](TopicConfig::capacity) limits the records that this process
     /// has published without a confirmation, and those that each of its groups fetches ahead from
@@ -142,8 +143,9 @@ impl Broker {
     /// name is not 1 to 128 ASCII letters, digits, `-` and `_`, or if `config` has no codec, or has
     /// priorities, `max_bytes` or a setting that a durable topic excludes. Returns
     /// [`Error::TopicExists`] if this broker already has a topic with the name, and
-    /// [`Error::Storage`] if the server has one with other settings, rejects the request or is
-    /// unavailable. Returns [`Error::Closed`] if the broker is closing.
+    /// [`Error::Storage`] if the server has one with conflicting settings, rejects the request or
+    /// is unavailable. Returns [`Error::TopicNotFound`] if a topic that
+    /// [must exist](TopicConfig::must_exist) does not, and [`Error::Closed`] if the broker is closing.
     pub fn remote_topic<T: Send + Sync + 'static>(
         &self,
         name: &str,
@@ -177,12 +179,7 @@ impl Broker {
         config: TopicConfig<T>,
     ) -> Result<RemoteTopic<T>, Error> {
         let context = &self.0.context;
-        let Some(server) = context.remote_backend.get() else {
-            return Err(Error::invalid(
-                "broker",
-                "a remote topic needs `Broker::connect`",
-            ));
-        };
+        let server = self.remote_backend()?;
 
         validate_remote_name("topic name", name)?;
         if config.priorities.is_some() {
@@ -202,7 +199,7 @@ impl Broker {
             log_id: server.outbox.streams.log_id(),
             logs: Arc::new([]),
             priority_weights: Box::default(),
-            max_age: config.log.max_age,
+            max_age: backend.max_age(),
             blocked_calls: Default::default(),
         };
         let state = TopicState::new(context.clone(), logs, false, 0, backend.clone());
@@ -225,6 +222,69 @@ impl Broker {
             backend.abandon(waits).await?;
         }
         registered.map(|()| topic)
+    }
+
+    /// Deletes a topic from the server, with its records, groups and dead letters. This blocks until
+    /// the server has answered.
+    ///
+    /// Stop the processes that use the topic first. Their publishes and commits would fail until
+    /// they close, and one that starts would create the topic again.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TopicNotFound`] if the server has no such topic, and
+    /// [`Error::InvalidConfig`] if the name is invalid, or if this broker is not connected or has the
+    /// topic open. After [`Error::Storage`], a part of the topic may be left, and another call deletes
+    /// that.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use ringlog::Broker;
+    /// use ringlog::jetstream::JetStreamConfig;
+    ///
+    /// let broker = Broker::new();
+    /// broker.connect("nats://localhost", JetStreamConfig::new())?;
+    /// broker.delete_remote_topic("orders")?;
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn delete_remote_topic(&self, name: &str) -> Result<(), Error> {
+        complete(self.delete_remote_topic_in(Mode::Block, name))
+    }
+
+    /// Does what [`delete_remote_topic`](Self::delete_remote_topic) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`delete_remote_topic`](Self::delete_remote_topic).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, a part of the topic may be left, and another call deletes that.
+    pub async fn delete_remote_topic_async(&self, name: &str) -> Result<(), Error> {
+        self.delete_remote_topic_in(Mode::Suspend, name).await
+    }
+
+    async fn delete_remote_topic_in(&self, mode: Mode, name: &str) -> Result<(), Error> {
+        let server = self.remote_backend()?;
+        validate_remote_name("topic name", name)?;
+
+        let waits = self.0.context.waits(mode);
+        if server.erase_topic(name, false, waits).await? {
+            Ok(())
+        } else {
+            Err(Error::TopicNotFound(name.into()))
+        }
+    }
+
+    fn remote_backend(&self) -> Result<&dyn Backend, Error> {
+        match self.0.context.remote_backend.get() {
+            Some(server) => Ok(&**server),
+            None => Err(Error::invalid(
+                "broker",
+                "a remote topic needs `Broker::connect`",
+            )),
+        }
     }
 }
 

@@ -330,6 +330,16 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         &mut self,
         fetch: impl Fn(&mut Fetcher) -> Result<usize, NoRecords>,
     ) -> Result<usize, RecvError> {
+        let fetched = self.fetch_without_waiting(fetch);
+        self.fetcher.stop_waiting();
+
+        fetched.map_err(|_| RecvError::Cancelled)
+    }
+
+    fn fetch_without_waiting(
+        &mut self,
+        fetch: impl Fn(&mut Fetcher) -> Result<usize, NoRecords>,
+    ) -> Result<usize, NoRecords> {
         // The caller does not wait for a batch to fill either.
         if self.fetcher.batch_limits.is_some() {
             for reader in &self.fetcher.partitions {
@@ -337,10 +347,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
             }
         }
 
-        let fetched = self.fetcher.finish_fetch(fetch);
-        self.fetcher.stop_waiting();
-
-        fetched.map_err(|_| RecvError::Cancelled)
+        self.fetcher.finish_fetch(fetch)
     }
 
     /// Makes the timer wake `waker` at the end of `sleep`, for a caller that cannot park.
@@ -587,14 +594,14 @@ impl<T: Send + Sync + 'static> Consumer<T> {
                     return Poll::Pending;
                 }
 
-                std::task::ready!(self.poll_after_cancellation(waker, fetch))
+                std::task::ready!(self.poll_after_cancellation(fetch))
             }
             NextStep::Sleep(sleep) => {
                 if self.try_sleep(sleep, waker) {
                     return Poll::Pending;
                 }
 
-                std::task::ready!(self.poll_after_cancellation(waker, fetch))
+                std::task::ready!(self.poll_after_cancellation(fetch))
             }
         };
 
@@ -602,21 +609,23 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         Poll::Ready(result)
     }
 
-    /// Does what `fetch_after_cancellation` does, but yields while a record is being loaded.
+    /// Does what `fetch_after_cancellation` does, but waits for a record that is being loaded.
     #[cold]
     fn poll_after_cancellation(
         &mut self,
-        waker: &Waker,
         fetch: impl Fn(&mut Fetcher) -> Result<usize, NoRecords>,
     ) -> Poll<Result<usize, RecvError>> {
         self.fetcher.worker().awaits_load.store(false, Relaxed);
-        let result = self.fetch_after_cancellation(fetch);
+        let fetched = self.fetch_without_waiting(fetch);
 
-        if result.is_err() && self.fetcher.worker().awaits_load.load(Relaxed) {
-            waker.wake_by_ref();
+        // The end of the load wakes the task.
+        let awaits_load = self.fetcher.worker().awaits_load.load(Relaxed);
+        if awaits_load && matches!(fetched, Err(NoRecords::Empty(_))) {
             return Poll::Pending;
         }
-        Poll::Ready(result)
+
+        self.fetcher.stop_waiting();
+        Poll::Ready(fetched.map_err(|_| RecvError::Cancelled))
     }
 
     /// Arranges for `waker` to be woken at the end of `sleep`, or by a cancellation. Returns

@@ -17,9 +17,11 @@ mod span;
 #[cfg(feature = "tracing")]
 mod subscriber;
 
+#[allow(unused_imports, reason = "only durable topics use this")]
+pub(crate) use events::rolled_back;
 pub(crate) use events::{
     Gaps, closed, closing, dead_letter, lease_expired, offset_lowered, partition_assigned,
-    publisher_blocked, retry, rolled_back, storage_failed,
+    publisher_blocked, retry, storage_failed,
 };
 pub(crate) use list::List;
 pub(crate) use origin::{DELAY_THREAD, Origin, READ_THREAD, TIMER_THREAD};

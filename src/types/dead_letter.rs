@@ -118,9 +118,8 @@ impl<T: ?Sized> DeadLetter<T> {
         self.payload.as_deref()
     }
 
-    /// Returns the encoded payload, if the record was
-    /// [undecodable](crate::GroupConfig::dead_letter_undecodable) or the dead letter has been read
-    /// from storage.
+    /// Returns the encoded payload, if the record could not be decoded or the dead letter has been
+    /// read from storage.
     pub fn bytes(&self) -> Option<&[u8]> {
         let error = self.error();
 

@@ -133,6 +133,70 @@ fn stream_that_ends_before_committed_offset_is_reported() {
 }
 
 #[test]
+fn stream_that_has_lost_records_and_grown_again_is_reported_until_a_seek() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let first = connect(&server.url(), settings("a")).await?;
+        let topic = open(&first, keyed(1)).await?;
+        publish(&topic, 0..5).await?;
+        consume(&mut declare_group(&topic).await?.consumer("m")?, 5).await?;
+        assert_clean(first.close_async().await);
+
+        // No process sees the stream while it is shorter than the group's offset.
+        admin.recreate("ringlog_t_0").await?;
+        let second = connect(&server.url(), settings("b")).await?;
+        let topic = open(&second, keyed(1)).await?;
+        publish(&topic, 10..18).await?;
+
+        let group = declare_group(&topic).await?;
+        let mut consumer = group.consumer("m")?;
+        wait_until("the loss is reported", async || {
+            assert!(consumer.try_recv(1).is_err(), "records were skipped");
+            !second.storage_errors().is_empty()
+        })
+        .await;
+        assert_eq!(second.storage_errors()[0].kind(), StorageErrorKind::Corrupt);
+
+        group.seek_async(0, StartAt::Earliest).await?;
+        assert_eq!(consume(&mut consumer, 8).await?.len(), 8);
+        Ok(())
+    });
+}
+
+#[test]
+fn empty_message_of_another_client_can_become_a_dead_letter() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+
+        for body in ["", "not JSON"] {
+            admin
+                .context
+                .publish("ringlog.t.0", body.into())
+                .await?
+                .await?;
+        }
+        publish(&topic, [7]).await?;
+
+        let config = GroupConfig::earliest().dead_letter_undecodable();
+        let group = topic.group_async("g", config).await?;
+        assert_eq!(consume(&mut group.consumer("m")?, 1).await?, [7]);
+        wait_until("the commit", async || {
+            admin.committed("g").await.is_ok_and(|offset| offset == 3)
+        })
+        .await;
+
+        let dead_letters = group.dead_letters_async().await?;
+        let bytes = Vec::from_iter(dead_letters.iter().map(|letter| letter.bytes()));
+        assert_eq!(bytes, [Some(&b""[..]), Some(b"not JSON")]);
+        Ok(())
+    });
+}
+
+#[test]
 fn error_is_cleared_after_partition_is_given_up() {
     run(async {
         let server = Server::start();

@@ -43,8 +43,8 @@ pub type CodecError = Box<dyn Error + Send + Sync>;
 /// let config = ringlog::TopicConfig::new().durable_with(BigEndian);
 /// ```
 pub trait Codec<T>: Send + Sync + 'static {
-    /// Returns the name of the format. A directory stores it with the topic, and refuses a later
-    /// declaration whose codec has another name.
+    /// Returns the name of the format. It is stored with the topic, and a later declaration whose
+    /// codec has another name fails.
     fn name(&self) -> &str;
 
     /// Writes `value` to `buffer`, which is empty.

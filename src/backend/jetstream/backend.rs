@@ -3,16 +3,18 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 use std::vec;
 
 use super::buffer::Buffer;
 use super::connection::Connection;
 use super::group::{Coordinator, PartitionOwner};
 use super::outbox::Outbox;
-use super::streams::{StreamLimits, Streams};
+use super::streams::{Streams, delete_topic};
 use super::tasks::Tasks;
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::redrive::RedrivePass;
+use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, Backend, Capability, NewGroup, NewTopic, TopicBackend};
 use crate::executor::mode::Waits;
 use crate::group::{GroupState, Member, RestoredGroup, TopicLogs};
@@ -39,25 +41,18 @@ impl Backend for Arc<Connection> {
         topic: NewTopic<'a>,
         waits: Waits<'a>,
     ) -> Operation<'a, Arc<dyn TopicBackend>> {
-        let Some(codec) = topic.codec else {
+        let Some(codec) = topic.codec.clone() else {
             return ready(Err(Error::invalid(
                 "durable",
                 "a remote topic needs a codec",
             )));
         };
-        if let Err(error) = topic.declaration.reject("the topic is remote") {
-            return ready(Err(error));
-        }
-
-        let limits = StreamLimits {
-            partitions: topic.partitions,
-            max_age: topic.log.max_age,
-            max_bytes: topic.max_disk_bytes,
-        };
 
         let server = self.server.clone();
         let name = topic.name.to_owned();
-        let open = async move { Ok(Streams::open(server, &name, limits).await?) };
+        let settings = TopicSettings::declared(&topic, &*codec);
+        let declaration = topic.declaration.clone();
+        let open = async move { Streams::open(server, &name, settings, declaration).await };
 
         Box::pin(async move {
             let streams = self.tasks.run(waits, open).await?;
@@ -76,6 +71,20 @@ impl Backend for Arc<Connection> {
 
             Ok(Arc::new(backend) as Arc<dyn TopicBackend>)
         })
+    }
+
+    fn erase_topic<'a>(&'a self, name: &str, _: bool, waits: Waits<'a>) -> Operation<'a, bool> {
+        let outboxes = self.outboxes.all();
+        if outboxes.iter().any(|outbox| &*outbox.streams.topic == name) {
+            let reason = "this broker has the topic open, so delete it with another one";
+            return ready(Err(Error::invalid("topic name", reason)));
+        }
+
+        let server = self.server.clone();
+        let name = name.to_owned();
+        let delete = async move { Ok(delete_topic(&server, &name).await?) };
+
+        Box::pin(self.tasks.run(waits, delete))
     }
 
     fn published(&self) -> u64 {
@@ -187,6 +196,10 @@ impl TopicBackend for ServerTopic {
 
     fn log_id(&self) -> Option<u64> {
         Some(self.outbox.streams.log_id())
+    }
+
+    fn max_age(&self) -> Option<Duration> {
+        self.outbox.streams.settings.max_age
     }
 
     fn abandon<'a>(&'a self, _: Waits<'a>) -> Operation<'a, ()> {

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::streams::RecordId;
 use crate::backend::AnyCodec;
 use crate::backend::decode::decode_records;
 use crate::log::{ExternalLog, Log, Read, ReadStored};
@@ -47,6 +48,7 @@ struct State {
     /// allocated.
     records: VecDeque<(Timestamp, Arc<[u8]>)>,
     bytes: usize,
+    last_trimmed: Option<RecordId>,
     generation: u64,
     /// The session that has claimed the partition.
     owner: Option<Arc<str>>,
@@ -195,14 +197,29 @@ impl Buffer {
         });
     }
 
+    /// Returns the last fetched record before `end`, unless a later one has been discarded.
+    pub(super) fn record_before(&self, end: u64) -> Option<RecordId> {
+        let offset = end.checked_sub(1)?;
+        let state = self.state.lock();
+
+        let Some(index) = offset.checked_sub(state.first) else {
+            return state.last_trimmed.filter(|record| record.offset < end);
+        };
+        let &(timestamp, _) = state.records.get(index as usize)?;
+        Some(RecordId { offset, timestamp })
+    }
+
     /// Discards the records below `committed`. Returns the offsets and the size of the others.
     pub(super) fn trim(&self, generation: Generation, committed: u64) -> (Range<u64>, usize) {
         let mut state = self.state.lock();
 
         while state.generation == generation.0 && state.first < committed {
-            let Some((_, payload)) = state.records.pop_front() else {
+            let Some((timestamp, payload)) = state.records.pop_front() else {
                 break;
             };
+
+            let offset = state.first;
+            state.last_trimmed = Some(RecordId { offset, timestamp });
             state.first += 1;
             state.bytes -= payload.len();
         }

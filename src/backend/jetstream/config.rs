@@ -24,6 +24,7 @@ use crate::types::error::Error;
 #[must_use]
 pub struct JetStreamConfig {
     pub(super) connect_options: ConnectOptions,
+    pub(super) domain: Option<String>,
     pub(super) process_name: String,
     pub(super) replicas: Option<usize>,
     pub(super) session_timeout: Duration,
@@ -35,6 +36,7 @@ impl JetStreamConfig {
     pub fn new() -> Self {
         Self {
             connect_options: ConnectOptions::new(),
+            domain: None,
             process_name: format!("pid-{}", std::process::id()),
             replicas: None,
             session_timeout: Duration::from_secs(10),
@@ -47,6 +49,16 @@ impl JetStreamConfig {
     pub fn connect_options(self, connect_options: ConnectOptions) -> Self {
         Self {
             connect_options,
+            ..self
+        }
+    }
+
+    /// Sets the JetStream domain that has the topics, for example that of a hub if the client
+    /// connects to a leaf node. The default is the domain of the client's own server. A domain
+    /// also needs [`replicas`](Self::replicas).
+    pub fn domain(self, domain: impl Into<String>) -> Self {
+        Self {
+            domain: Some(domain.into()),
             ..self
         }
     }
@@ -98,6 +110,19 @@ impl JetStreamConfig {
     }
 
     pub(super) fn validate(&self) -> Result<(), Error> {
+        if let Some(domain) = &self.domain {
+            let is_special = |c: char| c.is_whitespace() || ".*>".contains(c);
+            let is_valid = !domain.is_empty() && !domain.contains(is_special);
+            Error::require(is_valid, "domain", "must be one token of a subject")?;
+
+            // The client learns only whether its own server is in a cluster.
+            Error::require(
+                self.replicas.is_some(),
+                "replicas",
+                "must be set with a domain",
+            )?;
+        }
+
         let is_valid = self
             .replicas
             .is_none_or(|replicas| (1..=5).contains(&replicas));

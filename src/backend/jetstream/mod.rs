@@ -22,6 +22,8 @@
 //! 5. A process delivers records only until one session timeout after it sent its last successful
 //!    heartbeat. Others remove its session no earlier than that. This only limits duplicates;
 //!    invariants 2 and 3 depend on no clock.
+//! 6. An owner fetches records only if the stream has not replaced the last one that the group has
+//!    received. A commit names that record, so this also holds after a takeover.
 
 mod backend;
 mod buffer;
@@ -33,6 +35,7 @@ mod outbox;
 mod partition;
 mod server;
 mod sessions;
+mod stream_config;
 mod stream_reader;
 mod streams;
 mod tasks;

@@ -14,7 +14,7 @@ use super::dead_letters::DeadLetterStream;
 use super::outbox::Outboxes;
 use super::sessions::Sessions;
 use super::stream_reader::StreamReader;
-use super::streams::{PartitionStream, Streams};
+use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unique_id};
 use crate::group::GroupState;
 use crate::log::Log;
@@ -30,6 +30,8 @@ pub(super) struct Entry {
     /// The id of the session that may commit.
     pub(super) owner: Option<String>,
     pub(super) committed: u64,
+    /// A record below that offset, normally the last one (invariant 6). A seek removes it.
+    last_record: Option<RecordId>,
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.
@@ -53,15 +55,22 @@ pub(super) struct Placement {
     pub(super) is_assigned: bool,
 }
 
+/// An offset to commit, with the record before it.
+#[derive(Clone, Copy)]
+struct Commit {
+    offset: u64,
+    last_record: Option<RecordId>,
+}
+
 struct Ownership {
     /// The last state of the entry that this process knows, and when it learned it.
     revision: u64,
     entry: Entry,
     verified: Instant,
     /// A task that returns an offset once invariant 4 allows its commit.
-    checkpoint: Option<AbortOnDrop<Result<u64, StorageError>>>,
+    checkpoint: Option<AbortOnDrop<Result<Commit, StorageError>>>,
     /// The last offset that such a task has returned.
-    committable: u64,
+    committable: Commit,
     generation: Generation,
     _reader: AbortOnDrop,
 }
@@ -190,6 +199,7 @@ impl Partition {
             let entry = Entry {
                 owner: None,
                 committed,
+                last_record: None,
                 epoch: unique_id(),
                 log_id: stream.log_id().into(),
             };
@@ -240,6 +250,7 @@ impl Partition {
             // The new epoch fences the commits of earlier deliveries (invariant 2).
             let entry = Entry {
                 committed,
+                last_record: None,
                 epoch: unique_id(),
                 ..entry
             };
@@ -382,6 +393,7 @@ impl Partition {
         } = &*self.shared;
         let log = self.log();
         let offset = entry.committed;
+        let last_record = entry.last_record;
 
         self.buffer.close(log);
 
@@ -402,6 +414,7 @@ impl Partition {
             generation,
             last_error: self.fetch_error.clone(),
             next: offset,
+            last_record,
         };
 
         *self.stored.lock() = Some(offset);
@@ -410,7 +423,10 @@ impl Partition {
             entry,
             verified: Instant::now(),
             checkpoint: None,
-            committable: offset,
+            committable: Commit {
+                offset,
+                last_record,
+            },
             generation,
             _reader: AbortOnDrop(self.shared.runtime.spawn(reader.run())),
         });
@@ -448,13 +464,14 @@ impl Partition {
         // A failure leaves `committable` as it is, which can still be written.
         let checkpoint = self.checkpoint(own, committed).await;
 
-        let is_drained = is_idle && own.committable == committed;
+        let is_drained = is_idle && own.committable.offset == committed;
         let is_release = state
             .handover_start
             .is_some_and(|start| is_drained || start.elapsed() >= config.session_timeout);
 
         let mut new = own.entry.clone();
-        new.committed = own.committable;
+        new.committed = own.committable.offset;
+        new.last_record = own.committable.last_record;
         if is_release {
             new.owner = None;
         }
@@ -527,8 +544,14 @@ impl Partition {
     async fn checkpoint(&self, own: &mut Ownership, committed: u64) -> Result<(), StorageError> {
         let shared = &*self.shared;
 
-        let has_work = committed > own.committable || shared.dead_letters.unsent() > 0;
+        let has_work = committed > own.committable.offset || shared.dead_letters.unsent() > 0;
         if has_work && own.checkpoint.is_none() {
+            let last_record = self.buffer.record_before(committed);
+            let commit = Commit {
+                offset: committed,
+                last_record: last_record.or(own.committable.last_record),
+            };
+
             // `committed` has been read already, so both flushes cover its records (invariant 4).
             let publishes = shared.outboxes.flush();
             let dead_letters = shared.dead_letters.clone();
@@ -536,7 +559,7 @@ impl Partition {
             let task = shared.runtime.spawn(async move {
                 dead_letters.flush().await?;
                 publishes.await?;
-                Ok(committed)
+                Ok(commit)
             });
             own.checkpoint = Some(AbortOnDrop(task));
         }

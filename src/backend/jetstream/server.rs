@@ -6,7 +6,8 @@ use std::time::{Instant, SystemTime};
 
 use async_nats::connection::State;
 use async_nats::jetstream::context::{
-    AccountErrorKind, ContextBuilder, CreateStreamErrorKind, GetStreamErrorKind, PublishAckFuture,
+    AccountErrorKind, ContextBuilder, CreateStreamError, CreateStreamErrorKind, GetStreamErrorKind,
+    PublishAckFuture,
 };
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
 use async_nats::jetstream::stream::{Config, RawMessageError, RawMessageErrorKind, Stream};
@@ -134,8 +135,14 @@ impl Server {
         client: Client,
         config: JetStreamConfig,
     ) -> Result<Self, StorageError> {
+        let prefix = match &config.domain {
+            Some(domain) => format!("$JS.{domain}.API"),
+            None => "$JS.API".into(),
+        };
+
         // Each outbox limits its own publishes. A common limit would delay the heartbeats.
         let context = ContextBuilder::new()
+            .api_prefix(prefix)
             .max_ack_inflight(1 << 24)
             .timeout(config.request_timeout)
             .ack_timeout(config.request_timeout)
@@ -165,7 +172,7 @@ impl Server {
                 Err(StorageError::new(Kind::JetStreamDisabled, details))
             }
             _ => {
-                let action = "query the account (the user needs permission for `$JS.API.>`)";
+                let action = "query the account (the user needs permission for `$JS.API.INFO`)";
                 Err(request_failed(action, &error))
             }
         }
@@ -240,31 +247,90 @@ impl Server {
         result.map_err(|error| request_failed(format_args!("publish to `{subject}`"), &error))
     }
 
-    /// Returns the stream, which is created with `config` if it does not exist.
-    pub(super) async fn get_or_create(&self, config: &Config) -> Result<Stream, StorageError> {
+    pub(super) async fn find_stream(&self, name: &str) -> Result<Option<Stream>, StorageError> {
         self.check_connected()?;
 
-        let name = &config.name;
-        let failed = |error: &(dyn StdError + 'static)| {
-            request_failed(format_args!("open the stream `{name}`"), error)
+        let error = match self.context.get_stream(name).await {
+            Ok(stream) => return Ok(Some(stream)),
+            Err(error) => error,
         };
 
-        match self.context.get_stream(name).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => match error.kind() {
-                GetStreamErrorKind::JetStream(error) => {
-                    if error.error_code() != ErrorCode::STREAM_NOT_FOUND {
-                        return Err(failed(&error));
-                    }
-                }
-                _ => return Err(failed(&error)),
-            },
+        let action = format_args!("open the stream `{name}`");
+        match error.kind() {
+            GetStreamErrorKind::JetStream(error) if is_not_found(&error) => Ok(None),
+            GetStreamErrorKind::JetStream(error) => Err(request_failed(action, &error)),
+            _ => Err(request_failed(action, &error)),
+        }
+    }
+
+    /// Returns the stream, which is created with `config` if it does not exist. If the account
+    /// requires a limit on the size of each stream, a new one gets `required_bytes`.
+    pub(super) async fn get_or_create(
+        &self,
+        config: &Config,
+        required_bytes: Option<i64>,
+    ) -> Result<Stream, StorageError> {
+        if let Some(stream) = self.find_stream(&config.name).await? {
+            return Ok(stream);
         }
 
-        let created = self.context.create_stream(config.clone()).await;
-        created.map_err(|error| match error.kind() {
-            CreateStreamErrorKind::JetStream(error) => failed(&error),
-            _ => failed(&error),
-        })
+        let mut created = self.context.create_stream(config.clone()).await;
+        if let Some(max_bytes) = required_bytes.filter(|_| created.as_ref().is_err_and(needs_limit))
+        {
+            let limited = Config {
+                max_bytes,
+                ..config.clone()
+            };
+            created = self.context.create_stream(limited).await;
+        }
+
+        created.map_err(|error| change_failed("create", &config.name, &error))
+    }
+
+    pub(super) async fn update_stream(&self, config: &Config) -> Result<(), StorageError> {
+        self.check_connected()?;
+
+        let updated = self.context.update_stream(config).await;
+        updated
+            .map(drop)
+            .map_err(|error| change_failed("change", &config.name, &error))
+    }
+
+    /// Deletes a stream, unless it is already gone.
+    pub(super) async fn delete_stream(&self, name: &str) -> Result<(), StorageError> {
+        self.check_connected()?;
+
+        let Err(error) = self.context.delete_stream(name).await else {
+            return Ok(());
+        };
+
+        let action = format_args!("delete the stream `{name}`");
+        match error.kind() {
+            GetStreamErrorKind::JetStream(error) if is_not_found(&error) => Ok(()),
+            GetStreamErrorKind::JetStream(error) => Err(request_failed(action, &error)),
+            _ => Err(request_failed(action, &error)),
+        }
+    }
+}
+
+fn is_not_found(error: &jetstream::Error) -> bool {
+    error.error_code() == ErrorCode::STREAM_NOT_FOUND
+}
+
+fn needs_limit(error: &CreateStreamError) -> bool {
+    let CreateStreamErrorKind::JetStream(error) = error.kind() else {
+        return false;
+    };
+
+    error.error_code() == ErrorCode::STREAM_MAX_BYTES_REQUIRED
+}
+
+/// Converts the error of a request to create or to change a stream.
+fn change_failed(verb: &str, name: &str, error: &CreateStreamError) -> StorageError {
+    let action = format_args!("{verb} the stream `{name}`");
+
+    match error.kind() {
+        CreateStreamErrorKind::JetStream(error) => request_failed(action, &error),
+        _ => request_failed(action, error),
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::buffer::{Buffer, Generation};
 use super::dead_letters::DeadLetterStream;
 use super::server::{request_failed, timestamp};
-use super::streams::{PartitionStream, Streams};
+use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{LastError, POLL_INTERVAL};
 use crate::group::GroupState;
 use crate::log::Log;
@@ -47,6 +47,8 @@ pub(super) struct StreamReader {
     pub(super) last_error: Arc<LastError>,
     /// The offset of the next record to append.
     pub(super) next: u64,
+    /// The latest record before that one that the group is known to have received.
+    pub(super) last_record: Option<RecordId>,
 }
 
 impl StreamReader {
@@ -132,6 +134,10 @@ impl StreamReader {
             return Err(StorageError::new(StorageErrorKind::Corrupt, details));
         }
 
+        if let Some(record) = self.last_record {
+            self.stream().check_record(record).await?;
+        }
+
         self.skip_to(bounds.start).await;
         self.buffer
             .append(self.log(), self.generation, [], bounds.end);
@@ -210,6 +216,10 @@ impl StreamReader {
 
             if offset == self.next {
                 records.push((time, Arc::from(&*message.payload)));
+                self.last_record = Some(RecordId {
+                    offset,
+                    timestamp: time,
+                });
                 self.next += 1;
             }
         }

@@ -3,109 +3,111 @@
 use std::fmt::Display;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_nats::Subject;
 use async_nats::jetstream::message::PublishMessage;
-use async_nats::jetstream::stream::{Config, DiscardPolicy, Stream};
+use async_nats::jetstream::stream::{Config, Stream};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::server::{Server, optional_message, request_failed, timestamp};
-use super::tasks::unique_id;
+use super::stream_config::{self, LOG_ID};
+use crate::backend::Declaration;
+use crate::backend::topic_settings::TopicSettings;
 use crate::time::Timestamp;
+use crate::types::error::Error;
 use crate::types::policy::StartAt;
 use crate::types::storage::{StorageError, StorageErrorKind as Kind};
-
-/// The metadata of a partition's stream: the topic's number of partitions, and a random id that
-/// distinguishes the stream from an earlier one with the same name.
-const PARTITIONS: &str = "ringlog.partitions";
-const LOG_ID: &str = "ringlog.log_id";
 
 /// The revision of a key that has never been written.
 const NO_REVISION: u64 = 0;
 
-/// Returns a stream that has the settings in `config` which matter to ringlog.
-async fn open_stream(server: &Server, mut config: Config) -> Result<Stream, StorageError> {
+/// The size of a bucket in an account that requires one. An entry has about 200 bytes.
+const BUCKET_BYTES: u64 = 16 << 20;
+
+/// Returns a stream that has the settings in `config` which matter to ringlog. `required_bytes` is
+/// the limit of a new stream if the account requires one.
+async fn open_stream(
+    server: &Server,
+    mut config: Config,
+    required_bytes: Option<u64>,
+) -> Result<Stream, StorageError> {
     let is_cluster = server.client.server_info().cluster.is_some();
     let default_replicas = if is_cluster { 3 } else { 1 };
     config.num_replicas = server.config.replicas.unwrap_or(default_replicas);
 
-    let stream = server.retry(|| server.get_or_create(&config)).await?;
+    let required_bytes = required_bytes.map(stream_config::byte_limit);
+    let open = || server.get_or_create(&config, required_bytes);
+    let stream = server.retry(open).await?;
 
-    let wanted_settings = required_settings(&config);
-    let actual_settings = required_settings(&stream.cached_info().config);
-    for ((setting, wanted), (_, actual)) in wanted_settings.into_iter().zip(actual_settings) {
-        if wanted == actual {
-            continue;
-        }
-
-        let kind = if setting == PARTITIONS {
-            Kind::PartitionCount
-        } else {
-            Kind::SettingsMismatch
-        };
-        let details = format!("`{}` has {setting} = {actual}, not {wanted}", config.name);
-        return Err(StorageError::new(kind, details));
-    }
-
+    stream_config::check(&stream.cached_info().config, &config)?;
     Ok(stream)
 }
 
-/// Returns the settings that an existing stream must have. An operator may change the others.
-fn required_settings(config: &Config) -> Vec<(&'static str, String)> {
-    // Both zero and a negative number mean that there is no limit.
-    let limit = |value: i64| {
-        if value > 0 {
-            value.to_string()
-        } else {
-            "unlimited".into()
-        }
+/// Raises the limit on the size of a stream to `max_bytes`, if it has a lower one.
+async fn raise_limit(
+    server: &Server,
+    stream: &Stream,
+    max_bytes: Option<u64>,
+) -> Result<(), StorageError> {
+    let Some(max_bytes) = max_bytes.map(stream_config::byte_limit) else {
+        return Ok(());
     };
 
-    let max_age = match config.max_age {
-        Duration::ZERO => limit(0),
-        max_age => format!("{max_age:?}"),
-    };
-    let is_partition = config.metadata.contains_key(LOG_ID);
-
-    let mut settings = vec![
-        ("subjects", format!("{:?}", config.subjects)),
-        ("storage", format!("{:?}", config.storage)),
-        ("retention", format!("{:?}", config.retention)),
-        ("replicas", config.num_replicas.to_string()),
-        ("max_age", max_age),
-        ("max_bytes", limit(config.max_bytes)),
-        ("max_msgs", limit(config.max_messages)),
-        ("max_msg_size", limit(config.max_message_size.into())),
-        ("no_ack", config.no_ack.to_string()),
-        ("deny_delete", config.deny_delete.to_string()),
-        ("discard", format!("{:?}", config.discard)),
-        (LOG_ID, if is_partition { "an id" } else { "none" }.into()),
-        (
-            PARTITIONS,
-            config.metadata.get(PARTITIONS).cloned().unwrap_or_default(),
-        ),
-    ];
-
-    // In a bucket, this limit is the length of each key's history.
-    if !config.name.starts_with("KV_") {
-        settings.push((
-            "max_msgs_per_subject",
-            limit(config.max_messages_per_subject),
-        ));
+    let config = &stream.cached_info().config;
+    if !(1..max_bytes).contains(&config.max_bytes) {
+        return Ok(());
     }
-    settings
+
+    let raised = Config {
+        max_bytes,
+        ..config.clone()
+    };
+    server.retry(|| server.update_stream(&raised)).await
 }
 
-/// The settings of a topic that the server enforces.
-#[derive(Clone, Copy)]
-pub(crate) struct StreamLimits {
-    pub(crate) partitions: u32,
-    pub(crate) max_age: Option<Duration>,
-    pub(crate) max_bytes: Option<u64>,
+/// Returns the settings of a topic, or `None` if the server does not have it.
+async fn find_topic(server: &Server, topic: &str) -> Result<Option<TopicSettings>, StorageError> {
+    let name = stream_config::partition_name(topic, 0);
+    let first = server.retry(|| server.find_stream(&name)).await?;
+
+    first
+        .map(|stream| stream_config::read_settings(&stream.cached_info().config))
+        .transpose()
+}
+
+/// Deletes the streams of a topic. Returns `false` if the server does not have it.
+pub(super) async fn delete_topic(server: &Server, topic: &str) -> Result<bool, StorageError> {
+    let Some(settings) = find_topic(server, topic).await? else {
+        return Ok(false);
+    };
+
+    // The first partition comes last, so that an interrupted deletion can be repeated.
+    let others = [
+        stream_config::bucket(topic),
+        stream_config::dead_letters(topic),
+    ];
+    let partitions = (0..settings.partitions).rev();
+    let partitions = partitions.map(|partition| stream_config::partition_name(topic, partition));
+
+    for name in others
+        .map(|config| config.name)
+        .into_iter()
+        .chain(partitions)
+    {
+        server.retry(|| server.delete_stream(&name)).await?;
+    }
+    Ok(true)
+}
+
+/// Identifies a record. If a stream loses its last records, others get their offsets but not their
+/// timestamps.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) struct RecordId {
+    pub(super) offset: u64,
+    pub(super) timestamp: Timestamp,
 }
 
 /// The stream of one partition. A record's offset is its sequence number minus one.
@@ -115,39 +117,28 @@ pub(super) struct PartitionStream {
 }
 
 impl PartitionStream {
+    /// Creates or updates the stream. Also returns the settings that it has from now on.
     async fn open(
         server: &Server,
         topic: &str,
         partition: u32,
-        limits: StreamLimits,
-    ) -> Result<Self, StorageError> {
-        const NO_LIMIT: i64 = -1;
-
-        let subject = format!("ringlog.{topic}.{partition}");
-        let max_bytes = match limits.max_bytes {
-            Some(max_bytes) => max_bytes.try_into().unwrap_or(i64::MAX),
-            None => NO_LIMIT,
-        };
-
+        declared: &TopicSettings,
+        replaces: bool,
+    ) -> Result<(Self, TopicSettings), StorageError> {
         // A stream that exists already keeps its own id.
-        let metadata = [
-            (PARTITIONS.to_owned(), limits.partitions.to_string()),
-            (LOG_ID.to_owned(), unique_id()),
-        ];
-        let config = Config {
-            name: format!("ringlog_{topic}_{partition}"),
-            subjects: vec![subject.clone()],
-            max_age: limits.max_age.unwrap_or_default(),
-            max_bytes,
-            deny_delete: true,
-            metadata: metadata.into(),
-            ..Config::default()
-        };
+        let config = stream_config::partition(topic, partition, declared);
+        let subject = config.subjects[0].clone().into();
+        let stream = open_stream(server, config, None).await?;
 
-        Ok(Self {
-            stream: open_stream(server, config).await?,
-            subject: subject.into(),
-        })
+        let mut config = stream.cached_info().config.clone();
+        let stored = stream_config::read_settings(&config)?;
+        let settings = stored.combine(topic, declared.clone(), replaces)?;
+
+        if settings != stored {
+            stream_config::write_settings(&mut config, &settings);
+            server.retry(|| server.update_stream(&config)).await?;
+        }
+        Ok((Self { stream, subject }, settings))
     }
 
     pub(super) fn name(&self) -> &str {
@@ -189,6 +180,29 @@ impl PartitionStream {
         // The first sequence number is zero if the stream has never had a message.
         let start = info.state.first_sequence.saturating_sub(1);
         Ok(start..info.state.last_sequence)
+    }
+
+    /// Fails if the stream has another record at the offset of one that it had before.
+    pub(super) async fn check_record(&self, record: RecordId) -> Result<(), StorageError> {
+        let result = self
+            .stream
+            .get_raw_message(record.offset.saturating_add(1))
+            .await;
+        let message = optional_message(&self.stream, result)?;
+
+        // Retention may have removed the record.
+        if message.is_none_or(|message| timestamp(message.time) == record.timestamp) {
+            return Ok(());
+        }
+
+        let details = format!(
+            "`{}` has lost records up to offset {} and has reused their offsets; to receive the \
+             new ones, seek to the time {} ns",
+            self.name(),
+            record.offset,
+            record.timestamp.as_nanos(),
+        );
+        Err(StorageError::new(Kind::Corrupt, details))
     }
 
     /// Returns the first offset from `offset` on that has a record.
@@ -239,6 +253,8 @@ impl PartitionStream {
 /// Everything that the server has for one topic.
 pub(crate) struct Streams {
     pub(crate) topic: Arc<str>,
+    /// The settings at the time when the topic was opened.
+    pub(super) settings: TopicSettings,
     pub(super) server: Server,
     pub(super) partitions: Vec<PartitionStream>,
     pub(super) dead_letters: Stream,
@@ -251,37 +267,39 @@ impl Streams {
     pub(super) async fn open(
         server: Server,
         topic: &str,
-        limits: StreamLimits,
-    ) -> Result<Self, StorageError> {
+        declared: TopicSettings,
+        declaration: Declaration,
+    ) -> Result<Self, Error> {
+        if declaration.must_exist && find_topic(&server, topic).await?.is_none() {
+            return Err(Error::TopicNotFound(topic.into()));
+        }
+
         // A process with other settings fails at the first partition, before it creates anything.
-        let open_partition = |partition| PartitionStream::open(&server, topic, partition, limits);
-        let mut partitions = vec![open_partition(0).await?];
+        let replaces = declaration.replaces_settings;
+        let (first, settings) =
+            PartitionStream::open(&server, topic, 0, &declared, replaces).await?;
 
-        let others: Vec<_> = (1..limits.partitions).map(open_partition).collect();
+        // The others follow the first, which also completes a change that was interrupted. They are
+        // checked too, because another process may have raised a limit since.
+        let open_other = |index| PartitionStream::open(&server, topic, index, &settings, replaces);
+        let others: Vec<_> = (1..settings.partitions).map(open_other).collect();
         let others: Vec<_> = stream::iter(others).buffered(8).try_collect().await?;
-        partitions.extend(others);
 
-        let dead_letters = Config {
-            name: format!("ringlog_{topic}_dead"),
-            subjects: vec![format!("ringlog.{topic}.dead.*")],
-            ..Config::default()
-        };
-        let bucket = Config {
-            name: format!("KV_ringlog_{topic}"),
-            subjects: vec![format!("$KV.ringlog_{topic}.>")],
-            max_messages_per_subject: 1,
-            discard: DiscardPolicy::New,
-            allow_direct: true,
-            allow_rollup: true,
-            deny_delete: true,
-            ..Config::default()
-        };
+        let mut partitions = vec![first];
+        partitions.extend(others.into_iter().map(|(stream, _)| stream));
+
+        let dead_letters = stream_config::dead_letters(topic);
+        let dead_letters = open_stream(&server, dead_letters, settings.max_bytes).await?;
+        raise_limit(&server, &dead_letters, settings.max_bytes).await?;
+
+        let bucket = stream_config::bucket(topic);
 
         Ok(Self {
             topic: topic.into(),
             partitions,
-            dead_letters: open_stream(&server, dead_letters).await?,
-            bucket: open_stream(&server, bucket).await?,
+            dead_letters,
+            bucket: open_stream(&server, bucket, Some(BUCKET_BYTES)).await?,
+            settings,
             server,
         })
     }
@@ -340,6 +358,13 @@ impl Streams {
             .payload(json.into())
             .expected_last_subject_sequence(revision);
 
-        self.server.publish(key, message).await
+        // Servers pass the subjects of a bucket to another domain only with that domain's prefix.
+        match &self.server.config.domain {
+            Some(domain) => {
+                let subject = format!("$JS.{domain}.API.{key}").into();
+                self.server.publish(&subject, message).await
+            }
+            None => self.server.publish(key, message).await,
+        }
     }
 }

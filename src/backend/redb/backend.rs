@@ -108,7 +108,7 @@ impl TopicBackend for StoredTopic {
     }
 
     fn max_age(&self) -> Option<Duration> {
-        self.row.max_age
+        self.row.settings.max_age
     }
 
     fn check_value(&self, value: &dyn Any) -> Result<(), StorageError> {
@@ -134,7 +134,7 @@ impl TopicBackend for StoredTopic {
         }
 
         // No group may receive the records that have become too old while the broker was down.
-        if self.row.max_age.is_some() && !is_writer_thread() {
+        if self.row.settings.max_age.is_some() && !is_writer_thread() {
             return self.flush(waits);
         }
         ready(Ok(()))

@@ -129,7 +129,7 @@ pub(super) fn backlog(committed: &[u64], partitions: &[Range<u64>]) -> u64 {
 pub(super) fn describe_topic(store: &dyn Store, row: &TopicRow) -> Result<TopicInfo, StorageError> {
     let mut partitions = Vec::new();
     let mut disk_bytes = 0_u64;
-    for partition in 0..row.partitions {
+    for partition in 0..row.settings.partitions {
         let stored = read_partition(store, row.log_id, partition)?;
 
         partitions.push(stored.start..stored.end);
@@ -143,10 +143,10 @@ pub(super) fn describe_topic(store: &dyn Store, row: &TopicRow) -> Result<TopicI
 
     Ok(TopicInfo {
         name: row.name.clone(),
-        codec: row.codec.clone(),
-        schema: row.schema.clone(),
-        max_disk_bytes: row.max_bytes,
-        max_age: row.max_age,
+        codec: row.settings.codec.clone(),
+        schema: row.settings.schema.clone(),
+        max_disk_bytes: row.settings.max_bytes,
+        max_age: row.settings.max_age,
         partitions,
         disk_bytes,
         groups,

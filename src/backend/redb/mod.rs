@@ -5,7 +5,7 @@
 //! | Layer | Modules |
 //! |---|---|
 //! | An ordered map of bytes | `store`, `database`, `memory` |
-//! | What the rows mean | `format`, `catalog`, `chunks`, `declaration` |
+//! | What the rows mean | `format`, `catalog`, `chunks` |
 //! | The writer | `writer`, `topic`, `partition`, `group`, `activity`, `deletion` |
 //! | The broker's side | `backend`, `storage`, `stored_topic`, `config` |
 //! | Inspection and repair | `tools` |
@@ -17,7 +17,6 @@ mod chunks;
 mod config;
 #[cfg(not(ringlog_loom))]
 pub(crate) mod database;
-mod declaration;
 mod deletion;
 mod format;
 mod group;

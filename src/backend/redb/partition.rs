@@ -76,8 +76,8 @@ impl PartitionWriter {
         Self {
             chunks,
             codec,
-            max_bytes: topic.max_bytes,
-            max_age: topic.max_age,
+            max_bytes: topic.settings.max_bytes,
+            max_age: topic.settings.max_age,
             reader: Reader::new(log.ring().clone()),
             log,
             row,

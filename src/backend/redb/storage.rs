@@ -9,7 +9,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::catalog::{Catalog, TopicInfo, describe_topic};
 use super::config::StorageConfig;
-use super::declaration;
 use super::format::TopicRow;
 use super::store::Store;
 use super::topic::TopicWriter;
@@ -176,8 +175,14 @@ impl Storage {
             Some(entry) if entry.is_open => return Err(Error::TopicExists(declared.name)),
             Some(entry) => {
                 let replaces = declaration.replaces_settings;
-                let row = declaration::combine(&entry.row, declared, replaces)?;
-                (row, Some(entry.row.clone()))
+                let stored = &entry.row;
+                let row = TopicRow {
+                    settings: stored
+                        .settings
+                        .combine(&stored.name, declared.settings, replaces)?,
+                    ..stored.clone()
+                };
+                (row, Some(stored.clone()))
             }
             None if declaration.must_exist => return Err(Error::TopicNotFound(declared.name)),
             None => {

@@ -12,6 +12,7 @@ use super::group::restore;
 use super::partition::PartitionWriter;
 use super::storage::{Request, Storage, Ticket};
 use super::topic::TopicWriter;
+use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewTopic, TopicHost};
 use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
 use crate::log::{Epochs, ExternalLog};
@@ -46,11 +47,7 @@ impl StoredTopic {
         let declared = TopicRow {
             name: topic.name.into(),
             log_id: topic.random,
-            partitions: topic.partitions,
-            codec: codec.name().into(),
-            schema: topic.declaration.schema.clone(),
-            max_bytes: topic.max_disk_bytes,
-            max_age: topic.log.max_age,
+            settings: TopicSettings::declared(topic, &*codec),
         };
         let (row, previous) = storage.reserve_topic(declared, &topic.declaration)?;
 

@@ -561,8 +561,8 @@ impl<T> TopicConfig<T> {
     }
 }
 
-/// These methods need the `durable` feature and a durable topic.
-#[cfg(feature = "durable")]
+/// These methods need a durable or remote topic.
+#[cfg(any(feature = "durable", feature = "jetstream"))]
 impl<T> TopicConfig<T> {
     /// Stores a name and a version for the payload type with the topic.
     ///
@@ -575,11 +575,13 @@ impl<T> TopicConfig<T> {
     /// ```
     /// # use ringlog::*;
     /// # let directory = tempfile::tempdir().unwrap();
+    /// # #[cfg(feature = "durable")] {
     /// let config = TopicConfig::<u64>::new().durable();
     /// Broker::open(&directory)?.create_topic("payments", config.clone().schema("cents", 2))?;
     ///
     /// let broker = Broker::open(&directory)?;
     /// assert!(broker.create_topic("payments", config.schema("cents", 1)).is_err());
+    /// # }
     /// # Ok::<(), Error>(())
     /// ```
     pub fn schema(mut self, name: impl Into<String>, version: u32) -> Self {
@@ -587,13 +589,13 @@ impl<T> TopicConfig<T> {
         self
     }
 
-    /// Makes creating the topic fail with [`Error::TopicNotFound`] unless the directory has it.
+    /// Makes creating the topic fail with [`Error::TopicNotFound`] unless it is already stored.
     pub fn must_exist(mut self) -> Self {
         self.declaration.must_exist = true;
         self
     }
 
-    /// Replaces the settings that the directory has stored for the topic, even if that removes
+    /// Replaces the settings that are stored for the topic, even if that removes
     /// records or makes them unreadable.
     ///
     /// Without this, the stored [`max_age`](Self::max_age),

@@ -553,7 +553,7 @@ fn back_up_during_a_run(seed: u64, count: usize) -> (Vec<(TempDir, Vec<Event>)>,
 
         let take_backup = |_| {
             let mut earlier = Vec::from_iter(events.try_iter());
-            earlier.extend(events.iter().take(50));
+            earlier.extend((0..50).map(|_| events.recv_timeout(WATCHDOG).unwrap()));
 
             let directory = tempfile::tempdir()?;
             broker.backup(&directory, |_| {})?;

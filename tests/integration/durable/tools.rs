@@ -361,15 +361,21 @@ fn salvage_keeps_no_ack_of_a_transaction_that_may_be_incomplete() -> TestResult 
 
     // The record's output would be in the same transaction, and could be missing.
     take(&mut consumer, 1);
+    topic.group("new", GroupConfig::latest())?;
     topic.flush()?;
-    let crashed = directory_with(&fs::read(directory.path().join(DATA_FILE)).unwrap());
 
-    let target = new_directory();
-    Directory::salvage(&crashed, &target, |_| {})?;
-    assert_eq!(
-        Directory::open(&target)?.topics()?[0].groups[0].committed,
-        [0]
-    );
+    let crashed = fs::read(directory.path().join(DATA_FILE)).unwrap();
+    let mut without_header = crashed.clone();
+    without_header[..4096].fill(0);
+
+    for bytes in [crashed, without_header] {
+        let target = new_directory();
+        let report = Directory::salvage(directory_with(&bytes), &target, |_| {})?;
+        assert_eq!(report.reset_groups, ["t/new"]);
+
+        let topics = Directory::open(&target)?.topics()?;
+        assert_eq!(topics[0].groups[0].committed, [0]);
+    }
     Ok(())
 }
 

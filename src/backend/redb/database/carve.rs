@@ -51,9 +51,9 @@ impl CarvedRows {
             aborted.extend(history.unwrap_or_default().aborted);
         }
 
-        let header = FileHeader::parse(&read_readable(&file, 0, BLOCK_LEN as u64));
+        let was_closed = FileHeader::shows_close(&read_readable(&file, 0, BLOCK_LEN as u64));
         let last = found.iter().map(|(_, location)| location.transaction).max();
-        let uncertain = last.filter(|_| header.was_left_open);
+        let uncertain = last.filter(|_| !was_closed);
 
         let mut rows = BTreeMap::<_, Location>::new();
         for (key, location) in found {

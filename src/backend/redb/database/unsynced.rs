@@ -86,6 +86,11 @@ pub(super) struct FileHeader {
 
 #[clippy::msrv = "1.90"]
 impl FileHeader {
+    /// Returns `true` if the first block of a file is a header, and says that the file was closed.
+    pub(super) fn shows_close(block: &[u8]) -> bool {
+        block.starts_with(MAGIC) && block[FLAGS_OFFSET] & RECOVERY_REQUIRED == 0
+    }
+
     pub(super) fn parse(block: &[u8]) -> Self {
         let was_left_open =
             block.starts_with(MAGIC) && block[FLAGS_OFFSET] & RECOVERY_REQUIRED != 0;

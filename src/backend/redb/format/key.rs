@@ -116,6 +116,15 @@ impl Key {
         key.last_chunk().copied().map(u64::from_be_bytes)
     }
 
+    /// Returns `true` for the key of the row that has a group's settings.
+    pub(crate) fn is_group_row(key: &[u8]) -> bool {
+        let Some((log_id, name)) = Self::log_id_in(key).zip(Self::group_name_in(key)) else {
+            return false;
+        };
+
+        key == Self::group(log_id, name).field(GroupField::Row).0
+    }
+
     /// Returns the name in the key of a group's row.
     pub(crate) fn group_name_in(key: &[u8]) -> Option<&str> {
         let prefix = Self::of_topic(Self::log_id_in(key)?, TopicField::Group);

@@ -1,10 +1,10 @@
 //! The values of the rows other than chunks.
 
 use std::fmt::Display;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::backend::topic_settings::TopicSettings;
 use crate::group::StoredSettings;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
@@ -12,11 +12,7 @@ use crate::types::storage::{StorageError, StorageErrorKind};
 pub(crate) struct TopicRow {
     pub(crate) name: String,
     pub(crate) log_id: u64,
-    pub(crate) partitions: u32,
-    pub(crate) codec: String,
-    pub(crate) schema: Option<(String, u32)>,
-    pub(crate) max_bytes: Option<u64>,
-    pub(crate) max_age: Option<Duration>,
+    pub(crate) settings: TopicSettings,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]

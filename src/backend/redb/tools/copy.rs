@@ -7,7 +7,7 @@ use std::path::Path;
 use super::progress::{Progress, Reporter, with_progress};
 use crate::backend::redb::backend::wait_for_request;
 use crate::backend::redb::database::NewFile;
-use crate::backend::redb::format::{GroupField, GroupRow, Key, TopicField, TopicRow, parse};
+use crate::backend::redb::format::{GroupRow, Key, TopicField, TopicRow, parse};
 use crate::backend::redb::storage::Storage;
 use crate::backend::redb::store::{Change, Store};
 use crate::executor::mode::{Waits, complete};
@@ -76,16 +76,11 @@ fn copy_rows(
                 deleted_topics.insert(log_id);
                 return Ok(ControlFlow::Continue(()));
             }
-        } else if is_group_row(log_id, row.key) && parse::<Option<GroupRow>>(value)?.is_none() {
+        } else if Key::is_group_row(row.key) && parse::<Option<GroupRow>>(value)?.is_none() {
             return Ok(ControlFlow::Continue(()));
         }
 
         target.apply(Change::Put(row.key.to_vec(), value.to_vec()))?;
         Ok(ControlFlow::Continue(()))
     })
-}
-
-fn is_group_row(log_id: u64, key: &[u8]) -> bool {
-    Key::group_name_in(key)
-        .is_some_and(|name| key == Key::group(log_id, name).field(GroupField::Row).0)
 }

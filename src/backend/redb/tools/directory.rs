@@ -132,7 +132,7 @@ impl Directory {
         offset: u64,
     ) -> Result<impl Iterator<Item = Result<RawRecord, Error>> + '_, Error> {
         let row = self.find_topic(topic)?;
-        if partition >= row.partitions {
+        if partition >= row.settings.partitions {
             return Err(Error::PartitionNotFound(partition));
         }
 
@@ -251,8 +251,8 @@ impl Directory {
     ///
     /// Records keep their offsets, and groups see the lost ones as a [gap](crate::Record::gap).
     /// Records are stored in chunks of up to 64 KiB, and damage inside one loses only that chunk. If
-    /// a group's latest offset is damaged or was written just before a crash, it resumes at an earlier
-    /// one. The call searches the whole file, and needs about 150 bytes of memory for each row that it
+    /// a group's latest offset is damaged or was written just before a crash, it resumes at one that
+    /// it had before. The call searches the whole file, and needs about 150 bytes of memory for each row that it
     /// finds.
     ///
     /// # Errors

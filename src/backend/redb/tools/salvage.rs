@@ -16,6 +16,7 @@ use crate::backend::redb::format::{
     Chunk, GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, parse,
 };
 use crate::backend::redb::store::Change;
+use crate::backend::topic_settings::TopicSettings;
 use crate::types::storage::StorageError;
 
 /// What a [salvage](crate::durable::Directory::salvage) could not recover.
@@ -55,11 +56,12 @@ pub(super) fn salvage(
     target: &Path,
     reporter: &mut Reporter,
 ) -> Result<SalvageReport, StorageError> {
-    // An acknowledgement must not survive without the output that was stored with it.
-    let is_group_row = |key: &[u8]| Key::group_name_in(key).is_some();
+    // An acknowledgement must not survive without the output that was stored with it. A new group
+    // keeps its own row, so it starts at the earliest record and is reported.
+    let is_progress = |key: &[u8]| Key::group_name_in(key).is_some() && !Key::is_group_row(key);
 
     // The file is read once to find the rows, and once to copy them.
-    let rows = CarvedRows::search(damaged, is_group_row, &mut |searched, file_len| {
+    let rows = CarvedRows::search(damaged, is_progress, &mut |searched, file_len| {
         reporter.set_total(2 * file_len);
         reporter.advance_to(searched);
     })?;
@@ -113,7 +115,7 @@ impl Salvage<'_> {
             };
 
             let is_valid =
-                |row: &TopicRow| row.log_id == log_id && row.partitions <= MAX_PARTITIONS;
+                |row: &TopicRow| row.log_id == log_id && row.settings.partitions <= MAX_PARTITIONS;
             if let Some(row) = row.filter(is_valid) {
                 topics.push((self.rows.transaction(&key.0), row));
             }
@@ -137,11 +139,13 @@ impl Salvage<'_> {
         Some(TopicRow {
             name,
             log_id,
-            partitions: last_partition.saturating_add(1),
-            codec: "unknown".into(),
-            schema: None,
-            max_bytes: None,
-            max_age: None,
+            settings: TopicSettings {
+                partitions: last_partition.saturating_add(1),
+                codec: "unknown".into(),
+                schema: None,
+                max_bytes: None,
+                max_age: None,
+            },
         })
     }
 
@@ -153,7 +157,7 @@ impl Salvage<'_> {
         let names = self.rows.keys(group_keys).filter_map(Key::group_name_in);
 
         // A group's offset also shows how long its partition was.
-        let mut min_ends = vec![0; topic.partitions as usize];
+        let mut min_ends = vec![0; topic.settings.partitions as usize];
         for name in BTreeSet::from_iter(names) {
             self.copy_group(topic, name, &mut min_ends)?;
         }

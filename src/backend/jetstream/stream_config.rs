@@ -1,0 +1,163 @@
+//! The configurations of the streams that hold a topic.
+
+use std::time::Duration;
+
+use async_nats::jetstream::stream::{Config, DiscardPolicy};
+
+use super::tasks::unique_id;
+use crate::backend::topic_settings::TopicSettings;
+use crate::types::storage::{StorageError, StorageErrorKind as Kind};
+
+/// In the metadata of a partition's stream, a random id that distinguishes the stream from an
+/// earlier one with the same name.
+pub(super) const LOG_ID: &str = "ringlog.log_id";
+const PARTITIONS: &str = "ringlog.partitions";
+const CODEC: &str = "ringlog.codec";
+const SCHEMA: &str = "ringlog.schema";
+const SCHEMA_VERSION: &str = "ringlog.schema_version";
+
+const NO_LIMIT: i64 = -1;
+
+pub(super) fn partition_name(topic: &str, partition: u32) -> String {
+    format!("ringlog_{topic}_{partition}")
+}
+
+pub(super) fn partition(topic: &str, partition: u32, settings: &TopicSettings) -> Config {
+    let mut config = Config {
+        name: partition_name(topic, partition),
+        subjects: vec![format!("ringlog.{topic}.{partition}")],
+        deny_delete: true,
+        metadata: [(LOG_ID.to_owned(), unique_id())].into(),
+        ..Config::default()
+    };
+
+    write_settings(&mut config, settings);
+    config
+}
+
+pub(super) fn dead_letters(topic: &str) -> Config {
+    Config {
+        name: format!("ringlog_{topic}_dead"),
+        subjects: vec![format!("ringlog.{topic}.dead.*")],
+        // If the stream has a limit, it must not remove dead letters.
+        discard: DiscardPolicy::New,
+        ..Config::default()
+    }
+}
+
+pub(super) fn bucket(topic: &str) -> Config {
+    Config {
+        name: format!("KV_ringlog_{topic}"),
+        subjects: vec![format!("$KV.ringlog_{topic}.>")],
+        max_messages_per_subject: 1,
+        discard: DiscardPolicy::New,
+        allow_direct: true,
+        allow_rollup: true,
+        deny_delete: true,
+        ..Config::default()
+    }
+}
+
+/// Returns the topic's settings that the stream of a partition has.
+pub(super) fn read_settings(config: &Config) -> Result<TopicSettings, StorageError> {
+    let text = |key| config.metadata.get(key).cloned();
+    let number = |key| text(key)?.parse::<u32>().ok();
+
+    let Some((partitions, codec)) = number(PARTITIONS).zip(text(CODEC)) else {
+        let details = format!(
+            "`{}` was not created by this version of ringlog",
+            config.name
+        );
+        return Err(StorageError::new(Kind::SettingsMismatch, details));
+    };
+
+    Ok(TopicSettings {
+        partitions,
+        codec,
+        schema: text(SCHEMA).zip(number(SCHEMA_VERSION)),
+        // Both zero and a negative number mean that there is no limit.
+        max_bytes: u64::try_from(config.max_bytes).ok().filter(|&max| max > 0),
+        max_age: Some(config.max_age).filter(|max| !max.is_zero()),
+    })
+}
+
+pub(super) fn write_settings(config: &mut Config, settings: &TopicSettings) {
+    let metadata = &mut config.metadata;
+    metadata.insert(PARTITIONS.into(), settings.partitions.to_string());
+    metadata.insert(CODEC.into(), settings.codec.clone());
+
+    if let Some((name, version)) = &settings.schema {
+        metadata.insert(SCHEMA.into(), name.clone());
+        metadata.insert(SCHEMA_VERSION.into(), version.to_string());
+    } else {
+        metadata.remove(SCHEMA);
+        metadata.remove(SCHEMA_VERSION);
+    }
+
+    // The server limits the window to the age. With zero, it chooses the window again.
+    let window = config.duplicate_window;
+    if window == config.max_age || settings.max_age.is_some_and(|max| max < window) {
+        config.duplicate_window = Duration::ZERO;
+    }
+
+    config.max_age = settings.max_age.unwrap_or_default();
+    config.max_bytes = settings.max_bytes.map_or(NO_LIMIT, byte_limit);
+}
+
+pub(super) fn byte_limit(bytes: u64) -> i64 {
+    bytes.try_into().unwrap_or(i64::MAX)
+}
+
+/// Fails if an existing stream differs from the `wanted` one in a way that breaks a guarantee.
+pub(super) fn check(actual: &Config, wanted: &Config) -> Result<(), StorageError> {
+    let pairs = required_settings(actual)
+        .into_iter()
+        .zip(required_settings(wanted));
+
+    for ((setting, found), (_, expected)) in pairs {
+        if found != expected {
+            let details = format!("`{}` has {setting} = {found}, not {expected}", actual.name);
+            return Err(StorageError::new(Kind::SettingsMismatch, details));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the settings that an existing stream must have. An operator may change the others.
+fn required_settings(config: &Config) -> Vec<(&'static str, String)> {
+    let limit = |value: i64| {
+        if value > 0 {
+            value.to_string()
+        } else {
+            "unlimited".into()
+        }
+    };
+    let is_partition = config.metadata.contains_key(LOG_ID);
+
+    let mut settings = vec![
+        ("subjects", format!("{:?}", config.subjects)),
+        ("storage", format!("{:?}", config.storage)),
+        ("retention", format!("{:?}", config.retention)),
+        ("replicas", config.num_replicas.to_string()),
+        ("max_msgs", limit(config.max_messages)),
+        ("max_msg_size", limit(config.max_message_size.into())),
+        ("no_ack", config.no_ack.to_string()),
+        ("deny_delete", config.deny_delete.to_string()),
+        ("discard", format!("{:?}", config.discard)),
+        (LOG_ID, if is_partition { "an id" } else { "none" }.into()),
+    ];
+
+    // Offsets and dead letters must not expire.
+    if !is_partition {
+        settings.push(("max_age", format!("{:?}", config.max_age)));
+    }
+
+    // In a bucket, this limit is the length of each key's history.
+    if !config.name.starts_with("KV_") {
+        settings.push((
+            "max_msgs_per_subject",
+            limit(config.max_messages_per_subject),
+        ));
+    }
+    settings
+}

@@ -1,0 +1,100 @@
+//! The settings that are stored with a durable or remote topic, and how a declaration changes them.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{AnyCodec, NewTopic};
+use crate::types::storage::{StorageError, StorageErrorKind};
+
+/// The fields and their order are part of the file format.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct TopicSettings {
+    pub(crate) partitions: u32,
+    pub(crate) codec: String,
+    pub(crate) schema: Option<(String, u32)>,
+    pub(crate) max_bytes: Option<u64>,
+    pub(crate) max_age: Option<Duration>,
+}
+
+impl TopicSettings {
+    pub(super) fn declared(topic: &NewTopic<'_>, codec: &dyn AnyCodec) -> Self {
+        Self {
+            partitions: topic.partitions,
+            codec: codec.name().into(),
+            schema: topic.declaration.schema.clone(),
+            max_bytes: topic.max_disk_bytes,
+            max_age: topic.log.max_age,
+        }
+    }
+
+    /// Returns the settings with which `topic` continues if these are stored. Unless the declaration
+    /// `replaces` them, it can only add to them, and cannot remove records or make them unreadable.
+    pub(super) fn combine(
+        &self,
+        topic: &str,
+        declared: Self,
+        replaces: bool,
+    ) -> Result<Self, StorageError> {
+        if self.partitions != declared.partitions {
+            let details = format!(
+                "topic `{topic}` is stored with {} partitions and declared with {}",
+                self.partitions, declared.partitions
+            );
+            return Err(StorageError::new(StorageErrorKind::PartitionCount, details));
+        }
+        if replaces {
+            return Ok(declared);
+        }
+
+        if let Some(conflict) = self.find_conflict(&declared) {
+            let details = format!(
+                "topic `{topic}` is stored with {conflict}; to change that, use \
+                 `TopicConfig::replace_stored_settings`"
+            );
+            return Err(StorageError::new(
+                StorageErrorKind::SettingsMismatch,
+                details,
+            ));
+        }
+
+        Ok(Self {
+            schema: declared.schema.or_else(|| self.schema.clone()),
+            max_bytes: declared.max_bytes.or(self.max_bytes),
+            max_age: declared.max_age.or(self.max_age),
+            ..declared
+        })
+    }
+
+    /// Describes a stored setting that the declaration may not change.
+    fn find_conflict(&self, declared: &Self) -> Option<String> {
+        if self.codec != declared.codec {
+            return Some(format!(
+                "the codec `{}`, not `{}`",
+                self.codec, declared.codec
+            ));
+        }
+
+        if let (Some((name, version)), Some(new)) = (&self.schema, &declared.schema) {
+            if *name != new.0 || *version > new.1 {
+                return Some(format!("version {version} of the schema `{name}`"));
+            }
+        }
+
+        if is_lowered(self.max_bytes, declared.max_bytes) {
+            return Some("a higher `max_disk_bytes`, or none".into());
+        }
+        if is_lowered(self.max_age, declared.max_age) {
+            return Some("a higher `max_age`, or none".into());
+        }
+        None
+    }
+}
+
+fn is_lowered<T: Ord>(stored: Option<T>, declared: Option<T>) -> bool {
+    match (stored, declared) {
+        (_, None) => false,
+        (None, Some(_)) => true,
+        (Some(stored), Some(declared)) => declared < stored,
+    }
+}
