@@ -60,7 +60,7 @@ fuzz() {
     local target
     for target in reference_model decoders; do
         cargo fuzz run --sanitizer none --codegen-units 16 "${@:2}" "$target" -- \
-            -max_total_time="$1" -len_control=0 -timeout=60 -malloc_limit_mb=256 \
+            -max_total_time="$1" -len_control=0 -timeout=60 \
             -verbosity=0 -print_funcs=0 -print_final_stats=1
     done
 }

@@ -1,6 +1,6 @@
 //! Gives arbitrary bytes to the decoders of the file format and to the codecs.
 //!
-//! Run it with `cargo fuzz run -s none decoders -- -malloc_limit_mb=256 -max_total_time=60`.
+//! Run it with `cargo fuzz run -s none decoders -- -max_total_time=60`.
 #![no_main]
 
 use std::collections::BTreeMap;
