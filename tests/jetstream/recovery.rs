@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use ringlog::durable::RawBytes;
 use ringlog::jetstream::JetStreamConfig;
-use ringlog::{Failure, GroupConfig, StartAt, StorageErrorKind, TopicConfig};
+use ringlog::{DeadLetter, Failure, GroupConfig, StartAt, StorageErrorKind, TopicConfig};
 use serde_json::{Value, json};
 
 use crate::nats::Server;
@@ -190,7 +190,7 @@ fn empty_message_of_another_client_can_become_a_dead_letter() {
         .await;
 
         let dead_letters = group.dead_letters_async().await?;
-        let bytes = Vec::from_iter(dead_letters.iter().map(|letter| letter.bytes()));
+        let bytes = Vec::from_iter(dead_letters.iter().map(DeadLetter::bytes));
         assert_eq!(bytes, [Some(&b""[..]), Some(b"not JSON")]);
         Ok(())
     });

@@ -84,7 +84,8 @@ impl Publisher {
         Some(unwind::contain(|| weigher(value)).unwrap_or(UNKNOWN_WEIGHT))
     }
 
-    /// Fails if the topic's storage could not store a value. After the claim, nobody could be told.
+    /// Fails if the topic's storage could not store a value. The writer would find that out only
+    /// after the publish has returned.
     #[inline]
     pub(super) fn check_value(&self, value: &dyn Any) -> Result<(), Box<PublishErrorKind>> {
         if !self.is_durable {
