@@ -17,6 +17,10 @@ pub(crate) trait AnyCodec: Send + Sync {
     /// Replaces the contents of `buffer` with a value of the payload type.
     fn encode(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String>;
 
+    /// Does what [`encode`](Self::encode) does for a value that is being published, and also has
+    /// the codec verify the result.
+    fn encode_new(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String>;
+
     /// Encodes the record that `reader` has borrowed at `offset`.
     fn encode_record(
         &self,

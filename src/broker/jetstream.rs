@@ -456,7 +456,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         // A small value then needs only one allocation.
         let mut payload = Vec::with_capacity(64);
         codec
-            .encode(value, &mut payload)
+            .encode_new(value, &mut payload)
             .map_err(|reason| PublishErrorKind::Storage {
                 error: StorageError::new(StorageErrorKind::Encode, reason),
             })?;

@@ -48,6 +48,12 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         call(|| self.codec.encode(value, buffer))
     }
 
+    fn encode_new(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String> {
+        self.encode(value, buffer)?;
+
+        call(|| self.codec.verify(buffer))
+    }
+
     fn encode_record(
         &self,
         reader: &Reader,

@@ -81,8 +81,8 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 /// nested as with [`MessagePack`].
 ///
 /// postcard can encode some types that it cannot decode, such as those with `#[serde(untagged)]`,
-/// `tag` or `skip_serializing_if`. Encoding therefore decodes each value again, and publishing such
-/// a value fails.
+/// `tag` or `skip_serializing_if`. A publish therefore decodes its value again, and fails for such
+/// a value.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Postcard;
 
@@ -94,8 +94,11 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
         let value = Checked(value, Limits::ANY_FLOAT);
         *buffer = postcard::to_extend(&value, std::mem::take(buffer))?;
+        Ok(())
+    }
 
-        if let Err(error) = Codec::<T>::decode(self, buffer) {
+    fn verify(&self, bytes: &[u8]) -> Result<(), CodecError> {
+        if let Err(error) = Codec::<T>::decode(self, bytes) {
             let advice = "the type needs another codec, because postcard cannot decode it";
             return Err(format!("{advice}: {error}").into());
         }

@@ -55,6 +55,17 @@ pub trait Codec<T>: Send + Sync + 'static {
     /// fails, the record is stored as one that cannot be decoded.
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError>;
 
+    /// Checks the bytes that `encode` has written for a new value. It is called once, in the
+    /// publish call. The default implementation accepts all bytes.
+    ///
+    /// # Errors
+    ///
+    /// An error fails the publish, which returns the value.
+    fn verify(&self, bytes: &[u8]) -> Result<(), CodecError> {
+        let _ = bytes;
+        Ok(())
+    }
+
     /// Rebuilds a value from the bytes that `encode` wrote, possibly in an earlier version of the
     /// program.
     ///

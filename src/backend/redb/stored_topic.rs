@@ -65,7 +65,7 @@ impl StoredTopic {
     pub(super) fn check(&self, value: &dyn Any) -> Result<(), StorageError> {
         let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
 
-        let reason = match self.codec.encode(value, &mut bytes) {
+        let reason = match self.codec.encode_new(value, &mut bytes) {
             Ok(()) if bytes.len() <= MAX_VALUE_BYTES => return Ok(()),
             Ok(()) => "the encoded value is larger than 1 GiB".into(),
             Err(reason) => reason,

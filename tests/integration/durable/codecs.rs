@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::Ipv4Addr;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 
 use ringlog::durable::{Codec, Json, MessagePack, Postcard};
 use ringlog::message::Message;
@@ -200,4 +202,29 @@ fn bytes_after_a_value_are_refused() {
         assert!(codec.decode(b"1 2").is_err(), "{}", codec.name());
         assert!(codec.decode(b"").is_err(), "{}", codec.name());
     }
+}
+
+/// A decoded value needs stack, which only the threads that handle values are known to have.
+#[test]
+fn postcard_decodes_a_new_value_only_in_its_publish() -> TestResult {
+    static DECODED: AtomicUsize = AtomicUsize::new(0);
+
+    #[derive(Serialize)]
+    struct Counted(u8);
+
+    impl<'de> Deserialize<'de> for Counted {
+        fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            DECODED.fetch_add(1, SeqCst);
+            u8::deserialize(deserializer).map(Self)
+        }
+    }
+
+    let simulator = simulator_on(&SimulatedDisk::new(1));
+    let config = TopicConfig::new().durable_with(Postcard);
+    let topic = simulator.broker().create_topic("t", config)?;
+
+    topic.publish(Counted(1))?;
+    topic.flush()?;
+    assert_eq!(DECODED.load(SeqCst), 1);
+    Ok(())
 }
