@@ -105,6 +105,6 @@ pub use crate::backend::redb::MemoryStore;
 pub use crate::backend::redb::tools::decode_for_fuzzing;
 #[cfg(not(ringlog_loom))]
 pub use crate::backend::redb::tools::{
-    Directory, LostRecords, Progress, RawDeadLetter, RawRecord, SalvageReport,
+    CompactReport, Directory, LostRecords, Progress, RawDeadLetter, RawRecord, SalvageReport,
 };
 pub use crate::backend::redb::{GroupInfo, StorageConfig, TopicInfo};

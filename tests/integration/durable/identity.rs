@@ -146,6 +146,16 @@ fn damage_to_the_last_transaction_is_reported_and_reuses_no_identity() -> TestRe
 
 #[test]
 #[cfg(unix)]
+fn compaction_reports_the_transaction_that_it_leaves_out() -> TestResult {
+    let (directory, _) = crash_and_flip(Duration::ZERO)?;
+
+    assert!(Directory::compact(&directory, |_| {})?.rolled_back);
+    assert!(!Directory::compact(&directory, |_| {})?.rolled_back);
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
 fn damage_after_an_idle_second_is_not_taken_for_an_interrupted_transaction() -> TestResult {
     let (directory, _) = crash_and_flip(secs(1))?;
 

@@ -235,7 +235,8 @@ fn compaction_frees_the_space_of_a_deleted_topic() -> TestResult {
 
     let before = file_len();
     let mut reports = Vec::new();
-    Directory::compact(&directory, |progress| reports.push(progress))?;
+    let sizes = Directory::compact(&directory, |progress| reports.push(progress))?;
+    assert_eq!((sizes.old_bytes, sizes.new_bytes), (before, file_len()));
 
     assert_is_complete(&reports);
     assert!(

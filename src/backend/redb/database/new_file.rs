@@ -74,11 +74,13 @@ impl NewFile {
         Ok(())
     }
 
-    pub(crate) fn finish(self) -> Result<(), StorageError> {
+    /// Makes the file the directory's data file, and returns its size in bytes.
+    pub(crate) fn finish(self) -> Result<u64, StorageError> {
         self.store.commit(&self.batch)?;
         self.store.close(None)?;
 
-        self.directory.install(PARTIAL_FILE)
+        self.directory.install(PARTIAL_FILE)?;
+        Ok(self.store.stats().file_bytes)
     }
 }
 

@@ -38,16 +38,39 @@ pub(crate) fn backup(
     with_progress(progress, |reporter| {
         let mut file = NewFile::create(target)?;
         copy_rows(&*storage.store, &mut file, reporter, check_open)?;
-        file.finish()
+        file.finish().map(drop)
     })
 }
 
-pub(super) fn compact(directory: &Path, reporter: &mut Reporter) -> Result<(), StorageError> {
+/// The result of [`Directory::compact`](super::Directory::compact).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CompactReport {
+    /// The size of the old data file.
+    pub old_bytes: u64,
+    /// The size of the new data file.
+    pub new_bytes: u64,
+    /// Whether the old file's last transaction was incomplete or damaged, and has been left out;
+    /// see [`StorageStats::rolled_back`](crate::stats::StorageStats::rolled_back). The new file no
+    /// longer shows this.
+    pub rolled_back: bool,
+}
+
+pub(super) fn compact(
+    directory: &Path,
+    reporter: &mut Reporter,
+) -> Result<CompactReport, StorageError> {
     let (mut file, present) = NewFile::replacing(directory)?;
     copy_rows(&present, &mut file, reporter, || Ok(()))?;
 
+    let old = present.stats();
     present.close(None)?;
-    file.finish()
+
+    Ok(CompactReport {
+        old_bytes: old.file_bytes,
+        new_bytes: file.finish()?,
+        rolled_back: old.rolled_back,
+    })
 }
 
 /// Copies all rows other than those of deleted topics and groups. Stops if `check` fails.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, iter};
 
-use super::copy::compact;
+use super::copy::{CompactReport, compact};
 use super::progress::{Progress, Reporter, with_progress};
 use super::salvage::{SalvageReport, salvage};
 use crate::backend::dead_letter::DeadLetterRow;
@@ -205,6 +205,17 @@ impl Directory {
     ///
     /// Returns [`Error::Storage`] with the first problem, or [`Error::Spawn`] if the thread that
     /// does the work cannot start.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::durable::Directory;
+    ///
+    /// # let path = tempfile::tempdir().unwrap();
+    /// # ringlog::Broker::open(&path)?.close();
+    /// Directory::open(&path)?.verify(|progress| println!("{progress:?}"))?;
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
     pub fn verify(&self, progress: impl FnMut(Progress)) -> Result<(), Error> {
         with_progress(progress, |reporter| {
             reporter.set_total(self.store.stats().file_bytes);
@@ -252,8 +263,8 @@ impl Directory {
     /// Records keep their offsets, and groups see the lost ones as a [gap](crate::Record::gap).
     /// Records are stored in chunks of up to 64 KiB, and damage inside one loses only that chunk. If
     /// a group's latest offset is damaged or was written just before a crash, it resumes at one that
-    /// it had before. The call searches the whole file, and needs about 150 bytes of memory for each row that it
-    /// finds.
+    /// it had before. The call searches the whole file, and needs about 150 bytes of memory for each
+    /// row that it finds.
     ///
     /// # Errors
     ///
@@ -293,7 +304,22 @@ impl Directory {
     ///
     /// Fails as [`open`](Self::open) does, also if a `Directory` has the path open or the copy cannot
     /// be written. Returns [`Error::Spawn`] if the thread that does the work cannot start.
-    pub fn compact(path: impl AsRef<Path>, progress: impl FnMut(Progress)) -> Result<(), Error> {
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::durable::Directory;
+    ///
+    /// # let path = tempfile::tempdir().unwrap();
+    /// # ringlog::Broker::open(&path)?.close();
+    /// let report = Directory::compact(&path, |_| {})?;
+    /// println!("{} bytes instead of {}", report.new_bytes, report.old_bytes);
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn compact(
+        path: impl AsRef<Path>,
+        progress: impl FnMut(Progress),
+    ) -> Result<CompactReport, Error> {
         let path = path.as_ref();
 
         with_progress(progress, |reporter| compact(path, reporter))

@@ -7,6 +7,7 @@ mod fuzzing;
 mod progress;
 mod salvage;
 
+pub use copy::CompactReport;
 pub(crate) use copy::backup;
 pub use directory::{Directory, RawDeadLetter, RawRecord};
 #[cfg(feature = "testing")]
