@@ -113,11 +113,11 @@ impl<T: 'static> Future for Publish<'_, T> {
                     offset,
                 })
             }
-            Err(code) => {
+            Err(kind) => {
                 let value = value
                     .take()
                     .expect("a failed publish does not take the value");
-                Err(append.error(code).with_value(value))
+                Err(kind.with_value(value))
             }
         };
         Poll::Ready(result)
@@ -148,7 +148,7 @@ pub(in crate::broker) async fn publish_batch<T: 'static>(
         append.partition = partition;
 
         let result = poll_fn(|cx| append.poll(cx.waker(), &mut values, max)).await;
-        result.map_err(|code| append.error(code).with_value(()))?;
+        result.map_err(|kind| kind.with_value(()))?;
     }
 
     Ok(())
@@ -164,8 +164,6 @@ struct Append<'a, T> {
     weight: Option<u64>,
     /// Present while the future waits for capacity.
     suspended: Option<Box<SlowAppend<TaskWait>>>,
-    /// Why the storage has refused the next value. It replaces the code that `poll` has returned.
-    refusal: Option<Box<PublishErrorKind>>,
     /// Whether this future has let other tasks run.
     has_yielded: bool,
 }
@@ -183,7 +181,6 @@ impl<'a, T> Append<'a, T> {
             partition,
             weight: None,
             suspended: None,
-            refusal: None,
             has_yielded: false,
         }
     }
@@ -197,13 +194,14 @@ impl<T: 'static> Append<'_, T> {
         waker: &Waker,
         values: &mut impl Values<T>,
         max: u64,
-    ) -> Poll<Result<u64, ErrorCode>> {
+    ) -> Poll<Result<u64, Box<PublishErrorKind>>> {
         let publisher = self.publisher;
         let partition = self.partition;
 
         // Any return that does not put this back ends the wait.
         let mut suspended = self.suspended.take();
-        let log = publisher.open_log(self.writers.is_some(), partition, Some(waker))?;
+        let log = publisher.open_log(self.writers.is_some(), partition, Some(waker));
+        let log = log.map_err(|code| self.error(code))?;
 
         // A future that has waited for capacity has yielded too.
         self.has_yielded |= suspended.is_some();
@@ -221,10 +219,7 @@ impl<T: 'static> Append<'_, T> {
             }
             None if log.has_fast_append() => (None, None),
             None => {
-                if let Err(kind) = publisher.check_value(values.first()) {
-                    self.refusal = Some(kind);
-                    return Poll::Ready(Err(ErrorCode::Closed));
-                }
+                publisher.check_value(values.first())?;
 
                 self.weight = publisher.weigh(values.first());
                 (log.before_append(), self.weight)
@@ -248,7 +243,7 @@ impl<T: 'static> Append<'_, T> {
             Some(offset) => offset,
             None => {
                 self.suspended = suspended;
-                ready!(poll_slow(
+                let result = ready!(poll_slow(
                     publisher,
                     partition,
                     &mut self.suspended,
@@ -256,7 +251,8 @@ impl<T: 'static> Append<'_, T> {
                     timestamp,
                     weight,
                     &mut pending
-                ))?
+                ));
+                result.map_err(|code| self.error(code))?
             }
         };
 
@@ -265,13 +261,13 @@ impl<T: 'static> Append<'_, T> {
         Poll::Ready(Ok(offset))
     }
 
-    fn error(&mut self, code: ErrorCode) -> PublishErrorKind {
-        if let Some(kind) = self.refusal.take() {
-            return *kind;
-        }
+    #[cold]
+    fn error(&self, code: ErrorCode) -> Box<PublishErrorKind> {
+        let kind = self
+            .publisher
+            .error(code, self.partition, self.weight, Duration::MAX);
 
-        self.publisher
-            .error(code, self.partition, self.weight, Duration::MAX)
+        Box::new(kind)
     }
 }
 
