@@ -179,12 +179,15 @@ impl TopicState {
     }
 
     /// Returns the settings that a declaration of a group inherits, and the number of records that
-    /// wait under those settings.
+    /// a change of those settings would put at risk.
     pub(super) fn stored_group(&self, name: &str) -> Result<Option<(StoredSettings, u64)>, Error> {
         // A second declaration must get the same settings as the first, to be comparable with it.
         if let Some(existing) = self.find_group(name).filter(|group| !group.has_ended()) {
             let inherited = existing.settings.stored.as_ref();
-            return Ok(inherited.map(|stored| (stored.inherited, 0)));
+
+            // That comparison refuses any change, so no record can come under other settings.
+            let records_at_risk = 0;
+            return Ok(inherited.map(|stored| (stored.inherited, records_at_risk)));
         }
 
         // Reading would fail with a less useful error.

@@ -68,6 +68,15 @@ impl StorageConfig {
 
     /// Makes opening fail with [`NotFound`](crate::StorageErrorKind::NotFound), and create nothing,
     /// unless a broker has created the directory before.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::durable::StorageConfig;
+    ///
+    /// // If the volume is not mounted, fail instead of starting with an empty directory.
+    /// let storage = StorageConfig::new("/mnt/queue").must_exist();
+    /// ```
     pub fn must_exist(self) -> Self {
         Self {
             must_exist: true,

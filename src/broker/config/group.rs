@@ -452,6 +452,25 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     ///
     /// By default, the group stops at such a record, in that partition only. That is safer if the
     /// cause may be a wrong payload type, which would turn every record into a dead letter.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let directory = tempfile::tempdir().unwrap();
+    /// # #[cfg(feature = "durable")] {
+    /// let broker = Broker::open(&directory)?;
+    /// broker.create_topic("ids", TopicConfig::new().durable())?.publish(String::from("seven"))?;
+    /// broker.close();
+    ///
+    /// let broker = Broker::open(&directory)?;
+    /// let ids = broker.create_topic("ids", TopicConfig::<u64>::new().durable())?;
+    /// let group = ids.group("index", GroupConfig::earliest().dead_letter_undecodable())?;
+    /// assert!(group.consumer("indexer")?.try_recv(1).is_err());
+    /// assert!(group.dead_letters()?[0].bytes().is_some());
+    /// # }
+    /// # Ok::<(), Error>(())
+    /// ```
     #[cfg(any(feature = "durable", feature = "jetstream"))]
     pub fn dead_letter_undecodable(mut self) -> Self {
         self.settings.dead_letters.takes_undecodable = true;
@@ -466,6 +485,21 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// [`dead_letter_capacity`](Self::dead_letter_capacity) apply unless you set them. Changing the
     /// order or the overflow policy of a group that has a backlog then fails with
     /// [`SettingsMismatch`](crate::StorageErrorKind::SettingsMismatch).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let directory = tempfile::tempdir().unwrap();
+    /// # #[cfg(feature = "durable")] {
+    /// let broker = Broker::open(&directory)?;
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u64>::new().durable())?;
+    ///
+    /// // Whatever an earlier version of the program has declared, use the defaults.
+    /// jobs.group("workers", GroupConfig::earliest().replace_stored_settings())?;
+    /// # }
+    /// # Ok::<(), Error>(())
+    /// ```
     #[cfg(feature = "durable")]
     pub fn replace_stored_settings(mut self) -> Self {
         self.replaces_settings = true;
@@ -502,6 +536,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// drain waits for it and it can publish while the broker closes. The dead letter is queued
     /// afterwards, even if the hook panics. If tasks settle the group's records, the hook must not
     /// block, so publish from it with [`try_publish`](crate::Topic::try_publish).
+    ///
+    /// If a task settles a record that is only on disk by then, a thread of the broker reads the
+    /// payload and calls the hook, after the task's call has returned.
     ///
     /// # Examples
     ///

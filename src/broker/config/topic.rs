@@ -590,6 +590,19 @@ impl<T> TopicConfig<T> {
     }
 
     /// Makes creating the topic fail with [`Error::TopicNotFound`] unless it is already stored.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let directory = tempfile::tempdir().unwrap();
+    /// # #[cfg(feature = "durable")] {
+    /// let config = TopicConfig::<u64>::new().durable().must_exist();
+    /// let result = Broker::open(&directory)?.create_topic("misspelled", config);
+    /// assert!(matches!(result, Err(Error::TopicNotFound(_))));
+    /// # }
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn must_exist(mut self) -> Self {
         self.declaration.must_exist = true;
         self
@@ -603,6 +616,24 @@ impl<T> TopicConfig<T> {
     /// them. Lowering a limit, or changing the codec or the schema's name, then fails with
     /// [`SettingsMismatch`](crate::StorageErrorKind::SettingsMismatch). The number of partitions
     /// cannot be replaced.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let directory = tempfile::tempdir().unwrap();
+    /// # #[cfg(feature = "durable")] {
+    /// let config = TopicConfig::<u64>::new().durable();
+    /// Broker::open(&directory)?.create_topic("clicks", config.clone())?;
+    ///
+    /// // A limit would remove stored records, so it must be confirmed.
+    /// let limited = config.max_disk_bytes(1 << 30);
+    /// let broker = Broker::open(&directory)?;
+    /// assert!(broker.create_topic("clicks", limited.clone()).is_err());
+    /// broker.create_topic("clicks", limited.replace_stored_settings())?;
+    /// # }
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn replace_stored_settings(mut self) -> Self {
         self.declaration.replaces_settings = true;
         self
