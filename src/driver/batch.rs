@@ -607,7 +607,8 @@ impl<T: 'static> Batch<'_, T> {
         }
 
         let group = self.partition_reader.group.clone();
-        let is_too_old = |timestamp| timestamp < group.oldest_deliverable();
+        let partition = self.partition();
+        let is_too_old = |timestamp| timestamp < group.oldest_deliverable(partition);
 
         self.settle_each_eager(&mut |record| {
             if record.timestamp.is_some_and(is_too_old) {

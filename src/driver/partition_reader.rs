@@ -264,7 +264,7 @@ impl PartitionReader {
             self.acquire_any(max)?;
 
             let Range { start, end } = self.delivery.offsets;
-            let oldest = self.group.oldest_deliverable();
+            let oldest = self.group.oldest_deliverable(self.partition);
             let is_expired = |offset| self.reader.timestamp(offset).is_some_and(|t| t < oldest);
 
             let Some(first_expired) = (start..end).find(|&offset| is_expired(offset)) else {
@@ -412,7 +412,7 @@ impl PartitionReader {
         };
 
         if let Some(batcher) = &mut self.batcher {
-            batcher.begin_acquire(call.max);
+            batcher.begin_acquire(call.max, &self.log);
             self.reader.release_later();
         }
 

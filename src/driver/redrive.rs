@@ -91,7 +91,7 @@ impl<'a> Redrive<'a> {
         details.kind = kind;
         details.error = error.into();
         details.attempts = details.attempts.saturating_add(1);
-        details.failed_at = self.group.runtime().clock.now();
+        details.failed_at = self.group.log(0).read_clock().timestamp;
     }
 
     /// Ends the redrive, and queues the dead letter again if it has `failed`.

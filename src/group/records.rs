@@ -10,7 +10,6 @@ use super::loading::DiskAccess;
 use super::state::GroupState;
 use crate::delivery::intake::SkipReason;
 use crate::delivery::wake_on::WakeOn;
-use crate::log::retention_time;
 use crate::ring::Reader;
 use crate::source::{Fetched, UpstreamState};
 use crate::time::Timestamp;
@@ -194,17 +193,12 @@ impl GroupState {
     }
 
     /// Returns the earliest timestamp that a record may have if it is delivered now.
-    pub(crate) fn oldest_deliverable(&self) -> Timestamp {
+    pub(crate) fn oldest_deliverable(&self, partition: u32) -> Timestamp {
         let Some(max_age) = self.topic.max_age else {
             return Timestamp::ZERO;
         };
 
-        let clock = &*self.runtime().clock;
-        let now = if self.topic.is_durable() {
-            retention_time(clock)
-        } else {
-            clock.now()
-        };
+        let now = self.log(partition).retention_time(max_age).time;
         now.saturating_sub(max_age)
     }
 }

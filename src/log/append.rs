@@ -7,9 +7,11 @@
 
 use std::sync::Weak;
 use std::task::Waker;
+use std::time::Duration;
 
 use super::claim_limit::Advanceable;
 use super::new_record::{Limit, NewRecord};
+use super::retention_clock::{ClockReading, RetentionTime};
 use super::state::Log;
 use crate::ring::{Advance, Capacity, SettledRecords};
 use crate::time::Timestamp;
@@ -65,6 +67,28 @@ impl Log {
         let now = self.clock.now();
         self.expire(now);
         Some(now)
+    }
+
+    /// Reads the broker's clock, and the timestamp that a record would get now.
+    pub(crate) fn read_clock(&self) -> ClockReading {
+        // In this order, a delay between the reads looks like a step forward, which is harmless.
+        let now = self.clock.now();
+        let timestamp = match self.external() {
+            Some(_) => self.clock.wall_time(),
+            None => now,
+        };
+
+        ClockReading { now, timestamp }
+    }
+
+    /// Returns the time from which the ages of the records are computed.
+    pub(crate) fn retention_time(&self, max_age: Duration) -> RetentionTime {
+        let reading = self.read_clock();
+
+        match self.external() {
+            Some(external) => external.retention_clock.observe(reading, max_age),
+            None => RetentionTime::without_steps(reading),
+        }
     }
 
     /// Appends a record if the limits allow that now. This takes a lock only at the limit of a

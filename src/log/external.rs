@@ -21,22 +21,15 @@
 use std::sync::{Arc, OnceLock};
 
 use super::epochs::Epochs;
+use super::retention_clock::RetentionClock;
 use crate::ring::{CopiedRecords, GatingSequence};
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::Relaxed;
-use crate::time::{Clock, Timestamp};
+use crate::time::Timestamp;
 use crate::types::LogStart;
 use crate::types::dead_letter::Undecodable;
 use crate::types::storage::StorageError;
 use crate::wait::WaitList;
-
-/// Returns the time from which the ages of stored records are computed.
-///
-/// The wall time may have stepped forward by mistake, or the broker may have started while it was
-/// ahead. Taking the earlier time keeps a record for too long in both cases, instead of losing it.
-pub(crate) fn retention_time(clock: &dyn Clock) -> Timestamp {
-    clock.now().min(clock.wall_time())
-}
 
 /// The result of [`ReadStored::read`].
 #[derive(Clone)]
@@ -87,6 +80,7 @@ pub(crate) struct ExternalLog {
     pub(crate) awaited_end: AtomicU64,
     /// The reason why the high watermark will not advance again.
     pub(crate) failure: OnceLock<StorageError>,
+    pub(super) retention_clock: RetentionClock,
     /// The first stored record.
     pub(super) start: AtomicU64,
     /// The end of the records that had been removed by age when the log was opened.
@@ -108,6 +102,7 @@ impl ExternalLog {
             waiters: Arc::default(),
             awaited_end: AtomicU64::new(0),
             failure: OnceLock::new(),
+            retention_clock: RetentionClock::default(),
             start: AtomicU64::new(start.offset),
             initial_expired_end: start.expired_end,
         })

@@ -29,15 +29,16 @@ mod groups;
 mod memory;
 mod new_record;
 mod retention;
+mod retention_clock;
 mod state;
 mod stats;
 
 pub(crate) use append::{AppendError, Attempt};
 pub(crate) use config::LogConfig;
-pub(crate) use external::{ExternalLog, Read, retention_time};
+pub(crate) use external::{ExternalLog, Read};
 pub(crate) use memory::check_memory;
 pub(crate) use new_record::{Limit, NewRecord, Pending};
-pub(crate) use retention::expiry;
+pub(crate) use retention_clock::{ClockReading, expiry};
 pub(crate) use state::Log;
 
 #[allow(unused_imports, reason = "only the storage backends use these")]

@@ -1,8 +1,7 @@
 //! Where a log starts, and the removal of records that are too old or that all groups have
 //! committed.
 
-use std::time::Duration;
-
+use super::retention_clock::expiry;
 use super::state::Log;
 use crate::ring::{GatingRole, GatingSequence, UNLIMITED};
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -12,13 +11,6 @@ use crate::types::LogStart;
 use crate::types::policy::RetentionPolicy;
 use crate::types::storage::StorageError;
 use crate::wait::Sleep;
-
-/// Returns when a record that was published at `time` is removed. A record that is exactly
-/// `max_age` old is kept.
-pub(crate) fn expiry(time: Timestamp, max_age: Duration) -> Timestamp {
-    time.saturating_add(max_age)
-        .saturating_add(Duration::from_nanos(1))
-}
 
 impl Log {
     /// Returns the oldest offset that groups can read when the log ends at `end`.

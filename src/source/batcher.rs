@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use crate::delivery::acquire::NewRecords;
 use crate::delivery::wake_on::WakeOn;
+use crate::log::{ClockReading, Log};
 use crate::ring::Reader;
 use crate::time::Timestamp;
 
@@ -53,6 +54,8 @@ pub(crate) struct Batcher {
     seen_end: u64,
     /// When the records below `seen_end` are due. A redelivery sees records without waiting.
     deadline: Timestamp,
+    /// On a topic with a `max_age`, the clocks at the start of the current acquire.
+    clock: ClockReading,
 }
 
 impl Batcher {
@@ -63,14 +66,20 @@ impl Batcher {
             size: limits.size,
             seen_end: 0,
             deadline: Timestamp::ZERO,
+            clock: ClockReading::default(),
         }
     }
 
     /// Prepares for an acquire of up to `max` records. A `max` of zero checks for a whole batch.
-    pub(crate) fn begin_acquire(&mut self, max: u64) {
+    pub(crate) fn begin_acquire(&mut self, max: u64, log: &Log) {
         debug_assert!(max <= self.limits.size);
 
         self.size = if max == 0 { self.limits.size } else { max };
+
+        // A clock is user code, so it cannot be read later, under the cursor's lock.
+        if self.backlog.has_max_age {
+            self.clock = log.read_clock();
+        }
     }
 
     /// Returns what to wait for, or `None` if the batch of `new` records is due. The group may not
@@ -161,7 +170,7 @@ impl Batcher {
                 return;
             };
 
-            let deadline = published.saturating_add(self.limits.max_wait);
+            let deadline = self.clock.time_after(published, self.limits.max_wait);
             self.deadline = self.deadline.min(deadline);
         }
     }

@@ -129,15 +129,29 @@ impl TopicBackend for StoredTopic {
         host: Arc<dyn TopicHost>,
         waits: Waits<'a>,
     ) -> Operation<'a, ()> {
-        if let Err(error) = self.add_to_writer(topic, host) {
-            return ready(Err(error.into()));
+        let retention_applied = match self.add_to_writer(topic, host) {
+            Ok(token) => token,
+            Err(error) => return ready(Err(error.into())),
+        };
+        if self.row.settings.max_age.is_none() || is_writer_thread() {
+            return ready(Ok(()));
         }
 
         // No group may receive the records that have become too old while the broker was down.
-        if self.row.settings.max_age.is_some() && !is_writer_thread() {
-            return self.flush(waits);
-        }
-        ready(Ok(()))
+        Box::pin(async move {
+            let mut registration = None;
+            let check = |waker: Option<&Waker>| {
+                if retention_applied.check(&mut registration, waker) {
+                    Ok(Ok(()))
+                } else {
+                    Err(Sleep::UNTIL_WOKEN)
+                }
+            };
+            wait_for_writer(waits, check).await?;
+
+            // This fails if the writer has stopped instead.
+            self.flush(waits).await
+        })
     }
 
     fn abandon<'a>(&'a self, waits: Waits<'a>) -> Operation<'a, ()> {

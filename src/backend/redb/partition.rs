@@ -31,8 +31,8 @@ const READ_BACKOFF: Duration = Duration::from_secs(1);
 struct OldestChunk {
     end: u64,
     footprint: u64,
-    /// When the chunk becomes too old, or `Timestamp::MAX`.
-    expiry: Timestamp,
+    /// The timestamp of its newest record.
+    max_time: Timestamp,
 }
 
 /// The writer's state for one partition.
@@ -147,13 +147,23 @@ impl PartitionWriter {
 
         match self.oldest() {
             Ok(_) if is_too_large => Timestamp::ZERO,
-            Ok(oldest) => oldest.expiry,
+            Ok(oldest) => self.expiry_deadline(oldest).unwrap_or(Timestamp::ZERO),
             // A failed read delays the retention of this partition, and must not stop the writer.
             Err(error) => {
                 trace::storage_failed(&error);
                 *self.read_again_at.insert(now.saturating_add(READ_BACKOFF))
             }
         }
+    }
+
+    /// Returns when `chunk` may become too old, on the broker's clock, or `None` if it is too old.
+    fn expiry_deadline(&self, chunk: OldestChunk) -> Option<Timestamp> {
+        let Some(max_age) = self.max_age else {
+            return Some(Timestamp::MAX);
+        };
+
+        let retention_time = self.log.retention_time(max_age);
+        retention_time.deadline(expiry(chunk.max_time, max_age))
     }
 
     fn oldest(&mut self) -> Result<OldestChunk, StorageError> {
@@ -174,9 +184,7 @@ impl PartitionWriter {
             Ok(OldestChunk {
                 end: Key::last_number_in(row.key).ok_or_else(missing)?,
                 footprint: self.chunks.store.footprint(row.key.len(), row.len),
-                expiry: self
-                    .max_age
-                    .map_or(Timestamp::MAX, |max_age| expiry(max_time, max_age)),
+                max_time,
             })
         })?;
 
@@ -283,6 +291,11 @@ impl PartitionWriter {
     /// Removes some of the stored chunks that are too old or that exceed the size limit. Returns
     /// `true` if there were any.
     pub(super) fn apply_retention(&mut self, now: Timestamp, changes: &mut Vec<Change>) -> bool {
+        // Retention must know of each wall clock that has given a new record its timestamp.
+        if let Some(max_age) = self.max_age {
+            self.log.retention_time(max_age);
+        }
+
         let mut removed_bytes = 0;
         while removed_bytes < MAX_REMOVED_BYTES && self.is_removal_due(now) {
             let oldest = self
@@ -293,7 +306,7 @@ impl PartitionWriter {
 
             self.row.start = oldest.end;
             self.row.footprint = self.row.footprint.saturating_sub(oldest.footprint);
-            if oldest.expiry <= now {
+            if self.expiry_deadline(oldest).is_none() {
                 self.row.expired_end = oldest.end;
             }
         }

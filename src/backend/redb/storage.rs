@@ -140,7 +140,7 @@ impl Storage {
             let writer = declared.get(&topic.name);
 
             for group in topic.groups {
-                let is_declared = writer.is_some_and(|w| w.groups.contains_key(&*group.name));
+                let is_declared = writer.is_some_and(|w| w.has_group(&group.name));
                 if group.backlog > 0 && !is_declared {
                     undeclared.push((format!("{}/{}", topic.name, group.name), group.backlog));
                 }

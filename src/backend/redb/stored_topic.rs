@@ -20,6 +20,7 @@ use crate::sync::unwind::ContainedArc;
 use crate::types::LogStart;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::CancellationToken;
 
 /// The largest encoded value. The database could not store a row of three times this size.
 const MAX_VALUE_BYTES: usize = 1 << 30;
@@ -119,12 +120,13 @@ impl StoredTopic {
         Ok(epochs)
     }
 
-    /// Makes the writer store the records and the groups of `topic`.
+    /// Makes the writer store the records and the groups of `topic`. The returned token is
+    /// cancelled when retention has removed the records that were already due.
     pub(super) fn add_to_writer(
         &self,
         topic: &TopicLogs,
         host: Arc<dyn TopicHost>,
-    ) -> Result<(), StorageError> {
+    ) -> Result<CancellationToken, StorageError> {
         let mut partitions = Vec::new();
         for (partition, log) in (0..).zip(topic.logs.iter()) {
             let row = read_partition(&*self.storage.store, self.row.log_id, partition)?;
@@ -143,9 +145,10 @@ impl StoredTopic {
         let activity = Activity::new(self.storage.writer.clone());
         let codec = self.codec.clone();
         let writer = TopicWriter::new(self.row.clone(), codec, host, partitions, activity);
+        let retention_applied = writer.retention_applied();
 
         self.storage.request(Request::AddTopic(Box::new(writer)));
-        Ok(())
+        Ok(retention_applied)
     }
 
     /// Frees the name of a topic that could not be created. What was stored before stays.

@@ -15,8 +15,9 @@ use crate::backend::{AnyCodec, TopicHost};
 use crate::group::GroupState;
 use crate::ring::GatingSequence;
 use crate::sync::unwind::ContainedArc;
-use crate::time::Timestamp;
+use crate::time::{Clock, Timestamp};
 use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::CancellationToken;
 
 /// The bytes of records that a topic may add to one transaction, before compression. A record of
 /// another topic waits for at most two such transactions.
@@ -27,16 +28,18 @@ pub(super) struct TopicWriter {
     pub(super) row: TopicRow,
     codec: ContainedArc<dyn AnyCodec>,
     host: Arc<dyn TopicHost>,
-    pub(super) partitions: Vec<PartitionWriter>,
-    pub(super) groups: BTreeMap<Arc<str>, GroupWriter>,
+    partitions: Vec<PartitionWriter>,
+    groups: BTreeMap<Arc<str>, GroupWriter>,
 
     activity: Arc<Activity>,
     /// Whether the topic takes part in rounds. An idle one waits for its activity to be woken.
-    pub(super) is_active: bool,
+    is_active: bool,
     /// Whether some group is known to differ from what is stored.
-    pub(super) has_unsaved_groups: bool,
+    has_unsaved_groups: bool,
     /// When retention has a chunk to remove, as of the time at which the topic became idle.
-    pub(super) next_removal: Timestamp,
+    next_removal: Timestamp,
+    /// Cancelled once retention has removed all that was due, or the writer has given the topic up.
+    retention_applied: CancellationToken,
 
     /// The state of the groups in the current checkpoint.
     snapshots: Vec<(Arc<GroupState>, Snapshot)>,
@@ -63,27 +66,72 @@ impl TopicWriter {
             is_active: true,
             has_unsaved_groups: false,
             next_removal: Timestamp::MAX,
+            retention_applied: CancellationToken::new(),
             snapshots: Vec::new(),
             next_partition: 0,
         }
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.is_active
+    }
+
+    pub(super) fn has_unsaved_groups(&self) -> bool {
+        self.has_unsaved_groups
+    }
+
+    /// Returns when retention makes an idle topic active, or `Timestamp::MAX`.
+    pub(super) fn next_removal(&self) -> Timestamp {
+        self.next_removal
+    }
+
+    pub(super) fn retention_applied(&self) -> CancellationToken {
+        self.retention_applied.clone()
     }
 
     pub(super) fn activate_if_woken(&mut self) {
         self.is_active |= self.activity.take();
     }
 
-    /// Makes the topic active if retention has a chunk to remove.
-    pub(super) fn activate_for_retention(&mut self, now: Timestamp) {
-        self.is_active |= self.next_removal != Timestamp::MAX && self.next_removal <= now;
+    /// Makes the topic active if a new checkpoint needs its groups.
+    pub(super) fn activate_for_checkpoint(&mut self, has_requests: bool) {
+        if self.is_active || self.has_unsaved_groups {
+            self.is_active = true;
+            return;
+        }
+
+        // A request covers the acknowledgements that have not activated their topic yet.
+        self.is_active = has_requests && self.has_changed_group(GatingSequence::offset);
+    }
+
+    /// Makes the topic active if a round has records of it to store or to remove.
+    pub(super) fn activate_for_round(&mut self, begins_checkpoint: bool, now: Timestamp) {
+        // A handler's output may be in a topic that has not been activated yet (invariant 1).
+        let has_outputs = begins_checkpoint && self.has_new_records();
+        let is_removal_due = self.next_removal != Timestamp::MAX && self.next_removal <= now;
+
+        self.is_active |= has_outputs || is_removal_due;
+    }
+
+    /// Returns the number of records that are not stored.
+    pub(super) fn new_records(&self) -> u64 {
+        self.partitions
+            .iter()
+            .map(PartitionWriter::new_records)
+            .sum()
     }
 
     pub(super) fn has_new_records(&self) -> bool {
         self.partitions.iter().any(|p| p.new_records() > 0)
     }
 
-    /// Makes the topic idle, unless it has new records or a publish has begun. `now` returns the time
-    /// for retention.
-    pub(super) fn try_become_idle(&mut self, now: impl FnOnce() -> Timestamp) {
+    /// Returns `true` if a publisher waits for the new records, or may soon wait for capacity.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.partitions.iter().any(PartitionWriter::is_urgent)
+    }
+
+    /// Makes the topic idle, unless it has new records or a publish has begun.
+    pub(super) fn try_become_idle(&mut self, clock: &dyn Clock) {
         if self.has_new_records() || !self.snapshots.is_empty() {
             return;
         }
@@ -103,7 +151,7 @@ impl TopicWriter {
             self.has_unsaved_groups = self.has_changed_group(GatingSequence::synchronize);
         }
 
-        let now = now();
+        let now = clock.now();
         self.next_removal = Timestamp::MAX;
         for partition in &mut self.partitions {
             self.next_removal = self.next_removal.min(partition.next_removal(now));
@@ -113,7 +161,7 @@ impl TopicWriter {
     }
 
     /// Returns `true` if some group differs from what is stored. `read` returns a committed offset.
-    pub(super) fn has_changed_group(&self, read: fn(&GatingSequence) -> u64) -> bool {
+    fn has_changed_group(&self, read: fn(&GatingSequence) -> u64) -> bool {
         for group in self.stored_groups() {
             let has_changed = match self.writer_of(&group) {
                 Some(writer) => writer.has_changed(&group, read),
@@ -130,6 +178,16 @@ impl TopicWriter {
         let mut groups = self.host.groups();
         groups.retain(|group| group.settings.is_stored());
         groups
+    }
+
+    /// Returns `true` if a stored group with this name has been declared.
+    pub(super) fn has_group(&self, name: &str) -> bool {
+        self.groups.contains_key(name)
+    }
+
+    /// Forgets what is stored of a group. If its name has a new group, all of that is saved again.
+    pub(super) fn forget_group(&mut self, name: &str) {
+        self.groups.remove(name);
     }
 
     /// Returns the state for this group, but not that for an earlier one with its name.
@@ -206,9 +264,8 @@ impl TopicWriter {
         }
     }
 
-    /// Adds the changes for retention, and the partitions' rows (step 4). Returns `true` if chunks
-    /// are left that are due to be removed.
-    pub(super) fn apply_retention(&mut self, now: Timestamp, changes: &mut Vec<Change>) -> bool {
+    /// Adds the changes for retention, and the partitions' rows (step 4).
+    pub(super) fn apply_retention(&mut self, now: Timestamp, changes: &mut Vec<Change>) {
         let mut has_more = false;
 
         for (index, partition) in (0..).zip(&mut self.partitions) {
@@ -221,7 +278,11 @@ impl TopicWriter {
             has_more |= partition.is_removal_due(now);
             partition.save_row(changes);
         }
-        has_more
+
+        // The starts of the logs have advanced, so groups need not wait for the commit.
+        if !has_more && !self.retention_applied.is_cancelled() {
+            self.retention_applied.cancel();
+        }
     }
 
     /// Returns `true` if the records that the current checkpoint needs are stored or prepared.
@@ -261,6 +322,13 @@ impl TopicWriter {
         }
     }
 
+    /// Lets groups and publishers continue, now that the round is on disk (step 6).
+    pub(super) fn finish_commit(&mut self) {
+        for partition in &mut self.partitions {
+            partition.finish_commit();
+        }
+    }
+
     /// Returns the end of the stored or prepared records of each partition.
     fn prepared_ends(&self) -> Vec<u64> {
         self.partitions.iter().map(PartitionWriter::end).collect()
@@ -284,6 +352,7 @@ impl TopicWriter {
             partition.fail(error);
         }
         self.host.seal();
+        self.retention_applied.cancel();
 
         // A close or a deletion has already stopped the groups.
         if error.kind() == StorageErrorKind::Closed {

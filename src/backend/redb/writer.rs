@@ -38,14 +38,11 @@ use std::time::{Duration, Instant};
 use super::config::StorageConfig;
 use super::deletion::Deletions;
 use super::format::{GroupField, GroupRow, Key, TopicField, TopicRow};
-use super::partition::PartitionWriter;
 use super::storage::{Request, Storage, Ticket};
 use super::store::Change;
 use super::topic::TopicWriter;
 use crate::executor::{Job, Runtime, Step};
 use crate::group::GroupState;
-use crate::log::retention_time;
-use crate::ring::GatingSequence;
 use crate::time::Timestamp;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
@@ -121,7 +118,6 @@ struct Writer {
 /// The requests that are complete once the checkpoint is saved. The topics have its snapshots.
 struct PendingCheckpoint {
     ticket: Ticket,
-    has_requests: bool,
     /// The removed topics, and whether each was erased.
     removed: Vec<(TopicRow, bool)>,
     is_last: bool,
@@ -151,12 +147,7 @@ impl Writer {
     }
 
     fn active_topics(&mut self) -> impl Iterator<Item = &mut TopicWriter> {
-        self.topics.iter_mut().filter(|topic| topic.is_active)
-    }
-
-    /// Returns the partitions of the active topics.
-    fn partitions(&mut self) -> impl Iterator<Item = &mut PartitionWriter> {
-        self.active_topics().flat_map(|topic| &mut topic.partitions)
+        self.topics.iter_mut().filter(|topic| topic.is_active())
     }
 
     /// Returns how long the writer may sleep, or `None` if a round is due. `waker` will be woken
@@ -170,18 +161,18 @@ impl Writer {
 
         for topic in &mut self.topics {
             topic.activate_if_woken();
-            if topic.is_active {
-                topic.try_become_idle(|| retention_time(&*self.storage.clock));
+            if topic.is_active() {
+                topic.try_become_idle(&*self.storage.clock);
             }
 
-            if topic.is_active {
+            if topic.is_active() {
                 // Otherwise a publish has begun, and may not notice the topic's waker.
                 has_work |= topic.has_new_records();
                 recheck = true;
             } else {
-                next_removal = next_removal.min(topic.next_removal);
+                next_removal = next_removal.min(topic.next_removal());
             }
-            has_unsaved_groups |= topic.has_unsaved_groups;
+            has_unsaved_groups |= topic.has_unsaved_groups();
         }
         if has_work {
             return None;
@@ -192,23 +183,13 @@ impl Writer {
             self.save_at = Some(now.saturating_add(self.storage.save_interval));
         }
 
-        let mut until = self.removal_deadline(next_removal, now);
+        let mut until = next_removal;
         for time in [self.save_at, self.empty_commit_at].into_iter().flatten() {
             until = until.min(time);
         }
 
         let is_due = until != Timestamp::MAX && until <= now;
         (!is_due).then_some(Sleep { until, recheck })
-    }
-
-    /// Returns the time on the broker's clock at which the time for retention reaches `removal`.
-    fn removal_deadline(&self, removal: Timestamp, now: Timestamp) -> Timestamp {
-        if removal == Timestamp::MAX {
-            return removal;
-        }
-
-        let remaining = removal.saturating_duration_since(retention_time(&*self.storage.clock));
-        now.saturating_add(remaining)
     }
 
     /// Spins while records keep arriving and no caller waits for them. Otherwise the first record
@@ -221,11 +202,11 @@ impl Writer {
 
         while now - start < MAX_LINGER && now - last_publish < BURST_GAP {
             let has_requests = self.storage.has_requests(&mut self.request_waiter, None);
-            if has_requests || self.partitions().any(|p| p.is_urgent()) {
+            if has_requests || self.active_topics().any(|topic| topic.is_urgent()) {
                 return;
             }
 
-            let count: u64 = self.partitions().map(|p| p.new_records()).sum();
+            let count: u64 = self.active_topics().map(|topic| topic.new_records()).sum();
             if count == 0 {
                 return;
             }
@@ -261,29 +242,22 @@ impl Writer {
             self.add_topic(topic, &mut changes);
         }
 
-        let now = retention_time(&*self.storage.clock);
+        let now = self.storage.clock.now();
         for topic in &mut self.topics {
-            // The output may also be in a topic that has not been activated yet (invariant 1).
-            topic.is_active |= begins_checkpoint && topic.has_new_records();
-            topic.activate_for_retention(now);
+            topic.activate_for_round(begins_checkpoint, now);
 
-            if topic.is_active {
+            if topic.is_active() {
                 topic.read_ends(begins_checkpoint);
             }
         }
 
         // Step 4.
-        let mut has_all_records = true;
-        let mut must_remove_more = false;
+        let mut is_complete = true;
         for topic in self.active_topics() {
             topic.append(&mut changes);
-            must_remove_more |= topic.apply_retention(now, &mut changes);
-            has_all_records &= topic.has_checkpoint_records();
+            topic.apply_retention(now, &mut changes);
+            is_complete &= topic.has_checkpoint_records();
         }
-
-        // A caller that flushes also waits for retention, but a close does not.
-        let awaits_retention = must_remove_more && checkpoint.has_requests && !checkpoint.is_last;
-        let is_complete = has_all_records && !awaits_retention;
 
         // Step 5.
         for topic in self.active_topics() {
@@ -309,9 +283,9 @@ impl Writer {
 
     fn begin_checkpoint(&mut self, changes: &mut Vec<Change>) -> PendingCheckpoint {
         let (requests, ticket) = self.storage.take_requests();
+        let has_requests = !requests.is_empty();
         let mut checkpoint = PendingCheckpoint {
             ticket,
-            has_requests: !requests.is_empty(),
             removed: Vec::new(),
             is_last: false,
         };
@@ -332,12 +306,9 @@ impl Writer {
 
         self.save_at = None;
         for topic in &mut self.topics {
-            // A request covers the acknowledgements that have not activated their topic yet.
-            topic.is_active = topic.is_active
-                || topic.has_unsaved_groups
-                || (checkpoint.has_requests && topic.has_changed_group(GatingSequence::offset));
+            topic.activate_for_checkpoint(has_requests);
 
-            if topic.is_active {
+            if topic.is_active() {
                 topic.read_groups(&*self.storage.store);
             }
         }
@@ -375,8 +346,7 @@ impl Writer {
             return;
         };
 
-        // If the name already has a new group, this makes the writer save all of it again.
-        topic.groups.remove(&group.name);
+        topic.forget_group(&group.name);
 
         let key = Key::group(log_id, &group.name);
         changes.push(Change::Remove(key.prefixed()));
@@ -395,8 +365,8 @@ impl Writer {
             self.empty_commit_at = None;
         }
 
-        for partition in self.partitions() {
-            partition.finish_commit();
+        for topic in self.active_topics() {
+            topic.finish_commit();
         }
         Ok(())
     }

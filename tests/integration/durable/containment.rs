@@ -579,6 +579,35 @@ fn large_topic_is_deleted_in_small_transactions_also_across_a_restart() -> TestR
     Ok(())
 }
 
+#[test]
+fn flush_does_not_wait_for_the_retention_of_another_topic() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let large = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+    let large = large.max_age(secs(10));
+    let start_of = |topic: &Topic<Vec<u8>>| topic.stats().partitions[0].start;
+
+    let simulator = simulator_on(&disk);
+    let expiring = simulator.broker().create_topic("expiring", large.clone())?;
+    let other = simulator.broker().create_topic("other", config())?;
+    expiring.publish_batch(&mut (0..200).map(|seed| noise(seed, 60_000)).collect())?;
+    expiring.flush()?;
+
+    // This wait ends when the records expire, before the writer has run.
+    let until_expiry = secs(10) + Duration::from_nanos(1);
+    let mut consumer = other.consumer(GroupConfig::latest())?;
+    assert!(consumer.recv_timeout(1, until_expiry).is_err());
+
+    store(&other, [0]);
+    assert!((1..100).contains(&start_of(&expiring)));
+
+    // Only the declaration of the topic itself waits for its retention.
+    let simulator = simulator_on(&disk.restart());
+    simulator.advance(until_expiry);
+    let expiring = simulator.broker().create_topic("expiring", large)?;
+    assert_eq!(start_of(&expiring), 200);
+    Ok(())
+}
+
 /// Counts the calls that a publish and the writer make.
 struct Counting(Arc<AtomicUsize>);
 

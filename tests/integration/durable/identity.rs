@@ -7,12 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::time::Duration;
 
-use ringlog::config::BrokerConfig;
+use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::durable::{Directory, RawBytes, StorageConfig};
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::{Clock, ManualClock, Timestamp};
-use ringlog::{Broker, Error, GroupConfig, StartAt, StorageErrorKind, Topic, TopicConfig};
+use ringlog::{
+    Broker, Error, Failure, GroupConfig, RecvError, StartAt, StorageErrorKind, Topic, TopicConfig,
+};
 
 use super::{DATA_FILE, config, find_all, noise, simulator_on, storage_kind, store};
 use crate::support::{TestResult, at, consume, secs};
@@ -186,6 +188,12 @@ impl SteppingClock {
 
     fn set_wall_time(&self, day: u64) {
         *self.wall.lock().unwrap() = Timestamp::ZERO.saturating_add(secs(day * DAY));
+    }
+
+    fn advance(&self, duration: Duration) {
+        let mut wall = self.wall.lock().unwrap();
+        *wall = wall.saturating_add(duration);
+        self.monotonic.advance(duration);
     }
 }
 

@@ -1,0 +1,113 @@
+//! The time from which the ages of stored records are computed.
+//!
+//! A stored record has a wall time, and the wall clock can step. After a step forward, every record
+//! would look older than it is. The broker's own clock does not step, so the two clocks together
+//! show each step. The time for retention is the earliest that any wall clock of the last `max_age`
+//! would show now. A step can therefore keep a record for too long, but it cannot remove one early.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::sync::Mutex;
+use crate::time::Timestamp;
+
+/// A smaller step is ignored. The two clocks are never read at exactly the same time.
+const MIN_STEP: Duration = Duration::from_millis(10);
+
+/// Returns when a record that was published at `time` is removed. A record that is exactly
+/// `max_age` old is kept.
+pub(crate) fn expiry(time: Timestamp, max_age: Duration) -> Timestamp {
+    time.saturating_add(max_age)
+        .saturating_add(Duration::from_nanos(1))
+}
+
+/// The broker's clock, and the clock for the timestamps of a log, at one moment.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ClockReading {
+    pub(crate) now: Timestamp,
+    pub(crate) timestamp: Timestamp,
+}
+
+impl ClockReading {
+    /// Returns the timestamp that a record would get at `now` if the clock had not stepped since.
+    fn timestamp_at(self, now: Timestamp) -> Timestamp {
+        let elapsed = now.saturating_duration_since(self.now);
+
+        self.timestamp.saturating_add(elapsed)
+    }
+
+    /// Returns when the broker's clock is `duration` past the publish of a record.
+    pub(crate) fn time_after(self, published: Timestamp, duration: Duration) -> Timestamp {
+        let age = self.timestamp.saturating_duration_since(published);
+
+        self.now.saturating_add(duration).saturating_sub(age)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct RetentionClock {
+    /// The last reading before each step forward, and the latest reading. The oldest is first.
+    readings: Mutex<VecDeque<ClockReading>>,
+}
+
+/// The result of [`RetentionClock::observe`].
+pub(crate) struct RetentionTime {
+    now: Timestamp,
+    /// A record has expired if its timestamp is more than `max_age` before this time.
+    pub(crate) time: Timestamp,
+    /// When `time` steps forward, on the broker's clock, or `Timestamp::MAX`.
+    next_step: Timestamp,
+}
+
+impl RetentionClock {
+    /// Takes note of a new reading, and returns the time for retention.
+    pub(super) fn observe(&self, reading: ClockReading, max_age: Duration) -> RetentionTime {
+        let now = reading.now;
+        let is_behind =
+            |old: &ClockReading| old.timestamp_at(now).saturating_add(MIN_STEP) < reading.timestamp;
+        // By then, all records that have a timestamp from that clock have expired.
+        let obsolete_at = |old: &ClockReading| expiry(old.now, max_age);
+
+        let mut readings = self.readings.lock();
+        while readings.back().is_some_and(|old| !is_behind(old)) {
+            readings.pop_back();
+        }
+        while readings.front().is_some_and(|old| obsolete_at(old) <= now) {
+            readings.pop_front();
+        }
+
+        let earliest = readings.front().copied();
+        readings.push_back(reading);
+
+        match earliest {
+            Some(earliest) => RetentionTime {
+                now,
+                time: earliest.timestamp_at(now),
+                next_step: obsolete_at(&earliest),
+            },
+            None => RetentionTime::without_steps(reading),
+        }
+    }
+}
+
+impl RetentionTime {
+    pub(super) fn without_steps(reading: ClockReading) -> Self {
+        Self {
+            now: reading.now,
+            time: reading.timestamp,
+            next_step: Timestamp::MAX,
+        }
+    }
+
+    /// Returns `None` if the time for retention has reached `expiry`. Otherwise this returns when
+    /// it may do so, on the broker's clock.
+    #[allow(dead_code, reason = "only a storage backend uses this")]
+    pub(crate) fn deadline(&self, expiry: Timestamp) -> Option<Timestamp> {
+        if expiry <= self.time {
+            return None;
+        }
+
+        let remaining = expiry.saturating_duration_since(self.time);
+        Some(self.now.saturating_add(remaining).min(self.next_step))
+    }
+}
