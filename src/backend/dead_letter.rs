@@ -79,7 +79,6 @@ pub(super) fn decode_dead_letter(
 
     let error: Arc<dyn Error + Send + Sync> = Arc::new(RestoredError {
         message: row.error,
-        stored_payload: row.payload,
         decode_error,
     });
     let details = Details {
@@ -94,6 +93,7 @@ pub(super) fn decode_dead_letter(
         kind: intern(row.kind),
         error: error.into(),
         failed_at: Timestamp::from_nanos(row.failed_at),
+        bytes: row.payload.map(Arc::from),
     };
 
     AnyDeadLetter { payload, details }

@@ -14,7 +14,7 @@ use super::receipt::Receipt;
 use super::record::Record;
 use crate::delivery::cursor::{Cursor, FastBatch};
 use crate::group::deadlock;
-use crate::group::{Action, GroupWorker};
+use crate::group::{Action, GroupWorker, Payloads};
 use crate::log::Log;
 use crate::ring::Records;
 use crate::sync::atomic::Ordering::Relaxed;
@@ -509,22 +509,22 @@ impl<T: 'static> Batch<'_, T> {
     #[inline]
     fn settle_locked(&self, offsets: Range<u64>, action: Action) -> Result<bool, SettleError> {
         let partition_reader = &*self.partition_reader;
-        let reader = Some(&partition_reader.reader);
+        let payloads = Payloads::Borrowed(&partition_reader.reader);
 
         partition_reader
             .delivery
-            .settle(&partition_reader.group, reader, offsets, action)
+            .settle(&partition_reader.group, payloads, offsets, action)
     }
 
     /// Applies `action` to all records that are not settled yet, under the lock.
     #[inline]
     pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
         let partition_reader = &*self.partition_reader;
-        let reader = Some(&partition_reader.reader);
+        let payloads = Payloads::Borrowed(&partition_reader.reader);
 
         partition_reader
             .delivery
-            .settle_rest(&partition_reader.group, reader, action)
+            .settle_rest(&partition_reader.group, payloads, action)
     }
 
     /// Has the record at `offset` delivered again after a delay, without using an attempt.
@@ -772,9 +772,10 @@ impl<T> Drop for Batch<'_, T> {
         let partition_reader = &mut *self.partition_reader;
 
         // The nack comes first, because a dead letter copies its payload from the borrowed record.
-        partition_reader
-            .delivery
-            .abandon(&partition_reader.group, Some(&partition_reader.reader));
+        partition_reader.delivery.abandon(
+            &partition_reader.group,
+            Payloads::Borrowed(&partition_reader.reader),
+        );
         partition_reader.release();
     }
 }

@@ -4,7 +4,6 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 #[cfg(feature = "async")]
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -615,11 +614,12 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         &mut self,
         fetch: impl Fn(&mut Fetcher) -> Result<usize, NoRecords>,
     ) -> Poll<Result<usize, RecvError>> {
-        self.fetcher.worker().awaits_load.store(false, Relaxed);
+        // Only a load that this fetch waits for counts.
+        self.fetcher.worker().polls.take_awaits_load();
         let fetched = self.fetch_without_waiting(fetch);
 
         // The end of the load wakes the task.
-        let awaits_load = self.fetcher.worker().awaits_load.load(Relaxed);
+        let awaits_load = self.fetcher.worker().polls.take_awaits_load();
         if awaits_load && matches!(fetched, Err(NoRecords::Empty(_))) {
             return Poll::Pending;
         }

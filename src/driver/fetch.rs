@@ -20,7 +20,7 @@ use std::task::Waker;
 use super::active_partitions::ActivePartitions;
 use super::caller;
 use super::no_records::NoRecords;
-use super::partition_reader::{FILTER_BUDGET, PartitionReader};
+use super::partition_reader::{PartitionReader, SCAN_BUDGET};
 use super::presence::Presence;
 use super::priorities::FairQueue;
 use crate::delivery::wake_on::WakeOn;
@@ -129,9 +129,9 @@ impl Fetcher {
     /// Runs a `fetch` for a task, so that it does not read the disk itself.
     #[inline]
     pub(super) fn in_poll<R>(&mut self, fetch: impl FnOnce(&mut Self) -> R) -> R {
-        self.worker.is_in_poll.store(true, Relaxed);
+        self.worker.polls.begin();
         let result = fetch(self);
-        self.worker.is_in_poll.store(false, Relaxed);
+        self.worker.polls.end();
 
         result
     }
@@ -198,9 +198,9 @@ impl Fetcher {
         self.activate_all_partitions();
 
         loop {
-            self.set_filter_budget(u64::MAX);
+            self.set_scan_budget(u64::MAX);
             let result = fetch(self);
-            self.set_filter_budget(FILTER_BUDGET);
+            self.set_scan_budget(SCAN_BUDGET);
 
             // A partition that was assigned during the fetch still had the usual budget.
             if result != Err(NoRecords::Unfinished) {
@@ -209,9 +209,9 @@ impl Fetcher {
         }
     }
 
-    fn set_filter_budget(&mut self, budget: u64) {
+    fn set_scan_budget(&mut self, budget: u64) {
         for reader in &mut self.partitions {
-            reader.filter_budget = budget;
+            reader.scan_budget = budget;
         }
     }
 

@@ -9,8 +9,7 @@ use portable_atomic::{AtomicBool, AtomicU64};
 
 use super::caller;
 use crate::delivery::window::{DeliveryId, SettleErrorKind};
-use crate::group::{Action, GroupState};
-use crate::ring::Reader;
+use crate::group::{Action, GroupState, Payloads};
 use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::error::SettleError;
@@ -73,11 +72,11 @@ impl InFlightBatch {
     }
 
     /// Settles records under the lock. Returns `false` if none remain, or if the member should
-    /// release the rest. `reader` is the reader that is borrowing the records, if there is one.
+    /// release the rest.
     pub(super) fn settle(
         &self,
         group: &GroupState,
-        reader: Option<&Reader>,
+        payloads: Payloads<'_>,
         offsets: Range<u64>,
         action: Action,
     ) -> Result<bool, SettleError> {
@@ -90,7 +89,7 @@ impl InFlightBatch {
             _ => false,
         };
 
-        let settled = match group.settle(self.partition, self.id, offsets, action, reader) {
+        let settled = match group.settle(self.partition, self.id, offsets, action, payloads) {
             Ok(settled) => settled,
             Err(kind) => return Err(self.settle_error(group, kind, end - 1)),
         };
@@ -131,7 +130,7 @@ impl InFlightBatch {
     pub(super) fn settle_rest(
         &self,
         group: &GroupState,
-        reader: Option<&Reader>,
+        payloads: Payloads<'_>,
         action: Action,
     ) -> Result<(), SettleError> {
         if !self.is_open.load(Relaxed) {
@@ -141,7 +140,7 @@ impl InFlightBatch {
         }
 
         let is_final = !matches!(action, Action::Extend(_));
-        let result = self.settle(group, reader, self.offsets.clone(), action);
+        let result = self.settle(group, payloads, self.offsets.clone(), action);
 
         // Even if the delivery was fenced, nothing is left for a destructor to nack.
         if is_final {
@@ -163,14 +162,14 @@ impl InFlightBatch {
 
     /// Nacks the records that are not settled, because their batch or receipt is being dropped.
     #[inline]
-    pub(super) fn abandon(&self, group: &GroupState, reader: Option<&Reader>) {
+    pub(super) fn abandon(&self, group: &GroupState, payloads: Payloads<'_>) {
         if self.is_open.load(Relaxed) {
-            self.nack_unsettled(group, reader);
+            self.nack_unsettled(group, payloads);
         }
     }
 
     #[cold]
-    fn nack_unsettled(&self, group: &GroupState, reader: Option<&Reader>) {
+    fn nack_unsettled(&self, group: &GroupState, payloads: Payloads<'_>) {
         // A consumer that returns the error of a publish with `?` drops its records. If a close has
         // caused that error, they should not use an attempt.
         let action = if caller::was_refused(group.runtime()) {
@@ -181,6 +180,6 @@ impl InFlightBatch {
         };
 
         // If the delivery is fenced, the group has already taken its records back.
-        let _ = self.settle_rest(group, reader, action);
+        let _ = self.settle_rest(group, payloads, action);
     }
 }

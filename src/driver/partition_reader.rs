@@ -16,7 +16,6 @@ use std::mem;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use super::caller;
 use super::in_flight::InFlightBatch;
@@ -31,7 +30,7 @@ use crate::delivery::wake_on::WakeOn;
 use crate::delivery::window::{DeliveryId, Exhausted, Moment, ReadAhead};
 use crate::executor::Scheduler;
 use crate::group::deadlock::HeldRecord;
-use crate::group::{Action, AfterMiss, DiskAccess, GroupState, Worker};
+use crate::group::{Action, AfterMiss, DiskAccess, GroupState, Payloads, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
 use crate::source::{
@@ -44,8 +43,9 @@ use crate::types::failure::Failure;
 use crate::types::{LogStart, Position};
 use crate::wait::Sleep;
 
-/// The records of one partition that a fetch filters or conflates before it lets its task yield.
-pub(super) const FILTER_BUDGET: u64 = 1024;
+/// The records of one partition that a fetch scans before it lets its task yield. A record is scanned
+/// when it is filtered, conflated or rejected as undecodable.
+pub(super) const SCAN_BUDGET: u64 = 1024;
 
 /// How often one acquire retries failing filters without settling a record. Under a retry policy
 /// without a backoff or a limit, it would otherwise never return.
@@ -75,8 +75,8 @@ pub(super) struct PartitionReader {
     pub(super) read_ahead: Option<NonZeroU64>,
     /// Present if the member receives batches by size or time.
     batcher: Option<Box<Batcher>>,
-    /// The most records that one acquire filters or conflates.
-    pub(super) filter_budget: u64,
+    /// The most records that one acquire scans; see [`SCAN_BUDGET`].
+    pub(super) scan_budget: u64,
     /// What the last acquire is waiting for, if it returned no records.
     pub(super) wake_on: WakeOn,
     /// How many fetches in a row have found the partition empty, with no time to wait for. While
@@ -98,8 +98,8 @@ pub(super) struct PartitionReader {
 struct LockedAcquire {
     max: u64,
     log_start: LogStart,
-    /// How many more records may be filtered.
-    filter_budget: u64,
+    /// How many more records may be scanned.
+    scan_budget: u64,
     /// The offset at which filtering can continue, if there is one.
     unfiltered: Option<u64>,
     /// Whether keys have been hashed since the window was last asked.
@@ -144,7 +144,7 @@ impl PartitionReader {
             max_batch: 1,
             read_ahead: None,
             batcher: None,
-            filter_budget: FILTER_BUDGET,
+            scan_budget: SCAN_BUDGET,
             wake_on: WakeOn::WINDOW,
             empty_acquires: 0,
             wakeups: Wakeups::new(log, worker.waker_for(partition), scheduler),
@@ -308,9 +308,14 @@ impl PartitionReader {
         let offsets = self.delivery.offsets.clone();
 
         // If this is fenced, so is the rest of the batch, which its handler's ack will show.
-        let _ = self
-            .group
-            .settle(self.partition, id, end..offsets.end, Action::Release, None);
+        let payloads = Payloads::Borrowed(&self.reader);
+        let _ = self.group.settle(
+            self.partition,
+            id,
+            end..offsets.end,
+            Action::Release,
+            payloads,
+        );
 
         self.reader.truncate(end);
         self.delivery.open(id, offsets.start..end);
@@ -403,7 +408,7 @@ impl PartitionReader {
         let mut call = LockedAcquire {
             max: max.min(self.max_batch),
             log_start,
-            filter_budget: self.filter_budget,
+            scan_budget: self.scan_budget,
             unfiltered: None,
             has_new_keys: false,
             unreadable: None,
@@ -468,12 +473,12 @@ impl PartitionReader {
                     self.reject_undecodable(id, call);
 
                     // A whole log can be undecodable, and the task must still yield.
-                    call.filter_budget = call.filter_budget.saturating_sub(1);
-                    if call.filter_budget == 0 {
+                    call.scan_budget = call.scan_budget.saturating_sub(1);
+                    if call.scan_budget == 0 {
                         return Err(NoRecords::Unfinished);
                     }
                 }
-                Acquired::Exhausted(record) => self.dead_letter_expired(record, moment.now),
+                Acquired::Exhausted(record) => self.dead_letter_expired(record),
                 Acquired::Unchecked { id, offset, check } => {
                     self.check_record(id, offset, check, call);
                     if call.failed_checks == MAX_FAILED_CHECKS {
@@ -616,19 +621,20 @@ impl PartitionReader {
         let action = Action::Fail(Failure::reject(Arc::unwrap_or_clone(record)));
 
         // If this is fenced, the next acquire finds the record again.
-        let reader = Some(&self.reader);
+        let payloads = Payloads::Borrowed(&self.reader);
         let _ = self
             .group
-            .settle(self.partition, id, offset..offset + 1, action, reader);
+            .settle(self.partition, id, offset..offset + 1, action, payloads);
     }
 
     /// Builds the dead letter of a record whose last lease has expired.
-    fn dead_letter_expired(&self, record: Exhausted, now: Timestamp) {
+    fn dead_letter_expired(&self, record: Exhausted) {
         let failure = Failure::lease_expired();
         let receiver = Some(self.worker.member.id);
+        let payloads = Payloads::Released(&self.worker);
 
         self.group
-            .dead_letter(self.partition, &[record], failure, now, None, receiver);
+            .dead_letter(self.partition, &[record], failure, payloads, receiver);
     }
 
     /// Fails a record whose filter or key function has panicked, or calls the filter again.
@@ -648,7 +654,7 @@ impl PartitionReader {
     }
 
     fn filter_new_records(&mut self, call: &mut LockedAcquire) {
-        let budget = &mut call.filter_budget;
+        let budget = &mut call.scan_budget;
         let access = disk_access(&self.worker, &self.group, self.partition);
         call.unfiltered =
             self.group
@@ -674,7 +680,7 @@ impl PartitionReader {
     ///
     /// The backlog's end is fixed when it is found, so a fast publisher cannot prevent delivery.
     fn update_backlog_end(&mut self, call: &LockedAcquire) {
-        if call.filter_budget > 0 {
+        if call.scan_budget > 0 {
             self.backlog_end = None;
             return;
         }
@@ -686,7 +692,7 @@ impl PartitionReader {
 
     /// Completes the window's reason for an empty acquire with what the window does not know.
     fn explain_empty(&mut self, mut wake_on: WakeOn, call: &LockedAcquire) -> NoRecords {
-        if call.filter_budget == 0 && call.unfiltered.is_some() {
+        if call.scan_budget == 0 && call.unfiltered.is_some() {
             return NoRecords::Unfinished;
         }
         if self.group.has_abandoned_upstream(self.partition) {
@@ -748,11 +754,11 @@ impl PartitionReader {
 
 /// Returns how `worker` may read the records that are only on disk.
 fn disk_access<'a>(worker: &'a Worker, group: &'a GroupState, partition: u32) -> DiskAccess<'a> {
-    if worker.is_in_poll.load(Relaxed) {
+    if worker.polls.is_in_poll() {
         DiskAccess::Background {
             membership: &group.membership,
             partition,
-            is_awaited: &worker.awaits_load,
+            polls: Some(&worker.polls),
         }
     } else {
         DiskAccess::Blocking

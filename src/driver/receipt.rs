@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::in_flight::InFlightBatch;
 use super::presence::Presence;
-use crate::group::{Action, GroupState};
+use crate::group::{Action, GroupState, Payloads};
 #[cfg(feature = "async")]
 use crate::group::{Worker, deadlock::HeldRecord};
 #[cfg(feature = "async")]
@@ -73,13 +73,18 @@ impl Receipt {
         &self.presence.group
     }
 
+    fn payloads(&self) -> Payloads<'_> {
+        Payloads::Released(&self.presence.worker)
+    }
+
     /// Applies `action` to all records that are not settled yet.
     pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
         if matches!(action, Action::Ack) && self.try_ack() {
             return Ok(());
         }
 
-        self.delivery.settle_rest(self.group(), None, action)
+        self.delivery
+            .settle_rest(self.group(), self.payloads(), action)
     }
 
     /// Acknowledges all records without revoking the fast path, if that is possible.
@@ -135,7 +140,7 @@ impl Receipt {
         let offsets = self.delivery.offsets.start..end;
 
         self.delivery
-            .settle(self.group(), None, offsets, Action::Ack)?;
+            .settle(self.group(), self.payloads(), offsets, Action::Ack)?;
         Ok(())
     }
 
@@ -160,7 +165,7 @@ impl Receipt {
         let end = self.delivery.end_after(self.group(), offset)?;
 
         self.delivery
-            .settle(self.group(), None, offset..end, result.into())?;
+            .settle(self.group(), self.payloads(), offset..end, result.into())?;
         Ok(())
     }
 
@@ -224,7 +229,7 @@ impl Receipt {
 
 impl Drop for Receipt {
     fn drop(&mut self) {
-        self.delivery.abandon(self.group(), None);
+        self.delivery.abandon(self.group(), self.payloads());
     }
 }
 

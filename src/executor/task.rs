@@ -55,6 +55,12 @@ pub(crate) trait Job: Send {
         0
     }
 
+    /// Returns `true` if the job only waits for the disk, and finishes in its first poll.
+    #[cfg(feature = "testing")]
+    fn is_disk_read(&self) -> bool {
+        false
+    }
+
     /// Makes `alarm` wake `waker` at the end of `sleep`. A pool calls this when the job is idle,
     /// because it has no timer of its own. The default suits a job that only waits to be woken.
     fn set_alarm(&self, _alarm: &mut Alarm, _sleep: Sleep, _waker: &Waker) {}

@@ -80,14 +80,18 @@ impl PartitionFilter {
         let upstream_state = |offset| self.upstream.state_of_groups(offset);
         let apply = |effects| self.apply_as_publisher(effects);
 
-        let next = self.filter_with(
-            upstream_state,
-            &mut reader,
-            DiskAccess::Blocking,
-            end,
-            &mut budget,
-            apply,
-        );
+        // The publisher may be a task, or may have asked not to wait.
+        let membership = self.membership.get().and_then(Weak::upgrade);
+        let access = match &membership {
+            Some(membership) => DiskAccess::Background {
+                membership,
+                partition: self.partition,
+                polls: None,
+            },
+            None => DiskAccess::Blocking,
+        };
+
+        let next = self.filter_with(upstream_state, &mut reader, access, end, &mut budget, apply);
         next.map_or(end, |next| next.min(end))
     }
 
@@ -238,10 +242,10 @@ impl FilterAhead for PartitionFilter {
     }
 
     fn why_blocked(&self, first_unfiltered: u64, end: u64) -> Advance {
-        // Filtering stops short of the end only at a record that is not published, or that the
-        // group may not have yet.
+        // Filtering stops short of the end only at a record that is being published or loaded, or
+        // that the group may not have yet.
         if first_unfiltered < end && !self.upstream.holds_back(first_unfiltered) {
-            Advance::Unpublished
+            Advance::InProgress
         } else {
             Advance::Full
         }

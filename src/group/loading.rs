@@ -1,4 +1,4 @@
-//! Reading stored records in the background, for members that must not block.
+//! Reading stored records in the background, for callers that must not block.
 //!
 //! # Protocol
 //!
@@ -7,19 +7,19 @@
 //! 3. The member's waker is in place before it looks at the source, as for any change of the
 //!    window. So it either finds the result or is woken.
 
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
-use super::membership::Membership;
+use super::membership::{Membership, Polls};
 use crate::delivery::cursor::Effects;
 use crate::executor::{Job, Step};
 use crate::ring::Reader;
 use crate::source::{Fetched, Source, StoredRecords};
-use crate::trace::READ_THREAD;
 
-/// How a member reads a record that is only on disk.
+/// The name of the threads that read stored records.
+pub(super) const READ_THREAD: &str = "ringlog-read";
+
+/// How a member or a publisher reads a record that is only on disk.
 #[derive(Clone, Copy)]
 pub(crate) enum DiskAccess<'a> {
     Blocking,
@@ -27,8 +27,8 @@ pub(crate) enum DiskAccess<'a> {
     Background {
         membership: &'a Arc<Membership>,
         partition: u32,
-        /// Set if the member has to wait for the job.
-        is_awaited: &'a AtomicBool,
+        /// The caller's, if it is a member. A publisher asks again after a short time instead.
+        polls: Option<&'a Polls>,
     },
 }
 
@@ -38,7 +38,7 @@ impl DiskAccess<'_> {
         let Self::Background {
             membership,
             partition,
-            is_awaited,
+            polls,
         } = self
         else {
             return source.fetch(offset, reader);
@@ -69,7 +69,9 @@ impl DiskAccess<'_> {
             return fetched;
         }
 
-        is_awaited.store(true, Relaxed);
+        if let Some(polls) = polls {
+            polls.set_awaits_load();
+        }
         Fetched::Loading
     }
 }
@@ -90,6 +92,11 @@ impl Job for Load {
 
     fn payload_size(&self) -> usize {
         self.stored.payload_size()
+    }
+
+    #[cfg(feature = "testing")]
+    fn is_disk_read(&self) -> bool {
+        true
     }
 }
 

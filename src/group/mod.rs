@@ -13,7 +13,7 @@
 //!
 //! - [`create`] and [`lifecycle`]: from the group's start to its deletion.
 //! - [`records`]: filtering, loading and skipping the records that members are about to acquire.
-//! - [`settling`] and [`backpressure`]: acks, failures and building dead letters.
+//! - [`settling`], [`backpressure`] and [`exhausted`]: acks, failures and building dead letters.
 //! - [`control`]: seeking, pausing and saving offsets.
 //! - [`progress`] and [`deadlock`]: whether the group can still advance, for those who wait for it.
 //! - [`diagnosis`]: stats and explanations.
@@ -26,6 +26,7 @@ mod create;
 pub(crate) mod dead_letters;
 pub(crate) mod deadlock;
 mod diagnosis;
+mod exhausted;
 mod filter;
 mod idle_members;
 mod lifecycle;
@@ -45,6 +46,7 @@ mod topic;
 pub(crate) use backpressure::{SuspendedLeases, WaitingDeliveries};
 pub(crate) use create::RestoredGroup;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig, ReadOnly};
+pub(crate) use exhausted::Payloads;
 pub(crate) use filter::{AnyFilter, BatchFilter};
 pub(crate) use idle_members::IdleMembers;
 pub(crate) use loading::DiskAccess;

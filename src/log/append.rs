@@ -223,8 +223,8 @@ impl Log {
             return Ok(());
         }
 
-        if matches!(advance, Advance::Unpublished) {
-            // The publisher that is still writing a record does not wake other publishers.
+        if matches!(advance, Advance::InProgress) {
+            // A thread that is still writing or loading a record does not wake publishers.
             return Err(Sleep {
                 recheck: true,
                 ..Sleep::UNTIL_WOKEN

@@ -96,8 +96,8 @@ pub(crate) trait AdvanceSequence: Send + Sync {
 pub(crate) enum Advance {
     /// The producer should try to claim again.
     Done,
-    /// Another producer must first publish a record that it has claimed.
-    Unpublished,
+    /// Another thread must first publish a record that it has claimed, or load a stored one.
+    InProgress,
     /// A member must first receive a record, or an upstream group must commit one.
     Full,
 }

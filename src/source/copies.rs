@@ -260,7 +260,7 @@ impl AdvanceSequence for Copies {
 
         match &self.filter {
             Some(filter) if known_end < end => filter.why_blocked(known_end, end),
-            _ => Advance::Unpublished,
+            _ => Advance::InProgress,
         }
     }
 }

@@ -10,7 +10,6 @@ use crate::broker::config::BrokerConfig;
 use crate::executor::{Executor, Step, Task};
 use crate::sync::Mutex;
 use crate::time::{Clock, ManualClock, Timestamp};
-use crate::trace::READ_THREAD;
 use crate::types::message::SequentialIds;
 
 /// The number of steps after which a call is assumed never to end.
@@ -148,7 +147,7 @@ impl Scheduler {
 impl Executor for Scheduler {
     fn spawn(&self, mut task: Task) -> io::Result<()> {
         // A read takes no simulated time, so a test need not run the tasks between two receives.
-        if task.name() == READ_THREAD {
+        if task.job.is_disk_read() {
             let step = task.poll(None);
             debug_assert_eq!(step, Step::Done);
             return Ok(());

@@ -24,5 +24,5 @@ pub(crate) use events::{
     publisher_blocked, retry, storage_failed,
 };
 pub(crate) use list::List;
-pub(crate) use origin::{DELAY_THREAD, Origin, READ_THREAD, TIMER_THREAD};
+pub(crate) use origin::{DELAY_THREAD, Origin, TIMER_THREAD};
 pub(crate) use span::{Call, Span};

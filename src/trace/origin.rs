@@ -6,9 +6,6 @@ pub(crate) const TIMER_THREAD: &str = "ringlog-timer";
 /// The name of the task that appends a topic's delayed records.
 pub(crate) const DELAY_THREAD: &str = "ringlog-delay";
 
-/// The name of a task that reads stored records for an async member.
-pub(crate) const READ_THREAD: &str = "ringlog-read";
-
 /// The partition of a group that an event is about.
 #[derive(Clone, Copy)]
 pub(crate) struct Origin<'a> {

@@ -51,6 +51,8 @@ pub(crate) struct Details {
     pub(crate) kind: &'static str,
     pub(crate) error: ContainedArc<dyn Error + Send + Sync>,
     pub(crate) failed_at: Timestamp,
+    /// The payload as it was stored. Encoding the decoded payload again could lose fields.
+    pub(crate) bytes: Option<Arc<[u8]>>,
 }
 
 /// A stored record that the topic's codec cannot decode. It is also the error of its dead letter.
@@ -79,9 +81,6 @@ impl Error for Undecodable {}
 /// The error of a dead letter that was stored before a restart.
 pub(crate) struct RestoredError {
     pub(crate) message: String,
-    /// The bytes of the payload, which are stored again unchanged. Encoding the decoded value would
-    /// lose whatever the declared type or codec ignores.
-    pub(crate) stored_payload: Option<Vec<u8>>,
     /// Why the codec cannot decode those bytes.
     pub(crate) decode_error: Option<String>,
 }
@@ -121,15 +120,7 @@ impl<T: ?Sized> DeadLetter<T> {
     /// Returns the encoded payload, if the record could not be decoded or the dead letter has been
     /// read from storage.
     pub fn bytes(&self) -> Option<&[u8]> {
-        let error = self.error();
-
-        match error.downcast_ref::<Undecodable>() {
-            Some(undecodable) => undecodable.bytes.as_deref(),
-            None => error
-                .downcast_ref::<RestoredError>()?
-                .stored_payload
-                .as_deref(),
-        }
+        self.details.bytes.as_deref()
     }
 
     /// Returns the name of the record's topic.

@@ -18,9 +18,11 @@ mod coordinator;
 mod member;
 mod plan;
 mod poll_deadline;
+mod polls;
 mod state;
 mod worker;
 
 pub(crate) use coordinator::Membership;
 pub(crate) use member::{Member, MemberKind};
+pub(crate) use polls::Polls;
 pub(crate) use worker::Worker;

@@ -5,6 +5,7 @@ use std::task::{Wake, Waker};
 
 use super::member::Member;
 use super::poll_deadline::PollDeadline;
+use super::polls::Polls;
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicBool, fence};
 use crate::sync::{ArcCell, unwind};
@@ -49,11 +50,7 @@ pub(crate) struct Worker {
     /// a close reads it, so loom need not see it.
     pub(crate) is_working: std::sync::atomic::AtomicBool,
 
-    /// Set while the worker fetches for a task, which must not block. Only that task reads it.
-    pub(crate) is_in_poll: std::sync::atomic::AtomicBool,
-
-    /// Set when such a fetch has missed a record that is being loaded. Only that task uses it.
-    pub(crate) awaits_load: std::sync::atomic::AtomicBool,
+    pub(crate) polls: Polls,
 }
 
 impl Worker {
@@ -76,8 +73,7 @@ impl Worker {
             waker: ArcCell::default(),
             thread: Default::default(),
             is_working: false.into(),
-            is_in_poll: false.into(),
-            awaits_load: false.into(),
+            polls: Polls::default(),
         }
     }
 

@@ -13,7 +13,7 @@ use ringlog::durable::{Codec, CodecError, MessagePack, RawBytes, StorageConfig};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, CancellationToken, Error, Failure, GroupConfig, PublishErrorKind, RecvError,
+    Broker, CancellationToken, Error, Failure, GroupConfig, Overflow, PublishErrorKind, RecvError,
     RetryPolicy, StartAt, StorageErrorKind, Topic, TopicConfig,
 };
 
@@ -384,6 +384,57 @@ fn with_backlog_on_disk(disk: &SimulatedDisk) -> Result<(Broker, Topic<u64>), Er
 
     store(&topic, 0..2000);
     Ok((broker, topic))
+}
+
+#[test]
+fn async_nack_does_not_read_the_disk() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let (_broker, topic) = with_backlog_on_disk(&disk)?;
+    let group = topic.group("g", GroupConfig::latest())?;
+    let mut consumer = group.consumer("m")?;
+
+    with_watchdog(WATCHDOG, move || {
+        store(&topic, [2000]);
+        let receipt = block_on(consumer.recv_async(1))?.detach();
+
+        // The dead letter needs the payload, which is now only on disk.
+        store(&topic, 2001..2100);
+        disk.pause_reads();
+        receipt.nack(Failure::reject("no"))?;
+        disk.wait_for_paused_read();
+        disk.resume_reads();
+
+        // The record is committed together with its dead letter.
+        while group.stats().dead_letters == 0 {
+            std::thread::yield_now();
+        }
+        assert_eq!(group.lag()?, 99);
+        assert_eq!(group.dead_letters()?[0].payload(), Some(&2000));
+        Ok(())
+    });
+    Ok(())
+}
+
+#[test]
+fn publisher_does_not_read_the_disk_to_filter_for_a_full_group() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let (_broker, topic) = with_backlog_on_disk(&disk)?;
+    let config = GroupConfig::earliest().filter(|&value| value >= 2000);
+    topic.group("g", config.overflow(Overflow::Block(4)))?;
+    topic.flush()?;
+
+    with_watchdog(WATCHDOG, move || {
+        disk.pause_reads();
+        let mut publish = topic.publish_async(2000);
+        assert!((&mut publish).now_or_never().is_none());
+        disk.wait_for_paused_read();
+        disk.resume_reads();
+
+        // The group has no members, so only the publisher can find that its backlog is empty.
+        assert_eq!(block_on(publish)?, at(0, 2000));
+        Ok(())
+    });
+    Ok(())
 }
 
 #[test]

@@ -252,3 +252,38 @@ fn redrive_fails_if_the_broker_closes_during_its_last_call() {
         1
     );
 }
+
+#[test]
+fn failed_redrive_keeps_the_fields_that_its_payload_type_ignores() -> TestResult {
+    #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    struct Partial {
+        id: u64,
+    }
+
+    let disk = SimulatedDisk::new(1);
+    let whole = serde_json::json!({ "id": 1, "note": "kept" });
+    let config = TopicConfig::<serde_json::Value>::new().durable();
+
+    let simulator = simulator_on(&disk);
+    let topic = simulator.broker().create_topic("t", config.clone())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    group.subscribe("m", |_| Err(Failure::reject("no")))?;
+    topic.publish(whole.clone())?;
+    simulator.broker().close();
+
+    let simulator = simulator_on(&disk);
+    let partial = TopicConfig::<Partial>::new().durable();
+    let topic = simulator.broker().create_topic("t", partial)?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    group.redrive(|_| Err(Failure::reject("no")))?;
+    simulator.broker().close();
+
+    let simulator = simulator_on(&disk);
+    let topic = simulator.broker().create_topic("t", config)?;
+    let dead_letter = &topic.group("g", GroupConfig::earliest())?.dead_letters()?[0];
+    assert_eq!(
+        (dead_letter.attempts(), dead_letter.payload()),
+        (2, Some(&whole))
+    );
+    Ok(())
+}

@@ -261,3 +261,70 @@ fn records_do_not_expire_because_the_wall_time_steps_forward() -> TestResult {
     assert_eq!(count_readable(&topic)?, 101);
     Ok(())
 }
+
+#[test]
+fn records_do_not_expire_because_the_wall_time_was_behind_for_a_while() -> TestResult {
+    let clock = SteppingClock::at_day(10);
+    let (_broker, topic) = open_with(&SimulatedDisk::new(1), &clock)?;
+
+    clock.set_wall_time(8);
+    store(&topic, 0..100);
+    clock.set_wall_time(10);
+    store(&topic, [100]);
+
+    assert_eq!(count_readable(&topic)?, 101);
+    Ok(())
+}
+
+#[test]
+fn records_expire_on_time_after_the_wall_time_has_stepped_forward() -> TestResult {
+    let clock = SteppingClock::at_day(10);
+    let (_broker, topic) = open_with(&SimulatedDisk::new(1), &clock)?;
+    clock.set_wall_time(12);
+    store(&topic, 0..100);
+
+    clock.advance(secs(DAY - 1));
+    assert_eq!(count_readable(&topic)?, 100);
+
+    clock.advance(secs(2));
+    assert_eq!(count_readable(&topic)?, 0);
+    assert_eq!(topic.stats().partitions[0].start, 100);
+    Ok(())
+}
+
+#[test]
+fn batch_waits_for_its_records_after_the_wall_time_has_stepped() -> TestResult {
+    for day in [8, 12] {
+        let clock = SteppingClock::at_day(10);
+        let (_broker, topic) = open_with(&SimulatedDisk::new(1), &clock)?;
+        let group = topic.group("g", GroupConfig::earliest())?;
+        let mut consumer = group.consumer(MemberConfig::new("m").batch(5, secs(10)))?;
+        clock.set_wall_time(day);
+        store(&topic, [0]);
+
+        // The wait counts from the publish.
+        clock.advance(secs(9));
+        assert_eq!(consumer.try_recv(5).unwrap_err(), RecvError::Empty);
+        clock.advance(secs(1));
+        assert_eq!(consumer.try_recv(5)?.len(), 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn stored_dead_letter_has_the_wall_time_of_its_failure() -> TestResult {
+    let clock = SteppingClock::at_day(8);
+    let (_broker, topic) = open_with(&SimulatedDisk::new(1), &clock)?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    clock.set_wall_time(10);
+    store(&topic, [0]);
+
+    let mut consumer = group.consumer("m")?;
+    consumer.try_recv(1)?.nack(Failure::reject("no"))?;
+    assert_eq!(group.dead_letters()?[0].failed_at(), clock.wall_time());
+
+    clock.set_wall_time(11);
+    group.redrive(|_| Err(Failure::reject("no")))?;
+    assert_eq!(group.dead_letters()?[0].failed_at(), clock.wall_time());
+    Ok(())
+}

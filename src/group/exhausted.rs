@@ -1,0 +1,259 @@
+//! Building the dead letters of the records that have used their last attempt.
+//!
+//! The window keeps such a record in flight until its dead letter is stored. The thread that has
+//! exhausted the record builds the dead letter, unless it runs a task and the payload is only on
+//! disk. A job then does it.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::task::Waker;
+
+use super::deadlock::{self, HeldRecord};
+use super::loading::{DiskAccess, READ_THREAD};
+use super::membership::Worker;
+use super::state::GroupState;
+use crate::delivery::window::Exhausted;
+use crate::executor::{Job, Step};
+use crate::ring::Reader;
+use crate::sync::unwind::ContainedArc;
+use crate::time::Timestamp;
+use crate::trace;
+use crate::types::dead_letter::{Details, Undecodable};
+use crate::types::failure::Failure;
+use crate::types::{MemberId, Position};
+
+/// Where the dead letters of a delivery get their payloads.
+#[derive(Clone, Copy)]
+pub(crate) enum Payloads<'a> {
+    /// This reader is borrowing the records.
+    Borrowed(&'a Reader),
+    /// The records must be fetched again, for the worker that has received them.
+    Released(&'a Worker),
+}
+
+/// The failure that has exhausted some records of one partition.
+#[derive(Clone)]
+struct Cause {
+    partition: u32,
+    kind: &'static str,
+    error: ContainedArc<dyn Error + Send + Sync>,
+    failed_at: Timestamp,
+}
+
+impl Cause {
+    fn position_of(&self, record: Exhausted) -> Position {
+        Position {
+            partition: self.partition,
+            offset: record.offset,
+        }
+    }
+}
+
+impl GroupState {
+    /// Builds and stores the dead letters of exhausted records, and commits those records. This
+    /// must not unwind, because no other thread would finish them.
+    ///
+    /// `receiver` is the member that cannot receive until this returns, if there is one.
+    pub(crate) fn dead_letter(
+        &self,
+        partition: u32,
+        records: &[Exhausted],
+        failure: Failure,
+        payloads: Payloads<'_>,
+        receiver: Option<MemberId>,
+    ) {
+        let (kind, error) = failure.into_parts();
+        let cause = Cause {
+            partition,
+            kind,
+            error: error.into(),
+            failed_at: self.log(partition).read_clock().timestamp,
+        };
+
+        match payloads {
+            Payloads::Borrowed(reader) => {
+                for &record in records {
+                    let reader = reader.part_with(record.offset);
+                    self.store_dead_letter(record, &cause, reader, receiver);
+                }
+            }
+            Payloads::Released(worker) => {
+                let may_read_disk = !worker.polls.has_task();
+                let rest = self.fetch_and_store(records, &cause, may_read_disk, receiver);
+
+                if !rest.is_empty() {
+                    self.store_in_background(rest, cause);
+                }
+            }
+        }
+    }
+
+    /// Fetches each record and stores its dead letter. Returns the records that are left, because
+    /// the first of them would have to be read from the disk.
+    fn fetch_and_store<'a>(
+        &self,
+        mut records: &'a [Exhausted],
+        cause: &Cause,
+        may_read_disk: bool,
+        receiver: Option<MemberId>,
+    ) -> &'a [Exhausted] {
+        let log = self.log(cause.partition);
+        let mut reader = Reader::new(log.ring().clone());
+
+        while let [record, rest @ ..] = records {
+            if !self.borrow_if_retained(cause.position_of(*record), &mut reader, may_read_disk) {
+                break;
+            }
+
+            self.store_dead_letter(*record, cause, &reader, receiver);
+            records = rest;
+        }
+
+        let must_reclaim = reader.release();
+        drop(reader);
+
+        if must_reclaim {
+            log.reclaim();
+        }
+        records
+    }
+
+    /// Makes `reader` borrow one record. If the record is gone, its dead letter has no payload.
+    /// Returns `false` if the record must be read from the disk, and that is not allowed.
+    fn borrow_if_retained(
+        &self,
+        position: Position,
+        reader: &mut Reader,
+        may_read_disk: bool,
+    ) -> bool {
+        let Position { partition, offset } = position;
+        if reader.fetch(offset, 1).is_some() {
+            return true;
+        }
+
+        if !may_read_disk && self.source(partition).on_disk().is_some() {
+            return false;
+        }
+
+        if self.load_copy(position, reader, DiskAccess::Blocking) {
+            reader.fetch_with_copies(offset, 1);
+        }
+        true
+    }
+
+    fn store_in_background(&self, records: &[Exhausted], cause: Cause) {
+        let group = self.this.upgrade().expect("the caller has the group");
+        let job = StoreDeadLetters {
+            group,
+            records: records.to_vec(),
+            cause,
+        };
+
+        // If there is no thread for the job, its destructor does the work.
+        let _ = self.runtime().spawn(READ_THREAD, job);
+    }
+
+    /// Builds and stores one dead letter, unless the record has been fenced meanwhile.
+    fn store_dead_letter(
+        &self,
+        record: Exhausted,
+        cause: &Cause,
+        reader: &Reader,
+        receiver: Option<MemberId>,
+    ) {
+        let position = cause.position_of(record);
+        let held = HeldRecord {
+            position,
+            id: record.id,
+        };
+
+        let details = self.describe_failure(record, cause, reader);
+        let build = || self.settings.dead_letters.build(reader, details);
+        let dead_letter = deadlock::while_building(self, held, receiver, build);
+
+        // The dead letter is stored in the critical section that commits the record, so a thread
+        // that sees the commit also finds the dead letter.
+        let (is_stored, discarded) = self.update(position.partition, |progress| {
+            if progress.dead_letter(record) {
+                (true, self.dead_letters.push(dead_letter))
+            } else {
+                (false, Some(dead_letter))
+            }
+        });
+
+        // Dropping a payload runs user code, so it must happen outside the lock.
+        drop(discarded);
+
+        if is_stored {
+            let origin = self.membership.origin(position.partition);
+            let Cause { kind, error, .. } = cause;
+            trace::dead_letter(origin, record.offset, record.attempts, kind, &**error);
+        }
+    }
+
+    fn describe_failure(&self, record: Exhausted, cause: &Cause, reader: &Reader) -> Details {
+        // No reader can borrow such a record.
+        let undecodable = cause.error.downcast_ref::<Undecodable>();
+        let timestamp = match undecodable {
+            Some(undecodable) => Some(undecodable.timestamp),
+            None => reader.timestamp(record.offset),
+        };
+
+        Details {
+            topic: self.topic.name.clone(),
+            group: self.name.clone(),
+            position: cause.position_of(record),
+            timestamp,
+            attempts: record.attempts,
+            kind: cause.kind,
+            error: cause.error.clone(),
+            failed_at: cause.failed_at,
+            bytes: undecodable.and_then(|record| record.bytes.as_deref().map(Arc::from)),
+        }
+    }
+}
+
+/// The job that reads exhausted records from the disk, and stores their dead letters.
+struct StoreDeadLetters {
+    group: Arc<GroupState>,
+    records: Vec<Exhausted>,
+    cause: Cause,
+}
+
+impl StoreDeadLetters {
+    fn run(&mut self) {
+        let records = std::mem::take(&mut self.records);
+
+        let rest = self
+            .group
+            .fetch_and_store(&records, &self.cause, true, None);
+        debug_assert!(rest.is_empty());
+    }
+}
+
+impl Job for StoreDeadLetters {
+    fn poll(&mut self, _: Option<&Waker>) -> Step {
+        self.run();
+        Step::Done
+    }
+
+    fn payload_size(&self) -> usize {
+        let stored = self.group.source(self.cause.partition).on_disk();
+
+        stored.map_or(0, |stored| stored.payload_size())
+    }
+
+    #[cfg(feature = "testing")]
+    fn is_disk_read(&self) -> bool {
+        true
+    }
+}
+
+impl Drop for StoreDeadLetters {
+    fn drop(&mut self) {
+        // No other thread would finish the records of a job that the executor has dropped.
+        if !self.records.is_empty() {
+            self.run();
+        }
+    }
+}
