@@ -405,9 +405,7 @@ fn async_nack_does_not_read_the_disk() -> TestResult {
         disk.resume_reads();
 
         // The record is committed together with its dead letter.
-        while group.stats().dead_letters == 0 {
-            std::thread::yield_now();
-        }
+        wait_until(|| group.stats().dead_letters == 1);
         assert_eq!(group.lag()?, 99);
         assert_eq!(group.dead_letters()?[0].payload(), Some(&2000));
         Ok(())
