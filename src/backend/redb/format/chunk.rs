@@ -153,6 +153,9 @@ pub(crate) struct ChunkBuilder {
     /// The end and the value of each finished chunk.
     finished: Vec<(u64, Vec<u8>)>,
     finished_len: usize,
+    /// Cleared when a chunk does not shrink. The records that follow it are likely to be similar,
+    /// and trying takes a quarter of the writer's time.
+    compresses: bool,
 }
 
 impl ChunkBuilder {
@@ -165,6 +168,7 @@ impl ChunkBuilder {
             max_time: row.max_time,
             finished: Vec::new(),
             finished_len: 0,
+            compresses: true,
         }
     }
 
@@ -195,13 +199,10 @@ impl ChunkBuilder {
             return;
         }
 
-        let mut compressed = None;
-        if self.records.len() >= MIN_COMPRESSED_LEN {
-            compressed = Some(lz4_flex::block::compress_prepend_size(&self.records));
-        }
+        let compressed = self.compress();
         let (kind, body) = match &compressed {
-            Some(compressed) if compressed.len() < self.records.len() => (LZ4, compressed),
-            _ => (PLAIN, &self.records),
+            Some(compressed) => (LZ4, compressed),
+            None => (PLAIN, &self.records),
         };
 
         let end = self.offsets.end;
@@ -213,6 +214,20 @@ impl ChunkBuilder {
         self.finished_len += self.records.len();
         self.records.clear();
         self.last_time = 0;
+    }
+
+    /// Returns the compressed records of the current chunk, if that saves enough space.
+    fn compress(&mut self) -> Option<Vec<u8>> {
+        let len = self.records.len();
+        if !self.compresses || len < MIN_COMPRESSED_LEN {
+            return None;
+        }
+
+        // The headers of the records always shrink a little.
+        let compressed = lz4_flex::block::compress_prepend_size(&self.records);
+        self.compresses = compressed.len() < len - len / 16;
+
+        self.compresses.then_some(compressed)
     }
 
     /// Returns the end and the value of each chunk, and updates `row` to include them.
