@@ -23,6 +23,7 @@ mod group;
 #[cfg(any(ringlog_loom, miri))]
 mod memory;
 mod partition;
+mod share;
 mod storage;
 pub(crate) mod store;
 mod stored_topic;

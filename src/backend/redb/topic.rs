@@ -10,6 +10,7 @@ use super::activity::Activity;
 use super::format::TopicRow;
 use super::group::{GroupWriter, Snapshot};
 use super::partition::PartitionWriter;
+use super::share::{Shares, Usage};
 use super::store::{Change, Store};
 use crate::backend::{AnyCodec, TopicHost};
 use crate::group::GroupState;
@@ -18,10 +19,6 @@ use crate::sync::unwind::ContainedArc;
 use crate::time::{Clock, Timestamp};
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::CancellationToken;
-
-/// The bytes of records that a topic may add to one transaction, before compression. A record of
-/// another topic waits for at most two such transactions.
-const BYTES_PER_ROUND: usize = 512 * 1024;
 
 /// The writer's state for one topic.
 pub(super) struct TopicWriter {
@@ -45,6 +42,8 @@ pub(super) struct TopicWriter {
     snapshots: Vec<(Arc<GroupState>, Snapshot)>,
     /// The partition that is first in the next round.
     next_partition: usize,
+    /// How much of its share the topic has used in its last round.
+    usage: Usage,
 }
 
 /// Becoming idle and active.
@@ -69,6 +68,7 @@ impl TopicWriter {
             retention_applied: CancellationToken::new(),
             snapshots: Vec::new(),
             next_partition: 0,
+            usage: Usage::Nothing,
         }
     }
 
@@ -247,10 +247,11 @@ impl TopicWriter {
     }
 
     /// Adds the changes for the topic's share of the records that step 3 has found (step 4).
-    pub(super) fn append(&mut self, changes: &mut Vec<Change>) {
+    pub(super) fn append(&mut self, shares: &Shares, changes: &mut Vec<Change>) {
         let count = self.partitions.len();
         let first = self.next_partition;
-        let mut share = BYTES_PER_ROUND;
+        let mut share = shares.after(self.usage);
+        self.usage = Usage::Nothing;
 
         for index in (first..count).chain(0..first) {
             let bytes = self.partitions[index].append(share, changes);
@@ -259,9 +260,17 @@ impl TopicWriter {
             // The partitions take turns, so that a busy one cannot starve the others.
             if share == 0 {
                 self.next_partition = (index + 1) % count;
-                break;
+                self.usage = Usage::All;
+                return;
+            }
+            if bytes > 0 {
+                self.usage = Usage::Part;
             }
         }
+    }
+
+    pub(super) fn usage(&self) -> Usage {
+        self.usage
     }
 
     /// Adds the changes for retention, and the partitions' rows (step 4).

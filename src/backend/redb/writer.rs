@@ -12,7 +12,7 @@
 //! Every round then does the following:
 //!
 //! 3. It adds the topics that have been created meanwhile, and reads the ends of the partitions.
-//! 4. It encodes a bounded share of each topic's new records, and applies retention.
+//! 4. It encodes a [share](super::share) of each topic's new records, and applies retention.
 //! 5. If that reaches the ends which the checkpoint's first round has read, it saves the checkpoint.
 //!    It also saves the starts of new groups.
 //! 6. It commits and raises the high watermarks. With a checkpoint, it completes its requests.
@@ -38,6 +38,7 @@ use std::time::{Duration, Instant};
 use super::config::StorageConfig;
 use super::deletion::Deletions;
 use super::format::{GroupField, GroupRow, Key, TopicField, TopicRow};
+use super::share::Shares;
 use super::storage::{Request, Storage, Ticket};
 use super::store::Change;
 use super::topic::TopicWriter;
@@ -104,6 +105,7 @@ pub(crate) fn open(config: StorageConfig, runtime: &Runtime) -> Result<Arc<Stora
 struct Writer {
     storage: Arc<Storage>,
     topics: Vec<TopicWriter>,
+    shares: Shares,
     deletions: Deletions,
     checkpoint: Option<PendingCheckpoint>,
     /// When the changes to groups are saved if no record needs a transaction before.
@@ -137,6 +139,7 @@ impl Writer {
         Self {
             storage,
             topics: Vec::new(),
+            shares: Shares::default(),
             deletions,
             checkpoint: None,
             save_at: None,
@@ -252,12 +255,8 @@ impl Writer {
         }
 
         // Step 4.
-        let mut is_complete = true;
-        for topic in self.active_topics() {
-            topic.append(&mut changes);
-            topic.apply_retention(now, &mut changes);
-            is_complete &= topic.has_checkpoint_records();
-        }
+        self.append_and_remove(now, &mut changes);
+        let is_complete = self.active_topics().all(|t| t.has_checkpoint_records());
 
         // Step 5.
         for topic in self.active_topics() {
@@ -279,6 +278,16 @@ impl Writer {
             self.storage.note_undeclared_groups(&self.topics);
         }
         Ok(!checkpoint.is_last)
+    }
+
+    fn append_and_remove(&mut self, now: Timestamp, changes: &mut Vec<Change>) {
+        for topic in self.topics.iter_mut().filter(|topic| topic.is_active()) {
+            topic.append(&self.shares, changes);
+            topic.apply_retention(now, changes);
+        }
+
+        let active = self.topics.iter().filter(|topic| topic.is_active());
+        self.shares.end_round(active.map(TopicWriter::usage));
     }
 
     fn begin_checkpoint(&mut self, changes: &mut Vec<Change>) -> PendingCheckpoint {

@@ -21,7 +21,7 @@ use super::failures::{Checked, accept, panic_at_3, refuse_3};
 use super::{DATA_FILE, config, noise, simulator, simulator_on, store, take};
 use crate::fixtures::with_watchdog;
 use crate::support::{
-    ORDERS, TestResult, WATCHDOG, at, consume, each_driver_on, invalid_field, secs,
+    ORDERS, TestResult, WATCHDOG, at, consume, each_driver_on, invalid_field, secs, wait_until,
 };
 
 #[track_caller]
@@ -490,9 +490,9 @@ fn quiet_topic_is_confirmed_before_the_backlog_of_a_busy_one() -> TestResult {
     quiet.confirm(quiet.publish(vec![1])?)?;
     assert_eq!(broker.stats().storage.unwrap().unconfirmed, 57);
 
-    // The partitions of a topic take turns too.
+    // The partitions of a topic take turns too. Beside the quiet topic, the share is only two records.
     busy.confirm(other_partition)?;
-    assert_eq!(broker.stats().storage.unwrap().unconfirmed, 48);
+    assert_eq!(broker.stats().storage.unwrap().unconfirmed, 54);
     Ok(())
 }
 
