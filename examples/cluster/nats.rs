@@ -107,8 +107,18 @@ impl Server {
     ///
     /// A cluster that does not form in time is replaced with a new one. See [`Cores`] for a cause.
     pub(crate) fn cluster(size: usize, cores: Cores) -> Vec<Self> {
+        Self::cluster_with_routes(size, cores, |_, _, url| url)
+    }
+
+    /// Starts a cluster in which the server with the index `from` reaches the one with the index
+    /// `to`, which listens at `url`, only through `route(from, to, url)`.
+    pub(crate) fn cluster_with_routes(
+        size: usize,
+        cores: Cores,
+        mut route: impl FnMut(usize, usize, String) -> String,
+    ) -> Vec<Self> {
         for attempt in 1..=FORMATION_ATTEMPTS {
-            let mut servers = Self::start_members(size, cores);
+            let mut servers = Self::start_members(size, cores, &mut route);
             if servers[0].can_replicate(size) {
                 return servers;
             }
@@ -121,19 +131,28 @@ impl Server {
         panic!("nats-server failed to form a cluster in {FORMATION_ATTEMPTS} attempts");
     }
 
-    fn start_members(size: usize, cores: Cores) -> Vec<Self> {
+    fn start_members(
+        size: usize,
+        cores: Cores,
+        mut route: impl FnMut(usize, usize, String) -> String,
+    ) -> Vec<Self> {
         let ports: Vec<_> = (0..size).map(|_| Port::reserve()).collect();
-        let routes: Vec<_> = ports
+        let urls: Vec<_> = ports
             .iter()
-            .map(|port| format!("\"nats://127.0.0.1:{}\"", port.number))
+            .map(|port| format!("nats://127.0.0.1:{}", port.number))
             .collect();
         let mut servers = Vec::new();
         for (index, port) in ports.into_iter().enumerate() {
-            let config = format!(
-                "cluster {{ name: ringlog, listen: \"127.0.0.1:{}\", routes: [{}] }}",
-                port.number,
-                routes.join(", "),
-            );
+            let mut routes = urls.clone();
+            for to in (0..size).filter(|&to| to != index) {
+                routes[to] = route(index, to, urls[to].clone());
+            }
+
+            // Servers also connect to the addresses that others advertise, so nothing listens there.
+            let listen = format!("listen: \"127.0.0.1:{}\"", port.number);
+            let advertise = "advertise: \"127.0.0.1:1\"";
+            let config =
+                format!("cluster {{ name: ringlog, {listen}, {advertise}, routes: {routes:?} }}");
             let mut server = Self::configure(&binary(), &format!("n{}", index + 1), &config);
             server.route_port = Some(port);
             server.cores = cores;

@@ -8,6 +8,7 @@
 mod administration;
 mod chaos;
 mod conformance;
+mod failover;
 mod failures;
 mod groups;
 mod interop;

@@ -1,4 +1,4 @@
-//! A TCP proxy that injects network faults between clients and one server.
+//! A TCP proxy that injects network faults between clients and one server, or between servers.
 //!
 //! A client of a cluster must be built with `ignore_discovered_servers`, or it reconnects to the
 //! servers directly.
@@ -9,6 +9,8 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::Duration;
+
+use crate::nats::{Cores, Server};
 
 /// One direction of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -134,6 +136,38 @@ impl Drop for Proxy {
         self.cut();
         // Wake the thread that waits for connections.
         let _ = TcpStream::connect(self.address);
+    }
+}
+
+/// The proxies between the servers of a cluster, by the indexes of both ends.
+pub(crate) struct Routes(HashMap<(usize, usize), Proxy>);
+
+impl Routes {
+    /// Starts a cluster of three servers.
+    pub(crate) fn start_cluster() -> (Vec<Server>, Self) {
+        let mut proxies = HashMap::new();
+        let servers = Server::cluster_with_routes(3, Cores::One, |from, to, url| {
+            let proxy = Proxy::start(&url);
+            let url = proxy.url();
+            proxies.insert((from, to), proxy);
+            url
+        });
+
+        (servers, Self(proxies))
+    }
+
+    /// Separates a server from the others, until [`Routes::restore`]. Clients can still reach it.
+    pub(crate) fn isolate(&self, server: usize) {
+        for (&(from, to), proxy) in &self.0 {
+            if from == server || to == server {
+                proxy.refuse();
+                proxy.cut();
+            }
+        }
+    }
+
+    pub(crate) fn restore(&self) {
+        self.0.values().for_each(Proxy::restore);
     }
 }
 

@@ -87,7 +87,8 @@ impl JetStreamConfig {
     /// The process stops delivering records when its last heartbeat is this old. The timeout also
     /// limits how long a handover waits for a running handler, and how long a group's methods
     /// retry while the server is unavailable. A leader election takes several seconds, so a shorter
-    /// timeout interrupts delivery during one.
+    /// timeout interrupts delivery during one. If requests keep failing for a third of it and no
+    /// write succeeds, the process moves to another server of the cluster.
     #[doc(alias = "lease")]
     pub fn session_timeout(self, session_timeout: Duration) -> Self {
         Self {

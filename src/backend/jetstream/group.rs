@@ -223,6 +223,7 @@ impl Coordinator {
                 Err(error) => {
                     // The other processes may have been unable to write too.
                     session.observations.clear();
+                    self.shared.streams.server.note_failure(&error);
                     break Err(error);
                 }
             }

@@ -30,6 +30,7 @@ mod buffer;
 mod config;
 mod connection;
 mod dead_letters;
+mod failover;
 mod group;
 mod outbox;
 mod partition;

@@ -23,7 +23,6 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use super::server::confirm;
 use super::streams::Streams;
 use super::tasks::{AbortOnDrop, POLL_INTERVAL, unfinished, unique_id};
 use crate::sync::{Mutex, unwind};
@@ -360,7 +359,8 @@ impl Outbox {
         record: OutgoingRecord,
         reply: PublishAckFuture,
     ) -> Attempt {
-        let offset = match confirm(self.subject(&record), reply).await {
+        let server = &self.streams.server;
+        let offset = match server.confirm(self.subject(&record), reply).await {
             Ok(sequence) => sequence.map(|sequence| sequence - 1),
             Err(error) => {
                 self.set_error(id, error);

@@ -2,6 +2,7 @@
 
 use std::error::Error as StdError;
 use std::fmt::Display;
+use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use async_nats::connection::State;
@@ -16,6 +17,7 @@ use async_nats::{Client, ConnectError, ConnectErrorKind, Subject};
 use tokio::time::sleep;
 
 use super::config::JetStreamConfig;
+use super::failover::Failover;
 use super::tasks::POLL_INTERVAL;
 use crate::time::Timestamp;
 use crate::types::error::Error;
@@ -87,11 +89,8 @@ pub(super) fn optional_message(
     }
 }
 
-/// Waits for the reply to a message. This is the second half of [`Server::publish`].
-pub(super) async fn confirm(
-    subject: &Subject,
-    reply: PublishAckFuture,
-) -> Result<Option<u64>, StorageError> {
+/// Returns the sequence number in the reply to a message, or `None` after a conflict.
+async fn read_ack(subject: &Subject, reply: PublishAckFuture) -> Result<Option<u64>, StorageError> {
     let ack = match reply.await {
         Ok(ack) => ack,
         Err(error) if is_conflict(&error) => return Ok(None),
@@ -127,6 +126,7 @@ pub(super) struct Server {
     pub(super) client: Client,
     context: Context,
     pub(super) config: JetStreamConfig,
+    failover: Arc<Failover>,
 }
 
 impl Server {
@@ -148,10 +148,15 @@ impl Server {
             .ack_timeout(config.request_timeout)
             .build(client.clone());
 
+        // The task ends with the connection's runtime.
+        let failover = Arc::new(Failover::new(client.clone(), &config));
+        tokio::spawn(failover.clone().run());
+
         let server = Self {
             client,
             context,
             config,
+            failover,
         };
         server.retry(|| server.check_account()).await?;
         Ok(server)
@@ -204,6 +209,14 @@ impl Server {
         Err(StorageError::new(Kind::Unreachable, details))
     }
 
+    /// Counts a failed request towards a move to another server, if that could help.
+    pub(super) fn note_failure(&self, error: &StorageError) {
+        // A client that is disconnected is already looking for a server.
+        if error.kind() == Kind::Unreachable && self.check_connected().is_ok() {
+            self.failover.note_failure();
+        }
+    }
+
     /// Repeats an operation while the server is unavailable, for up to the session timeout.
     pub(super) async fn retry<T, F>(&self, operation: impl Fn() -> F) -> Result<T, StorageError>
     where
@@ -216,6 +229,7 @@ impl Server {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
+            self.note_failure(&error);
 
             if error.kind() != Kind::Unreachable || Instant::now() >= deadline {
                 return Err(error);
@@ -232,7 +246,23 @@ impl Server {
         message: PublishMessage,
     ) -> Result<Option<u64>, StorageError> {
         let reply = self.send(subject, message).await?;
-        confirm(subject, reply).await
+        self.confirm(subject, reply).await
+    }
+
+    /// Waits for the reply to a message. This is the second half of [`publish`](Self::publish).
+    pub(super) async fn confirm(
+        &self,
+        subject: &Subject,
+        reply: PublishAckFuture,
+    ) -> Result<Option<u64>, StorageError> {
+        let result = read_ack(subject, reply).await;
+
+        match &result {
+            Ok(Some(_)) => self.failover.note_confirmed_write(),
+            Ok(None) => {}
+            Err(error) => self.note_failure(error),
+        }
+        result
     }
 
     /// Passes a message to the client. This is the first half of [`publish`](Self::publish).
