@@ -4,10 +4,12 @@
 //! The test publishes the departures in slices. It injects a [`Fault`] during the first half of a
 //! slice and repairs it during the second half. A fault that missed the condition it is meant to
 //! create is repeated. The workers are child processes that append each record to one log file.
+//! During the last slice, it separates a server from the others and kills a worker at the same moment.
 //! Finally the test audits that log, the streams and the full history of the key-value bucket.
 //!
 //! `RINGLOG_CHAOS_FILE` names another input than the bundled sample. `RINGLOG_CHAOS_SEED` selects
-//! the order of the faults, their targets and the progress at which they happen.
+//! the order of the faults, their targets and the progress at which they happen. If
+//! `RINGLOG_CHAOS_ALL_FAULTS` is set, the test includes the [`SLOW_FAULTS`].
 #![cfg(target_os = "linux")]
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -33,8 +35,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use crate::nats::{Cores, Server};
-use crate::proxy::{Direction, Proxy};
+use crate::nats::Server;
+use crate::proxy::{Direction, Proxy, Routes};
 
 const PARTITIONS: u32 = 6;
 const WORKERS: usize = 3;
@@ -71,6 +73,10 @@ enum Fault {
     KillStreamLeader,
     /// Kills the server that leads the bucket, and later restarts it.
     KillBucketLeader,
+    /// Separates the publisher's server from the other servers, and later connects it again.
+    IsolateServer,
+    /// Kills the server that leads the bucket and stops a worker at the same moment.
+    KillBucketLeaderAndPauseWorker,
 }
 
 const FAULTS: [Fault; 8] = [
@@ -83,6 +89,9 @@ const FAULTS: [Fault; 8] = [
     Fault::KillStreamLeader,
     Fault::KillBucketLeader,
 ];
+
+/// The cluster needs many seconds to recover from each of these.
+const SLOW_FAULTS: [Fault; 2] = [Fault::IsolateServer, Fault::KillBucketLeaderAndPauseWorker];
 
 #[test]
 fn faults_preserve_delivery_order_and_fencing() {
@@ -102,6 +111,10 @@ fn faults_preserve_delivery_order_and_fencing() {
         faults.retain(|&fault| fault != Fault::KillStreamLeader);
     }
 
+    if env::var_os("RINGLOG_CHAOS_ALL_FAULTS").is_some() {
+        faults.extend(SLOW_FAULTS);
+    }
+
     let mut pending = faults.repeat(1 + input_length / 100_000);
     let length = input_length / (pending.len() + 3);
     assert!(length >= 400, "the input has too few departures");
@@ -110,7 +123,7 @@ fn faults_preserve_delivery_order_and_fencing() {
     let (mut next, start) = (0, Instant::now());
     while let Some(fault) = pending.pop() {
         assert!(
-            next + length <= departures.len(),
+            next + 2 * length <= departures.len(),
             "too few departures remain for {fault:?} and {pending:?}"
         );
         println!(
@@ -127,9 +140,10 @@ fn faults_preserve_delivery_order_and_fencing() {
     }
     assert!(injected.keys().eq(&faults), "{injected:?}");
 
-    let departures = &departures[..next.max(input_length)];
+    let departures = &departures[..input_length.max(next + length)];
     cluster.departures = departures;
-    cluster.publish_and_commit(next..departures.len(), |_| ());
+    println!("{:5.1} s: the last slice", start.elapsed().as_secs_f32());
+    cluster.run_last_slice(next..departures.len());
     cluster.close();
     println!("{:5.1} s: auditing", start.elapsed().as_secs_f32());
 
@@ -421,22 +435,16 @@ struct Cluster<'a> {
     publisher: Process,
     publisher_network: Network,
     servers: Vec<Server>,
+    routes: Routes,
 }
 
 impl<'a> Cluster<'a> {
     fn start(departures: &'a [Departure], rng: Rng) -> Self {
-        let servers = Server::cluster(3, Cores::One);
+        let (servers, routes) = Routes::start_cluster();
         let publisher_network = Network::new(&servers);
         let publisher = Process::connect("publisher", &publisher_network.urls());
         let urls: Vec<_> = servers.iter().map(Server::url).collect();
-        let client = wait_for("a connection", || {
-            publisher.runtime.block_on(async_nats::connect(&urls))
-        });
-        let inspector = publisher.runtime.block_on(async {
-            let mut context = jetstream::new(client);
-            context.set_timeout(Duration::from_secs(2));
-            context
-        });
+        let inspector = connect_inspector(&publisher.runtime, &urls);
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut cluster = Self {
             departures,
@@ -452,6 +460,7 @@ impl<'a> Cluster<'a> {
             publisher,
             publisher_network,
             servers,
+            routes,
         };
 
         // Keep every write to the bucket for the audit.
@@ -506,14 +515,55 @@ impl<'a> Cluster<'a> {
                 self.kill_leader(&stream, &first, &second)
             }
             Fault::KillBucketLeader => {
-                if !self.can_kill_stream_leader() {
-                    self.move_stream_leaders_from(&self.leader(BUCKET_STREAM));
-                }
+                self.prepare_loss_of(&self.leader(BUCKET_STREAM));
                 self.kill_leader(BUCKET_STREAM, &first, &second)
+            }
+            Fault::IsolateServer => {
+                let server = self.prepare_loss_of(&self.publisher_server());
+                let flowing = self.interrupt(&first, |c| c.routes.isolate(server));
+
+                // A server that returns can cause an election in each stream.
+                if self.can_kill_stream_leader() {
+                    self.interrupt(&second, |c| c.routes.restore());
+                } else {
+                    self.publish_and_commit(second, |_| ());
+                    self.routes.restore();
+                }
+                flowing
+            }
+            Fault::KillBucketLeaderAndPauseWorker => {
+                let server = self.prepare_loss_of(&self.leader(BUCKET_STREAM));
+                let flowing = self.interrupt(&first, |c| {
+                    c.servers[server].kill();
+                    c.workers[victim].signal(libc::SIGSTOP);
+                });
+                self.interrupt(&second, |c| {
+                    c.servers[server].restart();
+                    c.workers[victim].signal(libc::SIGCONT);
+                });
+                flowing
             }
         };
         self.wait_until_healthy();
         happened
+    }
+
+    /// Separates the publisher's server from the others and kills a worker, both for good. Half of
+    /// `rows` are published only after that.
+    fn run_last_slice(&mut self, rows: Range<usize>) {
+        let middle = rows.start + rows.len() / 2;
+        let server = self.prepare_loss_of(&self.publisher_server());
+        let victim = self.rng.usize(..WORKERS);
+
+        let url = self.servers[(server + 1) % self.servers.len()].url();
+        self.inspector = connect_inspector(&self.publisher.runtime, &[url]);
+
+        self.interrupt(&(rows.start..middle), |c| {
+            c.routes.isolate(server);
+            drop(c.workers.remove(victim));
+        });
+        self.publish_and_commit(middle..rows.end, |_| ());
+        self.wait_for_equal_shares();
     }
 
     /// Publishes `rows` while `action` runs, and waits until the group has committed them.
@@ -620,6 +670,23 @@ impl<'a> Cluster<'a> {
         self.publisher.topic.client().is_server_compatible(2, 11, 0)
     }
 
+    fn publisher_server(&self) -> String {
+        self.publisher.topic.client().server_info().server_name
+    }
+
+    fn server_index(&self, name: &str) -> usize {
+        let index = self.servers.iter().position(|server| server.name() == name);
+        index.unwrap()
+    }
+
+    /// Makes sure that the cluster can lose a server without duplicates, and returns its index.
+    fn prepare_loss_of(&self, server: &str) -> usize {
+        if !self.can_kill_stream_leader() {
+            self.move_stream_leaders_from(server);
+        }
+        self.server_index(server)
+    }
+
     /// Makes other servers lead the partitions' streams. No publish may be in flight.
     fn move_stream_leaders_from(&self, server: &str) {
         for stream in (0..PARTITIONS).map(partition_stream) {
@@ -640,12 +707,7 @@ impl<'a> Cluster<'a> {
     fn kill_leader(&mut self, stream: &str, first: &Range<usize>, second: &Range<usize>) -> bool {
         let mut index = 0;
         let flowing = self.interrupt(first, |c| {
-            let leader = c.leader(stream);
-            index = c
-                .servers
-                .iter()
-                .position(|server| server.name() == leader)
-                .unwrap();
+            index = c.server_index(&c.leader(stream));
             c.servers[index].kill();
         });
         self.interrupt(second, |c| c.servers[index].restart());
@@ -660,21 +722,27 @@ impl<'a> Cluster<'a> {
 
     /// Waits until the workers own equal shares and every stream has three current replicas.
     fn wait_until_healthy(&mut self) {
-        wait_for("equal shares", || {
-            let owners = self.owners();
-            let has_share = |worker: &Worker| worker.share(&owners) == owners.len() / WORKERS;
-            if self.workers.iter().all(has_share) {
-                Ok(())
-            } else {
-                Err(owners)
-            }
-        });
+        self.wait_for_equal_shares();
+
         for stream in (0..PARTITIONS)
             .map(partition_stream)
             .chain([BUCKET_STREAM.to_owned()])
         {
             self.wait_for_replicas(&stream);
         }
+    }
+
+    fn wait_for_equal_shares(&self) {
+        wait_for("equal shares", || {
+            let owners = self.owners();
+            let has_share =
+                |worker: &Worker| worker.share(&owners) == owners.len() / self.workers.len();
+            if self.workers.iter().all(has_share) {
+                Ok(())
+            } else {
+                Err(owners)
+            }
+        });
     }
 
     /// Waits until a stream has a leader and two current followers.
@@ -869,6 +937,17 @@ fn audit_log(entries: &[Entry], streams: &[Vec<u32>], departures: &[Departure]) 
         }
     }
     assert_eq!(seen.len(), departures.len());
+}
+
+fn connect_inspector(runtime: &Runtime, urls: &[String]) -> jetstream::Context {
+    let client = wait_for("a connection", || {
+        runtime.block_on(async_nats::connect(urls))
+    });
+
+    let _runtime = runtime.enter();
+    let mut context = jetstream::new(client);
+    context.set_timeout(Duration::from_secs(2));
+    context
 }
 
 fn publish(topic: &RemoteTopic<Departure>, departures: &[Departure]) {
