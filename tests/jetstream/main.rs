@@ -11,6 +11,7 @@ mod conformance;
 mod failover;
 mod failures;
 mod groups;
+mod idle;
 mod interop;
 mod lifecycle;
 #[path = "../../examples/cluster/nats.rs"]

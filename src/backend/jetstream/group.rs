@@ -259,6 +259,13 @@ impl Coordinator {
             _ => session.next_id.clone(),
         };
 
+        // This precedes the write, which can remove the seeks even if it reports a failure.
+        for index in sessions.take_seeks(&id) {
+            if let Some(partition) = self.partitions.get(index as usize) {
+                partition.request_verification();
+            }
+        }
+
         // The session keeps other processes from claiming a partition until it is released.
         let stays = wants_partitions || self.partitions.iter().any(Partition::is_owned);
         if stays {
@@ -364,10 +371,31 @@ impl Coordinator {
         let partition = &self.partitions[index as usize];
 
         let offset = server.retry(|| partition.stream().resolve(to)).await?;
-        server.retry(|| partition.seek(offset)).await?;
+        if let Some(owner) = server.retry(|| partition.seek(offset)).await? {
+            server.retry(|| self.announce_seek(&owner, index)).await?;
+        }
         server.retry(|| partition.reconcile(true)).await?;
 
         Ok(offset)
+    }
+
+    /// Makes the session that owns a partition read its entry after the next heartbeat.
+    async fn announce_seek(&self, owner: &str, index: u32) -> Result<(), StorageError> {
+        let streams = &self.shared.streams;
+        let key = &self.shared.sessions_key;
+
+        loop {
+            let (revision, sessions) = streams.read::<Sessions>(key).await?;
+            let mut sessions = sessions.unwrap_or_default();
+
+            // The next owner reads the entry when it claims the partition.
+            if !sessions.add_seek(owner, index) {
+                return Ok(());
+            }
+            if streams.write(key, revision, &sessions).await?.is_some() {
+                return Ok(());
+            }
+        }
     }
 
     /// Commits what this process has settled, if it can, and then returns the offsets of the stored

@@ -1,6 +1,8 @@
 //! Claiming a partition, committing its offset and releasing it.
 
 use std::ops::Range;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -23,6 +25,10 @@ use crate::sync::Mutex;
 use crate::types::policy::StartAt;
 use crate::types::stats::PartitionStatus;
 use crate::types::storage::{StorageError, StorageErrorKind};
+
+/// An owner that has no reason to expect a change reads its entry once in this many heartbeats. That
+/// reveals a deleted key, or a seek whose process has died before it could announce it.
+const HEARTBEATS_PER_IDLE_READ: u32 = 60;
 
 /// The value of a partition's key in the bucket.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -80,6 +86,8 @@ struct State {
     ownership: Option<Ownership>,
     /// Since when the ownership has differed from the assignment.
     handover_start: Option<Instant>,
+    /// Set until the owner has read or written its entry.
+    must_verify: bool,
 }
 
 pub(super) struct Partition {
@@ -93,6 +101,8 @@ pub(super) struct Partition {
     state: tokio::sync::Mutex<State>,
     /// The committed offset on the server, while this process owns the partition.
     stored: Mutex<Option<u64>>,
+    /// Set when a heartbeat has reported a seek. Only the connection's thread uses it.
+    has_seek: AtomicBool,
     commit_error: LastError,
     fetch_error: Arc<LastError>,
     /// Set when another process has moved the group to a new stream with the same name.
@@ -109,6 +119,7 @@ impl Partition {
             assignment: tokio::sync::watch::Sender::default(),
             state: tokio::sync::Mutex::default(),
             stored: Mutex::default(),
+            has_seek: AtomicBool::new(false),
             commit_error: LastError::default(),
             fetch_error: Arc::default(),
             obsolete: OnceLock::new(),
@@ -125,6 +136,11 @@ impl Partition {
 
     pub(super) fn set_deadline(&self, deadline: Option<SessionDeadline>) {
         self.buffer.set_deadline(self.log(), deadline);
+    }
+
+    /// Makes the owner's next step check its entry.
+    pub(super) fn request_verification(&self) {
+        self.has_seek.store(true, Relaxed);
     }
 
     fn stored(&self) -> Option<u64> {
@@ -240,8 +256,8 @@ impl Partition {
         Ok(entry.committed.max(bounds.start)..bounds.end)
     }
 
-    /// Sets the committed offset, whichever process owns the partition.
-    pub(super) async fn seek(&self, committed: u64) -> Result<(), StorageError> {
+    /// Sets the committed offset, whichever process owns the partition, and returns that owner.
+    pub(super) async fn seek(&self, committed: u64) -> Result<Option<String>, StorageError> {
         let streams = &self.shared.streams;
 
         loop {
@@ -255,7 +271,7 @@ impl Partition {
                 ..entry
             };
             if streams.write(&self.key, revision, &entry).await?.is_some() {
-                return Ok(());
+                return Ok(entry.owner);
             }
         }
     }
@@ -301,7 +317,11 @@ impl Partition {
         }
 
         let result = if is_owned {
-            self.commit(state, verify).await
+            // A seek that is reported during this step is left for the next one.
+            let has_seek = self.has_seek.swap(false, Relaxed);
+            state.must_verify |= verify || has_seek;
+
+            self.commit(state).await
         } else {
             // A process that is closing claims no partitions.
             let should_claim = is_assigned && !self.log().ring().is_sealed();
@@ -451,7 +471,7 @@ impl Partition {
 
     /// Commits the group's progress. During a handover, this also releases the partition once all
     /// deliveries are settled and committed, or after the session timeout.
-    async fn commit(&self, state: &mut State, verify: bool) -> Result<(), StorageError> {
+    async fn commit(&self, state: &mut State) -> Result<(), StorageError> {
         let streams = &self.shared.streams;
         let config = &streams.server.config;
         let own = state.ownership.as_mut().expect("this process is the owner");
@@ -476,9 +496,15 @@ impl Partition {
             new.owner = None;
         }
 
-        // An owner with nothing to write still reads the entry, to notice a seek or a claim.
+        // An owner with nothing to write still reads the entry. Another process may take it over
+        // during a handover, or replace it if the stream cannot be read.
+        let mut read_interval = config.heartbeat_interval();
+        if state.handover_start.is_none() && self.fetch_error.get().is_none() {
+            read_interval *= HEARTBEATS_PER_IDLE_READ;
+        }
+
         let has_changed = new != own.entry;
-        let must_verify = verify || own.verified.elapsed() >= config.heartbeat_interval();
+        let must_verify = state.must_verify || own.verified.elapsed() >= read_interval;
         let written = if has_changed {
             streams.write(&self.key, own.revision, &new).await
         } else if must_verify {
@@ -504,6 +530,7 @@ impl Partition {
         // the bucket has more likely lost its last revisions in a power failure.
         let is_stale = revision < own.revision && !is_refused;
         if !is_stale {
+            state.must_verify = false;
             self.follow_entry(state, revision, entry);
         }
 

@@ -3,6 +3,9 @@
 //! One entry of the bucket lists all sessions. With each heartbeat, a process raises its own
 //! counter, removes the sessions whose counters have stopped, and rebalances. There is no leader,
 //! and no process compares its clock with another's.
+//!
+//! A seek also notes its partition in the owner's session. An idle owner thus learns of it from its
+//! heartbeat, and need not poll the entry of each partition.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -15,6 +18,9 @@ struct Session {
     heartbeat: u64,
     timeout_ms: u64,
     partitions: BTreeSet<u32>,
+    /// The partitions whose entries a seek has changed since the last heartbeat.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    seeks: BTreeSet<u32>,
 }
 
 /// The value of the entry. The keys are session ids, which are never reused.
@@ -45,6 +51,23 @@ impl Sessions {
 
         // Rounding down would let other processes remove the session too early (invariant 5).
         session.timeout_ms = timeout.as_micros().div_ceil(1000) as u64;
+    }
+
+    /// Tells a session of a seek in a partition. Returns `false` if the session has ended.
+    pub(super) fn add_seek(&mut self, id: &str, partition: u32) -> bool {
+        let Some(session) = self.0.get_mut(id) else {
+            return false;
+        };
+
+        session.seeks.insert(partition);
+        true
+    }
+
+    pub(super) fn take_seeks(&mut self, id: &str) -> BTreeSet<u32> {
+        match self.0.get_mut(id) {
+            Some(session) => std::mem::take(&mut session.seeks),
+            None => BTreeSet::new(),
+        }
     }
 
     pub(super) fn remove(&mut self, id: &str) -> bool {

@@ -11,7 +11,7 @@ use std::task::Poll;
 use async_nats::jetstream::Message;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use futures_util::StreamExt;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::buffer::{Buffer, Generation};
 use super::dead_letters::DeadLetterStream;
@@ -84,6 +84,7 @@ impl StreamReader {
 
         // It is normal for a consumer to end, but not before it has sent a record or been idle.
         let mut has_worked = false;
+        let mut next_check = None;
         loop {
             self.wait_for_capacity(capacity as u64).await;
 
@@ -92,11 +93,16 @@ impl StreamReader {
                 return Ok(());
             }
 
-            let chunk = match timeout(request_timeout, chunks.next()).await {
+            let deadline = next_check.take();
+            let deadline = deadline.unwrap_or_else(|| Instant::now() + request_timeout);
+            let chunk = match timeout_at(deadline, chunks.next()).await {
                 Ok(chunk) => chunk,
                 Err(_) => {
                     // Only a later record would reveal that the last ones were lost on their way.
-                    let is_idle = self.stream().bounds().await?.end <= self.next;
+                    let recent = self.stream().recent_end(request_timeout).await;
+                    next_check = Some(recent.expires);
+
+                    let is_idle = recent.end? <= self.next;
                     is_idle.then(Vec::new)
                 }
             };
@@ -163,11 +169,12 @@ impl StreamReader {
         let consumer = self.stream().stream.create_consumer(config).await;
         let consumer = consumer.map_err(|error| request_failed(action, &error))?;
 
+        // The heartbeats reveal a lost request, so an idle consumer rarely needs to renew it.
         consumer
             .stream()
             .max_messages_per_batch(capacity.clamp(MIN_REQUEST_RECORDS, MAX_REQUEST_RECORDS))
             .max_bytes_per_batch(MAX_REQUEST_BYTES.max(2 * server.client.max_payload()))
-            .expires(request_timeout * 4)
+            .expires(request_timeout * 30)
             .heartbeat(request_timeout / 2)
             .messages()
             .await

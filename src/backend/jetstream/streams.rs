@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_nats::Subject;
 use async_nats::jetstream::message::PublishMessage;
@@ -10,6 +11,7 @@ use async_nats::jetstream::stream::{Config, Stream};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::server::{Server, optional_message, request_failed, timestamp};
@@ -110,10 +112,19 @@ pub(super) struct RecordId {
     pub(super) timestamp: Timestamp,
 }
 
+/// The result of a query for the end of a stream, which idle readers share until it expires.
+#[derive(Clone)]
+pub(super) struct RecentEnd {
+    pub(super) end: Result<u64, StorageError>,
+    pub(super) expires: Instant,
+}
+
 /// The stream of one partition. A record's offset is its sequence number minus one.
 pub(super) struct PartitionStream {
     pub(super) stream: Stream,
     pub(super) subject: Subject,
+    /// This lock is held during the query, so that other readers wait for its result.
+    recent_end: tokio::sync::Mutex<Option<RecentEnd>>,
 }
 
 impl PartitionStream {
@@ -138,7 +149,13 @@ impl PartitionStream {
             stream_config::write_settings(&mut config, &settings);
             server.retry(|| server.update_stream(&config)).await?;
         }
-        Ok((Self { stream, subject }, settings))
+
+        let stream = Self {
+            stream,
+            subject,
+            recent_end: tokio::sync::Mutex::default(),
+        };
+        Ok((stream, settings))
     }
 
     pub(super) fn name(&self) -> &str {
@@ -180,6 +197,18 @@ impl PartitionStream {
         // The first sequence number is zero if the stream has never had a message.
         let start = info.state.first_sequence.saturating_sub(1);
         Ok(start..info.state.last_sequence)
+    }
+
+    /// Returns the end of the stream, with at most one query for each `max_age` in all groups.
+    pub(super) async fn recent_end(&self, max_age: Duration) -> RecentEnd {
+        let mut recent = self.recent_end.lock().await;
+        if let Some(recent) = recent.as_ref().filter(|r| Instant::now() < r.expires) {
+            return recent.clone();
+        }
+
+        let end = self.bounds().await.map(|bounds| bounds.end);
+        let expires = Instant::now() + max_age;
+        recent.insert(RecentEnd { end, expires }).clone()
     }
 
     /// Fails if the stream has another record at the offset of one that it had before.
