@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::intake::Check;
 use super::progress::Progress;
 use super::wake_on::WakeOn;
-use super::window::{DeliveryId, Eligible, Exhausted, FailedAttempts, Moment};
+use super::window::{DeliveryId, Eligible, Exhausted, FailedAttempts, Moment, UsedAttempts};
 use crate::time::Timestamp;
 use crate::types::MemberId;
 
@@ -198,6 +198,10 @@ impl Progress {
         let new = eligible.room.min(self.intake.admissible(&self.window));
         let wanted = eligible.offsets.end - first + new;
 
+        // As after a failure in this process, the record must not share the blame with others.
+        let inherited = self.window.inherited_at(first);
+        let max = if inherited.is_some() { max.min(1) } else { max };
+
         // Even a `max` of zero must fetch a record, to find out whether there is one.
         let min_fetch = if needs_keys { MIN_KEYS } else { 1 };
         let fetched = if wanted == 0 {
@@ -244,6 +248,9 @@ impl Progress {
 
         available.truncate(end);
 
+        if inherited.is_some_and(UsedAttempts::is_exhausted) {
+            return self.admit_exhausted(first, member, now);
+        }
         self.deliver(first..end, member, now, failed)
     }
 
@@ -336,6 +343,16 @@ impl Progress {
             immediately: self.window.has_waiting_records(),
             ..WakeOn::record(self.window.next())
         }
+    }
+
+    /// Gives the caller a new record that has used all of its attempts in another process.
+    #[cold]
+    fn admit_exhausted(&mut self, offset: u64, member: MemberId, now: Timestamp) -> Acquired {
+        let failed = &mut FailedAttempts::new();
+        let id = self.window.deliver(offset..offset + 1, member, now, failed);
+        self.intake.remove_admitted(&mut self.window, offset + 1);
+
+        Acquired::Exhausted(self.window.exhaust(id, offset))
     }
 
     /// Puts the chosen records in flight.

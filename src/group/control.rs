@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::state::GroupState;
 use super::target::{needs_io, prepare_target, resolve_target};
 use crate::delivery::progress::Progress;
+use crate::delivery::window::UsedAttempts;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
 use crate::sync::atomic::Ordering::Relaxed;
@@ -105,8 +106,15 @@ impl GroupState {
     }
 
     /// Fences all deliveries of a remote partition and continues at `offset`. Unless that is a
-    /// seek, other processes have settled or will settle the records in between.
-    pub(crate) fn restart(&self, partition: u32, offset: u64, is_seek: bool) {
+    /// seek, other processes have settled or will settle the records in between. `attempts` are
+    /// those of the record at `offset`.
+    pub(crate) fn restart(
+        &self,
+        partition: u32,
+        offset: u64,
+        attempts: Option<UsedAttempts>,
+        is_seek: bool,
+    ) {
         self.source(partition).before_seek();
 
         self.update(partition, |progress| {
@@ -114,6 +122,10 @@ impl GroupState {
                 progress.seek(offset, false);
             } else {
                 progress.relocate(offset);
+            }
+
+            if let Some(attempts) = attempts {
+                progress.window.inherit(attempts);
             }
         });
 

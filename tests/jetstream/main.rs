@@ -20,4 +20,5 @@ mod proxy;
 mod publish;
 mod recovery;
 mod runtime;
+mod stalls;
 mod support;

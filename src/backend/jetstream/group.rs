@@ -196,6 +196,14 @@ impl Coordinator {
         members.iter().any(|member| !member.stopping.is_cancelled())
     }
 
+    /// Returns `true` if the members have not asked for records within the group's lease.
+    fn is_stalled(&self) -> bool {
+        let group = &self.shared.group;
+        let lease = group.settings.window.lease;
+
+        lease.is_some_and(|lease| group.membership.probe(lease))
+    }
+
     fn assign(&self, session: &Option<Arc<str>>, partitions: &BTreeSet<u32>) {
         for (index, partition) in (0..).zip(&self.partitions) {
             let new = Placement {
@@ -270,6 +278,7 @@ impl Coordinator {
         let stays = wants_partitions || self.partitions.iter().any(Partition::is_owned);
         if stays {
             sessions.renew(&id, session_timeout);
+            sessions.set_stalled(&id, self.is_stalled());
         } else {
             sessions.remove(&id);
         }

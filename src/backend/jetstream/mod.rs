@@ -24,6 +24,9 @@
 //!    invariants 2 and 3 depend on no clock.
 //! 6. An owner fetches records only if the stream has not replaced the last one that the group has
 //!    received. A commit names that record, so this also holds after a takeover.
+//! 7. The attempts in a partition's entry are those of the record at its committed offset, and the
+//!    next owner continues with them. A record that stalls each of its owners therefore becomes a
+//!    dead letter.
 
 mod backend;
 mod buffer;

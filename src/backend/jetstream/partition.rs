@@ -18,6 +18,7 @@ use super::sessions::Sessions;
 use super::stream_reader::StreamReader;
 use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unique_id};
+use crate::delivery::window::UsedAttempts;
 use crate::group::GroupState;
 use crate::log::Log;
 use crate::ring::UNLIMITED;
@@ -38,6 +39,9 @@ pub(super) struct Entry {
     pub(super) committed: u64,
     /// A record below that offset, normally the last one (invariant 6). A seek removes it.
     last_record: Option<RecordId>,
+    /// The attempts of the record at that offset, if it has failed (invariant 7).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attempts: Option<UsedAttempts>,
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.
@@ -66,6 +70,14 @@ pub(super) struct Placement {
 struct Commit {
     offset: u64,
     last_record: Option<RecordId>,
+}
+
+/// The state of the local group in a partition at one moment.
+struct LocalProgress {
+    /// Whether no delivery is in flight.
+    is_idle: bool,
+    committed: u64,
+    attempts: Option<UsedAttempts>,
 }
 
 struct Ownership {
@@ -216,6 +228,7 @@ impl Partition {
                 owner: None,
                 committed,
                 last_record: None,
+                attempts: None,
                 epoch: unique_id(),
                 log_id: stream.log_id().into(),
             };
@@ -267,6 +280,7 @@ impl Partition {
             let entry = Entry {
                 committed,
                 last_record: None,
+                attempts: None,
                 epoch: unique_id(),
                 ..entry
             };
@@ -376,14 +390,17 @@ impl Partition {
             let sessions = sessions.unwrap_or_default();
 
             // A live owner releases the partition within its timeout, unless it cannot write or
-            // has not learned that its claim succeeded. After twice that time, this process takes
+            // has not learned that its claim succeeded. After a further timeout, this process takes
             // the partition anyway.
             let waited = state
                 .handover_start
                 .map_or(Duration::ZERO, |start| start.elapsed());
-            let must_wait = sessions
-                .timeout(owner)
-                .is_some_and(|timeout| waited < timeout * 2);
+            let must_wait = sessions.timeout(owner).is_some_and(|timeout| {
+                waited
+                    < self
+                        .handover_timeout(&entry, timeout)
+                        .saturating_add(timeout)
+            });
 
             // The assignment may have changed since this process's last heartbeat.
             let is_still_assigned = sessions.partitions(session).contains(&self.index);
@@ -420,7 +437,7 @@ impl Partition {
         // The reader finds out where the stream starts.
         log.set_external_start(0);
         log.ring().extend(offset);
-        group.restart(self.index, offset, is_seek);
+        group.restart(self.index, offset, entry.attempts, is_seek);
         dead_letters.set_epoch(self.index, entry.epoch.clone());
 
         let session = entry.owner.as_deref().expect("this process is the owner");
@@ -460,7 +477,7 @@ impl Partition {
 
         // The window of a partition that the process does not own stays at the end of its log.
         let end = self.log().ring().end();
-        self.shared.group.restart(self.index, end, false);
+        self.shared.group.restart(self.index, end, None, false);
     }
 
     /// Stops the reader after a close.
@@ -479,19 +496,26 @@ impl Partition {
         // A handover stops further deliveries, and then waits for those that are in flight.
         self.buffer
             .set_handing_over(self.log(), state.handover_start.is_some());
-        let (is_idle, committed) = self.progress();
+        let local = self.progress();
 
         // A failure leaves `committable` as it is, which can still be written.
-        let checkpoint = self.checkpoint(own, committed).await;
+        let checkpoint = self.checkpoint(own, local.committed).await;
 
-        let is_drained = is_idle && own.committable.offset == committed;
+        let is_current = own.committable.offset == local.committed;
+        let is_drained = local.is_idle && is_current;
+        let handover_timeout = self.handover_timeout(&own.entry, config.session_timeout);
         let is_release = state
             .handover_start
-            .is_some_and(|start| is_drained || start.elapsed() >= config.session_timeout);
+            .is_some_and(|start| is_drained || start.elapsed() >= handover_timeout);
 
         let mut new = own.entry.clone();
         new.committed = own.committable.offset;
         new.last_record = own.committable.last_record;
+        if is_current {
+            new.attempts = local.attempts;
+        } else if new.committed != own.entry.committed {
+            new.attempts = None;
+        }
         if is_release {
             new.owner = None;
         }
@@ -537,14 +561,26 @@ impl Partition {
         written.and(checkpoint)
     }
 
-    /// Returns whether no delivery is in flight, and the local group's committed offset.
-    fn progress(&self) -> (bool, u64) {
+    /// Returns how long an owner with this session timeout waits for its deliveries in a handover.
+    fn handover_timeout(&self, entry: &Entry, session_timeout: Duration) -> Duration {
+        // An interrupted attempt does not count. A slow record stalls its process, whose recovery
+        // causes a handover, so its retries could otherwise be interrupted forever.
+        match self.shared.group.settings.window.lease {
+            Some(lease) if entry.attempts.is_some() => session_timeout.saturating_add(lease),
+            _ => session_timeout,
+        }
+    }
+
+    fn progress(&self) -> LocalProgress {
         self.shared.group.cursor(self.index).inspect(|progress| {
             let window = &progress.window;
             let is_busy = window.status() == PartitionStatus::InFlight;
-            let is_idle = !is_busy && window.in_flight_bounds().is_none();
 
-            (is_idle, window.committed())
+            LocalProgress {
+                is_idle: !is_busy && window.in_flight_bounds().is_none(),
+                committed: window.committed(),
+                attempts: window.used_attempts(),
+            }
         })
     }
 

@@ -4,6 +4,9 @@
 //! counter, removes the sessions whose counters have stopped, and rebalances. There is no leader,
 //! and no process compares its clock with another's.
 //!
+//! A process whose members have stopped asking for records marks its session as stalled. It then has
+//! no partitions, unless all other sessions are stalled too.
+//!
 //! A seek also notes its partition in the owner's session. An idle owner thus learns of it from its
 //! heartbeat, and need not poll the entry of each partition.
 
@@ -18,6 +21,8 @@ struct Session {
     heartbeat: u64,
     timeout_ms: u64,
     partitions: BTreeSet<u32>,
+    #[serde(default)]
+    stalled: bool,
     /// The partitions whose entries a seek has changed since the last heartbeat.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     seeks: BTreeSet<u32>,
@@ -51,6 +56,12 @@ impl Sessions {
 
         // Rounding down would let other processes remove the session too early (invariant 5).
         session.timeout_ms = timeout.as_micros().div_ceil(1000) as u64;
+    }
+
+    pub(super) fn set_stalled(&mut self, id: &str, is_stalled: bool) {
+        if let Some(session) = self.0.get_mut(id) {
+            session.stalled = is_stalled;
+        }
     }
 
     /// Tells a session of a seek in a partition. Returns `false` if the session has ended.
@@ -100,8 +111,18 @@ impl Sessions {
 
     /// Spreads the partitions evenly, and moves as few as possible.
     pub(super) fn rebalance(&mut self, partitions: u32) {
+        let are_all_stalled = self.0.values().all(|session| session.stalled);
+
+        let mut sessions = Vec::new();
+        for session in self.0.values_mut() {
+            if session.stalled && !are_all_stalled {
+                session.partitions.clear();
+            } else {
+                sessions.push(&mut session.partitions);
+            }
+        }
+
         // The sessions that have the most partitions get the larger quotas.
-        let mut sessions: Vec<_> = self.0.values_mut().map(|s| &mut s.partitions).collect();
         sessions.sort_by_key(|own| Reverse(own.len()));
 
         let total = partitions as usize;

@@ -414,6 +414,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// In partition order, the partitions also move if a consumer does not ask for records for this
     /// long, as with Kafka's `max.poll.interval.ms`. A consumer that is waiting for records counts
     /// as asking, and extending or suspending a lease does the same to this limit.
+    ///
+    /// On a remote topic, in any order, a process hands its partitions to other processes while none
+    /// of the members that could read a partition has asked for records for this long.
     #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
     pub fn lease(mut self, lease: Duration) -> Self {
         Arc::make_mut(&mut self.settings.window).lease = Some(lease);

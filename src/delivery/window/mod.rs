@@ -39,6 +39,7 @@
 
 mod deliveries;
 mod eligible;
+mod inherited;
 mod inspect;
 mod keys;
 mod leases;
@@ -60,6 +61,8 @@ use crate::types::policy::Order;
 use crate::types::stats::Counters;
 use deliveries::{DeliveryInfo, DeliveryMap, HolderCounts};
 pub(super) use eligible::Eligible;
+use inherited::Inherited;
+pub(crate) use inherited::UsedAttempts;
 use keys::Keys;
 use leases::Leases;
 pub(crate) use leases::{Resume, Suspension};
@@ -88,6 +91,8 @@ pub(crate) struct Window {
     keys: Option<Box<Keys>>,
     /// Present if the group has a lease.
     leases: Option<Box<Leases>>,
+    /// Present if the window has started at a record that has failed in another process.
+    inherited: Option<Box<Inherited>>,
     /// In shared and key order, the end of the last delivery if that was a retry, and otherwise
     /// zero. Retries below it let one other delivery go first, so that records which keep failing
     /// cannot starve the later ones.
@@ -119,6 +124,7 @@ impl Window {
             holder_counts: None,
             keys: (config.order == Order::Key).then(Box::default),
             leases: config.lease.map(new_leases),
+            inherited: None,
             next_retry: 0,
             last_id: DeliveryId::default(),
             assigned: None,
@@ -346,6 +352,10 @@ impl Window {
         now: Timestamp,
         failed: &mut FailedAttempts,
     ) -> DeliveryId {
+        if let Some(attempts) = self.inherited_at(offsets.start) {
+            self.admit_inherited(attempts);
+        }
+
         let next = self.next();
         debug_assert!(offsets.start <= next, "invariant 1");
 
@@ -409,6 +419,11 @@ impl Window {
     pub(super) fn reserve_fast_path(&mut self, member: MemberId) -> Option<DeliveryId> {
         let is_empty = self.committed() == self.next();
         if !is_empty || self.is_sealed() || !self.may_deliver_to(member) {
+            return None;
+        }
+
+        // The fast path delivers only first attempts.
+        if self.inherited_at(self.next()).is_some() {
             return None;
         }
 
@@ -975,6 +990,7 @@ impl Window {
     pub(super) fn reset(&mut self, offset: u64) {
         self.spans.reset(offset);
         self.fence_all();
+        self.inherited = None;
         self.next_retry = 0;
 
         self.wake();

@@ -285,6 +285,7 @@ impl Membership {
             state = self.state.lock();
         }
         worker.set_changed(false);
+        state.end_probe(worker);
 
         // A push member has a poll deadline only from a seek until this call.
         let is_consumer = worker.member.is_consumer();
@@ -560,6 +561,50 @@ impl Membership {
             .map(|deadline| Exemption::begin(self, deadline));
 
         wait()
+    }
+}
+
+/// Probes.
+impl Membership {
+    /// Makes the workers ask for their assignment, which they do at their next fetch. Returns `true`
+    /// if some partition has only workers that have ignored an earlier call for a whole `lease`.
+    pub(crate) fn probe(&self, lease: Duration) -> bool {
+        let now = self.runtime.clock.now();
+
+        let mut state = self.state.lock();
+        if state.is_closing || state.is_closed {
+            return false;
+        }
+
+        let mut stalled = Vec::new();
+        for (worker, since) in &state.probes {
+            if now.saturating_duration_since(*since) >= lease && !self.may_be_busy(worker) {
+                stalled.push(worker);
+            }
+        }
+        let is_stalled = state.has_partition_only_for(&stalled);
+
+        let probed = state.start_probes(now);
+        drop(state);
+
+        for worker in &probed {
+            worker.notify();
+        }
+        is_stalled
+    }
+
+    /// Returns `true` if a worker has a lease that has not expired, or waits in a publish. The
+    /// caller has locked the membership, and this locks windows.
+    fn may_be_busy(&self, worker: &Worker) -> bool {
+        let deadline = worker.poll_deadline.as_deref();
+        if deadline.is_some_and(PollDeadline::is_suspended) {
+            return true;
+        }
+
+        (0..).zip(&self.cursors).any(|(partition, cursor)| {
+            worker.covers(partition)
+                && cursor.inspect(|progress| progress.window.is_holder(worker.member.id))
+        })
     }
 }
 

@@ -11,6 +11,9 @@
 //! A worker that lets a lease expire or misses its [poll deadline](poll_deadline) is *stalled*.
 //! Other members take its partitions until it asks for records again.
 //!
+//! A remote group must also know whether any of its workers in this process still asks for records,
+//! in every order and even if there is only one. It [probes](Membership::probe) them for that.
+//!
 //! The lock order is membership, then window. Workers are woken after both are unlocked. Nothing
 //! here refers to a log, so the timer can use [`Membership`] without ever dropping a payload.
 

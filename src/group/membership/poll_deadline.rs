@@ -108,12 +108,16 @@ impl PollDeadline {
         debug_assert!(suspensions > 0);
     }
 
+    pub(super) fn is_suspended(&self) -> bool {
+        self.suspensions.load(Relaxed) > 0
+    }
+
     /// Returns the deadline, or `None` while the worker is exempt or the deadline is suspended.
     ///
     /// A sleeping consumer has until one lease after its sleep ends. If it is woken earlier, a
     /// later call therefore returns an earlier time.
     pub(super) fn get(&self) -> Option<Timestamp> {
-        if self.is_exempt.load(Relaxed) || self.suspensions.load(Relaxed) > 0 {
+        if self.is_exempt.load(Relaxed) || self.is_suspended() {
             return None;
         }
 

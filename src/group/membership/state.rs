@@ -36,6 +36,9 @@ pub(super) struct State {
     /// Whether the timer has an entry that will check the poll deadlines.
     pub(super) has_poll_check: bool,
 
+    /// The workers that have not asked for records since a probe, each with the time of that probe.
+    pub(super) probes: Vec<(Arc<Worker>, Timestamp)>,
+
     /// Set when the broker begins to close.
     pub(super) is_closing: bool,
 
@@ -65,6 +68,7 @@ impl State {
             assignor,
             last_id: 0,
             has_poll_check: false,
+            probes: Vec::new(),
             is_closing: false,
             is_closed: false,
             is_deleted: false,
@@ -149,6 +153,33 @@ impl State {
         }
 
         self.members.retain(|entry| !entry.workers.is_empty());
+        self.end_probe(worker);
+    }
+
+    /// Starts a probe of each worker that has none, and returns those workers.
+    pub(super) fn start_probes(&mut self, now: Timestamp) -> Vec<Arc<Worker>> {
+        let is_probed = |worker| self.probes.iter().any(|(w, _)| Arc::ptr_eq(w, worker));
+        let workers: Vec<_> = self.workers().filter(|w| !is_probed(w)).cloned().collect();
+
+        for worker in &workers {
+            worker.set_changed(true);
+            self.probes.push((worker.clone(), now));
+        }
+        workers
+    }
+
+    pub(super) fn end_probe(&mut self, worker: &Arc<Worker>) {
+        self.probes.retain(|(other, _)| !Arc::ptr_eq(other, worker));
+    }
+
+    /// Returns `true` if some partition has candidates, and all of them are among `workers`.
+    pub(super) fn has_partition_only_for(&self, workers: &[&Arc<Worker>]) -> bool {
+        let is_listed = |worker| workers.iter().any(|other| Arc::ptr_eq(other, worker));
+
+        (0..self.owners.len() as u32).any(|partition| {
+            let mut candidates = self.workers().filter(|w| w.is_candidate_for(partition));
+            candidates.next().is_some_and(is_listed) && candidates.all(is_listed)
+        })
     }
 
     /// Gives each partition the owner that it should now have, and returns the changes.

@@ -1,0 +1,213 @@
+//! Processes whose members stop asking for records, and attempts that move with a partition.
+
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+
+use ringlog::stats::PartitionStatus;
+use ringlog::testing::RecordingHandler;
+use ringlog::time::ManualClock;
+use ringlog::{Broker, Failure, Group, GroupConfig, Order, RetryPolicy, StartAt};
+
+use crate::nats::Server;
+use crate::support::*;
+
+const LEASE: Duration = Duration::from_secs(3600);
+
+/// A process whose leases expire only when the test advances its clock.
+struct Process {
+    name: &'static str,
+    clock: ManualClock,
+    group: Group<Event>,
+    broker: Broker,
+}
+
+impl Process {
+    /// Starts a process whose group has a lease and two attempts. The topic has one partition.
+    async fn start(server: &Server, name: &'static str, order: Order) -> TestResult<Self> {
+        let clock = ManualClock::new();
+        let broker = Broker::with_config(broker_config().clock(clock.clone()));
+        let settings = settings(name).session_timeout(WATCHDOG);
+        broker.connect_async(server.url(), settings).await?;
+
+        let retry = RetryPolicy::immediate(2);
+        let config = GroupConfig::earliest().order(order).lease(LEASE);
+        let topic = open(&broker, keyed(1)).await?;
+        let group = topic.group_async("g", config.retry(retry)).await?;
+
+        Ok(Self {
+            name,
+            clock,
+            group,
+            broker,
+        })
+    }
+
+    fn is_owner(&self) -> bool {
+        self.group.diagnose(0).unwrap().status != PartitionStatus::NotOwned
+    }
+
+    /// Lets leases pass in this process until `other` owns the partition.
+    async fn stall_until_owner_is(&self, other: &Self) {
+        let description = format!("the partition moves from {} to {}", self.name, other.name);
+        wait_until(&description, async || {
+            self.clock.advance(LEASE);
+            other.is_owner()
+        })
+        .await;
+    }
+}
+
+async fn start_with_records(count: u64) -> TestResult<Server> {
+    let server = Server::start();
+    let broker = connect(&server.url(), settings("publisher")).await?;
+    publish(&open(&broker, keyed(1)).await?, 0..count).await?;
+    Ok(server)
+}
+
+/// The record hangs in `a` and then in `b`, which uses up its attempts.
+fn record_that_hangs_becomes_a_dead_letter(order: Order) {
+    run(async {
+        let server = start_with_records(2).await?;
+        let a = Process::start(&server, "a", order).await?;
+        let b = Process::start(&server, "b", order).await?;
+
+        let calls = Arc::new(Mutex::new(Vec::new()));
+        let join = |process: &Process| {
+            let (resume, resumed) = mpsc::channel::<()>();
+            let (calls, name) = (calls.clone(), process.name);
+
+            let member = process.group.subscribe("m", move |record| {
+                if record.id == 0 {
+                    calls.lock().unwrap().push((name, record.attempt()));
+                    resumed.recv().ok();
+                }
+                Ok(())
+            });
+            member.map(|_| resume)
+        };
+        let call_count = || calls.lock().unwrap().len();
+
+        let resume_a = join(&a)?;
+        wait_until("the first attempt", async || call_count() == 1).await;
+        let _resume_b = join(&b)?;
+        a.stall_until_owner_is(&b).await;
+        wait_until("the second attempt", async || call_count() == 2).await;
+
+        // A process whose handler has returned gets partitions again.
+        drop(resume_a);
+        b.stall_until_owner_is(&a).await;
+        wait_until("the commit", async || {
+            a.group.lag_async().await.unwrap() == 0
+        })
+        .await;
+
+        assert_eq!(*calls.lock().unwrap(), [("a", 1), ("b", 2)]);
+        let dead_letters = a.group.dead_letters_async().await?;
+        let [dead] = &dead_letters[..] else {
+            panic!("{dead_letters:?}");
+        };
+        assert_eq!((dead.payload(), dead.attempts()), (Some(&event(0)), 2));
+        Ok(())
+    });
+}
+
+#[test]
+fn record_that_hangs_becomes_a_dead_letter_in_partition_order() {
+    record_that_hangs_becomes_a_dead_letter(Order::Partition);
+}
+
+#[test]
+fn record_that_hangs_becomes_a_dead_letter_in_shared_order() {
+    record_that_hangs_becomes_a_dead_letter(Order::Shared);
+}
+
+#[test]
+fn record_that_hangs_becomes_a_dead_letter_in_key_order() {
+    record_that_hangs_becomes_a_dead_letter(Order::Key);
+}
+
+#[test]
+fn consumer_that_stops_receiving_keeps_its_partition_only_while_it_is_alone() {
+    run(async {
+        let server = start_with_records(1).await?;
+        let admin = Admin::connect(&server).await?;
+        let a = Process::start(&server, "a", Order::Partition).await?;
+        let _consumer = a.group.consumer("m")?;
+        wait_until("the claim", async || a.is_owner()).await;
+
+        let session = async || {
+            let sessions = admin.entry("g.sessions").await.unwrap();
+            sessions
+                .as_object()
+                .unwrap()
+                .values()
+                .next()
+                .cloned()
+                .unwrap()
+        };
+        wait_until("the process is stalled", async || {
+            a.clock.advance(LEASE);
+            session().await["stalled"] == true
+        })
+        .await;
+        assert_eq!(session().await["partitions"][0], 0);
+
+        let b = Process::start(&server, "b", Order::Partition).await?;
+        let inbox = RecordingHandler::new();
+        b.group.subscribe("m", inbox.handler())?;
+        wait_until("the record moves", async || inbox.len() == 1).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn consumer_with_an_extended_lease_is_not_stalled() {
+    run(async {
+        let server = start_with_records(1).await?;
+        let admin = Admin::connect(&server).await?;
+        let a = Process::start(&server, "a", Order::Partition).await?;
+        let mut consumer = a.group.consumer("m")?;
+        let (_, receipt) = receive(&mut consumer).await?;
+        receipt.extend(100 * LEASE)?;
+
+        let mut heartbeats = Vec::new();
+        wait_until("three heartbeats", async || {
+            let sessions = admin.entry("g.sessions").await.unwrap();
+            let session = sessions.as_object().unwrap().values().next().unwrap();
+            assert_ne!(session["stalled"], true);
+
+            if !heartbeats.contains(&session["heartbeat"]) {
+                heartbeats.push(session["heartbeat"].clone());
+                a.clock.advance(LEASE);
+            }
+            heartbeats.len() > 3
+        })
+        .await;
+        Ok(receipt.ack()?)
+    });
+}
+
+#[test]
+fn attempts_survive_a_restart_but_not_a_seek() {
+    run(async {
+        let server = start_with_records(3).await?;
+        let a = Process::start(&server, "a", Order::Partition).await?;
+        let mut consumer = a.group.consumer("m")?;
+        let (_, receipt) = receive(&mut consumer).await?;
+        receipt.nack(Failure::retry_after(LEASE, "no"))?;
+        drop(consumer);
+        a.broker.close_async().await;
+
+        // The record comes alone, so that its failure is not blamed on the others.
+        let b = Process::start(&server, "b", Order::Partition).await?;
+        let mut consumer = b.group.consumer("m")?;
+        let batch = consumer.recv_async(3).await?;
+        assert_eq!(Vec::from_iter(batch.iter().map(|r| r.attempt())), [2]);
+        let _receipt = batch.detach();
+
+        b.group.seek_async(0, StartAt::Earliest).await?;
+        let batch = consumer.recv_async(1).await?;
+        assert_eq!(Vec::from_iter(batch.iter().map(|r| r.attempt())), [1]);
+        Ok(batch.ack()?)
+    });
+}
