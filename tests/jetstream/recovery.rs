@@ -165,6 +165,48 @@ fn stream_that_has_lost_records_and_grown_again_is_reported_until_a_seek() {
 }
 
 #[test]
+fn reused_offsets_are_reported_to_a_group_that_has_committed_nothing() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        publish(&topic, 0..5).await?;
+
+        let latest = || GroupConfig::new(StartAt::Latest);
+        let started = topic.group_async("started", latest()).await?;
+        let moved = declare_group(&topic).await?;
+        moved.seek_async(0, StartAt::Offset(3)).await?;
+
+        // The record before this group's start is already gone.
+        let stream = admin.context.get_stream("ringlog_t_0").await?;
+        stream.purge().await?;
+        let late = topic.group_async("late", latest()).await?;
+
+        admin.recreate("ringlog_t_0").await?;
+        publish(&topic, 10..18).await?;
+
+        for group in [started, moved, late] {
+            let mut consumer = group.consumer("m")?;
+            wait_until("the loss is reported", async || {
+                assert!(consumer.try_recv(1).is_err(), "records were skipped");
+                !broker.storage_errors().is_empty()
+            })
+            .await;
+            assert_eq!(broker.storage_errors()[0].kind(), StorageErrorKind::Corrupt);
+
+            group.seek_async(0, StartAt::Earliest).await?;
+            assert_eq!(consume(&mut consumer, 8).await?.len(), 8);
+            wait_until("the error is cleared", async || {
+                broker.storage_errors().is_empty()
+            })
+            .await;
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn empty_message_of_another_client_can_become_a_dead_letter() {
     run(async {
         let server = Server::start();

@@ -23,7 +23,8 @@
 //!    heartbeat. Others remove its session no earlier than that. This only limits duplicates;
 //!    invariants 2 and 3 depend on no clock.
 //! 6. An owner fetches records only if the stream has not replaced the last one that the group has
-//!    received. A commit names that record, so this also holds after a takeover.
+//!    received or passed over. A start, a seek and a commit each name that record in the entry, so
+//!    this also holds after a takeover.
 //! 7. The attempts in a partition's entry are those of the record at its committed offset, and the
 //!    next owner continues with them. A record that stalls each of its owners therefore becomes a
 //!    dead letter.

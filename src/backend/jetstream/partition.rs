@@ -37,7 +37,7 @@ pub(super) struct Entry {
     /// The id of the session that may commit.
     pub(super) owner: Option<String>,
     pub(super) committed: u64,
-    /// A record below that offset, normally the last one (invariant 6). A seek removes it.
+    /// A record below that offset, normally the last one (invariant 6).
     last_record: Option<RecordId>,
     /// The attempts of the record at that offset, if it has failed (invariant 7).
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -227,7 +227,7 @@ impl Partition {
             let entry = Entry {
                 owner: None,
                 committed,
-                last_record: None,
+                last_record: stream.record_before(committed).await?,
                 attempts: None,
                 epoch: unique_id(),
                 log_id: stream.log_id().into(),
@@ -272,6 +272,7 @@ impl Partition {
     /// Sets the committed offset, whichever process owns the partition, and returns that owner.
     pub(super) async fn seek(&self, committed: u64) -> Result<Option<String>, StorageError> {
         let streams = &self.shared.streams;
+        let last_record = self.stream().record_before(committed).await?;
 
         loop {
             let (revision, entry) = self.read().await?;
@@ -279,7 +280,7 @@ impl Partition {
             // The new epoch fences the commits of earlier deliveries (invariant 2).
             let entry = Entry {
                 committed,
-                last_record: None,
+                last_record,
                 attempts: None,
                 epoch: unique_id(),
                 ..entry

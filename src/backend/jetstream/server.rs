@@ -11,9 +11,14 @@ use async_nats::jetstream::context::{
     PublishAckFuture,
 };
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
-use async_nats::jetstream::stream::{Config, RawMessageError, RawMessageErrorKind, Stream};
+use async_nats::jetstream::response::Response;
+use async_nats::jetstream::stream::{
+    Config, RawMessage, RawMessageError, RawMessageErrorKind, Stream,
+};
 use async_nats::jetstream::{self, Context, ErrorCode};
 use async_nats::{Client, ConnectError, ConnectErrorKind, Subject};
+use serde::Deserialize;
+use serde_json::json;
 use tokio::time::sleep;
 
 use super::config::JetStreamConfig;
@@ -275,6 +280,32 @@ impl Server {
 
         let result = self.context.send_publish(subject.clone(), message).await;
         result.map_err(|error| request_failed(format_args!("publish to `{subject}`"), &error))
+    }
+
+    /// Returns when a stream has stored a message, or `None` if it does not have it. Unlike the
+    /// client's own method, this does not fail on headers that are malformed.
+    pub(super) async fn message_time(
+        &self,
+        stream: &str,
+        sequence: u64,
+    ) -> Result<Option<Timestamp>, StorageError> {
+        #[derive(Deserialize)]
+        struct Reply {
+            message: RawMessage,
+        }
+
+        let action = format!("read from `{stream}`");
+        let subject = format!("STREAM.MSG.GET.{stream}");
+        let request = json!({ "seq": sequence });
+
+        match self.context.request(subject, &request).await {
+            Ok(Response::Ok(Reply { message })) => Ok(Some(timestamp(message.time))),
+            Ok(Response::Err { error }) if error.error_code() == ErrorCode::NO_MESSAGE_FOUND => {
+                Ok(None)
+            }
+            Ok(Response::Err { error }) => Err(request_failed(action, &error)),
+            Err(error) => Err(request_failed(action, &error)),
+        }
     }
 
     pub(super) async fn find_stream(&self, name: &str) -> Result<Option<Stream>, StorageError> {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::server::{Server, optional_message, request_failed, timestamp};
+use super::server::{Server, optional_message, request_failed};
 use super::stream_config::{self, LOG_ID};
 use crate::backend::Declaration;
 use crate::backend::topic_settings::TopicSettings;
@@ -109,6 +109,7 @@ pub(super) async fn delete_topic(server: &Server, topic: &str) -> Result<bool, S
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct RecordId {
     pub(super) offset: u64,
+    /// Zero if retention had already removed the record, so that any record at its offset is new.
     pub(super) timestamp: Timestamp,
 }
 
@@ -123,6 +124,7 @@ pub(super) struct RecentEnd {
 pub(super) struct PartitionStream {
     pub(super) stream: Stream,
     pub(super) subject: Subject,
+    server: Server,
     /// This lock is held during the query, so that other readers wait for its result.
     recent_end: tokio::sync::Mutex<Option<RecentEnd>>,
 }
@@ -153,6 +155,7 @@ impl PartitionStream {
         let stream = Self {
             stream,
             subject,
+            server: server.clone(),
             recent_end: tokio::sync::Mutex::default(),
         };
         Ok((stream, settings))
@@ -211,16 +214,28 @@ impl PartitionStream {
         recent.insert(RecentEnd { end, expires }).clone()
     }
 
+    /// Returns the timestamp of a record, or `None` if the stream does not have it.
+    async fn timestamp(&self, offset: u64) -> Result<Option<Timestamp>, StorageError> {
+        let sequence = offset.saturating_add(1);
+        self.server.message_time(self.name(), sequence).await
+    }
+
+    /// Identifies the record before the offset at which a group starts, unless that is zero.
+    pub(super) async fn record_before(&self, start: u64) -> Result<Option<RecordId>, StorageError> {
+        let Some(offset) = start.checked_sub(1) else {
+            return Ok(None);
+        };
+
+        let timestamp = self.timestamp(offset).await?.unwrap_or(Timestamp::ZERO);
+        Ok(Some(RecordId { offset, timestamp }))
+    }
+
     /// Fails if the stream has another record at the offset of one that it had before.
     pub(super) async fn check_record(&self, record: RecordId) -> Result<(), StorageError> {
-        let result = self
-            .stream
-            .get_raw_message(record.offset.saturating_add(1))
-            .await;
-        let message = optional_message(&self.stream, result)?;
+        let timestamp = self.timestamp(record.offset).await?;
 
         // Retention may have removed the record.
-        if message.is_none_or(|message| timestamp(message.time) == record.timestamp) {
+        if timestamp.is_none_or(|timestamp| timestamp == record.timestamp) {
             return Ok(());
         }
 
@@ -266,10 +281,9 @@ impl PartitionStream {
     ) -> Result<u64, StorageError> {
         while !offsets.is_empty() {
             let middle = offsets.start.midpoint(offsets.end);
-            let result = self.stream.get_raw_message(middle + 1).await;
 
-            match optional_message(&self.stream, result)? {
-                Some(message) if timestamp(message.time) >= time => offsets.end = middle,
+            match self.timestamp(middle).await? {
+                Some(timestamp) if timestamp >= time => offsets.end = middle,
                 // Retention removes the oldest records, so a missing one counts as too early.
                 _ => offsets.start = middle + 1,
             }
