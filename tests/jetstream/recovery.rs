@@ -165,6 +165,38 @@ fn stream_that_has_lost_records_and_grown_again_is_reported_until_a_seek() {
 }
 
 #[test]
+fn running_owner_reports_lost_records_also_after_the_stream_has_grown_again() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        let group = declare_group(&topic).await?;
+        let mut consumer = group.consumer("m")?;
+        publish(&topic, 0..5).await?;
+        consume(&mut consumer, 5).await?;
+
+        let reports = |text| {
+            let errors = broker.storage_errors();
+            errors.iter().any(|error| error.to_string().contains(text))
+        };
+        admin.recreate("ringlog_t_0").await?;
+        wait_until("the loss is reported", async || reports("ends at offset")).await;
+
+        publish(&topic, 10..18).await?;
+        wait_until("the reuse is reported", async || {
+            assert!(consumer.try_recv(1).is_err(), "records were skipped");
+            reports("has reused their offsets")
+        })
+        .await;
+
+        group.seek_async(0, StartAt::Earliest).await?;
+        assert_eq!(consume(&mut consumer, 8).await?.len(), 8);
+        Ok(())
+    });
+}
+
+#[test]
 fn reused_offsets_are_reported_to_a_group_that_has_committed_nothing() {
     run(async {
         let server = Server::start();
