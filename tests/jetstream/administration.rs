@@ -265,16 +265,38 @@ fn documented_permissions_suffice_and_do_not_reach_other_topics() {
         let worker = connect(&server.url(), settings("a").connect_options(options())).await?;
         use_topic(worker, keyed(1).must_exist()).await?;
 
-        // A denied request gets no reply, so this waits for that of a later one.
         let before = stream_names(&server).await?;
-        let client = options().connect(server.url()).await?;
+        let mut forbidden = vec!["ringlog.other.0".to_owned()];
         for name in &before {
-            let subject = format!("$JS.API.STREAM.DELETE.{name}");
-            client
-                .publish_with_reply(subject, "worker.reply", "".into())
-                .await?;
+            forbidden.push(format!("$JS.API.STREAM.DELETE.{name}"));
         }
-        client.request("$JS.API.INFO", "".into()).await?;
+        for name in before.iter().filter(|name| name.contains("other")) {
+            forbidden.extend([
+                format!("$JS.API.STREAM.MSG.GET.{name}"),
+                format!("$JS.API.DIRECT.GET.{name}"),
+                format!("$JS.API.CONSUMER.CREATE.{name}"),
+                format!("$JS.API.CONSUMER.MSG.NEXT.{name}.reader"),
+                format!("$JS.API.STREAM.PURGE.{name}"),
+            ]);
+        }
+
+        // A denied request gets no reply. The server reports it to the client instead.
+        let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+        let options = options().event_callback(move |event| {
+            sender.send(event.to_string()).ok();
+            async {}
+        });
+        let client = options.connect(server.url()).await?;
+
+        for subject in forbidden {
+            let denial = format!("Permissions Violation for Publish to \"{subject}\"");
+            client.publish(subject, "".into()).await?;
+
+            wait_until(&denial, async || {
+                events.try_recv().is_ok_and(|event| event.contains(&denial))
+            })
+            .await;
+        }
 
         assert_eq!(stream_names(&server).await?, before);
         Ok(())
