@@ -283,7 +283,9 @@ pub mod future {
 #[cfg(feature = "jetstream")]
 pub mod jetstream {
     pub use crate::backend::codec::{Codec, CodecError, Json, MessagePack, Postcard, RawBytes};
-    pub use crate::backend::jetstream::{Confirmation, JetStreamConfig, PartitionOwner};
+    pub use crate::backend::jetstream::{
+        Confirmation, JetStreamConfig, PartitionOwner, RemoteGroupInfo, RemoteTopicInfo,
+    };
     pub use crate::broker::jetstream::RemoteTopic;
 }
 

@@ -15,6 +15,9 @@ pub mod store;
 
 use std::fmt;
 
+/// The most partitions that a topic can have.
+pub(crate) const MAX_PARTITIONS: u32 = 1 << 16;
+
 /// The place of a record in its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use futures::TryStreamExt;
 use ringlog::jetstream::MessagePack;
-use ringlog::{Broker, Error, Failure, StartAt, StorageErrorKind as Kind, TopicConfig};
+use ringlog::{
+    Broker, Error, Failure, GroupConfig, StartAt, StorageErrorKind as Kind, TopicConfig,
+};
 
 use crate::nats::{Server, binary};
 use crate::support::{
     Admin, Event, TestResult, assert_clean, connect, connect_options, consume, declare_group,
-    keyed, open, publish, receive, run, settings, storage_kind, wait_until,
+    event, keyed, open, publish, receive, run, settings, storage_kind, wait_until,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -68,6 +70,65 @@ fn opening_can_be_told_from_creating() {
 
         declare(&server, keyed(2)).await?;
         Ok(declare(&server, keyed(2).must_exist()).await?)
+    });
+}
+
+#[test]
+fn topics_and_groups_are_listed_with_their_backlogs() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = connect(&server.url(), settings("service")).await?;
+        let topic = open(&service, keyed(2).schema("event", 3).max_age(HOUR)).await?;
+        for id in 0..5 {
+            topic.publish_to_async(1, event(id)).await?.await?;
+        }
+
+        for (name, offset) in [("g", 2), ("deleted", 0), ("done", 5)] {
+            let group = topic.group_async(name, GroupConfig::earliest()).await?;
+            group.seek_async(1, StartAt::Offset(offset)).await?;
+        }
+        service
+            .remote_topic_async("t_0", keyed(2).durable())
+            .await?;
+        service
+            .remote_topic_async("invalid", keyed(1).durable())
+            .await?;
+        service.close_async().await;
+
+        // A group is deleted, the deletion of `t_0` is interrupted, and two streams are no topics.
+        let bucket = admin.context.get_key_value("ringlog_t").await?;
+        bucket.delete("deleted.0").await?;
+        bucket.delete("deleted.1").await?;
+        admin.context.delete_stream("KV_ringlog_t_0").await?;
+        admin.context.delete_stream("ringlog_t_0_1").await?;
+        admin.context.create_stream("ringlog_foreign_0").await?;
+        admin
+            .update("ringlog_invalid_0", |config| {
+                let count = u32::MAX.to_string();
+                config.metadata.insert("ringlog.partitions".into(), count);
+            })
+            .await?;
+
+        let streams = stream_names(&server).await?;
+        let tool = connect(&server.url(), settings("tool")).await?;
+        let topics = tool.remote_topics_async().await?;
+        assert_eq!(stream_names(&server).await?, streams);
+        assert_eq!(tool.remote_topics()?, topics);
+
+        let [whole, partial] = &topics[..] else {
+            panic!("{topics:?}");
+        };
+        assert_eq!((&*whole.name, &*whole.codec), ("t", "json"));
+        assert_eq!(whole.schema, Some(("event".into(), 3)));
+        assert_eq!(whole.max_age, Some(HOUR));
+        assert_eq!(whole.partitions, [0..0, 0..5]);
+
+        let groups = whole.groups.iter();
+        let groups = Vec::from_iter(groups.map(|g| (&*g.name, g.committed.clone(), g.backlog)));
+        assert_eq!(groups, [("done", vec![0, 5], 0), ("g", vec![0, 2], 3)]);
+        assert_eq!((&*partial.name, partial.groups.len()), ("t_0", 0));
+        Ok(())
     });
 }
 

@@ -1,5 +1,6 @@
 //! The server as a [`Backend`]. Each operation on a group is a task that its [`Coordinator`] runs.
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -105,6 +106,10 @@ impl Backend for Arc<Connection> {
             errors.extend(group.errors());
         }
         errors
+    }
+
+    fn as_any(&self) -> Option<&dyn Any> {
+        Some(&**self)
     }
 
     fn close<'a>(&'a self, waits: Waits<'a>) -> BoxFuture<'a, Vec<StorageError>> {

@@ -31,6 +31,7 @@
 
 mod backend;
 mod buffer;
+mod catalog;
 mod config;
 mod connection;
 mod dead_letters;
@@ -46,6 +47,7 @@ mod streams;
 mod tasks;
 
 pub(crate) use backend::{ServerTopic, unsupported};
+pub use catalog::{RemoteGroupInfo, RemoteTopicInfo};
 pub use config::JetStreamConfig;
 pub(crate) use connection::Connection;
 pub use group::PartitionOwner;

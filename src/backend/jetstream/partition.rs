@@ -45,7 +45,7 @@ pub(super) struct Entry {
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.
-    log_id: String,
+    pub(super) log_id: String,
 }
 
 /// What the partitions of a group have in common.

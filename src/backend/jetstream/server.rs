@@ -17,6 +17,7 @@ use async_nats::jetstream::stream::{
 };
 use async_nats::jetstream::{self, Context, ErrorCode};
 use async_nats::{Client, ConnectError, ConnectErrorKind, Subject};
+use futures_util::TryStreamExt;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::sleep;
@@ -306,6 +307,29 @@ impl Server {
             Ok(Response::Err { error }) => Err(request_failed(action, &error)),
             Err(error) => Err(request_failed(action, &error)),
         }
+    }
+
+    pub(super) async fn stream_names(&self) -> Result<Vec<String>, StorageError> {
+        self.check_connected()?;
+
+        let names = self.context.stream_names().try_collect().await;
+        names.map_err(|error| request_failed("list the streams", &error))
+    }
+
+    /// Returns the subjects of a stream's messages that match `pattern`.
+    pub(super) async fn subjects(
+        &self,
+        stream: &Stream,
+        pattern: &str,
+    ) -> Result<Vec<String>, StorageError> {
+        self.check_connected()?;
+
+        let list = async {
+            let counts = stream.info_with_subjects(pattern).await?;
+            counts.map_ok(|(subject, _)| subject).try_collect().await
+        };
+        list.await
+            .map_err(|error| request_failed(format_args!("list `{pattern}`"), &error))
     }
 
     pub(super) async fn find_stream(&self, name: &str) -> Result<Option<Stream>, StorageError> {

@@ -1,11 +1,14 @@
 //! The configurations of the streams that hold a topic.
 
+use std::fmt::Display;
 use std::time::Duration;
 
+use async_nats::Subject;
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
 
 use super::tasks::unique_id;
 use crate::backend::topic_settings::TopicSettings;
+use crate::types::MAX_PARTITIONS;
 use crate::types::storage::{StorageError, StorageErrorKind as Kind};
 
 /// In the metadata of a partition's stream, a random id that distinguishes the stream from an
@@ -22,10 +25,24 @@ pub(super) fn partition_name(topic: &str, partition: u32) -> String {
     format!("ringlog_{topic}_{partition}")
 }
 
+pub(super) fn partition_subject(topic: &str, partition: u32) -> String {
+    format!("ringlog.{topic}.{partition}")
+}
+
+/// Returns the name of a topic if `stream` has the name of its first partition.
+pub(super) fn topic_of_first_partition(stream: &str) -> Option<&str> {
+    stream.strip_prefix("ringlog_")?.strip_suffix("_0")
+}
+
+/// Returns the subject of a key in a topic's bucket.
+pub(super) fn key(topic: &str, group: &str, name: impl Display) -> Subject {
+    format!("$KV.ringlog_{topic}.{group}.{name}").into()
+}
+
 pub(super) fn partition(topic: &str, partition: u32, settings: &TopicSettings) -> Config {
     let mut config = Config {
         name: partition_name(topic, partition),
-        subjects: vec![format!("ringlog.{topic}.{partition}")],
+        subjects: vec![partition_subject(topic, partition)],
         deny_delete: true,
         metadata: [(LOG_ID.to_owned(), unique_id())].into(),
         ..Config::default()
@@ -63,7 +80,8 @@ pub(super) fn read_settings(config: &Config) -> Result<TopicSettings, StorageErr
     let text = |key| config.metadata.get(key).cloned();
     let number = |key| text(key)?.parse::<u32>().ok();
 
-    let Some((partitions, codec)) = number(PARTITIONS).zip(text(CODEC)) else {
+    let partitions = number(PARTITIONS).filter(|count| (1..=MAX_PARTITIONS).contains(count));
+    let Some((partitions, codec)) = partitions.zip(text(CODEC)) else {
         let details = format!(
             "`{}` was not created by this version of ringlog",
             config.name

@@ -140,7 +140,6 @@ impl PartitionStream {
     ) -> Result<(Self, TopicSettings), StorageError> {
         // A stream that exists already keeps its own id.
         let config = stream_config::partition(topic, partition, declared);
-        let subject = config.subjects[0].clone().into();
         let stream = open_stream(server, config, None).await?;
 
         let mut config = stream.cached_info().config.clone();
@@ -152,13 +151,31 @@ impl PartitionStream {
             server.retry(|| server.update_stream(&config)).await?;
         }
 
-        let stream = Self {
+        Ok((Self::new(server, topic, partition, stream), settings))
+    }
+
+    /// Returns the stream if it exists and ringlog has created it.
+    pub(super) async fn find(
+        server: &Server,
+        topic: &str,
+        partition: u32,
+    ) -> Result<Option<Self>, StorageError> {
+        let name = stream_config::partition_name(topic, partition);
+        let stream = server.find_stream(&name).await?;
+        let has_id = |stream: &Stream| stream.cached_info().config.metadata.contains_key(LOG_ID);
+
+        Ok(stream
+            .filter(has_id)
+            .map(|stream| Self::new(server, topic, partition, stream)))
+    }
+
+    fn new(server: &Server, topic: &str, partition: u32, stream: Stream) -> Self {
+        Self {
             stream,
-            subject,
+            subject: stream_config::partition_subject(topic, partition).into(),
             server: server.clone(),
             recent_end: tokio::sync::Mutex::default(),
-        };
-        Ok((stream, settings))
+        }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -359,33 +376,15 @@ impl Streams {
 
     /// Returns the subject of a key in the bucket.
     pub(super) fn key(&self, group: &str, name: impl Display) -> Subject {
-        format!("$KV.ringlog_{}.{group}.{name}", self.topic).into()
+        stream_config::key(&self.topic, group, name)
     }
 
-    /// Returns the revision of a key, and its value unless it has none or has been deleted.
+    /// Calls [`read_key`] for the topic's bucket.
     pub(super) async fn read<T: DeserializeOwned>(
         &self,
         key: &Subject,
     ) -> Result<(u64, Option<T>), StorageError> {
-        self.server.check_connected()?;
-
-        let result = self.bucket.get_last_raw_message_by_subject(key).await;
-        let Some(message) = optional_message(&self.bucket, result)? else {
-            return Ok((NO_REVISION, None));
-        };
-
-        // Deleting a key stores a message without a payload.
-        if message.payload.is_empty() {
-            return Ok((message.sequence, None));
-        }
-
-        match serde_json::from_slice(&message.payload) {
-            Ok(value) => Ok((message.sequence, Some(value))),
-            Err(error) => Err(StorageError::new(
-                Kind::Corrupt,
-                format!("`{key}`: {error}"),
-            )),
-        }
+        read_key(&self.server, &self.bucket, key).await
     }
 
     /// Replaces the value of a key if it has this revision, and then returns the new one. After an
@@ -409,5 +408,32 @@ impl Streams {
             }
             None => self.server.publish(key, message).await,
         }
+    }
+}
+
+/// Returns the revision of a key, and its value unless it has none or has been deleted.
+pub(super) async fn read_key<T: DeserializeOwned>(
+    server: &Server,
+    bucket: &Stream,
+    key: &Subject,
+) -> Result<(u64, Option<T>), StorageError> {
+    server.check_connected()?;
+
+    let result = bucket.get_last_raw_message_by_subject(key).await;
+    let Some(message) = optional_message(bucket, result)? else {
+        return Ok((NO_REVISION, None));
+    };
+
+    // Deleting a key stores a message without a payload.
+    if message.payload.is_empty() {
+        return Ok((message.sequence, None));
+    }
+
+    match serde_json::from_slice(&message.payload) {
+        Ok(value) => Ok((message.sequence, Some(value))),
+        Err(error) => Err(StorageError::new(
+            Kind::Corrupt,
+            format!("`{key}`: {error}"),
+        )),
     }
 }

@@ -14,6 +14,7 @@ use crate::broker::partitioner::{KeyHash, Partitioner, RecordKey};
 use crate::broker::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of};
 use crate::log::LogConfig;
 use crate::sync::unwind::ContainedArc;
+use crate::types::MAX_PARTITIONS;
 use crate::types::error::Error;
 use crate::types::message::Message;
 use crate::types::policy::{RetentionPolicy, WhenFull};
@@ -384,7 +385,7 @@ impl<T> TopicConfig<T> {
     pub(in crate::broker) fn validate(&self) -> Result<(), Error> {
         self.validate_priorities()?;
 
-        let is_in_range = (1..=1 << 16).contains(&self.partition_count());
+        let is_in_range = (1..=MAX_PARTITIONS).contains(&self.partition_count());
         Error::require(is_in_range, "partitions", "must be from 1 to 65,536")?;
 
         let is_in_range = (1..=1 << 30).contains(&self.log.capacity);

@@ -17,6 +17,7 @@ use crate::backend::redb::format::{
 };
 use crate::backend::redb::store::Change;
 use crate::backend::topic_settings::TopicSettings;
+use crate::types::MAX_PARTITIONS;
 use crate::types::storage::StorageError;
 
 /// What a [salvage](crate::durable::Directory::salvage) could not recover.
@@ -47,9 +48,6 @@ pub struct LostRecords {
     /// Their offsets.
     pub offsets: Range<u64>,
 }
-
-/// The most partitions that a topic can have.
-const MAX_PARTITIONS: u32 = 1 << 16;
 
 pub(super) fn salvage(
     damaged: &Path,

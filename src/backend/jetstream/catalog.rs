@@ -1,0 +1,174 @@
+//! Listing the topics and groups of a server, without their payload types. This only reads.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use async_nats::jetstream::stream::Stream;
+use futures_util::future::try_join_all;
+
+use super::partition::Entry;
+use super::server::Server;
+use super::stream_config;
+use super::streams::{PartitionStream, read_key};
+use crate::types::storage::StorageError;
+
+/// A topic as the server has stored it.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct RemoteTopicInfo {
+    /// The topic's name.
+    pub name: String,
+    /// The [name](crate::jetstream::Codec::name) of its codec.
+    pub codec: String,
+    /// The name and the version of its [schema](crate::TopicConfig::schema).
+    pub schema: Option<(String, u32)>,
+    /// Its [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes).
+    pub max_disk_bytes: Option<u64>,
+    /// Its [`max_age`](crate::TopicConfig::max_age).
+    pub max_age: Option<Duration>,
+    /// The offsets of the stored records in each partition.
+    pub partitions: Vec<Range<u64>>,
+    /// Its groups in name order.
+    pub groups: Vec<RemoteGroupInfo>,
+}
+
+/// A group as the server has stored it.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct RemoteGroupInfo {
+    /// The group's name.
+    pub name: String,
+    /// Its committed offset in each partition.
+    pub committed: Vec<u64>,
+    /// The number of stored records from those offsets on.
+    pub backlog: u64,
+}
+
+/// The state of a partition's stream. The default is that of one which is missing, as it is while
+/// its topic is being created or deleted.
+#[derive(Default)]
+struct StoredPartition {
+    log_id: String,
+    bounds: Range<u64>,
+}
+
+/// Returns the topics of a server in name order.
+pub(super) async fn describe_topics(server: &Server) -> Result<Vec<RemoteTopicInfo>, StorageError> {
+    let streams = server.retry(|| server.stream_names()).await?;
+
+    let mut topics = Vec::new();
+    for stream in &streams {
+        if let Some(name) = stream_config::topic_of_first_partition(stream) {
+            topics.extend(server.retry(|| describe_topic(server, name)).await?);
+        }
+    }
+
+    topics.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(topics)
+}
+
+/// Returns `None` if the topic has been deleted, or if its first stream is not one of ringlog's.
+async fn describe_topic(
+    server: &Server,
+    name: &str,
+) -> Result<Option<RemoteTopicInfo>, StorageError> {
+    let Some(first) = PartitionStream::find(server, name, 0).await? else {
+        return Ok(None);
+    };
+    let Ok(settings) = stream_config::read_settings(&first.stream.cached_info().config) else {
+        return Ok(None);
+    };
+
+    let mut partitions = Vec::new();
+    for index in 0..settings.partitions {
+        partitions.push(read_partition(server, name, index).await?);
+    }
+
+    let mut groups = Vec::new();
+    if let Some(bucket) = server
+        .find_stream(&stream_config::bucket(name).name)
+        .await?
+    {
+        for group in group_names(server, &bucket, name).await? {
+            groups.extend(describe_group(server, &bucket, name, group, &partitions).await?);
+        }
+    }
+
+    Ok(Some(RemoteTopicInfo {
+        name: name.into(),
+        codec: settings.codec,
+        schema: settings.schema,
+        max_disk_bytes: settings.max_bytes,
+        max_age: settings.max_age,
+        partitions: partitions.into_iter().map(|stored| stored.bounds).collect(),
+        groups,
+    }))
+}
+
+async fn read_partition(
+    server: &Server,
+    topic: &str,
+    index: u32,
+) -> Result<StoredPartition, StorageError> {
+    let Some(stream) = PartitionStream::find(server, topic, index).await? else {
+        return Ok(StoredPartition::default());
+    };
+
+    Ok(StoredPartition {
+        log_id: stream.log_id().into(),
+        bounds: stream.bounds().await?,
+    })
+}
+
+/// Returns the names of the groups that have or had an entry for the first partition, in order.
+async fn group_names(
+    server: &Server,
+    bucket: &Stream,
+    topic: &str,
+) -> Result<Vec<String>, StorageError> {
+    let pattern = stream_config::key(topic, "*", 0);
+
+    let mut names = Vec::new();
+    for key in server.subjects(bucket, &pattern).await? {
+        names.extend(key.rsplit('.').nth(1).map(String::from));
+    }
+
+    names.sort();
+    Ok(names)
+}
+
+/// Returns `None` if the group's keys have been deleted.
+async fn describe_group(
+    server: &Server,
+    bucket: &Stream,
+    topic: &str,
+    name: String,
+    partitions: &[StoredPartition],
+) -> Result<Option<RemoteGroupInfo>, StorageError> {
+    let keys = (0..partitions.len()).map(|index| stream_config::key(topic, &name, index));
+    let keys: Vec<_> = keys.collect();
+    let entries = try_join_all(
+        keys.iter()
+            .map(|key| read_key::<Entry>(server, bucket, key)),
+    )
+    .await?;
+
+    if entries.iter().all(|(_, entry)| entry.is_none()) {
+        return Ok(None);
+    }
+
+    let mut group = RemoteGroupInfo {
+        name,
+        committed: Vec::new(),
+        backlog: 0,
+    };
+    for ((_, entry), StoredPartition { log_id, bounds }) in entries.into_iter().zip(partitions) {
+        // Without an entry for this stream, the group has received none of its records.
+        let entry = entry.filter(|entry| entry.log_id == *log_id);
+        let committed = entry.map_or(bounds.start, |entry| entry.committed);
+
+        group.committed.push(committed);
+        group.backlog += bounds.end.saturating_sub(committed.max(bounds.start));
+    }
+    Ok(Some(group))
+}
