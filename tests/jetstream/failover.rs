@@ -1,7 +1,46 @@
 //! A process leaves a server that is cut off from its cluster.
 
-use crate::proxy::Routes;
+use ringlog::Broker;
+use ringlog::jetstream::RemoteTopic;
+
+use crate::nats::Server;
+use crate::proxy::{Proxy, Routes};
 use crate::support::*;
+
+/// Opens the topic in a process that has failed to connect to all servers but the one with the index
+/// `reachable`, so that its client prefers that one. Afterwards, it can reach all of them.
+async fn open_after_failed_connections(
+    servers: &[Server],
+    reachable: usize,
+) -> TestResult<(RemoteTopic<Event>, Broker, Vec<Proxy>)> {
+    let proxies = Vec::from_iter(servers.iter().map(|server| Proxy::start(&server.url())));
+    for index in (0..servers.len()).filter(|&index| index != reachable) {
+        proxies[index].refuse();
+    }
+
+    let urls = Vec::from_iter(proxies.iter().map(Proxy::url));
+    let options = connect_options().ignore_discovered_servers();
+    let config = short_timeouts("third").connect_options(options);
+    let broker = Broker::with_config(broker_config());
+    retry_timeouts(async || broker.connect_async(&urls, config.clone()).await).await?;
+    let topic = open(&broker, keyed(1)).await?;
+
+    let client = topic.client();
+    wait_until("the client has tried each server", async || {
+        let pool = client.server_pool().await.unwrap();
+        let failed = pool.iter().filter(|server| server.failed_attempts > 0);
+        if failed.count() == servers.len() - 1 {
+            return true;
+        }
+
+        client.force_reconnect().await.unwrap();
+        false
+    })
+    .await;
+
+    proxies.iter().for_each(Proxy::restore);
+    Ok((topic, broker, proxies))
+}
 
 #[test]
 fn publisher_and_group_leave_a_server_that_is_cut_off() {
@@ -31,11 +70,14 @@ fn publisher_and_group_leave_a_server_that_is_cut_off() {
         publish(&topic, [0]).await?;
         assert_eq!(consume(&mut consumer, 1).await?, [0]);
 
+        let (third, _broker, _proxies) = open_after_failed_connections(&servers, isolated).await?;
+
         routes.isolate(isolated);
-        tokio::time::timeout(WATCHDOG, publish(&topic, [1])).await??;
+        let both = async { tokio::try_join!(publish(&topic, [1]), publish(&third, [2])) };
+        tokio::time::timeout(WATCHDOG, both).await??;
 
         // If the session ends before the move, records are delivered again.
-        wait_until("the group commits the new record", async || {
+        wait_until("the group commits the new records", async || {
             if let Ok(batch) = consumer.try_recv(2) {
                 batch.ack().ok();
             }

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use async_nats::Client;
+use async_nats::{Client, ServerAddr};
+use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -86,35 +87,46 @@ impl Failover {
             let must_move = timeout(self.min_outage, self.must_move.notified()).await;
             let is_cluster = self.client.server_info().cluster.is_some();
             if must_move.is_ok() && is_cluster && known.len() > 1 {
-                self.change_server(&mut known).await;
+                self.change_server(&known).await;
                 *self.outage.lock() = None;
             }
         }
     }
 
     /// Reconnects until the client has another server, or gives up for now.
-    async fn change_server(&self, known: &mut [async_nats::Server]) {
+    async fn change_server(&self, known: &[async_nats::Server]) {
         let old = self.client.server_info().server_id;
 
         // The certificate of a discovered server is verified against the name of the server that
         // has reported it. Replacing the pool would discard that name.
-        let needs_name = |s: &async_nats::Server| s.is_discovered && s.addr.tls_required();
-        let can_replace_pool = !known.iter().any(needs_name);
+        let usable = known
+            .iter()
+            .filter(|s| !(s.is_discovered && s.addr.tls_required()));
+        let mut addresses: Vec<_> = usable.map(|server| server.addr.clone()).collect();
 
         for _ in 0..MAX_RECONNECTS {
-            if can_replace_pool {
+            if addresses.len() > 1 {
                 // With `retain_servers_order`, the client always chooses the first address.
-                known.rotate_left(1);
-
-                // If the client refuses these addresses, it still has its own.
-                let addresses: Vec<_> = known.iter().map(|server| server.addr.clone()).collect();
-                let _ = self.client.set_server_pool(addresses).await;
+                addresses.rotate_left(1);
+                self.replace_pool(&addresses).await;
             }
 
             if self.reconnect().await.is_none() || self.client.server_info().server_id != old {
                 return;
             }
         }
+    }
+
+    /// Gives the client these addresses, none of which it then prefers to another.
+    ///
+    /// The client counts the failed connections to each address since the last successful one, and
+    /// tries the lowest count first. It would therefore never choose a server that has once been
+    /// down while the current one accepts it. It forgets a count only if the address leaves its pool.
+    async fn replace_pool(&self, addresses: &[ServerAddr]) {
+        // These are sent together and in order, so that a reconnect in between does not leave the
+        // client with one address. If it refuses them, it still has its own.
+        let pools = [&addresses[..1], &addresses[1..], addresses];
+        join_all(pools.map(|pool| self.client.set_server_pool(pool))).await;
     }
 
     /// Waits until the client has a new connection. Returns `None` if the client has ended.
