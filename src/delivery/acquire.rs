@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::intake::Check;
 use super::progress::Progress;
 use super::wake_on::WakeOn;
-use super::window::{DeliveryId, Eligible, Exhausted, FailedAttempts, Moment, UsedAttempts};
+use super::window::{DeliveryId, Eligible, Exhausted, FailedAttempts, Moment};
 use crate::time::Timestamp;
 use crate::types::MemberId;
 
@@ -248,7 +248,7 @@ impl Progress {
 
         available.truncate(end);
 
-        if inherited.is_some_and(UsedAttempts::is_exhausted) {
+        if inherited.is_some_and(|attempts| attempts.exhausted) {
             return self.admit_exhausted(first, member, now);
         }
         self.deliver(first..end, member, now, failed)

@@ -31,6 +31,25 @@ use crate::types::storage::{StorageError, StorageErrorKind};
 /// reveals a deleted key, or a seek whose process has died before it could announce it.
 const HEARTBEATS_PER_IDLE_READ: u32 = 60;
 
+/// The stored form of [`UsedAttempts`].
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+struct StoredAttempts {
+    failed: u32,
+    exhausted: bool,
+}
+
+impl From<UsedAttempts> for StoredAttempts {
+    fn from(UsedAttempts { failed, exhausted }: UsedAttempts) -> Self {
+        Self { failed, exhausted }
+    }
+}
+
+impl From<StoredAttempts> for UsedAttempts {
+    fn from(StoredAttempts { failed, exhausted }: StoredAttempts) -> Self {
+        Self { failed, exhausted }
+    }
+}
+
 /// The value of a partition's key in the bucket.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Entry {
@@ -41,7 +60,7 @@ pub(super) struct Entry {
     last_record: Option<RecordId>,
     /// The attempts of the record at that offset, if it has failed (invariant 7).
     #[serde(skip_serializing_if = "Option::is_none")]
-    attempts: Option<UsedAttempts>,
+    attempts: Option<StoredAttempts>,
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.
@@ -438,7 +457,7 @@ impl Partition {
         // The reader finds out where the stream starts.
         log.set_external_start(0);
         log.ring().extend(offset);
-        group.restart(self.index, offset, entry.attempts, is_seek);
+        group.restart(self.index, offset, entry.attempts.map(Into::into), is_seek);
         dead_letters.set_epoch(self.index, entry.epoch.clone());
 
         let session = entry.owner.as_deref().expect("this process is the owner");
@@ -513,7 +532,7 @@ impl Partition {
         new.committed = own.committable.offset;
         new.last_record = own.committable.last_record;
         if is_current {
-            new.attempts = local.attempts;
+            new.attempts = local.attempts.map(Into::into);
         } else if new.committed != own.entry.committed {
             new.attempts = None;
         }

@@ -5,24 +5,9 @@
 //! is an ordinary record that has failed.
 
 use super::Window;
+use super::attempts::{Inherited, UsedAttempts};
 use super::outcome::Exhausted;
 use super::spans::{Class, DeliveryId, Span, State};
-
-/// The attempts that a partition's oldest unsettled record has used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "jetstream", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) struct UsedAttempts {
-    failed: u32,
-    /// Whether the lease of its last attempt has expired, so that it only needs its dead letter.
-    /// The number does not show that, because records that fail together are never exhausted.
-    exhausted: bool,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Inherited {
-    offset: u64,
-    attempts: UsedAttempts,
-}
 
 impl Window {
     /// Returns the attempts of the record at the committed offset, if it has failed.
@@ -86,11 +71,5 @@ impl Window {
             offset,
             attempts: self.failed_attempts(offset),
         }
-    }
-}
-
-impl UsedAttempts {
-    pub(in crate::delivery) fn is_exhausted(self) -> bool {
-        self.exhausted
     }
 }

@@ -37,6 +37,7 @@
 //! 5. At most `max_in_flight` records in the window are not Done.
 //! 6. A delivery is in `deliveries` for exactly as long as it has a span in flight.
 
+mod attempts;
 mod deliveries;
 mod eligible;
 mod inherited;
@@ -59,10 +60,10 @@ use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::policy::Order;
 use crate::types::stats::Counters;
+use attempts::Inherited;
+pub(crate) use attempts::UsedAttempts;
 use deliveries::{DeliveryInfo, DeliveryMap, HolderCounts};
 pub(super) use eligible::Eligible;
-use inherited::Inherited;
-pub(crate) use inherited::UsedAttempts;
 use keys::Keys;
 use leases::Leases;
 pub(crate) use leases::{Resume, Suspension};
