@@ -12,6 +12,7 @@ mod failures;
 mod groups;
 mod interop;
 mod lifecycle;
+mod malformed;
 #[path = "../../examples/cluster/nats.rs"]
 mod nats;
 mod proxy;

@@ -329,11 +329,18 @@ fn message_with_status_code_is_reported() {
 
         let group = declare_group(&topic).await?;
         let mut consumer = group.consumer("worker")?;
+        let position = ringlog::Position {
+            partition: 0,
+            offset: 0,
+        };
+        let expected = format!("t/{position}: its headers have a status code");
         let is_reported = async || {
+            // As with any undecodable record, the error arises when a member reaches it.
+            assert!(consumer.try_recv(1).is_err());
             broker
                 .storage_errors()
                 .iter()
-                .any(|e| e.to_string().contains("offset 0"))
+                .any(|e| e.to_string().contains(&expected))
         };
         wait_until("the message is reported", is_reported).await;
         group.seek_async(0, StartAt::Offset(1)).await?;

@@ -8,9 +8,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::headers::Defect;
 use super::streams::RecordId;
 use crate::backend::AnyCodec;
-use crate::backend::decode::decode_records;
+use crate::backend::decode::{decode_records, undecodable};
 use crate::log::{ExternalLog, Log, Read, ReadStored};
 use crate::ring::GatingSequence;
 use crate::sync::Mutex;
@@ -41,12 +42,19 @@ pub(super) struct SessionDeadline {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct Generation(u64);
 
+#[derive(Clone)]
+pub(super) struct FetchedRecord {
+    pub(super) timestamp: Timestamp,
+    /// This is a copy, because a received message keeps the client's whole read buffer allocated.
+    pub(super) payload: Arc<[u8]>,
+    /// A record with malformed headers counts as one that cannot be decoded.
+    pub(super) defect: Option<Defect>,
+}
+
 #[derive(Default)]
 struct State {
     first: u64,
-    /// The payloads are copies, because a received message keeps the client's whole read buffer
-    /// allocated.
-    records: VecDeque<(Timestamp, Arc<[u8]>)>,
+    records: VecDeque<FetchedRecord>,
     bytes: usize,
     last_trimmed: Option<RecordId>,
     generation: u64,
@@ -172,13 +180,13 @@ impl Buffer {
         &self,
         log: &Log,
         generation: Generation,
-        records: impl IntoIterator<Item = (Timestamp, Arc<[u8]>)>,
+        records: impl IntoIterator<Item = FetchedRecord>,
         stream_end: u64,
     ) {
         self.update_if(log, generation, |state| {
-            for (timestamp, payload) in records {
-                state.bytes += payload.len();
-                state.records.push_back((timestamp, payload));
+            for record in records {
+                state.bytes += record.payload.len();
+                state.records.push_back(record);
             }
 
             log.ring().extend(stream_end);
@@ -205,7 +213,7 @@ impl Buffer {
         let Some(index) = offset.checked_sub(state.first) else {
             return state.last_trimmed.filter(|record| record.offset < end);
         };
-        let &(timestamp, _) = state.records.get(index as usize)?;
+        let timestamp = state.records.get(index as usize)?.timestamp;
         Some(RecordId { offset, timestamp })
     }
 
@@ -214,14 +222,15 @@ impl Buffer {
         let mut state = self.state.lock();
 
         while state.generation == generation.0 && state.first < committed {
-            let Some((timestamp, payload)) = state.records.pop_front() else {
+            let Some(record) = state.records.pop_front() else {
                 break;
             };
 
             let offset = state.first;
+            let timestamp = record.timestamp;
             state.last_trimmed = Some(RecordId { offset, timestamp });
             state.first += 1;
-            state.bytes -= payload.len();
+            state.bytes -= record.payload.len();
         }
 
         (state.offsets(), state.bytes)
@@ -248,14 +257,29 @@ impl ReadStored for Arc<Buffer> {
             .collect();
         drop(state);
 
-        let records: Vec<_> = shared
-            .iter()
-            .map(|(time, payload)| (*time, &payload[..]))
-            .collect();
         let first = Position {
             partition: self.partition,
             offset,
         };
+
+        let record = &shared[0];
+        if let Some(defect) = record.defect {
+            let reason = format!("its headers {defect}");
+            let bytes = Some(&*record.payload);
+            return Ok(undecodable(
+                &self.topic,
+                first,
+                record.timestamp,
+                bytes,
+                &reason,
+            ));
+        }
+
+        let records: Vec<_> = shared
+            .iter()
+            .take_while(|record| record.defect.is_none())
+            .map(|record| (record.timestamp, &*record.payload))
+            .collect();
         decode_records(&*self.codec, &self.topic, first, &records)
     }
 
@@ -267,9 +291,8 @@ impl ReadStored for Arc<Buffer> {
     fn timestamp(&self, offset: u64) -> Option<Timestamp> {
         let state = self.state.lock();
         let index = offset.checked_sub(state.first)?;
-        let (timestamp, _) = state.records.get(index as usize)?;
 
-        Some(*timestamp)
+        Some(state.records.get(index as usize)?.timestamp)
     }
 
     /// A remote group searches the stream itself, because that needs requests to the server.

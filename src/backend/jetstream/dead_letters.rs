@@ -6,9 +6,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use async_nats::Subject;
-use async_nats::jetstream::message::{PublishMessage, StreamMessage};
+use async_nats::jetstream::message::PublishMessage;
 
-use super::server::{optional_message, request_failed};
+use super::server::request_failed;
+use super::stored_message::{Lookup, StoredMessage};
 use super::streams::Streams;
 use crate::backend::AnyCodec;
 use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
@@ -122,12 +123,12 @@ impl DeadLetterStream {
         }
     }
 
-    fn decode(&self, message: &StreamMessage) -> AnyDeadLetter {
-        fn header<T: FromStr>(message: &StreamMessage, name: &str) -> Option<T> {
-            message.headers.get(name)?.as_str().parse().ok()
+    fn decode(&self, message: &StoredMessage) -> AnyDeadLetter {
+        fn header<T: FromStr>(message: &StoredMessage, name: &str) -> Option<T> {
+            message.headers.get(name)?.parse().ok()
         }
 
-        let has_payload = message.headers.get(PAYLOAD_OMITTED).is_none();
+        let has_payload = !message.headers.contains_key(PAYLOAD_OMITTED);
 
         // Any NATS client can write to the subject, so a header may be missing or malformed.
         let row = DeadLetterRow {
@@ -138,7 +139,7 @@ impl DeadLetterStream {
             kind: header(message, ERROR_KIND).unwrap_or_default(),
             error: header(message, ERROR).unwrap_or_default(),
             failed_at: header(message, FAILED_AT).unwrap_or_default(),
-            payload: has_payload.then(|| message.payload.to_vec()),
+            payload: has_payload.then(|| message.body.clone()),
         };
 
         decode_dead_letter(row, &*self.codec, &self.streams.topic, &self.group.name)
@@ -163,12 +164,8 @@ impl DeadLetterStream {
         let mut all = Vec::new();
         let mut sequence = 0;
         while sequence < end {
-            let read_next = || async {
-                let result = stream
-                    .get_first_raw_message_by_subject(subject, sequence + 1)
-                    .await;
-                optional_message(stream, result)
-            };
+            let read_next =
+                || StoredMessage::get(server, stream, Lookup::Next(subject, sequence + 1));
             let Some(message) = server.retry(read_next).await? else {
                 break;
             };
@@ -182,6 +179,7 @@ impl DeadLetterStream {
 
     /// Removes one dead letter, unless another process has already done so.
     pub(crate) async fn remove(&self, sequence: u64) -> Result<(), StorageError> {
+        let server = &self.streams.server;
         let stream = &self.streams.dead_letters;
 
         let remove = || async {
@@ -190,13 +188,13 @@ impl DeadLetterStream {
             };
 
             // Deleting also fails if the message is already gone.
-            match optional_message(stream, stream.get_raw_message(sequence).await)? {
+            match StoredMessage::get(server, stream, Lookup::Sequence(sequence)).await? {
                 Some(_) => Err(request_failed("remove a dead letter", &error)),
                 None => Ok(()),
             }
         };
 
-        self.streams.server.retry(remove).await
+        server.retry(remove).await
     }
 
     /// Removes the group's dead letters up to and including `sequence`.

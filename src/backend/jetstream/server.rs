@@ -9,8 +9,8 @@ use async_nats::jetstream::context::{
     AccountErrorKind, ContextBuilder, CreateStreamError, CreateStreamErrorKind, GetStreamErrorKind,
     PublishAckFuture,
 };
-use async_nats::jetstream::message::{PublishMessage, StreamMessage};
-use async_nats::jetstream::stream::{Config, RawMessageError, RawMessageErrorKind, Stream};
+use async_nats::jetstream::message::PublishMessage;
+use async_nats::jetstream::stream::{Config, Stream};
 use async_nats::jetstream::{self, Context, ErrorCode};
 use async_nats::{Client, ConnectError, ConnectErrorKind, Subject};
 use tokio::time::sleep;
@@ -69,24 +69,6 @@ fn api_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a jetstream::E
     std::iter::successors(Some(error), |&error| error.source()).find_map(|e| e.downcast_ref())
 }
 
-/// Returns `None` if the stream has no such message.
-pub(super) fn optional_message(
-    stream: &Stream,
-    result: Result<StreamMessage, RawMessageError>,
-) -> Result<Option<StreamMessage>, StorageError> {
-    let error = match result {
-        Ok(message) => return Ok(Some(message)),
-        Err(error) => error,
-    };
-
-    let action = format_args!("read from `{}`", stream.cached_info().config.name);
-    match error.kind() {
-        RawMessageErrorKind::NoMessageFound => Ok(None),
-        RawMessageErrorKind::JetStream(error) => Err(request_failed(action, &error)),
-        _ => Err(request_failed(action, &error)),
-    }
-}
-
 /// Waits for the reply to a message. This is the second half of [`Server::publish`].
 pub(super) async fn confirm(
     subject: &Subject,
@@ -125,7 +107,7 @@ pub(super) fn timestamp(time: impl Into<SystemTime>) -> Timestamp {
 #[derive(Clone)]
 pub(super) struct Server {
     pub(super) client: Client,
-    context: Context,
+    pub(super) context: Context,
     pub(super) config: JetStreamConfig,
 }
 

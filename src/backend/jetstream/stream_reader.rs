@@ -3,17 +3,23 @@
 //! This uses an ephemeral consumer without acknowledgements, and replaces it at the next offset
 //! after any irregularity. The client's own ordered consumer does the same, but it limits neither
 //! the bytes that it requests nor, below ten seconds, its wait for a server that has died.
+//!
+//! A message with malformed [headers](super::headers) is such an irregularity, and may also break
+//! the connection. The reader therefore requests the next record before it creates a consumer. If
+//! that record is malformed, it continues with one request for each record, until it has seen no
+//! such record for a while.
 
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use async_nats::jetstream::Message;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use futures_util::StreamExt;
 use tokio::time::{sleep, timeout};
 
-use super::buffer::{Buffer, Generation};
+use super::buffer::{Buffer, FetchedRecord, Generation};
 use super::dead_letters::DeadLetterStream;
 use super::server::{request_failed, timestamp};
 use super::streams::{PartitionStream, RecordId, Streams};
@@ -32,6 +38,8 @@ const MAX_REQUEST_BYTES: usize = 2 << 20;
 const MIN_REQUEST_RECORDS: usize = 512;
 /// The most records to append at once.
 const MAX_CHUNK: usize = 256;
+/// How long the reader uses no consumer after a malformed record.
+const CONSUMER_PAUSE: Duration = Duration::from_secs(60);
 
 /// The messages that a consumer had ready at one time.
 type Chunk = Vec<Result<Message, pull::MessagesError>>;
@@ -72,6 +80,11 @@ impl StreamReader {
     /// Creates a consumer, and appends its records until it must be replaced.
     async fn consume(&mut self) -> Result<(), StorageError> {
         self.update_bounds().await?;
+
+        let next = self.stream().next_stored(self.next).await?;
+        if next.is_some_and(|message| message.defect.is_some()) {
+            return self.read_without_consumer().await;
+        }
 
         let capacity = self.log().config().capacity;
         let request_timeout = self.streams.server.config.request_timeout;
@@ -120,6 +133,54 @@ impl StreamReader {
                 return Ok(());
             }
         }
+    }
+
+    /// Appends records until none has been malformed for [`CONSUMER_PAUSE`].
+    async fn read_without_consumer(&mut self) -> Result<(), StorageError> {
+        let capacity = self.log().config().capacity as u64;
+        let mut last_defect = Instant::now();
+
+        while last_defect.elapsed() < CONSUMER_PAUSE {
+            self.wait_for_capacity(capacity).await;
+            if self.group.deleted.is_cancelled() {
+                break;
+            }
+
+            let next = self.stream().next_stored(self.next).await?;
+            self.last_error.update(Ok(()))?;
+
+            let Some(message) = next else {
+                // Only the bounds show whether the stream has lost records (invariant 6).
+                sleep(POLL_INTERVAL).await;
+                self.update_bounds().await?;
+                continue;
+            };
+
+            if message.defect.is_some() {
+                last_defect = Instant::now();
+            }
+
+            self.skip_to(message.sequence - 1).await;
+            let record = FetchedRecord {
+                timestamp: message.timestamp,
+                payload: message.body.into(),
+                defect: message.defect,
+            };
+            self.advance(&record);
+            self.buffer
+                .append(self.log(), self.generation, [record], self.next);
+        }
+
+        Ok(())
+    }
+
+    /// Moves past the record at the next offset.
+    fn advance(&mut self, record: &FetchedRecord) {
+        self.last_record = Some(RecordId {
+            offset: self.next,
+            timestamp: record.timestamp,
+        });
+        self.next += 1;
     }
 
     /// Makes the log start and end no earlier than the stream does.
@@ -189,7 +250,7 @@ impl StreamReader {
             *delivered += 1;
 
             // The consumer numbers its messages, so another number means that one has been lost.
-            let message = message.ok();
+            let message = message.ok().filter(|message| message.status.is_none());
             let info = message.as_ref().and_then(|message| message.info().ok());
             let info = info.filter(|info| info.consumer_sequence == *delivered);
             let (Some(message), Some(info)) = (&message, info) else {
@@ -208,19 +269,20 @@ impl StreamReader {
 
                 // The consumer may be on a replica that lacks records which the leader has.
                 let next_stored = self.stream().next_stored(self.next).await?;
-                if next_stored.is_some_and(|next| next < offset) {
+                if next_stored.is_some_and(|next| next.sequence - 1 < offset) {
                     return Ok(false);
                 }
                 self.skip_to(offset).await;
             }
 
             if offset == self.next {
-                records.push((time, Arc::from(&*message.payload)));
-                self.last_record = Some(RecordId {
-                    offset,
+                let record = FetchedRecord {
                     timestamp: time,
-                });
-                self.next += 1;
+                    payload: Arc::from(&*message.payload),
+                    defect: None,
+                };
+                self.advance(&record);
+                records.push(record);
             }
         }
 

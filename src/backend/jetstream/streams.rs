@@ -12,7 +12,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::server::{Server, optional_message, request_failed, timestamp};
+use super::server::{Server, request_failed};
+use super::stored_message::{Lookup, StoredMessage};
 use super::stream_config::{self, LOG_ID};
 use crate::backend::Declaration;
 use crate::backend::topic_settings::TopicSettings;
@@ -114,6 +115,7 @@ pub(super) struct RecordId {
 pub(super) struct PartitionStream {
     pub(super) stream: Stream,
     pub(super) subject: Subject,
+    server: Server,
 }
 
 impl PartitionStream {
@@ -138,7 +140,13 @@ impl PartitionStream {
             stream_config::write_settings(&mut config, &settings);
             server.retry(|| server.update_stream(&config)).await?;
         }
-        Ok((Self { stream, subject }, settings))
+
+        let this = Self {
+            stream,
+            subject,
+            server: server.clone(),
+        };
+        Ok((this, settings))
     }
 
     pub(super) fn name(&self) -> &str {
@@ -184,14 +192,10 @@ impl PartitionStream {
 
     /// Fails if the stream has another record at the offset of one that it had before.
     pub(super) async fn check_record(&self, record: RecordId) -> Result<(), StorageError> {
-        let result = self
-            .stream
-            .get_raw_message(record.offset.saturating_add(1))
-            .await;
-        let message = optional_message(&self.stream, result)?;
+        let message = self.get(record.offset).await?;
 
         // Retention may have removed the record.
-        if message.is_none_or(|message| timestamp(message.time) == record.timestamp) {
+        if message.is_none_or(|message| message.timestamp == record.timestamp) {
             return Ok(());
         }
 
@@ -205,15 +209,18 @@ impl PartitionStream {
         Err(StorageError::new(Kind::Corrupt, details))
     }
 
-    /// Returns the first offset from `offset` on that has a record.
-    pub(super) async fn next_stored(&self, offset: u64) -> Result<Option<u64>, StorageError> {
-        let result = self
-            .stream
-            .get_first_raw_message_by_subject(&self.subject, offset + 1)
-            .await;
-        let message = optional_message(&self.stream, result)?;
+    async fn get(&self, offset: u64) -> Result<Option<StoredMessage>, StorageError> {
+        let lookup = Lookup::Sequence(offset.saturating_add(1));
+        StoredMessage::get(&self.server, &self.stream, lookup).await
+    }
 
-        Ok(message.map(|message| message.sequence - 1))
+    /// Returns the first record from `offset` on.
+    pub(super) async fn next_stored(
+        &self,
+        offset: u64,
+    ) -> Result<Option<StoredMessage>, StorageError> {
+        let lookup = Lookup::Next(&self.subject, offset + 1);
+        StoredMessage::get(&self.server, &self.stream, lookup).await
     }
 
     /// Returns the offset of a start or seek target.
@@ -237,10 +244,9 @@ impl PartitionStream {
     ) -> Result<u64, StorageError> {
         while !offsets.is_empty() {
             let middle = offsets.start.midpoint(offsets.end);
-            let result = self.stream.get_raw_message(middle + 1).await;
 
-            match optional_message(&self.stream, result)? {
-                Some(message) if timestamp(message.time) >= time => offsets.end = middle,
+            match self.get(middle).await? {
+                Some(message) if message.timestamp >= time => offsets.end = middle,
                 // Retention removes the oldest records, so a missing one counts as too early.
                 _ => offsets.start = middle + 1,
             }
@@ -326,17 +332,17 @@ impl Streams {
     ) -> Result<(u64, Option<T>), StorageError> {
         self.server.check_connected()?;
 
-        let result = self.bucket.get_last_raw_message_by_subject(key).await;
-        let Some(message) = optional_message(&self.bucket, result)? else {
+        let result = StoredMessage::get(&self.server, &self.bucket, Lookup::Last(key)).await;
+        let Some(message) = result? else {
             return Ok((NO_REVISION, None));
         };
 
         // Deleting a key stores a message without a payload.
-        if message.payload.is_empty() {
+        if message.body.is_empty() {
             return Ok((message.sequence, None));
         }
 
-        match serde_json::from_slice(&message.payload) {
+        match serde_json::from_slice(&message.body) {
             Ok(value) => Ok((message.sequence, Some(value))),
             Err(error) => Err(StorageError::new(
                 Kind::Corrupt,
