@@ -11,6 +11,9 @@ use crate::time::Timestamp;
 pub(crate) trait AnyCodec: Send + Sync {
     fn name(&self) -> &str;
 
+    #[cfg(feature = "jetstream")]
+    fn payload_type(&self) -> &'static str;
+
     /// Returns the size of a decoded value, without the memory that it owns.
     fn payload_size(&self) -> usize;
 
@@ -22,6 +25,8 @@ pub(crate) trait AnyCodec: Send + Sync {
     fn encode_new(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String>;
 
     /// Encodes the record that `reader` has borrowed at `offset`.
+    fn verify(&self, bytes: &[u8]) -> Result<(), String>;
+
     fn encode_record(
         &self,
         reader: &Reader,

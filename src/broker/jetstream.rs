@@ -20,7 +20,7 @@ use super::outputs::OutputEdge;
 use super::publish::{Router, is_processing};
 use super::topic_state::{Entry, TopicState};
 use crate::backend::jetstream::{
-    Confirmation, Connection, JetStreamConfig, OutgoingRecord, PartitionOwner, ServerTopic,
+    Confirmation, Connection, JetStreamConfig, Layout, OutgoingRecord, PartitionOwner, ServerTopic,
     unsupported,
 };
 use crate::backend::{Backend, Operation, TopicBackend};
@@ -31,6 +31,7 @@ use crate::group::TopicLogs;
 use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::error::Error;
+use crate::types::message::Message;
 use crate::types::policy::{StartAt, WhenFull};
 use crate::types::publish_error::{PublishError, PublishErrorKind};
 use crate::types::refusal::Backpressure;
@@ -190,7 +191,9 @@ impl Broker {
         }
 
         let waits = context.waits(mode);
-        let new = self.describe_topic(name, &config)?;
+        let mut new = self.describe_topic(name, &config)?;
+        new.codec = new.codec.map(Layout::codec::<T>);
+
         let backend = server.open_topic(new, waits).await?;
         let server = as_server_topic(&backend).expect("the broker is connected to JetStream");
 
@@ -457,6 +460,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let mut payload = Vec::with_capacity(64);
         codec
             .encode_new(value, &mut payload)
+            .and_then(|()| outbox.streams.layout.check_publish(&payload))
             .map_err(|reason| PublishErrorKind::Storage {
                 error: StorageError::new(StorageErrorKind::Encode, reason),
             })?;
@@ -738,6 +742,31 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// Returns [`Error::GroupNotFound`] if this process has not opened the group.
     pub fn find_group(&self, name: &str) -> Result<Group<T>, Error> {
         find_group(&self.inner.state, name)
+    }
+}
+
+impl<P: Send + Sync + 'static> RemoteTopic<Message<P>> {
+    /// Creates a message for this topic, with the broker's next id and the current time.
+    ///
+    /// The message's payload becomes the body of a NATS message, and its other fields become
+    /// headers. A publish therefore fails with [`StorageErrorKind::Encode`] unless:
+    ///
+    /// - The name of each header is printable ASCII without spaces or `:`, and does not start with
+    ///   `Nats-` or `Ringlog-` in any case.
+    /// - The id, the key and the value of each header are one line without surrounding whitespace.
+    /// - None of these contains `Nats-Msg-Id`, and together they have at most 56 KiB.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use ringlog::{jetstream::RemoteTopic, message::Message};
+    /// # fn example(orders: RemoteTopic<Message<u64>>) -> Result<(), ringlog::Error> {
+    /// orders.publish(orders.message(1250).with_header("region", "eu"))?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn message(&self, payload: P) -> Message<P> {
+        self.inner.state.message(payload)
     }
 }
 

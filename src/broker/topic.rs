@@ -13,7 +13,7 @@ use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetter;
 use crate::types::error::Error;
-use crate::types::message::{MESSAGE_PREFIX, Message};
+use crate::types::message::Message;
 use crate::types::publish_error::PublishError;
 #[cfg(doc)]
 use crate::types::publish_error::PublishErrorKind;
@@ -550,11 +550,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
 impl<P: Send + Sync + 'static> Topic<Message<P>> {
     /// Creates a message for this topic, with the broker's next id and the current time.
     pub fn message(&self, payload: P) -> Message<P> {
-        let TopicState { context, topic, .. } = &**self.state();
-        let id = context.ids.next_id(MESSAGE_PREFIX);
-        let now = context.runtime.clock.now();
-
-        Message::new(id, topic.name.clone(), payload, now)
+        self.state().message(payload)
     }
 }
 

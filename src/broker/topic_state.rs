@@ -18,6 +18,7 @@ use crate::sync::Mutex;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
 use crate::types::error::Error;
+use crate::types::message::{MESSAGE_PREFIX, Message};
 use crate::types::refusal::{Backpressure, Shortage};
 use crate::types::stats::{PartitionStats, StorageStats, TopicStats};
 use crate::types::storage::StorageErrorKind;
@@ -340,6 +341,14 @@ impl TopicState {
         }
 
         self.backend.confirm(&self.topic, position, waits).await
+    }
+
+    /// Creates a message with the broker's next id and the current time.
+    pub(super) fn message<P>(&self, payload: P) -> Message<P> {
+        let id = self.context.ids.next_id(MESSAGE_PREFIX);
+        let now = self.context.runtime.clock.now();
+
+        Message::new(id, self.topic.name.clone(), payload, now)
     }
 
     /// Waits until the backend has stored everything so far.

@@ -13,7 +13,8 @@ use crate::time::Timestamp;
 /// A payload with an id, an optional key, headers and a creation time.
 ///
 /// [`Topic::message`](crate::Topic::message) creates a message, using the broker's clock and its
-/// [`IdGenerator`]. A published message is immutable. `Display` prints only the payload.
+/// [`IdGenerator`]. A published message is immutable. `Display` prints only the payload. On a
+/// remote topic, the headers are NATS headers, whose rules `RemoteTopic::message` lists.
 ///
 /// # Examples
 ///
@@ -32,14 +33,13 @@ use crate::time::Timestamp;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Message<P> {
-    id: String,
-    topic: Arc<str>,
-    payload: P,
-    key: Option<String>,
-    headers: BTreeMap<String, String>,
-    created: Timestamp,
+    pub(super) id: String,
+    pub(super) topic: Arc<str>,
+    pub(super) payload: P,
+    pub(super) key: Option<String>,
+    pub(super) headers: BTreeMap<String, String>,
+    pub(super) created: Timestamp,
 }
 
 impl<P> Message<P> {

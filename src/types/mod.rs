@@ -1,6 +1,8 @@
 //! Plain data that several layers share: positions, policies, errors and stats.
 
 pub(crate) mod dead_letter;
+#[cfg(feature = "serde")]
+pub(crate) mod envelope;
 pub(crate) mod error;
 pub(crate) mod failure;
 pub mod message;

@@ -13,6 +13,7 @@ mod groups;
 mod interop;
 mod lifecycle;
 mod malformed;
+mod messages;
 #[path = "../../examples/cluster/nats.rs"]
 mod nats;
 mod proxy;

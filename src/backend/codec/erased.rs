@@ -35,6 +35,11 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         &self.name
     }
 
+    #[cfg(feature = "jetstream")]
+    fn payload_type(&self) -> &'static str {
+        std::any::type_name::<T>()
+    }
+
     fn payload_size(&self) -> usize {
         size_of::<T>()
     }
@@ -50,8 +55,11 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
 
     fn encode_new(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String> {
         self.encode(value, buffer)?;
+        self.verify(buffer)
+    }
 
-        call(|| self.codec.verify(buffer))
+    fn verify(&self, bytes: &[u8]) -> Result<(), String> {
+        call(|| self.codec.verify(bytes))
     }
 
     fn encode_record(

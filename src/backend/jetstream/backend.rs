@@ -9,6 +9,7 @@ use std::vec;
 use super::buffer::Buffer;
 use super::connection::Connection;
 use super::group::{Coordinator, PartitionOwner};
+use super::layout::Layout;
 use super::outbox::Outbox;
 use super::streams::{Streams, delete_topic};
 use super::tasks::Tasks;
@@ -52,7 +53,8 @@ impl Backend for Arc<Connection> {
         let name = topic.name.to_owned();
         let settings = TopicSettings::declared(&topic, &*codec);
         let declaration = topic.declaration.clone();
-        let open = async move { Streams::open(server, &name, settings, declaration).await };
+        let layout = Layout::of(codec.payload_type());
+        let open = async move { Streams::open(server, &name, settings, declaration, layout).await };
 
         Box::pin(async move {
             let streams = self.tasks.run(waits, open).await?;

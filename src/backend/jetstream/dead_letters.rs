@@ -8,6 +8,7 @@ use std::sync::Arc;
 use async_nats::Subject;
 use async_nats::jetstream::message::PublishMessage;
 
+use super::layout::Layout;
 use super::server::request_failed;
 use super::stored_message::{Lookup, StoredMessage};
 use super::streams::Streams;
@@ -102,7 +103,17 @@ impl DeadLetterStream {
         let error = header_value(&row.error);
         let header_len = FIXED_HEADER_LEN + id.len() + kind.len() + error.len();
 
-        let mut message = PublishMessage::build()
+        // The server's size limit includes the headers.
+        let Streams { server, layout, .. } = &*self.streams;
+        let max_len = server.client.max_payload().saturating_sub(header_len);
+        let message = match row.payload {
+            Some(payload) if payload.len() <= max_len && layout.headers_fit(&payload) => {
+                layout.to_message(payload.into())
+            }
+            _ => PublishMessage::build().header(PAYLOAD_OMITTED, "true"),
+        };
+
+        let mut message = message
             .message_id(id)
             .header(PARTITION, row.partition.to_string())
             .header(OFFSET, row.offset.to_string())
@@ -113,34 +124,11 @@ impl DeadLetterStream {
         if let Some(timestamp) = row.timestamp {
             message = message.header(TIMESTAMP, timestamp.to_string());
         }
-
-        // The server's size limit includes the headers.
-        let client = &self.streams.server.client;
-        let max_len = client.max_payload().saturating_sub(header_len);
-        match row.payload {
-            Some(payload) if payload.len() <= max_len => message.payload(payload.into()),
-            _ => message.header(PAYLOAD_OMITTED, "true"),
-        }
+        message
     }
 
-    fn decode(&self, message: &StoredMessage) -> AnyDeadLetter {
-        fn header<T: FromStr>(message: &StoredMessage, name: &str) -> Option<T> {
-            message.headers.get(name)?.parse().ok()
-        }
-
-        let has_payload = !message.headers.contains_key(PAYLOAD_OMITTED);
-
-        // Any NATS client can write to the subject, so a header may be missing or malformed.
-        let row = DeadLetterRow {
-            partition: header(message, PARTITION).unwrap_or_default(),
-            offset: header(message, OFFSET).unwrap_or_default(),
-            timestamp: header(message, TIMESTAMP),
-            attempts: header(message, ATTEMPTS).unwrap_or(1),
-            kind: header(message, ERROR_KIND).unwrap_or_default(),
-            error: header(message, ERROR).unwrap_or_default(),
-            failed_at: header(message, FAILED_AT).unwrap_or_default(),
-            payload: has_payload.then(|| message.body.clone()),
-        };
+    fn decode(&self, message: StoredMessage) -> AnyDeadLetter {
+        let row = to_row(message, self.streams.layout);
 
         decode_dead_letter(row, &*self.codec, &self.streams.topic, &self.group.name)
     }
@@ -171,7 +159,7 @@ impl DeadLetterStream {
             };
 
             sequence = message.sequence;
-            all.push((sequence, self.decode(&message)));
+            all.push((sequence, self.decode(message)));
         }
 
         Ok(all)
@@ -211,6 +199,26 @@ impl DeadLetterStream {
         };
 
         self.streams.server.retry(remove).await
+    }
+}
+
+/// Any NATS client can write to the subject, so a header may be missing or malformed.
+pub(super) fn to_row(message: StoredMessage, layout: Layout) -> DeadLetterRow {
+    fn header<T: FromStr>(message: &StoredMessage, name: &str) -> Option<T> {
+        message.headers.get(name)?.parse().ok()
+    }
+
+    let has_payload = !message.headers.contains_key(PAYLOAD_OMITTED);
+
+    DeadLetterRow {
+        partition: header(&message, PARTITION).unwrap_or_default(),
+        offset: header(&message, OFFSET).unwrap_or_default(),
+        timestamp: header(&message, TIMESTAMP),
+        attempts: header(&message, ATTEMPTS).unwrap_or(1),
+        kind: header(&message, ERROR_KIND).unwrap_or_default(),
+        error: header(&message, ERROR).unwrap_or_default(),
+        failed_at: header(&message, FAILED_AT).unwrap_or_default(),
+        payload: has_payload.then(|| layout.to_payload(message.headers, &message.body).to_vec()),
     }
 }
 

@@ -14,7 +14,6 @@ use std::task::{Context, Poll, Waker};
 
 use async_nats::Subject;
 use async_nats::jetstream::context::PublishAckFuture;
-use async_nats::jetstream::message::PublishMessage;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -338,8 +337,10 @@ impl Outbox {
         record: &OutgoingRecord,
         message_id: &str,
     ) -> Result<PublishAckFuture, StorageError> {
-        let message = PublishMessage::build()
-            .payload(record.payload.clone())
+        let message = self
+            .streams
+            .layout
+            .to_message(record.payload.clone())
             .message_id(message_id);
 
         self.streams

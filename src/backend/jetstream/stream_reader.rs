@@ -18,14 +18,18 @@ use async_nats::jetstream::Message;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use futures_util::StreamExt;
 use tokio::time::{sleep, timeout};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::buffer::{Buffer, FetchedRecord, Generation};
 use super::dead_letters::DeadLetterStream;
+use super::headers::{Defect, Headers};
 use super::server::{request_failed, timestamp};
+use super::stored_message::StoredMessage;
 use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{LastError, POLL_INTERVAL};
 use crate::group::GroupState;
 use crate::log::Log;
+use crate::time::Timestamp;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The reader pauses while the buffer has this many bytes.
@@ -161,12 +165,14 @@ impl StreamReader {
             }
 
             self.skip_to(message.sequence - 1).await;
-            let record = FetchedRecord {
-                timestamp: message.timestamp,
-                payload: message.body.into(),
-                defect: message.defect,
-            };
-            self.advance(&record);
+            let StoredMessage {
+                timestamp,
+                headers,
+                defect,
+                body,
+                ..
+            } = message;
+            let record = self.accept(timestamp, headers, defect, &body);
             self.buffer
                 .append(self.log(), self.generation, [record], self.next);
         }
@@ -174,13 +180,34 @@ impl StreamReader {
         Ok(())
     }
 
-    /// Moves past the record at the next offset.
-    fn advance(&mut self, record: &FetchedRecord) {
-        self.last_record = Some(RecordId {
-            offset: self.next,
-            timestamp: record.timestamp,
-        });
+    /// Converts the message at the next offset, and moves past it.
+    fn accept(
+        &mut self,
+        timestamp: Timestamp,
+        mut headers: Headers,
+        defect: Option<Defect>,
+        body: &[u8],
+    ) -> FetchedRecord {
+        let offset = self.next;
+        self.last_record = Some(RecordId { offset, timestamp });
         self.next += 1;
+
+        let Streams { topic, layout, .. } = &*self.streams;
+
+        // The stream's id is hashed because any client can change it to text that is no header.
+        let record_id = || {
+            format!(
+                "{:016x}-{offset}",
+                xxh3_64(self.stream().log_id().as_bytes())
+            )
+        };
+        layout.add_missing_fields(&mut headers, topic, timestamp, record_id);
+
+        FetchedRecord {
+            timestamp,
+            payload: layout.to_payload(headers, body),
+            defect,
+        }
     }
 
     /// Makes the log start and end no earlier than the stream does.
@@ -276,13 +303,11 @@ impl StreamReader {
             }
 
             if offset == self.next {
-                let record = FetchedRecord {
-                    timestamp: time,
-                    payload: Arc::from(&*message.payload),
-                    defect: None,
-                };
-                self.advance(&record);
-                records.push(record);
+                let headers = self
+                    .streams
+                    .layout
+                    .received_headers(message.headers.as_ref());
+                records.push(self.accept(time, headers, None, &message.payload));
             }
         }
 

@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::layout::Layout;
 use super::server::{Server, request_failed};
 use super::stored_message::{Lookup, StoredMessage};
 use super::stream_config::{self, LOG_ID};
@@ -261,6 +262,7 @@ pub(crate) struct Streams {
     pub(crate) topic: Arc<str>,
     /// The settings at the time when the topic was opened.
     pub(super) settings: TopicSettings,
+    pub(crate) layout: Layout,
     pub(super) server: Server,
     pub(super) partitions: Vec<PartitionStream>,
     pub(super) dead_letters: Stream,
@@ -275,6 +277,7 @@ impl Streams {
         topic: &str,
         declared: TopicSettings,
         declaration: Declaration,
+        layout: Layout,
     ) -> Result<Self, Error> {
         if declaration.must_exist && find_topic(&server, topic).await?.is_none() {
             return Err(Error::TopicNotFound(topic.into()));
@@ -306,6 +309,7 @@ impl Streams {
             dead_letters,
             bucket: open_stream(&server, bucket, Some(BUCKET_BYTES)).await?,
             settings,
+            layout,
             server,
         })
     }
