@@ -20,8 +20,8 @@ use super::outputs::OutputEdge;
 use super::publish::{Router, is_processing};
 use super::topic_state::{Entry, TopicState};
 use crate::backend::jetstream::{
-    Confirmation, Connection, JetStreamConfig, Layout, OutgoingRecord, PartitionOwner, ServerTopic,
-    unsupported,
+    Confirmation, Connection, JetStreamConfig, Layout, NotAccepted, OutgoingRecord, PartitionOwner,
+    ServerTopic, unsupported,
 };
 use crate::backend::{Backend, Operation, TopicBackend};
 use crate::driver::caller;
@@ -37,7 +37,7 @@ use crate::types::publish_error::{PublishError, PublishErrorKind};
 use crate::types::refusal::Backpressure;
 use crate::types::stats::PartitionStatus;
 use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::wait::{Interrupted, Sleep};
+use crate::wait::{Interrupted, Registration, Sleep};
 
 /// Checks a name that becomes part of subjects and of the names of streams.
 fn validate_remote_name(field: &'static str, name: &str) -> Result<(), Error> {
@@ -210,6 +210,7 @@ impl Broker {
             state: state.clone(),
             server,
             router: config.router(),
+            commits_wait_only_for_outputs: config.commits_wait_only_for_outputs,
         });
         let topic = RemoteTopic {
             inner,
@@ -303,6 +304,17 @@ impl Broker {
 /// sent only after the previous one is confirmed. Records without a key are ordered in the same
 /// way within their partition. Throughput therefore grows with the number of distinct keys.
 ///
+/// # Failed records
+///
+/// An accepted record fails if its stream is sealed, has a size limit that excludes the record, or
+/// has been missing for the [session timeout](JetStreamConfig::session_timeout). Its confirmation,
+/// `flush` and [`Broker::storage_errors`] then report [`StorageErrorKind::Rejected`], and it occupies
+/// capacity until [`take_unconfirmed`](Self::take_unconfirmed) returns it. Further such publishes
+/// fail at once, until the stream is repaired.
+///
+/// The remote groups whose commits [wait for the record](TopicConfig::commits_wait_only_for_outputs)
+/// receive their uncommitted records again.
+///
 /// # Examples
 ///
 /// ```no_run
@@ -328,6 +340,7 @@ struct TopicInner<T> {
     /// The same backend as that of `state`.
     server: Arc<ServerTopic>,
     router: Router<T>,
+    commits_wait_only_for_outputs: bool,
 }
 
 impl<T: Send + Sync + 'static> RemoteTopic<T> {
@@ -370,9 +383,10 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// Returns [`PublishErrorKind::Full`] if the wait ends, [`PublishErrorKind::TooLarge`] if the
     /// encoded value exceeds the server's `max_payload` less 128 bytes,
-    /// [`PublishErrorKind::Storage`] if the codec fails, and [`PublishErrorKind::Closed`] if the
-    /// broker is closing. Every error contains the value. [`Broker::storage_errors`] explains why
-    /// records are not confirmed.
+    /// [`PublishErrorKind::Storage`] if the codec fails or the stream is known to
+    /// [exclude the record](Self#failed-records), and [`PublishErrorKind::Closed`] if the broker is
+    /// closing. Every error contains the value. [`Broker::storage_errors`] explains why records are
+    /// not confirmed.
     ///
     /// # Panics
     ///
@@ -497,8 +511,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             return Err(caller::refuse_for_shutdown(&context.runtime));
         }
 
-        let mut pushed = server.outbox.try_push(record, &mut None, None);
-        if let Poll::Ready(Some(confirmation)) = pushed {
+        let mut pushed = self.try_push(record, &mut None, None);
+        if let Poll::Ready(Ok(confirmation)) = pushed {
             return Ok(confirmation);
         }
 
@@ -531,7 +545,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
 
         let mut registration = None;
         let mut try_push = |waker: Option<&Waker>| {
-            pushed = server.outbox.try_push(record, &mut registration, waker);
+            pushed = self.try_push(record, &mut registration, waker);
             match pushed {
                 Poll::Ready(_) => Ok(()),
                 Poll::Pending => Err(Sleep::UNTIL_WOKEN),
@@ -568,13 +582,38 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         };
 
         match (waited, pushed) {
-            (_, Poll::Ready(Some(confirmation))) => Ok(confirmation),
+            (_, Poll::Ready(Ok(confirmation))) => Ok(confirmation),
+            (_, Poll::Ready(Err(NotAccepted::Refused(error)))) => {
+                Err(PublishErrorKind::Storage { error })
+            }
             (Err(Interrupted::TimedOut), _) => Err(self.full(record.partition, timeout)),
             _ => {
                 self.inner.state.interrupt_handlers();
                 Err(caller::refuse_for_shutdown(&context.runtime))
             }
         }
+    }
+
+    /// Offers a record to the outbox, on behalf of the groups that are publishing now.
+    fn try_push(
+        &self,
+        record: &OutgoingRecord,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+    ) -> Poll<Result<Confirmation, NotAccepted>> {
+        let server = &self.inner.server;
+
+        let handlers = running_handlers();
+        let handler_groups = handlers.iter().map(|handler| &handler.owner.group);
+        let output_group = self.output.as_ref().map(|output| &output.group);
+        let dependents = server.dependents(
+            handler_groups.chain(output_group),
+            self.inner.commits_wait_only_for_outputs,
+        );
+
+        server
+            .outbox
+            .try_push(record, dependents, registration, waker)
     }
 
     /// Returns the error of a publish that has waited for `timeout`.
@@ -611,7 +650,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the broker closes first.
+    /// Returns [`Error::Closed`] if the broker closes first, and [`Error::Storage`] if the topic has
+    /// [failed records](Self#failed-records).
     pub fn flush(&self) -> Result<(), Error> {
         let state = &self.inner.state;
 
@@ -633,8 +673,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         state.flush(state.context.waits(Mode::Suspend)).await
     }
 
-    /// Returns the values that the server had not confirmed when the broker closed, oldest first.
-    /// The server may have stored some of them. While the broker is open, the result is empty.
+    /// Removes and returns the values that have [failed](Self#failed-records) and, once the broker
+    /// has closed, those that the server had not confirmed, oldest first. The server may have stored
+    /// some of them.
     ///
     /// The values are decoded from the bytes that were to be sent, and a value that the codec
     /// cannot decode is left out.
@@ -699,6 +740,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             state,
             server,
             router,
+            ..
         } = &*self.inner;
         validate_remote_name("group name", name)?;
 

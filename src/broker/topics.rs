@@ -110,6 +110,12 @@ impl Broker {
         let waits = context.waits(Mode::Block);
 
         validate_name("topic name", name)?;
+        Error::require(
+            !config.commits_wait_only_for_outputs,
+            "commits_wait_only_for_outputs",
+            "applies only to a remote topic",
+        )?;
+
         let new = self.describe_topic(name, &config)?;
         let random = new.random;
 

@@ -16,6 +16,7 @@ mod malformed;
 mod messages;
 #[path = "../../examples/cluster/nats.rs"]
 mod nats;
+mod outputs;
 mod proxy;
 mod publish;
 mod recovery;

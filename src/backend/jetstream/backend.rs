@@ -2,17 +2,17 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::vec;
 
 use super::buffer::Buffer;
 use super::connection::Connection;
+use super::dependents::{Dependents, GroupId, Publishes};
 use super::group::{Coordinator, PartitionOwner};
 use super::layout::Layout;
 use super::outbox::Outbox;
 use super::streams::{Streams, delete_topic};
-use super::tasks::Tasks;
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::redrive::RedrivePass;
 use crate::backend::topic_settings::TopicSettings;
@@ -29,7 +29,7 @@ use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
 use crate::types::stats::{Diagnosis, PartitionStatus};
-use crate::types::storage::StorageError;
+use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// Returns the error for a setting or a call that a remote topic does not have.
 pub(crate) fn unsupported(field: &'static str) -> Error {
@@ -138,6 +138,31 @@ impl ServerTopic {
         self.connection.server.client.clone()
     }
 
+    /// Returns the dependents of a publish that the handlers or the outputs of `publishers` make.
+    pub(crate) fn dependents<'a>(
+        &self,
+        publishers: impl Iterator<Item = &'a Weak<GroupState>>,
+        commits_wait_only_for_outputs: bool,
+    ) -> Dependents {
+        let mut groups = Vec::new();
+        let mut has_other_publisher = false;
+
+        for publisher in publishers {
+            let id = GroupId::of(publisher.as_ptr());
+            if self.connection.has_group(id) {
+                groups.push(id);
+            } else {
+                has_other_publisher = true;
+            }
+        }
+
+        let is_attributed = !groups.is_empty() && !has_other_publisher;
+        Dependents {
+            groups,
+            includes_all: !is_attributed && !commits_wait_only_for_outputs,
+        }
+    }
+
     /// Creates the entries of a group, unless the server has them.
     pub(crate) async fn create_group(
         &self,
@@ -214,7 +239,10 @@ impl TopicBackend for ServerTopic {
             let tasks = &self.connection.tasks;
             let flushed = tasks.wait(waits, self.outbox.flush()).await?;
 
-            flushed.map_err(|_| Error::Closed)
+            flushed.map_err(|error| match error.kind() {
+                StorageErrorKind::Closed => Error::Closed,
+                _ => error.into(),
+            })
         })
     }
 
@@ -311,6 +339,10 @@ impl TopicBackend for ServerTopic {
         waits: Waits<'a>,
     ) -> Operation<'a, Option<Vec<u64>>> {
         Box::pin(async move {
+            // The backlog includes the records that this process has published to the topic.
+            let published = self.outbox.finished(Publishes::All);
+            self.connection.tasks.wait(waits, published).await??;
+
             let mut ends = self.run(group, waits, Coordinator::stream_ends).await?;
             let is_assigned = self.run(group, waits, Coordinator::claim_assigned).await?;
 
@@ -365,7 +397,8 @@ impl TopicBackend for ServerTopic {
 
         Box::pin(async move {
             let pass = StreamPass {
-                tasks: &self.connection.tasks,
+                connection: &self.connection,
+                failed_publishes: self.connection.outboxes.failures(Publishes::All),
                 coordinator: self.coordinator(group),
                 remaining: read.await?.into_iter(),
                 current: None,
@@ -383,7 +416,9 @@ fn without_sequences(all: Vec<(u64, AnyDeadLetter)>) -> Vec<AnyDeadLetter> {
 
 /// A pass over copies of the dead letters on the server, each with its sequence number.
 struct StreamPass<'t> {
-    tasks: &'t Tasks,
+    connection: &'t Connection,
+    /// How many publishes of the process had failed before the pass.
+    failed_publishes: u64,
     coordinator: Arc<Coordinator>,
     remaining: vec::IntoIter<(u64, AnyDeadLetter)>,
     current: Option<(u64, AnyDeadLetter)>,
@@ -410,9 +445,18 @@ impl RedrivePass for StreamPass<'_> {
         }
 
         let coordinator = self.coordinator.clone();
-        Box::pin(self.tasks.run(waits, async move {
-            // The handler's result may be a publish, which must be stored first.
-            coordinator.flush_publishes().await?;
+        let outboxes = self.connection.outboxes.clone();
+        let failed_publishes = self.failed_publishes;
+
+        Box::pin(self.connection.tasks.run(waits, async move {
+            // The handler's result may be a publish, which must be stored first. The handler does
+            // not run as a member of the group, so that can be any publish.
+            outboxes.finished(Publishes::All).await?;
+            if outboxes.failures(Publishes::All) > failed_publishes {
+                let details = "a publish has failed during the redrive, so the dead letter stays";
+                return Err(StorageError::new(StorageErrorKind::Rejected, details).into());
+            }
+
             Ok(coordinator.dead_letters().remove(sequence).await?)
         }))
     }

@@ -9,6 +9,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::config::JetStreamConfig;
+use super::dependents::{GroupId, Publishes};
 use super::group::Coordinator;
 use super::outbox::{Outbox, Outboxes};
 use super::server::Server;
@@ -94,17 +95,21 @@ impl Connection {
         self.groups.lock().clone()
     }
 
+    pub(super) fn has_group(&self, id: GroupId) -> bool {
+        self.groups.lock().iter().any(|group| group.id() == id)
+    }
+
     /// Returns an operation that waits for the publishes so far, and then synchronizes the groups.
     pub(super) fn synchronize_groups(
         &self,
         extent: Extent,
     ) -> impl Future<Output = Result<(), Error>> + use<> {
-        let flush = self.outboxes.flush();
+        let publishes = self.outboxes.finished(Publishes::All);
         let groups = self.groups();
 
         async move {
             // This fails only after a close, which has left records unconfirmed.
-            flush.await?;
+            publishes.await?;
 
             let results = join_all(groups.iter().map(|group| synchronize(group, extent))).await;
             results.into_iter().collect()
@@ -128,7 +133,8 @@ impl Connection {
         let this = self.clone();
         self.tasks.runtime.spawn(async move {
             let leave = join_all(groups.iter().map(|group| group.leave()));
-            let _ = timeout(this.close_timeout(), join(this.outboxes.flush(), leave)).await;
+            let publishes = this.outboxes.finished(Publishes::All);
+            let _ = timeout(this.close_timeout(), join(publishes, leave)).await;
 
             for outbox in this.outboxes.all() {
                 outbox.stop();

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::buffer::{Buffer, SessionDeadline};
 use super::dead_letters::DeadLetterStream;
+use super::dependents::GroupId;
 use super::outbox::Outboxes;
 use super::partition::{Partition, Placement, Shared};
 use super::sessions::{Observations, Sessions};
@@ -144,9 +145,8 @@ impl Coordinator {
         &self.shared.dead_letters
     }
 
-    /// Waits for the confirmation of everything that the process has published so far.
-    pub(crate) async fn flush_publishes(&self) -> Result<(), StorageError> {
-        self.shared.outboxes.flush().await
+    pub(super) fn id(&self) -> GroupId {
+        self.shared.group_id()
     }
 
     pub(crate) fn is_owned(&self, partition: u32) -> bool {
@@ -378,10 +378,8 @@ impl Coordinator {
         self.shared.streams.server.retry(read).await
     }
 
-    /// Returns the end of each stream, once it has the records that this process has published.
+    /// Returns the end of each stream.
     pub(crate) async fn stream_ends(self: Arc<Self>) -> Result<Vec<u64>, StorageError> {
-        self.flush_publishes().await?;
-
         let server = &self.shared.streams.server;
         let all_bounds = server.retry(|| self.stream_bounds()).await?;
         Ok(all_bounds.into_iter().map(|bounds| bounds.end).collect())

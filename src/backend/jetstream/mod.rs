@@ -18,18 +18,22 @@
 //! 3. A new owner starts at the committed offset, and all earlier records are settled. Each key's
 //!    records are therefore first delivered in order, even if a fenced owner is still running.
 //! 4. An offset is committed only after the server has confirmed the dead letters and the remote
-//!    publishes that the process made before it settled those records.
+//!    publishes that the process made before it settled those records, and that the group
+//!    [depends](dependents) on. If such a publish fails, the owner commits nothing further and
+//!    releases the partition, so that the records are delivered again.
 //! 5. A process delivers records only until one session timeout after it sent its last successful
 //!    heartbeat. Others remove its session no earlier than that. This only limits duplicates;
 //!    invariants 2 and 3 depend on no clock.
 //! 6. An owner fetches records only if the stream has not replaced the last one that the group has
 //!    received. A commit names that record, so this also holds after a takeover.
 
+mod admission;
 mod backend;
 mod buffer;
 mod config;
 mod connection;
 mod dead_letters;
+mod dependents;
 mod group;
 mod headers;
 mod layout;
@@ -49,4 +53,4 @@ pub(crate) use connection::Connection;
 pub use group::PartitionOwner;
 pub(crate) use layout::Layout;
 pub use outbox::Confirmation;
-pub(crate) use outbox::OutgoingRecord;
+pub(crate) use outbox::{NotAccepted, OutgoingRecord};

@@ -3,6 +3,10 @@
 //! A task sends each record until the server confirms it. Every attempt has the same message id, so
 //! the server stores the record once. A record is sent only after the previous one with its key is
 //! confirmed, because a change of leader can lose a publish and store the one that follows it.
+//!
+//! A record fails instead if its stream [can never store it](super::admission). The outbox counts
+//! the failure in the same critical section in which it stops waiting for the record. So if a count
+//! has not changed after a wait, the server has confirmed all records that the wait has covered.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -15,13 +19,15 @@ use std::task::{Context, Poll, Waker};
 use async_nats::Subject;
 use async_nats::jetstream::context::PublishAckFuture;
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustc_hash::FxHashMap;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use super::admission::{Admission, HEADER_LEN};
+use super::dependents::{Dependents, FailureCounts, Publishes};
 use super::server::confirm;
 use super::streams::Streams;
 use super::tasks::{AbortOnDrop, POLL_INTERVAL, unfinished, unique_id};
@@ -38,25 +44,28 @@ const MAX_IN_FLIGHT: usize = 4096;
 /// The link must carry this within the request timeout. Otherwise the confirmations arrive too
 /// late, and the retries fill the link permanently.
 const MAX_IN_FLIGHT_BYTES: usize = 2 << 20;
-/// The part of the server's size limit that is reserved for the message id.
-const HEADER_LEN: usize = 128;
 
 /// The server's confirmation of a published record: a future that returns the record's position.
 ///
 /// Dropping it has no effect on the record. The future returns [`Error::Closed`] if the broker
-/// closes first, in which case the server may or may not have stored the record.
+/// closes first, in which case the server may or may not have stored the record. It returns
+/// [`Error::Storage`] if the record's stream
+/// [can never store it](crate::jetstream::RemoteTopic#failed-records).
 ///
 /// Code that is not async gets the position from
 /// [`publish_confirmed`](crate::ConfirmedPublisher::publish_confirmed).
 #[derive(Debug)]
-pub struct Confirmation(oneshot::Receiver<Position>);
+pub struct Confirmation(oneshot::Receiver<Result<Position, StorageError>>);
 
 impl Future for Confirmation {
     type Output = Result<Position, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        // A close drops the sender.
-        Pin::new(&mut self.0).poll(cx).map_err(|_| Error::Closed)
+        Pin::new(&mut self.0).poll(cx).map(|result| match result {
+            Ok(result) => Ok(result?),
+            // A close drops the sender.
+            Err(_) => Err(Error::Closed),
+        })
     }
 }
 
@@ -68,9 +77,15 @@ pub(crate) struct OutgoingRecord {
     pub(crate) payload: Bytes,
 }
 
+pub(crate) enum NotAccepted {
+    Sealed,
+    Refused(StorageError),
+}
+
 struct Unconfirmed {
     record: OutgoingRecord,
-    confirmation: Option<oneshot::Sender<Position>>,
+    dependents: Dependents,
+    confirmation: Option<oneshot::Sender<Result<Position, StorageError>>>,
     last_error: Option<StorageError>,
 }
 
@@ -78,6 +93,10 @@ struct Unconfirmed {
 struct State {
     /// The keys are ids, which count the accepted records.
     records: BTreeMap<u64, Unconfirmed>,
+    /// The records that are no longer sent. They occupy capacity until the user takes them.
+    failed: BTreeMap<u64, OutgoingRecord>,
+    failure_counts: FailureCounts,
+    last_failure: Option<StorageError>,
     next_id: u64,
     bytes: usize,
     is_sealed: bool,
@@ -86,6 +105,18 @@ struct State {
     task: Option<AbortOnDrop>,
     /// Set while the task has seen all records.
     waker: Option<Waker>,
+}
+
+impl State {
+    fn len(&self) -> usize {
+        self.records.len() + self.failed.len()
+    }
+
+    /// Returns the last failure, unless the user has taken the failed records.
+    fn untaken_failure(&self) -> Option<StorageError> {
+        let has_failed = !self.failed.is_empty();
+        self.last_failure.clone().filter(|_| has_failed)
+    }
 }
 
 /// The records that the task has seen and that are not in flight, each with its id.
@@ -118,9 +149,9 @@ impl SendQueue {
         self.ready.push_back((id, record));
     }
 
-    /// Makes the next record with the key of a confirmed one ready.
-    fn release_key(&mut self, confirmed: &OutgoingRecord) {
-        let key = (confirmed.partition, confirmed.key);
+    /// Makes the next record with the key of a confirmed or failed one ready.
+    fn release_key(&mut self, finished: &OutgoingRecord) {
+        let key = (finished.partition, finished.key);
 
         if let Some(next) = self.waiting.get_mut(&key).and_then(VecDeque::pop_front) {
             self.ready.push_back(next);
@@ -143,6 +174,7 @@ pub(crate) struct Outbox {
     pub(crate) capacity: usize,
     /// The prefix of the message ids.
     id: String,
+    admission: Admission,
     state: Mutex<State>,
     /// The publishers and flushes that wait for a confirmation.
     waiters: Arc<WaitList>,
@@ -154,12 +186,17 @@ impl Outbox {
             streams,
             capacity,
             id: unique_id(),
+            admission: Admission::default(),
             state: Mutex::default(),
             waiters: Arc::default(),
         });
 
-        // With tokio's cooperative budget, the task would poll most publishes without any effect.
-        let task = runtime.spawn(tokio::task::unconstrained(outbox.clone().run()));
+        let this = outbox.clone();
+        let task = runtime.spawn(async move {
+            // With tokio's cooperative budget, this would poll most publishes without any effect.
+            let send = tokio::task::unconstrained(this.run());
+            join(send, this.admission.run(&this.streams)).await;
+        });
         outbox.state.lock().task = Some(AbortOnDrop(task));
 
         outbox
@@ -171,20 +208,30 @@ impl Outbox {
         client.max_payload().saturating_sub(HEADER_LEN)
     }
 
-    /// Accepts a record, or returns `Ready(None)` if the outbox is sealed. If it is full, `waker`
-    /// is woken when it may have capacity.
+    /// Accepts a record. If the outbox is full, `waker` is woken when it may have capacity.
     pub(crate) fn try_push(
         &self,
         record: &OutgoingRecord,
+        dependents: Dependents,
         registration: &mut Option<Registration>,
         waker: Option<&Waker>,
-    ) -> Poll<Option<Confirmation>> {
+    ) -> Poll<Result<Confirmation, NotAccepted>> {
+        let admission = self.check_admission(record);
+
         let mut state = self.state.lock();
         if state.is_sealed {
-            return Poll::Ready(None);
+            return Poll::Ready(Err(NotAccepted::Sealed));
         }
+        admission.map_err(NotAccepted::Refused)?;
 
-        let is_full = state.records.len() >= self.capacity || state.bytes >= MAX_BYTES;
+        let is_full = state.len() >= self.capacity || state.bytes >= MAX_BYTES;
+        if is_full && state.records.is_empty() {
+            // No confirmation would end the wait.
+            let topic = &self.streams.topic;
+            let details = format!("`{topic}` is full of failed records; call `take_unconfirmed`");
+            let error = StorageError::new(StorageErrorKind::Rejected, details);
+            return Poll::Ready(Err(NotAccepted::Refused(error)));
+        }
         if is_full {
             drop(state);
             let Some(waker) = waker else {
@@ -193,12 +240,13 @@ impl Outbox {
 
             // A confirmation may have freed capacity before the waker was registered.
             self.waiters.arm_and_fence(registration, waker);
-            return self.try_push(record, registration, None);
+            return self.try_push(record, dependents, registration, None);
         }
 
         let (sender, receiver) = oneshot::channel();
         let unconfirmed = Unconfirmed {
             record: record.clone(),
+            dependents,
             confirmation: Some(sender),
             last_error: None,
         };
@@ -214,7 +262,12 @@ impl Outbox {
         if let Some(task) = task {
             task.wake();
         }
-        Poll::Ready(Some(Confirmation(receiver)))
+        Poll::Ready(Ok(Confirmation(receiver)))
+    }
+
+    fn check_admission(&self, record: &OutgoingRecord) -> Result<(), StorageError> {
+        self.admission
+            .check(&self.streams, record.partition, record.payload.len())
     }
 
     /// Returns the byte limit if that is why the outbox is full.
@@ -226,12 +279,38 @@ impl Outbox {
         self.state.lock().next_id
     }
 
-    /// Waits for the confirmation of the records that were accepted before this call.
+    /// Waits for the confirmation of the records that were accepted before this call. Fails if a
+    /// record fails meanwhile, or if the user has not taken one that has failed before.
     pub(crate) fn flush(
         self: &Arc<Self>,
     ) -> impl Future<Output = Result<(), StorageError>> + use<> {
         let this = self.clone();
-        let end = self.accepted();
+
+        let state = self.state.lock();
+        let failures = state.failure_counts.among(Publishes::All);
+        let had_failed = !state.failed.is_empty();
+        drop(state);
+
+        let finished = self.finished(Publishes::All);
+        async move {
+            finished.await?;
+
+            let state = this.state.lock();
+            let has_failed = had_failed || state.failure_counts.among(Publishes::All) > failures;
+            match &state.last_failure {
+                Some(error) if has_failed => Err(error.clone()),
+                _ => Ok(()),
+            }
+        }
+    }
+
+    /// Waits until each of `publishes` that was accepted before this call is confirmed or has failed.
+    pub(super) fn finished(
+        self: &Arc<Self>,
+        publishes: Publishes,
+    ) -> impl Future<Output = Result<(), StorageError>> + use<> {
+        let this = self.clone();
+        let mut remaining = 0..self.accepted();
         let mut registration = None;
 
         poll_fn(move |cx| {
@@ -239,19 +318,24 @@ impl Outbox {
 
             // `take_unconfirmed` removes records too, so their absence alone proves nothing.
             let state = this.state.lock();
-            if state.stopped_at.is_some_and(|oldest| oldest < end) {
+            if state.stopped_at.is_some_and(|id| id < remaining.end) {
                 let details = format!("records of `{}` are unconfirmed", this.streams.topic);
                 return Poll::Ready(Err(StorageError::new(StorageErrorKind::Closed, details)));
             }
 
-            match state.records.range(..end).next() {
-                Some(_) => Poll::Pending,
-                None => Poll::Ready(Ok(())),
-            }
+            let mut records = state.records.range(remaining.clone());
+            let Some((&id, _)) = records.find(|(_, record)| publishes.include(&record.dependents))
+            else {
+                return Poll::Ready(Ok(()));
+            };
+
+            // The next poll need not search the backlog of other groups again.
+            remaining.start = id;
+            Poll::Pending
         })
     }
 
-    async fn run(self: Arc<Self>) {
+    async fn run(&self) {
         let has_capacity = |count, bytes| count < MAX_IN_FLIGHT && bytes < MAX_IN_FLIGHT_BYTES;
 
         let mut queue = SendQueue::default();
@@ -294,6 +378,12 @@ impl Outbox {
                 let Some((id, record)) = queue.ready.pop_front() else {
                     break;
                 };
+
+                if let Err(error) = self.check_admission(&record) {
+                    self.fail(id, error);
+                    queue.release_key(&record);
+                    continue;
+                }
 
                 message_id.clear();
                 let _ = write!(message_id, "{}-{id}", self.id);
@@ -365,6 +455,7 @@ impl Outbox {
             Ok(sequence) => sequence.map(|sequence| sequence - 1),
             Err(error) => {
                 self.set_error(id, error);
+                self.admission.note_failed_attempt(record.partition);
                 None
             }
         };
@@ -391,6 +482,30 @@ impl Outbox {
         }
     }
 
+    /// Stops waiting for a record, and keeps it for `take_unconfirmed`.
+    fn fail(&self, id: u64, error: StorageError) {
+        let mut state = self.state.lock();
+        let Some(unconfirmed) = state.records.remove(&id) else {
+            return;
+        };
+
+        let is_first = state.failed.is_empty();
+        state.failed.insert(id, unconfirmed.record);
+        state.failure_counts.add(&unconfirmed.dependents);
+        state.last_failure = Some(error.clone());
+        drop(state);
+
+        if is_first {
+            trace::storage_failed(&error);
+        }
+
+        // Sending calls the waker of the confirmation, which is user code.
+        if let Some(sender) = unconfirmed.confirmation {
+            unwind::contain(|| sender.send(Err(error)));
+        }
+        self.waiters.fence_and_wake();
+    }
+
     /// Removes the confirmed records, and empties `confirmed`.
     fn confirm(&self, confirmed: &mut Vec<(u64, Position)>) {
         if confirmed.is_empty() {
@@ -414,18 +529,19 @@ impl Outbox {
 
         // Sending calls the waker of the confirmation, which is user code.
         for (sender, position) in senders {
-            unwind::contain(|| sender.send(position));
+            unwind::contain(|| sender.send(Ok(position)));
         }
         self.waiters.fence_and_wake();
     }
 
-    /// Returns the failure of the oldest unconfirmed record that has one.
+    /// Returns why records have failed, or else why the oldest one that has an error is unconfirmed.
     pub(super) fn error(&self) -> Option<StorageError> {
         let state = self.state.lock();
+        let mut records = state.records.values();
+
         state
-            .records
-            .values()
-            .find_map(|record| record.last_error.clone())
+            .untaken_failure()
+            .or_else(|| records.find_map(|record| record.last_error.clone()))
     }
 
     /// Makes the outbox accept no more records.
@@ -458,7 +574,7 @@ impl Outbox {
     }
 
     pub(super) fn unfinished(&self) -> Option<StorageError> {
-        let count = self.state.lock().records.len();
+        let count = self.state.lock().len();
         if count == 0 {
             return None;
         }
@@ -467,17 +583,30 @@ impl Outbox {
         Some(unfinished(what, self.error()))
     }
 
-    /// If the outbox is sealed, removes its records and converts them, oldest first.
+    /// Removes the failed records, or all records if the outbox is sealed, and converts them, oldest
+    /// first.
     pub(crate) fn take_unconfirmed<T>(&self, convert: impl Fn(&[u8]) -> Option<T>) -> Vec<T> {
-        if !self.state.lock().is_sealed {
-            return Vec::new();
+        let is_sealed = self.state.lock().is_sealed;
+        if is_sealed {
+            self.stop();
         }
 
-        self.stop();
-        let records = std::mem::take(&mut self.state.lock().records);
-        records
+        let mut state = self.state.lock();
+        let mut taken = std::mem::take(&mut state.failed);
+        if is_sealed {
+            for (id, unconfirmed) in std::mem::take(&mut state.records) {
+                taken.insert(id, unconfirmed.record);
+            }
+        }
+        for record in taken.values() {
+            state.bytes -= record.payload.len();
+        }
+        drop(state);
+
+        self.waiters.fence_and_wake();
+        taken
             .values()
-            .filter_map(|unconfirmed| convert(&unconfirmed.record.payload))
+            .filter_map(|record| convert(&record.payload))
             .collect()
     }
 }
@@ -503,9 +632,18 @@ impl Outboxes {
         outbox.stop();
     }
 
-    /// Waits for the confirmation of the records that were accepted before this call.
-    pub(super) fn flush(&self) -> impl Future<Output = Result<(), StorageError>> + use<> {
-        let flushes = join_all(self.all().iter().map(Outbox::flush));
-        async { flushes.await.into_iter().collect() }
+    /// Waits until each of `publishes` that was accepted before this call is confirmed or has failed.
+    pub(super) fn finished(
+        &self,
+        publishes: Publishes,
+    ) -> impl Future<Output = Result<(), StorageError>> + use<> {
+        let waits = join_all(self.all().iter().map(|outbox| outbox.finished(publishes)));
+        async { waits.await.into_iter().collect() }
+    }
+
+    /// Returns how many of `publishes` have ever failed.
+    pub(super) fn failures(&self, publishes: Publishes) -> u64 {
+        let count = |outbox: &Arc<Outbox>| outbox.state.lock().failure_counts.among(publishes);
+        self.all().iter().map(count).sum()
     }
 }

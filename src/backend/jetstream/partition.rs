@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::buffer::{Buffer, Generation, SessionDeadline};
 use super::dead_letters::DeadLetterStream;
+use super::dependents::{GroupId, Publishes};
 use super::outbox::Outboxes;
 use super::sessions::Sessions;
 use super::stream_reader::StreamReader;
@@ -48,6 +49,20 @@ pub(super) struct Shared {
     pub(super) runtime: Handle,
 }
 
+impl Shared {
+    pub(super) fn group_id(&self) -> GroupId {
+        GroupId::of(Arc::as_ptr(&self.group))
+    }
+
+    fn needed_publishes(&self) -> Publishes {
+        Publishes::NeededBy(self.group_id())
+    }
+
+    fn failed_publishes(&self) -> u64 {
+        self.outboxes.failures(self.needed_publishes())
+    }
+}
+
 /// The part of the process's assignment that concerns one partition.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Placement {
@@ -71,6 +86,8 @@ struct Ownership {
     checkpoint: Option<AbortOnDrop<Result<Commit, StorageError>>>,
     /// The last offset that such a task has returned.
     committable: Commit,
+    /// How many publishes that the group depends on had failed before the first delivery.
+    failed_publishes: u64,
     generation: Generation,
     _reader: AbortOnDrop,
 }
@@ -394,6 +411,7 @@ impl Partition {
         let log = self.log();
         let offset = entry.committed;
         let last_record = entry.last_record;
+        let failed_publishes = self.shared.failed_publishes();
 
         self.buffer.close(log);
 
@@ -427,6 +445,7 @@ impl Partition {
                 offset,
                 last_record,
             },
+            failed_publishes,
             generation,
             _reader: AbortOnDrop(self.shared.runtime.spawn(reader.run())),
         });
@@ -472,7 +491,7 @@ impl Partition {
         let mut new = own.entry.clone();
         new.committed = own.committable.offset;
         new.last_record = own.committable.last_record;
-        if is_release {
+        if is_release || self.has_lost_publish(own) {
             new.owner = None;
         }
 
@@ -521,6 +540,12 @@ impl Partition {
         })
     }
 
+    /// Returns `true` if the result of a record that this owner has delivered may have failed. The
+    /// partition must then be released, and the next claim delivers the record again (invariant 4).
+    fn has_lost_publish(&self, own: &Ownership) -> bool {
+        self.shared.failed_publishes() > own.failed_publishes
+    }
+
     /// Makes the ownership agree with the entry that the server has.
     fn follow_entry(&self, state: &mut State, revision: u64, entry: Entry) {
         let own = state.ownership.as_mut().expect("this process is the owner");
@@ -552,8 +577,8 @@ impl Partition {
                 last_record: last_record.or(own.committable.last_record),
             };
 
-            // `committed` has been read already, so both flushes cover its records (invariant 4).
-            let publishes = shared.outboxes.flush();
+            // `committed` has been read already, so both waits cover its records (invariant 4).
+            let publishes = shared.outboxes.finished(shared.needed_publishes());
             let dead_letters = shared.dead_letters.clone();
 
             let task = shared.runtime.spawn(async move {
@@ -573,8 +598,14 @@ impl Partition {
         own.checkpoint = None;
 
         // The task is cancelled only if the runtime shuts down.
-        if let Ok(result) = joined {
-            own.committable = result?;
+        let Ok(result) = joined else {
+            return Ok(());
+        };
+
+        // The wait also ends if a publish fails.
+        let commit = result?;
+        if !self.has_lost_publish(own) {
+            own.committable = commit;
         }
         Ok(())
     }

@@ -57,6 +57,7 @@ pub struct TopicConfig<T> {
     pub(in crate::broker) codec: Option<ContainedArc<dyn AnyCodec>>,
     pub(in crate::broker) max_disk_bytes: Option<u64>,
     pub(in crate::broker) declaration: Declaration,
+    pub(in crate::broker) commits_wait_only_for_outputs: bool,
 }
 
 impl<T> TopicConfig<T> {
@@ -87,6 +88,7 @@ impl<T> TopicConfig<T> {
             codec: None,
             max_disk_bytes: None,
             declaration: Declaration::default(),
+            commits_wait_only_for_outputs: false,
         }
     }
 
@@ -464,6 +466,7 @@ impl<T> TopicConfig<T> {
             codec: None,
             max_disk_bytes: self.max_disk_bytes,
             declaration: self.declaration.clone(),
+            commits_wait_only_for_outputs: self.commits_wait_only_for_outputs,
         })
     }
 
@@ -636,6 +639,29 @@ impl<T> TopicConfig<T> {
     /// ```
     pub fn replace_stored_settings(mut self) -> Self {
         self.declaration.replaces_settings = true;
+        self
+    }
+
+    /// Lets remote groups commit without waiting for this remote topic, except for their own
+    /// outputs: the records that a group's handler publishes, or that go through its
+    /// [`output`](crate::Group::output).
+    ///
+    /// By default, all remote groups of the broker wait for any other publish, because it may be the
+    /// result of one of their records. Use this for a topic that has no such results, so that its
+    /// backlog delays no commits. A local topic rejects this setting.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # fn example(broker: ringlog::Broker) -> Result<(), ringlog::Error> {
+    /// let config = ringlog::TopicConfig::<u64>::new().durable();
+    /// let samples = broker.remote_topic("samples", config.commits_wait_only_for_outputs())?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[cfg(feature = "jetstream")]
+    pub fn commits_wait_only_for_outputs(mut self) -> Self {
+        self.commits_wait_only_for_outputs = true;
         self
     }
 }
