@@ -306,11 +306,12 @@ impl Broker {
 ///
 /// # Failed records
 ///
-/// An accepted record fails if its stream is sealed, has a size limit that excludes the record, or
-/// has been missing for the [session timeout](JetStreamConfig::session_timeout). Its confirmation,
-/// `flush` and [`Broker::storage_errors`] then report [`StorageErrorKind::Rejected`], and it occupies
-/// capacity until [`take_unconfirmed`](Self::take_unconfirmed) returns it. Further such publishes
-/// fail at once, until the stream is repaired.
+/// An accepted record fails if the user may not publish it, or if its stream is sealed, has a size
+/// limit that excludes it, or has been missing for the
+/// [session timeout](JetStreamConfig::session_timeout). Its confirmation, `flush` and
+/// [`Broker::storage_errors`] then report [`StorageErrorKind::Rejected`], and it occupies capacity
+/// until [`take_unconfirmed`](Self::take_unconfirmed) returns it. Further such publishes fail at once,
+/// until the cause is removed.
 ///
 /// The remote groups whose commits [wait for the record](TopicConfig::commits_wait_only_for_outputs)
 /// receive their uncommitted records again.

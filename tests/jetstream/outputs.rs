@@ -5,8 +5,8 @@ use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::{Broker, Error, Failure, Group, GroupConfig, PublishErrorKind};
 use ringlog::{StorageErrorKind as Kind, TopicConfig};
 
-use crate::nats::Server;
-use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, connect, consume};
+use crate::nats::{Server, binary};
+use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, connect, connect_options, consume};
 use crate::support::{event, events, keyed, millis, open, publish, retry_timeouts, run, settings};
 use crate::support::{short_timeouts, storage_kind, wait_until};
 
@@ -23,16 +23,24 @@ struct Fixture {
 
 impl Fixture {
     async fn new(results: TopicConfig<Event>) -> TestResult<Self> {
-        Self::with(settings("a").request_timeout(millis(1000)), results).await
+        Self::with(
+            Server::start(),
+            settings("a").request_timeout(millis(1000)),
+            results,
+        )
+        .await
     }
 
     /// Returns a process that soon takes a missing stream for a deleted one.
     async fn with_short_session() -> TestResult<Self> {
-        Self::with(short_timeouts("a"), keyed(1)).await
+        Self::with(Server::start(), short_timeouts("a"), keyed(1)).await
     }
 
-    async fn with(settings: JetStreamConfig, results: TopicConfig<Event>) -> TestResult<Self> {
-        let server = Server::start();
+    async fn with(
+        server: Server,
+        settings: JetStreamConfig,
+        results: TopicConfig<Event>,
+    ) -> TestResult<Self> {
         let broker = connect(&server.url(), settings).await?;
         let config = results.durable_with(Json);
         let open_results = async || broker.remote_topic_async("r", config.clone()).await;
@@ -219,6 +227,25 @@ fn publish_that_the_settings_of_its_stream_exclude_fails() {
             assert_refused(&fixture, reason).await?;
         }
         Ok(())
+    });
+}
+
+#[test]
+fn publish_without_permission_fails() {
+    let permissions = r#"{ publish: { deny: "ringlog.r.*" } }"#;
+    let worker = format!("{{user: worker, password: p, permissions: {permissions}}}");
+    let users = format!("[{{user: admin, password: p}}, {worker}]");
+    let config = format!("authorization {{ users: {users} }}\nno_auth_user: admin");
+    let server = Server::start_with(binary(), &config);
+
+    run(async {
+        let options = connect_options().user_and_password("worker".into(), "p".into());
+        let settings = settings("a")
+            .connect_options(options)
+            .request_timeout(millis(1000));
+
+        let fixture = Fixture::with(server, settings, keyed(1)).await?;
+        assert_refused(&fixture, "permission").await
     });
 }
 

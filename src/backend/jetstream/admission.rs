@@ -1,16 +1,18 @@
 //! Recognizing the records that a stream can never store.
 //!
 //! The reply to a publish does not tell a deleted stream from one without a leader. After a failed
-//! attempt, a task therefore queries the partition's stream, and repeats that for as long as the
-//! stream excludes any record. A full stream or server excludes none, because space can become free.
+//! attempt, a task therefore queries the partition's stream and the user's permissions, and repeats
+//! that for as long as they exclude any record. A full stream or server excludes none, because space
+//! can become free.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use super::permissions::PublishPermissions;
 use super::streams::Streams;
 use crate::sync::Mutex;
 use crate::types::storage::{StorageError, StorageErrorKind};
@@ -29,6 +31,7 @@ enum Restriction {
     MissingSince(Instant),
     Deleted,
     Sealed,
+    Forbidden,
     MaxMessageSize(usize),
 }
 
@@ -68,6 +71,7 @@ impl Admission {
         let reason = match restriction {
             Some(Restriction::Deleted) => "it has been deleted".into(),
             Some(Restriction::Sealed) => "it is sealed".into(),
+            Some(Restriction::Forbidden) => "the user lacks the permission".into(),
             _ if payload_len + HEADER_LEN > max_len => {
                 format!("the record is too large for the limit of {max_len} bytes")
             }
@@ -87,25 +91,33 @@ impl Admission {
                 continue;
             }
 
-            let update = |(partition, previous)| self.update(streams, partition, previous);
-            join_all(restrictions.into_iter().map(update)).await;
+            self.update(streams, restrictions).await;
             sleep(QUERY_INTERVAL).await;
         }
     }
 
-    async fn update(&self, streams: &Streams, partition: u32, previous: Restriction) {
-        let restriction = query(streams, partition, previous).await;
+    async fn update(&self, streams: &Streams, previous: BTreeMap<u32, Restriction>) {
+        let queries = previous
+            .iter()
+            .map(|(&partition, &previous)| query(streams, partition, previous));
+        let permissions = PublishPermissions::request(&streams.server);
+        let (results, permissions) = join(join_all(queries), permissions).await;
 
         let mut restrictions = self.restrictions.lock();
-        match restriction {
-            Some(restriction) => restrictions.insert(partition, restriction),
-            None => restrictions.remove(&partition),
-        };
+        for (partition, result) in previous.into_keys().zip(results) {
+            let subject = &streams.partitions[partition as usize].subject;
+            let is_forbidden = permissions.as_ref().is_some_and(|p| !p.allow(subject));
+
+            match is_forbidden.then_some(Restriction::Forbidden).or(result) {
+                Some(restriction) => restrictions.insert(partition, restriction),
+                None => restrictions.remove(&partition),
+            };
+        }
     }
 }
 
 async fn query(streams: &Streams, partition: u32, previous: Restriction) -> Option<Restriction> {
-    use Restriction::{Deleted, MaxMessageSize, MissingSince, Sealed, Unknown};
+    use Restriction::{Deleted, Forbidden, MaxMessageSize, MissingSince, Sealed, Unknown};
 
     let server = &streams.server;
     let name = streams.partitions[partition as usize].name();
@@ -127,7 +139,7 @@ async fn query(streams: &Streams, partition: u32, previous: Restriction) -> Opti
         (Ok(None), _) => Some(MissingSince(Instant::now())),
 
         // The next failed attempt starts the queries again.
-        (Err(_), Unknown | MissingSince(_)) => None,
+        (Err(_), Unknown | MissingSince(_) | Forbidden) => None,
         (Err(_), _) => Some(previous),
     }
 }

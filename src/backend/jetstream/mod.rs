@@ -39,6 +39,7 @@ mod headers;
 mod layout;
 mod outbox;
 mod partition;
+mod permissions;
 mod server;
 mod sessions;
 mod stored_message;
