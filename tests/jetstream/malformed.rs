@@ -1,4 +1,4 @@
-//! Messages of other clients whose headers the NATS client cannot receive.
+//! Messages of other clients that are empty, or whose headers the NATS client cannot receive.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -11,7 +11,7 @@ use ringlog::{GroupConfig, StartAt, StorageErrorKind};
 
 use crate::nats::Server;
 use crate::support::{Admin, Event, TestResult, connect, consume, declare_group, event, keyed};
-use crate::support::{open, publish, retry_timeouts, run, short_timeouts, wait_until};
+use crate::support::{open, publish, retry_timeouts, run, settings, short_timeouts, wait_until};
 
 const NOT_UTF_8: &[u8] = b"NATS/1.0\r\nName: \xff\r\n\r\n";
 
@@ -112,6 +112,32 @@ fn malformed_headers_stop_only_their_partition_until_a_seek() {
 
         seek(StartAt::Offset(1)).await?;
         assert_eq!(consume(&mut consumer, 1).await?, [2]);
+        Ok(())
+    });
+}
+
+#[test]
+fn empty_message_stops_only_its_partition() {
+    run(async {
+        let server = Server::start();
+        let context = Admin::connect(&server).await?.context;
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(2)).await?;
+        context.publish("ringlog.t.0", "".into()).await?.await?;
+
+        let group = declare_group(&topic).await?;
+        let mut consumer = group.consumer("m")?;
+        wait_until("the partition stops", async || {
+            assert!(consumer.try_recv(1).is_err());
+            group.diagnose(0).unwrap().status == PartitionStatus::StorageFailed
+        })
+        .await;
+
+        topic.publish_to(1, event(1))?.await?;
+        wait_until("the other partition delivers", async || {
+            consume(&mut consumer, 1).await.ok() == Some(vec![1])
+        })
+        .await;
         Ok(())
     });
 }
