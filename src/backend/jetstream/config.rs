@@ -56,6 +56,19 @@ impl JetStreamConfig {
     /// Sets the JetStream domain that has the topics, for example that of a hub if the client
     /// connects to a leaf node. The default is the domain of the client's own server. A domain
     /// also needs [`replicas`](Self::replicas).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use ringlog::Broker;
+    /// use ringlog::jetstream::JetStreamConfig;
+    ///
+    /// // The local server is a leaf node, and the topics are on the three servers of its hub.
+    /// let config = JetStreamConfig::new().domain("hub").replicas(3);
+    /// let broker = Broker::new();
+    /// broker.connect("nats://localhost", config)?;
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
     pub fn domain(self, domain: impl Into<String>) -> Self {
         Self {
             domain: Some(domain.into()),
