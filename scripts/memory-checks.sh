@@ -57,10 +57,13 @@ fuzz() {
     command -v cargo-fuzz >/dev/null || install_or_skip cargo-fuzz cargo install cargo-fuzz --locked
     install_or_skip "the fuzzer's dependencies" cargo fetch --manifest-path fuzz/Cargo.toml
 
-    local target
-    for target in reference_model decoders; do
+    local target dictionary
+    for target in reference_model decoders nats_entries; do
+        dictionary=()
+        [ ! -f "fuzz/$target.dict" ] || dictionary=(-dict="fuzz/$target.dict")
+
         cargo fuzz run --sanitizer none --codegen-units 16 "${@:2}" "$target" -- \
-            -max_total_time="$1" -len_control=0 -timeout=60 \
+            -max_total_time="$1" -len_control=0 -timeout=60 "${dictionary[@]}" \
             -verbosity=0 -print_funcs=0 -print_final_stats=1
     done
 }

@@ -283,6 +283,9 @@ pub mod future {
 #[cfg(feature = "jetstream")]
 pub mod jetstream {
     pub use crate::backend::codec::{Codec, CodecError, Json, MessagePack, Postcard, RawBytes};
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub use crate::backend::jetstream::decode_for_fuzzing;
     pub use crate::backend::jetstream::{Confirmation, JetStreamConfig, PartitionOwner};
     pub use crate::broker::jetstream::RemoteTopic;
 }

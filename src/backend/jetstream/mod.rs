@@ -34,6 +34,8 @@ mod config;
 mod connection;
 mod dead_letters;
 mod dependents;
+#[cfg(feature = "testing")]
+mod fuzzing;
 mod group;
 mod headers;
 mod layout;
@@ -51,6 +53,8 @@ mod tasks;
 pub(crate) use backend::{ServerTopic, unsupported};
 pub use config::JetStreamConfig;
 pub(crate) use connection::Connection;
+#[cfg(feature = "testing")]
+pub use fuzzing::decode_for_fuzzing;
 pub use group::PartitionOwner;
 pub(crate) use layout::Layout;
 pub use outbox::Confirmation;
