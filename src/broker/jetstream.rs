@@ -20,8 +20,8 @@ use super::outputs::OutputEdge;
 use super::publish::{Router, is_processing};
 use super::topic_state::{Entry, TopicState};
 use crate::backend::jetstream::{
-    Confirmation, Connection, JetStreamConfig, OutgoingRecord, PartitionOwner, RemoteTopicInfo,
-    ServerTopic, unsupported,
+    Confirmation, Connection, JetStreamConfig, Layout, NotAccepted, OutgoingRecord, PartitionOwner,
+    RemoteTopicInfo, ServerTopic, unsupported,
 };
 use crate::backend::{Backend, Operation, TopicBackend};
 use crate::driver::caller;
@@ -31,12 +31,13 @@ use crate::group::TopicLogs;
 use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::error::Error;
+use crate::types::message::Message;
 use crate::types::policy::{StartAt, WhenFull};
 use crate::types::publish_error::{PublishError, PublishErrorKind};
 use crate::types::refusal::Backpressure;
 use crate::types::stats::PartitionStatus;
 use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::wait::{Interrupted, Sleep};
+use crate::wait::{Interrupted, Registration, Sleep};
 
 /// Checks a name that becomes part of subjects and of the names of streams.
 fn validate_remote_name(field: &'static str, name: &str) -> Result<(), Error> {
@@ -190,7 +191,9 @@ impl Broker {
         }
 
         let waits = context.waits(mode);
-        let new = self.describe_topic(name, &config)?;
+        let mut new = self.describe_topic(name, &config)?;
+        new.codec = new.codec.map(Layout::codec::<T>);
+
         let backend = server.open_topic(new, waits).await?;
         let server = as_server_topic(&backend).expect("the broker is connected to JetStream");
 
@@ -207,6 +210,7 @@ impl Broker {
             state: state.clone(),
             server,
             router: config.router(),
+            commits_wait_only_for_outputs: config.commits_wait_only_for_outputs,
         });
         let topic = RemoteTopic {
             inner,
@@ -352,6 +356,18 @@ impl Broker {
 /// sent only after the previous one is confirmed. Records without a key are ordered in the same
 /// way within their partition. Throughput therefore grows with the number of distinct keys.
 ///
+/// # Failed records
+///
+/// An accepted record fails if the user may not publish it, or if its stream is sealed, has a size
+/// limit that excludes it, or has been missing for the
+/// [session timeout](JetStreamConfig::session_timeout). Its confirmation, `flush` and
+/// [`Broker::storage_errors`] then report [`StorageErrorKind::Rejected`], and it occupies capacity
+/// until [`take_unconfirmed`](Self::take_unconfirmed) returns it. Further such publishes fail at once,
+/// until the cause is removed.
+///
+/// The remote groups whose commits [wait for the record](TopicConfig::commits_wait_only_for_outputs)
+/// receive their uncommitted records again.
+///
 /// # Examples
 ///
 /// ```no_run
@@ -377,6 +393,7 @@ struct TopicInner<T> {
     /// The same backend as that of `state`.
     server: Arc<ServerTopic>,
     router: Router<T>,
+    commits_wait_only_for_outputs: bool,
 }
 
 impl<T: Send + Sync + 'static> RemoteTopic<T> {
@@ -419,9 +436,10 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// Returns [`PublishErrorKind::Full`] if the wait ends, [`PublishErrorKind::TooLarge`] if the
     /// encoded value exceeds the server's `max_payload` less 128 bytes,
-    /// [`PublishErrorKind::Storage`] if the codec fails, and [`PublishErrorKind::Closed`] if the
-    /// broker is closing. Every error contains the value. [`Broker::storage_errors`] explains why
-    /// records are not confirmed.
+    /// [`PublishErrorKind::Storage`] if the codec fails or the stream is known to
+    /// [exclude the record](Self#failed-records), and [`PublishErrorKind::Closed`] if the broker is
+    /// closing. Every error contains the value. [`Broker::storage_errors`] explains why records are
+    /// not confirmed.
     ///
     /// # Panics
     ///
@@ -509,6 +527,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let mut payload = Vec::with_capacity(64);
         codec
             .encode_new(value, &mut payload)
+            .and_then(|()| outbox.streams.layout.check_publish(&payload))
             .map_err(|reason| PublishErrorKind::Storage {
                 error: StorageError::new(StorageErrorKind::Encode, reason),
             })?;
@@ -545,8 +564,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             return Err(caller::refuse_for_shutdown(&context.runtime));
         }
 
-        let mut pushed = server.outbox.try_push(record, &mut None, None);
-        if let Poll::Ready(Some(confirmation)) = pushed {
+        let mut pushed = self.try_push(record, &mut None, None);
+        if let Poll::Ready(Ok(confirmation)) = pushed {
             return Ok(confirmation);
         }
 
@@ -579,7 +598,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
 
         let mut registration = None;
         let mut try_push = |waker: Option<&Waker>| {
-            pushed = server.outbox.try_push(record, &mut registration, waker);
+            pushed = self.try_push(record, &mut registration, waker);
             match pushed {
                 Poll::Ready(_) => Ok(()),
                 Poll::Pending => Err(Sleep::UNTIL_WOKEN),
@@ -616,13 +635,38 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         };
 
         match (waited, pushed) {
-            (_, Poll::Ready(Some(confirmation))) => Ok(confirmation),
+            (_, Poll::Ready(Ok(confirmation))) => Ok(confirmation),
+            (_, Poll::Ready(Err(NotAccepted::Refused(error)))) => {
+                Err(PublishErrorKind::Storage { error })
+            }
             (Err(Interrupted::TimedOut), _) => Err(self.full(record.partition, timeout)),
             _ => {
                 self.inner.state.interrupt_handlers();
                 Err(caller::refuse_for_shutdown(&context.runtime))
             }
         }
+    }
+
+    /// Offers a record to the outbox, on behalf of the groups that are publishing now.
+    fn try_push(
+        &self,
+        record: &OutgoingRecord,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+    ) -> Poll<Result<Confirmation, NotAccepted>> {
+        let server = &self.inner.server;
+
+        let handlers = running_handlers();
+        let handler_groups = handlers.iter().map(|handler| &handler.owner.group);
+        let output_group = self.output.as_ref().map(|output| &output.group);
+        let dependents = server.dependents(
+            handler_groups.chain(output_group),
+            self.inner.commits_wait_only_for_outputs,
+        );
+
+        server
+            .outbox
+            .try_push(record, dependents, registration, waker)
     }
 
     /// Returns the error of a publish that has waited for `timeout`.
@@ -659,7 +703,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the broker closes first.
+    /// Returns [`Error::Closed`] if the broker closes first, and [`Error::Storage`] if the topic has
+    /// [failed records](Self#failed-records).
     pub fn flush(&self) -> Result<(), Error> {
         let state = &self.inner.state;
 
@@ -681,8 +726,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         state.flush(state.context.waits(Mode::Suspend)).await
     }
 
-    /// Returns the values that the server had not confirmed when the broker closed, oldest first.
-    /// The server may have stored some of them. While the broker is open, the result is empty.
+    /// Removes and returns the values that have [failed](Self#failed-records) and, once the broker
+    /// has closed, those that the server had not confirmed, oldest first. The server may have stored
+    /// some of them.
     ///
     /// The values are decoded from the bytes that were to be sent, and a value that the codec
     /// cannot decode is left out.
@@ -747,6 +793,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             state,
             server,
             router,
+            ..
         } = &*self.inner;
         validate_remote_name("group name", name)?;
 
@@ -790,6 +837,31 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// Returns [`Error::GroupNotFound`] if this process has not opened the group.
     pub fn find_group(&self, name: &str) -> Result<Group<T>, Error> {
         find_group(&self.inner.state, name)
+    }
+}
+
+impl<P: Send + Sync + 'static> RemoteTopic<Message<P>> {
+    /// Creates a message for this topic, with the broker's next id and the current time.
+    ///
+    /// The message's payload becomes the body of a NATS message, and its other fields become
+    /// headers. A publish therefore fails with [`StorageErrorKind::Encode`] unless:
+    ///
+    /// - The name of each header is printable ASCII without spaces or `:`, and does not start with
+    ///   `Nats-` or `Ringlog-` in any case.
+    /// - The id, the key and the value of each header are one line without surrounding whitespace.
+    /// - None of these contains `Nats-Msg-Id`, and together they have at most 56 KiB.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use ringlog::{jetstream::RemoteTopic, message::Message};
+    /// # fn example(orders: RemoteTopic<Message<u64>>) -> Result<(), ringlog::Error> {
+    /// orders.publish(orders.message(1250).with_header("region", "eu"))?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn message(&self, payload: P) -> Message<P> {
+        self.inner.state.message(payload)
     }
 }
 

@@ -14,8 +14,11 @@ mod groups;
 mod idle;
 mod interop;
 mod lifecycle;
+mod malformed;
+mod messages;
 #[path = "../../examples/cluster/nats.rs"]
 mod nats;
+mod outputs;
 mod proxy;
 mod publish;
 mod recovery;

@@ -6,9 +6,11 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use async_nats::Subject;
-use async_nats::jetstream::message::{PublishMessage, StreamMessage};
+use async_nats::jetstream::message::PublishMessage;
 
-use super::server::{optional_message, request_failed};
+use super::layout::Layout;
+use super::server::request_failed;
+use super::stored_message::{Lookup, StoredMessage};
 use super::streams::Streams;
 use crate::backend::AnyCodec;
 use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
@@ -101,7 +103,17 @@ impl DeadLetterStream {
         let error = header_value(&row.error);
         let header_len = FIXED_HEADER_LEN + id.len() + kind.len() + error.len();
 
-        let mut message = PublishMessage::build()
+        // The server's size limit includes the headers.
+        let Streams { server, layout, .. } = &*self.streams;
+        let max_len = server.client.max_payload().saturating_sub(header_len);
+        let message = match row.payload {
+            Some(payload) if payload.len() <= max_len && layout.headers_fit(&payload) => {
+                layout.to_message(payload.into())
+            }
+            _ => PublishMessage::build().header(PAYLOAD_OMITTED, "true"),
+        };
+
+        let mut message = message
             .message_id(id)
             .header(PARTITION, row.partition.to_string())
             .header(OFFSET, row.offset.to_string())
@@ -112,34 +124,11 @@ impl DeadLetterStream {
         if let Some(timestamp) = row.timestamp {
             message = message.header(TIMESTAMP, timestamp.to_string());
         }
-
-        // The server's size limit includes the headers.
-        let client = &self.streams.server.client;
-        let max_len = client.max_payload().saturating_sub(header_len);
-        match row.payload {
-            Some(payload) if payload.len() <= max_len => message.payload(payload.into()),
-            _ => message.header(PAYLOAD_OMITTED, "true"),
-        }
+        message
     }
 
-    fn decode(&self, message: &StreamMessage) -> AnyDeadLetter {
-        fn header<T: FromStr>(message: &StreamMessage, name: &str) -> Option<T> {
-            message.headers.get(name)?.as_str().parse().ok()
-        }
-
-        let has_payload = message.headers.get(PAYLOAD_OMITTED).is_none();
-
-        // Any NATS client can write to the subject, so a header may be missing or malformed.
-        let row = DeadLetterRow {
-            partition: header(message, PARTITION).unwrap_or_default(),
-            offset: header(message, OFFSET).unwrap_or_default(),
-            timestamp: header(message, TIMESTAMP),
-            attempts: header(message, ATTEMPTS).unwrap_or(1),
-            kind: header(message, ERROR_KIND).unwrap_or_default(),
-            error: header(message, ERROR).unwrap_or_default(),
-            failed_at: header(message, FAILED_AT).unwrap_or_default(),
-            payload: has_payload.then(|| message.payload.to_vec()),
-        };
+    fn decode(&self, message: StoredMessage) -> AnyDeadLetter {
+        let row = to_row(message, self.streams.layout);
 
         decode_dead_letter(row, &*self.codec, &self.streams.topic, &self.group.name)
     }
@@ -163,18 +152,14 @@ impl DeadLetterStream {
         let mut all = Vec::new();
         let mut sequence = 0;
         while sequence < end {
-            let read_next = || async {
-                let result = stream
-                    .get_first_raw_message_by_subject(subject, sequence + 1)
-                    .await;
-                optional_message(stream, result)
-            };
+            let read_next =
+                || StoredMessage::get(server, stream, Lookup::Next(subject, sequence + 1));
             let Some(message) = server.retry(read_next).await? else {
                 break;
             };
 
             sequence = message.sequence;
-            all.push((sequence, self.decode(&message)));
+            all.push((sequence, self.decode(message)));
         }
 
         Ok(all)
@@ -182,6 +167,7 @@ impl DeadLetterStream {
 
     /// Removes one dead letter, unless another process has already done so.
     pub(crate) async fn remove(&self, sequence: u64) -> Result<(), StorageError> {
+        let server = &self.streams.server;
         let stream = &self.streams.dead_letters;
 
         let remove = || async {
@@ -190,13 +176,13 @@ impl DeadLetterStream {
             };
 
             // Deleting also fails if the message is already gone.
-            match optional_message(stream, stream.get_raw_message(sequence).await)? {
+            match StoredMessage::get(server, stream, Lookup::Sequence(sequence)).await? {
                 Some(_) => Err(request_failed("remove a dead letter", &error)),
                 None => Ok(()),
             }
         };
 
-        self.streams.server.retry(remove).await
+        server.retry(remove).await
     }
 
     /// Removes the group's dead letters up to and including `sequence`.
@@ -213,6 +199,26 @@ impl DeadLetterStream {
         };
 
         self.streams.server.retry(remove).await
+    }
+}
+
+/// Any NATS client can write to the subject, so a header may be missing or malformed.
+pub(super) fn to_row(message: StoredMessage, layout: Layout) -> DeadLetterRow {
+    fn header<T: FromStr>(message: &StoredMessage, name: &str) -> Option<T> {
+        message.headers.get(name)?.parse().ok()
+    }
+
+    let has_payload = !message.headers.contains_key(PAYLOAD_OMITTED);
+
+    DeadLetterRow {
+        partition: header(&message, PARTITION).unwrap_or_default(),
+        offset: header(&message, OFFSET).unwrap_or_default(),
+        timestamp: header(&message, TIMESTAMP),
+        attempts: header(&message, ATTEMPTS).unwrap_or(1),
+        kind: header(&message, ERROR_KIND).unwrap_or_default(),
+        error: header(&message, ERROR).unwrap_or_default(),
+        failed_at: header(&message, FAILED_AT).unwrap_or_default(),
+        payload: has_payload.then(|| layout.to_payload(message.headers, &message.body).to_vec()),
     }
 }
 

@@ -18,7 +18,9 @@
 //! 3. A new owner starts at the committed offset, and all earlier records are settled. Each key's
 //!    records are therefore first delivered in order, even if a fenced owner is still running.
 //! 4. An offset is committed only after the server has confirmed the dead letters and the remote
-//!    publishes that the process made before it settled those records.
+//!    publishes that the process made before it settled those records, and that the group
+//!    [depends](dependents) on. If such a publish fails, the owner commits nothing further and
+//!    releases the partition, so that the records are delivered again.
 //! 5. A process delivers records only until one session timeout after it sent its last successful
 //!    heartbeat. Others remove its session no earlier than that. This only limits duplicates;
 //!    invariants 2 and 3 depend on no clock.
@@ -29,18 +31,26 @@
 //!    next owner continues with them. A record that stalls each of its owners therefore becomes a
 //!    dead letter.
 
+mod admission;
 mod backend;
 mod buffer;
 mod catalog;
 mod config;
 mod connection;
 mod dead_letters;
+mod dependents;
 mod failover;
+#[cfg(feature = "testing")]
+mod fuzzing;
 mod group;
+mod headers;
+mod layout;
 mod outbox;
 mod partition;
+mod permissions;
 mod server;
 mod sessions;
+mod stored_message;
 mod stream_config;
 mod stream_reader;
 mod streams;
@@ -50,6 +60,9 @@ pub(crate) use backend::{ServerTopic, unsupported};
 pub use catalog::{RemoteGroupInfo, RemoteTopicInfo};
 pub use config::JetStreamConfig;
 pub(crate) use connection::Connection;
+#[cfg(feature = "testing")]
+pub use fuzzing::decode_for_fuzzing;
 pub use group::PartitionOwner;
+pub(crate) use layout::Layout;
 pub use outbox::Confirmation;
-pub(crate) use outbox::OutgoingRecord;
+pub(crate) use outbox::{NotAccepted, OutgoingRecord};

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use super::buffer::{Buffer, Generation, SessionDeadline};
 use super::dead_letters::DeadLetterStream;
+use super::dependents::{GroupId, Publishes};
 use super::outbox::Outboxes;
 use super::sessions::Sessions;
 use super::stream_reader::StreamReader;
@@ -77,6 +78,20 @@ pub(super) struct Shared {
     pub(super) runtime: Handle,
 }
 
+impl Shared {
+    pub(super) fn group_id(&self) -> GroupId {
+        GroupId::of(Arc::as_ptr(&self.group))
+    }
+
+    fn needed_publishes(&self) -> Publishes {
+        Publishes::NeededBy(self.group_id())
+    }
+
+    fn failed_publishes(&self) -> u64 {
+        self.outboxes.failures(self.needed_publishes())
+    }
+}
+
 /// The part of the process's assignment that concerns one partition.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Placement {
@@ -108,6 +123,8 @@ struct Ownership {
     checkpoint: Option<AbortOnDrop<Result<Commit, StorageError>>>,
     /// The last offset that such a task has returned.
     committable: Commit,
+    /// How many publishes that the group depends on had failed before the first delivery.
+    failed_publishes: u64,
     generation: Generation,
     _reader: AbortOnDrop,
 }
@@ -451,6 +468,7 @@ impl Partition {
         let log = self.log();
         let offset = entry.committed;
         let last_record = entry.last_record;
+        let failed_publishes = self.shared.failed_publishes();
 
         self.buffer.close(log);
 
@@ -484,6 +502,7 @@ impl Partition {
                 offset,
                 last_record,
             },
+            failed_publishes,
             generation,
             _reader: AbortOnDrop(self.shared.runtime.spawn(reader.run())),
         });
@@ -536,7 +555,7 @@ impl Partition {
         } else if new.committed != own.entry.committed {
             new.attempts = None;
         }
-        if is_release {
+        if is_release || self.has_lost_publish(own) {
             new.owner = None;
         }
 
@@ -604,6 +623,12 @@ impl Partition {
         })
     }
 
+    /// Returns `true` if the result of a record that this owner has delivered may have failed. The
+    /// partition must then be released, and the next claim delivers the record again (invariant 4).
+    fn has_lost_publish(&self, own: &Ownership) -> bool {
+        self.shared.failed_publishes() > own.failed_publishes
+    }
+
     /// Makes the ownership agree with the entry that the server has.
     fn follow_entry(&self, state: &mut State, revision: u64, entry: Entry) {
         let own = state.ownership.as_mut().expect("this process is the owner");
@@ -635,8 +660,8 @@ impl Partition {
                 last_record: last_record.or(own.committable.last_record),
             };
 
-            // `committed` has been read already, so both flushes cover its records (invariant 4).
-            let publishes = shared.outboxes.flush();
+            // `committed` has been read already, so both waits cover its records (invariant 4).
+            let publishes = shared.outboxes.finished(shared.needed_publishes());
             let dead_letters = shared.dead_letters.clone();
 
             let task = shared.runtime.spawn(async move {
@@ -656,8 +681,14 @@ impl Partition {
         own.checkpoint = None;
 
         // The task is cancelled only if the runtime shuts down.
-        if let Ok(result) = joined {
-            own.committable = result?;
+        let Ok(result) = joined else {
+            return Ok(());
+        };
+
+        // The wait also ends if a publish fails.
+        let commit = result?;
+        if !self.has_lost_publish(own) {
+            own.committable = commit;
         }
         Ok(())
     }

@@ -10,16 +10,11 @@ use async_nats::jetstream::context::{
     AccountErrorKind, ContextBuilder, CreateStreamError, CreateStreamErrorKind, GetStreamErrorKind,
     PublishAckFuture,
 };
-use async_nats::jetstream::message::{PublishMessage, StreamMessage};
-use async_nats::jetstream::response::Response;
-use async_nats::jetstream::stream::{
-    Config, RawMessage, RawMessageError, RawMessageErrorKind, Stream,
-};
+use async_nats::jetstream::message::PublishMessage;
+use async_nats::jetstream::stream::{Config, Stream};
 use async_nats::jetstream::{self, Context, ErrorCode};
 use async_nats::{Client, ConnectError, ConnectErrorKind, Subject};
 use futures_util::TryStreamExt;
-use serde::Deserialize;
-use serde_json::json;
 use tokio::time::sleep;
 
 use super::config::JetStreamConfig;
@@ -77,24 +72,6 @@ fn api_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a jetstream::E
     std::iter::successors(Some(error), |&error| error.source()).find_map(|e| e.downcast_ref())
 }
 
-/// Returns `None` if the stream has no such message.
-pub(super) fn optional_message(
-    stream: &Stream,
-    result: Result<StreamMessage, RawMessageError>,
-) -> Result<Option<StreamMessage>, StorageError> {
-    let error = match result {
-        Ok(message) => return Ok(Some(message)),
-        Err(error) => error,
-    };
-
-    let action = format_args!("read from `{}`", stream.cached_info().config.name);
-    match error.kind() {
-        RawMessageErrorKind::NoMessageFound => Ok(None),
-        RawMessageErrorKind::JetStream(error) => Err(request_failed(action, &error)),
-        _ => Err(request_failed(action, &error)),
-    }
-}
-
 /// Returns the sequence number in the reply to a message, or `None` after a conflict.
 async fn read_ack(subject: &Subject, reply: PublishAckFuture) -> Result<Option<u64>, StorageError> {
     let ack = match reply.await {
@@ -130,7 +107,7 @@ pub(super) fn timestamp(time: impl Into<SystemTime>) -> Timestamp {
 #[derive(Clone)]
 pub(super) struct Server {
     pub(super) client: Client,
-    context: Context,
+    pub(super) context: Context,
     pub(super) config: JetStreamConfig,
     failover: Arc<Failover>,
 }
@@ -281,32 +258,6 @@ impl Server {
 
         let result = self.context.send_publish(subject.clone(), message).await;
         result.map_err(|error| request_failed(format_args!("publish to `{subject}`"), &error))
-    }
-
-    /// Returns when a stream has stored a message, or `None` if it does not have it. Unlike the
-    /// client's own method, this does not fail on headers that are malformed.
-    pub(super) async fn message_time(
-        &self,
-        stream: &str,
-        sequence: u64,
-    ) -> Result<Option<Timestamp>, StorageError> {
-        #[derive(Deserialize)]
-        struct Reply {
-            message: RawMessage,
-        }
-
-        let action = format!("read from `{stream}`");
-        let subject = format!("STREAM.MSG.GET.{stream}");
-        let request = json!({ "seq": sequence });
-
-        match self.context.request(subject, &request).await {
-            Ok(Response::Ok(Reply { message })) => Ok(Some(timestamp(message.time))),
-            Ok(Response::Err { error }) if error.error_code() == ErrorCode::NO_MESSAGE_FOUND => {
-                Ok(None)
-            }
-            Ok(Response::Err { error }) => Err(request_failed(action, &error)),
-            Err(error) => Err(request_failed(action, &error)),
-        }
     }
 
     pub(super) async fn stream_names(&self) -> Result<Vec<String>, StorageError> {

@@ -14,7 +14,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::server::{Server, optional_message, request_failed};
+use super::layout::Layout;
+use super::server::{Server, request_failed};
+use super::stored_message::{Lookup, StoredMessage};
 use super::stream_config::{self, LOG_ID};
 use crate::backend::Declaration;
 use crate::backend::topic_settings::TopicSettings;
@@ -233,8 +235,9 @@ impl PartitionStream {
 
     /// Returns the timestamp of a record, or `None` if the stream does not have it.
     async fn timestamp(&self, offset: u64) -> Result<Option<Timestamp>, StorageError> {
-        let sequence = offset.saturating_add(1);
-        self.server.message_time(self.name(), sequence).await
+        let message = self.get(offset).await?;
+
+        Ok(message.map(|message| message.timestamp))
     }
 
     /// Identifies the record before the offset at which a group starts, unless that is zero.
@@ -266,15 +269,18 @@ impl PartitionStream {
         Err(StorageError::new(Kind::Corrupt, details))
     }
 
-    /// Returns the first offset from `offset` on that has a record.
-    pub(super) async fn next_stored(&self, offset: u64) -> Result<Option<u64>, StorageError> {
-        let result = self
-            .stream
-            .get_first_raw_message_by_subject(&self.subject, offset + 1)
-            .await;
-        let message = optional_message(&self.stream, result)?;
+    async fn get(&self, offset: u64) -> Result<Option<StoredMessage>, StorageError> {
+        let lookup = Lookup::Sequence(offset.saturating_add(1));
+        StoredMessage::get(&self.server, &self.stream, lookup).await
+    }
 
-        Ok(message.map(|message| message.sequence - 1))
+    /// Returns the first record from `offset` on.
+    pub(super) async fn next_stored(
+        &self,
+        offset: u64,
+    ) -> Result<Option<StoredMessage>, StorageError> {
+        let lookup = Lookup::Next(&self.subject, offset + 1);
+        StoredMessage::get(&self.server, &self.stream, lookup).await
     }
 
     /// Returns the offset of a start or seek target.
@@ -315,6 +321,7 @@ pub(crate) struct Streams {
     pub(crate) topic: Arc<str>,
     /// The settings at the time when the topic was opened.
     pub(super) settings: TopicSettings,
+    pub(crate) layout: Layout,
     pub(super) server: Server,
     pub(super) partitions: Vec<PartitionStream>,
     pub(super) dead_letters: Stream,
@@ -329,6 +336,7 @@ impl Streams {
         topic: &str,
         declared: TopicSettings,
         declaration: Declaration,
+        layout: Layout,
     ) -> Result<Self, Error> {
         if declaration.must_exist && find_topic(&server, topic).await?.is_none() {
             return Err(Error::TopicNotFound(topic.into()));
@@ -360,6 +368,7 @@ impl Streams {
             dead_letters,
             bucket: open_stream(&server, bucket, Some(BUCKET_BYTES)).await?,
             settings,
+            layout,
             server,
         })
     }
@@ -419,17 +428,17 @@ pub(super) async fn read_key<T: DeserializeOwned>(
 ) -> Result<(u64, Option<T>), StorageError> {
     server.check_connected()?;
 
-    let result = bucket.get_last_raw_message_by_subject(key).await;
-    let Some(message) = optional_message(bucket, result)? else {
+    let result = StoredMessage::get(server, bucket, Lookup::Last(key)).await;
+    let Some(message) = result? else {
         return Ok((NO_REVISION, None));
     };
 
     // Deleting a key stores a message without a payload.
-    if message.payload.is_empty() {
+    if message.body.is_empty() {
         return Ok((message.sequence, None));
     }
 
-    match serde_json::from_slice(&message.payload) {
+    match serde_json::from_slice(&message.body) {
         Ok(value) => Ok((message.sequence, Some(value))),
         Err(error) => Err(StorageError::new(
             Kind::Corrupt,
