@@ -28,8 +28,9 @@ impl Broker {
     /// name, a bad setting or a capacity for which there is not enough memory, and
     /// [`Error::Closed`] if the broker is closing. It also fails if a
     /// [wildcard subscription](Self::group_matching) cannot add its group to the topic. A durable
-    /// topic returns [`Error::Storage`] if it is stored with another number of partitions, or if
-    /// the storage has failed.
+    /// topic returns [`Error::Storage`] if it is stored with another number of partitions or with
+    /// conflicting settings, or if the storage has failed. It returns [`Error::TopicNotFound`] if
+    /// it has `must_exist` and is not stored.
     ///
     /// # Panics
     ///

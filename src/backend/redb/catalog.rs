@@ -28,7 +28,8 @@ pub struct TopicInfo {
     pub max_age: Option<Duration>,
     /// The offsets of the stored records in each partition.
     pub partitions: Vec<Range<u64>>,
-    /// The disk space that the records of all partitions use, as `max_disk_bytes` counts it.
+    /// The disk space that the records of all partitions use, as `max_disk_bytes` counts it. This
+    /// includes an allowance for overhead, so the sum for all topics can exceed the file's size.
     pub disk_bytes: u64,
     /// Its groups in name order.
     pub groups: Vec<GroupInfo>,

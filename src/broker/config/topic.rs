@@ -612,14 +612,14 @@ impl<T> TopicConfig<T> {
         self
     }
 
-    /// Replaces the settings that are stored for the topic, even if that removes
-    /// records or makes them unreadable.
+    /// Replaces the settings that are stored for the topic, even if that removes records or makes
+    /// them unreadable. A limit or a schema that this configuration omits is removed.
     ///
     /// Without this, the stored [`max_age`](Self::max_age),
     /// [`max_disk_bytes`](Self::max_disk_bytes) and [`schema`](Self::schema) apply unless you set
-    /// them. Lowering a limit, or changing the codec or the schema's name, then fails with
-    /// [`SettingsMismatch`](crate::StorageErrorKind::SettingsMismatch). The number of partitions
-    /// cannot be replaced.
+    /// them. Adding or lowering a limit, or changing the codec or the schema's name, then fails
+    /// with [`SettingsMismatch`](crate::StorageErrorKind::SettingsMismatch). The number of
+    /// partitions cannot be replaced.
     ///
     /// # Examples
     ///

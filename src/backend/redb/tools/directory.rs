@@ -61,7 +61,8 @@ pub struct RawRecord {
     pub position: Position,
     /// The time of its publish.
     pub timestamp: Timestamp,
-    /// What the topic's codec has written, or `None` if it failed on the storage thread.
+    /// What the topic's codec has written, or `None` if it failed on the storage thread. To get the
+    /// value, pass it to that codec's [`decode`](crate::durable::Codec::decode).
     pub bytes: Option<Vec<u8>>,
 }
 
