@@ -10,6 +10,7 @@ use ringlog::executor::{Step, Task};
 use ringlog::{Position, TopicConfig, preemption_point};
 
 use crate::fixture::{Fixture, Producers, capacity, consume, consume_all, run_until_idle};
+use crate::futures::{AsyncTask, Completion};
 use crate::harness::{check, race, uninterrupted};
 
 struct Wakeup(Notify);
@@ -138,6 +139,29 @@ fn consumer_against_overwrite() {
         ids.extend(consume_all(&mut consumer));
         assert_eq!(ids, [0, 1, 2, 3]);
         fixture.decoded().first().copied()
+    });
+}
+
+/// The record is only in the store, so the first poll starts a job. A second poll, as after a
+/// spurious wake-up, races with that job.
+#[test]
+fn async_receive_against_background_read() {
+    check(2, [Completion::Ready, Completion::Woken], || {
+        let (fixture, _, mut writer) = Fixture::durable(Producers::Multi, capacity(1));
+        let (_group, mut consumer) = fixture.consumer("group");
+        for id in 0..4 {
+            fixture.publish(id);
+            run_until_idle(&mut writer);
+        }
+
+        let receive = async { consume(consumer.recv_async(1).await.unwrap()) };
+        let mut receive = AsyncTask::pending(receive).with_new_waker();
+        let read = fixture.take_task();
+        race(|| read.run(), || receive.run());
+
+        let (completion, ids) = receive.finish(&fixture);
+        assert_eq!(ids, [0]);
+        completion
     });
 }
 

@@ -67,7 +67,7 @@ impl<'a, T> AsyncTask<'a, T> {
     }
 
     /// Moves the future to a new task. Waking the earlier waker has no effect from now on.
-    fn with_new_waker(self) -> Self {
+    pub(crate) fn with_new_waker(self) -> Self {
         Self {
             scheduled: Arc::new(Scheduled(AtomicBool::new(true))),
             completion: Ready,
