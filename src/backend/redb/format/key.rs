@@ -116,6 +116,22 @@ impl Key {
         key.last_chunk().copied().map(u64::from_be_bytes)
     }
 
+    /// Returns the partition in the key of a chunk, of a partition's row or of a group's offset.
+    pub(crate) fn partition_in(key: &[u8]) -> Option<u32> {
+        let log_id = Self::log_id_in(key)?;
+
+        let prefix = match Self::group_name_in(key) {
+            Some(group) => Self::group(log_id, group).field(GroupField::Offset),
+            None if key.starts_with(&Self::topics().0) => {
+                Self::of_topic(log_id, TopicField::Partition)
+            }
+            None => Self::chunks(log_id),
+        };
+
+        let (number, _) = key.strip_prefix(&prefix.0[..])?.split_first_chunk()?;
+        u32::try_from(u64::from_be_bytes(*number)).ok()
+    }
+
     /// Returns `true` for the key of the row that has a group's settings.
     pub(crate) fn is_group_row(key: &[u8]) -> bool {
         let Some((log_id, name)) = Self::log_id_in(key).zip(Self::group_name_in(key)) else {

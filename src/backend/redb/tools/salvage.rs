@@ -125,11 +125,13 @@ impl Salvage<'_> {
         BTreeMap::from_iter(by_name).into_values().collect()
     }
 
-    /// Returns a row for a topic whose own row is lost, if it has records.
+    /// Returns a row for a topic whose own row is lost, if it has a row of any partition.
     fn unnamed_topic(&mut self, log_id: u64) -> Option<TopicRow> {
-        let last_chunk = self.rows.keys(Key::chunks(log_id).prefixed()).last()?;
-        let (partition_key, _) = last_chunk.split_last_chunk::<8>()?;
-        let last_partition = u32::try_from(Key::last_number_in(partition_key)?).ok()?;
+        // The last partition may have lost its records too, or may never have had any.
+        let chunk_keys = self.rows.keys(Key::chunks(log_id).prefixed());
+        let other_keys = self.rows.keys(Key::topic(log_id).prefixed());
+        let partitions = chunk_keys.chain(other_keys).filter_map(Key::partition_in);
+        let last_partition = partitions.max()?;
 
         let name = format!("salvaged-{log_id:016x}");
         self.report.renamed_topics.push(name.clone());
