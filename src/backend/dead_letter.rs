@@ -73,6 +73,8 @@ pub(super) fn decode_dead_letter(
 ) -> AnyDeadLetter {
     let (payload, decode_error) = match row.payload.as_ref().map(|bytes| codec.decode(bytes)) {
         Some(Ok(payload)) => (Some(payload.into()), None),
+        // The record may have become a dead letter for this very reason.
+        Some(Err(reason)) if row.error.ends_with(&reason) => (None, None),
         Some(Err(reason)) => (None, Some(reason)),
         None => (None, None),
     };

@@ -1,5 +1,6 @@
 //! The settings that are stored with a durable or remote topic, and how a declaration changes them.
 
+use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -49,7 +50,8 @@ impl TopicSettings {
 
         if let Some(conflict) = self.find_conflict(&declared) {
             let details = format!(
-                "topic `{topic}` is stored with {conflict}; to change that, use \
+                "topic `{topic}` is stored with {conflict}; to change that, declare all \
+                 of its settings and use \
                  `TopicConfig::replace_stored_settings`"
             );
             return Err(StorageError::new(
@@ -82,12 +84,19 @@ impl TopicSettings {
         }
 
         if is_lowered(self.max_bytes, declared.max_bytes) {
-            return Some("a higher `max_disk_bytes`, or none".into());
+            return Some(describe_limit("max_disk_bytes", self.max_bytes));
         }
         if is_lowered(self.max_age, declared.max_age) {
-            return Some("a higher `max_age`, or none".into());
+            return Some(describe_limit("max_age", self.max_age));
         }
         None
+    }
+}
+
+fn describe_limit(name: &str, stored: Option<impl fmt::Debug>) -> String {
+    match stored {
+        Some(limit) => format!("a higher `{name}` of {limit:?}"),
+        None => format!("no `{name}`"),
     }
 }
 

@@ -30,6 +30,8 @@ pub enum StorageErrorKind {
     Locked,
     /// The directory has no data file.
     NotFound,
+    /// The target of a backup or a salvage already has a data file.
+    AlreadyExists,
     /// The directory was written in a format that this version of ringlog does not know.
     UnknownVersion,
     /// The topic is stored with a different number of partitions.
@@ -107,6 +109,7 @@ impl fmt::Display for StorageErrorKind {
             Self::Truncated => "the data file is truncated",
             Self::Locked => "another broker has the directory open",
             Self::NotFound => "the directory has no data file",
+            Self::AlreadyExists => "the directory already has a data file",
             Self::UnknownVersion => "the storage format has an unknown version",
             Self::PartitionCount => "the number of partitions has changed",
             Self::UnknownEpoch => "a saved offset belongs to other records",

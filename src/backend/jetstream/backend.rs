@@ -34,7 +34,7 @@ use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// Returns the error for a setting or a call that a remote topic does not have.
 pub(crate) fn unsupported(field: &'static str) -> Error {
-    Error::invalid(field, "is not supported on a remote topic")
+    Error::invalid(field, "a remote topic does not support it")
 }
 
 impl Backend for Arc<Connection> {
@@ -79,7 +79,7 @@ impl Backend for Arc<Connection> {
     fn erase_topic<'a>(&'a self, name: &str, _: bool, waits: Waits<'a>) -> Operation<'a, bool> {
         let outboxes = self.outboxes.all();
         if outboxes.iter().any(|outbox| &*outbox.streams.topic == name) {
-            let reason = "this broker has the topic open, so delete it with another one";
+            let reason = "this broker has opened the topic, so delete it with another broker";
             return ready(Err(Error::invalid("topic name", reason)));
         }
 

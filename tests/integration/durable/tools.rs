@@ -194,7 +194,10 @@ fn backup_has_everything_before_the_call_and_overwrites_nothing() -> TestResult 
     assert_is_sample(&target)?;
 
     broker.topic("t")?.publish(vec![1_u8])?;
-    assert!(broker.backup(&target, |_| {}).is_err());
+    assert_eq!(
+        storage_kind(broker.backup(&target, |_| {})),
+        StorageErrorKind::AlreadyExists
+    );
     assert!(broker.backup(&directory, |_| {}).is_err());
     assert_is_sample(&target)?;
 
@@ -318,6 +321,46 @@ fn flip_inside_a_chunk_loses_only_that_chunk_which_groups_see_as_a_gap() -> Test
             assert!(consume(&mut consumer) == expected[first as usize + 1..]);
             assert_eq!(group.stats().counters.skipped, CHUNK);
         }
+    }
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
+fn salvage_reports_the_partitions_of_a_topic_that_has_lost_its_name() -> TestResult {
+    const NAME: &str = "a-name-that-occurs-nowhere-else";
+
+    let directory = new_directory();
+    let simulator = open(&directory)?;
+    let topic = simulator
+        .broker()
+        .create_topic(NAME, config().partitions(3))?;
+    for partition in 0..2 {
+        topic.publish_to(partition, noise(partition.into(), 100))?;
+    }
+    topic.group("g", GroupConfig::earliest())?;
+    simulator.broker().close();
+
+    // The topic loses its last partition with records, and then both of them.
+    for damaged_partitions in [1..2, 0..2] {
+        let mut bytes = fs::read(directory.path().join(DATA_FILE)).unwrap();
+        let records = damaged_partitions.clone().map(|seed| noise(seed, 32));
+        for pattern in records.chain([NAME.into()]) {
+            for start in find_all(&bytes, &pattern) {
+                bytes[start] ^= 1;
+            }
+        }
+
+        let target = new_directory();
+        let report = Directory::salvage(directory_with(&bytes), &target, |_| {})?;
+        let lost = report
+            .lost_records
+            .iter()
+            .map(|lost| u64::from(lost.partition));
+
+        assert!(lost.eq(damaged_partitions), "{report:?}");
+        assert_eq!(report.renamed_topics.len(), 1);
+        assert_eq!(Directory::open(&target)?.topics()?[0].partitions.len(), 3);
     }
     Ok(())
 }

@@ -26,8 +26,8 @@ impl NewFile {
         let directory = LockedDirectory::acquire(directory)?;
 
         if has_data_file(&directory.path)? {
-            let details = format!("{} already has a data file", directory.path.display());
-            return Err(StorageError::new(StorageErrorKind::Io, details));
+            let path = directory.path.display();
+            return Err(StorageError::new(StorageErrorKind::AlreadyExists, path));
         }
         Self::begin(directory)
     }
