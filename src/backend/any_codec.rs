@@ -11,6 +11,7 @@ use crate::time::Timestamp;
 pub(crate) trait AnyCodec: Send + Sync {
     fn name(&self) -> &str;
 
+    /// Returns the name of the payload type.
     #[cfg(feature = "jetstream")]
     fn payload_type(&self) -> &'static str;
 
@@ -20,13 +21,16 @@ pub(crate) trait AnyCodec: Send + Sync {
     /// Replaces the contents of `buffer` with a value of the payload type.
     fn encode(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String>;
 
-    /// Does what [`encode`](Self::encode) does for a value that is being published, and also has
-    /// the codec verify the result.
-    fn encode_new(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String>;
-
-    /// Encodes the record that `reader` has borrowed at `offset`.
+    /// Fails if the codec does not accept the bytes that it has written for a new value.
     fn verify(&self, bytes: &[u8]) -> Result<(), String>;
 
+    /// Encodes and verifies a value that is being published.
+    fn encode_new(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String> {
+        self.encode(value, buffer)?;
+        self.verify(buffer)
+    }
+
+    /// Encodes the record that `reader` has borrowed at `offset`.
     fn encode_record(
         &self,
         reader: &Reader,

@@ -53,11 +53,6 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         call(|| self.codec.encode(value, buffer))
     }
 
-    fn encode_new(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String> {
-        self.encode(value, buffer)?;
-        self.verify(buffer)
-    }
-
     fn verify(&self, bytes: &[u8]) -> Result<(), String> {
         call(|| self.codec.verify(bytes))
     }

@@ -26,8 +26,8 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for MessagePack {
     }
 
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        // serde buffers the contents of tagged enums and flattened structs, and always decodes
-        // those as human-readable.
+        // serde always decodes the contents of tagged enums and flattened structs in their
+        // human-readable form, so that is the form to encode.
         let mut serializer = rmp_serde::Serializer::new(buffer)
             .with_struct_map()
             .with_human_readable();

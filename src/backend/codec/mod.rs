@@ -1,8 +1,8 @@
 //! Conversion between payloads and bytes.
 //!
-//! serde recurses for each level of a value, and the limits of its formats do not cover every kind
-//! of level. The serde codecs therefore wrap the format's serializer and deserializer in ones that
-//! count the levels themselves.
+//! serde recurses into each nested value, so deep nesting can overflow the stack. The formats have
+//! depth limits, but those do not count every kind of nesting. The serde codecs therefore wrap the
+//! format's serializer and deserializer, and count the levels themselves.
 
 mod deserializer;
 mod erased;
