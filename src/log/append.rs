@@ -81,7 +81,8 @@ impl Log {
         ClockReading { now, timestamp }
     }
 
-    /// Returns the time from which the ages of the records are computed.
+    /// Returns the time from which the ages of the records are computed. On a stored topic, the
+    /// call also notes any step of the wall clock.
     pub(crate) fn retention_time(&self, max_age: Duration) -> RetentionTime {
         let reading = self.read_clock();
 

@@ -1,9 +1,12 @@
 //! The time from which the ages of stored records are computed.
 //!
 //! A stored record has a wall time, and the wall clock can step. After a step forward, every record
-//! would look older than it is. The broker's own clock does not step, so the two clocks together
-//! show each step. The time for retention is the earliest that any wall clock of the last `max_age`
-//! would show now. A step can therefore keep a record for too long, but it cannot remove one early.
+//! would look older than it is. The broker's own clock does not step, so comparing the two clocks
+//! shows each step.
+//!
+//! Retention ignores a step forward for `max_age`, until the records from before the step have
+//! expired. It follows a step back at once. A step can therefore keep a record for too long, but it
+//! cannot remove one early.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -36,7 +39,8 @@ impl ClockReading {
         self.timestamp.saturating_add(elapsed)
     }
 
-    /// Returns when the broker's clock is `duration` past the publish of a record.
+    /// Returns when a record with the timestamp `published` is `duration` old, on the broker's
+    /// clock.
     pub(crate) fn time_after(self, published: Timestamp, duration: Duration) -> Timestamp {
         let age = self.timestamp.saturating_duration_since(published);
 
@@ -44,6 +48,7 @@ impl ClockReading {
     }
 }
 
+/// Remembers the recent steps of the wall clock.
 #[derive(Default)]
 pub(crate) struct RetentionClock {
     /// The last reading before each step forward, and the latest reading. The oldest is first.
@@ -65,9 +70,11 @@ impl RetentionClock {
         let now = reading.now;
         let is_behind =
             |old: &ClockReading| old.timestamp_at(now).saturating_add(MIN_STEP) < reading.timestamp;
-        // By then, all records that have a timestamp from that clock have expired.
+
+        // By then, all records that were published before the reading have expired.
         let obsolete_at = |old: &ClockReading| expiry(old.now, max_age);
 
+        // The new reading replaces the earlier ones, unless the wall clock has stepped forward.
         let mut readings = self.readings.lock();
         while readings.back().is_some_and(|old| !is_behind(old)) {
             readings.pop_back();
@@ -99,15 +106,17 @@ impl RetentionTime {
         }
     }
 
-    /// Returns `None` if the time for retention has reached `expiry`. Otherwise this returns when
-    /// it may do so, on the broker's clock.
-    #[allow(dead_code, reason = "only a storage backend uses this")]
-    pub(crate) fn deadline(&self, expiry: Timestamp) -> Option<Timestamp> {
-        if expiry <= self.time {
-            return None;
+    pub(crate) fn has_reached(&self, expiry: Timestamp) -> bool {
+        expiry <= self.time
+    }
+
+    /// Returns the earliest time on the broker's clock at which `expiry` may have been reached.
+    pub(crate) fn deadline(&self, expiry: Timestamp) -> Timestamp {
+        if self.has_reached(expiry) {
+            return Timestamp::ZERO;
         }
 
         let remaining = expiry.saturating_duration_since(self.time);
-        Some(self.now.saturating_add(remaining).min(self.next_step))
+        self.now.saturating_add(remaining).min(self.next_step)
     }
 }

@@ -31,7 +31,7 @@ const READ_BACKOFF: Duration = Duration::from_secs(1);
 struct OldestChunk {
     end: u64,
     footprint: u64,
-    /// The timestamp of its newest record.
+    /// The latest timestamp in this chunk or an earlier one.
     max_time: Timestamp,
 }
 
@@ -147,23 +147,35 @@ impl PartitionWriter {
 
         match self.oldest() {
             Ok(_) if is_too_large => Timestamp::ZERO,
-            Ok(oldest) => self.expiry_deadline(oldest).unwrap_or(Timestamp::ZERO),
+            Ok(oldest) => self.expiry_deadline(oldest),
             // A failed read delays the retention of this partition, and must not stop the writer.
             Err(error) => {
                 trace::storage_failed(&error);
-                *self.read_again_at.insert(now.saturating_add(READ_BACKOFF))
+
+                let time = now.saturating_add(READ_BACKOFF);
+                self.read_again_at = Some(time);
+                time
             }
         }
     }
 
-    /// Returns when `chunk` may become too old, on the broker's clock, or `None` if it is too old.
-    fn expiry_deadline(&self, chunk: OldestChunk) -> Option<Timestamp> {
+    /// Returns when `chunk` may become too old, on the broker's clock.
+    fn expiry_deadline(&self, chunk: OldestChunk) -> Timestamp {
         let Some(max_age) = self.max_age else {
-            return Some(Timestamp::MAX);
+            return Timestamp::MAX;
         };
 
         let retention_time = self.log.retention_time(max_age);
         retention_time.deadline(expiry(chunk.max_time, max_age))
+    }
+
+    fn has_expired(&self, chunk: OldestChunk) -> bool {
+        let Some(max_age) = self.max_age else {
+            return false;
+        };
+
+        let retention_time = self.log.retention_time(max_age);
+        retention_time.has_reached(expiry(chunk.max_time, max_age))
     }
 
     fn oldest(&mut self) -> Result<OldestChunk, StorageError> {
@@ -291,7 +303,8 @@ impl PartitionWriter {
     /// Removes some of the stored chunks that are too old or that exceed the size limit. Returns
     /// `true` if there were any.
     pub(super) fn apply_retention(&mut self, now: Timestamp, changes: &mut Vec<Change>) -> bool {
-        // Retention must know of each wall clock that has given a new record its timestamp.
+        // The result is not needed, but the call notes the wall time. If the clock steps forward
+        // later, the records of this round must not expire early.
         if let Some(max_age) = self.max_age {
             self.log.retention_time(max_age);
         }
@@ -306,7 +319,7 @@ impl PartitionWriter {
 
             self.row.start = oldest.end;
             self.row.footprint = self.row.footprint.saturating_sub(oldest.footprint);
-            if self.expiry_deadline(oldest).is_none() {
+            if self.has_expired(oldest) {
                 self.row.expired_end = oldest.end;
             }
         }
