@@ -69,6 +69,11 @@ impl Timestamp {
     pub const fn saturating_duration_since(self, earlier: Timestamp) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
+
+    /// Returns `true` if this deadline has been reached at `now`. `MAX` is never reached.
+    pub(crate) fn is_due_at(self, now: Timestamp) -> bool {
+        self != Self::MAX && self <= now
+    }
 }
 
 const NANOS_PER_SEC: u64 = 1_000_000_000;

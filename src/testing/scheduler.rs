@@ -40,8 +40,7 @@ impl Scheduled {
     const IMMEDIATELY: Timestamp = Timestamp::ZERO;
 
     fn is_ready(&self, now: Timestamp) -> bool {
-        let is_due = self.due <= now && self.due < Timestamp::MAX;
-        self.woken.0.load(SeqCst) || is_due
+        self.woken.0.load(SeqCst) || self.due.is_due_at(now)
     }
 }
 

@@ -295,9 +295,7 @@ impl PartitionWriter {
     }
 
     pub(super) fn is_removal_due(&mut self, now: Timestamp) -> bool {
-        let time = self.next_removal(now);
-
-        time != Timestamp::MAX && time <= now
+        self.next_removal(now).is_due_at(now)
     }
 
     /// Removes some of the stored chunks that are too old or that exceed the size limit. Returns

@@ -108,9 +108,8 @@ impl TopicWriter {
     pub(super) fn activate_for_round(&mut self, begins_checkpoint: bool, now: Timestamp) {
         // A handler's output may be in a topic that has not been activated yet (invariant 1).
         let has_outputs = begins_checkpoint && self.has_new_records();
-        let is_removal_due = self.next_removal != Timestamp::MAX && self.next_removal <= now;
 
-        self.is_active |= has_outputs || is_removal_due;
+        self.is_active |= has_outputs || self.next_removal.is_due_at(now);
     }
 
     /// Returns the number of records that are not stored.

@@ -191,8 +191,10 @@ impl Writer {
             until = until.min(time);
         }
 
-        let is_due = until != Timestamp::MAX && until <= now;
-        (!is_due).then_some(Sleep { until, recheck })
+        if until.is_due_at(now) {
+            return None;
+        }
+        Some(Sleep { until, recheck })
     }
 
     /// Spins while records keep arriving and no caller waits for them. Otherwise the first record
