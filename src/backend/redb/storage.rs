@@ -23,14 +23,17 @@ use crate::wait::{CancellationToken, Registration, Sleep, WaitList};
 
 pub(super) enum Request {
     AddTopic(Box<TopicWriter>),
-    /// Stops writing a topic and frees its name. Unless it is erased, it keeps the settings in `row`.
-    RemoveTopic {
-        row: TopicRow,
-        erase: bool,
-    },
+    RemoveTopic(TopicRemoval),
     EraseGroup(Arc<GroupState>),
     Flush,
     Stop,
+}
+
+/// Stops the writing of a topic, and frees its name.
+pub(super) struct TopicRemoval {
+    /// The settings that the topic keeps, unless it is erased.
+    pub(super) row: TopicRow,
+    pub(super) erase: bool,
 }
 
 /// The number of a request. Requests are completed in order.
@@ -213,7 +216,8 @@ impl Storage {
         let row = entry.row.clone();
         drop(state);
 
-        Some(self.request(Request::RemoveTopic { row, erase: true }))
+        let removal = TopicRemoval { row, erase: true };
+        Some(self.request(Request::RemoveTopic(removal)))
     }
 
     /// Requests that the state of a deleted group is erased.
@@ -313,15 +317,14 @@ impl Storage {
         topics
     }
 
-    /// Completes the requests up to `ticket`. `removed` has the rows of the topics that they have
-    /// removed, and whether each was erased.
-    pub(super) fn complete(&self, ticket: Ticket, removed: Vec<(TopicRow, bool)>) {
+    /// Completes the requests up to `ticket`. `removals` are those among them that remove a topic.
+    pub(super) fn complete(&self, ticket: Ticket, removals: Vec<TopicRemoval>) {
         let mut state = self.state.lock();
         debug_assert!(ticket >= state.completed, "requests are completed in order");
         state.completed = ticket;
 
-        for (row, is_erased) in removed {
-            if is_erased {
+        for TopicRemoval { row, erase } in removals {
+            if erase {
                 let entry = state.topics.remove(&row.name);
                 state.deleted.extend(entry.map(|entry| entry.row.log_id));
             } else if let Some(entry) = state.topics.get_mut(&row.name) {

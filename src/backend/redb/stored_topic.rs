@@ -10,7 +10,7 @@ use super::chunks::{Chunks, DecodedChunks};
 use super::format::{GroupField, Key, TopicRow, corrupt, parse};
 use super::group::restore;
 use super::partition::PartitionWriter;
-use super::storage::{Request, Storage, Ticket};
+use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewTopic, TopicHost};
@@ -153,10 +153,12 @@ impl StoredTopic {
 
     /// Frees the name of a topic that could not be created. What was stored before stays.
     pub(super) fn request_removal(&self) -> Ticket {
-        self.storage.request(Request::RemoveTopic {
+        let removal = TopicRemoval {
             row: self.previous.as_ref().unwrap_or(&self.row).clone(),
             erase: self.previous.is_none(),
-        })
+        };
+
+        self.storage.request(Request::RemoveTopic(removal))
     }
 
     /// Reads the settings of a group, and counts its backlog.

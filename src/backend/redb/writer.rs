@@ -39,7 +39,7 @@ use super::config::StorageConfig;
 use super::deletion::Deletions;
 use super::format::{GroupField, GroupRow, Key, TopicField, TopicRow};
 use super::share::Shares;
-use super::storage::{Request, Storage, Ticket};
+use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::store::Change;
 use super::topic::TopicWriter;
 use crate::executor::{Job, Runtime, Step};
@@ -120,8 +120,8 @@ struct Writer {
 /// The requests that are complete once the checkpoint is saved. The topics have its snapshots.
 struct PendingCheckpoint {
     ticket: Ticket,
-    /// The removed topics, and whether each was erased.
-    removed: Vec<(TopicRow, bool)>,
+    removals: Vec<TopicRemoval>,
+    /// Whether the writer stops once the checkpoint is saved.
     is_last: bool,
 }
 
@@ -275,7 +275,8 @@ impl Writer {
             return Ok(true);
         }
 
-        self.storage.complete(checkpoint.ticket, checkpoint.removed);
+        self.storage
+            .complete(checkpoint.ticket, checkpoint.removals);
         if checkpoint.is_last {
             self.storage.note_undeclared_groups(&self.topics);
         }
@@ -297,16 +298,16 @@ impl Writer {
         let has_requests = !requests.is_empty();
         let mut checkpoint = PendingCheckpoint {
             ticket,
-            removed: Vec::new(),
+            removals: Vec::new(),
             is_last: false,
         };
 
         for request in requests {
             match request {
                 Request::AddTopic(topic) => self.add_topic(*topic, changes),
-                Request::RemoveTopic { row, erase } => {
-                    self.remove_topic(&row, erase, changes);
-                    checkpoint.removed.push((row, erase));
+                Request::RemoveTopic(removal) => {
+                    self.remove_topic(&removal, changes);
+                    checkpoint.removals.push(removal);
                 }
                 Request::EraseGroup(group) => self.erase_group(&group, changes),
                 // Every checkpoint stores everything that has happened before it.
@@ -334,7 +335,9 @@ impl Writer {
         self.topics.push(topic);
     }
 
-    fn remove_topic(&mut self, row: &TopicRow, erase: bool, changes: &mut Vec<Change>) {
+    fn remove_topic(&mut self, removal: &TopicRemoval, changes: &mut Vec<Change>) {
+        let row = &removal.row;
+
         if let Some(index) = self.topics.iter().position(|t| t.row.log_id == row.log_id) {
             let topic = self.topics.remove(index);
             let details = format!("topic `{}` has been deleted", row.name);
@@ -343,7 +346,7 @@ impl Writer {
 
         // A stored topic can be erased although it has not been declared.
         let key = Key::of_topic(row.log_id, TopicField::Row);
-        if erase {
+        if removal.erase {
             changes.push(key.put(&None::<TopicRow>));
             self.deletions.add(row.log_id);
         } else {
