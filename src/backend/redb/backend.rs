@@ -149,7 +149,7 @@ impl TopicBackend for StoredTopic {
             };
             wait_for_writer(waits, check).await?;
 
-            // This fails if the writer has stopped instead.
+            // The token is also cancelled if the writer stops. The flush then returns the reason.
             self.flush(waits).await
         })
     }

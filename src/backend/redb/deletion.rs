@@ -45,8 +45,8 @@ impl Deletions {
                 Ok(ControlFlow::Continue(()))
             });
 
-            // Nothing needs these rows, so a failed read must not stop the writer. The store has counted the
-            // error, and the next broker tries again.
+            // Nothing needs these rows, so a failed read must not stop the writer. The store has
+            // counted the error, and the next broker tries again.
             if scanned.is_err() {
                 continue;
             }

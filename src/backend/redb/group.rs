@@ -97,7 +97,8 @@ impl GroupWriter {
     pub(super) fn new(store: &dyn Store, group: &Arc<GroupState>) -> Self {
         let key = Key::group(group.topic.log_id, &group.name);
 
-        // A failed read must not stop the writer. Assuming stages only costs memory.
+        // A failed read must not stop the writer. It is safe to assume that the group has stages,
+        // because that only keeps more withheld ranges in memory.
         let has_stages = match read_group(store, &key) {
             Ok(stored) => stored.is_some_and(|stored| stored.has_stages),
             Err(_) => true,

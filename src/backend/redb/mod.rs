@@ -6,7 +6,7 @@
 //! |---|---|
 //! | An ordered map of bytes | `store`, `database`, `memory` |
 //! | What the rows mean | `format`, `catalog`, `chunks` |
-//! | The writer | `writer`, `topic`, `partition`, `group`, `activity`, `deletion` |
+//! | The writer | `writer`, `topic`, `partition`, `group`, `activity`, `share`, `deletion` |
 //! | The broker's side | `backend`, `storage`, `stored_topic`, `config` |
 //! | Inspection and repair | `tools` |
 

@@ -348,6 +348,8 @@ impl PartitionWriter {
 
     /// Lets groups and publishers continue, now that the prepared changes are on disk.
     pub(super) fn finish_commit(&mut self) {
+        debug_assert!(self.stored.start <= self.row.start && self.stored.end <= self.row.end);
+
         let has_new_records = self.stored.end < self.row.end;
         self.stored = self.row;
 

@@ -18,6 +18,7 @@ const IN_USE_ROUNDS: u32 = 256;
 pub(super) enum Usage {
     #[default]
     Nothing,
+    /// The topic is in use, and has no backlog.
     Part,
     /// The topic has a backlog.
     All,
@@ -30,8 +31,8 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    /// Returns the share of a topic that has had this usage in its last round.
-    pub(super) fn after(&self, usage: Usage) -> usize {
+    /// Returns the share of a topic, given its `usage` in its last round.
+    pub(super) fn next_share(&self, usage: Usage) -> usize {
         if usage == Usage::All && self.reduced_rounds > 0 {
             REDUCED_SHARE
         } else {
@@ -65,15 +66,15 @@ mod tests {
     fn share_of_a_backlog_is_reduced_only_while_another_topic_is_in_use() {
         let mut shares = Shares::default();
         shares.end_round([Usage::All, Usage::All, Usage::Nothing].into_iter());
-        assert_eq!(shares.after(Usage::All), FULL_SHARE);
+        assert_eq!(shares.next_share(Usage::All), FULL_SHARE);
 
         shares.end_round([Usage::All, Usage::Part].into_iter());
-        assert_eq!(shares.after(Usage::Part), FULL_SHARE);
+        assert_eq!(shares.next_share(Usage::Part), FULL_SHARE);
 
         for _ in 0..IN_USE_ROUNDS {
-            assert_eq!(shares.after(Usage::All), REDUCED_SHARE);
+            assert_eq!(shares.next_share(Usage::All), REDUCED_SHARE);
             shares.end_round([Usage::All].into_iter());
         }
-        assert_eq!(shares.after(Usage::All), FULL_SHARE);
+        assert_eq!(shares.next_share(Usage::All), FULL_SHARE);
     }
 }

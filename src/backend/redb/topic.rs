@@ -35,7 +35,8 @@ pub(super) struct TopicWriter {
     has_unsaved_groups: bool,
     /// When retention has a chunk to remove, as of the time at which the topic became idle.
     next_removal: Timestamp,
-    /// Cancelled once retention has removed all that was due, or the writer has given the topic up.
+    /// Cancelled once retention has removed the records that were due when the topic was added, or
+    /// once the writer has stopped writing the topic.
     retention_applied: CancellationToken,
 
     /// The state of the groups in the current checkpoint.
@@ -95,13 +96,12 @@ impl TopicWriter {
 
     /// Makes the topic active if a new checkpoint needs its groups.
     pub(super) fn activate_for_checkpoint(&mut self, has_requests: bool) {
-        if self.is_active || self.has_unsaved_groups {
-            self.is_active = true;
-            return;
-        }
+        self.is_active |= self.has_unsaved_groups;
 
-        // A request covers the acknowledgements that have not activated their topic yet.
-        self.is_active = has_requests && self.has_changed_group(GatingSequence::offset);
+        // A flush must also save the acknowledgements that have not activated their topic yet.
+        if has_requests && !self.is_active {
+            self.is_active = self.has_changed_group(GatingSequence::offset);
+        }
     }
 
     /// Makes the topic active if a round has records of it to store or to remove.
@@ -184,7 +184,8 @@ impl TopicWriter {
         self.groups.contains_key(name)
     }
 
-    /// Forgets what is stored of a group. If its name has a new group, all of that is saved again.
+    /// Forgets what is stored for a group. If a new group already has its name, the writer then
+    /// saves the whole state of that group again.
     pub(super) fn forget_group(&mut self, name: &str) {
         self.groups.remove(name);
     }
@@ -249,7 +250,7 @@ impl TopicWriter {
     pub(super) fn append(&mut self, shares: &Shares, changes: &mut Vec<Change>) {
         let count = self.partitions.len();
         let first = self.next_partition;
-        let mut share = shares.after(self.usage);
+        let mut share = shares.next_share(self.usage);
         self.usage = Usage::Nothing;
 
         for index in (first..count).chain(0..first) {
@@ -302,6 +303,8 @@ impl TopicWriter {
 
     /// Adds the changes to the groups, because the checkpoint is complete (step 5).
     pub(super) fn save_checkpoint(&mut self, changes: &mut Vec<Change>) {
+        debug_assert!(self.has_checkpoint_records(), "invariant 1");
+
         let ends = self.prepared_ends();
 
         for (group, snapshot) in mem::take(&mut self.snapshots) {

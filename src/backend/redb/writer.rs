@@ -13,9 +13,10 @@
 //!
 //! 3. It adds the topics that have been created meanwhile, and reads the ends of the partitions.
 //! 4. It encodes a [share](super::share) of each topic's new records, and applies retention.
-//! 5. If that reaches the ends which the checkpoint's first round has read, it saves the checkpoint.
-//!    It also saves the starts of new groups.
-//! 6. It commits and raises the high watermarks. With a checkpoint, it completes its requests.
+//! 5. It saves the checkpoint, if the records up to the ends that were read in the checkpoint's
+//!    first round are now stored or encoded. In any case, it saves the starts of new groups.
+//! 6. It commits and raises the high watermarks. If it has saved the checkpoint, it completes the
+//!    requests of step 1.
 //!
 //! Only the topics that are [active](super::activity) take part, so an idle one costs little.
 //!
@@ -169,8 +170,9 @@ impl Writer {
             }
 
             if topic.is_active() {
-                // Otherwise a publish has begun, and may not notice the topic's waker.
                 has_work |= topic.has_new_records();
+
+                // If it has no new records, a publish has begun, which may not notice its waker.
                 recheck = true;
             } else {
                 next_removal = next_removal.min(topic.next_removal());
@@ -232,7 +234,8 @@ impl Writer {
         let store = self.storage.store.clone();
         let mut changes = Vec::new();
 
-        // This comes before the requests, so that it finds all rows of a deleted topic committed.
+        // This scans committed rows, so it must precede the requests, which can delete a topic
+        // whose rows this round has yet to commit.
         self.deletions.remove_some(&*store, &mut changes);
 
         // Steps 1 and 2.
@@ -283,6 +286,7 @@ impl Writer {
         Ok(!checkpoint.is_last)
     }
 
+    /// Adds the changes for the new records and for retention (step 4).
     fn append_and_remove(&mut self, now: Timestamp, changes: &mut Vec<Change>) {
         for topic in self.topics.iter_mut().filter(|topic| topic.is_active()) {
             topic.append(&self.shares, changes);
@@ -293,6 +297,7 @@ impl Writer {
         self.shares.end_round(active.map(TopicWriter::usage));
     }
 
+    /// Takes the requests, and reads the state of the groups (steps 1 and 2).
     fn begin_checkpoint(&mut self, changes: &mut Vec<Change>) -> PendingCheckpoint {
         let (requests, ticket) = self.storage.take_requests();
         let has_requests = !requests.is_empty();

@@ -153,8 +153,8 @@ pub(crate) struct ChunkBuilder {
     /// The end and the value of each finished chunk.
     finished: Vec<(u64, Vec<u8>)>,
     finished_len: usize,
-    /// Cleared when a chunk does not shrink. The records that follow it are likely to be similar,
-    /// and trying takes a quarter of the writer's time.
+    /// Cleared when a chunk does not shrink. The next chunks are unlikely to shrink either, and
+    /// compressing them would take a quarter of the writer's time.
     compresses: bool,
 }
 
@@ -223,9 +223,11 @@ impl ChunkBuilder {
             return None;
         }
 
-        // The headers of the records always shrink a little.
         let compressed = lz4_flex::block::compress_prepend_size(&self.records);
-        self.compresses = compressed.len() < len - len / 16;
+
+        // The headers of the records always shrink a little, so a small gain does not count.
+        let min_gain = len / 16;
+        self.compresses = compressed.len() + min_gain < len;
 
         self.compresses.then_some(compressed)
     }
