@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use super::format::{
-    GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, corrupt, parse,
+    GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, corrupt, count_ids, parse,
 };
 use super::store::Store;
 use crate::types::policy::{Order, Overflow};
@@ -181,10 +181,6 @@ fn describe_group(
 
     let committed = read_rows(store, &key.field(GroupField::Offset))?;
     let ids = read_row::<Vec<Range<u64>>>(store, &key.field(GroupField::DeadLetterIds))?;
-    let counts = ids
-        .iter()
-        .flatten()
-        .map(|ids| ids.end.saturating_sub(ids.start));
 
     Ok(Some(GroupInfo {
         name,
@@ -192,6 +188,6 @@ fn describe_group(
         overflow: settings.overflow,
         backlog: backlog(&committed, partitions),
         committed,
-        dead_letters: counts.fold(0, u64::saturating_add),
+        dead_letters: count_ids(&ids.unwrap_or_default()),
     }))
 }

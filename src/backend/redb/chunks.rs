@@ -1,9 +1,9 @@
 //! Reading the stored records of one partition.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use super::format::{Chunk, Key, corrupt};
+use super::format::{Chunk, Key, TopicRow, corrupt};
 use super::store::{Row, Store};
 use crate::backend::AnyCodec;
 use crate::backend::decode::{decode_records, undecodable};
@@ -30,8 +30,22 @@ pub(super) struct Chunks {
 }
 
 impl Chunks {
+    pub(super) fn new(store: Arc<dyn Store>, topic: &TopicRow, partition: u32) -> Self {
+        Self {
+            store,
+            log_id: topic.log_id,
+            topic: Arc::from(&*topic.name),
+            partition,
+        }
+    }
+
     pub(super) fn key(&self) -> Key {
         Key::chunks(self.log_id).number(self.partition)
+    }
+
+    /// Returns the keys of the chunks that end after `offset`. The key of a chunk has its end.
+    fn keys_after(&self, offset: u64) -> Range<Vec<u8>> {
+        self.key().numbered(offset + 1..u64::MAX)
     }
 
     /// Calls `read` with the first chunk that ends after `offset`, if there is one.
@@ -40,15 +54,12 @@ impl Chunks {
         offset: u64,
         read: impl FnMut(Row<'_>) -> Result<R, StorageError>,
     ) -> Result<Option<R>, StorageError> {
-        // The key of a chunk has its end.
-        let keys = self.key().numbered(offset + 1..u64::MAX);
-
-        self.store.first(keys, read)
+        self.store.first(self.keys_after(offset), read)
     }
 
     /// Returns copies of the chunks for one read, starting with the first that ends after `offset`.
     pub(super) fn copy_from(&self, offset: u64) -> Result<Vec<Vec<u8>>, StorageError> {
-        let keys = self.key().numbered(offset + 1..u64::MAX);
+        let keys = self.keys_after(offset);
         let mut values = Vec::new();
         let mut len = 0;
 
@@ -126,6 +137,8 @@ impl ReadStored for DecodedChunks {
         };
 
         let max_records = (MAX_SLOT_BYTES / (self.payload_size() + SLOT_OVERHEAD)).max(1);
+
+        // The read ends before a record that is lost or that was stored without its payload.
         let mut payloads = Vec::new();
         for (expected, record) in (offset..).zip(&records[first..]).take(max_records) {
             match record.payload {

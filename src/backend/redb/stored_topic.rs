@@ -77,12 +77,7 @@ impl StoredTopic {
     }
 
     fn chunks(&self, partition: u32) -> Chunks {
-        Chunks {
-            store: self.storage.store.clone(),
-            log_id: self.row.log_id,
-            topic: Arc::from(&*self.row.name),
-            partition,
-        }
+        Chunks::new(self.storage.store.clone(), &self.row, partition)
     }
 
     /// Returns the external log of a partition whose ring has this capacity.

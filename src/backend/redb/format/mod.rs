@@ -31,4 +31,4 @@ mod rows;
 
 pub(super) use chunk::{Chunk, ChunkBuilder};
 pub(super) use key::{GroupField, Key, TopicField};
-pub(super) use rows::{GroupRow, PartitionRow, TopicRow, corrupt, parse};
+pub(super) use rows::{GroupRow, PartitionRow, TopicRow, corrupt, count_ids, parse};

@@ -1,6 +1,7 @@
 //! The values of the rows other than chunks.
 
 use std::fmt::Display;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,13 @@ pub(crate) struct GroupRow {
     pub(crate) settings: StoredSettings,
     /// Whether a stage has ever run after the group.
     pub(crate) has_stages: bool,
+}
+
+/// Returns the number of ids in a stored list of ranges, which may be malformed.
+pub(crate) fn count_ids(ranges: &[Range<u64>]) -> u64 {
+    let counts = ranges.iter().map(|ids| ids.end.saturating_sub(ids.start));
+
+    counts.fold(0, u64::saturating_add)
 }
 
 pub(super) fn append(bytes: &mut Vec<u8>, row: &impl Serialize) {

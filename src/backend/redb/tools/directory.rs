@@ -137,7 +137,7 @@ impl Directory {
         }
 
         let stored = read_partition(&*self.store, row.log_id, partition)?;
-        let chunks = self.chunks(row, partition);
+        let chunks = Chunks::new(self.store.clone(), row, partition);
         let mut next = offset.max(stored.start);
 
         Ok(in_pages(move |page| {
@@ -184,15 +184,6 @@ impl Directory {
         let row = self.catalog.topics.iter().find(|row| row.name == name);
 
         row.ok_or_else(|| Error::TopicNotFound(name.into()))
-    }
-
-    fn chunks(&self, topic: &TopicRow, partition: u32) -> Chunks {
-        Chunks {
-            store: self.store.clone(),
-            log_id: topic.log_id,
-            topic: Arc::from(&*topic.name),
-            partition,
-        }
     }
 }
 
@@ -243,7 +234,7 @@ impl Directory {
         }
 
         for (partition, offsets) in (0..).zip(topic.partitions) {
-            let chunks = self.chunks(row, partition);
+            let chunks = Chunks::new(self.store.clone(), row, partition);
             let mut next = offsets.start;
 
             while next < offsets.end {

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use super::progress::Reporter;
 use crate::backend::redb::database::{CarvedRows, NewFile};
 use crate::backend::redb::format::{
-    Chunk, GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, parse,
+    Chunk, GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, count_ids, parse,
 };
 use crate::backend::redb::store::Change;
 use crate::backend::topic_settings::TopicSettings;
@@ -214,7 +214,7 @@ impl Salvage<'_> {
     /// Copies the dead letters that a group has not removed. Returns the number that are lost.
     fn copy_dead_letters(&mut self, group: &Key) -> Result<u64, StorageError> {
         let ids_key = group.field(GroupField::DeadLetterIds);
-        let listed = self.row::<Vec<Range<u64>>>(&ids_key);
+        let listed = self.row::<Vec<Range<u64>>>(&ids_key).unwrap_or_default();
         let listed_in = self.rows.transaction(&ids_key.0);
 
         let rows = self.rows;
@@ -227,7 +227,7 @@ impl Salvage<'_> {
             };
 
             // The list can be missing, or older than the dead letter.
-            let is_listed = listed.iter().flatten().any(|ids| ids.contains(&id));
+            let is_listed = listed.iter().any(|ids| ids.contains(&id));
             let is_later = rows.transaction(key) > listed_in;
 
             if (is_listed || is_later) && self.copy_row(key)? {
@@ -238,13 +238,7 @@ impl Salvage<'_> {
 
         self.target.apply(ids_key.put(&Vec::from_iter(kept)))?;
 
-        let counts = listed
-            .iter()
-            .flatten()
-            .map(|ids| ids.end.saturating_sub(ids.start));
-        Ok(counts
-            .fold(0, u64::saturating_add)
-            .saturating_sub(found_listed))
+        Ok(count_ids(&listed).saturating_sub(found_listed))
     }
 
     /// Copies a partition's chunks and epochs, and fills the holes up to at least `min_end`.
