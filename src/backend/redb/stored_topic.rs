@@ -104,14 +104,16 @@ impl StoredTopic {
 
     fn read_epochs(&self, partition: u32) -> Result<Epochs, StorageError> {
         let keys = Key::epochs(self.row.log_id, partition).prefixed();
-        let mut epochs = Epochs::default();
-
-        self.storage.store.collect(keys, |row| {
-            let start =
-                Key::last_number_in(row.key).ok_or_else(|| corrupt("a key is malformed"))?;
-            epochs.push(start, u64::from_le_bytes(parse(row.value?)?));
-            Ok(())
+        let rows = self.storage.store.collect(keys, |row| {
+            let start = Key::last_number_in(row.key);
+            let start = start.ok_or_else(|| corrupt("a key is malformed"))?;
+            Ok((start, u64::from_le_bytes(parse(row.value?)?)))
         })?;
+
+        let mut epochs = Epochs::default();
+        for (start, id) in rows {
+            epochs.push(start, id);
+        }
         Ok(epochs)
     }
 

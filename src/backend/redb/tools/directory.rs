@@ -169,13 +169,17 @@ impl Directory {
         let mut keys = key.field(GroupField::DeadLetter).prefixed();
 
         Ok(in_pages(move |page| {
-            let next = self.store.first(keys.clone(), |row| {
-                page.push_back(RawDeadLetter::from(parse::<DeadLetterRow>(row.value?)?));
-                Ok([row.key, &[0]].concat())
+            let found = self.store.first(keys.clone(), |row| {
+                Ok((row.key.to_vec(), parse::<DeadLetterRow>(row.value?)?))
             })?;
+            let Some((key, row)) = found else {
+                return Ok(false);
+            };
 
-            let Some(next) = next else { return Ok(false) };
-            keys.start = next;
+            // This is the lowest key after the one that was found.
+            keys.start = [&key[..], &[0]].concat();
+
+            page.push_back(RawDeadLetter::from_row(row));
             Ok(true)
         }))
     }
@@ -219,10 +223,11 @@ impl Directory {
     }
 
     fn verify_topic(&self, row: &TopicRow, reporter: &mut Reporter) -> Result<(), StorageError> {
-        self.store
-            .collect(Key::topic(row.log_id).prefixed(), |row| row.value.map(drop))?;
-        let topic = describe_topic(&*self.store, row)?;
+        // Reading the value of a row verifies its checksum.
+        let keys = Key::topic(row.log_id).prefixed();
+        self.store.collect(keys, |row| row.value.map(drop))?;
 
+        let topic = describe_topic(&*self.store, row)?;
         for group in &topic.groups {
             let mut offsets = iter::zip(&group.committed, &topic.partitions);
             let is_within = offsets.all(|(&committed, stored)| committed <= stored.end);
@@ -293,8 +298,9 @@ impl Directory {
     ///
     /// # Errors
     ///
-    /// Fails as [`open`](Self::open) does, also if a `Directory` has the path open or the copy cannot
-    /// be written. Returns [`Error::Spawn`] if the thread that does the work cannot start.
+    /// Returns [`Error::Storage`] in the same cases as [`open`](Self::open), and also if a
+    /// `Directory` has the path open or the copy cannot be written. Returns [`Error::Spawn`] if the
+    /// thread that does the work cannot start.
     ///
     /// # Examples
     ///
@@ -324,7 +330,7 @@ impl fmt::Debug for Directory {
 }
 
 impl RawDeadLetter {
-    fn from(row: DeadLetterRow) -> Self {
+    fn from_row(row: DeadLetterRow) -> Self {
         Self {
             position: Position {
                 partition: row.partition,
@@ -356,12 +362,13 @@ fn read_records(
             return Err(chunks.missing(offset));
         }
 
-        for record in chunk
-            .records()?
-            .parse()?
-            .iter()
-            .filter(|r| r.offset >= offset)
-        {
+        let contents = chunk.records()?;
+        for record in contents.parse()? {
+            // The first chunk can start before `offset`.
+            if record.offset < offset {
+                continue;
+            }
+
             records.push_back(RawRecord {
                 position: Position {
                     partition: chunks.partition,

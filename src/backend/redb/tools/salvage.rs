@@ -54,8 +54,9 @@ pub(super) fn salvage(
     target: &Path,
     reporter: &mut Reporter,
 ) -> Result<SalvageReport, StorageError> {
-    // An acknowledgement must not survive without the output that was stored with it. A new group
-    // keeps its own row, so it starts at the earliest record and is reported.
+    // After a crash, the last transaction may be incomplete, and an acknowledgement must not survive
+    // without the output that was stored with it. The groups' progress in that transaction is
+    // therefore left out. A group that it has created is kept, and is reported as reset.
     let is_progress = |key: &[u8]| Key::group_name_in(key).is_some() && !Key::is_group_row(key);
 
     // The file is read once to find the rows, and once to copy them.
@@ -119,10 +120,14 @@ impl Salvage<'_> {
             }
         }
 
-        // If the deletion of a topic is lost, a later topic can have its name.
+        // If the deletion of a topic is lost, a later topic can have its name, and replaces it.
         topics.sort_by_key(|&(transaction, _)| transaction);
-        let by_name = topics.into_iter().map(|(_, row)| (row.name.clone(), row));
-        BTreeMap::from_iter(by_name).into_values().collect()
+
+        let mut by_name = BTreeMap::new();
+        for (_, row) in topics {
+            by_name.insert(row.name.clone(), row);
+        }
+        by_name.into_values().collect()
     }
 
     /// Returns a row for a topic whose own row is lost, if it has records.
@@ -230,7 +235,12 @@ impl Salvage<'_> {
             let is_listed = listed.iter().any(|ids| ids.contains(&id));
             let is_later = rows.transaction(key) > listed_in;
 
-            if (is_listed || is_later) && self.copy_row(key)? {
+            if !is_listed && !is_later {
+                continue;
+            }
+
+            let is_copied = self.copy_row(key)?;
+            if is_copied {
                 kept.insert(id..id + 1);
                 found_listed += u64::from(is_listed);
             }
