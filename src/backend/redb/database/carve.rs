@@ -45,6 +45,7 @@ impl CarvedRows {
         let file = LockedFile::open(directory, Access::Read)?;
         let found = find_frames(&file, report)?;
 
+        // Every version of the history may list other aborted transactions.
         let mut aborted = BTreeSet::new();
         for (_, location) in found.iter().filter(|(key, _)| key == history::KEY) {
             let history = read_value(&file, location).and_then(|value| History::decode(&value));
@@ -125,7 +126,7 @@ fn find_frames(
                 _ => None,
             };
 
-            // A payload can look like a frame, so the search continues after an intact one.
+            // A payload can look like a frame, so the search skips the contents of an intact one.
             match intact {
                 Some((key, location)) => {
                     next += location.len;
@@ -164,9 +165,8 @@ fn read_readable(file: &LockedFile, start: u64, len: u64) -> Vec<u8> {
     let mut offset = start;
     let mut rest = &mut bytes[..];
     while !rest.is_empty() {
-        let len = rest
-            .len()
-            .min(BLOCK_LEN - (offset % BLOCK_LEN as u64) as usize);
+        let rest_of_block = BLOCK_LEN - (offset % BLOCK_LEN as u64) as usize;
+        let len = rest.len().min(rest_of_block);
         let (block, later) = rest.split_at_mut(len);
 
         if file.backend.read(offset, block).is_err() {

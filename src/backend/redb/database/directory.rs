@@ -184,7 +184,8 @@ impl LockedDirectory {
         let present =
             fs::metadata(self.path.join(DATA_FILE)).map_err(|error| self.error(&error))?;
 
-        // This matters if an administrator replaces a service's file, and only they can do it.
+        // If an administrator compacts a service's file, the service must still own it. Other users
+        // may not change the owner, so a failure is ignored.
         #[cfg(unix)]
         {
             use std::os::unix::fs::{MetadataExt, chown};

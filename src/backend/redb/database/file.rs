@@ -308,23 +308,27 @@ impl DataFile {
 
 /// Returns the length of the part of a page that no row's checksum covers.
 ///
-/// A leaf of rows has its type, its number of rows, the ends of its keys and of its values, its keys
-/// and then its frames. In any other page, the first block has the structure, unless keys are
-/// several kilobytes long.
+/// In a leaf of rows, that is everything before the frames. In any other page, the first block has
+/// the structure, unless keys are several kilobytes long.
 pub(super) fn structure_len(page: &[u8]) -> usize {
-    let first_frame = || {
-        let [LEAF, _, low, high, ends @ ..] = page else {
-            return None;
-        };
+    first_frame(page).unwrap_or(page.len().min(BLOCK_LEN))
+}
 
-        let last_key = usize::from(u16::from_le_bytes([*low, *high])).checked_sub(1)?;
-        let keys_end = u32::from_le_bytes(*ends.get(4 * last_key..)?.first_chunk()?) as usize;
-        page.get(keys_end..)?
-            .starts_with(&frame::MAGIC)
-            .then_some(keys_end)
+/// Returns the position of the first frame, if `page` is a leaf of rows.
+///
+/// A leaf has its type, its number of rows, the ends of its keys and of its values, its keys and
+/// then its values.
+fn first_frame(page: &[u8]) -> Option<usize> {
+    let [LEAF, _, low, high, ends @ ..] = page else {
+        return None;
     };
 
-    first_frame().unwrap_or(page.len().min(BLOCK_LEN))
+    let rows = usize::from(u16::from_le_bytes([*low, *high]));
+    let last_key_end = ends.get(rows.checked_sub(1)? * size_of::<u32>()..)?;
+    let keys_end = u32::from_le_bytes(*last_key_end.first_chunk()?) as usize;
+
+    let values = page.get(keys_end..)?;
+    values.starts_with(&frame::MAGIC).then_some(keys_end)
 }
 
 /// The view that redb has of a [`DataFile`].

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
@@ -111,35 +111,29 @@ impl RedbStore {
         })
     }
 
-    /// Runs `operation`. If a read has failed, this opens the database again and, if `may_repeat`
-    /// agrees, runs the operation once more. redb refuses everything after any error.
+    /// Runs `operation`. redb refuses every call after an error, so after a failed read this opens
+    /// the database again. It then runs the operation once more, if `may_repeat` returns `true`.
     fn with_database<R>(
         &self,
         mut operation: impl FnMut(&OpenDatabase) -> Result<R, StorageError>,
         may_repeat: impl Fn() -> bool,
     ) -> Result<R, StorageError> {
-        let mut attempt = || {
-            let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-            let result = state
-                .database
-                .as_ref()
-                .map_err(Clone::clone)
-                .and_then(&mut operation);
-
-            (result, state.needs_reopening())
-        };
-
-        match attempt() {
-            (Err(error), true) => {
-                self.reopen();
-                if may_repeat() {
-                    attempt().0
-                } else {
-                    Err(error)
-                }
-            }
-            (result, _) => result,
+        let state = self.read_state();
+        let result = state.run(&mut operation);
+        if result.is_ok() || !state.needs_reopening() {
+            return result;
         }
+        drop(state);
+
+        self.reopen();
+        if !may_repeat() {
+            return result;
+        }
+        self.read_state().run(operation)
+    }
+
+    fn read_state(&self) -> RwLockReadGuard<'_, State> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[cfg(test)]
@@ -171,11 +165,9 @@ impl RedbStore {
             state.committed,
         );
 
-        // Only a read that still fails is worth another verification of the whole file.
-        if opened
-            .as_ref()
-            .is_err_and(|error| error.kind() != StorageErrorKind::Io)
-        {
+        // Each opening verifies the whole file, so try again later only if a read has failed.
+        let is_permanent = matches!(&opened, Err(error) if error.kind() != StorageErrorKind::Io);
+        if is_permanent {
             state.file = None;
         }
         state.database = opened.map(|(database, _)| database);
@@ -183,6 +175,16 @@ impl RedbStore {
 }
 
 impl State {
+    fn run<R>(
+        &self,
+        operation: impl FnOnce(&OpenDatabase) -> Result<R, StorageError>,
+    ) -> Result<R, StorageError> {
+        match &self.database {
+            Ok(open) => operation(open),
+            Err(reason) => Err(reason.clone()),
+        }
+    }
+
     fn needs_reopening(&self) -> bool {
         match &self.database {
             Ok(open) => open.file.has_only_failed_reads(),
@@ -192,8 +194,8 @@ impl State {
 }
 
 impl OpenDatabase {
-    /// Also returns whether recovery has discarded the last transaction. Fails if it has discarded
-    /// the one with the number `committed`, on which the caller already relies.
+    /// Opens the database, and also returns whether recovery has discarded the last transaction.
+    /// Fails if that is the transaction `committed`, on which the caller already relies.
     fn open(
         locked: &LockedFile,
         access: Access,
@@ -246,7 +248,8 @@ impl OpenDatabase {
         }
         *open.history.lock() = history;
 
-        // A second crash would use the next number again, so that transaction must have no rows.
+        // If a crash interrupts the commit that stores this history, the next opening uses that
+        // commit's number again. The commit must therefore have no other rows.
         if header.was_left_open {
             open.commit(&[])?;
         }
@@ -338,13 +341,12 @@ impl OpenDatabase {
             for change in changes.iter().chain([&own_row]) {
                 match change {
                     Change::Put(key, value) => {
-                        let transaction = history.last;
-                        Frame {
-                            transaction,
+                        let frame = Frame {
+                            transaction: history.last,
                             key,
                             value,
-                        }
-                        .encode(&mut bytes);
+                        };
+                        frame.encode(&mut bytes);
                         table.insert(&**key, &*bytes)?;
                     }
                     Change::Remove(keys) => {

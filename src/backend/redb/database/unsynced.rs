@@ -20,7 +20,14 @@
 //! A checksum ties the list to its header. If it does not match, because the write was torn, and the
 //! file was not closed, step 2 covers the whole file.
 //!
-//! The number of the header's transaction precedes the list, with a checksum of its own.
+//! # Layout
+//!
+//! ```text
+//! redb's header  transaction  checksum  count  (start  end)...  checksum
+//! ```
+//!
+//! Each field after redb's header is a little-endian `u64`. The first checksum covers the number of
+//! the header's transaction, and the second one covers everything before it.
 
 use std::ops::Range;
 
