@@ -95,7 +95,7 @@ pub(crate) enum Acquired {
         offset: u64,
         check: Check,
     },
-    /// The caller has the record in flight that it has found undecodable, and must reject it.
+    /// The record that the caller could not decode is now in flight, and the caller must reject it.
     Undecodable(DeliveryId),
     /// The caller asked for no records, and at least one could be delivered.
     Ready,

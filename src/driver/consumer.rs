@@ -613,7 +613,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         &mut self,
         fetch: impl Fn(&mut Fetcher) -> Result<usize, NoRecords>,
     ) -> Poll<Result<usize, RecvError>> {
-        // Only a load that this fetch waits for counts.
+        // Clear the flag, so that it shows only whether this fetch waits for a load.
         self.fetcher.worker().polls.take_awaits_load();
         let fetched = self.fetch_without_waiting(fetch);
 

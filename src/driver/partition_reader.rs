@@ -307,8 +307,9 @@ impl PartitionReader {
         let id = self.delivery.id;
         let offsets = self.delivery.offsets.clone();
 
-        // If this is fenced, so is the rest of the batch, which its handler's ack will show.
         let payloads = Payloads::Borrowed(&self.reader);
+
+        // If this is fenced, so is the rest of the batch, which its handler's ack will show.
         let _ = self.group.settle(
             self.partition,
             id,
@@ -619,9 +620,9 @@ impl PartitionReader {
         let undecodable = call.undecodable.take();
         let (offset, record) = undecodable.expect("the member has named the record");
         let action = Action::Fail(Failure::reject(Arc::unwrap_or_clone(record)));
+        let payloads = Payloads::Borrowed(&self.reader);
 
         // If this is fenced, the next acquire finds the record again.
-        let payloads = Payloads::Borrowed(&self.reader);
         let _ = self
             .group
             .settle(self.partition, id, offset..offset + 1, action, payloads);

@@ -1,8 +1,8 @@
 //! Building the dead letters of the records that have used their last attempt.
 //!
 //! The window keeps such a record in flight until its dead letter is stored. The thread that has
-//! exhausted the record builds the dead letter, unless it runs a task and the payload is only on
-//! disk. A job then does it.
+//! exhausted the record builds the dead letter, unless it may be running an async task and the
+//! payload is only on disk. A background job then builds it, so that the task does not block.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -88,8 +88,8 @@ impl GroupState {
         }
     }
 
-    /// Fetches each record and stores its dead letter. Returns the records that are left, because
-    /// the first of them would have to be read from the disk.
+    /// Fetches each record and stores its dead letter. Unless `may_read_disk` is set, this stops at
+    /// the first record that is only on disk. Returns the records that are left.
     fn fetch_and_store<'a>(
         &self,
         mut records: &'a [Exhausted],
@@ -101,7 +101,9 @@ impl GroupState {
         let mut reader = Reader::new(log.ring().clone());
 
         while let [record, rest @ ..] = records {
-            if !self.borrow_if_retained(cause.position_of(*record), &mut reader, may_read_disk) {
+            let position = cause.position_of(*record);
+            let is_ready = self.borrow_if_retained(position, &mut reader, may_read_disk);
+            if !is_ready {
                 break;
             }
 
@@ -192,7 +194,7 @@ impl GroupState {
     }
 
     fn describe_failure(&self, record: Exhausted, cause: &Cause, reader: &Reader) -> Details {
-        // No reader can borrow such a record.
+        // No reader can borrow an undecodable record, so its error has its timestamp and its bytes.
         let undecodable = cause.error.downcast_ref::<Undecodable>();
         let timestamp = match undecodable {
             Some(undecodable) => Some(undecodable.timestamp),
@@ -223,10 +225,11 @@ struct StoreDeadLetters {
 impl StoreDeadLetters {
     fn run(&mut self) {
         let records = std::mem::take(&mut self.records);
+        let may_read_disk = true;
 
-        let rest = self
-            .group
-            .fetch_and_store(&records, &self.cause, true, None);
+        // No member waits for this job, so there is no receiver.
+        let group = &self.group;
+        let rest = group.fetch_and_store(&records, &self.cause, may_read_disk, None);
         debug_assert!(rest.is_empty());
     }
 }

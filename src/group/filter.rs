@@ -134,7 +134,8 @@ impl PartitionFilter {
                             Fetched::Records => continue,
                             Fetched::NotYet => break,
                             Fetched::Failed => return None,
-                            // The rest of the backlog could replace the records before it.
+                            // An empty budget makes the member finish its backlog before it
+                            // delivers, because a later record may replace an earlier one.
                             Fetched::Loading => {
                                 *budget = 0;
                                 break;

@@ -27,7 +27,8 @@ pub(crate) enum DiskAccess<'a> {
     Background {
         membership: &'a Arc<Membership>,
         partition: u32,
-        /// The caller's, if it is a member. A publisher asks again after a short time instead.
+        /// Where a member notes that it waits for the job. A publisher has none, because it is not
+        /// woken and tries again after a short time.
         polls: Option<&'a Polls>,
     },
 }
@@ -65,6 +66,7 @@ impl DiskAccess<'_> {
             }
         }
 
+        // The job may have finished already.
         if let Some(fetched) = stored.fetch_loaded(offset, reader) {
             return fetched;
         }

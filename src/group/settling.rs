@@ -80,10 +80,9 @@ impl GroupState {
                 Payloads::Borrowed(_) => progress.window.holder_of(id),
                 Payloads::Released(_) => None,
             };
-            (
-                receiver,
-                progress.window.settle(id, offsets, outcome, moment),
-            )
+
+            let result = progress.window.settle(id, offsets, outcome, moment);
+            (receiver, result)
         });
 
         if let Some(member) = member_to_stop {

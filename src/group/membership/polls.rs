@@ -19,6 +19,7 @@ impl Polls {
         self.is_in_poll.store(true, Relaxed);
     }
 
+    /// Ends that fetch.
     #[inline]
     pub(crate) fn end(&self) {
         self.is_in_poll.store(false, Relaxed);
@@ -29,7 +30,7 @@ impl Polls {
         self.is_in_poll.load(Relaxed)
     }
 
-    /// Returns `true` if a task may be the one that settles the worker's records.
+    /// Returns `true` if a task has ever polled the worker, and so may settle its records too.
     pub(crate) fn has_task(&self) -> bool {
         self.is_in_poll() || self.has_been_polled.load(Relaxed)
     }
