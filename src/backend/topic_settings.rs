@@ -28,8 +28,8 @@ impl TopicSettings {
         }
     }
 
-    /// Returns the settings with which `topic` continues if these are stored. Unless the declaration
-    /// `replaces` them, it can only add to them, and cannot remove records or make them unreadable.
+    /// Combines these stored settings with the `declared` ones. Unless `replaces` is set, this fails
+    /// for a change that could remove records or make them unreadable.
     pub(super) fn combine(
         &self,
         topic: &str,
@@ -75,8 +75,9 @@ impl TopicSettings {
             ));
         }
 
-        if let (Some((name, version)), Some(new)) = (&self.schema, &declared.schema) {
-            if *name != new.0 || *version > new.1 {
+        let schemas = self.schema.as_ref().zip(declared.schema.as_ref());
+        if let Some(((name, version), (new_name, new_version))) = schemas {
+            if new_name != name || new_version < version {
                 return Some(format!("version {version} of the schema `{name}`"));
             }
         }
@@ -91,6 +92,7 @@ impl TopicSettings {
     }
 }
 
+/// A stored `None` is no limit, and a declared `None` keeps the stored limit.
 fn is_lowered<T: Ord>(stored: Option<T>, declared: Option<T>) -> bool {
     match (stored, declared) {
         (_, None) => false,

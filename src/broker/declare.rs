@@ -12,7 +12,7 @@ use super::topic_state::TopicState;
 use crate::backend::{Capability, TopicBackend};
 use crate::driver::consumer::Consumer;
 use crate::driver::record::Record;
-use crate::group::{GroupList, GroupSettings, GroupState};
+use crate::group::{GroupList, GroupSettings, GroupState, StoredSettings};
 use crate::log::LogConfig;
 use crate::types::error::Error;
 use crate::types::failure::Failure;
@@ -205,12 +205,13 @@ impl<T: Send + Sync + 'static> Topic<T> {
             return self.settings_for(config);
         }
 
-        let stored = state.stored_group(name)?;
-        let (stored, backlog) = stored
-            .filter(|_| !config.replaces_settings)
-            .unwrap_or_default();
+        let (stored, backlog) = match state.stored_group(name)? {
+            Some(found) if !config.replaces_settings => found,
+            _ => (StoredSettings::default(), 0),
+        };
 
-        let change = config.declared.or(stored).unsafe_change_from(&stored);
+        // A change can affect only the records that are still waiting.
+        let change = config.declared.or(stored).risky_change_from(&stored);
         if let Some(setting) = change.filter(|_| backlog > 0) {
             let details = format!(
                 "{}/{name} has a backlog of {backlog}, and is stored with another `{setting}`; \

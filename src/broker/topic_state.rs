@@ -186,7 +186,7 @@ impl TopicState {
         if let Some(existing) = self.find_group(name).filter(|group| !group.has_ended()) {
             let inherited = existing.settings.stored.as_ref();
 
-            // That comparison refuses any change, so no record can come under other settings.
+            // That comparison refuses any change, so the backlog need not be counted.
             let records_at_risk = 0;
             return Ok(inherited.map(|stored| (stored.inherited, records_at_risk)));
         }

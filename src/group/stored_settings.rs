@@ -32,7 +32,7 @@ impl StoredSettings {
 
     /// Returns the name of a setting that differs from `earlier`, and that would reorder or drop
     /// records which were published under the earlier one.
-    pub(crate) fn unsafe_change_from(&self, earlier: &Self) -> Option<&'static str> {
+    pub(crate) fn risky_change_from(&self, earlier: &Self) -> Option<&'static str> {
         if self.order.unwrap_or_default() != earlier.order.unwrap_or_default() {
             Some("order")
         } else if self.overflow != earlier.overflow {
