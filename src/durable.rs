@@ -50,6 +50,7 @@
 //!
 //! Some settings of [topics](crate::TopicConfig::replace_stored_settings) and of
 //! [groups](crate::GroupConfig::replace_stored_settings) are stored too.
+//!
 //! Members, pauses, counters and the attempts of unsettled records are not stored.
 //! Neither are [ephemeral](crate::GroupConfig::ephemeral) groups and groups with generated names,
 //! such as that of [`Topic::subscribe`](crate::Topic::subscribe).

@@ -115,8 +115,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
         self.router.partitions
     }
 
-    /// Returns the epoch of the record at `position`. The two together identify the record, and no
-    /// other one, so they can be a unique key in your database.
+    /// Returns the epoch of the record at `position`. No other record has the same epoch and
+    /// position, so the two can be a unique key in your database.
     ///
     /// A position alone is used again if a topic is created again, or if a crash or restoring a
     /// backup has shortened a durable one. An epoch is a random number. A topic in memory has one.

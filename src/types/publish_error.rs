@@ -171,10 +171,11 @@ pub enum PublishErrorKind {
     OutOfMemory,
     /// Only the topic's [`Producer`](crate::Producer) can publish to it.
     SingleProducer,
-    /// The storage of a durable topic has failed and accepts no more records, or the topic's codec
-    /// cannot [encode](crate::StorageErrorKind::Encode) this value.
+    /// The storage of a durable topic has failed and accepts no more records, the topic's codec
+    /// cannot [encode](crate::StorageErrorKind::Encode) this value, or the stream of a remote topic
+    /// cannot store it.
     Storage {
-        /// The first failure.
+        /// The reason. If the storage has failed, this is its first failure.
         error: StorageError,
     },
     /// A durable topic cannot [delay](crate::Topic::publish_after) a record, because a crash would

@@ -160,8 +160,8 @@ pub struct StorageStats {
     /// The operations on the data file that have failed, including reads that succeeded when they
     /// were repeated.
     pub errors: u64,
-    /// Whether opening has discarded the last transaction of the previous broker. Either a crash
-    /// has interrupted that transaction, or it was damaged and confirmed records may be missing.
+    /// Whether opening has discarded the last transaction of the previous broker. That is normal if
+    /// a crash has interrupted it. Otherwise it was damaged, and confirmed records may be missing.
     pub rolled_back: bool,
 }
 

@@ -450,8 +450,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         self
     }
 
-    /// Makes a stored record that the topic's codec cannot decode a dead letter, which has its
-    /// [bytes](DeadLetter::bytes) and no payload. The topic must be durable or remote.
+    /// Dead-letters the stored records that the topic's codec cannot decode. Such a dead letter has
+    /// the record's [bytes](DeadLetter::bytes) and no payload. The topic must be durable or remote.
     ///
     /// By default, the group stops at such a record, in that partition only. That is safer if the
     /// cause may be a wrong payload type, which would turn every record into a dead letter.

@@ -145,8 +145,8 @@ impl MemberConfig {
     ///   publisher waits for more than the other half.
     /// - The partition is full, and an upstream group has not committed the rest of the batch.
     ///
-    /// A batch is consecutive, so it also ends before a record that the group skips. That of an
-    /// async member also ends before a record that has yet to be read from disk.
+    /// A batch is consecutive, so it also ends before a record that the group skips. An async
+    /// member's batch also ends before a record that has yet to be read from disk.
     ///
     /// # Errors
     ///

@@ -612,8 +612,8 @@ impl<T> TopicConfig<T> {
         self
     }
 
-    /// Replaces the settings that are stored for the topic, even if that removes
-    /// records or makes them unreadable.
+    /// Replaces the settings that are stored for the topic, even if that removes records or makes
+    /// them unreadable.
     ///
     /// Without this, the stored [`max_age`](Self::max_age),
     /// [`max_disk_bytes`](Self::max_disk_bytes) and [`schema`](Self::schema) apply unless you set
@@ -643,13 +643,13 @@ impl<T> TopicConfig<T> {
         self
     }
 
-    /// Lets remote groups commit without waiting for this remote topic, except for their own
-    /// outputs: the records that a group's handler publishes, or that go through its
+    /// Makes a remote group's commits wait only for that group's own outputs to this remote topic.
+    /// Those are the records that its handlers publish, or that go through its
     /// [`output`](crate::Group::output).
     ///
-    /// By default, all remote groups of the broker wait for any other publish, because it may be the
-    /// result of one of their records. Use this for a topic that has no such results, so that its
-    /// backlog delays no commits. A local topic rejects this setting.
+    /// By default, any other publish delays the commits of all remote groups of the broker until it
+    /// is confirmed, because it may be the result of one of their records. Use this setting if the
+    /// topic receives no such results. A local topic rejects it.
     ///
     /// # Examples
     ///
