@@ -358,8 +358,8 @@ impl Broker {
 ///
 /// # Failed records
 ///
-/// An accepted record fails if the user may not publish it, or if its stream is sealed, has a size
-/// limit that excludes it, or has been missing for the
+/// An accepted record fails if the user may not publish it, if it exceeds its stream's size
+/// limit, or if that stream is sealed or has been missing for the
 /// [session timeout](JetStreamConfig::session_timeout). Its confirmation, `flush` and
 /// [`Broker::storage_errors`] then report [`StorageErrorKind::Rejected`], and it occupies capacity
 /// until [`take_unconfirmed`](Self::take_unconfirmed) returns it. Further such publishes fail at once,
@@ -437,7 +437,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// Returns [`PublishErrorKind::Full`] if the wait ends, [`PublishErrorKind::TooLarge`] if the
     /// encoded value exceeds the server's `max_payload` less 128 bytes,
     /// [`PublishErrorKind::Storage`] if the codec fails or the stream is known to
-    /// [exclude the record](Self#failed-records), and [`PublishErrorKind::Closed`] if the broker is
+    /// [refuse the record](Self#failed-records), and [`PublishErrorKind::Closed`] if the broker is
     /// closing. Every error contains the value. [`Broker::storage_errors`] explains why records are
     /// not confirmed.
     ///

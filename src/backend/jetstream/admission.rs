@@ -1,9 +1,9 @@
 //! Recognizing the records that a stream can never store.
 //!
-//! The reply to a publish does not tell a deleted stream from one without a leader. After a failed
-//! attempt, a task therefore queries the partition's stream and the user's permissions, and repeats
-//! that for as long as they exclude any record. A full stream or server excludes none, because space
-//! can become free.
+//! The reply to a publish does not distinguish a deleted stream from one without a leader. After a
+//! failed attempt, a task therefore queries the partition's stream and the user's permissions. If it
+//! finds a [`Restriction`], it repeats the queries until that has been lifted. A full stream or
+//! server is not a restriction, because space can become free.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -62,7 +62,7 @@ impl Admission {
     ) -> Result<(), StorageError> {
         let restriction = self.restrictions.lock().get(&partition).copied();
 
-        // The client may have moved to a server with a lower limit than the one it has had.
+        // The client may have moved to a server with a lower limit since the record was accepted.
         let mut max_len = streams.server.client.max_payload();
         if let Some(Restriction::MaxMessageSize(max)) = restriction {
             max_len = max_len.min(max);
@@ -83,6 +83,7 @@ impl Admission {
         Err(StorageError::new(StorageErrorKind::Rejected, details))
     }
 
+    /// Queries the partitions that have had a failed attempt, or that have a restriction.
     pub(super) async fn run(&self, streams: &Streams) {
         loop {
             let restrictions = self.restrictions.lock().clone();
@@ -106,16 +107,20 @@ impl Admission {
         let mut restrictions = self.restrictions.lock();
         for (partition, result) in previous.into_keys().zip(results) {
             let subject = &streams.partitions[partition as usize].subject;
-            let is_forbidden = permissions.as_ref().is_some_and(|p| !p.allow(subject));
+            let is_forbidden = permissions.as_ref().is_some_and(|p| !p.allows(subject));
 
-            match is_forbidden.then_some(Restriction::Forbidden).or(result) {
-                Some(restriction) => restrictions.insert(partition, restriction),
-                None => restrictions.remove(&partition),
-            };
+            if is_forbidden {
+                restrictions.insert(partition, Restriction::Forbidden);
+            } else if let Some(restriction) = result {
+                restrictions.insert(partition, restriction);
+            } else {
+                restrictions.remove(&partition);
+            }
         }
     }
 }
 
+/// Returns the restriction of a partition's stream, or `None` if it need not be queried again.
 async fn query(streams: &Streams, partition: u32, previous: Restriction) -> Option<Restriction> {
     use Restriction::{Deleted, Forbidden, MaxMessageSize, MissingSince, Sealed, Unknown};
 

@@ -143,7 +143,8 @@ impl ServerTopic {
         self.connection.server.client.clone()
     }
 
-    /// Returns the dependents of a publish that the handlers or the outputs of `publishers` make.
+    /// Returns the groups whose commits must wait for a publish. `publishers` are the groups whose
+    /// handlers or outputs make that publish.
     pub(crate) fn dependents<'a>(
         &self,
         publishers: impl Iterator<Item = &'a Weak<GroupState>>,
@@ -161,6 +162,7 @@ impl ServerTopic {
             }
         }
 
+        // Unless only remote groups make the publish, it may be the result of any group's record.
         let is_attributed = !groups.is_empty() && !has_other_publisher;
         Dependents {
             groups,

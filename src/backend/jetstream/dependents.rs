@@ -8,7 +8,7 @@ use rustc_hash::FxHashMap;
 
 use crate::group::GroupState;
 
-/// Identifies a group by its address. A connection keeps its groups, so none of them reuses one.
+/// Identifies a group by its address. A connection never drops its groups, so no address is reused.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct GroupId(usize);
 
@@ -21,6 +21,7 @@ impl GroupId {
 /// The groups that must not commit before the server has confirmed a publish.
 pub(crate) struct Dependents {
     pub(super) groups: Vec<GroupId>,
+    /// Whether every remote group depends on the publish, and not only `groups`.
     pub(super) includes_all: bool,
 }
 

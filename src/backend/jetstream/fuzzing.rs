@@ -31,7 +31,7 @@ pub fn decode_for_fuzzing(bytes: &[u8]) {
     decode_dead_letters(&headers, body);
 
     if let Some(permissions) = PublishPermissions::parse(body) {
-        permissions.allow("ringlog.t.0");
+        permissions.allows("ringlog.t.0");
     }
 }
 

@@ -4,9 +4,9 @@
 //! the server stores the record once. A record is sent only after the previous one with its key is
 //! confirmed, because a change of leader can lose a publish and store the one that follows it.
 //!
-//! A record fails instead if its stream [can never store it](super::admission). The outbox counts
-//! the failure in the same critical section in which it stops waiting for the record. So if a count
-//! has not changed after a wait, the server has confirmed all records that the wait has covered.
+//! A record fails instead if its stream [can never store it](super::admission). One critical
+//! section both counts the failure and ends the waits for the record. So if the number of failures is
+//! the same after a wait as before it, the server has confirmed all of the awaited records.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -76,8 +76,11 @@ pub(crate) struct OutgoingRecord {
     pub(crate) payload: Bytes,
 }
 
+/// Why the outbox has not accepted a record.
 pub(crate) enum NotAccepted {
+    /// The broker is closing.
     Sealed,
+    /// The stream cannot store the record, or failed records use all of the capacity.
     Refused(StorageError),
 }
 
@@ -107,14 +110,17 @@ struct State {
 }
 
 impl State {
+    /// Returns the number of records that occupy capacity.
     fn len(&self) -> usize {
         self.records.len() + self.failed.len()
     }
 
     /// Returns the last failure, unless the user has taken the failed records.
     fn untaken_failure(&self) -> Option<StorageError> {
-        let has_failed = !self.failed.is_empty();
-        self.last_failure.clone().filter(|_| has_failed)
+        if self.failed.is_empty() {
+            return None;
+        }
+        self.last_failure.clone()
     }
 }
 
@@ -323,8 +329,8 @@ impl Outbox {
             }
 
             let mut records = state.records.range(remaining.clone());
-            let Some((&id, _)) = records.find(|(_, record)| publishes.include(&record.dependents))
-            else {
+            let awaited = records.find(|(_, record)| publishes.include(&record.dependents));
+            let Some((&id, _)) = awaited else {
                 return Poll::Ready(Ok(()));
             };
 
@@ -534,7 +540,8 @@ impl Outbox {
         self.waiters.fence_and_wake();
     }
 
-    /// Returns why records have failed, or else why the oldest one that has an error is unconfirmed.
+    /// Returns the reason for the failed records. If there are none, returns the error of the oldest
+    /// unconfirmed record that has one.
     pub(super) fn error(&self) -> Option<StorageError> {
         let state = self.state.lock();
         let mut records = state.records.values();

@@ -36,10 +36,12 @@ impl PublishPermissions {
         }
     }
 
-    pub(super) fn allow(&self, subject: &str) -> bool {
+    pub(super) fn allows(&self, subject: &str) -> bool {
         let includes = |patterns: &[String]| patterns.iter().any(|p| matches(p, subject));
 
-        self.allow.as_deref().is_none_or(includes) && !self.deny.as_deref().is_some_and(includes)
+        let is_allowed = self.allow.as_deref().is_none_or(includes);
+        let is_denied = self.deny.as_deref().is_some_and(includes);
+        is_allowed && !is_denied
     }
 }
 
@@ -72,7 +74,7 @@ mod tests {
         ] {
             let reply = format!(r#"{{"data": {{"permissions": {{"publish": {publish}}}}}}}"#);
             let permissions = PublishPermissions::parse(reply.as_bytes()).unwrap();
-            assert_eq!(permissions.allow("a.b.c"), is_allowed, "{publish}");
+            assert_eq!(permissions.allows("a.b.c"), is_allowed, "{publish}");
         }
     }
 }
