@@ -121,20 +121,25 @@ impl<P: Serialize> Serialize for Message<P> {
         };
         envelope_in_exchange(|slot| *slot = Some(envelope));
 
-        let _payload = Scope::enter(None);
+        // A message inside the payload stays whole.
+        let _scope = Scope::enter(None);
         self.payload.serialize(serializer)
     }
 }
 
 impl<'de, P: Deserialize<'de>> Deserialize<'de> for Message<P> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if !is_exchanging::<Self>() {
+            return Whole::deserialize(deserializer);
+        }
+
         // The envelope stays in the exchange, because a codec may try several formats.
-        let envelope = is_exchanging::<Self>().then(|| envelope_in_exchange(|slot| slot.clone()));
-        let Some(Some(envelope)) = envelope else {
+        let Some(envelope) = envelope_in_exchange(|slot| slot.clone()) else {
             return Whole::deserialize(deserializer);
         };
 
-        let _payload = Scope::enter(None);
+        // A message inside the payload stays whole.
+        let _scope = Scope::enter(None);
         Ok(Self {
             id: envelope.id,
             topic: envelope.topic,

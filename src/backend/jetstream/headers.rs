@@ -1,8 +1,9 @@
 //! The headers of a NATS message.
 //!
 //! The server stores any bytes as headers. The client closes its connection when it receives a
-//! message whose headers it cannot parse, and takes one with a status code for the server's own.
-//! [`parse`] reports a defect in each of these cases, and otherwise agrees with the client.
+//! message whose headers it cannot parse. It also mistakes a message with a status code for a
+//! notice from the server. [`parse`] reports a defect in both cases, and otherwise agrees with the
+//! client.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +38,7 @@ pub(super) fn from_client(received: Option<&HeaderMap>) -> Headers {
     headers
 }
 
-/// Returns the well-formed headers of a block, and a defect of the rest.
+/// Returns the well-formed headers of a block, and one of its defects if it has any.
 pub(super) fn parse(block: &[u8]) -> (Headers, Option<Defect>) {
     let mut headers = Headers::new();
     let mut defect = None;

@@ -45,13 +45,19 @@ impl Layout {
         }
     }
 
-    /// Returns the codec that converts values to their encoded payloads, given that of the bodies.
+    /// Returns the codec for the whole payload of a record, given the codec for its `body`.
     pub(crate) fn codec<T: Send + Sync + 'static>(
         body: ContainedArc<dyn AnyCodec>,
     ) -> ContainedArc<dyn AnyCodec> {
         match Self::of(type_name::<T>()) {
             Self::Body => body,
-            Self::HeadersAndBody => erase(MessageCodec::<T>(body, PhantomData)).into(),
+            Self::HeadersAndBody => {
+                let codec = MessageCodec::<T> {
+                    body,
+                    payload: PhantomData,
+                };
+                erase(codec).into()
+            }
         }
     }
 
@@ -68,7 +74,7 @@ impl Layout {
     pub(crate) fn check_publish(self, payload: &[u8]) -> Result<(), String> {
         let block = String::from_utf8_lossy(&payload[..self.block_len(payload)]);
 
-        // Server 2.10 would take this text for the header, and then not deduplicate a retry.
+        // Server 2.10 would mistake this text for that header, and then not deduplicate a retry.
         if block.contains(DEDUPLICATION_ID) {
             return Err(format!("a header contains `{DEDUPLICATION_ID}`"));
         }
@@ -91,7 +97,8 @@ impl Layout {
         let mut message = PublishMessage::build().payload(payload.slice(block_len..));
 
         if self == Self::HeadersAndBody {
-            for (name, value) in headers::parse(&payload[..block_len]).0 {
+            let (headers, _defect) = headers::parse(&payload[..block_len]);
+            for (name, value) in headers {
                 message = message.header(name, value);
             }
         }
@@ -104,7 +111,8 @@ impl Layout {
             return body.into();
         }
 
-        // The other reserved headers describe one publish or one dead letter.
+        // Of the reserved headers, only these belong to the message. The others describe one publish
+        // or one dead letter.
         let is_field = |name: &str| [ID, KEY, TOPIC, CREATED].contains(&name);
         headers.retain(|name, _| is_field(name) || !is_reserved(name));
 
@@ -155,17 +163,21 @@ fn is_reserved(name: &str) -> bool {
     prefix.eq_ignore_ascii_case("Nats") || prefix.eq_ignore_ascii_case("Ringlog")
 }
 
-/// The codec of a topic of `Message`s, around the one that its user has chosen.
-struct MessageCodec<T>(ContainedArc<dyn AnyCodec>, PhantomData<fn(T)>);
+/// The codec of a topic of `Message`s.
+struct MessageCodec<T> {
+    /// The codec that the user has chosen, which converts only the message's payload.
+    body: ContainedArc<dyn AnyCodec>,
+    payload: PhantomData<fn(T)>,
+}
 
 impl<T: Send + Sync + 'static> Codec<T> for MessageCodec<T> {
     fn name(&self) -> &str {
-        self.0.name()
+        self.body.name()
     }
 
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
         let mut body = Vec::new();
-        let (result, envelope) = envelope::detach::<T, _>(|| self.0.encode(value, &mut body));
+        let (result, envelope) = envelope::detach::<T, _>(|| self.body.encode(value, &mut body));
         result?;
 
         let envelope = envelope.ok_or("the codec of a remote `Message` must use serde")?;
@@ -175,19 +187,19 @@ impl<T: Send + Sync + 'static> Codec<T> for MessageCodec<T> {
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
-        let (block, body) = bytes.split_at(headers::block_len(bytes));
-        let envelope = to_envelope(headers::parse(block).0)?;
+        let (envelope, body) = split_envelope(bytes)?;
 
-        let value = envelope::attach::<T, _>(envelope, || self.0.decode(body))?;
+        let value = envelope::attach::<T, _>(envelope, || self.body.decode(body))?;
         let value = value.downcast().ok().and_then(Arc::into_inner);
         Ok(value.expect("the codec has returned a new value of the payload type"))
     }
 
     fn verify(&self, bytes: &[u8]) -> Result<(), CodecError> {
-        let (block, body) = bytes.split_at(headers::block_len(bytes));
-        let envelope = to_envelope(headers::parse(block).0)?;
+        let (envelope, body) = split_envelope(bytes)?;
 
-        Ok(envelope::attach::<T, _>(envelope, || self.0.verify(body))?)
+        Ok(envelope::attach::<T, _>(envelope, || {
+            self.body.verify(body)
+        })?)
     }
 }
 
@@ -213,6 +225,14 @@ fn to_headers(envelope: &Envelope) -> Result<Headers, String> {
         }
     }
     Ok(headers)
+}
+
+/// Returns the envelope and the body of an encoded `Message`.
+fn split_envelope(bytes: &[u8]) -> Result<(Envelope, &[u8]), String> {
+    let (block, body) = bytes.split_at(headers::block_len(bytes));
+    let (headers, _defect) = headers::parse(block);
+
+    Ok((to_envelope(headers)?, body))
 }
 
 fn to_envelope(mut headers: Headers) -> Result<Envelope, String> {

@@ -200,12 +200,10 @@ impl StreamReader {
 
         let Streams { topic, layout, .. } = &*self.streams;
 
-        // The stream's id is hashed because any client can change it to text that is no header.
+        // Any client can change the stream's id to text that is invalid in a header, so it is hashed.
         let record_id = || {
-            format!(
-                "{:016x}-{offset}",
-                xxh3_64(self.stream().log_id().as_bytes())
-            )
+            let stream_id = xxh3_64(self.stream().log_id().as_bytes());
+            format!("{stream_id:016x}-{offset}")
         };
         layout.add_missing_fields(&mut headers, topic, timestamp, record_id);
 
