@@ -198,7 +198,7 @@ impl Progress {
         let new = eligible.room.min(self.intake.admissible(&self.window));
         let wanted = eligible.offsets.end - first + new;
 
-        // As after a failure in this process, the record must not share the blame with others.
+        // A record that has failed in another process is delivered alone, as any other retry is.
         let inherited = self.window.inherited_at(first);
         let max = if inherited.is_some() { max.min(1) } else { max };
 

@@ -196,12 +196,15 @@ impl Coordinator {
         members.iter().any(|member| !member.stopping.is_cancelled())
     }
 
-    /// Returns `true` if the members have not asked for records within the group's lease.
-    fn is_stalled(&self) -> bool {
+    /// Probes the members, if the group has a lease. Returns `true` if they are stalled, because they
+    /// have not asked for records within that lease.
+    fn probe_members(&self) -> bool {
         let group = &self.shared.group;
-        let lease = group.settings.window.lease;
 
-        lease.is_some_and(|lease| group.membership.probe(lease))
+        match group.settings.window.lease {
+            Some(lease) => group.membership.probe(lease),
+            None => false,
+        }
     }
 
     fn assign(&self, session: &Option<Arc<str>>, partitions: &BTreeSet<u32>) {
@@ -267,7 +270,8 @@ impl Coordinator {
             _ => session.next_id.clone(),
         };
 
-        // This precedes the write, which can remove the seeks even if it reports a failure.
+        // The write can remove the seeks from the entry even if it reports a failure, so the
+        // partitions are told of them first.
         for index in sessions.take_seeks(&id) {
             if let Some(partition) = self.partitions.get(index as usize) {
                 partition.request_verification();
@@ -278,7 +282,9 @@ impl Coordinator {
         let stays = wants_partitions || self.partitions.iter().any(Partition::is_owned);
         if stays {
             sessions.renew(&id, session_timeout);
-            sessions.set_stalled(&id, self.is_stalled());
+
+            let is_stalled = self.probe_members();
+            sessions.set_stalled(&id, is_stalled);
         } else {
             sessions.remove(&id);
         }
@@ -397,11 +403,14 @@ impl Coordinator {
             let (revision, sessions) = streams.read::<Sessions>(key).await?;
             let mut sessions = sessions.unwrap_or_default();
 
-            // The next owner reads the entry when it claims the partition.
-            if !sessions.add_seek(owner, index) {
+            // If the session has ended, the next owner reads the entry when it claims the partition.
+            let has_session = sessions.add_seek(owner, index);
+            if !has_session {
                 return Ok(());
             }
-            if streams.write(key, revision, &sessions).await?.is_some() {
+
+            let new_revision = streams.write(key, revision, &sessions).await?;
+            if new_revision.is_some() {
                 return Ok(());
             }
         }

@@ -134,7 +134,7 @@ struct State {
     ownership: Option<Ownership>,
     /// Since when the ownership has differed from the assignment.
     handover_start: Option<Instant>,
-    /// Set until the owner has read or written its entry.
+    /// Set when the entry may have changed, until the owner has read or written it.
     must_verify: bool,
 }
 
@@ -433,10 +433,8 @@ impl Partition {
                 .handover_start
                 .map_or(Duration::ZERO, |start| start.elapsed());
             let must_wait = sessions.timeout(owner).is_some_and(|timeout| {
-                waited
-                    < self
-                        .handover_timeout(&entry, timeout)
-                        .saturating_add(timeout)
+                let handover_timeout = self.handover_timeout(&entry, timeout);
+                waited < handover_timeout.saturating_add(timeout)
             });
 
             // The assignment may have changed since this process's last heartbeat.
@@ -550,21 +548,20 @@ impl Partition {
         let mut new = own.entry.clone();
         new.committed = own.committable.offset;
         new.last_record = own.committable.last_record;
+
+        // The stored attempts must be those of the record at the stored offset (invariant 7).
         if is_current {
             new.attempts = local.attempts.map(Into::into);
         } else if new.committed != own.entry.committed {
             new.attempts = None;
         }
+
         if is_release || self.has_lost_publish(own) {
             new.owner = None;
         }
 
-        // An owner with nothing to write still reads the entry. Another process may take it over
-        // during a handover, or replace it if the stream cannot be read.
-        let mut read_interval = config.heartbeat_interval();
-        if state.handover_start.is_none() && self.fetch_error.get().is_none() {
-            read_interval *= HEARTBEATS_PER_IDLE_READ;
-        }
+        // An owner with nothing to write still reads the entry.
+        let read_interval = self.read_interval(state.handover_start.is_some());
 
         let has_changed = new != own.entry;
         let must_verify = state.must_verify || own.verified.elapsed() >= read_interval;
@@ -600,10 +597,25 @@ impl Partition {
         written.and(checkpoint)
     }
 
+    /// Returns how often an owner reads its entry while it has nothing to write.
+    fn read_interval(&self, is_handing_over: bool) -> Duration {
+        let heartbeat_interval = self.shared.streams.server.config.heartbeat_interval();
+
+        // Another process may take the entry over during a handover, or replace it if the stream
+        // cannot be read.
+        let expects_change = is_handing_over || self.fetch_error.get().is_some();
+        if expects_change {
+            heartbeat_interval
+        } else {
+            heartbeat_interval * HEARTBEATS_PER_IDLE_READ
+        }
+    }
+
     /// Returns how long an owner with this session timeout waits for its deliveries in a handover.
     fn handover_timeout(&self, entry: &Entry, session_timeout: Duration) -> Duration {
-        // An interrupted attempt does not count. A slow record stalls its process, whose recovery
-        // causes a handover, so its retries could otherwise be interrupted forever.
+        // An attempt that a handover interrupts does not count, so the retry of a failed record gets
+        // a whole lease. Otherwise a slow record might never use up its attempts: it stalls its
+        // process, and each recovery from that causes another handover.
         match self.shared.group.settings.window.lease {
             Some(lease) if entry.attempts.is_some() => session_timeout.saturating_add(lease),
             _ => session_timeout,
@@ -623,8 +635,9 @@ impl Partition {
         })
     }
 
-    /// Returns `true` if the result of a record that this owner has delivered may have failed. The
-    /// partition must then be released, and the next claim delivers the record again (invariant 4).
+    /// Returns `true` if a publish has failed that may be the result of a record which this owner has
+    /// delivered. The partition must then be released, so that the next claim delivers the record
+    /// again (invariant 4).
     fn has_lost_publish(&self, own: &Ownership) -> bool {
         self.shared.failed_publishes() > own.failed_publishes
     }

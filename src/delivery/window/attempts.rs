@@ -5,7 +5,8 @@
 pub(crate) struct UsedAttempts {
     pub(crate) failed: u32,
     /// Whether the lease of its last attempt has expired, so that it only needs its dead letter.
-    /// The number does not show that, because records that fail together are never exhausted.
+    /// `failed` alone does not show that, because a record can reach the limit without being
+    /// exhausted if it fails together with others.
     pub(crate) exhausted: bool,
 }
 

@@ -53,7 +53,7 @@ impl Window {
             .spans
             .take(Class::Pending, offset..offset + 1, |_| true);
         self.spans.put(Span {
-            // The number comes from storage, and the next attempt must have one too.
+            // The stored number can be anything, and the next attempt must not overflow it.
             attempts: attempts.failed.min(u32::MAX - 1),
             ..span.expect("the record has just been added")
         });

@@ -566,8 +566,8 @@ impl Membership {
 
 /// Probes.
 impl Membership {
-    /// Makes the workers ask for their assignment, which they do at their next fetch. Returns `true`
-    /// if some partition has only workers that have ignored an earlier call for a whole `lease`.
+    /// Starts a probe of each worker, which the worker answers at its next fetch. Returns `true` if
+    /// all workers that could read some partition have left a probe unanswered for a whole `lease`.
     pub(crate) fn probe(&self, lease: Duration) -> bool {
         let now = self.runtime.clock.now();
 

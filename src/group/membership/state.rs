@@ -177,8 +177,13 @@ impl State {
         let is_listed = |worker| workers.iter().any(|other| Arc::ptr_eq(other, worker));
 
         (0..self.owners.len() as u32).any(|partition| {
-            let mut candidates = self.workers().filter(|w| w.is_candidate_for(partition));
-            candidates.next().is_some_and(is_listed) && candidates.all(is_listed)
+            let candidates = || {
+                self.workers()
+                    .filter(move |w| w.is_candidate_for(partition))
+            };
+            let has_candidates = candidates().next().is_some();
+
+            has_candidates && candidates().all(is_listed)
         })
     }
 
