@@ -84,11 +84,9 @@ async fn describe_topic(
         partitions.push(read_partition(server, name, index).await?);
     }
 
+    let bucket_name = stream_config::bucket(name).name;
     let mut groups = Vec::new();
-    if let Some(bucket) = server
-        .find_stream(&stream_config::bucket(name).name)
-        .await?
-    {
+    if let Some(bucket) = server.find_stream(&bucket_name).await? {
         for group in group_names(server, &bucket, name).await? {
             groups.extend(describe_group(server, &bucket, name, group, &partitions).await?);
         }
@@ -130,6 +128,7 @@ async fn group_names(
 
     let mut names = Vec::new();
     for key in server.subjects(bucket, &pattern).await? {
+        // A key ends with its group and its partition.
         names.extend(key.rsplit('.').nth(1).map(String::from));
     }
 
@@ -147,11 +146,8 @@ async fn describe_group(
 ) -> Result<Option<RemoteGroupInfo>, StorageError> {
     let keys = (0..partitions.len()).map(|index| stream_config::key(topic, &name, index));
     let keys: Vec<_> = keys.collect();
-    let entries = try_join_all(
-        keys.iter()
-            .map(|key| read_key::<Entry>(server, bucket, key)),
-    )
-    .await?;
+    let read = |key| read_key::<Entry>(server, bucket, key);
+    let entries = try_join_all(keys.iter().map(read)).await?;
 
     if entries.iter().all(|(_, entry)| entry.is_none()) {
         return Ok(None);

@@ -59,7 +59,7 @@ impl Failover {
         let now = Instant::now();
         let mut outage = self.outage.lock();
 
-        // A process that only reads has no write that would end an outage.
+        // A long pause also ends an outage, because a process that only reads confirms no write.
         let current = outage.filter(|outage| now - outage.last_failure <= self.max_pause);
         let first_failure = current.map_or(now, |outage| outage.first_failure);
         *outage = Some(Outage {
@@ -79,7 +79,8 @@ impl Failover {
 
         // This fails once the client has ended.
         while let Ok(pool) = self.client.server_pool().await {
-            // A server that loses its routes withdraws the addresses of the others.
+            // A server that loses its routes withdraws the addresses of the others, so keep the
+            // largest pool.
             if pool.len() >= known.len() {
                 known = pool;
             }
@@ -111,20 +112,22 @@ impl Failover {
                 self.replace_pool(&addresses).await;
             }
 
-            if self.reconnect().await.is_none() || self.client.server_info().server_id != old {
+            let has_ended = self.reconnect().await.is_none();
+            if has_ended || self.client.server_info().server_id != old {
                 return;
             }
         }
     }
 
-    /// Gives the client these addresses, none of which it then prefers to another.
+    /// Gives the client these addresses, and makes it forget their failed connections.
     ///
     /// The client counts the failed connections to each address since the last successful one, and
     /// tries the lowest count first. It would therefore never choose a server that has once been
     /// down while the current one accepts it. It forgets a count only if the address leaves its pool.
     async fn replace_pool(&self, addresses: &[ServerAddr]) {
-        // These are sent together and in order, so that a reconnect in between does not leave the
-        // client with one address. If it refuses them, it still has its own.
+        // Each address is missing from one of the first two pools. The three are sent together and in
+        // order, so that a reconnect in between does not leave the client with one address. If the
+        // client refuses them, it keeps the pool that it had.
         let pools = [&addresses[..1], &addresses[1..], addresses];
         join_all(pools.map(|pool| self.client.set_server_pool(pool))).await;
     }

@@ -311,8 +311,8 @@ impl Server {
         }
 
         let mut created = self.context.create_stream(config.clone()).await;
-        if let Some(max_bytes) = required_bytes.filter(|_| created.as_ref().is_err_and(needs_limit))
-        {
+        let lacks_limit = created.as_ref().is_err_and(needs_limit);
+        if let Some(max_bytes) = required_bytes.filter(|_| lacks_limit) {
             let limited = Config {
                 max_bytes,
                 ..config.clone()

@@ -112,7 +112,7 @@ pub(super) fn write_settings(config: &mut Config, settings: &TopicSettings) {
         metadata.remove(SCHEMA_VERSION);
     }
 
-    // The server limits the window to the age. With zero, it chooses the window again.
+    // The duplicate window may not exceed `max_age`. Zero makes the server choose it again.
     let window = config.duplicate_window;
     if window == config.max_age || settings.max_age.is_some_and(|max| max < window) {
         config.duplicate_window = Duration::ZERO;

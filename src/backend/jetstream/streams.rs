@@ -88,19 +88,17 @@ pub(super) async fn delete_topic(server: &Server, topic: &str) -> Result<bool, S
         return Ok(false);
     };
 
-    // The first partition comes last, so that an interrupted deletion can be repeated.
-    let others = [
-        stream_config::bucket(topic),
-        stream_config::dead_letters(topic),
+    let mut names = vec![
+        stream_config::bucket(topic).name,
+        stream_config::dead_letters(topic).name,
     ];
-    let partitions = (0..settings.partitions).rev();
-    let partitions = partitions.map(|partition| stream_config::partition_name(topic, partition));
 
-    for name in others
-        .map(|config| config.name)
-        .into_iter()
-        .chain(partitions)
-    {
+    // The first partition comes last, so that an interrupted deletion can be repeated.
+    for partition in (0..settings.partitions).rev() {
+        names.push(stream_config::partition_name(topic, partition));
+    }
+
+    for name in names {
         server.retry(|| server.delete_stream(&name)).await?;
     }
     Ok(true)
@@ -111,7 +109,8 @@ pub(super) async fn delete_topic(server: &Server, topic: &str) -> Result<bool, S
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct RecordId {
     pub(super) offset: u64,
-    /// Zero if retention had already removed the record, so that any record at its offset is new.
+    /// Zero if retention had already removed the record. Any record that is later found at its offset
+    /// then differs from it.
     pub(super) timestamp: Timestamp,
 }
 
@@ -221,15 +220,15 @@ impl PartitionStream {
         Ok(start..info.state.last_sequence)
     }
 
-    /// Returns the end of the stream, with at most one query for each `max_age` in all groups.
-    pub(super) async fn recent_end(&self, max_age: Duration) -> RecentEnd {
+    /// Returns the end of the stream. All groups share the result of one query for `lifetime`.
+    pub(super) async fn recent_end(&self, lifetime: Duration) -> RecentEnd {
         let mut recent = self.recent_end.lock().await;
         if let Some(recent) = recent.as_ref().filter(|r| Instant::now() < r.expires) {
             return recent.clone();
         }
 
         let end = self.bounds().await.map(|bounds| bounds.end);
-        let expires = Instant::now() + max_age;
+        let expires = Instant::now() + lifetime;
         recent.insert(RecentEnd { end, expires }).clone()
     }
 

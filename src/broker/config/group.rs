@@ -415,8 +415,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// long, as with Kafka's `max.poll.interval.ms`. A consumer that is waiting for records counts
     /// as asking, and extending or suspending a lease does the same to this limit.
     ///
-    /// On a remote topic, in any order, a process hands its partitions to other processes while none
-    /// of the members that could read a partition has asked for records for this long.
+    /// On a remote topic, in any order, the same limit applies to a whole process. If all of its
+    /// members that could read some partition miss it, other processes take over its partitions until
+    /// one of those members asks again.
     #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
     pub fn lease(mut self, lease: Duration) -> Self {
         Arc::make_mut(&mut self.settings.window).lease = Some(lease);
