@@ -28,8 +28,8 @@ impl TopicSettings {
         }
     }
 
-    /// Combines these stored settings with the `declared` ones. Unless `replaces` is set, this fails
-    /// for a change that could remove records or make them unreadable.
+    /// Combines these stored settings with the `declared` ones. Unless `replaces` is set, this
+    /// fails for a change that could remove records or make them unreadable.
     pub(super) fn combine(
         &self,
         topic: &str,

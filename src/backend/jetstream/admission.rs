@@ -1,8 +1,8 @@
 //! Recognizing the records that a stream can never store.
 //!
 //! The reply to a publish does not distinguish a deleted stream from one without a leader. After a
-//! failed attempt, a task therefore queries the partition's stream and the user's permissions. If it
-//! finds a [`Restriction`], it repeats the queries until that has been lifted. A full stream or
+//! failed attempt, a task therefore queries the partition's stream and the user's permissions. If
+//! it finds a [`Restriction`], it repeats the queries until that has been lifted. A full stream or
 //! server is not a restriction, because space can become free.
 
 use std::collections::BTreeMap;

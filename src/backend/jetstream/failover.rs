@@ -125,9 +125,9 @@ impl Failover {
     /// tries the lowest count first. It would therefore never choose a server that has once been
     /// down while the current one accepts it. It forgets a count only if the address leaves its pool.
     async fn replace_pool(&self, addresses: &[ServerAddr]) {
-        // Each address is missing from one of the first two pools. The three are sent together and in
-        // order, so that a reconnect in between does not leave the client with one address. If the
-        // client refuses them, it keeps the pool that it had.
+        // Each address is missing from one of the first two pools. The three are sent together and
+        // in order, so that a reconnect in between does not leave the client with one address. If
+        // the client refuses them, it keeps the pool that it had.
         let pools = [&addresses[..1], &addresses[1..], addresses];
         join_all(pools.map(|pool| self.client.set_server_pool(pool))).await;
     }

@@ -196,8 +196,8 @@ impl Coordinator {
         members.iter().any(|member| !member.stopping.is_cancelled())
     }
 
-    /// Probes the members, if the group has a lease. Returns `true` if they are stalled, because they
-    /// have not asked for records within that lease.
+    /// Probes the members, if the group has a lease. Returns `true` if they are stalled, because
+    /// they have not asked for records within that lease.
     fn probe_members(&self) -> bool {
         let group = &self.shared.group;
 
@@ -403,7 +403,8 @@ impl Coordinator {
             let (revision, sessions) = streams.read::<Sessions>(key).await?;
             let mut sessions = sessions.unwrap_or_default();
 
-            // If the session has ended, the next owner reads the entry when it claims the partition.
+            // If the session has ended, the next owner reads the entry when it claims the
+            // partition.
             let has_session = sessions.add_seek(owner, index);
             if !has_session {
                 return Ok(());

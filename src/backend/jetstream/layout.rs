@@ -111,8 +111,8 @@ impl Layout {
             return body.into();
         }
 
-        // Of the reserved headers, only these belong to the message. The others describe one publish
-        // or one dead letter.
+        // Of the reserved headers, only these belong to the message. The others describe one
+        // publish or one dead letter.
         let is_field = |name: &str| [ID, KEY, TOPIC, CREATED].contains(&name);
         headers.retain(|name, _| is_field(name) || !is_reserved(name));
 

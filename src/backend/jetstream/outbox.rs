@@ -5,8 +5,8 @@
 //! confirmed, because a change of leader can lose a publish and store the one that follows it.
 //!
 //! A record fails instead if its stream [can never store it](super::admission). One critical
-//! section both counts the failure and ends the waits for the record. So if the number of failures is
-//! the same after a wait as before it, the server has confirmed all of the awaited records.
+//! section both counts the failure and ends the waits for the record. So if the number of failures
+//! is the same after a wait as before it, the server has confirmed all of the awaited records.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -540,8 +540,8 @@ impl Outbox {
         self.waiters.fence_and_wake();
     }
 
-    /// Returns the reason for the failed records. If there are none, returns the error of the oldest
-    /// unconfirmed record that has one.
+    /// Returns the reason for the failed records. If there are none, returns the error of the
+    /// oldest unconfirmed record that has one.
     pub(super) fn error(&self) -> Option<StorageError> {
         let state = self.state.lock();
         let mut records = state.records.values();

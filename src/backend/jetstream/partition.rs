@@ -613,9 +613,9 @@ impl Partition {
 
     /// Returns how long an owner with this session timeout waits for its deliveries in a handover.
     fn handover_timeout(&self, entry: &Entry, session_timeout: Duration) -> Duration {
-        // An attempt that a handover interrupts does not count, so the retry of a failed record gets
-        // a whole lease. Otherwise a slow record might never use up its attempts: it stalls its
-        // process, and each recovery from that causes another handover.
+        // An attempt that a handover interrupts does not count, so the retry of a failed record
+        // gets a whole lease. Otherwise a slow record might never use up its attempts: it stalls
+        // its process, and each recovery from that causes another handover.
         match self.shared.group.settings.window.lease {
             Some(lease) if entry.attempts.is_some() => session_timeout.saturating_add(lease),
             _ => session_timeout,
@@ -635,9 +635,9 @@ impl Partition {
         })
     }
 
-    /// Returns `true` if a publish has failed that may be the result of a record which this owner has
-    /// delivered. The partition must then be released, so that the next claim delivers the record
-    /// again (invariant 4).
+    /// Returns `true` if a publish has failed that may be the result of a record which this owner
+    /// has delivered. The partition must then be released, so that the next claim delivers the
+    /// record again (invariant 4).
     fn has_lost_publish(&self, own: &Ownership) -> bool {
         self.shared.failed_publishes() > own.failed_publishes
     }

@@ -200,7 +200,8 @@ impl StreamReader {
 
         let Streams { topic, layout, .. } = &*self.streams;
 
-        // Any client can change the stream's id to text that is invalid in a header, so it is hashed.
+        // Any client can change the stream's id to text that is invalid in a header, so it is
+        // hashed.
         let record_id = || {
             let stream_id = xxh3_64(self.stream().log_id().as_bytes());
             format!("{stream_id:016x}-{offset}")

@@ -109,8 +109,8 @@ pub(super) async fn delete_topic(server: &Server, topic: &str) -> Result<bool, S
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct RecordId {
     pub(super) offset: u64,
-    /// Zero if retention had already removed the record. Any record that is later found at its offset
-    /// then differs from it.
+    /// Zero if retention had already removed the record. Any record that is later found at its
+    /// offset then differs from it.
     pub(super) timestamp: Timestamp,
 }
 

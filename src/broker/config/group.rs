@@ -416,8 +416,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// as asking, and extending or suspending a lease does the same to this limit.
     ///
     /// On a remote topic, in any order, the same limit applies to a whole process. If all of its
-    /// members that could read some partition miss it, other processes take over its partitions until
-    /// one of those members asks again.
+    /// members that could read some partition miss it, other processes take over its partitions
+    /// until one of those members asks again.
     #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
     pub fn lease(mut self, lease: Duration) -> Self {
         Arc::make_mut(&mut self.settings.window).lease = Some(lease);

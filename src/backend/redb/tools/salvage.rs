@@ -54,9 +54,9 @@ pub(super) fn salvage(
     target: &Path,
     reporter: &mut Reporter,
 ) -> Result<SalvageReport, StorageError> {
-    // After a crash, the last transaction may be incomplete, and an acknowledgement must not survive
-    // without the output that was stored with it. The groups' progress in that transaction is
-    // therefore left out. A group that it has created is kept, and is reported as reset.
+    // After a crash, the last transaction may be incomplete, and an acknowledgement must not
+    // survive without the output that was stored with it. The groups' progress in that transaction
+    // is therefore left out. A group that it has created is kept, and is reported as reset.
     let is_progress = |key: &[u8]| Key::group_name_in(key).is_some() && !Key::is_group_row(key);
 
     // The file is read once to find the rows, and once to copy them.
