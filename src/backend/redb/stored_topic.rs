@@ -10,7 +10,7 @@ use super::chunks::{Chunks, DecodedChunks};
 use super::format::{GroupField, Key, TopicRow, corrupt, parse};
 use super::group::restore;
 use super::partition::PartitionWriter;
-use super::storage::{Request, Storage, Ticket};
+use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewTopic, TopicHost};
@@ -77,12 +77,7 @@ impl StoredTopic {
     }
 
     fn chunks(&self, partition: u32) -> Chunks {
-        Chunks {
-            store: self.storage.store.clone(),
-            log_id: self.row.log_id,
-            topic: Arc::from(&*self.row.name),
-            partition,
-        }
+        Chunks::new(self.storage.store.clone(), &self.row, partition)
     }
 
     /// Returns the external log of a partition whose ring has this capacity.
@@ -109,14 +104,16 @@ impl StoredTopic {
 
     fn read_epochs(&self, partition: u32) -> Result<Epochs, StorageError> {
         let keys = Key::epochs(self.row.log_id, partition).prefixed();
-        let mut epochs = Epochs::default();
-
-        self.storage.store.collect(keys, |row| {
-            let start =
-                Key::last_number_in(row.key).ok_or_else(|| corrupt("a key is malformed"))?;
-            epochs.push(start, u64::from_le_bytes(parse(row.value?)?));
-            Ok(())
+        let rows = self.storage.store.collect(keys, |row| {
+            let start = Key::last_number_in(row.key);
+            let start = start.ok_or_else(|| corrupt("a key is malformed"))?;
+            Ok((start, u64::from_le_bytes(parse(row.value?)?)))
         })?;
+
+        let mut epochs = Epochs::default();
+        for (start, id) in rows {
+            epochs.push(start, id);
+        }
         Ok(epochs)
     }
 
@@ -153,10 +150,12 @@ impl StoredTopic {
 
     /// Frees the name of a topic that could not be created. What was stored before stays.
     pub(super) fn request_removal(&self) -> Ticket {
-        self.storage.request(Request::RemoveTopic {
+        let removal = TopicRemoval {
             row: self.previous.as_ref().unwrap_or(&self.row).clone(),
             erase: self.previous.is_none(),
-        })
+        };
+
+        self.storage.request(Request::RemoveTopic(removal))
     }
 
     /// Reads the settings of a group, and counts its backlog.

@@ -13,9 +13,10 @@
 //!
 //! 3. It adds the topics that have been created meanwhile, and reads the ends of the partitions.
 //! 4. It encodes a [share](super::share) of each topic's new records, and applies retention.
-//! 5. If that reaches the ends which the checkpoint's first round has read, it saves the checkpoint.
-//!    It also saves the starts of new groups.
-//! 6. It commits and raises the high watermarks. With a checkpoint, it completes its requests.
+//! 5. It saves the checkpoint, if the records up to the ends that were read in the checkpoint's
+//!    first round are now stored or encoded. In any case, it saves the starts of new groups.
+//! 6. It commits and raises the high watermarks. If it has saved the checkpoint, it completes the
+//!    requests of step 1.
 //!
 //! Only the topics that are [active](super::activity) take part, so an idle one costs little.
 //!
@@ -39,7 +40,7 @@ use super::config::StorageConfig;
 use super::deletion::Deletions;
 use super::format::{GroupField, GroupRow, Key, TopicField, TopicRow};
 use super::share::Shares;
-use super::storage::{Request, Storage, Ticket};
+use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::store::Change;
 use super::topic::TopicWriter;
 use crate::executor::{Job, Runtime, Step};
@@ -120,8 +121,8 @@ struct Writer {
 /// The requests that are complete once the checkpoint is saved. The topics have its snapshots.
 struct PendingCheckpoint {
     ticket: Ticket,
-    /// The removed topics, and whether each was erased.
-    removed: Vec<(TopicRow, bool)>,
+    removals: Vec<TopicRemoval>,
+    /// Whether the writer stops once the checkpoint is saved.
     is_last: bool,
 }
 
@@ -169,8 +170,9 @@ impl Writer {
             }
 
             if topic.is_active() {
-                // Otherwise a publish has begun, and may not notice the topic's waker.
                 has_work |= topic.has_new_records();
+
+                // If it has no new records, a publish has begun, which may not notice its waker.
                 recheck = true;
             } else {
                 next_removal = next_removal.min(topic.next_removal());
@@ -191,8 +193,10 @@ impl Writer {
             until = until.min(time);
         }
 
-        let is_due = until != Timestamp::MAX && until <= now;
-        (!is_due).then_some(Sleep { until, recheck })
+        if until.is_due_at(now) {
+            return None;
+        }
+        Some(Sleep { until, recheck })
     }
 
     /// Spins while records keep arriving and no caller waits for them. Otherwise the first record
@@ -230,7 +234,8 @@ impl Writer {
         let store = self.storage.store.clone();
         let mut changes = Vec::new();
 
-        // This comes before the requests, so that it finds all rows of a deleted topic committed.
+        // This scans committed rows, so it must precede the requests, which can delete a topic
+        // whose rows this round has yet to commit.
         self.deletions.remove_some(&*store, &mut changes);
 
         // Steps 1 and 2.
@@ -273,13 +278,15 @@ impl Writer {
             return Ok(true);
         }
 
-        self.storage.complete(checkpoint.ticket, checkpoint.removed);
+        self.storage
+            .complete(checkpoint.ticket, checkpoint.removals);
         if checkpoint.is_last {
             self.storage.note_undeclared_groups(&self.topics);
         }
         Ok(!checkpoint.is_last)
     }
 
+    /// Adds the changes for the new records and for retention (step 4).
     fn append_and_remove(&mut self, now: Timestamp, changes: &mut Vec<Change>) {
         for topic in self.topics.iter_mut().filter(|topic| topic.is_active()) {
             topic.append(&self.shares, changes);
@@ -290,21 +297,22 @@ impl Writer {
         self.shares.end_round(active.map(TopicWriter::usage));
     }
 
+    /// Takes the requests, and reads the state of the groups (steps 1 and 2).
     fn begin_checkpoint(&mut self, changes: &mut Vec<Change>) -> PendingCheckpoint {
         let (requests, ticket) = self.storage.take_requests();
         let has_requests = !requests.is_empty();
         let mut checkpoint = PendingCheckpoint {
             ticket,
-            removed: Vec::new(),
+            removals: Vec::new(),
             is_last: false,
         };
 
         for request in requests {
             match request {
                 Request::AddTopic(topic) => self.add_topic(*topic, changes),
-                Request::RemoveTopic { row, erase } => {
-                    self.remove_topic(&row, erase, changes);
-                    checkpoint.removed.push((row, erase));
+                Request::RemoveTopic(removal) => {
+                    self.remove_topic(&removal, changes);
+                    checkpoint.removals.push(removal);
                 }
                 Request::EraseGroup(group) => self.erase_group(&group, changes),
                 // Every checkpoint stores everything that has happened before it.
@@ -332,7 +340,9 @@ impl Writer {
         self.topics.push(topic);
     }
 
-    fn remove_topic(&mut self, row: &TopicRow, erase: bool, changes: &mut Vec<Change>) {
+    fn remove_topic(&mut self, removal: &TopicRemoval, changes: &mut Vec<Change>) {
+        let row = &removal.row;
+
         if let Some(index) = self.topics.iter().position(|t| t.row.log_id == row.log_id) {
             let topic = self.topics.remove(index);
             let details = format!("topic `{}` has been deleted", row.name);
@@ -341,7 +351,7 @@ impl Writer {
 
         // A stored topic can be erased although it has not been declared.
         let key = Key::of_topic(row.log_id, TopicField::Row);
-        if erase {
+        if removal.erase {
             changes.push(key.put(&None::<TopicRow>));
             self.deletions.add(row.log_id);
         } else {

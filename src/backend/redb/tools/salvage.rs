@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use super::progress::Reporter;
 use crate::backend::redb::database::{CarvedRows, NewFile};
 use crate::backend::redb::format::{
-    Chunk, GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, parse,
+    Chunk, GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, count_ids, parse,
 };
 use crate::backend::redb::store::Change;
 use crate::backend::topic_settings::TopicSettings;
@@ -54,8 +54,9 @@ pub(super) fn salvage(
     target: &Path,
     reporter: &mut Reporter,
 ) -> Result<SalvageReport, StorageError> {
-    // An acknowledgement must not survive without the output that was stored with it. A new group
-    // keeps its own row, so it starts at the earliest record and is reported.
+    // After a crash, the last transaction may be incomplete, and an acknowledgement must not
+    // survive without the output that was stored with it. The groups' progress in that transaction
+    // is therefore left out. A group that it has created is kept, and is reported as reset.
     let is_progress = |key: &[u8]| Key::group_name_in(key).is_some() && !Key::is_group_row(key);
 
     // The file is read once to find the rows, and once to copy them.
@@ -119,10 +120,14 @@ impl Salvage<'_> {
             }
         }
 
-        // If the deletion of a topic is lost, a later topic can have its name.
+        // If the deletion of a topic is lost, a later topic can have its name, and replaces it.
         topics.sort_by_key(|&(transaction, _)| transaction);
-        let by_name = topics.into_iter().map(|(_, row)| (row.name.clone(), row));
-        BTreeMap::from_iter(by_name).into_values().collect()
+
+        let mut by_name = BTreeMap::new();
+        for (_, row) in topics {
+            by_name.insert(row.name.clone(), row);
+        }
+        by_name.into_values().collect()
     }
 
     /// Returns a row for a topic whose own row is lost, if it has a row of any partition.
@@ -216,7 +221,7 @@ impl Salvage<'_> {
     /// Copies the dead letters that a group has not removed. Returns the number that are lost.
     fn copy_dead_letters(&mut self, group: &Key) -> Result<u64, StorageError> {
         let ids_key = group.field(GroupField::DeadLetterIds);
-        let listed = self.row::<Vec<Range<u64>>>(&ids_key);
+        let listed = self.row::<Vec<Range<u64>>>(&ids_key).unwrap_or_default();
         let listed_in = self.rows.transaction(&ids_key.0);
 
         let rows = self.rows;
@@ -229,10 +234,15 @@ impl Salvage<'_> {
             };
 
             // The list can be missing, or older than the dead letter.
-            let is_listed = listed.iter().flatten().any(|ids| ids.contains(&id));
+            let is_listed = listed.iter().any(|ids| ids.contains(&id));
             let is_later = rows.transaction(key) > listed_in;
 
-            if (is_listed || is_later) && self.copy_row(key)? {
+            if !is_listed && !is_later {
+                continue;
+            }
+
+            let is_copied = self.copy_row(key)?;
+            if is_copied {
                 kept.insert(id..id + 1);
                 found_listed += u64::from(is_listed);
             }
@@ -240,13 +250,7 @@ impl Salvage<'_> {
 
         self.target.apply(ids_key.put(&Vec::from_iter(kept)))?;
 
-        let counts = listed
-            .iter()
-            .flatten()
-            .map(|ids| ids.end.saturating_sub(ids.start));
-        Ok(counts
-            .fold(0, u64::saturating_add)
-            .saturating_sub(found_listed))
+        Ok(count_ids(&listed).saturating_sub(found_listed))
     }
 
     /// Copies a partition's chunks and epochs, and fills the holes up to at least `min_end`.
