@@ -67,7 +67,12 @@ fn read_topic(state: Arc<TopicState>) -> TopicSnapshot {
     let partitions = state.partition_stats();
     let groups = state.groups().iter().map(read_group).collect();
 
-    let time = state.topic.logs[0].read_clock().timestamp;
+    let clock = &state.context.runtime.clock;
+    let time = if state.backend.is_durable() {
+        clock.wall_time()
+    } else {
+        clock.now()
+    };
 
     TopicSnapshot {
         identity: Arc::<TopicState>::downgrade(&state),

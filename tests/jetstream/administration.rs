@@ -58,6 +58,20 @@ async fn use_topic(broker: Broker, config: TopicConfig<Event>) -> TestResult {
 }
 
 #[test]
+fn metrics_can_be_reported_while_a_remote_topic_is_open() {
+    run(async {
+        let server = Server::start();
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        declare_group(&topic).await?;
+
+        // The topic itself has no log in this process.
+        ringlog::metrics::Reporter::new(&broker).report();
+        Ok(())
+    });
+}
+
+#[test]
 fn opening_can_be_told_from_creating() {
     run(async {
         let server = Server::start();
