@@ -30,6 +30,39 @@ pub(super) struct Chunks {
 }
 
 impl Chunks {
+    /// Searches `offsets` for an early chunk that has no record from after `now`, and returns the
+    /// latest timestamp in that chunk.
+    pub(super) fn find_past_time(
+        &self,
+        mut offsets: Range<u64>,
+        now: Timestamp,
+    ) -> Result<Option<Timestamp>, StorageError> {
+        let mut found = None;
+
+        // Usually the first chunk is the answer, because only an earlier one was from the future.
+        let mut probe = offsets.start;
+
+        while !offsets.is_empty() {
+            let chunk = self.first_after(probe, |row| {
+                // A damaged chunk has no usable time, like a lost one.
+                let time = row
+                    .value
+                    .and_then(|value| Chunk::parse(value)?.own_max_time());
+                Ok(time.ok().flatten())
+            })?;
+
+            match chunk.flatten().filter(|&time| time <= now) {
+                Some(time) => {
+                    found = Some(time);
+                    offsets.end = probe;
+                }
+                None => offsets.start = probe + 1,
+            }
+            probe = offsets.start.midpoint(offsets.end);
+        }
+        Ok(found)
+    }
+
     pub(super) fn new(store: Arc<dyn Store>, topic: &TopicRow, partition: u32) -> Self {
         Self {
             store,

@@ -31,7 +31,7 @@ const READ_BACKOFF: Duration = Duration::from_secs(1);
 struct OldestChunk {
     end: u64,
     footprint: u64,
-    /// The latest timestamp in this chunk or an earlier one.
+    /// A time that is not before the publish of any record in this chunk or an earlier one.
     max_time: Timestamp,
 }
 
@@ -179,13 +179,31 @@ impl PartitionWriter {
     }
 
     fn oldest(&mut self) -> Result<OldestChunk, StorageError> {
-        if let Some(oldest) = self.oldest {
-            return Ok(oldest);
+        let mut oldest = match self.oldest {
+            Some(oldest) => oldest,
+            None => self.read_oldest()?,
+        };
+
+        // A wall clock that was ahead must not stop retention until that time comes. The records
+        // are not newer than those that follow them.
+        if self.max_age.is_some() {
+            let now = self.log.read_clock().timestamp;
+
+            if oldest.max_time > now {
+                let offsets = self.row.start..self.stored.end;
+                let time = self.chunks.find_past_time(offsets, now)?;
+                oldest.max_time = time.unwrap_or(oldest.max_time);
+            }
         }
 
+        self.oldest = Some(oldest);
+        Ok(oldest)
+    }
+
+    fn read_oldest(&self) -> Result<OldestChunk, StorageError> {
         let missing = || corrupt("the oldest records of a partition are missing");
 
-        self.oldest = self.chunks.first_after(self.row.start, |row| {
+        let oldest = self.chunks.first_after(self.row.start, |row| {
             // A damaged chunk must not stop the writer. None of its records is newer than the
             // partition's newest.
             let max_time = match row.value.and_then(Chunk::parse) {
@@ -200,7 +218,7 @@ impl PartitionWriter {
             })
         })?;
 
-        self.oldest.ok_or_else(missing)
+        oldest.ok_or_else(missing)
     }
 
     /// Reads the end of the log for a round, and perhaps for the checkpoint that begins with it.
@@ -212,6 +230,11 @@ impl PartitionWriter {
         }
     }
 
+    /// Returns `true` if some records of this round are neither stored nor prepared.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.row.end < self.round_end
+    }
+
     pub(super) fn has_checkpoint_records(&self) -> bool {
         self.row.end >= self.checkpoint_end
     }
@@ -219,7 +242,7 @@ impl PartitionWriter {
     /// Encodes the records of this round as new chunks, and stops once they have `share` bytes.
     /// Returns their bytes.
     pub(super) fn append(&mut self, share: usize, changes: &mut Vec<Change>) -> usize {
-        if self.row.end >= self.round_end {
+        if !self.has_backlog() {
             return 0;
         }
 

@@ -250,8 +250,8 @@ impl TopicWriter {
     pub(super) fn append(&mut self, shares: &Shares, changes: &mut Vec<Change>) {
         let count = self.partitions.len();
         let first = self.next_partition;
-        let mut share = shares.next_share(self.usage);
-        self.usage = Usage::Nothing;
+        let whole_share = shares.next_share(self.usage);
+        let mut share = whole_share;
 
         for index in (first..count).chain(0..first) {
             let bytes = self.partitions[index].append(share, changes);
@@ -260,13 +260,19 @@ impl TopicWriter {
             // The partitions take turns, so that a busy one cannot starve the others.
             if share == 0 {
                 self.next_partition = (index + 1) % count;
-                self.usage = Usage::All;
-                return;
-            }
-            if bytes > 0 {
-                self.usage = Usage::Part;
+                break;
             }
         }
+
+        // A small size limit also leaves a backlog, without using the whole share.
+        let has_backlog = self.partitions.iter().any(PartitionWriter::has_backlog);
+        self.usage = if has_backlog {
+            Usage::All
+        } else if share < whole_share {
+            Usage::Part
+        } else {
+            Usage::Nothing
+        };
     }
 
     pub(super) fn usage(&self) -> Usage {

@@ -497,6 +497,25 @@ fn quiet_topic_is_confirmed_before_the_backlog_of_a_busy_one() -> TestResult {
 }
 
 #[test]
+fn backlog_under_a_small_size_limit_does_not_reduce_the_share_of_another() -> TestResult {
+    let simulator = simulator(1);
+    let broker = simulator.broker();
+    let config = TopicConfig::new().durable_with(RawBytes);
+    let limited = broker.create_topic("limited", config.clone().max_disk_bytes(1 << 20))?;
+    let unlimited = broker.create_topic("unlimited", config)?;
+
+    for seed in 0..20 {
+        limited.publish(noise(seed, 64 << 10))?;
+        unlimited.publish(noise(seed, 64 << 10))?;
+    }
+
+    // Each of two rounds stores one record of the first topic, and eight of the second.
+    unlimited.confirm(at(0, 8))?;
+    assert_eq!(broker.stats().storage.unwrap().unconfirmed, 40 - 2 * 9);
+    Ok(())
+}
+
+#[test]
 fn ack_is_not_stored_before_its_output_in_a_saturated_topic() -> TestResult {
     let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
     let mut outcomes = Vec::new();

@@ -293,6 +293,25 @@ fn records_expire_on_time_after_the_wall_time_has_stepped_forward() -> TestResul
 }
 
 #[test]
+fn records_from_the_future_expire_with_those_that_follow_them() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let clock = SteppingClock::at_day(10);
+    let (broker, topic) = open_with(&disk, &clock)?;
+
+    for (day, values) in [(10_000, 0..3), (10, 3..6), (11, 6..8)] {
+        clock.set_wall_time(day);
+        values.for_each(|value| store(&topic, [value]));
+    }
+    broker.close();
+
+    let clock = SteppingClock::at_day(11);
+    clock.advance(secs(1));
+    let (_broker, topic) = open_with(&disk, &clock)?;
+    assert_eq!(topic.stats().partitions[0].start, 6);
+    Ok(())
+}
+
+#[test]
 fn batch_waits_for_its_records_after_the_wall_time_has_stepped() -> TestResult {
     for day in [8, 12] {
         let clock = SteppingClock::at_day(10);

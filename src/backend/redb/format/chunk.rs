@@ -79,6 +79,13 @@ impl<'a> Chunk<'a> {
         Ok(Records { offsets, bytes })
     }
 
+    /// Returns the latest timestamp of this chunk's own records, if it has any.
+    pub(crate) fn own_max_time(&self) -> Result<Option<Timestamp>, StorageError> {
+        let records = self.records()?;
+
+        Ok(records.parse()?.iter().map(|r| r.timestamp).max())
+    }
+
     /// Returns the offset of the first record whose timestamp is at least `time`.
     pub(crate) fn find_time(&self, time: Timestamp) -> Result<Option<u64>, StorageError> {
         if self.max_time < time {
