@@ -7,11 +7,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use ringlog::jetstream::RemoteTopic;
 use ringlog::stats::PartitionStatus;
 use ringlog::time::Timestamp;
-use ringlog::{GroupConfig, StartAt, StorageErrorKind};
+use ringlog::{GroupConfig, Order, StartAt, StorageErrorKind};
 
 use crate::nats::Server;
 use crate::support::{Admin, Event, TestResult, connect, consume, declare_group, event, keyed};
-use crate::support::{open, publish, retry_timeouts, run, settings, short_timeouts, wait_until};
+use crate::support::{open, publish, receive, retry_timeouts, run, settings};
+use crate::support::{short_timeouts, wait_until};
 
 const NOT_UTF_8: &[u8] = b"NATS/1.0\r\nName: \xff\r\n\r\n";
 
@@ -157,6 +158,38 @@ fn malformed_headers_do_not_hide_dead_letters_or_entries() {
         publish_raw(&server, "$KV.ringlog_t.g.sessions", NOT_UTF_8, "{}")?;
         publish(&topic, [0]).await?;
         assert_eq!(consume(&mut group.consumer("m")?, 1).await?, [0]);
+        Ok(())
+    });
+}
+
+#[test]
+fn reused_offsets_are_reported_after_a_malformed_message() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(1).capacity(2)).await?;
+        publish_raw(&server, "ringlog.t.0", NOT_UTF_8, "body")?;
+        publish(&topic, 0..2).await?;
+
+        // These records fill the buffer, so the reader makes no request while the stream changes.
+        let config = GroupConfig::earliest().order(Order::Shared);
+        let group = topic.group_async("g", config.dead_letter_undecodable());
+        let mut consumer = group.await?.consumer("m")?;
+        let held = [receive(&mut consumer).await?, receive(&mut consumer).await?];
+
+        admin.recreate("ringlog_t_0").await?;
+        publish(&topic, 10..18).await?;
+        for (_, receipt) in held {
+            receipt.ack()?;
+        }
+
+        wait_until("the reuse is reported", async || {
+            assert!(consumer.try_recv(1).is_err(), "records were skipped");
+            !broker.storage_errors().is_empty()
+        })
+        .await;
+        assert_eq!(broker.storage_errors()[0].kind(), StorageErrorKind::Corrupt);
         Ok(())
     });
 }

@@ -6,7 +6,7 @@
 //!
 //! A message with malformed [headers](super::headers) is such an irregularity, and may also break
 //! the connection. The reader therefore requests the next record before it creates a consumer. If
-//! that record is malformed, it continues with one request for each record, until it has seen no
+//! that record is malformed, it continues to request each record separately, until it has seen no
 //! such record for a while.
 
 use std::future::poll_fn;
@@ -166,6 +166,9 @@ impl StreamReader {
                 continue;
             };
 
+            // No consumer ends if the stream loses records, so each one needs a check (invariant 6).
+            self.check_last_record().await?;
+
             if message.defect.is_some() {
                 last_defect = Instant::now();
             }
@@ -228,14 +231,20 @@ impl StreamReader {
             return Err(StorageError::new(StorageErrorKind::Corrupt, details));
         }
 
-        if let Some(record) = self.last_record {
-            self.stream().check_record(record).await?;
-        }
+        self.check_last_record().await?;
 
         self.skip_to(bounds.start).await;
         self.buffer
             .append(self.log(), self.generation, [], bounds.end);
         Ok(())
+    }
+
+    /// Fails if the stream has reused the offset of the last record that the group has received.
+    async fn check_last_record(&self) -> Result<(), StorageError> {
+        match self.last_record {
+            Some(record) => self.stream().check_record(record).await,
+            None => Ok(()),
+        }
     }
 
     /// Returns the messages from the next offset on. `action` describes the read in errors.
