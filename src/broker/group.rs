@@ -4,8 +4,9 @@
 //! topic's backend. Its blocking form is here, and its async form is in `group_async`.
 
 use std::fmt;
-use std::future::ready;
+use std::future::{poll_fn, ready};
 use std::marker::PhantomData;
+use std::pin::pin;
 use std::sync::Arc;
 
 use super::config::MemberConfig;
@@ -14,6 +15,7 @@ use super::subscription::Subscription;
 use super::topic_state::TopicState;
 use crate::backend::Capability;
 use crate::driver::Fetcher;
+use crate::driver::attribution::while_redriving;
 use crate::driver::batch::Batch;
 use crate::driver::consumer::Consumer;
 use crate::driver::handler::call as call_handler;
@@ -689,8 +691,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// On a remote topic, a dead letter whose call fails stays unchanged, and processes that
     /// redrive at the same time can both receive one. Before each removal, this waits without a
-    /// time limit until the server has confirmed the process's publishes, which may be the
-    /// handler's result.
+    /// time limit until the server has confirmed the handler's publishes, and any others during
+    /// the call that a commit of the group would wait for.
     ///
     /// # Errors
     ///
@@ -739,7 +741,10 @@ impl<T: Send + Sync + 'static> Group<T> {
                 continue;
             };
 
-            let result = call(record).await;
+            let result = {
+                let mut call = pin!(while_redriving(&self.inner, || call(record)));
+                poll_fn(|cx| while_redriving(&self.inner, || call.as_mut().poll(cx))).await
+            };
             if result.is_ok() {
                 succeeded += 1;
             }

@@ -24,6 +24,7 @@ use crate::backend::jetstream::{
     RemoteTopicInfo, ServerTopic, unsupported,
 };
 use crate::backend::{Backend, Operation, TopicBackend};
+use crate::driver::attribution::Publishers;
 use crate::driver::caller;
 use crate::driver::current::{current_member, running_handlers};
 use crate::executor::mode::{Mode, Waits, complete};
@@ -656,11 +657,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ) -> Poll<Result<Confirmation, NotAccepted>> {
         let server = &self.inner.server;
 
-        let handlers = running_handlers();
-        let handler_groups = handlers.iter().map(|handler| &handler.owner.group);
         let output_group = self.output.as_ref().map(|output| &output.group);
         let dependents = server.dependents(
-            handler_groups.chain(output_group),
+            &Publishers::of_caller(output_group),
             self.inner.commits_wait_only_for_outputs,
         );
 

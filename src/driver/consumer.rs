@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use super::attribution;
 use super::batch::Batch;
 use super::fetch::Fetcher;
 use super::no_records::NoRecords;
@@ -457,6 +458,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn ack_through(&self, position: Position) -> Result<(), SettleError> {
+        attribution::note_use(&self.fetcher.group);
+
         let member = self.fetcher.member().id;
         self.fetcher.group.ack_through(member, position)
     }

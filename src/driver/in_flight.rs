@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 // them.
 use portable_atomic::{AtomicBool, AtomicU64};
 
-use super::caller;
+use super::{attribution, caller};
 use crate::delivery::window::{DeliveryId, SettleErrorKind};
 use crate::group::{Action, GroupState, Payloads};
 use crate::sync::unwind;
@@ -89,6 +89,7 @@ impl InFlightBatch {
             _ => false,
         };
 
+        attribution::note_use(group);
         let settled = match group.settle(self.partition, self.id, offsets, action, payloads) {
             Ok(settled) => settled,
             Err(kind) => return Err(self.settle_error(group, kind, end - 1)),

@@ -12,6 +12,7 @@
 mod active_partitions;
 #[cfg(feature = "async")]
 mod async_call;
+pub(crate) mod attribution;
 pub(crate) mod batch;
 pub(crate) mod caller;
 pub(crate) mod consumer;

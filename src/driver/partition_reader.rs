@@ -17,11 +17,11 @@ use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::caller;
 use super::in_flight::InFlightBatch;
 use super::no_records::NoRecords;
 use super::presence::Presence;
 use super::wakeups::Wakeups;
+use super::{attribution, caller};
 use crate::delivery::acquire::Acquired;
 use crate::delivery::cursor::{Cursor, MemberState};
 use crate::delivery::intake::Check;
@@ -401,6 +401,7 @@ impl PartitionReader {
         // A consumer's publishes are recognized by their thread, and it may have moved to this one.
         if self.worker.member.is_consumer() {
             caller::note_receive(&self.worker);
+            attribution::note_use(&self.group);
         }
 
         self.log.check_session();

@@ -83,6 +83,7 @@ impl GroupState {
             list,
             this: this.clone(),
             paused: AtomicBool::new(false),
+            shares_results: AtomicBool::new(false),
             is_detached: Mutex::new(false),
             offset_saver: OffsetSaver::default(),
             awaited_topics: AwaitedTopics::default(),

@@ -19,6 +19,7 @@ use crate::log::Log;
 use crate::source::{Source, Upstream};
 use crate::sync::Mutex;
 use crate::sync::atomic::AtomicBool;
+use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
 use crate::types::error::Error;
 use crate::types::refusal::Backpressure;
@@ -63,6 +64,9 @@ pub(crate) struct GroupState {
     pub(super) list: Weak<dyn GroupList>,
     pub(super) this: Weak<Self>,
     pub(super) paused: AtomicBool,
+    /// It is set before a settle locks the window, and read after a commit has locked it, so it
+    /// needs no ordering of its own.
+    pub(super) shares_results: AtomicBool,
     /// Whether a deletion has fenced the windows and removed the gating sequences. It is locked
     /// before a window.
     pub(super) is_detached: Mutex<bool>,
@@ -84,6 +88,21 @@ impl GroupState {
             Some(list) => list.downstream_of(self),
             None => Vec::new(),
         }
+    }
+
+    #[inline]
+    pub(crate) fn is_remote(&self) -> bool {
+        self.log(0).is_remote()
+    }
+
+    /// Returns `true` if the handler of another remote group has ever received or settled records of
+    /// this one, so that the other group's outputs may be their results.
+    pub(crate) fn shares_results(&self) -> bool {
+        self.shares_results.load(Relaxed)
+    }
+
+    pub(crate) fn share_results(&self) {
+        self.shares_results.store(true, Relaxed);
     }
 
     pub(crate) fn partitions(&self) -> Range<u32> {

@@ -12,12 +12,13 @@ use super::connection::Connection;
 use super::dependents::{Dependents, GroupId, Publishes};
 use super::group::{Coordinator, PartitionOwner};
 use super::layout::Layout;
-use super::outbox::Outbox;
+use super::outbox::{Mark, Outbox};
 use super::streams::{Streams, delete_topic};
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::redrive::RedrivePass;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, Backend, Capability, NewGroup, NewTopic, TopicBackend};
+use crate::driver::attribution::Publishers;
 use crate::executor::mode::Waits;
 use crate::group::{GroupState, Member, RestoredGroup, TopicLogs};
 use crate::log::{Log, LogConfig};
@@ -143,25 +144,25 @@ impl ServerTopic {
         self.connection.server.client.clone()
     }
 
-    /// Returns the dependents of a publish that the handlers or the outputs of `publishers` make.
-    pub(crate) fn dependents<'a>(
+    /// Returns the dependents of a publish that `publishers` make.
+    pub(crate) fn dependents(
         &self,
-        publishers: impl Iterator<Item = &'a Weak<GroupState>>,
+        publishers: &Publishers,
         commits_wait_only_for_outputs: bool,
     ) -> Dependents {
-        let mut groups = Vec::new();
-        let mut has_other_publisher = false;
+        let id_of = |group: &Weak<GroupState>| GroupId::of(group.as_ptr());
 
-        for publisher in publishers {
-            let id = GroupId::of(publisher.as_ptr());
-            if self.connection.has_group(id) {
+        // A local group's record can be the result of any remote one.
+        let mut groups = Vec::new();
+        let mut is_attributed = !publishers.may_hold_others;
+        for id in publishers.groups.iter().map(id_of) {
+            if !self.connection.has_group(id) {
+                is_attributed = false;
+            } else if !groups.contains(&id) {
                 groups.push(id);
-            } else {
-                has_other_publisher = true;
             }
         }
 
-        let is_attributed = !groups.is_empty() && !has_other_publisher;
         Dependents {
             groups,
             includes_all: !is_attributed && !commits_wait_only_for_outputs,
@@ -403,7 +404,6 @@ impl TopicBackend for ServerTopic {
         Box::pin(async move {
             let pass = StreamPass {
                 connection: &self.connection,
-                failed_publishes: self.connection.outboxes.failures(Publishes::All),
                 coordinator: self.coordinator(group),
                 remaining: read.await?.into_iter(),
                 current: None,
@@ -422,18 +422,33 @@ fn without_sequences(all: Vec<(u64, AnyDeadLetter)>) -> Vec<AnyDeadLetter> {
 /// A pass over copies of the dead letters on the server, each with its sequence number.
 struct StreamPass<'t> {
     connection: &'t Connection,
-    /// How many publishes of the process had failed before the pass.
-    failed_publishes: u64,
     coordinator: Arc<Coordinator>,
     remaining: vec::IntoIter<(u64, AnyDeadLetter)>,
-    current: Option<(u64, AnyDeadLetter)>,
+    current: Option<Call>,
+}
+
+/// A dead letter whose handler is being called.
+struct Call {
+    sequence: u64,
+    dead_letter: AnyDeadLetter,
+    /// The publishes before the call, none of which is its result.
+    earlier_publishes: Mark,
+    /// How many publishes that the group depends on had failed before the call.
+    failed_publishes: u64,
 }
 
 impl RedrivePass for StreamPass<'_> {
     fn advance(&mut self) -> Result<Option<&AnyDeadLetter>, Error> {
-        self.current = self.remaining.next();
+        let outboxes = &self.connection.outboxes;
+        let needed = Publishes::NeededBy(self.coordinator.id());
 
-        Ok(self.current.as_ref().map(|(_, dead_letter)| dead_letter))
+        self.current = self.remaining.next().map(|(sequence, dead_letter)| Call {
+            sequence,
+            dead_letter,
+            earlier_publishes: outboxes.mark(),
+            failed_publishes: outboxes.failures(needed),
+        });
+        Ok(self.current.as_ref().map(|call| &call.dead_letter))
     }
 
     fn finish<'a>(
@@ -441,7 +456,12 @@ impl RedrivePass for StreamPass<'_> {
         result: Result<(), Failure>,
         waits: Waits<'a>,
     ) -> Operation<'a, ()> {
-        let (sequence, _) = self.current.take().expect("there is a current dead letter");
+        let Call {
+            sequence,
+            earlier_publishes,
+            failed_publishes,
+            ..
+        } = self.current.take().expect("there is a current dead letter");
 
         // A stored message cannot be changed, so it keeps describing the first failure.
         if let Err(failure) = result {
@@ -451,13 +471,13 @@ impl RedrivePass for StreamPass<'_> {
 
         let coordinator = self.coordinator.clone();
         let outboxes = self.connection.outboxes.clone();
-        let failed_publishes = self.failed_publishes;
+        let needed = Publishes::NeededBy(coordinator.id());
+        let publishes = outboxes.finished_since(&earlier_publishes, needed);
 
         Box::pin(self.connection.tasks.run(waits, async move {
-            // The handler's result may be a publish, which must be stored first. The handler does
-            // not run as a member of the group, so that can be any publish.
-            outboxes.finished(Publishes::All).await?;
-            if outboxes.failures(Publishes::All) > failed_publishes {
+            // The handler's result may be a publish, which must be stored first.
+            publishes.await?;
+            if outboxes.failures(needed) > failed_publishes {
                 let details = "a publish has failed during the redrive, so the dead letter stays";
                 return Err(StorageError::new(StorageErrorKind::Rejected, details).into());
             }

@@ -1,8 +1,9 @@
 //! The groups whose commits depend on a publish.
 //!
 //! A publish is an *output* of a remote group if it goes through that group's output handle, or if
-//! the group's handler makes it. Any other publish may still be the result of a group's record, for
-//! example after a stage on a local topic, so all groups depend on it unless its topic opts out.
+//! the group's handler, dead-letter hook or redrive makes it. Any other publish may still be the
+//! result of a group's record, for example after a stage on a local topic, so all groups depend on it
+//! unless its topic opts out. [`attribution`](crate::driver::attribution) has the special cases.
 
 use rustc_hash::FxHashMap;
 
@@ -20,6 +21,7 @@ impl GroupId {
 
 /// The groups that must not commit before the server has confirmed a publish.
 pub(crate) struct Dependents {
+    /// No group appears twice.
     pub(super) groups: Vec<GroupId>,
     pub(super) includes_all: bool,
 }
@@ -28,6 +30,7 @@ pub(crate) struct Dependents {
 #[derive(Clone, Copy)]
 pub(super) enum Publishes {
     All,
+    NeededByAnyGroup,
     NeededBy(GroupId),
 }
 
@@ -35,15 +38,18 @@ impl Publishes {
     pub(super) fn include(self, dependents: &Dependents) -> bool {
         match self {
             Self::All => true,
+            Self::NeededByAnyGroup => dependents.includes_all || !dependents.groups.is_empty(),
             Self::NeededBy(group) => dependents.includes_all || dependents.groups.contains(&group),
         }
     }
 }
 
-/// Counts the accepted publishes that have failed. No count ever decreases.
+/// Counts the accepted publishes that have failed. No count ever decreases, and none exceeds that of
+/// a larger set of publishes.
 #[derive(Default)]
 pub(super) struct FailureCounts {
     total: u64,
+    needed_by_any: u64,
     needed_by_all: u64,
     by_group: FxHashMap<GroupId, u64>,
 }
@@ -51,6 +57,7 @@ pub(super) struct FailureCounts {
 impl FailureCounts {
     pub(super) fn add(&mut self, dependents: &Dependents) {
         self.total += 1;
+        self.needed_by_any += u64::from(Publishes::NeededByAnyGroup.include(dependents));
 
         if dependents.includes_all {
             self.needed_by_all += 1;
@@ -64,6 +71,7 @@ impl FailureCounts {
     pub(super) fn among(&self, publishes: Publishes) -> u64 {
         match publishes {
             Publishes::All => self.total,
+            Publishes::NeededByAnyGroup => self.needed_by_any,
             Publishes::NeededBy(group) => {
                 self.needed_by_all + self.by_group.get(&group).unwrap_or(&0)
             }

@@ -83,8 +83,13 @@ impl Shared {
         GroupId::of(Arc::as_ptr(&self.group))
     }
 
+    /// The set can grow. Its earlier failures then cause one needless redelivery, but hide none.
     fn needed_publishes(&self) -> Publishes {
-        Publishes::NeededBy(self.group_id())
+        if self.group.shares_results() {
+            Publishes::NeededByAnyGroup
+        } else {
+            Publishes::NeededBy(self.group_id())
+        }
     }
 
     fn failed_publishes(&self) -> u64 {

@@ -644,12 +644,14 @@ impl<T> TopicConfig<T> {
     }
 
     /// Lets remote groups commit without waiting for this remote topic, except for their own
-    /// outputs: the records that a group's handler publishes, or that go through its
-    /// [`output`](crate::Group::output).
+    /// outputs: the records that a group's handler or dead-letter hook publishes, or that go through
+    /// its [`output`](crate::Group::output). Once another group's handler has received or settled a
+    /// group's records, that group waits for the outputs of all groups.
     ///
     /// By default, all remote groups of the broker wait for any other publish, because it may be the
-    /// result of one of their records. Use this for a topic that has no such results, so that its
-    /// backlog delays no commits. A local topic rejects this setting.
+    /// result of one of their records. That includes a publish in
+    /// [`Batch::process`](crate::Batch::process) without an output. Use this for a topic that has no
+    /// such results, so that its backlog delays no commits. A local topic rejects this setting.
     ///
     /// # Examples
     ///

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::mem::ManuallyDrop;
 use std::ptr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 #[cfg(ringlog_loom)]
 use loom::thread_local;
@@ -369,6 +369,15 @@ pub(crate) fn while_building<R>(
 /// Returns `true` if this thread is running the dead-letter hook or the payload copy of any group.
 pub(crate) fn is_building_dead_letter() -> bool {
     !dead_letter_holds().is_empty()
+}
+
+/// Returns the groups for which this thread is building a dead letter.
+pub(crate) fn groups_in_hook() -> Vec<Weak<GroupState>> {
+    let holds = dead_letter_holds();
+    holds
+        .iter()
+        .map(|hold| Arc::downgrade(&hold.group))
+        .collect()
 }
 
 /// Returns the partitions of `group` for which this thread is building a dead letter.

@@ -51,7 +51,7 @@ pub(crate) use call::{Awaited, BlockedCall, full_topics_of};
 #[cfg(feature = "async")]
 pub(crate) use hold::CallScope;
 pub(crate) use hold::{
-    BLOCKING, HeldRecord, Hold, RunningHandler, is_building_dead_letter, partitions_in_hook,
-    while_building, while_handling,
+    BLOCKING, HeldRecord, Hold, RunningHandler, groups_in_hook, is_building_dead_letter,
+    partitions_in_hook, while_building, while_handling,
 };
 pub(crate) use task_scope::{TaskScope, is_in_other_task};
