@@ -644,12 +644,14 @@ impl<T> TopicConfig<T> {
     }
 
     /// Makes a remote group's commits wait only for that group's own outputs to this remote topic.
-    /// Those are the records that its handlers publish, or that go through its
-    /// [`output`](crate::Group::output).
+    /// Those are the records that its handlers or its dead-letter hook publish, or that go through
+    /// its [`output`](crate::Group::output). Once another group's handler has received or settled a
+    /// group's records, that group waits for the outputs of all groups.
     ///
     /// By default, any other publish delays the commits of all remote groups of the broker until it
-    /// is confirmed, because it may be the result of one of their records. Use this setting if the
-    /// topic receives no such results. A local topic rejects it.
+    /// is confirmed, because it may be the result of one of their records. That includes a publish
+    /// in [`Batch::process`](crate::Batch::process) without an output. Use this setting if the topic
+    /// receives no such results. A local topic rejects it.
     ///
     /// # Examples
     ///
