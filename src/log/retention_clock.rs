@@ -46,7 +46,8 @@ impl ClockReading {
 
 #[derive(Default)]
 pub(crate) struct RetentionClock {
-    /// The last reading before each step forward, and the latest reading. The oldest is first.
+    /// For each step forward, what the earlier clock would have shown when the step was noticed.
+    /// The oldest is first, and the latest reading follows them.
     readings: Mutex<VecDeque<ClockReading>>,
 }
 
@@ -69,6 +70,13 @@ impl RetentionClock {
         let obsolete_at = |old: &ClockReading| expiry(old.now, max_age);
 
         let mut readings = self.readings.lock();
+
+        // The earlier clock may have given timestamps until now, however old its last reading is.
+        if let Some(latest) = readings.back_mut().filter(|latest| is_behind(latest)) {
+            latest.timestamp = latest.timestamp_at(now);
+            latest.now = latest.now.max(now);
+        }
+
         while readings.back().is_some_and(|old| !is_behind(old)) {
             readings.pop_back();
         }

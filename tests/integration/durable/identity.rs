@@ -263,6 +263,31 @@ fn records_do_not_expire_because_the_wall_time_steps_forward() -> TestResult {
 }
 
 #[test]
+fn record_does_not_expire_because_the_wall_time_steps_before_it_is_stored() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let clock = SteppingClock::at_day(10);
+    let (broker, topic) = open_with(&disk, &clock)?;
+    let other = broker.create_topic("other", config())?;
+    other.flush()?;
+
+    // The idle topic does not read the clocks meanwhile.
+    clock.advance(secs(2 * DAY));
+    other.flush()?;
+
+    disk.pause_syncs();
+    other.publish(0)?;
+    disk.wait_for_paused_sync();
+    topic.publish(0)?;
+    clock.set_wall_time(14);
+    disk.resume_syncs();
+    assert_eq!(count_readable(&topic)?, 1);
+
+    clock.advance(secs(DAY + 1));
+    assert_eq!(count_readable(&topic)?, 0);
+    Ok(())
+}
+
+#[test]
 fn records_do_not_expire_because_the_wall_time_was_behind_for_a_while() -> TestResult {
     let clock = SteppingClock::at_day(10);
     let (_broker, topic) = open_with(&SimulatedDisk::new(1), &clock)?;
