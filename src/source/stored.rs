@@ -4,6 +4,7 @@
 //! gives that reader decoded copies of it and of the following records. The reader tries the ring
 //! first for each batch, so a group that catches up returns to the ring without any handover.
 
+use std::collections::BTreeMap;
 use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,15 +29,11 @@ pub(crate) struct StoredRecords {
 struct State {
     /// The result of the last read, which the members share, with the offsets that it is for.
     last: Option<(Range<u64>, Read)>,
-    /// The last record that could not be read. It is not read again until the group seeks.
-    unreadable: Option<Unreadable>,
+    /// The records that could not be read. They are not read again until the group seeks. The filter
+    /// and each retry can stop at a different one.
+    unreadable: BTreeMap<u64, StorageError>,
     /// Whether a job is reading in the background.
     is_loading: bool,
-}
-
-struct Unreadable {
-    offset: u64,
-    error: StorageError,
 }
 
 impl StoredRecords {
@@ -126,7 +123,7 @@ impl StoredRecords {
         }
 
         trace::storage_failed(&error);
-        self.state.lock().unreadable = Some(Unreadable { offset, error });
+        self.state.lock().unreadable.insert(offset, error);
 
         // A drain or a close must stop waiting for the group.
         self.log.wake_commit_waiters();
@@ -160,10 +157,7 @@ impl StoredRecords {
             }
         }
 
-        match &self.state.lock().unreadable {
-            Some(unreadable) if unreadable.offset == offset => Some(unreadable.error.clone()),
-            _ => None,
-        }
+        self.state.lock().unreadable.get(&offset).cloned()
     }
 
     /// Returns the timestamp of a stored record, if it can be read.
@@ -178,9 +172,11 @@ impl StoredRecords {
         let mut state = self.state.lock();
         let old = state.last.take_if(|(offsets, _)| offsets.end <= committed);
 
-        let unreadable = state.unreadable.as_ref().map(|record| record.offset);
-        let is_reached = unreadable.is_some_and(|offset| offset <= committed);
-        state.unreadable.take_if(|record| record.offset < committed);
+        let first_unreadable = state.unreadable.keys().next();
+        let is_reached = first_unreadable.is_some_and(|&offset| offset <= committed);
+        if is_reached {
+            state.unreadable.retain(|&offset, _| offset >= committed);
+        }
 
         drop(state);
         drop(old);
@@ -191,7 +187,7 @@ impl StoredRecords {
     pub(super) fn clear(&self) {
         let mut state = self.state.lock();
         let old = state.last.take();
-        state.unreadable = None;
+        state.unreadable.clear();
 
         drop(state);
         drop(old);

@@ -301,6 +301,36 @@ fn reads_that_keep_failing_stop_only_their_partition_until_a_seek() -> TestResul
 }
 
 #[test]
+fn two_unreadable_records_are_not_read_again() -> TestResult {
+    // The filter stops at record 15,000. Record 0 passes the filter, but fails when it is read again.
+    let failures = Arc::<AtomicUsize>::default();
+    let reads_of_first = AtomicUsize::new(0);
+    let counter = failures.clone();
+    let decode = move |value| {
+        if value == 15_000 || (value == 0 && reads_of_first.fetch_add(1, SeqCst) > 0) {
+            counter.fetch_add(1, SeqCst);
+            return Err("unreadable".into());
+        }
+        Ok(())
+    };
+
+    let simulator = simulator(1);
+    let config = config().capacity(512).durable_with(Checked(accept, decode));
+    let topic = simulator.broker().create_topic("t", config)?;
+    store(&topic, 0..16_000);
+    let group = topic.group("g", GroupConfig::earliest().filter(|&value| value == 0))?;
+    let mut consumer = group.consumer("m")?;
+
+    let error = RecvError::Storage(StorageErrorKind::Decode);
+    assert_eq!(consumer.try_recv(1).unwrap_err(), error);
+    let before = failures.load(SeqCst);
+
+    assert_eq!(consumer.try_recv(1).unwrap_err(), error);
+    assert_eq!(failures.load(SeqCst), before);
+    Ok(())
+}
+
+#[test]
 #[cfg(unix)]
 fn chunk_that_is_damaged_while_open_stops_only_its_readers() -> TestResult {
     let directory = tempfile::tempdir().unwrap();
