@@ -66,6 +66,7 @@ pub(super) async fn close(
         group.membership.end_drain();
     }
 
+    wait_for_dead_letter_jobs(context, waits).await;
     seal_in_order(context, topics, waits, is_stuck).await;
     context.runtime.sealed.cancel();
 
@@ -126,8 +127,17 @@ impl Caller {
         if is_in_hook || group.storage_error(partition).is_some() {
             return true;
         }
-        if readers.is_empty() && self.waits_for_consumers {
-            return !self.awaits_receipts(group, partition);
+
+        // The receipts come first, because one that is settled meanwhile can start a job.
+        let has_only_receipts = readers.is_empty() && self.waits_for_consumers;
+        if has_only_receipts && self.awaits_receipts(group, partition) {
+            return false;
+        }
+        if group.has_dead_letter_job(partition) {
+            return Blocked::commit_waits_for(self.holds(), group, partition);
+        }
+        if has_only_receipts {
+            return true;
         }
 
         let is_own = readers.iter().any(|reader| self.is(&reader.member));
@@ -268,6 +278,19 @@ fn topics_to_seal_first(context: &Context, topics: &[Arc<TopicState>]) -> Vec<Ar
     let mut chosen = topics.to_vec();
     chosen.retain(|state| ids.contains(&state.topic.log_id));
     chosen
+}
+
+/// Waits for the dead-letter hooks that jobs have yet to call, because those may publish. The drain
+/// has not waited for the job of a group that is gone.
+async fn wait_for_dead_letter_jobs(context: &Context, waits: Waits<'_>) {
+    // The caller may be one of those hooks.
+    if deadlock::is_building_dead_letter() {
+        return;
+    }
+
+    for finished in context.runtime.dead_letter_jobs() {
+        waits.until_cancelled(&finished).await;
+    }
 }
 
 /// Seals and drains the topics, each after those that feed it.

@@ -9,7 +9,7 @@ use super::spawn::Executor;
 use super::task::{Job, Task};
 use super::timer::Timer;
 use super::watchdog::Watchdog;
-use crate::sync::yield_now;
+use crate::sync::{Mutex, yield_now};
 use crate::time::Clock;
 use crate::trace::TIMER_THREAD;
 use crate::types::error::Error;
@@ -35,6 +35,8 @@ pub(crate) struct Runtime {
     pub(crate) collecting: CancellationToken,
     /// Cancelled when the close has sealed all topics, before it closes the backends.
     pub(crate) sealed: CancellationToken,
+    /// A token for each job that builds dead letters. Such a job can outlive its group.
+    dead_letter_jobs: Mutex<Vec<CancellationToken>>,
 }
 
 impl Runtime {
@@ -56,6 +58,7 @@ impl Runtime {
             closing: CancellationToken::new(),
             collecting: CancellationToken::new(),
             sealed: CancellationToken::new(),
+            dead_letter_jobs: Mutex::default(),
         }
     }
 
@@ -77,6 +80,22 @@ impl Runtime {
         self.system_executor
             .spawn(task)
             .map_err(|error| Error::Spawn(error.into()))
+    }
+
+    /// Returns the token that a new job which builds dead letters must cancel when it has finished.
+    pub(crate) fn begin_dead_letter_job(&self) -> CancellationToken {
+        let finished = CancellationToken::new();
+
+        let mut jobs = self.dead_letter_jobs.lock();
+        jobs.retain(|job| !job.is_cancelled());
+        jobs.push(finished.clone());
+
+        finished
+    }
+
+    /// Returns the tokens of the jobs that may still be building dead letters.
+    pub(crate) fn dead_letter_jobs(&self) -> Vec<CancellationToken> {
+        self.dead_letter_jobs.lock().clone()
     }
 
     /// Starts the timer unless it is running.

@@ -2,25 +2,24 @@
 //!
 //! The window keeps such a record in flight until its dead letter is stored. The thread that has
 //! exhausted the record builds the dead letter, unless it runs a task and the payload is only on
-//! disk. A job then does it.
+//! disk. It then adds the record to its partition's [`ExhaustedQueue`], and a job does the rest.
 
-use std::error::Error;
 use std::sync::Arc;
 use std::task::Waker;
 
 use super::deadlock::{self, HeldRecord};
+use super::exhausted_queue::{Cause, ExhaustedQueue};
 use super::loading::{DiskAccess, READ_THREAD};
 use super::membership::Worker;
 use super::state::GroupState;
-use crate::delivery::window::Exhausted;
+use crate::delivery::window::{Exhausted, Window};
 use crate::executor::{Job, Step};
 use crate::ring::Reader;
-use crate::sync::unwind::ContainedArc;
-use crate::time::Timestamp;
 use crate::trace;
 use crate::types::dead_letter::{Details, Undecodable};
 use crate::types::failure::Failure;
 use crate::types::{MemberId, Position};
+use crate::wait::CancellationToken;
 
 /// Where the dead letters of a delivery get their payloads.
 #[derive(Clone, Copy)]
@@ -31,25 +30,30 @@ pub(crate) enum Payloads<'a> {
     Released(&'a Worker),
 }
 
-/// The failure that has exhausted some records of one partition.
-#[derive(Clone)]
-struct Cause {
-    partition: u32,
-    kind: &'static str,
-    error: ContainedArc<dyn Error + Send + Sync>,
-    failed_at: Timestamp,
-}
-
-impl Cause {
-    fn position_of(&self, record: Exhausted) -> Position {
-        Position {
-            partition: self.partition,
-            offset: record.offset,
-        }
-    }
-}
-
 impl GroupState {
+    fn exhausted(&self, partition: u32) -> &ExhaustedQueue {
+        &self.partitions[partition as usize].exhausted
+    }
+
+    /// Returns `true` if a job has yet to commit records of a partition, which needs no member. The
+    /// end of that job wakes the commit waiters.
+    pub(crate) fn has_dead_letter_job(&self, partition: u32) -> bool {
+        !self.exhausted(partition).is_empty()
+    }
+
+    /// Returns `true` if the job is building the dead letter of `building`, and `window` can commit
+    /// nothing until the job has continued with a later one.
+    pub(super) fn commit_waits_behind(&self, building: HeldRecord, window: &Window) -> bool {
+        let Position { partition, offset } = building.position;
+        let committed = window.committed();
+        let Some(id) = window.delivery_of(committed) else {
+            return false;
+        };
+
+        self.exhausted(partition)
+            .is_behind((offset, building.id), (committed, id))
+    }
+
     /// Builds and stores the dead letters of exhausted records, and commits those records. This
     /// must not unwind, because no other thread would finish them.
     ///
@@ -142,11 +146,15 @@ impl GroupState {
     }
 
     fn store_in_background(&self, records: &[Exhausted], cause: Cause) {
-        let group = self.this.upgrade().expect("the caller has the group");
+        let needs_job = self.exhausted(cause.partition).push(records, &cause);
+        if !needs_job {
+            return;
+        }
+
         let job = StoreDeadLetters {
-            group,
-            records: records.to_vec(),
-            cause,
+            group: self.this.upgrade().expect("the caller has the group"),
+            partition: cause.partition,
+            finished: self.runtime().begin_dead_letter_job(),
         };
 
         // If there is no thread for the job, its destructor does the work.
@@ -216,18 +224,29 @@ impl GroupState {
 /// The job that reads exhausted records from the disk, and stores their dead letters.
 struct StoreDeadLetters {
     group: Arc<GroupState>,
-    records: Vec<Exhausted>,
-    cause: Cause,
+    partition: u32,
+    finished: CancellationToken,
 }
 
 impl StoreDeadLetters {
     fn run(&mut self) {
-        let records = std::mem::take(&mut self.records);
+        let queue = self.group.exhausted(self.partition);
 
-        let rest = self
-            .group
-            .fetch_and_store(&records, &self.cause, true, None);
-        debug_assert!(rest.is_empty());
+        loop {
+            let (record, cause) = queue.first();
+            let records = [record];
+
+            let rest = self.group.fetch_and_store(&records, &cause, true, None);
+            debug_assert!(rest.is_empty());
+
+            if queue.finish_first() {
+                break;
+            }
+        }
+
+        // A close or a later stage may now have nothing left to wait for.
+        self.group.topic.wake_commit_waiters();
+        self.finished.cancel();
     }
 }
 
@@ -238,7 +257,7 @@ impl Job for StoreDeadLetters {
     }
 
     fn payload_size(&self) -> usize {
-        let stored = self.group.source(self.cause.partition).on_disk();
+        let stored = self.group.source(self.partition).on_disk();
 
         stored.map_or(0, |stored| stored.payload_size())
     }
@@ -252,7 +271,7 @@ impl Job for StoreDeadLetters {
 impl Drop for StoreDeadLetters {
     fn drop(&mut self) {
         // No other thread would finish the records of a job that the executor has dropped.
-        if !self.records.is_empty() {
+        if !self.finished.is_cancelled() {
             self.run();
         }
     }

@@ -74,11 +74,15 @@ impl GroupState {
         self.membership.has_drain_ended() && self.partitions().any(has_unacked)
     }
 
-    /// Returns `true` if the group has no member for a partition, and is not about to be deleted.
+    /// Returns `true` if the group has no member and no job for a partition, and is not about to be
+    /// deleted.
     pub(super) fn is_unattended(&self, partition: u32) -> bool {
         let is_retained = !self.settings.ephemeral || self.is_kept();
 
-        is_retained && !self.deleted.is_cancelled() && !self.membership.has_member_for(partition)
+        let is_attended =
+            self.membership.has_member_for(partition) || self.has_dead_letter_job(partition);
+
+        is_retained && !self.deleted.is_cancelled() && !is_attended
     }
 
     /// Returns `true` if the group is ephemeral and will deliver nothing more. Only a handler that

@@ -27,6 +27,7 @@ pub(crate) mod dead_letters;
 pub(crate) mod deadlock;
 mod diagnosis;
 mod exhausted;
+mod exhausted_queue;
 mod filter;
 mod idle_members;
 mod lifecycle;

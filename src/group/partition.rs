@@ -3,6 +3,7 @@
 use std::iter;
 use std::sync::{Arc, OnceLock, Weak};
 
+use super::exhausted_queue::ExhaustedQueue;
 use super::filter::PartitionFilter;
 use super::settings::Settings;
 use super::target::resolve_target;
@@ -27,6 +28,7 @@ pub(super) struct GroupPartition {
     pub(super) source: Source,
     /// Present if the group filters or conflates.
     pub(super) filter: Option<Arc<PartitionFilter>>,
+    pub(super) exhausted: ExhaustedQueue,
     /// The log's key of the gating sequence that holds the committed offset.
     committed_key: usize,
     /// The log's key of the gating sequence that a blocking policy or the copies add.
@@ -77,6 +79,7 @@ impl GroupPartition {
                 upstream,
                 source,
                 filter,
+                exhausted: ExhaustedQueue::default(),
                 committed_key,
                 overflow_key,
             }

@@ -149,15 +149,20 @@ impl GroupState {
         }
 
         self.is_stalled_by_upstream(partition, &|upstream| {
-            upstream.membership.is_abandoned(partition)
-                || upstream.storage_error(partition).is_some()
+            upstream.has_stopped(partition) || upstream.storage_error(partition).is_some()
         })
+    }
+
+    /// Returns `true` if no member or job will settle another record of a partition.
+    fn has_stopped(&self, partition: u32) -> bool {
+        // A member starts its job before it leaves, so the members must be read first.
+        self.membership.is_abandoned(partition) && !self.has_dead_letter_job(partition)
     }
 
     /// Returns `true` if the group will never receive another record of a partition, because it or
     /// an upstream group has no member left for it and can get none, or it is read-only or deleted.
     pub(crate) fn is_abandoned(&self, partition: u32) -> bool {
-        self.membership.is_abandoned(partition)
+        self.has_stopped(partition)
             || self.has_abandoned_upstream(partition)
             || self
                 .cursor(partition)

@@ -541,7 +541,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// block, so publish from it with [`try_publish`](crate::Topic::try_publish).
     ///
     /// If a task settles a record that is only on disk by then, a thread of the broker reads the
-    /// payload and calls the hook, after the task's call has returned.
+    /// payload and calls the hook, after the task's call has returned. Until then, the record is
+    /// in flight: a flush does not wait for it, and a seek discards its dead letter.
     ///
     /// # Examples
     ///

@@ -51,6 +51,11 @@ impl Window {
         }
     }
 
+    /// Returns `true` if a record is exhausted, and some thread has to build its dead letter.
+    pub(crate) fn is_building_dead_letter(&self, offset: u64) -> bool {
+        matches!(self.spans.state_of(offset), Some(State::Exhausted(Some(_))))
+    }
+
     /// Returns the lowest and the highest offset in flight.
     pub(crate) fn in_flight_bounds(&self) -> Option<RangeInclusive<u64>> {
         let (first, _) = self.spans.in_flight().next()?;

@@ -186,6 +186,11 @@ impl<'a> HeldPartition<'a> {
             return false;
         }
 
+        // The thread that builds a dead letter commits its record, and need not be a reader.
+        if window.is_building_dead_letter(window.committed()) {
+            return false;
+        }
+
         // Other threads may still settle the receipts of a consumer that cannot receive.
         if self
             .readers

@@ -239,7 +239,12 @@ impl Hold {
                 worker.covers(partition) && window.commit_waits_for(worker.member.id)
             }
             HoldKind::Handler { call, .. } => call.record.prevents_commit(partition, window),
-            HoldKind::DeadLetter { record, .. } => record.prevents_commit(partition, window),
+            HoldKind::DeadLetter { record, .. } => {
+                let is_in_partition = record.position.partition == partition;
+
+                record.prevents_commit(partition, window)
+                    || (is_in_partition && self.group.commit_waits_behind(*record, window))
+            }
         }
     }
 

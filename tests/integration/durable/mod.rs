@@ -1,5 +1,6 @@
 //! Durable topics.
 
+mod background;
 mod codecs;
 mod containment;
 mod corruption;
