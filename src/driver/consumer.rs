@@ -3,7 +3,6 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
-#[cfg(feature = "async")]
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
