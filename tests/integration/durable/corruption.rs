@@ -18,8 +18,12 @@ const RECORDS: u64 = 60;
 const DEAD_LETTERS: u64 = 3;
 const COMMITTED: u64 = 20;
 
+/// Returns random text, so that the records still fill most of the file after compression.
 fn value(offset: u64) -> String {
-    format!("{offset} ").repeat([1, 30, 900][offset as usize % 3])
+    let mut rng = fastrand::Rng::with_seed(offset);
+    let len = [3, 90, 2700][offset as usize % 3];
+
+    (0..len).map(|_| rng.alphanumeric()).collect()
 }
 
 /// Opens a broker without a cache, so that it reads everything from the file.

@@ -51,12 +51,19 @@ impl Id {
             sequence,
         } = self;
         let text = format!("{run} {publisher} {partition} {sequence} ");
-        let repeats = match Rng::with_seed(crc32fast::hash(text.as_bytes()).into()).usize(..200) {
+        let mut rng = Rng::with_seed(crc32fast::hash(text.as_bytes()).into());
+        let repeats = match rng.usize(..200) {
             0 => 9000,
             1..10 => 600,
             other => other % 10,
         };
-        (self, text.repeat(repeats))
+
+        // Only a record that does not compress takes several pages, which a crash can tear apart.
+        if rng.bool() {
+            return (self, text.repeat(repeats));
+        }
+        let random = (0..text.len() * repeats).map(|_| rng.alphanumeric());
+        (self, random.collect())
     }
 
     /// Returns `true` if the groups `Ordered` and `Shared` dead-letter the record.

@@ -3,19 +3,21 @@
 use std::ops::Range;
 
 use ringlog::config::BrokerConfig;
+use ringlog::durable::RawBytes;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{Error, GroupConfig, TopicConfig};
 
-use super::{simulator_on, take};
+use super::{noise, simulator_on, take};
 use crate::support::TestResult;
 
-/// Each record fills several pages, which later transactions do not write again.
-fn value(offset: u64) -> String {
-    format!("{offset:>8}").repeat(1000)
+/// Each record fills several pages even after compression, and later transactions do not write
+/// those again.
+fn value(offset: u64) -> Vec<u8> {
+    noise(offset, 8000)
 }
 
-fn config() -> TopicConfig<String> {
-    TopicConfig::new().durable().capacity(4)
+fn config() -> TopicConfig<Vec<u8>> {
+    TopicConfig::new().durable_with(RawBytes).capacity(4)
 }
 
 /// Opens a broker, confirms two records one by one, and closes it. `ends` is kept at the lowest and
