@@ -24,6 +24,7 @@ use crate::driver::current::{current_members, running_handlers};
 use crate::executor::mode::{Mode, Waits};
 use crate::group::deadlock::{self, Blocked, Hold};
 use crate::group::{GroupState, Member, MemberKind};
+use crate::time::Timestamp;
 use crate::types::Extent;
 use crate::types::error::Error;
 use crate::types::stats::CloseReport;
@@ -42,6 +43,7 @@ pub(super) async fn close(
         members: current_members(&context.runtime),
         mode: waits.mode,
         waits_for_consumers: wait_for_consumers,
+        deadline: waits.deadline(),
     };
 
     // A publisher may begin to wait for the caller's record, and nothing reports when it does.
@@ -101,6 +103,7 @@ struct Caller {
     members: Vec<Arc<Member>>,
     mode: Mode,
     waits_for_consumers: bool,
+    deadline: Timestamp,
 }
 
 impl Caller {
@@ -125,6 +128,11 @@ impl Caller {
 
         let is_in_hook = deadlock::partitions_in_hook(group).contains(&partition);
         if is_in_hook || group.storage_error(partition).is_some() {
+            return true;
+        }
+
+        let end = group.log(partition).ring().end();
+        if group.waits_beyond(partition, end, self.deadline) {
             return true;
         }
 

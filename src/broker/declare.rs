@@ -10,13 +10,14 @@ use super::subscription::Subscription;
 use super::topic::Topic;
 use super::topic_state::TopicState;
 use crate::backend::{Capability, TopicBackend};
+use crate::delivery::config::RetryPayloads;
 use crate::driver::consumer::Consumer;
 use crate::driver::record::Record;
 use crate::group::{GroupList, GroupSettings, GroupState, StoredSettings};
 use crate::log::LogConfig;
 use crate::types::error::Error;
 use crate::types::failure::Failure;
-use crate::types::policy::Order;
+use crate::types::policy::{Order, WhenFull};
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 impl<T: Send + Sync + 'static> Topic<T> {
@@ -278,14 +279,18 @@ pub(super) fn group_settings<T: Send + Sync + 'static>(
 ) -> Result<GroupSettings, Error> {
     require_capabilities(&*topic.backend, &config)?;
 
-    let mut digest = None;
+    let mut conflation_keys = None;
     if config.settings.window.conflates {
-        digest = router.key_digest.clone();
+        conflation_keys = router.keys.clone();
         let reason = "conflation needs a topic with a key function";
-        Error::require(digest.is_some(), "conflate", reason)?;
+        Error::require(conflation_keys.is_some(), "conflate", reason)?;
     }
 
-    Arc::make_mut(&mut config.settings.window).history = history;
+    let retry_payloads = retry_payloads(&*topic.backend, log, &config.settings);
+    let window = Arc::make_mut(&mut config.settings.window);
+    window.history = history;
+    window.retry_payloads = retry_payloads;
+    window.max_waiting_bytes = log.max_bytes.unwrap_or(u64::MAX);
     config.validate(log)?;
 
     let mut upstream = Vec::new();
@@ -295,7 +300,8 @@ pub(super) fn group_settings<T: Send + Sync + 'static>(
 
     let mut settings = GroupSettings {
         filter: config.combined_filter(),
-        batch_filter: config.batch_filter(digest),
+        batch_filter: config.batch_filter(conflation_keys),
+        describe_key: router.describe_key(),
         upstream: upstream.into(),
         ..config.settings
     };
@@ -305,6 +311,29 @@ pub(super) fn group_settings<T: Send + Sync + 'static>(
         Error::require(settings.hash_keys.is_some(), "order", reason)?;
     }
     Ok(settings)
+}
+
+/// Decides where a group keeps the payloads of the records in its retry queue.
+fn retry_payloads(
+    backend: &dyn TopicBackend,
+    log: &LogConfig,
+    settings: &GroupSettings,
+) -> RetryPayloads {
+    let window = &settings.window;
+
+    // These settings bound how many old records are kept, which a queue of copies would undo.
+    let discards_records = window.drops_records() || window.conflates;
+    let overwrites_records = log.when_full == WhenFull::DropOldest;
+
+    if window.is_partition_order() || discards_records || backend.is_remote() {
+        RetryPayloads::Ring
+    } else if backend.is_durable() {
+        RetryPayloads::Storage
+    } else if overwrites_records || settings.copy_records.is_none() {
+        RetryPayloads::Ring
+    } else {
+        RetryPayloads::Copies
+    }
 }
 
 /// Rejects the settings that the topic's backend does not support.

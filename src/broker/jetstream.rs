@@ -539,7 +539,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             return Err(PublishErrorKind::TooLarge { weight, max_bytes });
         }
 
-        let key = router.key_digest.as_ref().and_then(|digest| digest(value));
+        let key = router.keys.as_ref().and_then(|keys| (keys.digest)(value));
         Ok(OutgoingRecord {
             partition,
             key,

@@ -32,26 +32,48 @@ use xxhash_rust::xxh3::xxh3_64;
 pub trait RecordKey {
     /// Calls `f` with the bytes of the key, or with `None` if there is no key.
     fn with_bytes<R>(&self, f: impl FnOnce(Option<&[u8]>) -> R) -> R;
+
+    /// Returns the key as an operator sees it among the records that wait for a retry, or `None` if
+    /// there is no key.
+    ///
+    /// An integer is in decimal. By default, bytes appear as text if they are UTF-8 without control
+    /// characters, and otherwise in hexadecimal.
+    fn describe(&self) -> Option<String> {
+        self.with_bytes(|bytes| bytes.map(describe_bytes))
+    }
 }
 
-/// Implements `RecordKey` for types whose bytes are given by one expression.
+fn describe_bytes(bytes: &[u8]) -> String {
+    match std::str::from_utf8(bytes) {
+        Ok(text) if !text.contains(char::is_control) => text.into(),
+        _ => bytes.iter().map(|byte| format!("{byte:02x}")).collect(),
+    }
+}
+
+/// Implements `RecordKey` for types whose bytes and text are each given by one expression.
 macro_rules! impl_record_key {
-    ($($ty:ty),+ => |$key:ident| $bytes:expr) => {$(
+    ($($ty:ty),+ => |$key:ident| $bytes:expr, $text:expr) => {$(
         impl RecordKey for $ty {
             #[inline]
             fn with_bytes<R>(&self, f: impl FnOnce(Option<&[u8]>) -> R) -> R {
                 let $key = self;
                 f(Some($bytes))
             }
+
+            fn describe(&self) -> Option<String> {
+                let $key = self;
+                Some($text)
+            }
         }
     )+};
 }
 
-impl_record_key!(str, String => |key| key.as_bytes());
-impl_record_key!([u8], Vec<u8> => |key| key);
-impl_record_key!(u8, u16, u32, u64, u128, i8, i16, i32, i64, i128 => |key| &key.to_le_bytes());
-impl_record_key!(usize => |key| &(*key as u64).to_le_bytes());
-impl_record_key!(isize => |key| &(*key as i64).to_le_bytes());
+impl_record_key!(str, String => |key| key.as_bytes(), describe_bytes(key.as_bytes()));
+impl_record_key!([u8], Vec<u8> => |key| key, describe_bytes(key));
+impl_record_key!(u8, u16, u32, u64, u128 => |key| &key.to_le_bytes(), key.to_string());
+impl_record_key!(i8, i16, i32, i64, i128 => |key| &key.to_le_bytes(), key.to_string());
+impl_record_key!(usize => |key| &(*key as u64).to_le_bytes(), key.to_string());
+impl_record_key!(isize => |key| &(*key as i64).to_le_bytes(), key.to_string());
 
 /// Implements `RecordKey` for pointers to a key `K`.
 macro_rules! impl_record_key_for_pointer {
@@ -60,6 +82,10 @@ macro_rules! impl_record_key_for_pointer {
             #[inline]
             fn with_bytes<R>(&self, f: impl FnOnce(Option<&[u8]>) -> R) -> R {
                 K::with_bytes(self, f)
+            }
+
+            fn describe(&self) -> Option<String> {
+                K::describe(self)
             }
         }
     )+};
@@ -81,6 +107,10 @@ impl<K: RecordKey> RecordKey for Option<K> {
             Some(key) => key.with_bytes(f),
             None => f(None),
         }
+    }
+
+    fn describe(&self) -> Option<String> {
+        self.as_ref()?.describe()
     }
 }
 

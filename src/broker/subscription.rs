@@ -206,8 +206,11 @@ impl Subscription {
         waits: Waits<'_>,
     ) -> Result<(), Error> {
         let group = &self.group;
-        let give_up =
-            || !self.reads(partition) || group.blocking_storage_error(partition).is_some();
+        let give_up = || {
+            !self.reads(partition)
+                || group.blocking_storage_error(partition).is_some()
+                || group.waits_beyond(partition, end, waits.deadline())
+        };
 
         let has_committed = group.has_committed(partition, end, give_up);
         let call = self.blocked_call(partition, Awaited::commit(group, end), waits);

@@ -28,6 +28,12 @@ pub(crate) trait Available {
     /// If the member fills batches, the records can span pages. This borrows only the first page.
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64>;
 
+    /// Does what [`fetch`](Self::fetch) does for one record that has a copy in the retry queue. The
+    /// upstream groups passed it long ago, and may no longer remember that.
+    fn fetch_copy(&mut self, offset: u64) -> Option<u64> {
+        self.fetch(offset, 1)
+    }
+
     /// Keeps only the fetched records below `end`. Fetching them again could fail, because a
     /// publisher may have overwritten them in the meantime.
     fn truncate(&mut self, end: u64);
@@ -88,6 +94,9 @@ pub(crate) enum Acquired {
     },
     /// The caller must compute the key hashes of the records that were fetched, and try again.
     NeedsKeys,
+    /// Records have moved to the retry queue. The caller must take and prepare those arrivals, and
+    /// try again.
+    Arrivals,
     /// The caller has one record in flight that it must not pass to a handler. It must either fail
     /// the record or call [`Progress::pass_check`], and try again.
     Unchecked {
@@ -139,6 +148,11 @@ impl Progress {
             self.drop_overflow(available.end());
         }
 
+        // Even a paused group must let publishers past the records whose leases have expired.
+        if self.window.has_arrivals() {
+            return Acquired::Arrivals;
+        }
+
         // This comes after the overflow policy, which may have dropped the last records.
         if self.window.is_finished() {
             return Acquired::Closed;
@@ -188,6 +202,9 @@ impl Progress {
         let mut needs_keys = false;
         if eligible.offsets.is_empty() && self.window.is_key_order() {
             eligible.room -= self.admit_blocked(available, eligible.room);
+            if self.window.has_arrivals() {
+                return Acquired::Arrivals;
+            }
 
             let next = self.window.next();
             eligible.offsets = next..next;
@@ -201,11 +218,14 @@ impl Progress {
         // A record that has failed in another process is delivered alone, as any other retry is.
         let inherited = self.window.inherited_at(first);
         let max = if inherited.is_some() { max.min(1) } else { max };
+        let max = max.min(eligible.max_len);
 
         // Even a `max` of zero must fetch a record, to find out whether there is one.
         let min_fetch = if needs_keys { MIN_KEYS } else { 1 };
         let fetched = if wanted == 0 {
             Some(0)
+        } else if self.window.copy_of(first).is_some() {
+            available.fetch_copy(first)
         } else {
             available.fetch(first, wanted.min(max.max(min_fetch)))
         };
@@ -322,7 +342,7 @@ impl Progress {
 
         // Retention can remove a record that is holding others back, which ends the wait.
         let waits_for_retry = !awaits_record && eligible.next_due != Timestamp::MAX;
-        let is_held_back = has_blocked || waits_for_retry;
+        let is_held_back = has_blocked || waits_for_retry || self.window.has_delayed_keys();
 
         // It can also remove the last undelivered records of a sealed partition. That ends a
         // consumer that collects records, even one that is at `max_in_flight`.

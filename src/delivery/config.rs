@@ -5,6 +5,17 @@ use std::time::Duration;
 use crate::types::policy::{Order, Overflow};
 use crate::types::retry::RetryPolicy;
 
+/// Where the payload of a record is while it waits in the retry queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RetryPayloads {
+    /// Where it was before. The record keeps its slot, and counts towards `max_in_flight`.
+    Ring,
+    /// In a clone that the queue owns.
+    Copies,
+    /// In the topic's storage, from which it is read again.
+    Storage,
+}
+
 /// The settings that the windows and the intakes of a group share.
 ///
 /// The methods that interpret `overflow` are in `intake/overflow.rs`.
@@ -15,6 +26,11 @@ pub(crate) struct WindowConfig {
     pub(crate) lease: Option<Duration>,
     pub(crate) retry: RetryPolicy,
     pub(crate) max_in_flight: u64,
+    /// The number of records in the retry queue at which no new record is admitted.
+    pub(crate) max_waiting: u64,
+    /// The same limit for the weight of the queue's copies.
+    pub(crate) max_waiting_bytes: u64,
+    pub(crate) retry_payloads: RetryPayloads,
     /// Whether the group filters or conflates. A new record then waits until its
     /// [`FilterResult`](super::intake::FilterResult) has been applied.
     pub(crate) has_filter: bool,

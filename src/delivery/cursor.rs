@@ -5,17 +5,17 @@
 //! acknowledge with one compare-and-swap each.
 //!
 //! ```text
-//! word = committed:62 | busy:1 | fast:1
+//! word = offset:62 | busy:1 | fast:1
 //!
 //! fast set     The word is the state. Only the holder of the permit advances it.
-//! fast clear   The window is the state. The lock holder copies `committed` to the word.
+//! fast clear   The window is the state. The lock holder copies the gating offset to the word.
 //! ```
 //!
 //! # Protocol
 //!
 //! - **Enter.** Under the lock, a member takes the cursor's only permit and sets `fast`.
 //! - **Acquire.** The holder stores `batch_end` and `batch_time`, then sets `busy`.
-//! - **Ack.** The holder advances `committed`, and clears `busy` when it reaches `batch_end`.
+//! - **Ack.** The holder advances the offset, and clears `busy` when it reaches `batch_end`.
 //! - **Revoke.** Every other change locks, clears both flags, and brings the window up to date.
 //!   A busy word becomes a span in flight. Revoking cancels nothing and waits for no thread.
 //!   [`Cursor::try_ack`] and [`Cursor::try_advance`] lock without revoking. They need a span in
@@ -35,6 +35,19 @@
 //! same compare-and-swap under the lock, after checking that the fast path still has its delivery
 //! id; see [`Cursor::try_ack_detached`]. The holder acquires no other batch on the fast path before
 //! that ack, because the word is busy.
+//!
+//! # Records in the retry queue
+//!
+//! The word is the only gate for publishers, and passes a waiting record once that has a copy. A
+//! second word then has the committed offset, which drains, stages and offset stores need. The word
+//! says so with `busy` set and `fast` clear, which is unused otherwise:
+//!
+//! 1. The lock holder stores the second word, if it has changed, and then sets the marked word.
+//! 2. A reader loads the word. If it is marked, the reader loads the second word instead.
+//!
+//! The second word is never cleared, so either load returns an offset that was the committed one at
+//! some time during the call, even if a seek races with it. Raising the second word also sets the
+//! first, so it wakes waiters as any commit does. An ack above a waiting record does not write it.
 //!
 //! # Overflow policies
 //!
@@ -62,7 +75,7 @@ use crate::delivery::acquire::{Acquired, Available};
 use crate::delivery::config::WindowConfig;
 use crate::delivery::progress::Progress;
 use crate::delivery::window::{
-    DeliveryId, ExpiredLease, FailedAttempts, Moment, ReadAhead, Window,
+    DeliveryId, ExpiredLease, FailedAttempts, Moment, ReadAhead, RecordCopy, Version, Window,
 };
 use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Reader, SettledRecords, UNLIMITED};
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
@@ -77,10 +90,14 @@ use crate::types::{LogStart, MemberId};
 const FAST: u64 = 1;
 /// That member has a batch in flight.
 const BUSY: u64 = 2;
+/// As the only flag: the committed offset is in the second word.
+const HAS_PASSED_RETRIES: u64 = BUSY;
 const SHIFT: u32 = GatingSequence::FLAG_BITS;
 
 pub(crate) struct Cursor {
     sequence: Arc<GatingSequence>,
+    /// The committed offset, while the word is marked with [`HAS_PASSED_RETRIES`].
+    committed: AtomicU64,
     /// The end of the batch in flight on the fast path.
     batch_end: AtomicU64,
     /// When that batch was delivered, in nanoseconds. It is stored only if the group has a lease.
@@ -167,6 +184,8 @@ struct State {
     is_closing: bool,
     /// Whether [`Cursor::share_state`] may have work to do. One flag is cheaper to test.
     shares_state: bool,
+    /// The window's version when [`Cursor::finish_with_retries`] last ran.
+    version: Version,
 }
 
 /// One member's state for a cursor. The member must pass it to [`Cursor::leave`] before dropping
@@ -179,6 +198,10 @@ pub(crate) struct MemberState {
     pub(crate) failed: FailedAttempts,
     /// The number of lost records that the current batch reports.
     pub(crate) gap: u64,
+    /// Whether records were in the retry queue when the current batch was acquired under the lock.
+    pub(crate) has_retries: bool,
+    /// Whether that batch is one of them.
+    pub(crate) is_from_retry_queue: bool,
 }
 
 impl MemberState {
@@ -188,6 +211,8 @@ impl MemberState {
             permit: None,
             failed: FailedAttempts::new(),
             gap: 0,
+            has_retries: false,
+            is_from_retry_queue: false,
         }
     }
 
@@ -251,6 +276,9 @@ pub(crate) struct Effects {
     pub(crate) expired: trace::List<ExpiredLease>,
     /// The timer must call [`Cursor::check_lease`] at this time.
     pub(crate) timer: Option<Timestamp>,
+    /// The copies of the records that have left the retry queue. Dropping them runs user code.
+    #[expect(dead_code, reason = "the copies are only dropped")]
+    pub(crate) discarded: Option<Box<[RecordCopy]>>,
 }
 
 impl Cursor {
@@ -302,10 +330,12 @@ impl Cursor {
             collected_end: None,
             is_closing: false,
             shares_state: can_block_on_expired,
+            version: Version::default(),
         };
 
         Self {
             sequence: new_sequence(role, limits.capacity),
+            committed: AtomicU64::new(start),
             batch_end: AtomicU64::new(0),
             batch_time: AtomicU64::new(0),
             queue,
@@ -347,9 +377,32 @@ impl Cursor {
         vec![possible]
     }
 
-    /// Returns the gating sequence, whose offset is the committed offset.
+    /// Returns the gating sequence. Its offset is the committed offset, unless that record has a
+    /// copy in the retry queue.
     pub(crate) fn sequence(&self) -> &Arc<GatingSequence> {
         &self.sequence
+    }
+
+    /// Returns the offset of the oldest record that is not settled.
+    #[inline]
+    pub(crate) fn committed(&self) -> u64 {
+        self.committed_of(self.sequence.load())
+    }
+
+    /// Returns the latest committed offset, as [`GatingSequence::synchronize`] does.
+    pub(crate) fn synchronize(&self) -> u64 {
+        self.committed_of(self.sequence.synchronize_word())
+    }
+
+    #[inline]
+    fn committed_of(&self, word: u64) -> u64 {
+        if word & (FAST | BUSY) != HAS_PASSED_RETRIES {
+            return word >> SHIFT;
+        }
+
+        // Acquire: the offset can be newer than `word`, and the caller must still see what the
+        // handlers did and which records are withheld. Pairs with `publish_with_retries`.
+        self.committed.load(Acquire)
     }
 
     /// Returns `false` if no record is withheld from `offset` up to the committed offset that the
@@ -364,7 +417,7 @@ impl Cursor {
     /// `offset`.
     pub(crate) fn next_withheld(&self, offset: u64) -> (u64, Option<Range<u64>>) {
         let state = self.state.lock();
-        (self.sequence.offset(), state.progress.withheld.next(offset))
+        (self.committed(), state.progress.withheld.next(offset))
     }
 
     /// Acquires up to `max` records on the fast path. The caller must have the permit.
@@ -435,7 +488,7 @@ impl Cursor {
         let is_acked = window.try_ack(id, rest);
 
         // The committed offset moves only if this was the oldest unsettled record.
-        if is_acked && window.committed() > offset {
+        if is_acked && window.cursor() > offset {
             self.sequence.set(offset + 1);
         }
         is_acked
@@ -458,7 +511,7 @@ impl Cursor {
         let progress = &mut self.state.lock().progress;
         debug_assert!(progress.window.config().admits_all());
 
-        let was_oldest = progress.window.committed() == offset;
+        let was_oldest = progress.window.cursor() == offset;
         let next = progress.window.try_advance(id, offset, read_ahead, now)?;
 
         if was_oldest {
@@ -485,7 +538,7 @@ impl Cursor {
         let committed = self.revoke(&mut state);
         let had_permit = state.take_permit_from(caller);
 
-        if committed < log_start.offset {
+        if log_start.offset > 0 && state.progress.window.committed() < log_start.offset {
             // Trimming keeps the records in flight, so overdue deliveries must end first.
             state.progress.window.expire(moment);
             state.progress.skip_to(log_start);
@@ -508,6 +561,8 @@ impl Cursor {
         let acquired = progress.acquire(caller.member, available, max, moment, &mut caller.failed);
         if let Acquired::Records { gap, .. } = acquired {
             caller.gap = gap;
+            caller.has_retries = progress.window.has_retry_queue();
+            caller.is_from_retry_queue = progress.window.next_retry() > 0;
         }
 
         // A member that finds its own lease expired is evidently not stalled.
@@ -691,7 +746,7 @@ impl Cursor {
         self.finish(&mut state, committed)
     }
 
-    /// Makes the window the state, and returns the committed offset.
+    /// Makes the window the state, and returns its cursor.
     fn revoke(&self, state: &mut State) -> u64 {
         if let Some(fast_path) = state.fast_path.take() {
             debug_assert!(state.permit_taken, "only the holder returns the permit");
@@ -702,7 +757,7 @@ impl Cursor {
 
             self.resume(&mut state.progress.window, fast_path, self.batch(word));
         }
-        state.progress.window.committed()
+        state.progress.window.cursor()
     }
 
     /// Returns the offsets in flight on the fast path, which start at the committed offset.
@@ -742,27 +797,81 @@ impl Cursor {
         state.update_collected_end()
     }
 
-    /// Copies the committed offset to the gating sequence.
+    /// Copies the window's offsets to the words.
     #[inline]
     fn publish_committed(&self, progress: &Progress) {
         if progress.withheld.end() > self.withheld_end.load(Relaxed) {
-            // The next line releases this store. Pairs with `may_withhold_from`.
+            // Setting either word releases this store. Pairs with `may_withhold_from`.
             self.withheld_end.store(progress.withheld.end(), Relaxed);
         }
-        self.sequence.set(progress.window.committed());
+
+        if progress.window.has_retry_queue() {
+            self.publish_with_retries(&progress.window);
+        } else {
+            self.sequence.set(progress.window.cursor());
+        }
     }
 
-    /// Copies the window's offsets to the gating sequences, and collects the effects.
+    #[inline(never)]
+    fn publish_with_retries(&self, window: &Window) {
+        let gating_offset = window.gating_offset();
+        let committed = window.committed();
+        if committed == gating_offset {
+            return self.sequence.set(committed);
+        }
+
+        // Relaxed: only the lock holder writes the second word.
+        if self.committed.load(Relaxed) != committed {
+            // Release: pairs with `committed_of`.
+            self.committed.store(committed, Release);
+        }
+
+        preemption_point();
+        self.sequence
+            .set_with_flags(gating_offset, HAS_PASSED_RETRIES);
+    }
+
+    /// Does the part of [`finish`](Self::finish) that only a window with retries needs. Returns
+    /// `true` if the commit waiters must be woken, and the copies that the caller must drop.
+    #[cold]
+    fn finish_with_retries(&self, state: &mut State) -> (bool, Option<Box<[RecordCopy]>>) {
+        let window = &state.progress.window;
+        let has_moved = window.gating_offset() != self.sequence.offset()
+            || window.committed() != self.committed();
+
+        if has_moved {
+            self.publish_committed(&state.progress);
+        }
+
+        // Even if no offset has moved, a close may have nothing left to wait for, and a backend has
+        // a new checkpoint to save.
+        let version = window.version();
+        let has_changed = mem::replace(&mut state.version, version) != version;
+
+        let discarded = state.progress.window.take_discarded();
+        let discarded = (!discarded.is_empty()).then(|| discarded.into());
+        (has_moved || has_changed, discarded)
+    }
+
+    /// Copies the window's offsets to the gating sequences, and collects the effects. `previous` is
+    /// the window's cursor before the operation.
     fn finish(&self, state: &mut State, previous: u64) -> Effects {
         debug_assert!(state.fast_path.is_none(), "the window is the state");
+
+        let window = &state.progress.window;
+        let status = window.gating_status();
+
+        let mut sequence_moved = window.cursor() != previous;
+        let mut discarded = None;
+        if window.has_retry_queue() || status == PartitionStatus::RetryScheduled {
+            (sequence_moved, discarded) = self.finish_with_retries(state);
+        } else if sequence_moved {
+            self.publish_committed(&state.progress);
+        }
+        self.sequence.set_status(status);
+
         let progress = &state.progress;
         let window = &progress.window;
-
-        let mut sequence_moved = window.committed() != previous;
-        if sequence_moved {
-            self.publish_committed(progress);
-        }
-        self.sequence.set_status(window.status());
 
         match &self.queue {
             QueueLimit::None => {}
@@ -781,8 +890,8 @@ impl Cursor {
                     sequence_moved = true;
                 }
 
-                sequence.set_status(match window.status() {
-                    PartitionStatus::Pending => pending_status(window.committed()),
+                sequence.set_status(match status {
+                    PartitionStatus::Pending => pending_status(window.gating_offset()),
                     status => status,
                 });
             }
@@ -800,6 +909,7 @@ impl Cursor {
             stalled: notifications.stalled,
             expired: notifications.expired,
             timer: state.schedule(state.progress.window.next_deadline()),
+            discarded,
         }
     }
 }

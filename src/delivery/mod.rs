@@ -5,14 +5,13 @@
 //!            |                                                             |
 //!   log ---------> Intake ---------------> Window ------------> Withheld --------> stages
 //!            |     overflow, filters,      spans, leases,       records    |
-//!            |     conflation, gaps        fencing              to skip    |
+//!            |     conflation, gaps        fencing, retries     to skip    |
 //!            +-------------------------------------------------------------+
 //! ```
 //!
 //! The [`intake`] decides which new records enter the [`window`], and the window tracks them until
 //! they are settled. [`progress`] holds those parts, and [`acquire`] chooses a delivery from them.
-//! All of that is pure. Any other structure that holds unsettled records belongs beside them, as a
-//! field of `Progress`.
+//! All of that is pure.
 //!
 //! The [`cursor`] has the lock, and the word that lets a healthy member bypass it. An acquire that
 //! finds nothing states what will end the wait; see [`wake_on`].

@@ -184,6 +184,13 @@ impl Progress {
     /// Restarts delivery at `offset`, which fences every delivery. The unsettled records that this
     /// passes over count as acknowledged if `acknowledge` is set, and as skipped otherwise.
     pub(crate) fn seek(&mut self, offset: u64, acknowledge: bool) {
+        self.seek_and_keep(offset, offset, acknowledge);
+    }
+
+    /// Does what [`seek`](Self::seek) does, when the caller has asked for `requested`, and the log
+    /// starts at `offset`. The retry queue keeps the records in between, because it has their only
+    /// copies.
+    pub(crate) fn seek_and_keep(&mut self, requested: u64, offset: u64, acknowledge: bool) {
         if self.window.is_read_only() {
             return;
         }
@@ -195,6 +202,11 @@ impl Progress {
         let mut passed = 0;
         let mut ahead = 0;
         for unsettled in self.needed_records(end) {
+            let first = unsettled.start;
+            if (requested..offset).contains(&first) && self.window.copy_of(first).is_some() {
+                continue;
+            }
+
             let split = offset.clamp(unsettled.start, unsettled.end);
             passed += split - unsettled.start;
             ahead += unsettled.end - split;
@@ -214,7 +226,7 @@ impl Progress {
         // The other records from the target on were settled, and will be delivered again.
         counters.replayed += end - offset - ahead;
 
-        self.window.reset(offset);
+        self.window.reset(offset, requested);
         self.intake.reset(offset);
         self.debug_assert_invariants();
     }
@@ -233,7 +245,7 @@ impl Progress {
     fn withhold(&mut self, offsets: Range<u64>) {
         // No stage can read the records below this offset, so their ranges need not be kept.
         let history = self.window.config().history;
-        let log_start = self.window.committed().saturating_sub(history);
+        let log_start = self.window.gating_offset().saturating_sub(history);
 
         self.withheld.insert(offsets, log_start);
     }

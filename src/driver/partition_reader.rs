@@ -44,7 +44,7 @@ use crate::types::{LogStart, Position};
 use crate::wait::Sleep;
 
 /// The records of one partition that a fetch scans before it lets its task yield. A record is scanned
-/// when it is filtered, conflated or rejected as undecodable.
+/// when it is filtered, conflated, rejected as undecodable or moved to the retry queue.
 pub(super) const SCAN_BUDGET: u64 = 1024;
 
 /// How often one acquire retries failing filters without settling a record. Under a retry policy
@@ -87,6 +87,8 @@ pub(super) struct PartitionReader {
     has_max_age: bool,
     /// The broker's clock, if the group has a lease.
     lease_clock: Option<Arc<dyn Clock>>,
+    /// Whether a lease or a retry makes [`try_advance`](Self::try_advance) depend on the time.
+    needs_time: bool,
     /// In key order, the key hashes that were computed last.
     keys: Option<Box<KeyHashes>>,
     /// While a backlog is being filtered in several acquires, the end of the log at the first one.
@@ -151,6 +153,7 @@ impl PartitionReader {
             upstream: upstream.clone(),
             has_max_age,
             lease_clock: lease.map(|_| group.runtime().clock.clone()),
+            needs_time: false,
             keys: None,
             backlog_end: None,
             gaps: trace::Gaps::default(),
@@ -194,7 +197,7 @@ impl PartitionReader {
             return true;
         }
 
-        let committed = self.cursor.sequence().offset();
+        let committed = self.cursor.committed();
         self.log.ring().may_have_overwritten(committed)
     }
 
@@ -470,6 +473,14 @@ impl PartitionReader {
                     }
                 }
                 Acquired::NeedsKeys => self.hash_keys(call),
+                Acquired::Arrivals => {
+                    // A whole backlog can follow one failing key, and the task must still yield.
+                    let count = self.group.prepare_arrivals(self.partition);
+                    call.scan_budget = call.scan_budget.saturating_sub(count);
+                    if call.scan_budget == 0 {
+                        return Err(NoRecords::Unfinished);
+                    }
+                }
                 Acquired::Lost(offset) => self.load_or_skip(offset, call),
                 Acquired::Undecodable(id) => {
                     self.reject_undecodable(id, call);
@@ -522,8 +533,10 @@ impl PartitionReader {
         }
 
         // After a retry, the next record is probably far ahead or another retry.
-        if let Some(max) = self.read_ahead.filter(|_| self.member.failed.is_empty()) {
+        let is_retry = self.member.is_from_retry_queue || !self.member.failed.is_empty();
+        if let Some(max) = self.read_ahead.filter(|_| !is_retry) {
             offsets.end = self.borrow_ahead(offsets.start, max.get());
+            self.needs_time = self.lease_clock.is_some() || self.member.has_retries;
         }
 
         self.delivery.open(id, offsets);
@@ -587,9 +600,11 @@ impl PartitionReader {
             return None;
         }
 
-        // Only a lease needs the time.
-        let clock = self.lease_clock.as_ref();
-        let now = clock.map_or(Timestamp::ZERO, |clock| clock.now());
+        let now = if self.needs_time {
+            self.group.runtime().clock.now()
+        } else {
+            Timestamp::MAX
+        };
 
         self.cursor
             .try_advance(self.delivery.id, offset, read_ahead, now)

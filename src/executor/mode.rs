@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::Runtime;
 #[cfg(feature = "async")]
 use super::TaskWait;
+use crate::time::Timestamp;
 use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, hook};
 
 /// How a call that has a blocking and an async form waits.
@@ -59,6 +60,10 @@ impl<'a> Waits<'a> {
 
     pub(crate) fn has_expired(self) -> bool {
         self.wait.clock.now() >= self.wait.deadline
+    }
+
+    pub(crate) fn deadline(self) -> Timestamp {
+        self.wait.deadline
     }
 
     /// Returns waits that end after `time`, or `None` if that would not be before the deadline.

@@ -194,16 +194,26 @@ impl GroupState {
 
     /// Returns `false` if the group is certainly not what keeps its topic full.
     fn may_block_publishers(&self) -> bool {
-        let may_fill_log = |partition| {
-            let sequence = self.cursor(partition).sequence();
-            self.log(partition).may_wait_for(sequence)
-        };
-        if self.partitions().any(may_fill_log) || self.has_full_queue() {
+        if self.may_fill_log() || self.has_full_queue() {
             return true;
         }
 
-        // A stage cannot empty its queue until this group commits.
-        self.stages().iter().any(|stage| stage.has_full_queue())
+        // A stage cannot free its capacity until this group commits, even if publishers can pass
+        // this group's waiting records.
+        let has_passed = self.partitions().any(|partition| {
+            self.committed(partition) < self.cursor(partition).sequence().offset()
+        });
+
+        self.stages()
+            .iter()
+            .any(|stage| stage.has_full_queue() || (has_passed && stage.may_fill_log()))
+    }
+
+    fn may_fill_log(&self) -> bool {
+        self.partitions().any(|partition| {
+            let sequence = self.cursor(partition).sequence();
+            self.log(partition).may_wait_for(sequence)
+        })
     }
 
     /// Returns `true` if the group has reached the limit of a blocking overflow policy.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::state::GroupState;
 use super::target::{needs_io, prepare_target, resolve_target};
 use crate::delivery::progress::Progress;
-use crate::delivery::window::UsedAttempts;
+use crate::delivery::window::{UsedAttempts, Window};
 use crate::executor::mode::Waits;
 use crate::executor::offload;
 use crate::sync::atomic::Ordering::Relaxed;
@@ -28,8 +28,9 @@ impl GroupState {
             self.prepare_seek(partition, target)?
         };
 
-        let offset = self.reposition(partition, target, |progress, offset, _| {
-            progress.seek(offset, false);
+        let offset = self.reposition(partition, target, |progress, offset, (_, end)| {
+            let requested = requested_offset(target, offset, end, &progress.window);
+            progress.seek_and_keep(requested, offset, false);
             Ok(offset)
         })?;
 
@@ -153,4 +154,18 @@ impl GroupState {
         self.offset_saver
             .save(store, &self.name, &self.topic, committed)
     }
+}
+
+/// Returns the offset that a prepared `target` would have if the log still had every record that is
+/// in the retry queue. The log ends at `end`, and has resolved the target to `offset`.
+fn requested_offset(target: StartAt, offset: u64, end: u64, window: &Window) -> u64 {
+    let requested = match target {
+        StartAt::Earliest | StartAt::Committed => 0,
+        StartAt::Latest => offset,
+        StartAt::Offset(requested) => requested,
+        StartAt::LastN(count) => end.saturating_sub(count),
+        StartAt::Time(time) => window.find_time_in_copies(time).0,
+    };
+
+    requested.min(offset)
 }

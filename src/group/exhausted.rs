@@ -42,17 +42,21 @@ impl GroupState {
         !self.exhausted(partition).is_empty()
     }
 
-    /// Returns `true` if the job is building the dead letter of `building`, and `window` can commit
-    /// nothing until the job has continued with a later one.
-    pub(super) fn commit_waits_behind(&self, building: HeldRecord, window: &Window) -> bool {
+    /// Returns `true` if the job is building the dead letter of `building`, and `window` cannot
+    /// pass `oldest` until the job has continued with a later one.
+    pub(super) fn commit_waits_behind(
+        &self,
+        building: HeldRecord,
+        oldest: u64,
+        window: &Window,
+    ) -> bool {
         let Position { partition, offset } = building.position;
-        let committed = window.committed();
-        let Some(id) = window.delivery_of(committed) else {
+        let Some(id) = window.delivery_of(oldest) else {
             return false;
         };
 
         self.exhausted(partition)
-            .is_behind((offset, building.id), (committed, id))
+            .is_behind((offset, building.id), (oldest, id))
     }
 
     /// Builds and stores the dead letters of exhausted records, and commits those records. This

@@ -14,10 +14,12 @@
 //! - [`create`] and [`lifecycle`]: from the group's start to its deletion.
 //! - [`records`]: filtering, loading and skipping the records that members are about to acquire.
 //! - [`settling`], [`backpressure`] and [`exhausted`]: acks, failures and building dead letters.
+//! - [`arrivals`]: cloning the records that have moved to the retry queue.
 //! - [`control`]: seeking, pausing and saving offsets.
 //! - [`progress`] and [`deadlock`]: whether the group can still advance, for those who wait for it.
 //! - [`diagnosis`]: stats and explanations.
 
+mod arrivals;
 mod awaited_topics;
 mod backpressure;
 mod blocked_calls;
@@ -54,7 +56,7 @@ pub(crate) use loading::DiskAccess;
 pub(crate) use membership::{Member, MemberKind, Worker};
 pub(crate) use progress::Collected;
 pub(crate) use records::AfterMiss;
-pub(crate) use settings::HashKeys;
+pub(crate) use settings::{DescribeKey, HashKeys};
 pub(crate) use settling::Action;
 pub(crate) use state::{GroupList, GroupSettings, GroupState, GroupWorker};
 pub(crate) use stored_settings::{SettingsOrigin, StoredSettings};

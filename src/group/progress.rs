@@ -6,6 +6,7 @@ use std::task::Waker;
 
 use super::state::GroupState;
 use crate::delivery::window::DeliveryId;
+use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::storage::StorageError;
 use crate::wait::Sleep;
@@ -33,7 +34,7 @@ impl GroupState {
         self.make_due(partition, end);
 
         let log = self.log(partition);
-        let sequence = self.cursor(partition).sequence();
+        let cursor = self.cursor(partition);
         let mut registration = None;
 
         move |waker| {
@@ -43,9 +44,9 @@ impl GroupState {
                 self.trim(partition);
 
                 let committed = if synchronize {
-                    sequence.synchronize()
+                    cursor.synchronize()
                 } else {
-                    sequence.offset()
+                    cursor.committed()
                 };
 
                 if committed >= end || self.deleted.is_cancelled() || give_up() {
@@ -69,6 +70,43 @@ impl GroupState {
         for upstream in &self.settings.upstream {
             upstream.make_due(partition, end);
         }
+    }
+
+    /// Returns `true` if the group can do nothing with the records of a partition below `end` until
+    /// after `deadline`, because they wait for a retry here or in an upstream group.
+    pub(crate) fn waits_beyond(&self, partition: u32, end: u64, deadline: Timestamp) -> bool {
+        let stop = self.stop_offset(partition, end, deadline, &mut HashMap::new());
+
+        stop.is_some()
+    }
+
+    /// Returns the committed offset if the group [waits beyond](Self::waits_beyond) `deadline`.
+    /// `known` has the result for each group that has been visited.
+    fn stop_offset<'a>(
+        &'a self,
+        partition: u32,
+        end: u64,
+        deadline: Timestamp,
+        known: &mut HashMap<&'a str, Option<u64>>,
+    ) -> Option<u64> {
+        let mut limit = u64::MAX;
+        for upstream in &self.settings.upstream {
+            let stop = match known.get(&*upstream.name) {
+                Some(&stop) => stop,
+                None => upstream.stop_offset(partition, end, deadline, known),
+            };
+
+            known.insert(&upstream.name, stop);
+            limit = limit.min(stop.unwrap_or(u64::MAX));
+        }
+
+        self.cursor(partition).inspect(|progress| {
+            let committed = progress.window.committed();
+            let idle_until = progress.window.idle_until(end.min(limit));
+
+            let waits = committed >= limit || idle_until.is_some_and(|due| due > deadline);
+            waits.then_some(committed)
+        })
     }
 
     /// Returns the failure that keeps the group from advancing in a partition.

@@ -8,8 +8,10 @@ use std::sync::Arc;
 use super::filter::PartitionFilter;
 use super::loading::DiskAccess;
 use super::state::GroupState;
+use crate::delivery::config::RetryPayloads;
 use crate::delivery::intake::SkipReason;
 use crate::delivery::wake_on::WakeOn;
+use crate::log::expiry;
 use crate::ring::Reader;
 use crate::source::{Fetched, UpstreamState};
 use crate::time::Timestamp;
@@ -63,9 +65,36 @@ impl GroupState {
         reader: &mut Reader,
         access: DiskAccess<'_>,
     ) -> bool {
-        let fetched = access.fetch(self.source(partition), offset, reader);
+        if self.lend_retry_copy(Position { partition, offset }, reader) {
+            return true;
+        }
 
+        let fetched = access.fetch(self.source(partition), offset, reader);
         matches!(fetched, Fetched::Records)
+    }
+
+    /// Gives `reader` the copy that the retry queue has of a record. Returns `false` if it has none.
+    fn lend_retry_copy(
+        &self,
+        Position { partition, offset }: Position,
+        reader: &mut Reader,
+    ) -> bool {
+        if !self.has_retry_copies() {
+            return false;
+        }
+
+        let cursor = self.cursor(partition);
+        let copy = cursor.inspect(|progress| progress.window.copy_of(offset).cloned());
+        if copy.is_none() {
+            return false;
+        }
+
+        reader.set_copies(copy);
+        true
+    }
+
+    fn has_retry_copies(&self) -> bool {
+        self.settings.window.retry_payloads == RetryPayloads::Copies
     }
 
     /// Deals with a record that `reader` has failed to fetch, so that the next acquire gets
@@ -77,6 +106,10 @@ impl GroupState {
         access: DiskAccess<'_>,
     ) -> AfterMiss {
         let (start, _) = self.log_bounds(partition);
+
+        if self.lend_retry_copy(Position { partition, offset }, reader) {
+            return AfterMiss::Continue(start);
+        }
 
         // A record that has also left the log is counted as lost, and not as withheld.
         match self.upstream(partition).state(offset) {
@@ -188,8 +221,24 @@ impl GroupState {
     /// Returns the end of the copies that are too old, and when the next copy will be.
     fn expired_copies(&self, partition: u32) -> Option<(u64, Timestamp)> {
         let now = || self.runtime().clock.now();
-        self.source(partition)
-            .expired_copies(self.log(partition), now)
+        if !self.has_retry_copies() {
+            let source = self.source(partition);
+            return source.expired_copies(self.log(partition), now);
+        }
+
+        // The lock is needed only if publishers have been let past a record.
+        let max_age = self.topic.max_age?;
+        let cursor = self.cursor(partition);
+        if cursor.committed() >= cursor.sequence().offset() {
+            return None;
+        }
+
+        let oldest = now().saturating_sub(max_age);
+        let (end, next) = cursor.inspect(|progress| progress.window.find_time_in_copies(oldest));
+        Some((
+            end,
+            next.map_or(Timestamp::MAX, |time| expiry(time, max_age)),
+        ))
     }
 
     /// Returns the earliest timestamp that a record may have if it is delivered now.

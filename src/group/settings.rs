@@ -17,6 +17,9 @@ use crate::types::store::OffsetStore;
 /// Replaces the key hashes with those of the records that a reader has borrowed.
 pub(crate) type HashKeys = dyn Fn(&Reader, &mut KeyHashes) + Send + Sync;
 
+/// Returns the key of a record that a reader has borrowed, as text. It does not panic.
+pub(crate) type DescribeKey = dyn Fn(&Reader, u64) -> Option<Arc<str>> + Send + Sync;
+
 /// The settings of a group. `G` is the type of its upstream groups, which in turn contain settings.
 pub(crate) struct Settings<G> {
     pub(crate) start: StartAt,
@@ -35,6 +38,8 @@ pub(crate) struct Settings<G> {
     pub(crate) copy_records: Option<CopyRecords>,
     /// Present in key order.
     pub(crate) hash_keys: Option<Arc<HashKeys>>,
+    /// Present if the topic has a key function.
+    pub(crate) describe_key: Option<Arc<DescribeKey>>,
     /// Present if the group filters.
     pub(crate) filter: Option<Arc<AnyFilter>>,
     /// Present if the group filters or conflates.
@@ -53,6 +58,7 @@ impl<G> Clone for Settings<G> {
             dead_letters: self.dead_letters.clone(),
             store: self.store.clone(),
             hash_keys: self.hash_keys.clone(),
+            describe_key: self.describe_key.clone(),
             filter: self.filter.clone(),
             batch_filter: self.batch_filter.clone(),
             stored: self.stored.clone(),
@@ -97,6 +103,7 @@ impl<G> Settings<G> {
             ("lease", own.lease == other.lease),
             ("retry", own.retry == other.retry),
             ("max_in_flight", own.max_in_flight == other.max_in_flight),
+            ("max_waiting", own.max_waiting == other.max_waiting),
             (
                 "assignor",
                 self.assignor.unwrap_or_default() == requested.assignor.unwrap_or_default(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::exhausted::Payloads;
 use super::state::GroupState;
 use crate::delivery::intake::{Check, FilterResult};
-use crate::delivery::window::{DeliveryId, Outcome, SettleErrorKind, Settled};
+use crate::delivery::window::{DeliveryId, LastError, Outcome, SettleErrorKind, Settled};
 use crate::ring::Reader;
 use crate::sync::unwind;
 use crate::trace;
@@ -73,20 +73,27 @@ impl GroupState {
         };
         let (outcome, member_to_stop) = self.outcome_of(&failure, id, last);
 
+        let error = LastError::of(&failure);
+
         let moment = self.membership.moment(partition);
-        let (receiver, result) = self.update(partition, |progress| {
+        let (receiver, has_queue, result) = self.update(partition, |progress| {
             // A member cannot receive while its reader is in use, which a hook's publish must know.
             let receiver = match payloads {
                 Payloads::Borrowed(_) => progress.window.holder_of(id),
                 Payloads::Released(_) => None,
             };
 
-            let result = progress.window.settle(id, offsets, outcome, moment);
-            (receiver, result)
+            let result = progress.window.fail(id, offsets, outcome, moment, &error);
+            (receiver, progress.window.has_retry_queue(), result)
         });
 
         if let Some(member) = member_to_stop {
             self.stop_member(&member);
+        }
+
+        // The next acquire would do this too, but publishers must not depend on there being one.
+        if has_queue {
+            self.prepare_arrivals(partition);
         }
         self.after_return(partition);
 

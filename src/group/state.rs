@@ -147,7 +147,7 @@ impl GroupState {
     }
 
     pub(crate) fn committed(&self, partition: u32) -> u64 {
-        self.cursor(partition).sequence().offset()
+        self.cursor(partition).committed()
     }
 
     /// Runs an operation on a partition's window, and then its effects.
@@ -161,7 +161,7 @@ impl GroupState {
         result
     }
 
-    /// Carries out the effects of a window operation.
+    /// Carries out the effects of a window operation. This can run the destructors of payloads.
     pub(crate) fn apply(&self, partition: u32, mut effects: Effects) {
         if effects.sequence_moved {
             let GroupPartition { cursor, source, .. } = &self.partitions[partition as usize];

@@ -15,6 +15,7 @@ pub(crate) struct StoredSettings {
     pub(crate) lease: Option<Duration>,
     pub(crate) max_in_flight: Option<usize>,
     pub(crate) dead_letter_capacity: Option<usize>,
+    pub(crate) max_waiting: Option<usize>,
 }
 
 impl StoredSettings {
@@ -27,6 +28,7 @@ impl StoredSettings {
             lease: self.lease.or(earlier.lease),
             max_in_flight: self.max_in_flight.or(earlier.max_in_flight),
             dead_letter_capacity: self.dead_letter_capacity.or(earlier.dead_letter_capacity),
+            max_waiting: self.max_waiting.or(earlier.max_waiting),
         }
     }
 

@@ -33,8 +33,9 @@ pub(crate) struct GatingSequence {
 
 /// What the offset of a gating sequence means.
 pub(crate) enum GatingRole {
-    /// The group's committed offset, with the length of the longest chain of its upstream groups.
-    /// `settled` is present if records can expire and the group applies backpressure.
+    /// The oldest record that a group needs from the log, with the length of the longest chain of its
+    /// upstream groups. `settled` is present if records can expire and the group applies
+    /// backpressure.
     Committed {
         depth: usize,
         settled: Option<Box<SettledRecords>>,
@@ -176,9 +177,14 @@ impl GatingSequence {
 
     /// Sets the offset and clears the flags.
     pub(crate) fn set(&self, offset: u64) {
-        // AcqRel: for the reasons given in `FastBatch::try_ack`. Pairs with `offset` and
-        // `synchronize`.
-        self.word.swap(offset << Self::FLAG_BITS, AcqRel);
+        self.set_with_flags(offset, 0);
+    }
+
+    #[inline]
+    pub(crate) fn set_with_flags(&self, offset: u64, flags: u64) {
+        // AcqRel: for the reasons given in `FastBatch::try_ack`. Pairs with `load` and
+        // `synchronize_word`.
+        self.word.swap((offset << Self::FLAG_BITS) | flags, AcqRel);
     }
 
     /// Raises the offset of a sequence that uses no flags.
@@ -190,17 +196,28 @@ impl GatingSequence {
 
     #[inline]
     pub(crate) fn offset(&self) -> u64 {
+        self.load() >> Self::FLAG_BITS
+    }
+
+    /// Returns the offset and the flags.
+    #[inline]
+    pub(crate) fn load(&self) -> u64 {
         // Acquire: a drain that sees the offset also sees what the handlers did. Pairs with
         // `FastBatch::try_ack` and `set`.
-        self.word.load(Acquire) >> Self::FLAG_BITS
+        self.word.load(Acquire)
     }
 
     /// Returns the latest offset. A thread that commits later sees everything that the caller did
     /// before its last fence, so a waiter that has called `arm_and_fence` cannot miss a commit.
     pub(crate) fn synchronize(&self) -> u64 {
-        // Acquire: as in `offset`, and the caller also sees the copies of a group's records, which
+        self.synchronize_word() >> Self::FLAG_BITS
+    }
+
+    /// Does what [`synchronize`](Self::synchronize) does, and also returns the flags.
+    pub(crate) fn synchronize_word(&self) -> u64 {
+        // Acquire: as in `load`, and the caller also sees the copies of a group's records, which
         // pairs with `advance_to`. The caller's fence makes this write a release, which pairs with
         // `FastBatch::try_ack` and `set`.
-        self.word.fetch_or(0, Acquire) >> Self::FLAG_BITS
+        self.word.fetch_or(0, Acquire)
     }
 }

@@ -18,6 +18,7 @@ use super::pinned::PinnedPage;
 use super::reclaim::{NO_HAZARD, hazard_word};
 use super::records::Records;
 use super::table::Missing;
+use super::weights;
 use crate::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
 use crate::sync::preemption_point;
@@ -361,6 +362,17 @@ impl Reader {
         // (ring invariants 3 and 4), or the page is one of its copies. Changing any of these needs
         // `&mut Reader`.
         Some(unsafe { Records::new(page, self.borrowed.clone()) })
+    }
+
+    /// Returns the weight of a record that is borrowed from the ring. It is zero if the ring has no
+    /// weights, or the record's publisher has yet to set it.
+    pub(crate) fn weight(&self, offset: u64) -> u64 {
+        let is_in_ring = self.copies.is_none() && self.borrowed.contains(&offset);
+
+        match &self.page {
+            Some(page) if is_in_ring && self.has_weights() => weights::get(page, offset),
+            _ => 0,
+        }
     }
 
     /// Returns the timestamp of a borrowed record, if the topic has timestamps.

@@ -62,6 +62,14 @@ impl Source {
         }
     }
 
+    /// Does what [`fetch`](Self::fetch) does, unless that would have to read or decode.
+    pub(crate) fn fetch_from_memory(&self, offset: u64, reader: &mut Reader) -> Option<Fetched> {
+        match self {
+            Self::Storage(stored) => stored.fetch_loaded(offset, reader),
+            Self::Ring | Self::Copies(_) => Some(self.fetch(offset, reader)),
+        }
+    }
+
     /// Returns the failure of storage that keeps the record at `offset` from being delivered.
     pub(crate) fn error_at(&self, offset: u64) -> Option<StorageError> {
         match self {

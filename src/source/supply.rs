@@ -106,6 +106,10 @@ impl Available for Supply<'_> {
         }
     }
 
+    fn fetch_copy(&mut self, offset: u64) -> Option<u64> {
+        self.reader.fetch_with_copies(offset, 1)
+    }
+
     fn fills_batches(&self) -> bool {
         self.batcher.is_some()
     }

@@ -81,15 +81,12 @@ impl Upstream {
         depths.max().unwrap_or(0)
     }
 
-    fn sequences(&self) -> impl Iterator<Item = &Arc<GatingSequence>> {
-        let committed = self.groups.iter().map(|cursor| cursor.sequence());
-        committed.chain(&self.high_watermark)
-    }
-
     /// Returns the first offset that the group may not have yet, or `u64::MAX` if there is none.
     pub(crate) fn limit(&self) -> u64 {
-        let offsets = self.sequences().map(|sequence| sequence.offset());
-        offsets.min().unwrap_or(NO_LIMIT)
+        let committed = self.groups.iter().map(|cursor| cursor.committed());
+        let stored = self.high_watermark.iter().map(|stored| stored.offset());
+
+        committed.chain(stored).min().unwrap_or(NO_LIMIT)
     }
 
     /// Returns `true` if the record at `offset` is not below the high watermark. On a remote topic
@@ -124,12 +121,16 @@ impl Upstream {
     /// Returns `true` if the limit is not above `offset`. Its next rise then wakes the waiter that
     /// the caller has armed; see [`GatingSequence::synchronize`].
     pub(crate) fn holds_back(&self, offset: u64) -> bool {
-        for sequence in self.sequences() {
-            if sequence.synchronize() <= offset {
+        for cursor in self.groups.iter() {
+            if cursor.synchronize() <= offset {
                 return true;
             }
         }
-        false
+
+        match &self.high_watermark {
+            Some(high_watermark) => high_watermark.synchronize() <= offset,
+            None => false,
+        }
     }
 
     /// Returns what the upstream groups have done with the stored records from `offset` on.
@@ -153,7 +154,7 @@ impl Upstream {
         let mut withheld_end = 0;
 
         for upstream in self.groups.iter() {
-            end = end.min(upstream.sequence().offset());
+            end = end.min(upstream.committed());
             if end <= offset || !upstream.may_withhold_from(offset) {
                 continue;
             }

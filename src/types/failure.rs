@@ -151,6 +151,17 @@ impl Failure {
         self
     }
 
+    pub(crate) fn kind(&self) -> &'static str {
+        self.0.kind
+    }
+
+    /// Formats the error, which runs user code.
+    pub(crate) fn message(&self) -> String {
+        let message = unwind::contain(|| self.0.error.to_string());
+
+        message.unwrap_or_else(|| "the error could not be formatted".into())
+    }
+
     pub(crate) fn disposition(&self) -> Disposition {
         self.0.disposition
     }

@@ -257,7 +257,7 @@ pub struct Counters {
 
 impl Counters {
     /// Returns the number of times that the group has settled a record, in any way.
-    fn settled(&self) -> u64 {
+    pub(crate) fn settled(&self) -> u64 {
         self.acked
             + self.dead_lettered
             + self.skipped

@@ -18,6 +18,10 @@ pub enum PartitionStatus {
     InFlight,
     /// The record has failed and is waiting for a retry.
     RetryScheduled,
+    /// The record cannot be delivered until the retry queue has room; see
+    /// [`max_waiting`](crate::GroupConfig::max_waiting). Only a publisher's error has this status,
+    /// because a diagnosis describes the oldest record of that queue.
+    RetryQueueFull,
     /// The group is paused.
     Paused,
     /// No member reads the partition.
@@ -44,6 +48,7 @@ impl PartitionStatus {
             Pending,
             InFlight,
             RetryScheduled,
+            RetryQueueFull,
             Paused,
             NoMember,
             WaitingForUpstream,
@@ -65,6 +70,7 @@ impl fmt::Display for PartitionStatus {
             Self::Pending => "no member has received the oldest record yet",
             Self::InFlight => "the oldest record is in flight",
             Self::RetryScheduled => "the oldest record is waiting for a retry",
+            Self::RetryQueueFull => "too many records are waiting for a retry",
             Self::Paused => "the group is paused",
             Self::NoMember => "no member reads the partition",
             Self::WaitingForUpstream => "an upstream group has not committed the oldest record",

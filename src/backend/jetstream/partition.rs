@@ -630,7 +630,7 @@ impl Partition {
     fn progress(&self) -> LocalProgress {
         self.shared.group.cursor(self.index).inspect(|progress| {
             let window = &progress.window;
-            let is_busy = window.status() == PartitionStatus::InFlight;
+            let is_busy = window.status_at(window.committed()) == PartitionStatus::InFlight;
 
             LocalProgress {
                 is_idle: !is_busy && window.in_flight_bounds().is_none(),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::checks::validate_capacity;
-use crate::broker::publish::DigestKey;
-use crate::delivery::config::WindowConfig;
+use crate::broker::publish::KeyFunctions;
+use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::intake::FilterResult;
 use crate::group::{
     AnyFilter, BatchFilter, CopyPayload, DeadLetterConfig, GroupSettings, SettingsOrigin,
@@ -123,6 +123,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             lease: None,
             retry: RetryPolicy::default(),
             max_in_flight: 1024,
+            max_waiting: 65_536,
+            max_waiting_bytes: u64::MAX,
+            retry_payloads: RetryPayloads::Ring,
             has_filter: false,
             conflates: false,
             history: 0,
@@ -147,6 +150,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             has_generated_name: false,
             copy_records: None,
             hash_keys: None,
+            describe_key: None,
             filter: None,
             batch_filter: None,
             stored: None,
@@ -338,7 +342,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// `digest` is present if it conflates.
     pub(in crate::broker) fn batch_filter(
         &self,
-        digest: Option<ContainedArc<DigestKey<T>>>,
+        keys: Option<ContainedArc<KeyFunctions<T>>>,
     ) -> Option<Arc<BatchFilter>> {
         if !self.settings.window.has_filter {
             return None;
@@ -350,7 +354,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
                 return FilterResult::Filtered;
             }
 
-            let key = digest.as_ref().and_then(|digest| digest(value));
+            let key = keys.as_ref().and_then(|keys| (keys.digest)(value));
             key.map_or(FilterResult::Accept, FilterResult::Conflate)
         };
 
@@ -430,6 +434,43 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     pub fn max_in_flight(mut self, max_in_flight: usize) -> Self {
         Arc::make_mut(&mut self.settings.window).max_in_flight = max_in_flight as u64;
         self.declared.max_in_flight = Some(max_in_flight);
+        self
+    }
+
+    /// Limits the retry queue of each partition. The limit must be at least 1, and is 65,536 by
+    /// default.
+    ///
+    /// In shared and key order, a record that waits for a retry moves to that queue, and so do the
+    /// later records of its key. It then delays neither other records nor publishers. At this
+    /// limit, or when the queue weighs as much as the topic's
+    /// [`max_bytes`](crate::TopicConfig::max_bytes), the group receives no new records until one is
+    /// settled. Records that it has already received can still exceed the limit, so none is lost.
+    ///
+    /// Creating a group in partition order with this setting fails.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new().capacity(1))?;
+    /// let config = GroupConfig::earliest()
+    ///     .order(Order::Shared)
+    ///     .retry(RetryPolicy::fixed(3, Duration::from_secs(3600)))
+    ///     .max_waiting(1_000_000);
+    /// let mut consumer = jobs.group("workers", config)?.consumer("a")?;
+    ///
+    /// jobs.publish(1)?;
+    /// consumer.try_recv(1)?.nack("the service is down")?;
+    ///
+    /// // The failed job no longer needs the only slot.
+    /// jobs.try_publish(2)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn max_waiting(mut self, max_waiting: usize) -> Self {
+        Arc::make_mut(&mut self.settings.window).max_waiting = max_waiting as u64;
+        self.declared.max_waiting = Some(max_waiting);
         self
     }
 
@@ -528,6 +569,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         if let Some(max_in_flight) = combined.max_in_flight {
             window.max_in_flight = max_in_flight as u64;
         }
+        if let Some(max_waiting) = combined.max_waiting {
+            window.max_waiting = max_waiting as u64;
+        }
         if let Some(capacity) = combined.dead_letter_capacity {
             self.settings.dead_letters.capacity = capacity;
         }
@@ -611,6 +655,12 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             let reason = "only a group in partition order assigns partitions";
             Error::require(window.is_partition_order(), "assignor", reason)?;
         }
+
+        if self.declared.max_waiting.is_some() {
+            let reason = "a group in partition order has no retry queue";
+            Error::require(!window.is_partition_order(), "max_waiting", reason)?;
+        }
+        Error::require(window.max_waiting > 0, "max_waiting", "must be at least 1")?;
 
         if let Err((field, reason)) = window.retry.validate() {
             return Err(Error::invalid(field, reason));

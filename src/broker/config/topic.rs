@@ -5,19 +5,35 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 use crate::backend::codec::{self, Codec, MessagePack};
 use crate::backend::{AnyCodec, Declaration};
 use crate::broker::partitioner::{KeyHash, Partitioner, RecordKey};
-use crate::broker::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of};
+use crate::broker::publish::{KeyFunctions, RouteByKey, Router, Weigher, partition_of};
 use crate::log::LogConfig;
 use crate::sync::unwind::ContainedArc;
 use crate::types::MAX_PARTITIONS;
 use crate::types::error::Error;
 use crate::types::message::Message;
 use crate::types::policy::{RetentionPolicy, WhenFull};
+
+/// Builds the [`KeyFunctions`] for a shared key function. No generic function could accept both one
+/// that borrows its key from the value and one that returns an owned key.
+macro_rules! key_functions {
+    ($key:ident) => {{
+        let for_hash = $key.clone();
+        let for_digest = $key.clone();
+        let for_name = $key.clone();
+
+        KeyFunctions::<T> {
+            hash: Box::new(move |value| for_hash(value).with_bytes(|key| key.map(xxh3_64))),
+            digest: Box::new(move |value| for_digest(value).with_bytes(|key| key.map(xxh3_128))),
+            describe: Box::new(move |value| for_name(value).describe()),
+        }
+    }};
+}
 
 /// The weights of a topic's priority levels, and its level function.
 type Priorities<T> = (Box<[u32]>, ContainedArc<RouteByKey<T>>);
@@ -48,7 +64,7 @@ pub struct TopicConfig<T> {
     pub(in crate::broker) priorities: Option<Priorities<T>>,
     pub(in crate::broker) log: LogConfig,
     pub(in crate::broker) key: Option<ContainedArc<RouteByKey<T>>>,
-    pub(in crate::broker) key_digest: Option<ContainedArc<DigestKey<T>>>,
+    pub(in crate::broker) key_functions: Option<ContainedArc<KeyFunctions<T>>>,
     pub(in crate::broker) weigher: Option<ContainedArc<Weigher>>,
     /// `None` for the default, which each topic creates for itself.
     pub(in crate::broker) partitioner: Option<ContainedArc<dyn Partitioner>>,
@@ -81,7 +97,7 @@ impl<T> TopicConfig<T> {
             priorities: None,
             log,
             key: None,
-            key_digest: None,
+            key_functions: None,
             weigher: None,
             partitioner: None,
             membarrier: true,
@@ -241,14 +257,12 @@ impl<T> TopicConfig<T> {
         key: impl Fn(&T) -> &K + Send + Sync + 'static,
     ) -> Self {
         let key = Arc::new(key);
-        let shared = key.clone();
-
-        let digest = move |value: &T| shared(value).with_bytes(|bytes| bytes.map(xxh3_128));
+        let functions = key_functions!(key);
         let route = move |value: &T, partitioner: Option<&dyn Partitioner>, partitions| {
             partition_of(key(value), partitioner, partitions)
         };
 
-        self.with_key_functions(Arc::new(route), Arc::new(digest))
+        self.with_key_functions(Arc::new(route), functions)
     }
 
     /// Routes each record by a key that is computed from it; see [`key`](Self::key). For a key of
@@ -267,19 +281,17 @@ impl<T> TopicConfig<T> {
     /// ```
     pub fn key_with<K: RecordKey>(self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
         let key = Arc::new(key);
-        let shared = key.clone();
-
-        let digest = move |value: &T| shared(value).with_bytes(|bytes| bytes.map(xxh3_128));
+        let functions = key_functions!(key);
         let route = move |value: &T, partitioner: Option<&dyn Partitioner>, partitions| {
             partition_of(&key(value), partitioner, partitions)
         };
 
-        self.with_key_functions(Arc::new(route), Arc::new(digest))
+        self.with_key_functions(Arc::new(route), functions)
     }
 
-    fn with_key_functions(mut self, route: Arc<RouteByKey<T>>, digest: Arc<DigestKey<T>>) -> Self {
+    fn with_key_functions(mut self, route: Arc<RouteByKey<T>>, functions: KeyFunctions<T>) -> Self {
         self.key = Some(ContainedArc::new(route));
-        self.key_digest = Some(ContainedArc::new(digest));
+        self.key_functions = Some(ContainedArc::new(Arc::new(functions)));
         self
     }
 
@@ -459,7 +471,7 @@ impl<T> TopicConfig<T> {
             log: self.log,
             priorities: None,
             key: None,
-            key_digest: None,
+            key_functions: None,
             weigher: None,
             partitioner: self.partitioner.clone(),
             membarrier: self.membarrier,
@@ -478,8 +490,7 @@ impl<T> TopicConfig<T> {
         Router {
             partitions: self.partition_count(),
             route: level.or_else(|| self.key.clone()),
-            key: self.key.clone(),
-            key_digest: self.key_digest.clone(),
+            keys: self.key_functions.clone(),
             partitioner: self.partitioner.clone().unwrap_or_else(default),
             has_custom_partitioner: self.partitioner.is_some(),
         }
@@ -687,7 +698,7 @@ impl<T> Clone for TopicConfig<T> {
         Self {
             priorities: self.priorities.clone(),
             key: self.key.clone(),
-            key_digest: self.key_digest.clone(),
+            key_functions: self.key_functions.clone(),
             weigher: self.weigher.clone(),
             partitioner: self.partitioner.clone(),
             codec: self.codec.clone(),

@@ -22,5 +22,5 @@ pub(super) use error_code::ErrorCode;
 #[allow(unused_imports, reason = "only remote topics need it")]
 pub(super) use publisher::is_processing;
 pub(super) use publisher::{Publisher, Weigher};
-pub(super) use router::{DigestKey, RouteByKey, Router, partition_of};
+pub(super) use router::{KeyFunctions, RouteByKey, Router, partition_of};
 pub(super) use writer::{MultiWriter, PendingValues};

@@ -3,21 +3,29 @@
 use std::sync::Arc;
 
 use crate::broker::partitioner::{Partitioner, RecordKey, xxh3_partition};
-use crate::group::HashKeys;
+use crate::group::{DescribeKey, HashKeys};
 use crate::ring::Reader;
 use crate::source::KeyHashes;
 use crate::sync::unwind::{self, ContainedArc};
 
-/// The hashes of keys are below this number. A record without a key adds its offset to it, to get a
-/// hash that no other record has.
-const FIRST_UNIQUE_HASH: u64 = 1 << 32;
+/// The most characters of a key that a waiting record keeps.
+const MAX_KEY_NAME_LEN: usize = 128;
 
 /// Extracts a value's key and passes it to [`partition_of`].
 pub(in crate::broker) type RouteByKey<T> =
     dyn Fn(&T, Option<&dyn Partitioner>, u32) -> Option<u32> + Send + Sync;
 
-/// Returns a 128-bit hash of a value's key, or `None` if the value has no key.
-pub(in crate::broker) type DigestKey<T> = dyn Fn(&T) -> Option<u128> + Send + Sync;
+/// Returns something about a value's key, or `None` if the value has no key.
+type FromKey<T, R> = Box<dyn Fn(&T) -> Option<R> + Send + Sync>;
+
+/// What groups need to know about keys. Each function is compiled for the key's type.
+pub(in crate::broker) struct KeyFunctions<T> {
+    /// For key order, where a collision makes two keys wait for each other.
+    pub(in crate::broker) hash: FromKey<T, u64>,
+    /// For conflation, where a collision would lose a record.
+    pub(in crate::broker) digest: FromKey<T, u128>,
+    pub(in crate::broker) describe: FromKey<T, String>,
+}
 
 /// Returns the partition of a key. Without a partitioner this uses the default hash, which can
 /// then be inlined for the key's type.
@@ -36,10 +44,9 @@ pub(in crate::broker) fn partition_of(
 /// Chooses the partition of a value.
 pub(in crate::broker) struct Router<T> {
     pub(in crate::broker) partitions: u32,
-    /// The level function if the topic has priorities, and otherwise `key`.
+    /// The level function if the topic has priorities, and otherwise the key function.
     pub(in crate::broker) route: Option<ContainedArc<RouteByKey<T>>>,
-    pub(in crate::broker) key: Option<ContainedArc<RouteByKey<T>>>,
-    pub(in crate::broker) key_digest: Option<ContainedArc<DigestKey<T>>>,
+    pub(in crate::broker) keys: Option<ContainedArc<KeyFunctions<T>>>,
     pub(in crate::broker) partitioner: ContainedArc<dyn Partitioner>,
     /// Whether the user has chosen the partitioner. If not, it is a `KeyHash`.
     pub(in crate::broker) has_custom_partitioner: bool,
@@ -89,16 +96,33 @@ impl<T> Router<T> {
 impl<T: 'static> Router<T> {
     /// Returns the function that key order needs, if the topic has keys.
     pub(in crate::broker) fn hash_keys(&self) -> Option<Arc<HashKeys>> {
-        let key = self.key.clone()?;
+        let functions = self.keys.clone()?;
 
         Some(Arc::new(move |reader: &Reader, keys: &mut KeyHashes| {
-            hash_keys(&*key, reader, keys);
+            hash_keys(&*functions.hash, reader, keys);
+        }))
+    }
+
+    /// Returns the function that names the keys of waiting records, if the topic has keys.
+    pub(in crate::broker) fn describe_key(&self) -> Option<Arc<DescribeKey>> {
+        let functions = self.keys.clone()?;
+
+        Some(Arc::new(move |reader: &Reader, offset| {
+            let (value, _) = reader.records::<T>()?.get(offset)?;
+            let name = unwind::contain(|| (functions.describe)(value))??;
+
+            Some(
+                name.chars()
+                    .take(MAX_KEY_NAME_LEN)
+                    .collect::<String>()
+                    .into(),
+            )
         }))
     }
 }
 
 /// Hashes the keys of the records that `reader` has borrowed, up to the first one that panics.
-fn hash_keys<T: 'static>(key: &RouteByKey<T>, reader: &Reader, keys: &mut KeyHashes) {
+fn hash_keys<T: 'static>(key: &dyn Fn(&T) -> Option<u64>, reader: &Reader, keys: &mut KeyHashes) {
     let records = reader.records::<T>();
     let records = records.expect("the window has fetched records");
 
@@ -112,8 +136,8 @@ fn hash_keys<T: 'static>(key: &RouteByKey<T>, reader: &Reader, keys: &mut KeyHas
         for (offset, hash) in offsets.zip(&mut keys.hashes) {
             let (value, _) = records.get(offset).expect("the record is borrowed");
 
-            // A key's partition among as many as possible serves as its hash.
-            *hash = key(value, None, u32::MAX).map_or(FIRST_UNIQUE_HASH + offset, u64::from);
+            // A record without a key waits for no other, so its offset serves as its hash.
+            *hash = key(value).unwrap_or(offset);
             hashed += 1;
         }
     });
@@ -126,8 +150,7 @@ impl<T> Clone for Router<T> {
     fn clone(&self) -> Self {
         Self {
             route: self.route.clone(),
-            key: self.key.clone(),
-            key_digest: self.key_digest.clone(),
+            keys: self.keys.clone(),
             partitioner: self.partitioner.clone(),
             ..*self
         }

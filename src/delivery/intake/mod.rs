@@ -36,7 +36,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::config::WindowConfig;
-use super::window::{DeliveryId, Window};
+use super::window::{DeliveryId, Skipped, Window};
 use conflation::{Conflation, Newest};
 use gap::Gap;
 use queue::Queue;
@@ -316,7 +316,13 @@ impl Intake {
 
     /// Does what [`skip`](Self::skip) does, but leaves the holes that follow the records.
     fn discard(&mut self, window: &mut Window, offsets: Range<u64>, reason: SkipReason) {
-        let finished = self.finish_waiting(window, offsets);
+        let mut finished = self.finish_waiting(window, offsets.clone());
+
+        // The other reasons concern the log, which a record that has a copy no longer needs.
+        if reason == SkipReason::Expired {
+            let Skipped { count, end } = window.skip_with_copies(offsets);
+            finished.add(Gap { count, end });
+        }
 
         let counter = match reason {
             SkipReason::Expired => &mut window.counters.expired,
@@ -426,6 +432,7 @@ impl Intake {
 
         if !is_accepted {
             window.counters.filtered += window.skip(offset..offset + 1).count;
+            window.counters.filtered += window.skip_with_copies(offset..offset + 1).count;
         }
     }
 }

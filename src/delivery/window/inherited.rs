@@ -12,7 +12,7 @@ use super::spans::{Class, DeliveryId, Span, State};
 impl Window {
     /// Returns the attempts of the record at the committed offset, if it has failed.
     pub(crate) fn used_attempts(&self) -> Option<UsedAttempts> {
-        let Some(oldest) = self.spans.first() else {
+        let Some(oldest) = self.span_of(self.committed()) else {
             return self.inherited_at(self.committed());
         };
 

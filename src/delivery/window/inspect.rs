@@ -1,11 +1,14 @@
 //! Questions about a window, for the stats, the diagnosis, a close and the detection of deadlocks.
 //! Nothing here changes the window.
 
+use std::iter;
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use super::Window;
-use super::spans::{Class, DeliveryId, InFlight, State};
+use super::retries::RetryState;
+use super::spans::{Class, DeliveryId, InFlight, Span, State};
+use crate::delivery::config::RetryPayloads;
 use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::stats::{DeliveryState, Diagnosis, PartitionStatus};
@@ -66,24 +69,49 @@ impl Window {
 
     /// Returns the number of failed attempts of a record that is not settled.
     pub(crate) fn failed_attempts(&self, offset: u64) -> u32 {
-        self.spans.span_of(offset).map_or(0, |span| span.attempts)
+        self.span_of(offset).map_or(0, |span| span.attempts)
     }
 
-    /// Returns the records that are not Done, in order.
+    /// Returns the records that are not settled, in order.
     pub(in crate::delivery) fn unsettled_records(&self) -> impl Iterator<Item = Range<u64>> {
-        self.spans.iter().map(|span| span.offsets.clone())
+        let queued = self.entries(0..u64::MAX).map(|(offset, _)| offset);
+
+        self.merge_with_spans(queued).map(|span| span.offsets)
     }
 
-    /// Returns the settled records that a skip could commit, in order: those that only waiting
-    /// records precede.
+    /// Returns the records that the log need not keep, and that a skip could pass, in order: those
+    /// that only waiting records precede.
     pub(in crate::delivery) fn settled_behind_waiting(&self) -> impl Iterator<Item = Range<u64>> {
-        let waiting = self.spans.iter().take_while(|span| span.state.is_waiting());
-        let starts = self.spans.iter().skip(1).map(|span| span.offsets.start);
+        let needed = || {
+            let retries = self.retries.iter();
+            self.merge_with_spans(retries.flat_map(|retries| retries.without_copy(0)))
+        };
+
+        let waiting = needed().take_while(|span| span.state.is_waiting());
+        let starts = needed().skip(1).map(|span| span.offsets.start);
 
         waiting
             .zip(starts.chain([self.next()]))
             .map(|(span, next_start)| span.offsets.end..next_start)
             .filter(|settled| !settled.is_empty())
+    }
+
+    /// Returns the spans from the cursor on, and one for each of these records of the retry queue,
+    /// in order.
+    fn merge_with_spans(&self, queued: impl Iterator<Item = u64>) -> impl Iterator<Item = Span> {
+        let mut spans = self.spans.iter().peekable();
+        let mut queued = queued.peekable();
+
+        iter::from_fn(move || {
+            let span_start = spans.peek().map_or(u64::MAX, |span| span.offsets.start);
+            let Some(offset) = queued.next_if(|&offset| offset <= span_start) else {
+                return spans.next().cloned();
+            };
+
+            // A record of the queue that is in flight is in both lists.
+            spans.next_if(|span| span.offsets.start == offset);
+            self.span_of(offset)
+        })
     }
 }
 
@@ -160,6 +188,28 @@ impl Window {
         unclaimed.map_or(waiting, |&unclaimed| unclaimed.min(waiting))
     }
 
+    /// If nothing can happen to the records below `end` until a retry is due, returns that time.
+    pub(crate) fn idle_until(&self, end: u64) -> Option<Timestamp> {
+        if let Some(oldest) = self.spans.first() {
+            // In partition order, all other records wait behind a retry.
+            let State::Retry(due) = oldest.state else {
+                return None;
+            };
+            return Some(due);
+        }
+
+        let retries = self.retries.as_ref()?;
+        let has_no_room = match self.config.retry_payloads {
+            // A member may be about to make room by cloning a record.
+            RetryPayloads::Copies => self.is_retry_queue_full(),
+            RetryPayloads::Ring | RetryPayloads::Storage => self.room() == 0,
+        };
+
+        let has_new_records = self.next() < end && !has_no_room;
+        let has_work = has_new_records || retries.has_due() || self.spans.unsettled() > 0;
+        (!has_work).then(|| retries.next_due())
+    }
+
     /// Returns `true` if the window is sealed, and has no record left unless a delivery fails.
     pub(crate) fn has_delivered_all(&self) -> bool {
         self.final_end
@@ -169,18 +219,17 @@ impl Window {
 
 /// Which member the window waits for.
 impl Window {
-    /// Returns `true` if the committed offset cannot advance until `member` settles its records.
-    pub(crate) fn commit_waits_for(&self, member: MemberId) -> bool {
-        let Some((lowest, _)) = self.spans.of_member(member).next() else {
-            return false;
-        };
+    /// Returns `true` if the record at `oldest` cannot be settled until `member` settles its
+    /// records.
+    pub(crate) fn commit_waits_for(&self, member: MemberId, oldest: u64) -> bool {
+        let mut own = self.spans.of_member(member);
 
-        self.config.is_partition_order() || lowest.start == self.committed()
+        own.any(|(offsets, _)| self.config.is_partition_order() || offsets.start == oldest)
     }
 
     /// Returns `true` if no other member can acquire until `member` settles its records.
     pub(crate) fn acquire_waits_for(&self, member: MemberId) -> bool {
-        let has_partition = self.config.is_partition_order() && self.commit_waits_for(member);
+        let has_partition = self.config.is_partition_order() && self.is_holder(member);
 
         has_partition || self.is_filled_by(|_, holder| holder == member)
     }
@@ -188,11 +237,22 @@ impl Window {
     /// Returns `true` if no record can enter the window until one of the deliveries for which
     /// `is_held` returns `true` is settled.
     pub(crate) fn is_filled_by(&self, is_held: impl Fn(DeliveryId, MemberId) -> bool) -> bool {
-        if self.unsettled() < self.config.max_in_flight {
+        if self.room() > 0 || self.spans.unsettled() == 0 {
             return false;
         }
 
-        self.spans.iter().all(|span| match span.state {
+        // Another member could clone or settle a record of the retry queue, which may make room.
+        if let Some(retries) = &self.retries {
+            let has_retry = retries.has_due() || retries.next_due() != Timestamp::MAX;
+            let is_only_spans = self.spans.unsettled() >= self.config.max_in_flight;
+
+            if (has_retry || retries.has_arrivals()) && !is_only_spans {
+                return false;
+            }
+        }
+
+        let mut spans = self.spans.below_cursor().chain(self.spans.iter());
+        spans.all(|span| match span.state {
             State::InFlight(delivery) => is_held(delivery.id, delivery.member),
             State::Blocked | State::Done => true,
             // Another member could settle these records, which would make room.
@@ -203,11 +263,32 @@ impl Window {
 
 /// The stats and the diagnosis.
 impl Window {
-    /// Returns what the oldest unsettled record is waiting for, assuming that there is one.
-    pub(crate) fn status(&self) -> PartitionStatus {
-        let oldest = self.spans.first().map(|span| span.state);
+    /// Returns what the record at the gating offset is waiting for, assuming that there is one.
+    #[inline]
+    pub(in crate::delivery) fn gating_status(&self) -> PartitionStatus {
+        if self.has_retry_queue() {
+            return self.status_at(self.gating_offset());
+        }
 
-        match oldest {
+        self.status_of(self.spans.first().map(|span| span.state))
+    }
+
+    /// Returns what an unsettled record is waiting for.
+    #[cold]
+    pub(crate) fn status_at(&self, offset: u64) -> PartitionStatus {
+        let state = self.span_of(offset).map(|span| span.state);
+
+        match self.status_of(state) {
+            PartitionStatus::Pending if state.is_none() && self.is_retry_queue_full() => {
+                PartitionStatus::RetryQueueFull
+            }
+            status => status,
+        }
+    }
+
+    #[inline]
+    fn status_of(&self, state: Option<State>) -> PartitionStatus {
+        match state {
             Some(State::InFlight(_) | State::Exhausted(Some(_))) => PartitionStatus::InFlight,
             _ if self.paused => PartitionStatus::Paused,
             _ if self.assigned.is_none() || self.read_only => PartitionStatus::NoMember,
@@ -219,14 +300,15 @@ impl Window {
     /// Returns a diagnosis without the member's name, and the id of that member. The group's
     /// records end at `end`.
     pub(in crate::delivery) fn diagnose(&self, end: u64) -> (Diagnosis, Option<MemberId>) {
-        let oldest = self.spans.first();
+        let oldest = self.span_of(self.committed());
+        let oldest = oldest.as_ref();
         let state = oldest.map(|span| span.state);
 
         let lag = end - self.committed();
         let status = if lag == 0 {
             PartitionStatus::CaughtUp
         } else {
-            self.status()
+            self.status_at(self.committed())
         };
 
         let retry_at = match state {
@@ -255,8 +337,9 @@ impl Window {
 
     /// Returns the state of a record that is in flight, waits for a retry or is exhausted.
     pub(in crate::delivery) fn delivery_state(&self, offset: u64) -> Option<DeliveryState> {
-        match self.spans.state_of(offset)? {
+        match self.span_of(offset)?.state {
             State::InFlight(_) => Some(DeliveryState::InFlight),
+            State::Retry(_) if self.read_only => None,
             State::Retry(_) => Some(DeliveryState::RetryScheduled),
             State::Exhausted(_) => Some(DeliveryState::DeadLettered),
             State::Pending | State::Blocked | State::Done => None,
@@ -269,8 +352,11 @@ impl Window {
             let span = self.spans.first_of(class);
             span.map_or(self.next(), |span| span.offsets.start)
         };
+        let in_window = first_of(Class::Pending).min(first_of(Class::Blocked));
 
-        first_of(Class::Pending).min(first_of(Class::Blocked))
+        let mut queued = self.entries(0..in_window);
+        let in_queue = queued.find(|(_, entry)| entry.state != RetryState::InFlight);
+        in_queue.map_or(in_window, |(offset, _)| offset)
     }
 
     /// Returns the number of records in flight.

@@ -165,6 +165,29 @@ impl Keys {
         true
     }
 
+    /// Forgets the oldest record of a key, and the Blocked records behind it. Returns the key's
+    /// hash, if the record has one, and the offsets of those others.
+    pub(super) fn take_key(&mut self, oldest: u64, spans: &mut Spans) -> (Option<u64>, Vec<u64>) {
+        let Some(index) = index_of(&self.records, oldest) else {
+            return (None, Vec::new());
+        };
+        let KeyedRecord { key, mut newer, .. } = self.records[index];
+
+        let mut followers = Vec::new();
+        while let Some(offset) = newer {
+            followers.push(offset);
+            newer = self.record_mut(offset).newer;
+        }
+
+        // Removing the newest first unblocks no record.
+        for &offset in followers.iter().rev() {
+            self.remove(offset, spans);
+        }
+        self.remove(oldest, spans);
+
+        (Some(key), followers)
+    }
+
     /// Forgets records that have just become Done, and unblocks their successors.
     pub(super) fn remove_all(&mut self, offsets: Range<u64>, spans: &mut Spans) {
         for offset in offsets {

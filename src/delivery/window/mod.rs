@@ -18,33 +18,40 @@
 //! Blocked, and becomes Pending when the key's earlier records are Done. [`Window::skip`] takes
 //! records from any waiting state (Pending, Blocked or Retry) to Done.
 //!
+//! Only partition order has spans in the state Retry. In the other orders such a record waits in
+//! the retry queue instead, and the window's *cursor* passes it; see [`retrying`].
+//!
 //! # Cost
 //!
 //! An acquire, a settle, a skip or an expiry takes amortized logarithmic time for each span that it
-//! changes, however many others are in flight or blocked. An acquire also visits the retries that
-//! are not due, and a cumulative ack visits the spans in flight below its offset. Only a member's
-//! leaving, a close, and some of the questions in [`inspect`] visit all spans.
+//! changes, however many others are in flight or blocked. A cumulative ack also visits the spans in
+//! flight below its offset. Only a member's leaving, a seek, a close, and some of the questions in
+//! [`inspect`] visit all records.
 //!
 //! # Invariants
 //!
-//! 1. The spans lie within `committed..next`, and the first starts at `committed`. Only a seek
-//!    lowers either offset, and `committed` otherwise advances only over records that are Done.
+//! 1. Apart from records of the retry queue, the spans lie within `cursor..next`, and the first
+//!    starts at `cursor`. Only a seek lowers either offset, and `cursor` otherwise advances only
+//!    over records that are Done or in the queue.
 //! 2. An offset has at most one live delivery id. Ids are never reused, and a settle with any other
 //!    id changes nothing.
 //! 3. In partition order one member has records in flight. In key order a key has at most one
 //!    record in flight, and that is its oldest unsettled record.
-//! 4. Attempts are stored in the spans, so they survive a rebalance.
-//! 5. At most `max_in_flight` records in the window are not Done.
+//! 4. Attempts are stored in the spans and the queue, so they survive a rebalance.
+//! 5. At most `max_in_flight` records have spans.
 //! 6. A delivery is in `deliveries` for exactly as long as it has a span in flight.
 
 mod attempts;
 mod deliveries;
 mod eligible;
+mod failures;
 mod inherited;
 mod inspect;
 mod keys;
 mod leases;
 mod outcome;
+mod retries;
+mod retrying;
 mod sorted_map;
 mod spans;
 #[cfg(test)]
@@ -64,13 +71,19 @@ use attempts::Inherited;
 pub(crate) use attempts::UsedAttempts;
 use deliveries::{DeliveryInfo, DeliveryMap, HolderCounts};
 pub(super) use eligible::Eligible;
+use failures::Failures;
+pub(crate) use failures::LastError;
 use keys::Keys;
 use leases::Leases;
 pub(crate) use leases::{Resume, Suspension};
+use outcome::Notifications;
+pub(super) use outcome::Skipped;
 pub(crate) use outcome::{
     Exhausted, ExpiredLease, FailedAttempts, Moment, Outcome, ReadAhead, SettleErrorKind, Settled,
 };
-use outcome::{Notifications, Skipped};
+pub(crate) use retries::RecordCopy;
+use retries::Retries;
+pub(crate) use retrying::Arrival;
 pub(crate) use spans::DeliveryId;
 use spans::{Class, InFlight, Span, Spans, State};
 
@@ -80,6 +93,13 @@ const ALL_OFFSETS: Range<u64> = 0..u64::MAX;
 /// Debug builds check the invariants only in a window with at most this many spans, because each
 /// check visits all of them.
 const MAX_CHECKED_SPANS: usize = 16;
+
+/// The result of [`Window::version`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Version {
+    next: u64,
+    changes: u64,
+}
 
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
@@ -94,9 +114,13 @@ pub(crate) struct Window {
     leases: Option<Box<Leases>>,
     /// Present if the window has started at a record that has failed in another process.
     inherited: Option<Box<Inherited>>,
-    /// In shared and key order, the end of the last delivery if that was a retry, and otherwise
-    /// zero. Retries below it let one other delivery go first, so that records which keep failing
-    /// cannot starve the later ones.
+    /// Present while records wait for a retry in shared or key order.
+    retries: Option<Box<Retries>>,
+    /// Present once a record has failed, which it has if there is a retry queue.
+    failures: Option<Box<Failures>>,
+    /// The end of the last delivery if that came from the retry queue, and otherwise zero. Due
+    /// records below it let one other delivery go first, so that records which keep failing cannot
+    /// starve the later ones.
     next_retry: u64,
     last_id: DeliveryId,
     /// The member that may acquire in partition order, once no other has records in flight. In the
@@ -126,6 +150,8 @@ impl Window {
             keys: (config.order == Order::Key).then(Box::default),
             leases: config.lease.map(new_leases),
             inherited: None,
+            retries: None,
+            failures: None,
             next_retry: 0,
             last_id: DeliveryId::default(),
             assigned: None,
@@ -143,9 +169,10 @@ impl Window {
         &self.config
     }
 
-    /// Returns the offset of the oldest record that is not settled.
-    pub(crate) fn committed(&self) -> u64 {
-        self.spans.committed()
+    /// Returns the offset below which every record is settled or in the retry queue.
+    #[inline]
+    pub(super) fn cursor(&self) -> u64 {
+        self.spans.cursor()
     }
 
     /// Returns the first offset that has not entered the window.
@@ -153,21 +180,35 @@ impl Window {
         self.spans.next()
     }
 
-    /// Returns the number of records in the window that are not Done.
+    /// Returns the number of records in the window and the retry queue that are not settled.
     pub(super) fn unsettled(&self) -> u64 {
-        self.spans.unsettled()
+        let waiting = self.retries.as_ref().map_or(0, |retries| retries.waiting());
+
+        self.spans.unsettled() + waiting
     }
 
     /// Returns `true` if a record is Done or committed.
     pub(super) fn is_done(&self, offset: u64) -> bool {
-        offset < self.committed() || self.spans.state_of(offset) == Some(State::Done)
+        offset < self.next() && self.span_of(offset).is_none()
     }
 
     /// Returns `true` if a record waits for an earlier record of its key, or for a retry.
     pub(super) fn waits_for_key_or_retry(&self, offset: u64) -> bool {
-        let state = self.spans.state_of(offset);
+        match self.spans.span_of(offset) {
+            Some(span) => matches!(span.state, State::Blocked | State::Retry(_)),
+            None => self.entry(offset).is_some(),
+        }
+    }
 
-        matches!(state, Some(State::Blocked | State::Retry(_)))
+    /// Returns a value that changes whenever a record is admitted or settled, gets a due time, or
+    /// is moved by a seek.
+    pub(crate) fn version(&self) -> Version {
+        let rescheduled = self.failures.as_ref().map_or(0, |failed| failed.changes);
+
+        Version {
+            next: self.next(),
+            changes: self.counters.settled() + self.counters.replayed + rescheduled,
+        }
     }
 
     /// Returns the notifications that operations have produced since the last call.
@@ -185,8 +226,12 @@ impl Window {
         self.awaiting_ack = false;
     }
 
-    /// Frees the keys of records that have just become Done.
-    fn release_keys(&mut self, offsets: Range<u64>) {
+    /// Frees the keys and the queue's entry of a span that has just become Done.
+    fn forget(&mut self, offsets: Range<u64>) {
+        if self.has_retry_queue() {
+            self.remove_from_queue(offsets.start);
+        }
+
         if let Some(keys) = &mut self.keys {
             keys.remove_all(offsets, &mut self.spans);
         }
@@ -214,7 +259,7 @@ impl Window {
             return;
         }
 
-        let mut next = self.committed();
+        let mut next = self.cursor();
         let mut unsettled = 0;
         let mut holder = None;
 
@@ -239,8 +284,13 @@ impl Window {
             }
         }
 
+        for span in self.spans.below_cursor() {
+            assert!(self.entry(span.offsets.start).is_some(), "invariant 1");
+            unsettled += span.len();
+        }
+
         assert!(
-            next <= self.next() && unsettled == self.unsettled(),
+            next <= self.next() && unsettled == self.spans.unsettled(),
             "invariant 1"
         );
         assert!(unsettled <= self.config.max_in_flight, "invariant 5");
@@ -291,10 +341,16 @@ impl Window {
         self.next_retry
     }
 
-    /// Returns the records that may be delivered next, passing over the retries below
-    /// `first_retry`.
-    pub(super) fn eligible(&self, first_retry: u64, now: Timestamp) -> Eligible {
-        Eligible::find(&self.spans, &self.config, first_retry, now)
+    /// Returns the records that may be delivered next, passing over the due records of the retry
+    /// queue below `first_retry`.
+    #[inline]
+    pub(super) fn eligible(&mut self, first_retry: u64, now: Timestamp) -> Eligible {
+        let eligible = Eligible::find(&self.spans, &self.config, self.room(), now);
+
+        match self.failures {
+            None => eligible,
+            Some(_) => self.eligible_after_failures(eligible, first_retry, now),
+        }
     }
 
     pub(super) fn is_key_order(&self) -> bool {
@@ -305,12 +361,30 @@ impl Window {
         self.spans.has(Class::Blocked)
     }
 
+    /// Returns `true` if a record of the retry queue waits for an earlier record of its key.
+    pub(super) fn has_delayed_keys(&self) -> bool {
+        let retries = self.retries.as_deref();
+
+        retries.is_some_and(Retries::has_blocked)
+    }
+
+    /// Returns `true` if a record can be delivered now, or after an ack that wakes no member.
     pub(super) fn has_waiting_records(&self) -> bool {
-        self.has_blocked_records() || self.spans.has(Class::Pending)
+        let has_due = self.retries.as_deref().is_some_and(Retries::has_due);
+
+        has_due || self.has_blocked_records() || self.spans.has(Class::Pending)
     }
 
     /// If `key` is busy, adds the next new record as Blocked and returns `true`.
     pub(super) fn admit_if_busy(&mut self, key: u64) -> bool {
+        // A full queue takes no more records, and neither does the window.
+        if self.has_retry_queue() && self.is_retry_queue_full() {
+            return false;
+        }
+        if self.follow_key(key) {
+            return true;
+        }
+
         let Some(keys) = &mut self.keys else {
             return false;
         };
@@ -337,6 +411,10 @@ impl Window {
             let Some(key) = key_hash(offset) else {
                 return offset;
             };
+            let retries = self.retries.as_deref();
+            if retries.is_some_and(|retries| retries.active_record(key).is_some()) {
+                return offset;
+            }
             if !keys.push_if_free(offset, key) {
                 return offset;
             }
@@ -355,6 +433,11 @@ impl Window {
     ) -> DeliveryId {
         if let Some(attempts) = self.inherited_at(offsets.start) {
             self.admit_inherited(attempts);
+        }
+
+        let mut is_from_queue = false;
+        if self.failures.is_some() {
+            is_from_queue = self.prepare_delivery(offsets.clone(), now);
         }
 
         let next = self.next();
@@ -378,8 +461,7 @@ impl Window {
         self.spans.extend_to(offsets.end, state);
         self.add_delivery(id, member, offsets.clone(), now);
 
-        let lets_others_pass = !failed.is_empty() && !self.config.is_partition_order();
-        self.next_retry = if lets_others_pass { offsets.end } else { 0 };
+        self.next_retry = if is_from_queue { offsets.end } else { 0 };
 
         self.debug_assert_invariants();
         id
@@ -418,13 +500,13 @@ impl Window {
     /// Reserves a delivery id for the cursor's fast path, if the window is empty and `member` may
     /// acquire.
     pub(super) fn reserve_fast_path(&mut self, member: MemberId) -> Option<DeliveryId> {
-        let is_empty = self.committed() == self.next();
+        let is_empty = self.cursor() == self.next() && !self.has_retry_queue();
         if !is_empty || self.is_sealed() || !self.may_deliver_to(member) {
             return None;
         }
 
-        // The fast path delivers only first attempts.
-        if self.inherited_at(self.next()).is_some() {
+        // The fast path delivers only first attempts, and does not count them.
+        if self.inherited_at(self.next()).is_some() || self.is_throttled() {
             return None;
         }
 
@@ -442,7 +524,7 @@ impl Window {
     ) {
         debug_assert_eq!(self.committed(), self.next(), "the window is empty");
 
-        self.counters.acked += in_flight.start - self.committed();
+        self.counters.acked += in_flight.start - self.cursor();
         self.spans.reset(in_flight.start);
 
         if !in_flight.is_empty() {
@@ -489,6 +571,24 @@ impl Window {
         })
     }
 
+    /// Does what [`settle`](Self::settle) does, and remembers `error` with the records that must
+    /// now wait for a retry.
+    pub(crate) fn fail(
+        &mut self,
+        id: DeliveryId,
+        offsets: Range<u64>,
+        outcome: Outcome,
+        moment: Moment,
+        error: &Arc<LastError>,
+    ) -> Result<Settled, SettleErrorKind> {
+        let is_retry = matches!(outcome, Outcome::Nack(_) | Outcome::Defer(_));
+
+        if is_retry && self.in_flight_with(id, offsets.clone()).next().is_some() {
+            self.failures.get_or_insert_default().set_last_error(error);
+        }
+        self.settle(id, offsets, outcome, moment)
+    }
+
     /// Acknowledges the first record in `rest`, which is the remainder of a delivery.
     ///
     /// This does what [`settle`](Self::settle) would, if the member can continue with the next
@@ -497,7 +597,7 @@ impl Window {
     #[inline(always)]
     pub(super) fn try_ack(&mut self, id: DeliveryId, rest: Range<u64>) -> bool {
         let offset = rest.start;
-        if self.awaiting_ack | self.paused | self.final_end.is_some() {
+        if self.awaiting_ack | self.paused | self.is_sealed() | self.has_retry_queue() {
             return false;
         }
 
@@ -522,7 +622,8 @@ impl Window {
     ///
     /// The result is that of a settle and an acquire of one record, except that the delivery keeps
     /// its id. If those would do anything else, or the member does not have the next record in
-    /// `read_ahead`, this changes nothing and returns `None`.
+    /// `read_ahead`, this changes nothing and returns `None`. `now` is `Timestamp::MAX` if the
+    /// caller has not read the clock, which it must do in a group with a lease.
     // Inlined for the same reason as `Cursor::try_advance`.
     #[inline(always)]
     pub(super) fn try_advance(
@@ -541,6 +642,9 @@ impl Window {
 
         // The window's own records come before new ones, including those of an expired lease.
         if self.spans.has(Class::Pending) {
+            return None;
+        }
+        if self.has_retry_queue() && !self.lets_new_record_pass(read_ahead.key_hash(next), now) {
             return None;
         }
         if let Some(leases) = &self.leases {
@@ -610,7 +714,7 @@ impl Window {
 
         while let Some(span) = self.take_in_flight(id, &mut offsets) {
             count += span.len();
-            self.release_keys(span.offsets);
+            self.forget(span.offsets);
         }
 
         self.counters.acked += count;
@@ -653,6 +757,7 @@ impl Window {
                 span.attempts = span.attempts.saturating_add(1);
             }
             let attempts = span.attempts;
+            self.count_failure(outcome, span.len());
 
             span.state = match outcome {
                 Outcome::Release => State::Pending,
@@ -677,7 +782,7 @@ impl Window {
                 }
                 Outcome::Ack | Outcome::Extend(_) => unreachable!("`settle` handles these"),
             };
-            self.spans.put(span);
+            self.put_back(span);
         }
 
         if outcome != Outcome::Reject {
@@ -690,6 +795,20 @@ impl Window {
         true
     }
 
+    /// Notes that `count` records have been returned with `outcome`.
+    fn count_failure(&mut self, outcome: Outcome, count: u64) {
+        // A rejection is a decision about one record, and no sign of an outage.
+        let failed = match outcome {
+            Outcome::Nack(_) => count,
+            Outcome::Defer(_) => 0,
+            _ => return,
+        };
+
+        let failures = self.failures.get_or_insert_default();
+        failures.add(failed, self.counters.acked);
+        failures.changes += 1;
+    }
+
     /// Returns the records in flight among `offsets` to Pending, if `applies_to` their member.
     fn release_where(&mut self, mut offsets: Range<u64>, applies_to: impl Fn(MemberId) -> bool) {
         let is_match = |state| matches!(state, State::InFlight(held) if applies_to(held.member));
@@ -700,7 +819,7 @@ impl Window {
             if let State::InFlight(delivery) = mem::replace(&mut span.state, State::Pending) {
                 self.update_delivery(delivery.id);
             }
-            self.spans.put(span);
+            self.put_back(span);
         }
     }
 
@@ -765,12 +884,14 @@ impl Window {
     /// Returns one record of a delivery to Pending. Unlike a release, this leaves the later records
     /// in flight in every order. Returns `false` if the delivery is fenced.
     pub(super) fn take_back(&mut self, id: DeliveryId, offset: u64) -> bool {
-        if !self.is_in_flight(id, offset) {
+        let Some(span) = self.take_in_flight(id, &mut (offset..offset + 1)) else {
             return false;
-        }
+        };
 
-        self.spans
-            .set_state(Class::InFlight, offset, State::Pending);
+        self.put_back(Span {
+            state: State::Pending,
+            ..span
+        });
         self.update_delivery(id);
         self.commit();
         self.wake();
@@ -788,25 +909,30 @@ impl Window {
 
         self.spans
             .set_state(Class::InFlight, record.offset, State::Done);
-        self.release_keys(record.offset..record.offset + 1);
+        self.forget(record.offset..record.offset + 1);
         self.counters.dead_lettered += 1;
         self.commit();
     }
 
     /// Marks the waiting and the new records among `offsets` as Done, and returns them for the
     /// caller to count. `offsets` must not be empty, or start after the end of the window.
+    ///
+    /// A record of the retry queue stays if it has a copy, because it does not need the log.
     pub(super) fn skip(&mut self, offsets: Range<u64>) -> Skipped {
         debug_assert!(!offsets.is_empty());
         debug_assert!(offsets.start <= self.next(), "invariant 1");
 
         let mut skipped = Skipped::default();
+        if self.has_retry_queue() {
+            skipped = self.skip_without_copy(offsets.clone());
+        }
 
         // The blocked records come first, so that no record in `offsets` is unblocked on the way.
         for class in [Class::Blocked, Class::Pending] {
             while let Some(span) = self.spans.take(class, offsets.clone(), |_| true) {
                 skipped.count += span.len();
                 skipped.end = skipped.end.max(span.offsets.end);
-                self.release_keys(span.offsets);
+                self.forget(span.offsets);
             }
         }
 
@@ -876,7 +1002,8 @@ impl Window {
             count,
         });
 
-        let settled = self.settle(id, ALL_OFFSETS, Outcome::Nack(None), moment);
+        let error = LastError::lease_expired();
+        let settled = self.fail(id, ALL_OFFSETS, Outcome::Nack(None), moment, &error);
         let settled = settled.expect("the delivery is in flight");
         let leases = self.leases.as_mut().expect("the group has a lease");
 
@@ -951,6 +1078,9 @@ impl Window {
         }
 
         self.release_where(ALL_OFFSETS, |holder| holder == member);
+
+        // A record that has returned to the retry queue may have been at the cursor.
+        self.commit();
         self.wake();
     }
 
@@ -987,10 +1117,17 @@ impl Window {
         self.wake();
     }
 
-    /// Empties the window and restarts it at `offset`, which fences every delivery.
-    pub(super) fn reset(&mut self, offset: u64) {
+    /// Empties the window and restarts it at `offset`, which fences every delivery. The retry queue
+    /// keeps the records from `keep_from` to `offset` that have copies.
+    pub(super) fn reset(&mut self, offset: u64, keep_from: u64) {
         self.spans.reset(offset);
         self.fence_all();
+        self.reset_retry_queue(keep_from..offset);
+
+        if let Some(failures) = &mut self.failures {
+            failures.end_throttle();
+            failures.changes += 1;
+        }
         self.inherited = None;
         self.next_retry = 0;
 
@@ -1033,16 +1170,17 @@ impl Window {
     pub(crate) fn make_read_only(&mut self) {
         self.read_only = true;
 
-        // The records stay in the stats as unsettled.
-        for class in [Class::Pending, Class::Blocked, Class::InFlight] {
-            let mut offsets = ALL_OFFSETS;
-
-            while let Some(mut span) = self.spans.take(class, offsets.clone(), |_| true) {
-                offsets.start = span.offsets.end;
-                span.state = State::Pending;
-                self.spans.put(span);
+        // The records stay in the stats as unsettled, and a checkpoint still needs their due times.
+        for class in [Class::Blocked, Class::InFlight] {
+            while let Some(span) = self.spans.take(class, ALL_OFFSETS, |_| true) {
+                self.put_back(Span {
+                    state: State::Pending,
+                    ..span
+                });
             }
         }
+
+        self.spans.commit();
         self.fence_all();
     }
 

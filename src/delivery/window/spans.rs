@@ -102,13 +102,14 @@ impl Span {
     }
 }
 
-/// The spans of the unsettled records among `committed..next`. The offsets between them are Done.
+/// The spans of the unsettled records among `cursor..next`. The offsets between them are Done, or
+/// wait in the retry queue. A record of that queue can also be in flight below the cursor.
 ///
 /// To change the state of records, a caller [takes](Self::take) them out and [puts](Self::put) them
 /// back. Those that it does not put back are Done. Equal neighbors that wait are always merged.
 #[derive(Clone, Debug)]
 pub(super) struct Spans {
-    committed: u64,
+    cursor: u64,
     next: u64,
     /// The number of records in all spans.
     unsettled: u64,
@@ -119,8 +120,8 @@ pub(super) struct Spans {
 
 /// Queries.
 impl Spans {
-    pub(super) fn committed(&self) -> u64 {
-        self.committed
+    pub(super) fn cursor(&self) -> u64 {
+        self.cursor
     }
 
     /// Returns the first offset that is not in the window yet.
@@ -148,16 +149,25 @@ impl Spans {
         self.classes[class as usize].values()
     }
 
-    /// Returns all spans in order.
+    pub(super) fn below_cursor(&self) -> impl Iterator<Item = &Span> {
+        self.of_class(Class::InFlight)
+            .take_while(|span| span.offsets.start < self.cursor)
+    }
+
+    /// Returns the spans from the cursor on, in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Span> {
         iter::successors(self.first(), |span| self.first_from(span.offsets.end))
     }
 
-    /// Returns the span of the oldest unsettled record.
+    /// Returns the first span from the cursor on.
     #[inline]
     pub(super) fn first(&self) -> Option<&Span> {
         // The oldest record cannot be waiting for an earlier one.
-        let in_flight = self.first_of(Class::InFlight);
+        let mut in_flight = self.first_of(Class::InFlight);
+        if in_flight.is_some_and(|span| span.offsets.start < self.cursor) {
+            in_flight = self.first_in_flight_from_cursor();
+        }
+
         let Some(pending) = self.first_of(Class::Pending) else {
             return in_flight;
         };
@@ -166,6 +176,11 @@ impl Spans {
             Some(in_flight) if in_flight.offsets.start < pending.offsets.start => Some(in_flight),
             _ => Some(pending),
         }
+    }
+
+    #[cold]
+    fn first_in_flight_from_cursor(&self) -> Option<&Span> {
+        self.classes[Class::InFlight as usize].first_above(self.cursor)
     }
 
     #[inline]
@@ -209,13 +224,9 @@ impl Spans {
             .find(|span| span.offsets.start <= offset)
     }
 
-    /// Returns the state of a record, if it is in the window.
+    /// Returns the state of a record, if it has a span.
     pub(super) fn state_of(&self, offset: u64) -> Option<State> {
-        if !(self.committed..self.next).contains(&offset) {
-            return None;
-        }
-
-        Some(self.span_of(offset).map_or(State::Done, |span| span.state))
+        self.span_of(offset).map(|span| span.state)
     }
 
     pub(super) fn in_flight(&self) -> impl Iterator<Item = (Range<u64>, InFlight)> {
@@ -238,22 +249,22 @@ impl Spans {
 
 /// Changes.
 impl Spans {
-    pub(super) fn new(committed: u64) -> Self {
+    pub(super) fn new(cursor: u64) -> Self {
         Self {
-            committed,
-            next: committed,
+            cursor,
+            next: cursor,
             unsettled: 0,
             classes: [SortedMap::new(), SortedMap::new(), SortedMap::new()],
         }
     }
 
-    /// Removes all spans and sets both `committed` and `next` to `offset`.
+    /// Removes all spans and sets both `cursor` and `next` to `offset`.
     pub(super) fn reset(&mut self, offset: u64) {
         if self.unsettled > 0 {
             self.classes.iter_mut().for_each(SortedMap::clear);
         }
 
-        self.committed = offset;
+        self.cursor = offset;
         self.next = offset;
         self.unsettled = 0;
     }
@@ -305,10 +316,10 @@ impl Spans {
         Some(span)
     }
 
-    /// Adds a span whose offsets are in the window, and in no other span.
+    /// Adds a span whose offsets are below `next`, and in no other span.
     #[inline]
     pub(super) fn put(&mut self, span: Span) {
-        debug_assert!(self.committed <= span.offsets.start && span.offsets.end <= self.next);
+        debug_assert!(span.offsets.end <= self.next);
         self.unsettled += span.len();
 
         match span.state.class() {
@@ -371,8 +382,8 @@ impl Spans {
 
         span.offsets.start += 1;
         self.unsettled -= 1;
-        if self.committed == offsets.start {
-            self.committed += 1;
+        if self.cursor == offsets.start {
+            self.cursor += 1;
         }
 
         true
@@ -393,14 +404,14 @@ impl Spans {
         span.attempts = 0;
         span.was_deferred = false;
 
-        if self.committed == offset {
+        if self.cursor == offset {
             self.commit();
         }
     }
 
-    /// Advances `committed` over the records that are Done.
+    /// Advances `cursor` over the records that are Done.
     #[inline]
     pub(super) fn commit(&mut self) {
-        self.committed = self.first().map_or(self.next, |span| span.offsets.start);
+        self.cursor = self.first().map_or(self.next, |span| span.offsets.start);
     }
 }

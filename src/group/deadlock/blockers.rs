@@ -150,7 +150,9 @@ impl<'a> HeldPartition<'a> {
     /// Returns each call that alone keeps the window from doing what is `needed`.
     fn direct_blockers(&self, needed: Needed, window: &Window) -> Vec<usize> {
         calls_with(self.holds, |hold| {
-            (needed.commit && hold.prevents_commit(self.partition, window))
+            let prevents_commit = |oldest| hold.prevents_commit(self.partition, oldest, window);
+
+            needed.commit.is_some_and(prevents_commit)
                 || (needed.acquire && hold.prevents_acquire(self.partition, window))
         })
     }
@@ -182,12 +184,12 @@ impl<'a> HeldPartition<'a> {
         if needed.acquire {
             return true;
         }
-        if !needed.commit {
+        let Some(oldest) = needed.commit else {
             return false;
-        }
+        };
 
         // The thread that builds a dead letter commits its record, and need not be a reader.
-        if window.is_building_dead_letter(window.committed()) {
+        if window.is_building_dead_letter(oldest) {
             return false;
         }
 
@@ -197,7 +199,7 @@ impl<'a> HeldPartition<'a> {
             .iter()
             .any(|reader| self.cannot_receive(reader))
         {
-            return window.status() != PartitionStatus::InFlight;
+            return window.status_at(oldest) != PartitionStatus::InFlight;
         }
 
         // A member that no longer reads the partition may still acknowledge what it has.

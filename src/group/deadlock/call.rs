@@ -51,8 +51,8 @@ impl Awaited {
 /// What a group must do before a call can proceed.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Needed {
-    /// Whether it must advance its committed offset.
-    pub(super) commit: bool,
+    /// The record that it must pass, if any. That is at its gating offset or its committed offset.
+    pub(super) commit: Option<u64>,
     /// Whether a member must acquire a record, which makes room in the group's own queue.
     pub(super) acquire: bool,
 }
@@ -117,7 +117,7 @@ impl BlockedCall {
 
         let cursor = group.cursor(self.partition);
         let needed = cursor.inspect(|progress| self.needs_from(group, progress, &stages));
-        needed.commit || needed.acquire
+        needed.commit.is_some() || needed.acquire
     }
 
     /// Returns what `group` must do before this call can proceed. `stages` are the groups that run
@@ -141,9 +141,10 @@ impl BlockedCall {
                 let mut dependents = stages.iter().chain([group]);
                 let target = dependents.find(|dependent| address(dependent) == target);
                 let is_behind = target.is_some_and(|target| target.committed(self.partition) < end);
+                let committed = progress.window.committed();
 
                 Needed {
-                    commit: is_behind && progress.window.committed() < end,
+                    commit: (is_behind && committed < end).then_some(committed),
                     acquire: false,
                 }
             }
@@ -151,33 +152,48 @@ impl BlockedCall {
         }
     }
 
-    /// Returns `true` if there is no capacity for a record of this `weight` until `group` commits.
+    /// Returns the record that `group` must pass before there is capacity for a record of this
+    /// `weight`, if there is one.
     fn capacity_needs_commit(
         &self,
         weight: Option<u64>,
         group: &GroupState,
         progress: &Progress,
         stages: &[Arc<GroupState>],
-    ) -> bool {
+    ) -> Option<u64> {
         let log = group.log(self.partition);
-        let sequence = group.cursor(self.partition).sequence();
-        let end = log.ring().end();
+        let is_full = |group: &GroupState| {
+            let sequence = group.cursor(self.partition).sequence();
+            log.is_limited_by(sequence) || log.lacks_bytes(sequence, weight)
+        };
+
+        if is_full(group) {
+            return Some(progress.window.gating_offset());
+        }
+
+        // Publishers can pass a record in the retry queue, but the stages wait for it.
+        let committed = progress.window.committed();
+        let is_held_up = |stage: &GroupState| {
+            stage.cursor(self.partition).sequence().offset() == committed && is_full(stage)
+        };
+        if stages.iter().any(|stage| is_held_up(stage)) {
+            return Some(committed);
+        }
 
         // Until this group commits, no stage can acquire a record from `stage_limit` on.
         let stage_limit = stages
             .iter()
             .map(|stage| stage.committed(self.partition))
-            .fold(progress.window.committed(), u64::max);
-
-        if log.is_limited_by(sequence) || log.lacks_bytes(sequence, weight) {
-            return true;
-        }
+            .fold(committed, u64::max);
 
         // A stage's own queue may stay full even after the stage has acquired all that it can.
-        stages
+        let end = log.ring().end();
+        let has_full_queue = stages
             .iter()
             .filter_map(|stage| stage.cursor(self.partition).queue_sequence())
-            .any(|queue| queue.offset().max(stage_limit) + queue.capacity <= end)
+            .any(|queue| queue.offset().max(stage_limit) + queue.capacity <= end);
+
+        has_full_queue.then_some(committed)
     }
 
     /// Returns `true` if there is no capacity until a member of `group` takes a record from the

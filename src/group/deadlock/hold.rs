@@ -28,9 +28,9 @@ impl HeldRecord {
             && window.delivery_of(self.position.offset) == Some(self.id)
     }
 
-    /// Returns `true` if the window cannot commit anything until this delivery settles the record.
-    fn prevents_commit(&self, partition: u32, window: &Window) -> bool {
-        self.is_held_in(partition, window) && self.position.offset == window.committed()
+    /// Returns `true` if this is the record at `oldest`, and only this delivery can settle it.
+    fn prevents_commit(&self, partition: u32, oldest: u64, window: &Window) -> bool {
+        self.is_held_in(partition, window) && self.position.offset == oldest
     }
 }
 
@@ -228,22 +228,24 @@ impl Hold {
         is_held && !window.is_lease_running(id)
     }
 
-    /// Returns `true` if this alone keeps the group from committing in a partition.
-    pub(super) fn prevents_commit(&self, partition: u32, window: &Window) -> bool {
+    /// Returns `true` if this alone keeps the group from passing `oldest` in a partition.
+    pub(super) fn prevents_commit(&self, partition: u32, oldest: u64, window: &Window) -> bool {
         if self.ends_with_lease(window) {
             return false;
         }
 
         match &self.kind {
             HoldKind::Worker(worker) => {
-                worker.covers(partition) && window.commit_waits_for(worker.member.id)
+                worker.covers(partition) && window.commit_waits_for(worker.member.id, oldest)
             }
-            HoldKind::Handler { call, .. } => call.record.prevents_commit(partition, window),
+            HoldKind::Handler { call, .. } => {
+                call.record.prevents_commit(partition, oldest, window)
+            }
             HoldKind::DeadLetter { record, .. } => {
                 let is_in_partition = record.position.partition == partition;
 
-                record.prevents_commit(partition, window)
-                    || (is_in_partition && self.group.commit_waits_behind(*record, window))
+                record.prevents_commit(partition, oldest, window)
+                    || (is_in_partition && self.group.commit_waits_behind(*record, oldest, window))
             }
         }
     }

@@ -1,0 +1,391 @@
+//! The retry queue: the records that wait for a time, or for an earlier record of their key.
+//!
+//! This file only keeps the records and their indexes. [`retrying`](super::retrying) moves records
+//! between the queue and the window. An operation takes logarithmic time for each record that it
+//! changes or returns.
+//!
+//! ```text
+//!             the key's active            its time
+//!             record is settled           has come             deliver
+//!   Blocked -------------------> Due <--------------- Scheduled <--- InFlight ---> removed
+//!                                 |                              fail    ^    settle
+//!                                 +--------------------------------------+
+//! ```
+//!
+//! # Invariants
+//!
+//! 1. Each key in the queue has exactly one *active* record. Its other records are Blocked.
+//! 2. A copy is never dropped here, because that runs user code. A removed record's copy waits in
+//!    `discarded` until the caller takes it.
+
+use std::collections::hash_map::Entry as MapEntry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::{fmt, mem};
+
+use rustc_hash::FxHashMap;
+
+use super::failures::LastError;
+use crate::delivery::config::RetryPayloads;
+use crate::ring::CopiedRecords;
+use crate::time::Timestamp;
+
+/// A clone of one record, which lets publishers overwrite the original.
+#[derive(Clone)]
+pub(crate) struct RecordCopy {
+    pub(crate) records: Arc<CopiedRecords>,
+    /// The record's weight, or zero if the topic has no byte limit.
+    pub(crate) weight: u64,
+}
+
+impl fmt::Debug for RecordCopy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RecordCopy({:?})", self.records.offsets())
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RetryState {
+    /// Waits for its key's active record.
+    Blocked,
+    /// Waits for its due time.
+    Scheduled,
+    /// May be delivered now.
+    Due,
+    /// Has a span in the window, which is in flight or exhausted.
+    InFlight,
+}
+
+/// One record of the queue.
+#[derive(Clone, Debug)]
+pub(super) struct Entry {
+    pub(super) state: RetryState,
+    /// The number of attempts that have failed.
+    pub(super) attempts: u32,
+    pub(super) was_deferred: bool,
+    /// When the last retry was or will be due.
+    pub(super) due: Timestamp,
+    /// The key hash, in key order.
+    pub(super) key: Option<u64>,
+    /// The key as text. In key order, only the active record has it.
+    pub(super) key_name: Option<Arc<str>>,
+    pub(super) error: Option<Arc<LastError>>,
+    pub(super) copy: Option<Box<RecordCopy>>,
+}
+
+impl Entry {
+    /// Returns a record that has never been delivered.
+    pub(super) fn new(key: Option<u64>) -> Self {
+        Self {
+            state: RetryState::Due,
+            attempts: 0,
+            was_deferred: false,
+            due: Timestamp::ZERO,
+            key,
+            key_name: None,
+            error: None,
+            copy: None,
+        }
+    }
+
+    /// Returns `true` if the record has met backpressure and has never failed. It must then pass
+    /// that backpressure on, so it stays in the ring and counts towards `max_in_flight`.
+    pub(super) fn is_only_deferred(&self) -> bool {
+        self.was_deferred && self.attempts == 0
+    }
+
+    /// Returns `true` if the record counts towards `max_in_flight` although it has no span.
+    fn occupies_window(&self, payloads: RetryPayloads) -> bool {
+        let needs_ring = match payloads {
+            RetryPayloads::Ring | RetryPayloads::Copies => self.copy.is_none(),
+            RetryPayloads::Storage => self.is_only_deferred(),
+        };
+
+        needs_ring && self.state != RetryState::InFlight
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Retries {
+    payloads: RetryPayloads,
+    entries: BTreeMap<u64, Entry>,
+
+    /// The Scheduled records, by due time.
+    scheduled: BTreeSet<(Timestamp, u64)>,
+    /// The Due records that have failed before.
+    due_retries: BTreeSet<u64>,
+    /// The other Due records. The throttle applies only to these.
+    due_first_attempts: BTreeSet<u64>,
+    /// The Blocked records, by key hash.
+    blocked: BTreeSet<(u64, u64)>,
+    /// The offset of each key's active record.
+    active: FxHashMap<u64, u64>,
+    without_copy: BTreeSet<u64>,
+
+    in_flight: u64,
+    occupying: u64,
+    /// The weight of all copies.
+    bytes: u64,
+
+    /// The records that have entered the queue, or failed again, since a member last looked.
+    arrivals: Vec<u64>,
+    discarded: Vec<RecordCopy>,
+}
+
+/// Queries.
+impl Retries {
+    pub(super) fn len(&self) -> u64 {
+        self.entries.len() as u64
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns the number of records that have no span in the window.
+    pub(super) fn waiting(&self) -> u64 {
+        self.len() - self.in_flight
+    }
+
+    /// Returns how many of the waiting records count towards `max_in_flight`.
+    pub(super) fn occupying(&self) -> u64 {
+        self.occupying
+    }
+
+    pub(super) fn get(&self, offset: u64) -> Option<&Entry> {
+        self.entries.get(&offset)
+    }
+
+    /// Returns the records among `offsets` in order.
+    pub(super) fn range(&self, offsets: Range<u64>) -> impl Iterator<Item = (u64, &Entry)> {
+        let offsets = offsets.start..offsets.end.max(offsets.start);
+
+        self.entries
+            .range(offsets)
+            .map(|(&offset, entry)| (offset, entry))
+    }
+
+    pub(super) fn first(&self) -> Option<u64> {
+        self.entries.keys().next().copied()
+    }
+
+    /// Returns the records from `offset` on that have no copy, in order.
+    pub(super) fn without_copy(&self, offset: u64) -> impl Iterator<Item = u64> {
+        self.without_copy.range(offset..).copied()
+    }
+
+    pub(super) fn first_without_copy(&self) -> Option<u64> {
+        self.without_copy.first().copied()
+    }
+
+    /// Returns the offset of a key's active record, if the key has records in the queue.
+    #[inline]
+    pub(super) fn active_record(&self, key: u64) -> Option<u64> {
+        self.active.get(&key).copied()
+    }
+
+    pub(super) fn has_blocked(&self) -> bool {
+        !self.blocked.is_empty()
+    }
+
+    pub(super) fn has_due(&self) -> bool {
+        !self.due_retries.is_empty() || !self.due_first_attempts.is_empty()
+    }
+
+    /// Returns the earliest due time of a Scheduled record, or `Timestamp::MAX`.
+    pub(super) fn next_due(&self) -> Timestamp {
+        self.scheduled
+            .first()
+            .map_or(Timestamp::MAX, |&(due, _)| due)
+    }
+
+    /// Returns the lowest Due record from `offset` on that has failed before.
+    pub(super) fn due_retry(&self, offset: u64) -> Option<u64> {
+        self.due_retries.range(offset..).next().copied()
+    }
+
+    /// Returns the lowest Due record from `offset` on that has not failed.
+    pub(super) fn due_first_attempt(&self, offset: u64) -> Option<u64> {
+        self.due_first_attempts.range(offset..).next().copied()
+    }
+
+    pub(super) fn has_arrivals(&self) -> bool {
+        !self.arrivals.is_empty()
+    }
+}
+
+/// Changes.
+impl Retries {
+    pub(super) fn new(payloads: RetryPayloads) -> Self {
+        Self {
+            payloads,
+            entries: BTreeMap::new(),
+            scheduled: BTreeSet::new(),
+            due_retries: BTreeSet::new(),
+            due_first_attempts: BTreeSet::new(),
+            blocked: BTreeSet::new(),
+            active: FxHashMap::default(),
+            without_copy: BTreeSet::new(),
+            in_flight: 0,
+            occupying: 0,
+            bytes: 0,
+            arrivals: Vec::new(),
+            discarded: Vec::new(),
+        }
+    }
+
+    /// Adds a record. It becomes Blocked if its key already has records in the queue.
+    pub(super) fn insert(&mut self, offset: u64, mut entry: Entry) {
+        debug_assert!(self.get(offset).is_none() && entry.state != RetryState::Blocked);
+
+        if let Some(key) = entry.key {
+            match self.active.entry(key) {
+                MapEntry::Occupied(_) => entry.state = RetryState::Blocked,
+                MapEntry::Vacant(active) => {
+                    active.insert(offset);
+                }
+            }
+        }
+
+        self.put(offset, entry);
+        self.note_arrival(offset);
+    }
+
+    /// Changes a record, which must be in the queue. `change` must keep its key and invariant 1.
+    pub(super) fn update(&mut self, offset: u64, change: impl FnOnce(&mut Entry)) {
+        let mut entry = self.take(offset).expect("the record is in the queue");
+
+        change(&mut entry);
+        self.put(offset, entry);
+    }
+
+    /// Removes a record, if it is in the queue. Returns `true` if that has unblocked another one.
+    pub(super) fn remove(&mut self, offset: u64) -> bool {
+        let Some(entry) = self.take(offset) else {
+            return false;
+        };
+        self.discarded.extend(entry.copy.map(|copy| *copy));
+
+        match entry.key {
+            Some(key) if entry.state != RetryState::Blocked => {
+                self.activate_next(key, entry.key_name)
+            }
+            _ => false,
+        }
+    }
+
+    /// Restores invariant 1 after the removal of a key's active record. Returns `true` if the key
+    /// has another record.
+    fn activate_next(&mut self, key: u64, key_name: Option<Arc<str>>) -> bool {
+        let Some(&(_, next)) = self.blocked.range((key, 0)..=(key, u64::MAX)).next() else {
+            self.active.remove(&key);
+            return false;
+        };
+
+        self.active.insert(key, next);
+        self.update(next, |entry| {
+            entry.state = RetryState::Due;
+            entry.key_name = key_name;
+        });
+        true
+    }
+
+    /// Makes the Scheduled records Due whose time has come.
+    pub(super) fn advance_time(&mut self, now: Timestamp) {
+        while let Some(&(due, offset)) = self.scheduled.first() {
+            if due > now {
+                break;
+            }
+            self.update(offset, |entry| entry.state = RetryState::Due);
+        }
+    }
+
+    /// Gives a record its copy, unless it has one or has left the queue.
+    pub(super) fn attach_copy(&mut self, offset: u64, copy: RecordCopy) -> Result<(), RecordCopy> {
+        if !self.without_copy.contains(&offset) {
+            return Err(copy);
+        }
+
+        self.update(offset, |entry| entry.copy = Some(Box::new(copy)));
+        Ok(())
+    }
+
+    pub(super) fn note_arrival(&mut self, offset: u64) {
+        self.arrivals.push(offset);
+    }
+
+    pub(super) fn take_arrivals(&mut self) -> Vec<u64> {
+        mem::take(&mut self.arrivals)
+    }
+
+    pub(super) fn take_discarded(&mut self) -> Vec<RecordCopy> {
+        mem::take(&mut self.discarded)
+    }
+
+    /// Adds a record to every index other than `active`.
+    fn put(&mut self, offset: u64, entry: Entry) {
+        match entry.state {
+            RetryState::Blocked => {
+                self.blocked.insert((blocked_key(&entry), offset));
+            }
+            RetryState::Scheduled => {
+                self.scheduled.insert((entry.due, offset));
+            }
+            RetryState::Due => {
+                self.due_set(&entry).insert(offset);
+            }
+            RetryState::InFlight => self.in_flight += 1,
+        }
+
+        match &entry.copy {
+            Some(copy) => self.bytes += copy.weight,
+            None => {
+                self.without_copy.insert(offset);
+            }
+        }
+
+        self.occupying += u64::from(entry.occupies_window(self.payloads));
+        self.entries.insert(offset, entry);
+    }
+
+    /// Undoes [`put`](Self::put).
+    fn take(&mut self, offset: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&offset)?;
+
+        match entry.state {
+            RetryState::Blocked => {
+                self.blocked.remove(&(blocked_key(&entry), offset));
+            }
+            RetryState::Scheduled => {
+                self.scheduled.remove(&(entry.due, offset));
+            }
+            RetryState::Due => {
+                self.due_set(&entry).remove(&offset);
+            }
+            RetryState::InFlight => self.in_flight -= 1,
+        }
+
+        match &entry.copy {
+            Some(copy) => self.bytes -= copy.weight,
+            None => {
+                self.without_copy.remove(&offset);
+            }
+        }
+
+        self.occupying -= u64::from(entry.occupies_window(self.payloads));
+        Some(entry)
+    }
+
+    fn due_set(&mut self, entry: &Entry) -> &mut BTreeSet<u64> {
+        if entry.attempts > 0 {
+            &mut self.due_retries
+        } else {
+            &mut self.due_first_attempts
+        }
+    }
+}
+
+fn blocked_key(entry: &Entry) -> u64 {
+    entry.key.expect("only a record with a key is blocked")
+}

@@ -1,0 +1,492 @@
+//! Moving records between the window and its [retry queue](super::retries).
+//!
+//! In shared and key order, a record that must wait for a retry leaves the window, so that it holds
+//! up no other record. In partition order it stays, because the later records must wait for it.
+//!
+//! # Protocol
+//!
+//! 1. A failure moves the record to the queue. In key order, the key's Blocked records move with
+//!    it, and its new records follow for as long as any of them is there.
+//! 2. A member [takes the arrivals](Window::take_arrivals). Without the lock, it clones each one if
+//!    the group [keeps copies](RetryPayloads::Copies), and attaches the result. Until then the
+//!    record holds back the [gating offset](Window::gating_offset), so it is still in the ring.
+//! 3. A due record is delivered as a span of one, which may lie below the cursor. Leases, fencing
+//!    and exhaustion treat it as any other span. Its entry stays in the queue, with its copy.
+//! 4. If it is released or fails again, it loses the span. If it is settled, it leaves the queue.
+//!
+//! # Invariants
+//!
+//! 1. A record of the queue has a span exactly while it is InFlight there, and that span is in
+//!    flight or exhausted. No other span is below the cursor.
+//! 2. The unsettled records of a key are either all in the queue or all outside it.
+//! 3. A record enters the queue at or above the cursor, and never loses its copy. Only a seek
+//!    therefore lowers the gating offset or the committed offset.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::Window;
+use super::eligible::Eligible;
+use super::failures::LastError;
+use super::outcome::Skipped;
+use super::retries::{Entry, RecordCopy, Retries, RetryState};
+use super::spans::{Class, Span, State};
+use crate::delivery::config::RetryPayloads;
+use crate::ring::CopiedRecords;
+use crate::time::Timestamp;
+
+/// A record of the queue for which a member has work to do without the lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Arrival {
+    pub(crate) offset: u64,
+    pub(crate) needs_copy: bool,
+    pub(crate) needs_key_name: bool,
+}
+
+/// The offsets.
+impl Window {
+    /// Returns `true` if the queue is allocated. It then usually has records.
+    #[inline]
+    pub(crate) fn has_retry_queue(&self) -> bool {
+        self.retries.is_some()
+    }
+
+    /// Returns the offset of the oldest record that is not settled.
+    #[inline]
+    pub(crate) fn committed(&self) -> u64 {
+        self.below_cursor(Retries::first)
+    }
+
+    /// Returns the offset of the oldest record that the log must keep for the group.
+    #[inline]
+    pub(crate) fn gating_offset(&self) -> u64 {
+        self.below_cursor(Retries::first_without_copy)
+    }
+
+    #[inline]
+    fn below_cursor(&self, first: impl FnOnce(&Retries) -> Option<u64>) -> u64 {
+        match self.retries.as_deref().and_then(first) {
+            Some(first) => first.min(self.cursor()),
+            None => self.cursor(),
+        }
+    }
+
+    /// Returns the records of the queue among `offsets`, in order.
+    pub(super) fn entries(&self, offsets: Range<u64>) -> impl Iterator<Item = (u64, &Entry)> {
+        let retries = self.retries.iter();
+
+        retries.flat_map(move |retries| retries.range(offsets.clone()))
+    }
+
+    pub(super) fn entry(&self, offset: u64) -> Option<&Entry> {
+        self.retries.as_ref()?.get(offset)
+    }
+
+    /// Returns the span of an unsettled record, or the one that it would have in the window.
+    pub(super) fn span_of(&self, offset: u64) -> Option<Span> {
+        if let Some(span) = self.spans.span_of(offset) {
+            return Some(span.clone());
+        }
+
+        let entry = self.entry(offset)?;
+        let state = match entry.state {
+            RetryState::Blocked => State::Blocked,
+            _ if entry.attempts > 0 || entry.was_deferred => State::Retry(entry.due),
+            _ => State::Pending,
+        };
+
+        Some(span_of_entry(offset, entry, state))
+    }
+
+    fn retries_mut(&mut self) -> &mut Retries {
+        let payloads = self.config.retry_payloads;
+
+        self.retries
+            .get_or_insert_with(|| Box::new(Retries::new(payloads)))
+    }
+}
+
+/// The limits.
+impl Window {
+    /// Returns `true` if the queue has reached its limit of records.
+    pub(super) fn has_max_waiting(&self) -> bool {
+        let len = self.retries.as_ref().map_or(0, |retries| retries.len());
+
+        len >= self.config.max_waiting
+    }
+
+    /// Returns `true` if the queue's copies have reached the topic's byte limit.
+    pub(super) fn has_max_bytes(&self) -> bool {
+        let bytes = self.retries.as_ref().map_or(0, |retries| retries.bytes());
+
+        bytes >= self.config.max_waiting_bytes
+    }
+
+    pub(super) fn is_retry_queue_full(&self) -> bool {
+        self.has_max_waiting() || self.has_max_bytes()
+    }
+
+    /// Returns how many new records may enter the window.
+    #[inline]
+    pub(super) fn room(&self) -> u64 {
+        let max_in_flight = self.config.max_in_flight;
+        let room = max_in_flight.saturating_sub(self.spans.unsettled());
+
+        match &self.retries {
+            None => room,
+            Some(_) if self.is_retry_queue_full() => 0,
+            Some(retries) => room.saturating_sub(retries.occupying()),
+        }
+    }
+
+    pub(super) fn is_throttled(&self) -> bool {
+        self.failures.as_ref().is_some_and(|failures| {
+            failures.is_throttled(self.config.max_in_flight, self.counters.acked)
+        })
+    }
+
+    /// Returns how many first attempts the [throttle](super::failures) allows now.
+    pub(super) fn budget(&self, now: Timestamp) -> u64 {
+        match &self.failures {
+            Some(failures) if self.is_throttled() => {
+                failures.budget(self.config.max_in_flight, now)
+            }
+            _ => u64::MAX,
+        }
+    }
+}
+
+/// Delivering.
+impl Window {
+    /// Applies the throttle to the window's `eligible` records, and puts a due record of the queue
+    /// in their place if that is lower. It passes over the due records below `first_retry`.
+    #[cold]
+    pub(super) fn eligible_after_failures(
+        &mut self,
+        mut eligible: Eligible,
+        first_retry: u64,
+        now: Timestamp,
+    ) -> Eligible {
+        let budget = self.budget(now);
+        if self.failed_attempts(eligible.offsets.start) == 0 {
+            eligible.max_len = budget;
+        }
+
+        if eligible.max_len == 0 {
+            let failures = self.failures.as_ref().expect("the window is throttled");
+
+            eligible = Eligible {
+                next_due: eligible.next_due.min(failures.period_end()),
+                ..Eligible::new(self.next()..self.next(), 0)
+            };
+        }
+
+        let Some(retries) = &mut self.retries else {
+            return eligible;
+        };
+        retries.advance_time(now);
+        eligible.next_due = eligible.next_due.min(retries.next_due());
+
+        // The waiting records that occupy the window do not count here. They might all be waiting
+        // for the one that is due.
+        if self.spans.unsettled() >= self.config.max_in_flight {
+            return eligible;
+        }
+
+        let retry = retries.due_retry(first_retry);
+        let first_attempt = retries.due_first_attempt(first_retry);
+        let first_attempt = first_attempt.filter(|_| budget > 0);
+
+        match retry.into_iter().chain(first_attempt).min() {
+            Some(offset) if offset < eligible.offsets.start => Eligible {
+                next_due: eligible.next_due,
+                ..Eligible::new(offset..offset + 1, 0)
+            },
+            _ => eligible,
+        }
+    }
+
+    /// Prepares the delivery of `offsets`. If that is a record of the queue, it gets a Pending span,
+    /// which the caller must put in flight, and the result is `true`.
+    #[cold]
+    pub(super) fn prepare_delivery(&mut self, offsets: Range<u64>, now: Timestamp) -> bool {
+        let offset = offsets.start;
+
+        if self.is_throttled() && self.failed_attempts(offset) == 0 {
+            let failures = self.failures.as_mut().expect("the window is throttled");
+            failures.start_first_attempts(offsets.end - offset, now);
+        }
+
+        let Some(entry) = self.entry(offset) else {
+            return false;
+        };
+        debug_assert!(entry.state == RetryState::Due && offsets.end == offset + 1);
+
+        self.spans.put(span_of_entry(offset, entry, State::Pending));
+        self.retries_mut()
+            .update(offset, |entry| entry.state = RetryState::InFlight);
+        true
+    }
+
+    /// Returns `true` if an acquire at `now` would not look at the queue before it delivers the new
+    /// record that has this `key`.
+    pub(super) fn lets_new_record_pass(&self, key: Option<u64>, now: Timestamp) -> bool {
+        let Some(retries) = &self.retries else {
+            return true;
+        };
+
+        let has_work = retries.has_arrivals() || retries.has_due() || retries.next_due() <= now;
+        let is_key_waiting = key.is_some_and(|key| retries.active_record(key).is_some());
+
+        !has_work && !is_key_waiting && !self.is_retry_queue_full()
+    }
+
+    /// If `key` has records in the queue, adds the next new record to those and returns `true`.
+    pub(super) fn follow_key(&mut self, key: u64) -> bool {
+        let Some(retries) = &mut self.retries else {
+            return false;
+        };
+        if retries.active_record(key).is_none() {
+            return false;
+        }
+
+        let offset = self.spans.next();
+        retries.insert(offset, Entry::new(Some(key)));
+
+        self.spans.extend_to(offset + 1, State::Done);
+        self.spans.commit();
+        true
+    }
+
+    /// Returns the copy of a record of the queue, if it has one.
+    pub(crate) fn copy_of(&self, offset: u64) -> Option<&Arc<CopiedRecords>> {
+        let copy = self.entry(offset)?.copy.as_ref()?;
+
+        Some(&copy.records)
+    }
+}
+
+/// Returning records.
+impl Window {
+    /// Puts back a span that has been taken out of its delivery, in the state that it now has. A
+    /// span in the state Retry gets the window's last error.
+    pub(super) fn put_back(&mut self, span: Span) {
+        let is_retry = matches!(span.state, State::Retry(_));
+
+        if span.state.is_waiting() && self.entry(span.offsets.start).is_some() {
+            self.reschedule(&span);
+        } else if is_retry && !self.config.is_partition_order() {
+            self.move_to_queue(&span);
+        } else {
+            self.spans.put(span);
+        }
+    }
+
+    /// Lets a record of the queue wait again, after its delivery has ended as `span` says.
+    fn reschedule(&mut self, span: &Span) {
+        debug_assert_eq!(span.len(), 1, "invariant 1");
+
+        let offset = span.offsets.start;
+        let error = self.last_error();
+        let retries = self.retries_mut();
+
+        retries.update(offset, |entry| apply_span(entry, span, error));
+        if span.state != State::Pending {
+            retries.note_arrival(offset);
+        }
+    }
+
+    fn move_to_queue(&mut self, span: &Span) {
+        for offset in span.offsets.clone() {
+            let (key, followers) = match &mut self.keys {
+                Some(keys) => keys.take_key(offset, &mut self.spans),
+                None => (None, Vec::new()),
+            };
+
+            let mut entry = Entry::new(key);
+            apply_span(&mut entry, span, self.last_error());
+            self.retries_mut().insert(offset, entry);
+
+            // Invariant 2.
+            for follower in followers {
+                self.spans.set_state(Class::Blocked, follower, State::Done);
+                self.retries_mut().insert(follower, Entry::new(key));
+            }
+        }
+    }
+
+    pub(super) fn last_error(&self) -> Option<Arc<LastError>> {
+        self.failures.as_ref()?.last_error.clone()
+    }
+}
+
+/// The work that members do for the queue without the lock.
+impl Window {
+    pub(in crate::delivery) fn has_arrivals(&self) -> bool {
+        self.retries
+            .as_ref()
+            .is_some_and(|retries| retries.has_arrivals())
+    }
+
+    /// Returns the records that have entered the queue or failed again. No other caller gets them.
+    pub(crate) fn take_arrivals(&mut self) -> Vec<Arrival> {
+        let Some(retries) = &mut self.retries else {
+            return Vec::new();
+        };
+        let keeps_copies = self.config.retry_payloads == RetryPayloads::Copies;
+
+        let mut arrivals = Vec::new();
+        for offset in retries.take_arrivals() {
+            let Some(entry) = retries.get(offset) else {
+                continue;
+            };
+
+            arrivals.push(Arrival {
+                offset,
+                needs_copy: keeps_copies && entry.copy.is_none() && !entry.is_only_deferred(),
+                needs_key_name: entry.key_name.is_none() && entry.state != RetryState::Blocked,
+            });
+        }
+        arrivals
+    }
+
+    /// Lets the log overwrite a record of the queue. If the record no longer needs the copy, this
+    /// returns it, to be dropped without the lock.
+    pub(crate) fn attach_copy(&mut self, offset: u64, copy: RecordCopy) -> Result<(), RecordCopy> {
+        let Some(retries) = &mut self.retries else {
+            return Err(copy);
+        };
+        retries.attach_copy(offset, copy)?;
+
+        // The record no longer occupies the window, which a member may be waiting for.
+        self.commit();
+        Ok(())
+    }
+
+    pub(crate) fn set_key_name(&mut self, offset: u64, name: Arc<str>) {
+        if self.entry(offset).is_some() {
+            self.retries_mut()
+                .update(offset, |entry| entry.key_name = Some(name));
+        }
+    }
+
+    /// Frees the queue if it is empty, and returns the copies of the records that have left it.
+    pub(in crate::delivery) fn take_discarded(&mut self) -> Vec<RecordCopy> {
+        let Some(retries) = &mut self.retries else {
+            return Vec::new();
+        };
+
+        let discarded = retries.take_discarded();
+        if retries.len() == 0 {
+            self.retries = None;
+        }
+        discarded
+    }
+}
+
+/// Removing records.
+impl Window {
+    /// Removes a settled record from the queue, if it is there.
+    #[cold]
+    pub(super) fn remove_from_queue(&mut self, offset: u64) {
+        let Some(retries) = &mut self.retries else {
+            return;
+        };
+
+        if retries.remove(offset) {
+            self.wake();
+        }
+    }
+
+    /// Settles the waiting records of the queue that are among `offsets` and have no copy.
+    #[cold]
+    pub(super) fn skip_without_copy(&mut self, offsets: Range<u64>) -> Skipped {
+        let retries = self.retries.iter();
+        let records = retries.flat_map(|retries| retries.without_copy(offsets.start));
+
+        let records = Vec::from_iter(records.take_while(|&offset| offset < offsets.end));
+        self.skip_entries(records)
+    }
+
+    /// Settles all waiting records of the queue that are among `offsets`, and returns them for the
+    /// caller to count. [`skip`](Self::skip) leaves those that have copies.
+    pub(in crate::delivery) fn skip_with_copies(&mut self, offsets: Range<u64>) -> Skipped {
+        let records = Vec::from_iter(self.entries(offsets).map(|(offset, _)| offset));
+
+        let skipped = self.skip_entries(records);
+        if skipped.count > 0 {
+            self.commit();
+        }
+        skipped
+    }
+
+    fn skip_entries(&mut self, records: Vec<u64>) -> Skipped {
+        let mut skipped = Skipped::default();
+
+        for offset in records {
+            if self.spans.span_of(offset).is_none() {
+                self.remove_from_queue(offset);
+                skipped.count += 1;
+                skipped.end = offset + 1;
+            }
+        }
+        skipped
+    }
+
+    /// Removes every record of the queue other than those among `kept` that have copies. The caller
+    /// has removed all spans.
+    pub(super) fn reset_retry_queue(&mut self, kept: Range<u64>) {
+        let records = Vec::from_iter(self.entries(0..u64::MAX).map(|(offset, _)| offset));
+
+        for offset in records {
+            if !kept.contains(&offset) || self.copy_of(offset).is_none() {
+                self.remove_from_queue(offset);
+                continue;
+            }
+
+            self.retries_mut().update(offset, |entry| {
+                if entry.state == RetryState::InFlight {
+                    entry.state = RetryState::Due;
+                }
+            });
+        }
+    }
+
+    /// Returns the end of the queue's first copies that are older than `time`, and the timestamp of
+    /// the next copy.
+    pub(crate) fn find_time_in_copies(&self, time: Timestamp) -> (u64, Option<Timestamp>) {
+        let mut end = 0;
+
+        for (offset, entry) in self.entries(0..self.gating_offset()) {
+            let copy = entry.copy.as_ref().expect("the log need not keep it");
+
+            match copy.records.timestamp(offset) {
+                Some(timestamp) if timestamp < time => end = offset + 1,
+                timestamp => return (end, timestamp),
+            }
+        }
+        (end, None)
+    }
+}
+
+fn span_of_entry(offset: u64, entry: &Entry, state: State) -> Span {
+    Span {
+        offsets: offset..offset + 1,
+        attempts: entry.attempts,
+        was_deferred: entry.was_deferred,
+        state,
+    }
+}
+
+/// Gives `entry` the state of a span that is Pending, or in Retry because of `error`.
+fn apply_span(entry: &mut Entry, span: &Span, error: Option<Arc<LastError>>) {
+    entry.attempts = span.attempts;
+    entry.was_deferred = span.was_deferred;
+    entry.state = RetryState::Due;
+
+    if let State::Retry(due) = span.state {
+        entry.state = RetryState::Scheduled;
+        entry.due = due;
+        entry.error = error;
+    }
+}

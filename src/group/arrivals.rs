@@ -1,0 +1,89 @@
+//! Preparing the records that have moved to the retry queue.
+//!
+//! The window cannot run user code, so a member does that for it afterwards: it clones each record,
+//! which lets publishers past the original, and it notes the key for the diagnosis.
+
+use std::sync::Arc;
+
+use super::state::GroupState;
+use crate::delivery::window::{Arrival, RecordCopy};
+use crate::ring::Reader;
+
+impl GroupState {
+    /// Prepares the new records in the retry queue of a partition, and returns their number.
+    #[cold]
+    pub(crate) fn prepare_arrivals(&self, partition: u32) -> u64 {
+        let arrivals = self.update(partition, |progress| progress.window.take_arrivals());
+        let log = self.log(partition);
+
+        let mut reader = None;
+        for &arrival in &arrivals {
+            let has_key = arrival.needs_key_name && self.settings.describe_key.is_some();
+
+            if arrival.needs_copy || has_key {
+                let reader = reader.get_or_insert_with(|| Reader::new(log.ring().clone()));
+                self.prepare_arrival(partition, arrival, reader);
+            }
+        }
+
+        // The borrows may have kept records alive that no longer need to be.
+        if reader.is_some() {
+            drop(reader);
+            log.reclaim();
+        }
+        arrivals.len() as u64
+    }
+
+    fn prepare_arrival(&self, partition: u32, arrival: Arrival, reader: &mut Reader) {
+        let offset = arrival.offset;
+        if !self.borrow_from_memory(partition, offset, reader) {
+            return;
+        }
+
+        let mut key_name = None;
+        if let Some(describe_key) = &self.settings.describe_key {
+            if arrival.needs_key_name {
+                key_name = describe_key(reader, offset);
+            }
+        }
+
+        let mut copy = None;
+        if arrival.needs_copy {
+            copy = self.copy_record(offset, reader);
+        }
+
+        // Under a byte limit, a publisher can drop the original only if it is no longer borrowed.
+        reader.release();
+
+        let unused_copy = self.update(partition, |progress| {
+            if let Some(name) = key_name {
+                progress.window.set_key_name(offset, name);
+            }
+            progress.window.attach_copy(offset, copy?).err()
+        });
+
+        // Dropping a payload runs user code, so it must happen outside the lock.
+        drop(unused_copy);
+    }
+
+    /// Makes `reader` borrow a record. Returns `false` if that is gone, or only on disk.
+    fn borrow_from_memory(&self, partition: u32, offset: u64, reader: &mut Reader) -> bool {
+        if reader.fetch_with_copies(offset, 1) == Some(1) {
+            return true;
+        }
+
+        self.source(partition).fetch_from_memory(offset, reader);
+        reader.fetch_with_copies(offset, 1) == Some(1)
+    }
+
+    /// Clones the record that `reader` borrows. If that fails, the record keeps its slot.
+    fn copy_record(&self, offset: u64, reader: &Reader) -> Option<RecordCopy> {
+        let copy_records = self.settings.copy_records?;
+        let records = copy_records(reader).filter(|records| records.contains(offset))?;
+
+        Some(RecordCopy {
+            records: Arc::new(records),
+            weight: reader.weight(offset),
+        })
+    }
+}
