@@ -22,6 +22,7 @@ impl Progress {
             lag: end - committed,
             unacked: self.window.unsettled() + self.queued() + not_offered,
             in_flight: self.window.in_flight(),
+            waiting: self.window.waiting(),
             oldest_unacked_age: self.window.oldest_delivery_age(now),
             counters: self.window.counters,
         }

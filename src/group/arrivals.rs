@@ -82,7 +82,8 @@ impl GroupState {
         let records = copy_records(reader).filter(|records| records.contains(offset))?;
 
         Some(RecordCopy {
-            records: Arc::new(records),
+            timestamp: records.timestamp(offset),
+            payload: Arc::new(records),
             weight: reader.weight(offset),
         })
     }

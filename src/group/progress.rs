@@ -100,6 +100,11 @@ impl GroupState {
             limit = limit.min(stop.unwrap_or(u64::MAX));
         }
 
+        // Retention may settle the waiting records in time.
+        if self.topic.max_age.is_some() && self.next_expiry(partition) <= deadline {
+            return None;
+        }
+
         self.cursor(partition).inspect(|progress| {
             let committed = progress.window.committed();
             let idle_until = progress.window.idle_until(end.min(limit));

@@ -85,11 +85,12 @@ impl GroupState {
 
         let cursor = self.cursor(partition);
         let copy = cursor.inspect(|progress| progress.window.copy_of(offset).cloned());
-        if copy.is_none() {
+        let Some(copy) = copy else {
             return false;
-        }
+        };
 
-        reader.set_copies(copy);
+        let records = copy.payload.downcast().expect("a member has made the copy");
+        reader.set_copies(Some(records));
         true
     }
 

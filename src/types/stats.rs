@@ -355,8 +355,8 @@ pub struct GroupPartitionStats {
     pub end: u64,
     /// `end - committed`.
     ///
-    /// On an in-memory topic this is at most the capacity, with exceptions. A group whose records
-    /// publishers [clone](crate::Overflow::DropNewest) can have older records. A record may stay in
+    /// On an in-memory topic this is at most the capacity, with exceptions. A record in the retry
+    /// queue can be older, and so can one that publishers [clone](crate::Overflow::DropNewest). A record may stay in
     /// flight or wait for its dead letter after the topic has dropped it. One publish call that
     /// races with a join or a backward seek may still use the capacity that was free before.
     pub lag: u64,
@@ -364,6 +364,9 @@ pub struct GroupPartitionStats {
     pub unacked: u64,
     /// The records that members have received and not settled.
     pub in_flight: u64,
+    /// The records in the [retry queue](crate::GroupConfig::max_waiting), including those that are
+    /// in flight again. This is zero in partition order.
+    pub waiting: u64,
     /// In a group with a lease, the time since the oldest record in flight was delivered.
     pub oldest_unacked_age: Option<Duration>,
     /// The counters.

@@ -161,10 +161,10 @@ fn close_delivers_accepted_records_and_refuses_new_work() {
 fn close_stops_after_two_seconds_and_reports_each_group() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(60)));
+    let config = GroupConfig::earliest().retry(RetryPolicy::fixed(100, secs(1)));
     topic
         .group("failing", config.clone())?
-        .subscribe("m", FlakyHandler::new(1).handler())?;
+        .subscribe("m", |_| Err("unavailable".into()))?;
     topic.group("healthy", config)?.subscribe("m", |_| Ok(()))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
 

@@ -4,6 +4,7 @@ use std::sync::mpsc;
 
 use ringlog::Overflow::{Block, DropNewest, DropOldest};
 use ringlog::PublishErrorKind::{Full, WouldDeadlock};
+use ringlog::StartAt;
 use ringlog::config::{MemberConfig, RetentionPolicy, mailbox};
 use ringlog::stats::PartitionStatus::{self, *};
 use ringlog::testing::Simulator;
@@ -48,7 +49,10 @@ fn diagnosis_and_publish_error_follow_each_state_of_the_slowest_group() -> TestR
         let topic = simulator.broker().create_topic("t", keyed(1))?;
         topic.subscribe(|_| Ok(()))?;
         let retry = RetryPolicy::fixed(3, secs(5));
-        let group = topic.group("slow", GroupConfig::latest().order(order).retry(retry))?;
+
+        // With a clone, a record that waits for a retry would not block publishers in every order.
+        let config = GroupConfig::without_clone(StartAt::Latest);
+        let group = topic.group("slow", config.order(order).retry(retry))?;
         let check = |status| {
             simulator.run_until_idle();
             let diagnosis = group.diagnose(0).unwrap();

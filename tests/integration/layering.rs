@@ -54,7 +54,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 const STORAGE_INDEPENDENT: [&str; 6] = ["delivery", "driver", "group", "log", "ring", "source"];
 
 /// The settings of the delivery state machines, apart from the types named `...Config`.
-const DELIVERY_SETTINGS: &[&str] = &["FilterResult"];
+const DELIVERY_SETTINGS: &[&str] = &["FilterResult", "RetryPayloads"];
 
 /// For each file, the other files that it imports, and the names that it takes from each.
 type FileGraph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, BTreeSet<String>>>;

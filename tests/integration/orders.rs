@@ -37,6 +37,10 @@ fn retrying() -> GroupConfig<u64> {
     GroupConfig::earliest().retry(RetryPolicy::fixed(3, millis(10)))
 }
 
+fn retrying_without_clone() -> GroupConfig<u64> {
+    GroupConfig::without_clone(StartAt::Earliest).retry(RetryPolicy::fixed(3, millis(10)))
+}
+
 /// Returns the settings of a group that makes three attempts without a backoff.
 fn immediate(order: Order) -> GroupConfig<u64> {
     GroupConfig::earliest()
@@ -296,10 +300,10 @@ fn failure_or_panic_delays_only_the_records_that_are_ordered_after_it() {
 }
 
 #[test]
-fn publishers_wait_once_the_ring_is_full_after_a_failing_record() {
+fn without_clone_publishers_wait_once_the_ring_is_full_after_a_failing_record() {
     each_driver_with(&SHARED_AND_KEY, &[1, 2, 3, 10], |f| {
         let topic = f.topic(TopicConfig::new());
-        let group = f.group(&topic, "g", retrying())?;
+        let group = f.group(&topic, "g", retrying_without_clone())?;
         f.join_with(&group, "m", zero_fails_once);
         f.publish(&topic, 0..f.capacity);
         f.advance(9);
@@ -318,10 +322,10 @@ fn publishers_wait_once_the_ring_is_full_after_a_failing_record() {
 }
 
 #[test]
-fn failing_key_delays_other_keys_only_once_it_fills_the_window() {
+fn without_clone_failing_key_delays_other_keys_only_once_it_fills_the_window() {
     each_driver_with(&[Order::Key], &[1000], |f| {
         let topic = f.topic(TopicConfig::new());
-        let group = f.group(&topic, "g", retrying().max_in_flight(4))?;
+        let group = f.group(&topic, "g", retrying_without_clone().max_in_flight(4))?;
         let member = f.join_with(&group, "m", zero_fails_once);
         // Three records of key 0 leave one place in the window, which other keys use in turn.
         f.publish(&topic, [0, 10, 20, 1, 2, 11, 30, 3]);
@@ -357,13 +361,14 @@ fn long_backlog_of_a_failing_key_is_acknowledged_in_order() -> TestResult {
     })?;
     for value in 0..8_000 {
         topic.publish(value)?;
-        // The first publish that finds the ring full waits for the retry.
-        assert_eq!(
-            simulator.now().as_nanos(),
-            if value < 4096 { 0 } else { 10_000_000 }
-        );
     }
-    simulator.run_until_idle();
+    assert_eq!(
+        simulator.now().as_nanos(),
+        0,
+        "no publish has waited for the retry"
+    );
+
+    simulator.advance(millis(10));
     assert!(values.try_iter().eq(0..8_000));
     let counters = group.stats().counters;
     assert_eq!((counters.acked, counters.dead_lettered), (8_000, 0));

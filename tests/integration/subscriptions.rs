@@ -80,7 +80,7 @@ fn unsubscribe_delivers_the_queued_records_and_nothing_newer() {
 
 // C-19
 #[test]
-fn unsubscribe_waits_for_retries_until_its_timeout() {
+fn unsubscribe_waits_for_the_retries_that_are_due_before_its_timeout() {
     for (timeout, unacked) in [(secs(6), 0), (secs(4), 1)] {
         each_config(|simulator, topic, config| {
             let flaky = FlakyHandler::new(1);
@@ -88,7 +88,7 @@ fn unsubscribe_waits_for_retries_until_its_timeout() {
             topic.publish(0)?;
             let result = subscription.unsubscribe(timeout);
             assert_eq!(
-                matches!(result, Err(Error::TimedOut)),
+                matches!(result, Err(Error::Incomplete { unacked: 1 })),
                 unacked > 0,
                 "{result:?}"
             );

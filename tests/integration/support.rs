@@ -404,8 +404,11 @@ impl Fixture {
             for group in &topic.groups {
                 assert!(group.is_consistent(), "{group:?}");
                 for (log, cursor) in topic.partitions.iter().zip(&group.partitions) {
-                    let offsets = [log.start, cursor.committed, cursor.next, log.end];
+                    let offsets = [cursor.committed, cursor.next, log.end];
                     assert!(offsets.is_sorted(), "{offsets:?}");
+
+                    // Only a record in the retry queue can outlive its slot.
+                    assert!(log.start <= cursor.committed || cursor.waiting > 0);
                 }
             }
         }

@@ -18,31 +18,27 @@
 //! 2. A copy is never dropped here, because that runs user code. A removed record's copy waits in
 //!    `discarded` until the caller takes it.
 
+use std::any::Any;
 use std::collections::hash_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
-use std::{fmt, mem};
 
 use rustc_hash::FxHashMap;
 
 use super::failures::LastError;
 use crate::delivery::config::RetryPayloads;
-use crate::ring::CopiedRecords;
 use crate::time::Timestamp;
 
 /// A clone of one record, which lets publishers overwrite the original.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct RecordCopy {
-    pub(crate) records: Arc<CopiedRecords>,
+    /// The queue only keeps this alive. The group knows its type.
+    pub(crate) payload: Arc<dyn Any + Send + Sync>,
     /// The record's weight, or zero if the topic has no byte limit.
     pub(crate) weight: u64,
-}
-
-impl fmt::Debug for RecordCopy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "RecordCopy({:?})", self.records.offsets())
-    }
+    pub(crate) timestamp: Option<Timestamp>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

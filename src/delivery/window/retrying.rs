@@ -32,7 +32,6 @@ use super::outcome::Skipped;
 use super::retries::{Entry, RecordCopy, Retries, RetryState};
 use super::spans::{Class, Span, State};
 use crate::delivery::config::RetryPayloads;
-use crate::ring::CopiedRecords;
 use crate::time::Timestamp;
 
 /// A record of the queue for which a member has work to do without the lock.
@@ -108,11 +107,14 @@ impl Window {
 
 /// The limits.
 impl Window {
+    /// Returns the number of records in the queue.
+    pub(in crate::delivery) fn waiting(&self) -> u64 {
+        self.retries.as_ref().map_or(0, |retries| retries.len())
+    }
+
     /// Returns `true` if the queue has reached its limit of records.
     pub(super) fn has_max_waiting(&self) -> bool {
-        let len = self.retries.as_ref().map_or(0, |retries| retries.len());
-
-        len >= self.config.max_waiting
+        self.waiting() >= self.config.max_waiting
     }
 
     /// Returns `true` if the queue's copies have reached the topic's byte limit.
@@ -259,10 +261,8 @@ impl Window {
     }
 
     /// Returns the copy of a record of the queue, if it has one.
-    pub(crate) fn copy_of(&self, offset: u64) -> Option<&Arc<CopiedRecords>> {
-        let copy = self.entry(offset)?.copy.as_ref()?;
-
-        Some(&copy.records)
+    pub(crate) fn copy_of(&self, offset: u64) -> Option<&RecordCopy> {
+        self.entry(offset)?.copy.as_deref()
     }
 }
 
@@ -460,7 +460,7 @@ impl Window {
         for (offset, entry) in self.entries(0..self.gating_offset()) {
             let copy = entry.copy.as_ref().expect("the log need not keep it");
 
-            match copy.records.timestamp(offset) {
+            match copy.timestamp {
                 Some(timestamp) if timestamp < time => end = offset + 1,
                 timestamp => return (end, timestamp),
             }
