@@ -177,7 +177,7 @@ pub use driver::receipt::Receipt;
 pub use driver::record::Record;
 #[cfg(feature = "async")]
 pub use driver::stream::Delivery;
-pub use types::dead_letter::DeadLetter;
+pub use types::dead_letter::{DeadLetter, DeadLetterId};
 pub use types::error::{Error, RecvError, SettleError};
 pub use types::failure::Failure;
 pub use types::policy::{Order, Overflow, StartAt};

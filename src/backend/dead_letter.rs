@@ -11,7 +11,7 @@ use super::any_codec::AnyCodec;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
-use crate::types::dead_letter::{AnyDeadLetter, Details, RestoredError};
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId, Details, RestoredError};
 
 /// The most distinct kinds of error that restored dead letters can have.
 const MAX_KINDS: usize = 4096;
@@ -66,6 +66,7 @@ pub(super) fn encode_dead_letter(
 }
 
 pub(super) fn decode_dead_letter(
+    id: u64,
     row: DeadLetterRow,
     codec: &dyn AnyCodec,
     topic: &Arc<str>,
@@ -98,7 +99,11 @@ pub(super) fn decode_dead_letter(
         bytes: row.payload.map(Arc::from),
     };
 
-    AnyDeadLetter { payload, details }
+    AnyDeadLetter {
+        id: Some(DeadLetterId(id)),
+        payload,
+        details,
+    }
 }
 
 /// Leaks each distinct kind of error once. Kinds are type names, so there are normally few of them,

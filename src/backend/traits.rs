@@ -11,13 +11,12 @@ use super::redrive::{QueuePass, RedrivePass};
 use crate::executor::Runtime;
 use crate::executor::mode::Waits;
 use crate::group::{
-    GroupList, GroupSettings, GroupState, Member, ReadOnly, RestoredGroup, StoredSettings,
-    TopicLogs,
+    GroupList, GroupSettings, GroupState, Member, RestoredGroup, StoredSettings, TopicLogs,
 };
 use crate::log::{ExternalLog, LogConfig};
 use crate::ring::SlotLayout;
 use crate::sync::unwind::ContainedArc;
-use crate::types::dead_letter::AnyDeadLetter;
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
 use crate::types::stats::{Diagnosis, StorageStats};
@@ -231,37 +230,37 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
 
     // Their dead letters.
 
-    /// Returns a group's dead letters, oldest first.
+    /// Returns a group's oldest `limit` dead letters after an id.
     fn dead_letters<'a>(
         &'a self,
         group: &'a GroupState,
-        _: Waits<'a>,
+        after: Option<DeadLetterId>,
+        limit: usize,
+        waits: Waits<'a>,
     ) -> Operation<'a, Vec<AnyDeadLetter>> {
-        ready(Ok(group.dead_letters.snapshot()))
+        Box::pin(group.dead_letters.page(after, limit, waits))
     }
 
-    /// Removes a group's dead letters and returns them, oldest first.
-    fn take_dead_letters<'a>(
+    /// Removes the dead letters with these ids, and returns how many the group had.
+    fn delete_dead_letters<'a>(
         &'a self,
         group: &'a GroupState,
+        ids: Vec<DeadLetterId>,
         _: Waits<'a>,
-    ) -> Operation<'a, Vec<AnyDeadLetter>> {
-        match group.dead_letters.take_all() {
-            Ok(dead_letters) => {
-                group.notify_storage();
-                ready(Ok(dead_letters))
-            }
-            Err(ReadOnly) => ready(Err(Error::Closed)),
-        }
+    ) -> Operation<'a, usize> {
+        let deleted = group.dead_letters.delete(&ids);
+        group.notify_storage();
+
+        ready(deleted)
     }
 
     /// Begins a pass over a group's dead letters that removes those which are processed.
     fn begin_redrive<'a>(
         &'a self,
         group: &'a GroupState,
-        _: Waits<'a>,
+        waits: Waits<'a>,
     ) -> Operation<'a, Box<dyn RedrivePass + 'a>> {
-        ready(QueuePass::begin(group))
+        Box::pin(QueuePass::begin(group, waits))
     }
 }
 

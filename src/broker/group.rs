@@ -27,7 +27,7 @@ use crate::executor::mode::{Mode, Waits, complete};
 use crate::executor::{Task, offload};
 use crate::group::{GroupState, MemberKind};
 use crate::types::Position;
-use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
@@ -58,7 +58,7 @@ use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
 ///
 /// | Methods | On a remote topic |
 /// |---|---|
-/// | `lag`, `seek`, `replay`, `dead_letters`, `take_dead_letters`, `redrive` | concern the whole group |
+/// | `lag`, `seek`, `replay`, and those for dead letters | concern the whole group |
 /// | `stats`, `diagnose`, `pause`, `resume` | concern only this process |
 /// | `commit`, `delete`, `delivery_state`, `for_each_unacked`, `save_offsets` | return [`Error::InvalidConfig`] |
 ///
@@ -617,7 +617,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         result
     }
 
-    /// Returns a copy of the dead-letter queue, oldest first.
+    /// Returns all of the group's dead letters, oldest first. If there can be many, read them in
+    /// [pages](Self::dead_letter_page).
     ///
     /// On a remote topic, these are the dead letters of all processes, and each takes one request.
     /// An error keeps its kind and the first 1,024 characters of its message, but not its type. A
@@ -625,7 +626,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// # Errors
     ///
-    /// Fails only on a [remote topic](Self#remote-groups).
+    /// Returns [`Error::Storage`] if a disk or a [server](Self#remote-groups) cannot be read. A
+    /// durable topic keeps only the last 1,024 dead letters that the group has added in memory, so
+    /// reading any other fails once the broker has closed.
     ///
     /// # Examples
     ///
@@ -641,44 +644,100 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn dead_letters(&self) -> Result<Vec<DeadLetter<T>>, Error> {
-        complete(self.dead_letters_in(Mode::Block))
+        self.dead_letter_page(None, usize::MAX)
     }
 
-    pub(super) async fn dead_letters_in(&self, mode: Mode) -> Result<Vec<DeadLetter<T>>, Error> {
-        let backend = &self.topic.backend;
-        let all = backend.dead_letters(&self.inner, self.waits(mode)).await?;
-
-        Ok(all.into_iter().map(AnyDeadLetter::downcast).collect())
-    }
-
-    /// Empties the dead-letter queue and returns its contents, oldest first.
-    ///
-    /// A durable topic also removes them from disk, so a crash can then lose them. On a remote
-    /// topic, so can a call that fails or is cancelled. A [`redrive`](Self::redrive) removes each
-    /// one only after it has been processed.
+    /// Returns up to `limit` of the [dead letters](Self::dead_letters) that follow the id `after`,
+    /// or the oldest ones if that is `None`. Only the last page has fewer than `limit`. The dead
+    /// letter with that id need not exist any more.
     ///
     /// # Errors
     ///
-    /// Fails, and removes nothing, if a durable topic stores the group but can no longer store the
-    /// removal. The error is [`Error::Storage`] after a failure of storage, and [`Error::Closed`]
-    /// after the broker has closed or the group's wildcard subscription has stopped.
-    pub fn take_dead_letters(&self) -> Result<Vec<DeadLetter<T>>, Error> {
-        complete(self.take_dead_letters_in(Mode::Block))
+    /// See [`dead_letters`](Self::dead_letters).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish_batch(&mut vec![7, 8, 9])?;
+    /// consumer.recv(3)?.nack(Failure::reject("unknown job"))?;
+    ///
+    /// let first = workers.dead_letter_page(None, 2)?;
+    /// let second = workers.dead_letter_page(first[1].id(), 2)?;
+    /// assert_eq!((second.len(), second[0].payload()), (1, Some(&9)));
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn dead_letter_page(
+        &self,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetter<T>>, Error> {
+        complete(self.dead_letter_page_in(Mode::Block, after, limit))
     }
 
-    pub(super) async fn take_dead_letters_in(
+    pub(super) async fn dead_letter_page_in(
         &self,
         mode: Mode,
+        after: Option<DeadLetterId>,
+        limit: usize,
     ) -> Result<Vec<DeadLetter<T>>, Error> {
-        let take = self
-            .topic
-            .backend
-            .take_dead_letters(&self.inner, self.waits(mode));
-        let all = take
-            .await
-            .map_err(|error| self.topic.explain_closed(error))?;
+        let backend = &self.topic.backend;
+        let read = backend.dead_letters(&self.inner, after, limit, self.waits(mode));
+        let page = read.await?;
 
-        Ok(all.into_iter().map(AnyDeadLetter::downcast).collect())
+        Ok(page.into_iter().map(AnyDeadLetter::downcast).collect())
+    }
+
+    /// Deletes the dead letters with these ids, and returns how many of them the group had.
+    ///
+    /// A durable topic stores the deletion with the group's offsets, so a crash can undo it unless
+    /// you [flush](crate::Topic::flush).
+    ///
+    /// # Errors
+    ///
+    /// Fails, and deletes nothing, if a durable topic stores the group but can no longer store the
+    /// deletion. The error is [`Error::Storage`] after a failure of storage, and [`Error::Closed`]
+    /// after the broker has closed or the group's wildcard subscription has stopped. On a
+    /// [remote topic](Self#remote-groups), a call that fails may have deleted some of them.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish_batch(&mut vec![0, 7, 0])?;
+    /// consumer.recv(3)?.nack(Failure::reject("unknown job"))?;
+    ///
+    /// let mut obsolete = workers.dead_letters()?;
+    /// obsolete.retain(|dead_letter| dead_letter.payload() == Some(&0));
+    /// assert_eq!(workers.delete_dead_letters(obsolete.iter().flat_map(DeadLetter::id))?, 2);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn delete_dead_letters(
+        &self,
+        ids: impl IntoIterator<Item = DeadLetterId>,
+    ) -> Result<usize, Error> {
+        complete(self.delete_dead_letters_in(Mode::Block, Vec::from_iter(ids)))
+    }
+
+    pub(super) async fn delete_dead_letters_in(
+        &self,
+        mode: Mode,
+        ids: Vec<DeadLetterId>,
+    ) -> Result<usize, Error> {
+        let backend = &self.topic.backend;
+        let delete = backend.delete_dead_letters(&self.inner, ids, self.waits(mode));
+
+        delete
+            .await
+            .map_err(|error| self.topic.explain_closed(error))
     }
 
     /// Calls `handler` once for each queued dead letter, on the calling thread, and returns the
@@ -696,7 +755,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// # Errors
     ///
-    /// Fails as [`take_dead_letters`](Self::take_dead_letters) does. If that happens while the
+    /// Fails as [`delete_dead_letters`](Self::delete_dead_letters) does. If that happens while the
     /// handler is running, its dead letter stays in the queue, whatever the handler returns.
     ///
     /// # Examples
@@ -895,8 +954,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// Deliveries in flight are fenced, consumers get
     /// [`RecvError::Closed`](crate::RecvError::Closed), and push members stop after their current
-    /// call. This does not wait for them. The stats and the dead letters stay readable through
-    /// existing handles. The groups that run [after](crate::GroupConfig::after) this one are
+    /// call. This does not wait for them. The stats and the dead letters in memory stay readable
+    /// through existing handles. The groups that run [after](crate::GroupConfig::after) this one are
     /// deleted too. On a durable topic, this blocks until their offsets and dead letters are erased
     /// from disk.
     ///

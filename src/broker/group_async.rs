@@ -6,7 +6,7 @@ use crate::driver::owned_record::OwnedRecord;
 use crate::driver::record::Record;
 use crate::driver::redrive::call_async;
 use crate::executor::mode::Mode;
-use crate::types::dead_letter::DeadLetter;
+use crate::types::dead_letter::{DeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
@@ -98,20 +98,42 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// Dropping the future has no effect on the group.
     pub async fn dead_letters_async(&self) -> Result<Vec<DeadLetter<T>>, Error> {
-        self.dead_letters_in(Mode::Suspend).await
+        self.dead_letter_page_async(None, usize::MAX).await
     }
 
-    /// Does what [`take_dead_letters`](Self::take_dead_letters) does without blocking the thread.
+    /// Does what [`dead_letter_page`](Self::dead_letter_page) does without blocking the thread.
     ///
     /// # Errors
     ///
-    /// See [`take_dead_letters`](Self::take_dead_letters).
+    /// See [`dead_letters`](Self::dead_letters).
     ///
     /// # Cancel safety
     ///
-    /// On a remote topic, dropping the future can lose the dead letters.
-    pub async fn take_dead_letters_async(&self) -> Result<Vec<DeadLetter<T>>, Error> {
-        self.take_dead_letters_in(Mode::Suspend).await
+    /// Dropping the future has no effect on the group.
+    pub async fn dead_letter_page_async(
+        &self,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetter<T>>, Error> {
+        self.dead_letter_page_in(Mode::Suspend, after, limit).await
+    }
+
+    /// Does what [`delete_dead_letters`](Self::delete_dead_letters) does without blocking the
+    /// thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`delete_dead_letters`](Self::delete_dead_letters).
+    ///
+    /// # Cancel safety
+    ///
+    /// On a remote topic, a future that is dropped may have deleted some of the dead letters.
+    pub fn delete_dead_letters_async(
+        &self,
+        ids: impl IntoIterator<Item = DeadLetterId>,
+    ) -> impl Future<Output = Result<usize, Error>> + Send {
+        // The future does not keep the iterator, which need not be `Send`.
+        self.delete_dead_letters_in(Mode::Suspend, Vec::from_iter(ids))
     }
 
     /// Does what [`redrive`](Self::redrive) does with an async handler, such as the one given to
@@ -124,7 +146,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Cancel safety
     ///
     /// If the future is dropped, the dead letter of the running call stays with the group,
-    /// unchanged. On a local topic, it moves to the end of the queue.
+    /// unchanged.
     ///
     /// # Examples
     ///

@@ -79,7 +79,10 @@ impl Subscription {
     pub fn dead_letters(&self) -> Result<Vec<DeadLetter<dyn Any + Send + Sync>>, Error> {
         let waits = self.waits(Mode::Block, Duration::MAX);
 
-        complete(self.backend.dead_letters(&self.group, waits))
+        complete(
+            self.backend
+                .dead_letters(&self.group, None, usize::MAX, waits),
+        )
     }
 
     /// Waits until the records published to the member's partitions so far are settled, and then
@@ -367,7 +370,9 @@ impl Subscription {
     ) -> Result<Vec<DeadLetter<dyn Any + Send + Sync>>, Error> {
         let waits = self.waits(Mode::Suspend, Duration::MAX);
 
-        self.backend.dead_letters(&self.group, waits).await
+        self.backend
+            .dead_letters(&self.group, None, usize::MAX, waits)
+            .await
     }
 
     /// Does what [`unsubscribe`](Self::unsubscribe) does without blocking the thread.

@@ -380,7 +380,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     /// Publishes the payloads of dead letters as new records, and removes those dead letters from
-    /// the vector. Dead letters without a payload stay in it.
+    /// the vector. Dead letters without a payload stay in it. Their group keeps all of them until
+    /// they are [deleted](crate::Group::delete_dead_letters).
     ///
     /// **All** groups receive the new records. To retry them in one group only, use
     /// [`Group::redrive`](crate::Group::redrive).
@@ -401,7 +402,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// jobs.publish(7)?;
     /// consumer.recv(1)?.nack(Failure::reject("unknown job"))?;
     ///
-    /// jobs.republish(&mut workers.take_dead_letters()?)?;
+    /// jobs.republish(&mut workers.dead_letters()?)?;
     /// assert_eq!(consumer.recv(1)?.offsets(), 1..2);
     /// # Ok::<(), Error>(())
     /// ```

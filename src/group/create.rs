@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use super::awaited_topics::AwaitedTopics;
-use super::dead_letters::DeadLetterQueue;
+use super::dead_letters::{DeadLetterQueue, RestoredDeadLetters};
 use super::idle_members::IdleMembersMap;
 use super::membership::Membership;
 use super::offset_store::OffsetSaver;
@@ -16,7 +16,6 @@ use crate::executor::Runtime;
 use crate::source::Upstream;
 use crate::sync::Mutex;
 use crate::sync::atomic::AtomicBool;
-use crate::types::dead_letter::AnyDeadLetter;
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
 use crate::wait::CancellationToken;
@@ -26,7 +25,7 @@ use crate::wait::CancellationToken;
 pub(crate) struct RestoredGroup {
     /// The committed offset and the withheld records of each partition, or nothing.
     pub(crate) partitions: Vec<(u64, Withheld)>,
-    pub(crate) dead_letters: Vec<AnyDeadLetter>,
+    pub(crate) dead_letters: RestoredDeadLetters,
 }
 
 impl GroupState {
@@ -76,7 +75,7 @@ impl GroupState {
             topic,
             settings,
             membership,
-            dead_letters: DeadLetterQueue::new(capacity, restored.dead_letters),
+            dead_letters: Arc::new(DeadLetterQueue::new(capacity, restored.dead_letters)),
             is_restored,
             deleted: CancellationToken::new(),
             partitions: partitions.into(),

@@ -1,18 +1,35 @@
-//! A group's bounded queue of dead letters.
+//! A group's queue of dead letters.
 //!
-//! The capacity applies only to the dead letters that the group has added since it was declared.
-//! Those that it has restored are never evicted, so that no declaration can remove stored data.
+//! The queue knows the id of each dead letter. On a durable topic it keeps only some of the dead
+//! letters themselves in memory, and reads the others from a [`DeadLetterStore`].
+//!
+//! # Invariants
+//!
+//! 1. Each id is higher than all earlier ones, and the dead letter with an id never changes.
+//! 2. A dead letter leaves memory only when it is removed, or after the store has committed it.
+//! 3. The capacity applies only to the dead letters that the group has added since it was declared.
+//!    Those that it has restored are never evicted, so no declaration can remove stored data.
+//! 4. No dead letter is dropped, and the store is not read, under the lock.
 
 use std::any::{Any, TypeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rangemap::RangeSet;
 
+use crate::executor::mode::Waits;
+use crate::executor::offload;
 use crate::ring::Reader;
 use crate::sync::Mutex;
 use crate::sync::unwind::{self, ContainedArc};
-use crate::types::dead_letter::{AnyDeadLetter, Details};
+use crate::types::Position;
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId, Details};
+use crate::types::error::Error;
+use crate::types::storage::StorageError;
+
+/// The number of stored dead letters that also stay in memory. These keep the types of their
+/// errors, and can be read after the broker has closed.
+const KEPT_IN_MEMORY: usize = 1024;
 
 /// Copies the payload of the record that a reader has borrowed at an offset.
 pub(crate) type CopyPayload =
@@ -37,7 +54,11 @@ impl DeadLetterConfig {
         // A copy that panics leaves the dead letter without a payload.
         let copy = || (self.copy_payload)(reader, details.position.offset);
         let payload = unwind::contain(copy).flatten().map(Into::into);
-        let dead_letter = AnyDeadLetter { payload, details };
+        let dead_letter = AnyDeadLetter {
+            id: None,
+            payload,
+            details,
+        };
 
         if let Some(hook) = &self.hook {
             unwind::contain(|| hook(dead_letter.clone()));
@@ -46,79 +67,103 @@ impl DeadLetterConfig {
     }
 }
 
-/// The ids of a group's dead letters. Each id is higher than all earlier ones.
+/// The ids of a group's dead letters. Cloning them takes constant time, and so does comparing them
+/// with a clone.
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct DeadLetterIds {
-    /// The ids of the dead letters that are queued or in a redrive.
-    pub(crate) present: RangeSet<u64>,
     pub(crate) next: u64,
+    pub(crate) present: Arc<RangeSet<u64>>,
+}
+
+/// The dead letters that a durable topic has stored for a group.
+pub(crate) trait DeadLetterStore: Send + Sync {
+    /// Reads and decodes a dead letter. Returns `None` if it has been removed.
+    fn read(&self, id: u64) -> Result<Option<AnyDeadLetter>, StorageError>;
+
+    /// Returns the size of a decoded payload, without the memory that it owns.
+    fn payload_size(&self) -> usize;
+}
+
+/// The dead letters with which a group starts.
+#[derive(Default)]
+pub(crate) struct RestoredDeadLetters {
+    pub(crate) ids: DeadLetterIds,
+    pub(crate) store: Option<Box<dyn DeadLetterStore>>,
 }
 
 pub(crate) struct DeadLetterQueue {
-    capacity: usize,
+    capacity: u64,
+    store: Option<Box<dyn DeadLetterStore>>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
     ids: DeadLetterIds,
-    queue: BTreeMap<u64, AnyDeadLetter>,
-    /// The ids of the queued dead letters that count towards the capacity.
-    evictable: BTreeSet<u64>,
-    /// The dead letters that a redrive has taken. A durable topic keeps them on disk meanwhile.
-    in_redrive: BTreeMap<u64, (AnyDeadLetter, Origin)>,
+    /// The number of present ids.
+    len: u64,
+    in_memory: BTreeMap<u64, AnyDeadLetter>,
+    /// The ids that count towards the capacity, and their number.
+    evictable: RangeSet<u64>,
+    evictable_len: u64,
     evicted: u64,
     /// Whether removals are refused, because a restart would undo them.
     is_read_only: bool,
 }
 
-/// The error of a removal from a queue that is [read-only](DeadLetterQueue::make_read_only).
-pub(crate) struct ReadOnly;
-
-#[derive(Clone, Copy, PartialEq)]
-enum Origin {
-    New,
-    Restored,
-}
-
 impl State {
-    fn push(&mut self, dead_letter: AnyDeadLetter, origin: Origin) {
+    fn push(&mut self, mut dead_letter: AnyDeadLetter, is_evictable: bool) {
         let id = self.ids.next;
         self.ids.next += 1;
-        self.ids.present.insert(id..id + 1);
+        Arc::make_mut(&mut self.ids.present).insert(id..id + 1);
+        self.len += 1;
 
-        self.queue.insert(id, dead_letter);
-        if origin == Origin::New {
-            self.evictable.insert(id);
+        dead_letter.id = Some(DeadLetterId(id));
+        self.in_memory.insert(id, dead_letter);
+
+        if is_evictable {
+            self.evictable.insert(id..id + 1);
+            self.evictable_len += 1;
         }
     }
 
+    /// Removes a present id, and returns its dead letter if that is in memory.
     fn remove(&mut self, id: u64) -> Option<AnyDeadLetter> {
-        self.ids.present.remove(id..id + 1);
-        self.evictable.remove(&id);
-        self.queue.remove(&id)
+        debug_assert!(self.ids.present.contains(&id));
+        Arc::make_mut(&mut self.ids.present).remove(id..id + 1);
+        self.len -= 1;
+
+        if self.evictable.contains(&id) {
+            self.evictable.remove(id..id + 1);
+            self.evictable_len -= 1;
+        }
+        self.in_memory.remove(&id)
     }
 
     /// Removes the oldest evictable dead letter if there are more than `capacity`.
-    fn evict(&mut self, capacity: usize) -> Option<AnyDeadLetter> {
-        if self.evictable.len() <= capacity {
+    fn evict(&mut self, capacity: u64) -> Option<AnyDeadLetter> {
+        if self.evictable_len <= capacity {
             return None;
         }
 
         self.evicted += 1;
-        self.remove(*self.evictable.first()?)
+        self.remove(self.evictable.first()?.start)
     }
 }
 
+/// Adding and removing.
 impl DeadLetterQueue {
-    pub(super) fn new(capacity: usize, restored: Vec<AnyDeadLetter>) -> Self {
-        let mut state = State::default();
-        for dead_letter in restored {
-            state.push(dead_letter, Origin::Restored);
-        }
+    pub(super) fn new(capacity: usize, restored: RestoredDeadLetters) -> Self {
+        let present = restored.ids.present.iter();
+        let state = State {
+            len: present.map(|ids| ids.end - ids.start).sum(),
+            ids: restored.ids,
+            ..State::default()
+        };
 
         Self {
-            capacity,
+            capacity: capacity as u64,
+            store: restored.store,
             state: Mutex::new(state),
         }
     }
@@ -128,95 +173,135 @@ impl DeadLetterQueue {
     #[must_use]
     pub(crate) fn push(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
         let mut state = self.state.lock();
-        state.push(dead_letter, Origin::New);
+        state.push(dead_letter, true);
         state.evict(self.capacity)
     }
 
-    /// Removes the oldest dead letter, which a backend has stored elsewhere.
-    pub(crate) fn pop_oldest(&self) -> Option<AnyDeadLetter> {
+    /// Removes the dead letter with an id, and appends `new` in its place. If there is no such dead
+    /// letter, this adds none.
+    pub(crate) fn replace(&self, id: DeadLetterId, new: AnyDeadLetter) -> Result<(), Error> {
         let mut state = self.state.lock();
-        let oldest = *state.queue.keys().next()?;
-        state.remove(oldest)
+        if state.is_read_only {
+            return Err(Error::Closed);
+        }
+        if !state.ids.present.contains(&id.0) {
+            return Ok(());
+        }
+
+        let is_evictable = state.evictable.contains(&id.0);
+        let old = state.remove(id.0);
+        state.push(new, is_evictable);
+
+        drop(state);
+        drop(old);
+        Ok(())
+    }
+
+    /// Removes the dead letters with these ids, and returns how many there were.
+    pub(crate) fn delete(&self, ids: &[DeadLetterId]) -> Result<usize, Error> {
+        let mut state = self.state.lock();
+        if state.is_read_only {
+            return Err(Error::Closed);
+        }
+
+        let mut removed = Vec::new();
+        for &DeadLetterId(id) in ids {
+            if state.ids.present.contains(&id) {
+                removed.push(state.remove(id));
+            }
+        }
+
+        drop(state);
+        Ok(removed.len())
     }
 
     /// Refuses all later removals. Call it before the queue is stored for the last time.
     pub(crate) fn make_read_only(&self) {
         self.state.lock().is_read_only = true;
     }
+}
 
-    /// Returns the next id. A redrive that begins now takes only the ids below it.
-    pub(crate) fn redrivable_end(&self) -> Result<u64, ReadOnly> {
+/// Reading.
+impl DeadLetterQueue {
+    /// Returns the oldest `limit` dead letters after an id.
+    pub(crate) async fn page(
+        self: &Arc<Self>,
+        after: Option<DeadLetterId>,
+        limit: usize,
+        waits: Waits<'_>,
+    ) -> Result<Vec<AnyDeadLetter>, Error> {
+        let start = DeadLetterId::page_start(after);
+
+        self.read(waits, move |queue| queue.read_page(start, limit))
+            .await
+    }
+
+    /// Returns the result of `call`, which runs on another thread if it could block a task.
+    async fn read<R: Send + 'static>(
+        self: &Arc<Self>,
+        waits: Waits<'_>,
+        call: impl FnOnce(&Self) -> Result<R, StorageError> + Send + 'static,
+    ) -> Result<R, Error> {
+        let Some(store) = &self.store else {
+            return Ok(call(self)?);
+        };
+
+        let this = self.clone();
+        offload(waits, store.payload_size(), move || Ok(call(&this)?)).await
+    }
+
+    fn read_page(&self, start: u64, limit: usize) -> Result<Vec<AnyDeadLetter>, StorageError> {
+        // The end is fixed, so that members which keep failing cannot prolong the call.
+        let present = self.state.lock().ids.present.clone();
+        let ranges = present.overlapping(start..u64::MAX);
+
+        let mut page = Vec::new();
+        for id in ranges.flat_map(|ids| ids.start.max(start)..ids.end) {
+            if page.len() == limit {
+                break;
+            }
+            page.extend(self.get(DeadLetterId(id))?);
+        }
+        Ok(page)
+    }
+
+    /// Returns the dead letter with an id, if there is one. This may read the disk.
+    fn get(&self, id: DeadLetterId) -> Result<Option<AnyDeadLetter>, StorageError> {
         let state = self.state.lock();
-        if state.is_read_only {
-            Err(ReadOnly)
-        } else {
-            Ok(state.ids.next)
+        if let Some(dead_letter) = state.in_memory.get(&id.0) {
+            return Ok(Some(dead_letter.clone()));
         }
-    }
-
-    /// Takes the oldest dead letter if its id is below `end`. The caller must pass that id to
-    /// [`end_redrive`](Self::end_redrive).
-    pub(crate) fn begin_redrive(&self, end: u64) -> Result<Option<(u64, AnyDeadLetter)>, ReadOnly> {
-        let mut state = self.state.lock();
-        let is_read_only = state.is_read_only;
-
-        // A redrive that has nothing left to take succeeds even if the queue has become read-only.
-        let Some(oldest) = state.queue.first_entry().filter(|entry| *entry.key() < end) else {
+        if !state.ids.present.contains(&id.0) {
             return Ok(None);
-        };
-        if is_read_only {
-            return Err(ReadOnly);
         }
-
-        let (id, dead_letter) = oldest.remove_entry();
-        let origin = if state.evictable.remove(&id) {
-            Origin::New
-        } else {
-            Origin::Restored
-        };
-
-        state.in_redrive.insert(id, (dead_letter.clone(), origin));
-        Ok(Some((id, dead_letter)))
-    }
-
-    /// Removes the dead letter that a redrive has taken. If the redrive has not succeeded, `failed`
-    /// replaces it at the end of the queue. A read-only queue takes it back unchanged.
-    pub(crate) fn end_redrive(
-        &self,
-        id: u64,
-        failed: Option<AnyDeadLetter>,
-    ) -> Result<(), ReadOnly> {
-        let mut state = self.state.lock();
-        let (taken, origin) = state.in_redrive.remove(&id).expect("the redrive has begun");
-
-        if state.is_read_only {
-            state.queue.insert(id, taken);
-            drop(state);
-            return Err(ReadOnly);
-        }
-
-        state.ids.present.remove(id..id + 1);
-
-        if let Some(dead_letter) = failed {
-            state.push(dead_letter, origin);
-        }
-        let evicted = state.evict(self.capacity);
-
-        // Dropping a payload runs user code.
         drop(state);
-        drop((taken, evicted));
-        Ok(())
+
+        self.store.as_ref().expect("invariant 2").read(id.0)
     }
 
-    /// Returns the ids of all dead letters, and the dead letters from `first_id` on.
+    /// Returns `true` if a dead letter in memory is that of a record.
+    pub(super) fn has_position(&self, position: Position) -> bool {
+        let state = self.state.lock();
+        let mut in_memory = state.in_memory.values();
+
+        in_memory.any(|dead_letter| dead_letter.position() == position)
+    }
+
+    /// Returns the number of dead letters in the queue, and the number evicted so far.
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        let state = self.state.lock();
+        (state.len, state.evicted)
+    }
+}
+
+/// Storing.
+impl DeadLetterQueue {
+    /// Returns the ids of all dead letters, and the dead letters in memory from `first_id` on.
     pub(crate) fn since(&self, first_id: u64) -> (DeadLetterIds, Vec<(u64, AnyDeadLetter)>) {
         let state = self.state.lock();
 
         let mut new = Vec::new();
-        for (&id, (dead_letter, _)) in state.in_redrive.range(first_id..) {
-            new.push((id, dead_letter.clone()));
-        }
-        for (&id, dead_letter) in state.queue.range(first_id..) {
+        for (&id, dead_letter) in state.in_memory.range(first_id..) {
             new.push((id, dead_letter.clone()));
         }
 
@@ -228,29 +313,27 @@ impl DeadLetterQueue {
         self.state.lock().ids == *ids
     }
 
-    /// Returns the queued dead letters, oldest first.
-    pub(crate) fn snapshot(&self) -> Vec<AnyDeadLetter> {
-        self.state.lock().queue.values().cloned().collect()
-    }
-
-    /// Removes the queued dead letters and returns them, oldest first.
-    pub(crate) fn take_all(&self) -> Result<Vec<AnyDeadLetter>, ReadOnly> {
+    /// Frees the memory of old dead letters, now that the store has all with an id below `end`.
+    pub(crate) fn mark_stored(&self, end: u64) {
+        debug_assert!(self.store.is_some(), "invariant 2");
         let mut state = self.state.lock();
-        if state.is_read_only {
-            return Err(ReadOnly);
+
+        let mut freed = Vec::new();
+        while state.in_memory.len() > KEPT_IN_MEMORY {
+            match state.in_memory.first_entry() {
+                Some(oldest) if *oldest.key() < end => freed.push(oldest.remove()),
+                _ => break,
+            }
         }
 
-        let ids = Vec::from_iter(state.queue.keys().copied());
-        let mut taken = Vec::new();
-        for id in ids {
-            taken.extend(state.remove(id));
-        }
-        Ok(taken)
+        drop(state);
+        drop(freed);
     }
 
-    /// Returns the number of dead letters in the queue, and the number evicted so far.
-    pub(crate) fn counts(&self) -> (u64, u64) {
-        let state = self.state.lock();
-        (state.queue.len() as u64, state.evicted)
+    /// Removes a dead letter that a server has confirmed, even if the queue is read-only.
+    pub(crate) fn mark_sent(&self, id: u64) {
+        let sent = self.state.lock().remove(id);
+
+        drop(sent);
     }
 }

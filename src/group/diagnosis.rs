@@ -27,15 +27,10 @@ impl GroupState {
 
         // The window does not remember which of its finished records were dead-lettered.
         let is_finished = matches!(state, DeliveryState::Acked | DeliveryState::Passed);
-        if is_finished && self.has_dead_letter(position) {
+        if is_finished && self.dead_letters.has_position(position) {
             return Ok(DeliveryState::DeadLettered);
         }
         Ok(state)
-    }
-
-    fn has_dead_letter(&self, position: Position) -> bool {
-        let dead_letters = self.dead_letters.snapshot();
-        dead_letters.iter().any(|dead| dead.position() == position)
     }
 
     pub(crate) fn diagnose(&self, partition: u32) -> Result<Diagnosis, Error> {

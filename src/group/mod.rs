@@ -46,7 +46,7 @@ mod topic;
 
 pub(crate) use backpressure::{SuspendedLeases, WaitingDeliveries};
 pub(crate) use create::RestoredGroup;
-pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig, ReadOnly};
+pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
 pub(crate) use exhausted::Payloads;
 pub(crate) use filter::{AnyFilter, BatchFilter};
 pub(crate) use idle_members::IdleMembers;

@@ -55,7 +55,7 @@ pub(crate) struct GroupState {
     pub(crate) topic: Arc<TopicLogs>,
     pub(crate) settings: GroupSettings,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) dead_letters: DeadLetterQueue,
+    pub(crate) dead_letters: Arc<DeadLetterQueue>,
     /// Whether the topic's storage had the group when it was created.
     pub(crate) is_restored: bool,
     /// Cancelled when the group is deleted.

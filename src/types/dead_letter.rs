@@ -3,6 +3,8 @@
 use std::any::Any;
 use std::error::Error;
 use std::fmt;
+use std::num::ParseIntError;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use super::Position;
@@ -33,8 +35,62 @@ use crate::time::Timestamp;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub struct DeadLetter<T: ?Sized> {
+    pub(crate) id: Option<DeadLetterId>,
     pub(crate) payload: Option<ContainedArc<T>>,
     pub(crate) details: Details,
+}
+
+/// Identifies a dead letter within its group. A later dead letter has a higher id.
+///
+/// On a durable or remote topic, an id stays the same across restarts and is not used again. It
+/// displays as decimal digits and can be parsed from them. It is serialized as that string, because
+/// many JSON parsers would round the number.
+///
+/// # Examples
+///
+/// ```
+/// let id: ringlog::DeadLetterId = "42".parse()?;
+/// assert_eq!(format!("/dead-letters/{id}"), "/dead-letters/42");
+/// # Ok::<(), std::num::ParseIntError>(())
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DeadLetterId(pub(crate) u64);
+
+impl DeadLetterId {
+    /// Returns the number at which a page starts that continues `after` an id.
+    pub(crate) fn page_start(after: Option<Self>) -> u64 {
+        after.map_or(0, |id| id.0.saturating_add(1))
+    }
+}
+
+impl fmt::Display for DeadLetterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl FromStr for DeadLetterId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIntError> {
+        text.parse().map(Self)
+    }
+}
+
+#[cfg(feature = "serde")]
+impl serde::Serialize for DeadLetterId {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+#[cfg(feature = "serde")]
+impl<'de> serde::Deserialize<'de> for DeadLetterId {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+
+        text.parse().map_err(serde::de::Error::custom)
+    }
 }
 
 /// A dead letter whose payload type is known only at run time.
@@ -78,7 +134,7 @@ impl fmt::Display for Undecodable {
 
 impl Error for Undecodable {}
 
-/// The error of a dead letter that was stored before a restart.
+/// The error of a dead letter that has been read from storage.
 pub(crate) struct RestoredError {
     pub(crate) message: String,
     /// Why the codec cannot decode those bytes.
@@ -108,6 +164,12 @@ impl fmt::Display for RestoredError {
 impl Error for RestoredError {}
 
 impl<T: ?Sized> DeadLetter<T> {
+    /// Returns the id that selects this dead letter in its group. It is `None` only in the
+    /// [hook](crate::GroupConfig::on_dead_letter), which runs before the dead letter is stored.
+    pub fn id(&self) -> Option<DeadLetterId> {
+        self.id
+    }
+
     /// Returns the copy of the record's value that this dead letter keeps.
     ///
     /// This is `None` if the group was configured to omit it, if copying it panicked, if the
@@ -145,7 +207,8 @@ impl<T: ?Sized> DeadLetter<T> {
     }
 
     /// Returns the error of the last attempt. It can be downcast to its original type, unless that
-    /// is a wrapper such as `anyhow::Error`; then follow [`Error::source`].
+    /// is a wrapper such as `anyhow::Error`; then follow [`Error::source`]. A dead letter that has
+    /// been read from storage has only the messages of the error and its causes.
     pub fn error(&self) -> &(dyn Error + Send + Sync + 'static) {
         &*self.details.error
     }
@@ -171,6 +234,7 @@ impl AnyDeadLetter {
         });
 
         DeadLetter {
+            id: self.id,
             payload,
             details: self.details,
         }
@@ -180,6 +244,7 @@ impl AnyDeadLetter {
 impl<T: ?Sized> Clone for DeadLetter<T> {
     fn clone(&self) -> Self {
         Self {
+            id: self.id,
             payload: self.payload.clone(),
             details: self.details.clone(),
         }
@@ -189,6 +254,7 @@ impl<T: ?Sized> Clone for DeadLetter<T> {
 impl<T: fmt::Debug + ?Sized> fmt::Debug for DeadLetter<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DeadLetter")
+            .field("id", &self.id)
             .field("topic", &self.topic())
             .field("group", &self.group())
             .field("position", &self.position())

@@ -69,8 +69,8 @@ pub enum DeliveryState {
     /// known to have been acknowledged.
     ///
     /// This is the state of a record that the group started after, skipped, lost, dropped, filtered
-    /// or conflated, or whose dead letter was taken or evicted. The group does not remember each of
-    /// those. An acknowledged record therefore also has this state if the group has ever dropped,
+    /// or conflated, or whose dead letter is no longer in memory. The group does not remember each
+    /// of those. An acknowledged record therefore also has this state if the group has ever dropped,
     /// filtered or conflated a record of the partition. It can also have this state once it has
     /// left the log.
     Passed,

@@ -927,10 +927,10 @@ mod run {
                 .is_err()
         );
         let expected = [
+            (4, 1, "Error"),
             (5, 1, "Error"),
             (2, 2, "ParseIntError"),
             (3, 2, "Panic"),
-            (4, 1, "Error"),
         ];
         assert_eq!(dead_letters(&group), expected);
 

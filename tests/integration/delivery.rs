@@ -213,7 +213,10 @@ fn record_that_the_group_did_not_acknowledge_is_not_reported_as_acked() {
             .consumer("m")?
             .try_recv(1)?
             .nack(Failure::reject("malformed"))?;
-        assert_eq!(rejecting.take_dead_letters()?.len(), 1);
+        assert_eq!(
+            rejecting.delete_dead_letters(dead_letter_ids(&rejecting))?,
+            1
+        );
 
         for group in [
             &overwritten,

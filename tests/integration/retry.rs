@@ -305,7 +305,7 @@ fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
         .create_topic("t", TopicConfig::new().capacity(2))?;
     let group = rejecting_group(&topic)?;
     let mut other = topic.group("other", GroupConfig::latest())?.consumer("m")?;
-    let mut dead_letters = group.take_dead_letters()?;
+    let mut dead_letters = group.dead_letters()?;
     assert!(matches!(
         topic.republish(&mut dead_letters),
         Err(PublishError {
@@ -320,7 +320,7 @@ fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
             .eq([None, Some(&3)])
     );
     assert_eq!((consume(&mut other), group.lag().unwrap()), (vec![1, 2], 2));
-    assert!(group.dead_letters().unwrap().is_empty());
+    assert_eq!(group.dead_letters()?.len(), 4);
     Ok(())
 }
 
@@ -380,7 +380,7 @@ fn simulator_reports_endless_immediate_retries() {
 fn topic_redrive_that_fails_or_panics_keeps_the_remaining_dead_letters() -> TestResult {
     let broker = Broker::new();
     let group = rejecting_group(&broker.create_topic("t", TopicConfig::new())?)?;
-    let mut dead_letters = group.take_dead_letters()?;
+    let mut dead_letters = group.dead_letters()?;
     let (single, _producer) = broker.create_single_producer("single", TopicConfig::new())?;
     assert_eq!(
         single.republish(&mut dead_letters),
@@ -424,26 +424,9 @@ fn redrive_ends_although_its_handler_adds_and_takes_dead_letters() -> TestResult
     assert_eq!((succeeded, dead_payloads(&group)), (3, vec![11, 12, 13]));
 
     let succeeded = group.redrive(|_| {
-        group.take_dead_letters()?;
+        group.delete_dead_letters(dead_letter_ids(&group))?;
         Err("unavailable".into())
     })?;
-    assert_eq!((succeeded, dead_payloads(&group)), (0, vec![11]));
-    Ok(())
-}
-
-#[test]
-fn redrive_tries_a_dead_letter_once_although_the_others_are_taken() -> TestResult {
-    let broker = Broker::new();
-    let topic = broker.create_topic("t", TopicConfig::new())?;
-    let group = rejecting_group(&topic)?;
-
-    let mut calls = Vec::new();
-    group.redrive(|record| {
-        calls.push(*record);
-        group.take_dead_letters()?;
-        Err("unavailable".into())
-    })?;
-
-    assert_eq!(calls, [1]);
+    assert_eq!((succeeded, dead_payloads(&group)), (0, vec![]));
     Ok(())
 }

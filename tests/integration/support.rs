@@ -15,8 +15,8 @@ use ringlog::stats::CloseReport;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Position, Record, Subscription,
-    Topic, TopicConfig,
+    Broker, Consumer, DeadLetter, DeadLetterId, Error, Failure, Group, GroupConfig, Order,
+    Position, Record, Subscription, Topic, TopicConfig,
 };
 use tokio::runtime::{Builder, Runtime};
 
@@ -65,6 +65,13 @@ pub(crate) fn consume<T: Clone + Send + Sync + 'static>(consumer: &mut Consumer<
         batch.ack().unwrap();
     }
     values
+}
+
+/// Returns the ids of all of a group's dead letters.
+pub(crate) fn dead_letter_ids<T: Send + Sync + 'static>(group: &Group<T>) -> Vec<DeadLetterId> {
+    let all = group.dead_letters().unwrap();
+
+    all.iter().flat_map(DeadLetter::id).collect()
 }
 
 /// Returns the name of the setting that a call has rejected.

@@ -479,9 +479,9 @@ fn dead_letters_outlast_the_subscription() -> TestResult {
         .create_topic("t.a", TopicConfig::<u64>::new())?
         .publish(7)?;
     simulator.run_until_idle();
-    assert_eq!(audit.dead_letters().len(), 1);
+    assert_eq!(audit.dead_letters()?.len(), 1);
     audit.stop()?;
-    assert_eq!(audit.dead_letters().len(), 1);
+    assert_eq!(audit.dead_letters()?.len(), 1);
     Ok(())
 }
 

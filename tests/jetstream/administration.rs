@@ -9,6 +9,7 @@ use ringlog::{
 };
 
 use crate::nats::{Server, binary};
+use crate::support::take_dead_letters;
 use crate::support::{
     Admin, Event, TestResult, assert_clean, connect, connect_options, consume, declare_group,
     event, keyed, open, publish, receive, run, settings, storage_kind, wait_until,
@@ -47,7 +48,7 @@ async fn use_topic(broker: Broker, config: TopicConfig<Event>) -> TestResult {
     assert_eq!(consume(&mut consumer, 1).await?, [2]);
     let has_both = async || group.dead_letters_async().await.unwrap().len() == 2;
     wait_until("the dead letters are stored", has_both).await;
-    assert_eq!(group.take_dead_letters_async().await?.len(), 2);
+    assert_eq!(take_dead_letters(&group).await?.len(), 2);
 
     group.seek_async(0, StartAt::Offset(2)).await?;
     assert_eq!(consume(&mut consumer, 1).await?, [2]);

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use crate::nats::Server;
+use crate::support::take_dead_letters;
 use crate::support::{self, Event, TestResult, WATCHDOG, assert_clean, assert_once_in_key_order};
 use crate::support::{at, consume, event, events, keyed, millis, receive, wait_until};
 
@@ -216,7 +217,10 @@ fn blocking_calls_match_their_async_forms() {
         assert_eq!(subscription.dead_letters()?.len(), 3);
 
         group.pause();
-        assert_eq!(group.take_dead_letters()?.len(), 3);
+        assert_eq!(
+            group.delete_dead_letters(group.dead_letters()?.iter().flat_map(DeadLetter::id))?,
+            3
+        );
         assert!(group.dead_letters()?.is_empty());
 
         assert_eq!(group.seek(0, StartAt::Offset(2))?, 2);
@@ -752,10 +756,9 @@ fn dead_letter_has_payload_and_error() {
             "{}",
             dead[0].kind()
         );
-        assert!(other.take_dead_letters_async().await?.is_empty());
+        assert!(take_dead_letters(&other).await?.is_empty());
         assert_eq!(
-            group
-                .take_dead_letters_async()
+            take_dead_letters(&group)
                 .await?
                 .iter()
                 .map(summary)
@@ -789,6 +792,46 @@ fn hook_receives_dead_letters() {
             .map(|d| (d.position(), d.payload().copied()))
             .collect();
         assert_eq!(hooked, [(at(0, 1), Some(event(1)))]);
+        Ok(())
+    });
+}
+
+#[test]
+fn dead_letters_are_read_in_pages_and_deleted_by_id() {
+    on_each_backend(async |fixture| {
+        let (topic, group) = fixture.filled(5, Config::earliest()).await?;
+        let other = topic.declare_group_async("h", Config::earliest()).await?;
+        for group in [&group, &other] {
+            group.subscribe("m", |_| Err(Failure::reject("no")))?;
+        }
+        fixture.drain().await;
+
+        let page = async |after, limit| -> TestResult<Vec<u64>> {
+            let page = group.dead_letter_page_async(after, limit).await?;
+            Ok(page.iter().map(|dead| dead.position().offset).collect())
+        };
+        let ids = Vec::from_iter(group.dead_letters()?.iter().flat_map(DeadLetter::id));
+        assert_eq!(page(None, 2).await?, [0, 1]);
+        assert_eq!(page(Some(ids[1]), 2).await?, [2, 3]);
+        assert_eq!(page(Some(ids[3]), 2).await?, [4]);
+        assert!(page(None, 0).await?.is_empty());
+
+        // An id survives a URL and JSON.
+        let json = serde_json::to_string(&ids[4])?;
+        assert_eq!(json, format!("\"{}\"", ids[4]));
+        let selected = [ids[1].to_string().parse()?, serde_json::from_str(&json)?];
+        assert_eq!(group.delete_dead_letters_async(selected).await?, 2);
+        assert_eq!(group.delete_dead_letters(selected)?, 0);
+        assert_eq!(page(Some(ids[1]), 9).await?, [2, 3]);
+
+        let highest = u64::MAX.to_string().parse()?;
+        assert_eq!(group.delete_dead_letters([highest])?, 0);
+        assert!(page(Some(highest), 9).await?.is_empty());
+
+        // The groups of a remote topic share one stream.
+        let of_other = other.dead_letters()?;
+        group.delete_dead_letters(of_other.iter().flat_map(DeadLetter::id))?;
+        assert_eq!(other.dead_letters()?.len(), 5);
         Ok(())
     });
 }

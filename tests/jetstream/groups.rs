@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
+use crate::support::take_dead_letters;
 use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, assert_clean, at};
 use crate::support::{assert_once_in_key_order, connect, consume, event, events, keyed, millis};
 use crate::support::{broker_config, retry_timeouts};
@@ -437,7 +438,7 @@ fn redelivered_record_is_dead_lettered_once() {
             .1
             .nack(Failure::reject("from b"))?;
         b.drain().await;
-        let dead = b.group.take_dead_letters_async().await?;
+        let dead = take_dead_letters(&b.group).await?;
         assert_eq!(
             dead.iter()
                 .map(|dead| dead.error().to_string())

@@ -4,6 +4,7 @@ use ringlog::stats::PartitionStatus;
 use ringlog::{Broker, Error, Failure, GroupConfig, TopicConfig};
 
 use crate::nats::Server;
+use crate::support::take_dead_letters;
 use crate::support::*;
 
 #[test]
@@ -63,7 +64,7 @@ fn group_that_is_created_again_stores_a_new_dead_letter_for_the_same_record() {
                 .recv_async(1)
                 .await?
                 .nack(Failure::reject("invalid"))?;
-            assert_eq!(group.take_dead_letters_async().await?.len(), 1);
+            assert_eq!(take_dead_letters(&group).await?.len(), 1);
             assert_clean(broker.close_async().await);
             admin
                 .context

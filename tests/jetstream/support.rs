@@ -9,7 +9,9 @@ use async_nats::{Client, ConnectOptions};
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Codec, CodecError};
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
-use ringlog::{Broker, CloseReport, Consumer, Error, Group, GroupConfig, Position, Receipt};
+use ringlog::{
+    Broker, CloseReport, Consumer, DeadLetter, Error, Group, GroupConfig, Position, Receipt,
+};
 use ringlog::{StorageErrorKind, TopicConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -318,4 +320,13 @@ impl Admin {
         let message = stream.get_last_raw_message_by_subject(&subject).await?;
         Ok(serde_json::from_slice(&message.payload)?)
     }
+}
+
+/// Deletes all of a group's dead letters, and returns them.
+pub(crate) async fn take_dead_letters(group: &Group<Event>) -> TestResult<Vec<DeadLetter<Event>>> {
+    let all = group.dead_letters_async().await?;
+    let ids = all.iter().flat_map(DeadLetter::id);
+
+    assert_eq!(group.delete_dead_letters_async(ids).await?, all.len());
+    Ok(all)
 }

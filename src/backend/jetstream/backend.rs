@@ -26,7 +26,7 @@ use crate::ring::SlotLayout;
 use crate::sync::Mutex;
 use crate::sync::unwind::{self, ContainedArc};
 use crate::types::Extent;
-use crate::types::dead_letter::AnyDeadLetter;
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
@@ -370,25 +370,23 @@ impl TopicBackend for ServerTopic {
     fn dead_letters<'a>(
         &'a self,
         group: &'a GroupState,
+        after: Option<DeadLetterId>,
+        limit: usize,
         waits: Waits<'a>,
     ) -> Operation<'a, Vec<AnyDeadLetter>> {
-        self.run(group, waits, async |group| {
-            let all = group.dead_letters().read_all().await?;
-            Ok(without_sequences(all))
+        self.run(group, waits, async move |group| {
+            group.dead_letters().page(after, limit).await
         })
     }
 
-    fn take_dead_letters<'a>(
+    fn delete_dead_letters<'a>(
         &'a self,
         group: &'a GroupState,
+        ids: Vec<DeadLetterId>,
         waits: Waits<'a>,
-    ) -> Operation<'a, Vec<AnyDeadLetter>> {
-        self.run(group, waits, async |group| {
-            let all = group.dead_letters().read_all().await?;
-            if let Some(&(last, _)) = all.last() {
-                group.dead_letters().remove_through(last).await?;
-            }
-            Ok(without_sequences(all))
+    ) -> Operation<'a, usize> {
+        self.run(group, waits, async move |group| {
+            group.dead_letters().delete(&ids).await
         })
     }
 
@@ -397,9 +395,7 @@ impl TopicBackend for ServerTopic {
         group: &'a GroupState,
         waits: Waits<'a>,
     ) -> Operation<'a, Box<dyn RedrivePass + 'a>> {
-        let read = self.run(group, waits, async |group| {
-            group.dead_letters().read_all().await
-        });
+        let read = self.dead_letters(group, None, usize::MAX, waits);
 
         Box::pin(async move {
             let pass = StreamPass {
@@ -413,17 +409,11 @@ impl TopicBackend for ServerTopic {
     }
 }
 
-fn without_sequences(all: Vec<(u64, AnyDeadLetter)>) -> Vec<AnyDeadLetter> {
-    all.into_iter()
-        .map(|(_, dead_letter)| dead_letter)
-        .collect()
-}
-
-/// A pass over copies of the dead letters on the server, each with its sequence number.
+/// A pass over copies of the dead letters on the server.
 struct StreamPass<'t> {
     connection: &'t Connection,
     coordinator: Arc<Coordinator>,
-    remaining: vec::IntoIter<(u64, AnyDeadLetter)>,
+    remaining: vec::IntoIter<AnyDeadLetter>,
     current: Option<Call>,
 }
 
@@ -442,8 +432,8 @@ impl RedrivePass for StreamPass<'_> {
         let outboxes = &self.connection.outboxes;
         let needed = Publishes::NeededBy(self.coordinator.id());
 
-        self.current = self.remaining.next().map(|(sequence, dead_letter)| Call {
-            sequence,
+        self.current = self.remaining.next().map(|dead_letter| Call {
+            sequence: dead_letter.id.expect("a stored dead letter has an id").0,
             dead_letter,
             earlier_publishes: outboxes.mark(),
             failed_publishes: outboxes.failures(needed),

@@ -1,6 +1,7 @@
 //! A group's dead letters on the server.
 //!
-//! The local group's queue holds each dead letter until the server has confirmed it.
+//! The local group's queue holds each dead letter until the server has confirmed it. The id of
+//! a dead letter is its sequence number in the stream.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead
 use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
-use crate::types::dead_letter::AnyDeadLetter;
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::storage::StorageError;
 
 const PARTITION: &str = "Ringlog-Partition";
@@ -83,11 +84,12 @@ impl DeadLetterStream {
         // Two concurrent flushes would send the same dead letter, and each remove one.
         let _sending = self.sending.lock().await;
 
-        for dead_letter in queue.snapshot() {
+        let (_, unsent) = queue.since(0);
+        for (id, dead_letter) in unsent {
             let message = self.encode(dead_letter);
             self.streams.server.publish(&self.subject, message).await?;
 
-            drop(queue.pop_oldest());
+            queue.mark_sent(id);
         }
         Ok(())
     }
@@ -128,16 +130,20 @@ impl DeadLetterStream {
     }
 
     fn decode(&self, message: StoredMessage) -> AnyDeadLetter {
+        let id = message.sequence;
         let row = to_row(message, self.streams.layout);
 
-        decode_dead_letter(row, &*self.codec, &self.streams.topic, &self.group.name)
+        decode_dead_letter(id, row, &*self.codec, &self.streams.topic, &self.group.name)
     }
 
-    /// Returns the group's dead letters with their sequence numbers, oldest first.
-    pub(crate) async fn read_all(&self) -> Result<Vec<(u64, AnyDeadLetter)>, StorageError> {
+    /// Returns the group's oldest `limit` dead letters after an id.
+    pub(super) async fn page(
+        &self,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<AnyDeadLetter>, StorageError> {
         let server = &self.streams.server;
         let stream = &self.streams.dead_letters;
-        let subject = self.subject.as_str();
 
         server.retry(|| self.flush()).await?;
 
@@ -149,20 +155,46 @@ impl DeadLetterStream {
         };
         let end = server.retry(read_info).await?.state.last_sequence;
 
-        let mut all = Vec::new();
-        let mut sequence = 0;
-        while sequence < end {
-            let read_next =
-                || StoredMessage::get(server, stream, Lookup::Next(subject, sequence + 1));
-            let Some(message) = server.retry(read_next).await? else {
+        let mut page = Vec::new();
+        let mut next = DeadLetterId::page_start(after).max(1);
+        while next <= end && page.len() < limit {
+            let Some(message) = server.retry(|| self.first_from(next)).await? else {
                 break;
             };
 
-            sequence = message.sequence;
-            all.push((sequence, self.decode(message)));
+            next = message.sequence.saturating_add(1);
+            page.push(self.decode(message));
         }
 
-        Ok(all)
+        Ok(page)
+    }
+
+    /// Returns the group's first message from a sequence number on.
+    async fn first_from(&self, sequence: u64) -> Result<Option<StoredMessage>, StorageError> {
+        let lookup = Lookup::Next(self.subject.as_str(), sequence);
+
+        StoredMessage::get(&self.streams.server, &self.streams.dead_letters, lookup).await
+    }
+
+    /// Returns the message with an id, unless it is gone or belongs to another group.
+    async fn find(&self, id: DeadLetterId) -> Result<Option<StoredMessage>, StorageError> {
+        let message = self.first_from(id.0).await?;
+
+        Ok(message.filter(|message| message.sequence == id.0))
+    }
+
+    /// Removes the dead letters with these ids, and returns how many the group had.
+    pub(super) async fn delete(&self, ids: &[DeadLetterId]) -> Result<usize, StorageError> {
+        let server = &self.streams.server;
+
+        let mut deleted = 0;
+        for &id in ids {
+            if server.retry(|| self.find(id)).await?.is_some() {
+                self.remove(id.0).await?;
+                deleted += 1;
+            }
+        }
+        Ok(deleted)
     }
 
     /// Removes one dead letter, unless another process has already done so.
@@ -183,22 +215,6 @@ impl DeadLetterStream {
         };
 
         server.retry(remove).await
-    }
-
-    /// Removes the group's dead letters up to and including `sequence`.
-    pub(crate) async fn remove_through(&self, sequence: u64) -> Result<(), StorageError> {
-        let stream = &self.streams.dead_letters;
-
-        let remove = || async {
-            // A purge keeps the message with the given sequence number.
-            let purge = stream.purge().filter(self.subject.as_str());
-            match purge.sequence(sequence + 1).await {
-                Ok(_) => Ok(()),
-                Err(error) => Err(request_failed("remove dead letters", &error)),
-            }
-        };
-
-        self.streams.server.retry(remove).await
     }
 }
 

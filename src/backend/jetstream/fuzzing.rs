@@ -96,6 +96,6 @@ fn decode_dead_letters(headers: &Headers, body: &[u8]) {
         };
 
         let row = dead_letters::to_row(message, layout);
-        decode_dead_letter(row, &*codec, &"t".into(), &"g".into());
+        decode_dead_letter(1, row, &*codec, &"t".into(), &"g".into());
     }
 }

@@ -187,8 +187,8 @@ impl TopicBackend for StoredTopic {
     }
 
     fn open_group(&self, group: NewGroup) -> Result<Arc<GroupState>, Error> {
-        let restored = if group.resumes {
-            self.restore_group(&group.topic, &group.name)?
+        let restored = if group.settings.is_stored() {
+            self.restore_group(&group)?
         } else {
             RestoredGroup::default()
         };

@@ -4,16 +4,14 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use super::catalog::{read_group, read_rows};
+use super::dead_letters::{DeadLetterSnapshot, DeadLetterWriter, restore_ids};
 use super::format::{GroupField, GroupRow, Key, corrupt};
 use super::store::{Change, Store};
 use crate::backend::AnyCodec;
-use crate::backend::dead_letter::{decode_dead_letter, encode_dead_letter};
 use crate::delivery::checkpoint::Checkpoint;
 use crate::delivery::withheld::Withheld;
-use crate::group::dead_letters::DeadLetterIds;
 use crate::group::{GroupState, RestoredGroup, TopicLogs};
 use crate::ring::GatingSequence;
-use crate::types::dead_letter::AnyDeadLetter;
 use crate::types::storage::StorageError;
 
 /// The withheld ranges that a group keeps for a future stage if it has never had one. Otherwise its
@@ -23,7 +21,6 @@ const MAX_UNUSED_WITHHELD: usize = 1024;
 /// Reads the state of a group, which is empty if the group has never been stored.
 pub(super) fn restore(
     store: &dyn Store,
-    codec: &dyn AnyCodec,
     topic: &TopicLogs,
     name: &Arc<str>,
 ) -> Result<RestoredGroup, StorageError> {
@@ -48,19 +45,14 @@ pub(super) fn restore(
         restored.partitions.push((offset, withheld));
     }
 
-    for row in read_rows(store, &key.field(GroupField::DeadLetter))? {
-        let dead_letter = decode_dead_letter(row, codec, &topic.name, name);
-        restored.dead_letters.push(dead_letter);
-    }
-
+    restored.dead_letters.ids = restore_ids(store, &key)?;
     Ok(restored)
 }
 
 /// The state of a group at one time.
 pub(super) struct Snapshot {
     partitions: Vec<Checkpoint>,
-    dead_letter_ids: DeadLetterIds,
-    new_dead_letters: Vec<(u64, AnyDeadLetter)>,
+    dead_letters: DeadLetterSnapshot,
 }
 
 impl Snapshot {
@@ -73,8 +65,7 @@ impl Snapshot {
 
         Self {
             partitions: self.partitions,
-            dead_letter_ids: DeadLetterIds::default(),
-            new_dead_letters: Vec::new(),
+            dead_letters: self.dead_letters.at_start(),
         }
     }
 }
@@ -85,10 +76,7 @@ pub(super) struct GroupWriter {
     key: Key,
     /// Empty until the group is first saved.
     partitions: Vec<Checkpoint>,
-    dead_letter_ids: DeadLetterIds,
-    /// What is added to the id of a dead letter in the store. It is random, so that a salvage cannot
-    /// mistake a row of an earlier run for one of this run.
-    id_base: u64,
+    pub(super) dead_letters: DeadLetterWriter,
     pub(super) row: GroupRow,
     saved_row: Option<GroupRow>,
 }
@@ -110,9 +98,7 @@ impl GroupWriter {
             group: Arc::downgrade(group),
             key,
             partitions: Vec::new(),
-            dead_letter_ids: DeadLetterIds::default(),
-            // All of these have the same encoded length, and leave room for the ids.
-            id_base: fastrand::u64(1 << 60..1 << 62),
+            dead_letters: DeadLetterWriter::default(),
             row: GroupRow {
                 settings,
                 has_stages,
@@ -146,7 +132,7 @@ impl GroupWriter {
             }
         }
 
-        !group.dead_letters.has_ids(&self.dead_letter_ids)
+        self.dead_letters.has_changed(&group.dead_letters)
     }
 
     /// Reads the group's state, and makes it forget the withheld ranges that no stage needs.
@@ -162,13 +148,11 @@ impl GroupWriter {
         }
 
         // A dead letter is queued before its record is committed, so none of them is missed.
-        let (dead_letter_ids, new_dead_letters) =
-            group.dead_letters.since(self.dead_letter_ids.next);
+        let dead_letters = self.dead_letters.snapshot(&group.dead_letters);
 
         Snapshot {
             partitions,
-            dead_letter_ids,
-            new_dead_letters,
+            dead_letters,
         }
     }
 
@@ -201,8 +185,11 @@ impl GroupWriter {
         changes: &mut Vec<Change>,
     ) {
         if self.is_new() {
-            // Restored dead letters have new ids, so the old rows are replaced.
-            changes.push(Change::Remove(self.key.prefixed()));
+            // The first save replaces all rows, apart from those of the dead letters.
+            let all = self.key.prefixed();
+            let kept = self.key.field(GroupField::DeadLetter).prefixed();
+            changes.push(Change::Remove(all.start..kept.start));
+            changes.push(Change::Remove(kept.end..all.end));
         }
 
         if self.saved_row != Some(self.row) {
@@ -217,10 +204,10 @@ impl GroupWriter {
             self.save_partition(partition, new, changes);
         }
 
-        self.save_dead_letters(snapshot, codec, changes);
+        self.dead_letters
+            .save(&self.key, &snapshot.dead_letters, codec, changes);
 
         self.partitions = partitions;
-        self.dead_letter_ids = snapshot.dead_letter_ids.clone();
     }
 
     /// Adds the rows in which `new` differs from what is stored for a partition.
@@ -235,34 +222,6 @@ impl GroupWriter {
         if old.is_none_or(|old| old.withheld != new.withheld) {
             let ranges = Vec::from_iter(new.withheld.ranges());
             changes.push(key(GroupField::Withheld).put(&ranges));
-        }
-    }
-
-    /// Removes the stored dead letters that `snapshot` no longer has, and adds its new ones.
-    fn save_dead_letters(
-        &self,
-        snapshot: &Snapshot,
-        codec: &dyn AnyCodec,
-        changes: &mut Vec<Change>,
-    ) {
-        let in_store = |ids: &Range<u64>| self.id_base + ids.start..self.id_base + ids.end;
-
-        let present = &snapshot.dead_letter_ids.present;
-        if self.is_new() || *present != self.dead_letter_ids.present {
-            let ranges = Vec::from_iter(present.iter().map(in_store));
-            changes.push(self.key.field(GroupField::DeadLetterIds).put(&ranges));
-        }
-
-        let key = self.key.field(GroupField::DeadLetter);
-        for stored in self.dead_letter_ids.present.iter() {
-            for removed in present.gaps(stored) {
-                changes.push(Change::Remove(key.numbered(in_store(&removed))));
-            }
-        }
-
-        for (id, dead_letter) in &snapshot.new_dead_letters {
-            let row = encode_dead_letter(dead_letter, codec);
-            changes.push(key.number(self.id_base + id).put(&row));
         }
     }
 }

@@ -17,6 +17,7 @@ mod chunks;
 mod config;
 #[cfg(not(ringlog_loom))]
 pub(crate) mod database;
+mod dead_letters;
 mod deletion;
 mod format;
 mod group;

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use super::activity::Activity;
 use super::catalog::{backlog, read_group, read_partition, read_rows};
 use super::chunks::{Chunks, DecodedChunks};
+use super::dead_letters::{DeadLetterReader, new_ids};
 use super::format::{GroupField, Key, TopicRow, corrupt, parse};
 use super::group::restore;
 use super::partition::PartitionWriter;
 use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
-use crate::backend::{AnyCodec, NewTopic, TopicHost};
+use crate::backend::{AnyCodec, NewGroup, NewTopic, TopicHost};
 use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
 use crate::log::{Epochs, ExternalLog};
 use crate::sync::unwind::ContainedArc;
@@ -180,12 +181,24 @@ impl StoredTopic {
         Ok(Some((row.settings, backlog(&committed, &partitions))))
     }
 
-    /// Reads the offsets and the dead letters of a group.
-    pub(super) fn restore_group(
-        &self,
-        topic: &TopicLogs,
-        name: &Arc<str>,
-    ) -> Result<RestoredGroup, StorageError> {
-        restore(&*self.storage.store, &*self.codec, topic, name)
+    /// Returns the state with which a stored group starts.
+    pub(super) fn restore_group(&self, group: &NewGroup) -> Result<RestoredGroup, StorageError> {
+        let store = &self.storage.store;
+
+        let mut restored = RestoredGroup::default();
+        if group.resumes {
+            restored = restore(&**store, &group.topic, &group.name)?;
+        } else {
+            restored.dead_letters.ids = new_ids();
+        }
+
+        restored.dead_letters.store = Some(Box::new(DeadLetterReader {
+            store: store.clone(),
+            codec: self.codec.clone(),
+            key: Key::group(self.row.log_id, &group.name),
+            topic: group.topic.name.clone(),
+            group: group.name.clone(),
+        }));
+        Ok(restored)
     }
 }

@@ -41,6 +41,8 @@ pub(super) struct TopicWriter {
 
     /// The state of the groups in the current checkpoint.
     snapshots: Vec<(Arc<GroupState>, Snapshot)>,
+    /// The groups whose snapshots this round saves, each with the end of its saved dead letters.
+    saved: Vec<(Arc<GroupState>, u64)>,
     /// The partition that is first in the next round.
     next_partition: usize,
     /// How much of its share the topic has used in its last round.
@@ -68,6 +70,7 @@ impl TopicWriter {
             next_removal: Timestamp::MAX,
             retention_applied: CancellationToken::new(),
             snapshots: Vec::new(),
+            saved: Vec::new(),
             next_partition: 0,
             usage: Usage::Nothing,
         }
@@ -182,6 +185,15 @@ impl TopicWriter {
     /// Returns `true` if a stored group with this name has been declared.
     pub(super) fn has_group(&self, name: &str) -> bool {
         self.groups.contains_key(name)
+    }
+
+    /// Returns `true` if the rows of a deleted group have been replaced by those of a later one.
+    pub(super) fn is_replaced(&self, deleted: &GroupState) -> bool {
+        let groups = self.stored_groups();
+        let later = groups.iter().find(|group| group.name == deleted.name);
+        let writer = later.and_then(|later| self.writer_of(later));
+
+        writer.is_some_and(|writer| !writer.is_new())
     }
 
     /// Forgets what is stored for a group. If a new group already has its name, the writer then
@@ -318,6 +330,7 @@ impl TopicWriter {
 
             if let Some(writer) = writer.filter(|writer| writer.is_for(&group)) {
                 writer.save(&snapshot, &ends, &*self.codec, changes);
+                self.saved.push((group, writer.dead_letters.end()));
             }
         }
     }
@@ -343,6 +356,10 @@ impl TopicWriter {
     pub(super) fn finish_commit(&mut self) {
         for partition in &mut self.partitions {
             partition.finish_commit();
+        }
+
+        for (group, end) in self.saved.drain(..) {
+            group.dead_letters.mark_stored(end);
         }
     }
 

@@ -365,6 +365,10 @@ impl Writer {
             return;
         };
 
+        // The later group could not write its dead letters again, because they leave its memory.
+        if topic.is_replaced(group) {
+            return;
+        }
         topic.forget_group(&group.name);
 
         let key = Key::group(log_id, &group.name);

@@ -440,11 +440,12 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         self
     }
 
-    /// Sets how many dead letters the group keeps. The default is 1,024. A full queue evicts its
-    /// oldest dead letter and counts the eviction. A durable topic also removes it from disk.
+    /// Sets how many dead letters the group keeps. A full queue evicts its oldest dead letter and
+    /// counts the eviction. The default is 1,024, or no limit if a durable or remote topic stores
+    /// the group.
     ///
     /// The dead letters that a group restores from a durable topic do not count towards the
-    /// capacity. They stay until they are taken or redriven.
+    /// capacity. They stay until they are deleted or redriven.
     pub fn dead_letter_capacity(mut self, capacity: usize) -> Self {
         self.settings.dead_letters.capacity = capacity;
         self.declared.dead_letter_capacity = Some(capacity);
@@ -528,9 +529,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         if let Some(max_in_flight) = combined.max_in_flight {
             window.max_in_flight = max_in_flight as u64;
         }
-        if let Some(capacity) = combined.dead_letter_capacity {
-            self.settings.dead_letters.capacity = capacity;
-        }
+        self.settings.dead_letters.capacity = combined.dead_letter_capacity.unwrap_or(usize::MAX);
         self
     }
 

@@ -5,9 +5,10 @@ use std::sync::{Arc, Weak};
 
 use super::pattern::Pattern;
 use crate::broker::topic_state::{Entry, TopicState};
+use crate::executor::Runtime;
 use crate::group::GroupState;
+use crate::group::dead_letters::DeadLetterQueue;
 use crate::sync::Mutex;
-use crate::types::dead_letter::AnyDeadLetter;
 use crate::types::error::Error;
 use crate::types::stats::GroupStats;
 use crate::types::storage::StorageError;
@@ -33,13 +34,15 @@ pub(super) enum State {
 /// What the groups had when the subscription stopped.
 pub(super) struct Outcome {
     pub(super) stats: Vec<GroupStats>,
-    pub(super) dead_letters: Vec<AnyDeadLetter>,
+    pub(super) dead_letters: Vec<DeadLetters>,
     /// Whether the groups of durable topics were stored.
     pub(super) saved: Result<(), Error>,
     /// The failure of storage that had stopped a group.
     pub(super) storage_error: Option<StorageError>,
 }
 
+/// The dead letters of a group, and the runtime that reads them for a task.
+pub(super) type DeadLetters = (Arc<DeadLetterQueue>, Arc<Runtime>);
 pub(super) type WeakGroup = (Weak<TopicState>, Weak<GroupState>);
 pub(super) type TopicGroup = (Arc<TopicState>, Arc<GroupState>);
 

@@ -7,7 +7,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::attach::Wildcard;
-use super::state::{Outcome, Shared, State, TopicGroup, WeakGroup};
+use super::state::{DeadLetters, Outcome, Shared, State, TopicGroup, WeakGroup};
 use crate::broker::registry::Registry;
 use crate::driver::current::current_member;
 use crate::executor::mode::{Mode, Waits, complete};
@@ -72,14 +72,44 @@ impl WildcardSubscription {
 
     /// Returns a copy of the groups' dead letters, ordered by topic, also after the subscription
     /// has stopped. Their payloads can be downcast to the topics' type.
-    pub fn dead_letters(&self) -> Vec<DeadLetter<dyn Any + Send + Sync>> {
-        let state = self.shared.state.lock().clone();
+    ///
+    /// # Errors
+    ///
+    /// See [`Group::dead_letters`](crate::Group::dead_letters).
+    pub fn dead_letters(&self) -> Result<Vec<DeadLetter<dyn Any + Send + Sync>>, Error> {
+        complete(self.dead_letters_in(Mode::Block))
+    }
 
-        match state {
+    /// Does what [`dead_letters`](Self::dead_letters) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`Group::dead_letters`](crate::Group::dead_letters).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect on the groups.
+    #[cfg(feature = "async")]
+    pub async fn dead_letters_async(
+        &self,
+    ) -> Result<Vec<DeadLetter<dyn Any + Send + Sync>>, Error> {
+        self.dead_letters_in(Mode::Suspend).await
+    }
+
+    async fn dead_letters_in(&self, mode: Mode) -> Result<Vec<AnyDeadLetter>, Error> {
+        let state = self.shared.state.lock().clone();
+        let queues = match state {
             State::Running(groups) => dead_letters_of(&live(&groups)),
             State::Stopping(groups) => dead_letters_of(&groups),
             State::Stopped(outcome) => outcome.dead_letters.clone(),
+        };
+
+        let mut all = Vec::new();
+        for (queue, runtime) in queues {
+            let waits = Waits::new(&runtime, mode, Duration::MAX);
+            all.extend(queue.page(None, usize::MAX, waits).await?);
         }
+        Ok(all)
     }
 
     /// Returns the sorted names of the topics that match the pattern but have another payload type.
@@ -432,10 +462,10 @@ fn stats_of(groups: &[TopicGroup]) -> Vec<GroupStats> {
     groups.iter().map(|(_, group)| group.stats()).collect()
 }
 
-fn dead_letters_of(groups: &[TopicGroup]) -> Vec<AnyDeadLetter> {
+fn dead_letters_of(groups: &[TopicGroup]) -> Vec<DeadLetters> {
     groups
         .iter()
-        .flat_map(|(_, group)| group.dead_letters.snapshot())
+        .map(|(_, group)| (group.dead_letters.clone(), group.runtime().clone()))
         .collect()
 }
 

@@ -21,7 +21,8 @@ use super::failures::{Checked, accept, panic_at_3, refuse_3};
 use super::{DATA_FILE, config, noise, simulator, simulator_on, store, take};
 use crate::fixtures::with_watchdog;
 use crate::support::{
-    ORDERS, TestResult, WATCHDOG, at, consume, each_driver_on, invalid_field, secs, wait_until,
+    ORDERS, TestResult, WATCHDOG, at, consume, dead_letter_ids, each_driver_on, invalid_field,
+    secs, wait_until,
 };
 
 #[track_caller]
@@ -601,7 +602,7 @@ fn removal_of_a_restored_dead_letter_is_not_stored_before_earlier_output() -> Te
     for seed in 0..40 {
         output.publish(noise(seed, 64 << 10))?;
     }
-    assert_eq!(group.take_dead_letters()?.len(), 1);
+    assert_eq!(group.delete_dead_letters(dead_letter_ids(&group))?, 1);
     output.confirm(at(0, 0))?;
 
     let stored = simulator_on(&disk.restart()).broker().stored_topics()?;

@@ -2,16 +2,18 @@
 
 use std::io::ErrorKind;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use futures::FutureExt;
 use ringlog::durable::{Codec, CodecError, Postcard};
 use ringlog::testing::{SimulatedDisk, Simulator};
-use ringlog::{Error, Failure, Group, GroupConfig, StorageErrorKind, Topic, TopicConfig};
+use ringlog::{Error, Failure, Group, GroupConfig, StartAt, StorageErrorKind, Topic, TopicConfig};
 
 use super::{config, simulator_on, storage_kind, store};
-use crate::support::TestResult;
+use crate::support::{TestResult, WATCHDOG, dead_letter_ids};
 
-/// One run of a program that declares the topic and the group. Dropping it closes the broker.
+/// One run of a program that declares the topic and the group.
 struct Run {
     topic: Topic<u64>,
     group: Group<u64>,
@@ -63,6 +65,152 @@ fn declaring_with_default_settings_keeps_all_dead_letters() {
     for capacity in [None, Some(5000)] {
         assert_eq!(Run::start(&disk, capacity).payloads().len(), 1100);
     }
+}
+
+#[test]
+fn pages_join_the_dead_letters_on_disk_and_in_memory() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    Run::start(&disk, None).reject(0..50);
+
+    // The default capacity of a group in memory would evict some of these.
+    let run = Run::start(&disk, None);
+    run.reject(50..1200);
+    let ids = dead_letter_ids(&run.group);
+    let deleted = ids.iter().copied().step_by(3);
+    assert_eq!(run.group.delete_dead_letters(deleted)?, 400);
+
+    let expected = Vec::from_iter((0..1200).filter(|value| value % 3 != 0));
+    for limit in [1, 7, 800, 801] {
+        let mut page = run.group.dead_letter_page(None, limit)?;
+        for chunk in expected.chunks(limit) {
+            assert!(page.iter().flat_map(|dead| dead.payload()).eq(chunk));
+            page = run
+                .group
+                .dead_letter_page(page[chunk.len() - 1].id(), limit)?;
+        }
+        assert!(page.is_empty());
+    }
+
+    let ids = dead_letter_ids(&run.group);
+    run.simulator.broker().close();
+    let run = Run::start(&disk, None);
+    assert_eq!(
+        (run.payloads(), dead_letter_ids(&run.group)),
+        (expected, ids)
+    );
+    assert_eq!(run.group.stats().dead_letters, 800);
+    Ok(())
+}
+
+#[test]
+fn id_is_not_used_again_after_a_deletion_or_a_crash() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let mut last = None;
+
+    for value in 0..8 {
+        let run = Run::start(&disk, None);
+        run.reject(value..value + 1);
+        let ids = dead_letter_ids(&run.group);
+        assert!(ids.len() == 1 && Some(ids[0]) > last);
+
+        last = Some(ids[0]);
+        run.group.delete_dead_letters(ids)?;
+        run.topic.flush()?;
+    }
+
+    // The crash loses the dead letter, and the record gets another one.
+    let mut seen = Vec::new();
+    for _ in 0..2 {
+        let run = Run::start(&disk, None);
+        store(&run.topic, [8]);
+        let mut consumer = run.group.consumer("m")?;
+        consumer.try_recv(1)?.nack(Failure::reject("no"))?;
+
+        seen.extend(dead_letter_ids(&run.group));
+        disk = disk.restart();
+    }
+    assert!(seen.len() == 2 && seen[0] != seen[1]);
+    Ok(())
+}
+
+/// A payload that counts its instances.
+#[derive(Clone)]
+struct Counted(#[expect(dead_code, reason = "only its count matters")] Arc<()>);
+
+#[derive(Clone, Default)]
+struct CountingCodec {
+    instances: Arc<()>,
+    calls: Arc<AtomicUsize>,
+}
+
+impl Codec<Counted> for CountingCodec {
+    fn name(&self) -> &str {
+        "counting"
+    }
+
+    fn encode(&self, _: &Counted, out: &mut Vec<u8>) -> Result<(), CodecError> {
+        self.calls.fetch_add(1, SeqCst);
+        out.extend([0; 100]);
+        Ok(())
+    }
+
+    fn decode(&self, _: &[u8]) -> Result<Counted, CodecError> {
+        self.calls.fetch_add(1, SeqCst);
+        Ok(Counted(self.instances.clone()))
+    }
+}
+
+#[test]
+fn stored_dead_letters_leave_memory_and_are_not_read_at_a_start() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let codec = CountingCodec::default();
+    let copies = Arc::new(());
+    let start = || -> Result<_, Error> {
+        let simulator = simulator_on(&disk);
+        let config = TopicConfig::new().durable_with(codec.clone());
+        let topic = simulator.broker().create_topic("t", config)?;
+
+        let copies = Arc::downgrade(&copies);
+        let copy = move |_: &Counted| copies.upgrade().map(Counted);
+        let group = topic.group("g", GroupConfig::with_payload_copy(StartAt::Earliest, copy))?;
+        Ok((simulator, topic, group))
+    };
+
+    let (simulator, topic, group) = start()?;
+    group.subscribe("m", |_| Err(Failure::reject("no")))?;
+    topic.publish_batch(&mut vec![Counted(Arc::default()); 1500])?;
+    simulator.broker().drain(WATCHDOG)?;
+    topic.flush()?;
+    assert_eq!(Arc::strong_count(&copies) - 1, 1024);
+    simulator.broker().close();
+
+    codec.calls.store(0, SeqCst);
+    let (_simulator, topic, group) = start()?;
+    topic.flush()?;
+    assert_eq!(
+        (group.stats().dead_letters, codec.calls.load(SeqCst)),
+        (1500, 0)
+    );
+
+    assert_eq!(group.dead_letter_page(None, 10)?.len(), 10);
+    assert_eq!(codec.calls.load(SeqCst), 10);
+    Ok(())
+}
+
+#[test]
+fn wildcard_subscription_reads_stored_dead_letters() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    Run::start(&disk, None).reject(0..3);
+
+    let simulator = simulator_on(&disk);
+    let broker = simulator.broker();
+    broker.create_topic("t", config())?;
+    let wildcard = broker.group_matching("*", "g", GroupConfig::<u64>::earliest(), |_| Ok(()))?;
+    assert_eq!(wildcard.dead_letters()?.len(), 3);
+
+    wildcard.stop()?;
+    assert_eq!(wildcard.dead_letters()?.len(), 3);
+    Ok(())
 }
 
 #[test]
@@ -164,10 +312,10 @@ impl Codec<u8> for FirstByte {
 /// Returns the errors of all calls that remove dead letters.
 fn removal_errors(group: &Group<u64>) -> [Error; 3] {
     [
-        group.take_dead_letters().unwrap_err(),
+        group.delete_dead_letters([]).unwrap_err(),
         group.redrive(|_| Ok(())).unwrap_err(),
         group
-            .redrive_async(async |_| Ok(()))
+            .delete_dead_letters_async([])
             .now_or_never()
             .unwrap()
             .unwrap_err(),
@@ -227,7 +375,7 @@ fn removing_dead_letters_fails_after_their_wildcard_has_stopped() -> TestResult 
     assert_eq!(
         topic
             .group("g", GroupConfig::earliest())?
-            .take_dead_letters()?
+            .dead_letters()?
             .len(),
         2
     );

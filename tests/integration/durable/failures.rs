@@ -556,7 +556,7 @@ fn no_group_accepts_a_change_once_a_confirm_has_failed() -> TestResult {
             let accepted = [
                 receipt.ack().is_ok(),
                 group.seek(0, StartAt::Earliest).is_ok(),
-                group.take_dead_letters().is_ok(),
+                group.delete_dead_letters([]).is_ok(),
             ];
             let received = consumer.try_recv(1).map(drop);
             sender.send((accepted, received)).unwrap();

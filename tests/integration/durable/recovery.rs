@@ -4,7 +4,7 @@ use ringlog::testing::SimulatedDisk;
 use ringlog::{Broker, Error, Failure, GroupConfig, StartAt, StorageErrorKind, TopicConfig};
 
 use super::{config, crash, open, simulator_on, storage_kind, store, take};
-use crate::support::{CAPACITIES, TestResult, at, consume, secs};
+use crate::support::{CAPACITIES, TestResult, at, consume, dead_letter_ids, secs};
 
 // A-E1, B-E1
 #[test]
@@ -196,7 +196,7 @@ fn dead_letters_are_restored_until_they_are_taken() -> TestResult {
                     }
                 })?
             }
-            _ => _ = group.take_dead_letters()?,
+            _ => _ = group.delete_dead_letters(dead_letter_ids(&group))?,
         }
         expected = describe(&group);
         assert_eq!(expected.len(), if step == 0 { 2 } else { 0 });

@@ -14,7 +14,7 @@ use ringlog::{Broker, Error, Failure, GroupConfig, StorageErrorKind, TopicConfig
 use tempfile::TempDir;
 
 use super::{DATA_FILE, find_all, noise, storage_kind, take};
-use crate::support::{TestResult, at, consume};
+use crate::support::{TestResult, at, consume, dead_letter_ids};
 
 const RECORDS: u64 = 40;
 /// The records in each chunk of the sample.
@@ -67,7 +67,7 @@ fn store_sample(broker: &Broker) -> TestResult {
     let mut consumer = group.consumer("m")?;
     consumer.try_recv(1)?.nack(Failure::reject("taken"))?;
     topic.flush()?;
-    group.take_dead_letters()?;
+    group.delete_dead_letters(dead_letter_ids(&group))?;
     for _ in 0..2 {
         consumer.try_recv(1)?.nack(Failure::reject("rejected"))?;
     }
@@ -445,7 +445,7 @@ fn salvage_does_not_replace_a_dead_letter_with_one_of_an_earlier_run() -> TestRe
 
         // Appending each version stands for free pages that have not been used again.
         bytes.extend(fs::read(&path).unwrap());
-        group.take_dead_letters()?;
+        group.delete_dead_letters(dead_letter_ids(&group))?;
         simulator.broker().close();
     }
     for start in find_all(&bytes, b"the second reason") {

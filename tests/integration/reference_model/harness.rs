@@ -1284,14 +1284,18 @@ impl Harness {
             assert_eq!(partitions, group.partitions_of(member.id));
         }
 
-        let mut actual = self.groups[index].dead_letters().unwrap();
-        let mut expected = Vec::from_iter(&group.dead_letters);
+        assert_eq!(stats.dead_letters, group.dead_letters.len() as u64);
+
+        // The restored dead letters are only on disk, and a deletion erases them.
+        let mut actual = match self.groups[index].dead_letters() {
+            Err(Error::Storage(_)) if self.model.closed && group.restored > 0 => return,
+            result => result.unwrap(),
+        };
+        let erased = if group.deleted { group.restored } else { 0 };
+        let mut expected = Vec::from_iter(group.dead_letters.iter().skip(erased));
         actual.sort_by_key(|dead_letter| dead_letter.position().partition);
         expected.sort_by_key(|dead_letter| dead_letter.partition);
-        assert_eq!(
-            (actual.len(), stats.dead_letters),
-            (expected.len(), expected.len() as u64)
-        );
+        assert_eq!(actual.len(), expected.len());
         for (actual, expected) in actual.iter().zip(expected) {
             let Position { partition, offset } = actual.position();
             let described = model::DeadLetter {

@@ -174,7 +174,7 @@ pub(super) struct Group {
     pub(super) deleted: bool,
     pub(super) dead_letters: VecDeque<DeadLetter>,
     /// The number of dead letters from before a restart. They come first, and are never evicted.
-    restored: usize,
+    pub(super) restored: usize,
     pub(super) evicted: u64,
     /// The payloads that have passed the group's full capacity, because its filter rejects them.
     /// Each is removed when the harness replays that call of the filter.

@@ -25,6 +25,7 @@ pub(crate) enum TopicField {
 pub(crate) enum GroupField {
     Row = 0,
     DeadLetter = b'd',
+    DeadLetterEnd = b'e',
     DeadLetterIds = b'i',
     Offset = b'o',
     Withheld = b'w',

@@ -18,6 +18,7 @@ use crate::backend::redb::format::{Chunk, GroupField, Key, TopicRow, corrupt, pa
 use crate::backend::redb::store::Store;
 use crate::time::Timestamp;
 use crate::types::Position;
+use crate::types::dead_letter::DeadLetterId;
 use crate::types::error::Error;
 use crate::types::storage::StorageError;
 
@@ -70,6 +71,8 @@ pub struct RawRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RawDeadLetter {
+    /// Its id in its group.
+    pub id: DeadLetterId,
     /// The record's partition and offset.
     pub position: Position,
     /// The number of deliveries that failed.
@@ -180,7 +183,8 @@ impl Directory {
             // This is the lowest key after the one that was found.
             keys.start = [&key[..], &[0]].concat();
 
-            page.push_back(RawDeadLetter::from_row(row));
+            let id = Key::last_number_in(&key).ok_or_else(|| corrupt("a key is malformed"))?;
+            page.push_back(RawDeadLetter::from_row(DeadLetterId(id), row));
             Ok(true)
         }))
     }
@@ -331,8 +335,9 @@ impl fmt::Debug for Directory {
 }
 
 impl RawDeadLetter {
-    fn from_row(row: DeadLetterRow) -> Self {
+    fn from_row(id: DeadLetterId, row: DeadLetterRow) -> Self {
         Self {
+            id,
             position: Position {
                 partition: row.partition,
                 offset: row.offset,

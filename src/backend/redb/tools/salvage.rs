@@ -249,6 +249,7 @@ impl Salvage<'_> {
         }
 
         self.target.apply(ids_key.put(&Vec::from_iter(kept)))?;
+        self.copy_row(&group.field(GroupField::DeadLetterEnd).0)?;
 
         Ok(count_ids(&listed).saturating_sub(found_listed))
     }
