@@ -287,7 +287,10 @@ pub(super) fn group_settings<T: Send + Sync + 'static>(
     }
 
     let retry_payloads = retry_payloads(&*topic.backend, log, &config.settings);
+    let is_saved = topic.backend.is_durable() && config.settings.is_stored();
+
     let window = Arc::make_mut(&mut config.settings.window);
+    window.tracks_unsaved = is_saved;
     window.history = history;
     window.retry_payloads = retry_payloads;
     window.max_waiting_bytes = log.max_bytes.unwrap_or(u64::MAX);

@@ -17,6 +17,8 @@ use crate::types::MemberId;
 /// The fewest key hashes to ask for at once, because the caller must lock again for each request.
 const MIN_KEYS: u64 = 32;
 
+const MAX_INHERITED_AT_ONCE: u64 = 256;
+
 /// The records that the log can supply.
 pub(crate) trait Available {
     /// Returns the end of the log.
@@ -94,8 +96,8 @@ pub(crate) enum Acquired {
     },
     /// The caller must compute the key hashes of the records that were fetched, and try again.
     NeedsKeys,
-    /// Records have moved to the retry queue. The caller must take and prepare those arrivals, and
-    /// try again.
+    /// Records have moved to the retry queue, or have been admitted without a delivery. The caller
+    /// must take and prepare the queue's arrivals, and try again.
     Arrivals,
     /// The caller has one record in flight that it must not pass to a handler. It must either fail
     /// the record or call [`Progress::pass_check`], and try again.
@@ -212,12 +214,22 @@ impl Progress {
         }
 
         let first = eligible.offsets.start;
-        let new = eligible.room.min(self.intake.admissible(&self.window));
-        let wanted = eligible.offsets.end - first + new;
+        let mut new = eligible.room.min(self.intake.admissible(&self.window));
 
-        // A record that has failed in another process is delivered alone, as any other retry is.
-        let inherited = self.window.inherited_at(first);
-        let max = if inherited.is_some() { max.min(1) } else { max };
+        if self.window.has_retry_queue() {
+            if eligible.offsets.is_empty() && new > 0 {
+                if let Some(acquired) = self.admit_inherited(available) {
+                    return acquired;
+                }
+            }
+
+            // An inherited record must not be delivered as a new one.
+            if let Some(inherited) = self.window.inherited_from(first + 1).next() {
+                new = new.min(inherited - self.window.next());
+            }
+        }
+
+        let wanted = eligible.offsets.end - first + new;
         let max = max.min(eligible.max_len);
 
         // Even a `max` of zero must fetch a record, to find out whether there is one.
@@ -244,6 +256,10 @@ impl Progress {
         if needs_keys && available.key_failure(first).is_none() {
             return Acquired::NeedsKeys;
         }
+        if !needs_keys && self.window.inherited_at(first).is_some() {
+            // The record has become available since `admit_inherited` tried to fetch it.
+            return Acquired::Arrivals;
+        }
         if max == 0 {
             return Acquired::Ready;
         }
@@ -267,10 +283,6 @@ impl Progress {
         }
 
         available.truncate(end);
-
-        if inherited.is_some_and(|attempts| attempts.exhausted) {
-            return self.admit_exhausted(first, member, now);
-        }
         self.deliver(first..end, member, now, failed)
     }
 
@@ -365,14 +377,45 @@ impl Progress {
         }
     }
 
-    /// Gives the caller a new record that has used all of its attempts in another process.
+    /// Admits the next new records for as long as they are inherited. Returns `None` if there is
+    /// none, or the caller must first fetch it.
     #[cold]
-    fn admit_exhausted(&mut self, offset: u64, member: MemberId, now: Timestamp) -> Acquired {
-        let failed = &mut FailedAttempts::new();
-        let id = self.window.deliver(offset..offset + 1, member, now, failed);
-        self.intake.remove_admitted(&mut self.window, offset + 1);
+    fn admit_inherited(&mut self, available: &mut impl Available) -> Option<Acquired> {
+        let mut acquired = None;
 
-        Acquired::Exhausted(self.window.exhaust(id, offset))
+        // The limit keeps the lock from being held for a whole retry queue.
+        for _ in 0..MAX_INHERITED_AT_ONCE {
+            let offset = self.window.next();
+            let Some(record) = self.window.inherited_at(offset) else {
+                break;
+            };
+            if self.window.room() == 0 || self.intake.admissible(&self.window) == 0 {
+                break;
+            }
+
+            let mut key = None;
+            if self.window.is_key_order() {
+                key = record.key.or_else(|| available.key_hash(offset));
+                if key.is_none() {
+                    break;
+                }
+            }
+
+            // A dead letter needs the payload, which a new owner may not have fetched yet.
+            if record.is_exhausted && available.fetch(offset, 1) != Some(1) {
+                break;
+            }
+
+            let exhausted = self.window.admit_inherited(key);
+            self.intake.remove_admitted(&mut self.window, offset + 1);
+
+            match exhausted {
+                Some(exhausted) => return Some(Acquired::Exhausted(exhausted)),
+                None => acquired = Some(Acquired::Arrivals),
+            }
+        }
+
+        acquired
     }
 
     /// Puts the chosen records in flight.
@@ -409,7 +452,7 @@ impl Progress {
     /// window is empty, and nothing but the committed offset decides what comes next.
     pub(super) fn reserve_fast_path(&mut self, member: MemberId) -> Option<DeliveryId> {
         // The fast path applies no policy, and reports no gap.
-        if !self.window.config().is_plain() || self.intake.has_gap() {
+        if !self.window.config().is_plain() || self.intake.has_gap() || self.queued() > 0 {
             return None;
         }
         if self.window.is_read_only() {

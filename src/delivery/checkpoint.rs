@@ -1,9 +1,28 @@
 //! Saving and restoring a group's progress, for backends that keep it outside the process.
+//!
+//! A checkpoint has an end, and the unsettled records below that. A group that resumes from it
+//! repeats only those, with their attempts and due times, and the records from the end on.
+//!
+//! The records of the retry queue are part of a checkpoint too, but there can be too many to copy
+//! each time. A backend reads them from the window under the same lock, either all of them or the
+//! [unsaved](super::window::Window::take_unsaved) ones.
+//!
+//! Leaving things out is safe in one way only: a checkpoint can be cut at any lower end, which
+//! repeats the records above it.
+
+use std::ops::Range;
+
+use rangemap::RangeSet;
 
 use super::progress::Progress;
+use super::window::{Version, WaitingRecord};
 use super::withheld::Withheld;
 
-/// The state from which a group can resume after a restart.
+/// The most records that a group with a filter resumes with. It checks each of them again, and
+/// needs memory for that, although the number comes from storage.
+const MAX_RECHECKED: u64 = 1 << 20;
+
+/// The state from which a group can resume after a restart, apart from its retry queue.
 #[derive(Clone)]
 pub(crate) struct Checkpoint {
     /// The offset at which the group was created.
@@ -12,6 +31,24 @@ pub(crate) struct Checkpoint {
     /// The number of lost records just before `committed` that no delivery has reported.
     pub(crate) unreported: u64,
     pub(crate) withheld: Withheld,
+    pub(crate) unsettled: Unsettled,
+    /// The number of settled records between `committed` and the end of `unsettled`.
+    pub(crate) settled: u64,
+    pub(crate) version: Version,
+}
+
+/// Which records below an end are not settled. A record can be in both lists.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Unsettled {
+    pub(crate) end: u64,
+    pub(crate) pending: Vec<Range<u64>>,
+    pub(crate) waiting: Vec<(u64, WaitingRecord)>,
+}
+
+/// The state in which a group resumes one partition.
+pub(crate) struct Resumed {
+    pub(crate) withheld: Withheld,
+    pub(crate) unsettled: Unsettled,
 }
 
 impl Checkpoint {
@@ -24,20 +61,114 @@ impl Checkpoint {
 impl Progress {
     pub(crate) fn checkpoint(&self) -> Checkpoint {
         let committed = self.window.committed();
+        let unreported = self.intake.gap_to_find_again(committed);
+        let mut unsettled = Unsettled {
+            end: self.window.next().max(self.resumed_end),
+            ..Unsettled::default()
+        };
+
+        if unreported > 0 {
+            let gap = committed.saturating_sub(unreported)..committed;
+            unsettled.pending.push(gap);
+        }
+
+        for (offsets, attempts) in self.window.own_records() {
+            if attempts > 0 {
+                let describe = |offset| Some((offset, self.window.waiting_record(offset)?));
+                unsettled
+                    .waiting
+                    .extend(offsets.clone().filter_map(describe));
+            }
+            push_range(&mut unsettled.pending, offsets);
+        }
+
+        // These are left from the checkpoint that the group has resumed from.
+        let mut count = self.window.unsettled();
+        for offsets in self.intake.queued_below(unsettled.end) {
+            count += offsets.end - offsets.start;
+            push_range(&mut unsettled.pending, offsets);
+        }
 
         Checkpoint {
             start: self.start,
             committed,
-            unreported: self.intake.gap_to_find_again(committed),
+            unreported,
             withheld: self.withheld.clone(),
+            settled: unsettled.end - committed - count,
+            unsettled,
+            version: self.window.version(),
         }
     }
 
-    /// Sets which records before the start are withheld, because the group resumes from a stored
-    /// offset.
-    pub(crate) fn resume_withheld(&mut self, mut withheld: Withheld) {
-        withheld.truncate(self.start);
+    /// Continues from a checkpoint. The window must be empty, and at the checkpoint's offset. The
+    /// log has lost the records below `log_start`, which the caller must then skip.
+    pub(crate) fn resume(&mut self, resumed: Resumed, log_start: u64) {
+        // A window that is read-only has ignored the move that would have emptied it.
+        if self.window.is_read_only() {
+            return;
+        }
+
+        let Resumed {
+            mut withheld,
+            unsettled,
+        } = resumed;
+        let first = self.window.next();
+        debug_assert_eq!(self.window.committed(), first, "the window is empty");
+
+        let records = unsettled.records_from(first);
+        let end = if self.can_pass_settled(&records, log_start) {
+            self.pass_settled(records, unsettled.end, log_start)
+        } else {
+            first
+        };
+
+        for (offset, record) in unsettled.waiting {
+            if (self.window.next()..unsettled.end).contains(&offset) {
+                self.window.inherit(offset, record);
+            }
+        }
+
+        // The records from `end` on are delivered again, and may succeed this time.
+        withheld.truncate(end);
         self.withheld = withheld;
+        self.debug_assert_invariants();
+    }
+
+    /// Returns `true` if the group can resume with only these records, instead of all from the first.
+    fn can_pass_settled(&self, records: &RangeSet<u64>, log_start: u64) -> bool {
+        let config = self.window.config();
+
+        // Such a group must see all records again to decide which ones to keep.
+        if config.drops_records() || config.conflates {
+            return false;
+        }
+
+        let retained = records.overlapping(log_start..u64::MAX);
+        let lens = retained.map(|offsets| offsets.end - offsets.start.max(log_start));
+        !config.has_filter || lens.sum::<u64>() <= MAX_RECHECKED
+    }
+
+    /// Makes `records` the only ones below `end` that the group receives. Returns the offset from
+    /// which it receives every record.
+    fn pass_settled(&mut self, records: RangeSet<u64>, end: u64, log_start: u64) -> u64 {
+        let first = self.window.next();
+        let count: u64 = records.iter().map(|run| run.end - run.start).sum();
+
+        let settled = end.saturating_sub(first) - count;
+        if settled == 0 {
+            return first;
+        }
+
+        // They were not this process's work, so they adjust `start` instead of the counters.
+        self.start += settled;
+        self.resumed_end = end;
+
+        // A batch is consecutive, so one of these records could never fill it.
+        self.due_end = self.due_end.max(end);
+
+        self.intake
+            .resume(&mut self.window, records, end, log_start);
+        end
     }
 
     /// Withholds every committed record below `end`, which frees the memory of the ranges among
@@ -62,5 +193,44 @@ impl Progress {
         self.start = start.saturating_sub(replayed);
         self.window.counters = before;
         self.window.counters.replayed += replayed.saturating_sub(start);
+    }
+
+    /// Does what [`resume`](Self::resume) does, but keeps the withheld records.
+    pub(crate) fn resume_unsettled(&mut self, unsettled: Unsettled) {
+        let withheld = self.withheld.clone();
+
+        self.resume(
+            Resumed {
+                withheld,
+                unsettled,
+            },
+            0,
+        );
+    }
+}
+
+impl Unsettled {
+    /// Returns the records of both lists from `first` to the end. The lists come from storage, so
+    /// they may be in any order and out of range.
+    fn records_from(&self, first: u64) -> RangeSet<u64> {
+        let waiting = self.waiting.iter();
+        let waiting = waiting.map(|&(offset, _)| offset..offset.saturating_add(1));
+
+        let mut records = RangeSet::new();
+        for offsets in self.pending.iter().cloned().chain(waiting) {
+            let offsets = offsets.start.max(first)..offsets.end.min(self.end);
+            if !offsets.is_empty() {
+                records.insert(offsets);
+            }
+        }
+        records
+    }
+}
+
+/// Appends `offsets`, which are above all of `ranges`, and joins them to the last one if it can.
+fn push_range(ranges: &mut Vec<Range<u64>>, offsets: Range<u64>) {
+    match ranges.last_mut() {
+        Some(last) if last.end == offsets.start => last.end = offsets.end,
+        _ => ranges.push(offsets),
     }
 }

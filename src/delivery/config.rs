@@ -31,6 +31,8 @@ pub(crate) struct WindowConfig {
     /// The same limit for the weight of the queue's copies.
     pub(crate) max_waiting_bytes: u64,
     pub(crate) retry_payloads: RetryPayloads,
+    /// Whether the retry queue remembers which records have changed, for a backend that saves those.
+    pub(crate) tracks_unsaved: bool,
     /// Whether the group filters or conflates. A new record then waits until its
     /// [`FilterResult`](super::intake::FilterResult) has been applied.
     pub(crate) has_filter: bool,

@@ -692,6 +692,14 @@ impl Cursor {
         self.state.lock().progress.window.finish_stall(member);
     }
 
+    /// Returns the window's version, or `None` on the fast path, where only the word changes.
+    pub(crate) fn version(&self) -> Option<Version> {
+        let state = self.state.lock();
+        let is_locked = state.fast_path.is_none();
+
+        is_locked.then(|| state.progress.window.version())
+    }
+
     /// Reads the up-to-date window without revoking the fast path.
     pub(crate) fn inspect<R>(&self, read: impl FnOnce(&Progress) -> R) -> R {
         let state = self.state.lock();

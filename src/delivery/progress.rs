@@ -23,8 +23,11 @@ use crate::types::stats::Counters;
 /// Everything that a cursor's lock covers. It has no atomics, clock, payloads or user code.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
-    /// The offset at which the group was created.
+    /// The offset at which the group was created, plus the later records that another process had
+    /// settled.
     pub(super) start: u64,
+    /// If the group has resumed above settled records, the end of that checkpoint. Otherwise zero.
+    pub(super) resumed_end: u64,
     pub(crate) window: Window,
     pub(super) intake: Intake,
     pub(super) withheld: Withheld,
@@ -38,6 +41,7 @@ impl Progress {
     pub(super) fn new(config: Arc<WindowConfig>, start: u64) -> Self {
         Self {
             start,
+            resumed_end: 0,
             window: Window::new(config.clone(), start),
             intake: Intake::new(config, start),
             withheld: Withheld::new(start),
@@ -228,6 +232,7 @@ impl Progress {
 
         self.window.reset(offset, requested);
         self.intake.reset(offset);
+        self.resumed_end = 0;
         self.debug_assert_invariants();
     }
 

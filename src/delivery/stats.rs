@@ -63,6 +63,6 @@ impl Progress {
         }
 
         // The counters do not cover what the group did before it resumed from a stored offset.
-        offset >= self.start && !self.withheld.contains(offset)
+        offset >= self.start.max(self.resumed_end) && !self.withheld.contains(offset)
     }
 }

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::state::GroupState;
 use super::target::{needs_io, prepare_target, resolve_target};
+use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::progress::Progress;
-use crate::delivery::window::{UsedAttempts, Window};
+use crate::delivery::window::Window;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
 use crate::sync::atomic::Ordering::Relaxed;
@@ -107,15 +108,9 @@ impl GroupState {
     }
 
     /// Fences all deliveries of a remote partition and continues at `offset`. Unless that is a
-    /// seek, other processes have settled or will settle the records in between. `attempts` are
-    /// those of the record at `offset`.
-    pub(crate) fn restart(
-        &self,
-        partition: u32,
-        offset: u64,
-        attempts: Option<UsedAttempts>,
-        is_seek: bool,
-    ) {
+    /// seek, other processes have settled or will settle the records in between. `unsettled` is
+    /// what the last owner has stored about the records from `offset` on.
+    pub(crate) fn restart(&self, partition: u32, offset: u64, unsettled: Unsettled, is_seek: bool) {
         self.source(partition).before_seek();
 
         self.update(partition, |progress| {
@@ -125,9 +120,7 @@ impl GroupState {
                 progress.relocate(offset);
             }
 
-            if let Some(attempts) = attempts {
-                progress.window.inherit(attempts);
-            }
+            progress.resume_unsettled(unsettled);
         });
 
         self.membership.start_poll_deadlines(partition);

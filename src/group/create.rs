@@ -11,6 +11,7 @@ use super::partition::{GroupPartition, Start};
 use super::state::{GroupList, GroupSettings, GroupState};
 use super::target::{check_start, prepare_target};
 use super::topic::TopicLogs;
+use crate::delivery::checkpoint::{Resumed, Unsettled};
 use crate::delivery::withheld::Withheld;
 use crate::executor::Runtime;
 use crate::source::Upstream;
@@ -23,8 +24,8 @@ use crate::wait::CancellationToken;
 /// The state with which a group of a durable topic resumes.
 #[derive(Default)]
 pub(crate) struct RestoredGroup {
-    /// The committed offset and the withheld records of each partition, or nothing.
-    pub(crate) partitions: Vec<(u64, Withheld)>,
+    /// The committed offset and the other state of each partition, or nothing.
+    pub(crate) partitions: Vec<(u64, Resumed)>,
     pub(crate) dead_letters: RestoredDeadLetters,
 }
 
@@ -98,7 +99,7 @@ fn choose_start(
     topic: &TopicLogs,
     settings: &GroupSettings,
     partition: u32,
-    stored: Option<(u64, Withheld)>,
+    stored: Option<(u64, Resumed)>,
 ) -> Result<Start, Error> {
     let store = settings.store.as_deref();
     let prepare = |target| prepare_target(target, store, name, topic, partition);
@@ -107,18 +108,23 @@ fn choose_start(
     // The user's own offset store takes precedence over the topic's storage. If there is neither,
     // preparing the target fails.
     if wants_committed && (store.is_some() || !topic.is_durable()) {
-        let withheld = stored.map_or(Withheld::new(0), |(_, withheld)| withheld);
+        let withheld = stored.map_or(Withheld::new(0), |(_, stored)| stored.withheld);
+        let resumed = Resumed {
+            withheld,
+            unsettled: Unsettled::default(),
+        };
+
         return Ok(Start {
             target: prepare(StartAt::Committed)?,
-            resumed: Some(withheld),
+            resumed: Some(resumed),
         });
     }
 
     // The start applies only when a group is first created.
-    if let Some((offset, withheld)) = stored {
+    if let Some((offset, resumed)) = stored {
         return Ok(Start {
             target: StartAt::Offset(offset),
-            resumed: Some(withheld),
+            resumed: Some(resumed),
         });
     }
 

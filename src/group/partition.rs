@@ -7,8 +7,8 @@ use super::exhausted_queue::ExhaustedQueue;
 use super::filter::PartitionFilter;
 use super::settings::Settings;
 use super::target::resolve_target;
+use crate::delivery::checkpoint::Resumed;
 use crate::delivery::cursor::{Cursor, CursorLimits};
-use crate::delivery::withheld::Withheld;
 use crate::log::Log;
 use crate::source::{Copies, FilterAhead, Source, Upstream};
 use crate::types::LogStart;
@@ -18,8 +18,8 @@ use crate::types::policy::StartAt;
 pub(super) struct Start {
     /// A prepared target.
     pub(super) target: StartAt,
-    /// If the group resumes at a stored offset, the withheld records before it.
-    pub(super) resumed: Option<Withheld>,
+    /// If the group resumes at a stored offset, what else is stored.
+    pub(super) resumed: Option<Resumed>,
 }
 
 pub(super) struct GroupPartition {
@@ -135,7 +135,7 @@ fn new_cursor<G>(
 }
 
 /// Moves a new cursor to `offset`, and counts the records before it as lost.
-fn skip_to(offset: u64, cursor: &Cursor, resumed: Option<Withheld>, log: &Log) {
+fn skip_to(offset: u64, cursor: &Cursor, resumed: Option<Resumed>, log: &Log) {
     let expired_end = match log.external() {
         Some(_) => log.bounds().0.expired_end.min(offset),
         None => 0,
@@ -143,8 +143,8 @@ fn skip_to(offset: u64, cursor: &Cursor, resumed: Option<Withheld>, log: &Log) {
 
     // The group has no members yet, so there are no effects to carry out.
     let _ = cursor.update(|progress| {
-        if let Some(withheld) = resumed {
-            progress.resume_withheld(withheld);
+        if let Some(resumed) = resumed {
+            progress.resume(resumed, offset);
         }
         progress.skip_to(LogStart {
             offset,

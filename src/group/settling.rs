@@ -53,6 +53,12 @@ impl GroupState {
         if matches!(outcome, Outcome::Release | Outcome::Defer(_)) {
             self.after_return(partition);
         }
+
+        // An ack above an unsettled record commits nothing, and must be saved all the same.
+        let window = &self.settings.window;
+        if window.tracks_unsaved && !window.is_partition_order() {
+            self.log(partition).wake_commit_waiters();
+        }
         result
     }
 

@@ -345,7 +345,8 @@ pub struct MemberStats {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct GroupPartitionStats {
-    /// The offset at which the group was created.
+    /// The offset at which the group was created or has resumed. The later records that were settled
+    /// before a restart or in another process are added to it.
     pub start: u64,
     /// The offset below which every record is settled.
     pub committed: u64,
@@ -365,7 +366,7 @@ pub struct GroupPartitionStats {
     /// The records that members have received and not settled.
     pub in_flight: u64,
     /// The records in the [retry queue](crate::GroupConfig::max_waiting), including those that are
-    /// in flight again. This is zero in partition order.
+    /// in flight again.
     pub waiting: u64,
     /// In a group with a lease, the time since the oldest record in flight was delivered.
     pub oldest_unacked_age: Option<Duration>,

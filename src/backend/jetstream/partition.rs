@@ -19,7 +19,8 @@ use super::sessions::Sessions;
 use super::stream_reader::StreamReader;
 use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unique_id};
-use crate::delivery::window::UsedAttempts;
+use crate::delivery::checkpoint::Unsettled;
+use crate::delivery::window::{WaitingRecord, Window};
 use crate::group::GroupState;
 use crate::log::Log;
 use crate::ring::UNLIMITED;
@@ -32,22 +33,35 @@ use crate::types::storage::{StorageError, StorageErrorKind};
 /// reveals a deleted key, or a seek whose process has died before it could announce it.
 const HEARTBEATS_PER_IDLE_READ: u32 = 60;
 
-/// The stored form of [`UsedAttempts`].
+/// The attempts that a partition's oldest unsettled record has used.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 struct StoredAttempts {
     failed: u32,
     exhausted: bool,
 }
 
-impl From<UsedAttempts> for StoredAttempts {
-    fn from(UsedAttempts { failed, exhausted }: UsedAttempts) -> Self {
-        Self { failed, exhausted }
-    }
-}
+impl StoredAttempts {
+    fn of(window: &Window) -> Option<Self> {
+        let record = window.waiting_record(window.committed())?;
 
-impl From<StoredAttempts> for UsedAttempts {
-    fn from(StoredAttempts { failed, exhausted }: StoredAttempts) -> Self {
-        Self { failed, exhausted }
+        (record.attempts > 0).then_some(Self {
+            failed: record.attempts,
+            exhausted: record.is_exhausted,
+        })
+    }
+
+    fn to_unsettled(self, offset: u64) -> Unsettled {
+        let record = WaitingRecord {
+            attempts: self.failed,
+            is_exhausted: self.exhausted,
+            ..WaitingRecord::default()
+        };
+
+        Unsettled {
+            end: offset + 1,
+            pending: Vec::new(),
+            waiting: vec![(offset, record)],
+        }
     }
 }
 
@@ -116,7 +130,7 @@ struct LocalProgress {
     /// Whether no delivery is in flight.
     is_idle: bool,
     committed: u64,
-    attempts: Option<UsedAttempts>,
+    attempts: Option<StoredAttempts>,
 }
 
 struct Ownership {
@@ -478,7 +492,8 @@ impl Partition {
         // The reader finds out where the stream starts.
         log.set_external_start(0);
         log.ring().extend(offset);
-        group.restart(self.index, offset, entry.attempts.map(Into::into), is_seek);
+        let unsettled = entry.attempts.map(|attempts| attempts.to_unsettled(offset));
+        group.restart(self.index, offset, unsettled.unwrap_or_default(), is_seek);
         dead_letters.set_epoch(self.index, entry.epoch.clone());
 
         let session = entry.owner.as_deref().expect("this process is the owner");
@@ -519,7 +534,9 @@ impl Partition {
 
         // The window of a partition that the process does not own stays at the end of its log.
         let end = self.log().ring().end();
-        self.shared.group.restart(self.index, end, None, false);
+        self.shared
+            .group
+            .restart(self.index, end, Unsettled::default(), false);
     }
 
     /// Stops the reader after a close.
@@ -556,7 +573,7 @@ impl Partition {
 
         // The stored attempts must be those of the record at the stored offset (invariant 7).
         if is_current {
-            new.attempts = local.attempts.map(Into::into);
+            new.attempts = local.attempts;
         } else if new.committed != own.entry.committed {
             new.attempts = None;
         }
@@ -635,7 +652,7 @@ impl Partition {
             LocalProgress {
                 is_idle: !is_busy && window.in_flight_bounds().is_none(),
                 committed: window.committed(),
-                attempts: window.used_attempts(),
+                attempts: StoredAttempts::of(window),
             }
         })
     }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use super::format::{
-    GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, corrupt, count_ids, parse,
+    GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, UnsettledRow, corrupt,
+    count_ids, parse,
 };
 use super::store::Store;
 use crate::types::policy::{Order, Overflow};
@@ -47,7 +48,8 @@ pub struct GroupInfo {
     pub overflow: Option<Overflow>,
     /// Its committed offset in each partition.
     pub committed: Vec<u64>,
-    /// The number of stored records from those offsets on.
+    /// The number of stored records that it has not settled. This can be too high if retention has
+    /// removed some of them.
     pub backlog: u64,
     /// The number of its dead letters.
     pub dead_letters: u64,
@@ -117,14 +119,29 @@ pub(super) fn read_group(store: &dyn Store, key: &Key) -> Result<Option<GroupRow
     Ok(row.flatten())
 }
 
-/// Returns the number of records from the `committed` offsets on in `partitions`.
-pub(super) fn backlog(committed: &[u64], partitions: &[Range<u64>]) -> u64 {
+/// Returns the number of a group's unsettled records in `partitions`, given its `committed` offsets.
+pub(super) fn backlog(
+    store: &dyn Store,
+    group: &Key,
+    committed: &[u64],
+    partitions: &[Range<u64>],
+) -> Result<u64, StorageError> {
     let mut backlog = 0_u64;
-    for (&committed, offsets) in committed.iter().zip(partitions) {
-        let count = offsets.end.saturating_sub(committed.max(offsets.start));
+
+    for (partition, (&committed, offsets)) in (0_u32..).zip(committed.iter().zip(partitions)) {
+        let first = committed.max(offsets.start);
+        let mut count = offsets.end.saturating_sub(first);
+
+        // Retention may have removed any of the settled records, so those must not all be deducted.
+        let key = group.field(GroupField::Unsettled).number(partition);
+        if let Some(row) = read_row::<UnsettledRow>(store, &key)? {
+            let retained = row.settled.saturating_sub(first - committed);
+            count = count.saturating_sub(retained);
+        }
+
         backlog = backlog.saturating_add(count);
     }
-    backlog
+    Ok(backlog)
 }
 
 pub(super) fn describe_topic(store: &dyn Store, row: &TopicRow) -> Result<TopicInfo, StorageError> {
@@ -187,7 +204,7 @@ fn describe_group(
         name,
         order: settings.order.unwrap_or_default(),
         overflow: settings.overflow,
-        backlog: backlog(&committed, partitions),
+        backlog: backlog(store, &key, &committed, partitions)?,
         committed,
         dead_letters: count_ids(&ids.unwrap_or_default()),
     }))

@@ -6,9 +6,10 @@ use std::sync::{Arc, Weak};
 use super::catalog::{read_group, read_rows};
 use super::dead_letters::{DeadLetterSnapshot, DeadLetterWriter, restore_ids};
 use super::format::{GroupField, GroupRow, Key, corrupt};
+use super::retries::{self, PartitionSnapshot};
 use super::store::{Change, Store};
 use crate::backend::AnyCodec;
-use crate::delivery::checkpoint::Checkpoint;
+use crate::delivery::checkpoint::{Checkpoint, Resumed};
 use crate::delivery::withheld::Withheld;
 use crate::group::{GroupState, RestoredGroup, TopicLogs};
 use crate::ring::GatingSequence;
@@ -36,13 +37,23 @@ pub(super) fn restore(
     }
 
     let mut restored = RestoredGroup::default();
-    for (offset, ranges) in offsets.into_iter().zip(withheld) {
+    for (partition, (offset, ranges)) in (0..).zip(offsets.into_iter().zip(withheld)) {
         let mut withheld = Withheld::new(0);
         for range in ranges {
             withheld.insert(range, 0);
         }
 
-        restored.partitions.push((offset, withheld));
+        let log = &topic.logs[partition as usize];
+        let unsettled =
+            retries::restore(store, &key, partition, log.ring().end(), log.read_clock())?;
+
+        restored.partitions.push((
+            offset,
+            Resumed {
+                withheld,
+                unsettled,
+            },
+        ));
     }
 
     restored.dead_letters.ids = restore_ids(store, &key)?;
@@ -51,23 +62,10 @@ pub(super) fn restore(
 
 /// The state of a group at one time.
 pub(super) struct Snapshot {
-    partitions: Vec<Checkpoint>,
+    partitions: Vec<PartitionSnapshot>,
     dead_letters: DeadLetterSnapshot,
-}
-
-impl Snapshot {
-    /// Returns the state with which a group that has never been stored was created.
-    pub(super) fn at_start(mut self) -> Self {
-        for partition in &mut self.partitions {
-            partition.committed = partition.start;
-            partition.unreported = 0;
-        }
-
-        Self {
-            partitions: self.partitions,
-            dead_letters: self.dead_letters.at_start(),
-        }
-    }
+    /// Whether it has the whole retry queues, and not only their changes.
+    is_first: bool,
 }
 
 /// The writer's state for one group: what the store has, or will have after the next commit.
@@ -75,7 +73,9 @@ pub(super) struct GroupWriter {
     group: Weak<GroupState>,
     key: Key,
     /// Empty until the group is first saved.
-    partitions: Vec<Checkpoint>,
+    partitions: Vec<PartitionSnapshot>,
+    /// Whether the retry queues have been saved, so that only their changes need to be.
+    has_saved_queues: bool,
     pub(super) dead_letters: DeadLetterWriter,
     pub(super) row: GroupRow,
     saved_row: Option<GroupRow>,
@@ -98,6 +98,7 @@ impl GroupWriter {
             group: Arc::downgrade(group),
             key,
             partitions: Vec::new(),
+            has_saved_queues: false,
             dead_letters: DeadLetterWriter::default(),
             row: GroupRow {
                 settings,
@@ -124,10 +125,19 @@ impl GroupWriter {
     /// Returns `true` if the group differs from what is stored. `read` returns a committed offset.
     pub(super) fn has_changed(&self, group: &GroupState, read: fn(&GatingSequence) -> u64) -> bool {
         for partition in group.partitions() {
-            let committed = read(group.cursor(partition).sequence());
+            let Some(saved) = self.partitions.get(partition as usize) else {
+                return true;
+            };
+            let Checkpoint {
+                committed, version, ..
+            } = saved.checkpoint;
 
-            let saved = self.partitions.get(partition as usize);
-            if saved.is_none_or(|saved| saved.committed != committed) {
+            // The records of a durable topic have no copies, so the sequence is never ahead.
+            let cursor = group.cursor(partition);
+            if read(cursor.sequence()) != committed {
+                return true;
+            }
+            if cursor.version().is_some_and(|current| current != version) {
                 return true;
             }
         }
@@ -137,14 +147,14 @@ impl GroupWriter {
 
     /// Reads the group's state, and makes it forget the withheld ranges that no stage needs.
     pub(super) fn snapshot(&self, group: &GroupState) -> Snapshot {
+        let is_first = !self.has_saved_queues;
+
         let mut partitions = Vec::new();
         for partition in group.partitions() {
-            let checkpoint = group
-                .cursor(partition)
-                .inspect(|progress| progress.checkpoint());
+            let snapshot = PartitionSnapshot::take(group, partition, is_first);
 
-            self.trim_withheld(group, partition, &checkpoint.withheld);
-            partitions.push(checkpoint);
+            self.trim_withheld(group, partition, &snapshot.checkpoint.withheld);
+            partitions.push(snapshot);
         }
 
         // A dead letter is queued before its record is committed, so none of them is missed.
@@ -153,6 +163,18 @@ impl GroupWriter {
         Snapshot {
             partitions,
             dead_letters,
+            is_first,
+        }
+    }
+
+    /// Returns the state with which a group that has never been stored was created.
+    pub(super) fn snapshot_at_start(&self, group: &GroupState) -> Snapshot {
+        let at_start = |partition| PartitionSnapshot::at_start(group, partition);
+
+        Snapshot {
+            partitions: group.partitions().map(at_start).collect(),
+            dead_letters: self.dead_letters.snapshot(&group.dead_letters).at_start(),
+            is_first: false,
         }
     }
 
@@ -179,7 +201,7 @@ impl GroupWriter {
     /// partition in the same transaction.
     pub(super) fn save(
         &mut self,
-        snapshot: &Snapshot,
+        snapshot: Snapshot,
         ends: &[u64],
         codec: &dyn AnyCodec,
         changes: &mut Vec<Change>,
@@ -197,10 +219,10 @@ impl GroupWriter {
             changes.push(self.key.field(GroupField::Row).put(&self.saved_row));
         }
 
-        let mut partitions = snapshot.partitions.clone();
-        for (partition, new) in partitions.iter_mut().enumerate() {
+        let mut partitions = snapshot.partitions;
+        for ((partition, new), &end) in (0..).zip(&mut partitions).zip(ends) {
             // A group that starts at or seeks to the end can be ahead of the stored records.
-            new.committed = new.committed.min(ends[partition]);
+            new.checkpoint.committed = new.checkpoint.committed.min(end);
             self.save_partition(partition, new, changes);
         }
 
@@ -208,12 +230,22 @@ impl GroupWriter {
             .save(&self.key, &snapshot.dead_letters, codec, changes);
 
         self.partitions = partitions;
+        self.has_saved_queues |= snapshot.is_first;
     }
 
     /// Adds the rows in which `new` differs from what is stored for a partition.
-    fn save_partition(&self, partition: usize, new: &Checkpoint, changes: &mut Vec<Change>) {
-        let old = self.partitions.get(partition);
-        let key = |field| self.key.field(field).number(partition as u64);
+    fn save_partition(
+        &self,
+        partition: u32,
+        new: &mut PartitionSnapshot,
+        changes: &mut Vec<Change>,
+    ) {
+        let old = self.partitions.get(partition as usize);
+        new.save(old, &self.key, partition, changes);
+
+        let old = old.map(|old| &old.checkpoint);
+        let new = &new.checkpoint;
+        let key = |field| self.key.field(field).number(partition);
 
         if old.is_none_or(|old| old.offset() != new.offset()) {
             changes.push(key(GroupField::Offset).put(&new.offset()));

@@ -24,6 +24,7 @@ mod group;
 #[cfg(any(ringlog_loom, miri))]
 mod memory;
 mod partition;
+mod retries;
 mod share;
 mod storage;
 pub(crate) mod store;

@@ -178,7 +178,8 @@ impl StoredTopic {
         }
 
         let committed = read_rows(store, &key.field(GroupField::Offset))?;
-        Ok(Some((row.settings, backlog(&committed, &partitions))))
+        let backlog = backlog(store, &key, &committed, &partitions)?;
+        Ok(Some((row.settings, backlog)))
     }
 
     /// Returns the state with which a stored group starts.

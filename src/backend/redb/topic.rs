@@ -329,7 +329,7 @@ impl TopicWriter {
             let writer = self.groups.get_mut(&group.name);
 
             if let Some(writer) = writer.filter(|writer| writer.is_for(&group)) {
-                writer.save(&snapshot, &ends, &*self.codec, changes);
+                writer.save(snapshot, &ends, &*self.codec, changes);
                 self.saved.push((group, writer.dead_letters.end()));
             }
         }
@@ -346,8 +346,8 @@ impl TopicWriter {
 
             // The rows of a restored group stay until a checkpoint replaces them (invariant 1).
             if let Some(writer) = writer.filter(|writer| writer.is_new() && !group.is_restored) {
-                let snapshot = writer.snapshot(&group).at_start();
-                writer.save(&snapshot, &ends, &*self.codec, changes);
+                let snapshot = writer.snapshot_at_start(&group);
+                writer.save(snapshot, &ends, &*self.codec, changes);
             }
         }
     }

@@ -126,6 +126,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             max_waiting: 65_536,
             max_waiting_bytes: u64::MAX,
             retry_payloads: RetryPayloads::Ring,
+            tracks_unsaved: false,
             has_filter: false,
             conflates: false,
             history: 0,

@@ -10,7 +10,8 @@
 //!
 //! Only a group that filters, conflates or drops the newest records has a [`queue`]. In any other
 //! group, all records from the end of the window on are waiting to enter it. The [`overflow`]
-//! policy limits how many may wait.
+//! policy limits how many may wait. A group that resumes from a checkpoint also has a queue, until
+//! it has passed the records that were settled before.
 //!
 //! A record that is dropped, or that the log loses, is added to the [`gap`], which the next
 //! delivery reports. A record that is filtered, replaced or withheld is only counted.
@@ -34,6 +35,8 @@ mod unchecked;
 
 use std::ops::Range;
 use std::sync::Arc;
+
+use rangemap::RangeSet;
 
 use super::config::WindowConfig;
 use super::window::{DeliveryId, Skipped, Window};
@@ -73,7 +76,7 @@ pub(crate) enum SkipReason {
 #[derive(Clone, Debug)]
 pub(super) struct Intake {
     config: Arc<WindowConfig>,
-    /// Present if the group drops the newest records, filters or conflates.
+    /// Present if the group drops the newest records, filters or conflates, or is resuming.
     queue: Option<Box<Queue>>,
     /// Present once a record has been accepted with a conflation key.
     conflation: Option<Box<Conflation>>,
@@ -83,11 +86,11 @@ pub(super) struct Intake {
 
 impl Intake {
     pub(super) fn new(config: Arc<WindowConfig>, start: u64) -> Self {
-        let has_queue = config.has_filter || config.keeps_copies();
-
         Self {
+            queue: config
+                .chooses_records()
+                .then(|| Box::new(Queue::new(start))),
             config,
-            queue: has_queue.then(|| Box::new(Queue::new(start))),
             conflation: None,
             unchecked: Unchecked::default(),
             gap: Gap::default(),
@@ -97,6 +100,37 @@ impl Intake {
     /// Forgets every record, and starts again at `offset`.
     pub(super) fn reset(&mut self, offset: u64) {
         *self = Self::new(self.config.clone(), offset);
+    }
+
+    /// Accepts `records`, and passes over the others below `end`, which are already settled. The
+    /// log has lost the records below `log_start`.
+    pub(super) fn resume(
+        &mut self,
+        window: &mut Window,
+        records: RangeSet<u64>,
+        end: u64,
+        log_start: u64,
+    ) {
+        // The filter may have changed, or may have been what has failed.
+        if self.config.has_filter {
+            for offsets in records.iter() {
+                for offset in offsets.start.max(log_start)..offsets.end {
+                    self.unchecked.insert(offset, Check::Repeat);
+                }
+            }
+        }
+
+        self.queue = Some(Box::new(Queue::with_records(records, end)));
+        self.pass_holes(window);
+    }
+
+    /// Returns the accepted records below `end` that have not entered the window, in order.
+    pub(super) fn queued_below(&self, end: u64) -> impl Iterator<Item = Range<u64>> {
+        let queued = self.queue.iter().flat_map(|queue| queue.ranges());
+
+        queued
+            .take_while(move |offsets| offsets.start < end)
+            .map(move |offsets| offsets.start..offsets.end.min(end))
     }
 
     /// Returns the first offset that has not been offered.
@@ -158,7 +192,7 @@ impl Intake {
     pub(super) fn drop_overflow(&mut self, window: &mut Window, end: u64) {
         // A record that the filter rejects uses no capacity, so with a filter the policy is applied
         // in `offer`.
-        if window.is_read_only() || self.config.has_filter {
+        if window.is_read_only() || self.config.has_filter || !self.config.drops_records() {
             return;
         }
 
@@ -283,9 +317,16 @@ impl Intake {
 
     /// Moves the end of the window to the oldest queued record.
     fn pass_holes(&mut self, window: &mut Window) {
-        if let Some(first) = self.first_queued() {
-            let finished = self.finish_waiting(window, window.next()..first);
-            debug_assert_eq!(finished.count, 0, "invariant 2");
+        let Some(first) = self.first_queued() else {
+            return;
+        };
+
+        let finished = self.finish_waiting(window, window.next()..first);
+        debug_assert_eq!(finished.count, 0, "invariant 2");
+
+        // The group has passed the checkpoint from which it has resumed.
+        if self.queued() == 0 && !self.config.chooses_records() {
+            self.queue = None;
         }
     }
 

@@ -39,6 +39,11 @@ impl WindowConfig {
         }
     }
 
+    /// Returns `true` if only some of the new records may enter the window.
+    pub(super) fn chooses_records(&self) -> bool {
+        self.has_filter || self.keeps_copies()
+    }
+
     /// If the group [keeps copies](Self::keeps_copies), returns the message for a refused seek.
     pub(crate) fn reason_to_refuse_seek(&self) -> Option<&'static str> {
         match self.overflow? {

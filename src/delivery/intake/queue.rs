@@ -32,6 +32,15 @@ impl Queue {
         }
     }
 
+    /// Creates a queue that has accepted `records`, and has been offered everything below `end`.
+    pub(super) fn with_records(records: RangeSet<u64>, end: u64) -> Self {
+        Self {
+            len: records.iter().map(|run| run.end - run.start).sum(),
+            accepted: records,
+            ..Self::new(end)
+        }
+    }
+
     pub(super) fn len(&self) -> u64 {
         self.len
     }

@@ -1,51 +1,161 @@
-//! The attempts that the first record of a window has used in another process.
+//! The waiting records that a window inherits from an earlier process, and passes on to a later one.
 //!
-//! That record must still pass the intake, and in key order it needs its key. The window therefore
-//! keeps its attempts aside, and applies them when the record is first delivered. From then on it
-//! is an ordinary record that has failed.
+//! An inherited record must still pass the intake, and in key order it may need its key. The retry
+//! queue therefore keeps what is known about it aside until it is the next new record. It then
+//! enters the window or the queue without being delivered, and is an ordinary waiting record.
+
+use std::ops::Range;
 
 use super::Window;
-use super::attempts::{Inherited, UsedAttempts};
 use super::outcome::Exhausted;
-use super::spans::{Class, DeliveryId, Span, State};
+use super::retries::{Entry, RetryState};
+use super::spans::{Class, Span, State};
+use super::waiting::WaitingRecord;
 
+/// Passing records on.
 impl Window {
-    /// Returns the attempts of the record at the committed offset, if it has failed.
-    pub(crate) fn used_attempts(&self) -> Option<UsedAttempts> {
-        let Some(oldest) = self.span_of(self.committed()) else {
-            return self.inherited_at(self.committed());
+    /// Returns the records that have spans and are not in the retry queue, in order.
+    pub(in crate::delivery) fn own_records(&self) -> impl Iterator<Item = (Range<u64>, u32)> {
+        self.spans
+            .iter()
+            .filter(|span| self.entry(span.offsets.start).is_none())
+            .map(|span| (span.offsets.clone(), span.attempts))
+    }
+
+    /// Returns the offsets of the retry queue's records from `offset` on, including the inherited
+    /// ones, in order.
+    pub(crate) fn queued_offsets(&self, offset: u64) -> impl Iterator<Item = u64> {
+        let queued = self.entries(offset..u64::MAX).map(|(offset, _)| offset);
+
+        queued.chain(self.inherited_from(offset))
+    }
+
+    /// Returns `true` if a record is among the [`queued_offsets`](Self::queued_offsets).
+    pub(crate) fn is_queued(&self, offset: u64) -> bool {
+        self.entry(offset).is_some() || self.inherited_at(offset).is_some()
+    }
+
+    /// Describes an unsettled record that has entered the window or is inherited.
+    pub(crate) fn waiting_record(&self, offset: u64) -> Option<WaitingRecord> {
+        if let Some(inherited) = self.inherited_at(offset) {
+            return Some(inherited.clone());
+        }
+
+        let span = self.span_of(offset)?;
+        let mut record = WaitingRecord {
+            attempts: span.attempts,
+            is_exhausted: span.state == State::Exhausted(None),
+            ..WaitingRecord::default()
         };
 
-        (oldest.attempts > 0).then_some(UsedAttempts {
-            failed: oldest.attempts,
-            exhausted: oldest.state == State::Exhausted(None),
-        })
-    }
-
-    /// Sets the attempts of the next record. The window must be empty.
-    pub(crate) fn inherit(&mut self, attempts: UsedAttempts) {
-        // A window that is read-only has ignored the move that would have emptied it.
-        if self.read_only {
-            return;
+        if let Some(entry) = self.entry(offset) {
+            record.due = entry.due;
+            record.key = entry.key;
+            record.key_name.clone_from(&entry.key_name);
+            record.error.clone_from(&entry.error);
+        } else if let State::Retry(due) = span.state {
+            record.due = due;
+            record.error = self.last_error();
         }
-        debug_assert_eq!(self.committed(), self.next(), "the window is empty");
-
-        let offset = self.next();
-        self.inherited = Some(Box::new(Inherited { offset, attempts }));
+        Some(record)
     }
 
-    /// Returns the attempts that a record has inherited, unless it has entered the window.
+    /// Returns `true` if [`take_unsaved`](Self::take_unsaved) would return any records.
+    pub(crate) fn has_unsaved(&self) -> bool {
+        let retries = self.retries.as_deref();
+
+        retries.is_some_and(|retries| retries.has_unsaved())
+    }
+
+    /// Returns the records that have entered the retry queue, changed there or left it since the
+    /// last call, if the group [tracks that](crate::delivery::config::WindowConfig::tracks_unsaved).
+    pub(crate) fn take_unsaved(&mut self) -> Vec<u64> {
+        match &mut self.retries {
+            Some(retries) => retries.take_unsaved(),
+            None => Vec::new(),
+        }
+    }
+}
+
+/// Inheriting records.
+impl Window {
+    /// Notes what an earlier process knew about a record that has not entered the window.
+    pub(in crate::delivery) fn inherit(&mut self, offset: u64, mut record: WaitingRecord) {
+        debug_assert!(offset >= self.next());
+
+        // The stored number can be anything, and the next attempt must not overflow it.
+        record.attempts = record.attempts.min(u32::MAX - 1);
+
+        self.failures.get_or_insert_default();
+        self.retries_mut().inherit(offset, record);
+    }
+
+    /// Returns what a record has inherited, unless it has entered the window or has been skipped.
     #[inline]
-    pub(in crate::delivery) fn inherited_at(&self, offset: u64) -> Option<UsedAttempts> {
-        let inherited = self.inherited.as_deref()?;
-        let is_next = inherited.offset == offset && offset == self.next();
+    pub(in crate::delivery) fn inherited_at(&self, offset: u64) -> Option<&WaitingRecord> {
+        let record = self.retries.as_ref()?.inherited().get(&offset)?;
 
-        is_next.then_some(inherited.attempts)
+        (offset >= self.next()).then_some(record)
     }
 
-    /// Adds the next record as Pending, with the attempts that it has inherited.
-    #[cold]
-    pub(super) fn admit_inherited(&mut self, attempts: UsedAttempts) {
+    /// Returns the inherited records from `offset` on, in order.
+    pub(in crate::delivery) fn inherited_from(&self, offset: u64) -> impl Iterator<Item = u64> {
+        let first = offset.max(self.next());
+        let retries = self.retries.iter();
+
+        retries.flat_map(move |retries| retries.inherited().range(first..).map(|(&at, _)| at))
+    }
+
+    /// Admits the next new record, which must be inherited. The window must have room. `key` is the
+    /// record's key hash in key order. If the record is exhausted, the caller builds its dead letter.
+    pub(in crate::delivery) fn admit_inherited(&mut self, key: Option<u64>) -> Option<Exhausted> {
+        let offset = self.next();
+        let record = self.inherited_at(offset).expect("it is inherited").clone();
+
+        if key.is_some_and(|key| self.is_key_busy(key)) {
+            self.admit_if_busy(key?);
+            return None;
+        }
+
+        if record.is_exhausted {
+            let id = self.new_id();
+            self.reserve_free_keys(offset + 1, |_| key);
+            self.admit_span(State::Exhausted(Some(id)), record.attempts);
+
+            return Some(Exhausted {
+                id,
+                offset,
+                attempts: record.attempts,
+            });
+        }
+
+        if self.config.is_partition_order() {
+            let failures = self.failures.get_or_insert_default();
+            failures.last_error = record.error;
+            self.admit_span(State::Retry(record.due), record.attempts);
+            return None;
+        }
+
+        let entry = Entry {
+            state: RetryState::Scheduled,
+            attempts: record.attempts,
+            due: record.due,
+            key_name: record.key_name,
+            error: record.error,
+            ..Entry::new(key)
+        };
+        self.admit_to_queue(entry);
+        None
+    }
+
+    fn is_key_busy(&self, key: u64) -> bool {
+        let is_in_window = self.keys.as_ref().is_some_and(|keys| keys.is_busy(key));
+
+        is_in_window || self.is_key_in_queue(key)
+    }
+
+    /// Gives the next new record a span.
+    fn admit_span(&mut self, state: State, attempts: u32) {
         let offset = self.next();
         self.spans.extend_to(offset + 1, State::Pending);
 
@@ -53,23 +163,9 @@ impl Window {
             .spans
             .take(Class::Pending, offset..offset + 1, |_| true);
         self.spans.put(Span {
-            // The stored number can be anything, and the next attempt must not overflow it.
-            attempts: attempts.failed.min(u32::MAX - 1),
+            state,
+            attempts,
             ..span.expect("the record has just been added")
         });
-    }
-
-    /// Ends the delivery of a record that has arrived exhausted. The caller builds its dead letter.
-    #[cold]
-    pub(in crate::delivery) fn exhaust(&mut self, id: DeliveryId, offset: u64) -> Exhausted {
-        self.spans
-            .set_state(Class::InFlight, offset, State::Exhausted(Some(id)));
-        self.update_delivery(id);
-
-        Exhausted {
-            id,
-            offset,
-            attempts: self.failed_attempts(offset),
-        }
     }
 }

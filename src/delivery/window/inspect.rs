@@ -339,7 +339,7 @@ impl Window {
     pub(in crate::delivery) fn delivery_state(&self, offset: u64) -> Option<DeliveryState> {
         match self.span_of(offset)?.state {
             State::InFlight(_) => Some(DeliveryState::InFlight),
-            State::Retry(_) if self.read_only => None,
+            State::Retry(_) | State::Exhausted(_) if self.read_only => None,
             State::Retry(_) => Some(DeliveryState::RetryScheduled),
             State::Exhausted(_) => Some(DeliveryState::DeadLettered),
             State::Pending | State::Blocked | State::Done => None,

@@ -41,7 +41,6 @@
 //! 5. At most `max_in_flight` records have spans.
 //! 6. A delivery is in `deliveries` for exactly as long as it has a span in flight.
 
-mod attempts;
 mod deliveries;
 mod eligible;
 mod failures;
@@ -56,6 +55,7 @@ mod sorted_map;
 mod spans;
 #[cfg(test)]
 mod tests;
+mod waiting;
 
 use std::collections::hash_map::Entry;
 use std::ops::Range;
@@ -67,8 +67,6 @@ use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::policy::Order;
 use crate::types::stats::Counters;
-use attempts::Inherited;
-pub(crate) use attempts::UsedAttempts;
 use deliveries::{DeliveryInfo, DeliveryMap, HolderCounts};
 pub(super) use eligible::Eligible;
 use failures::Failures;
@@ -86,6 +84,7 @@ use retries::Retries;
 pub(crate) use retrying::Arrival;
 pub(crate) use spans::DeliveryId;
 use spans::{Class, InFlight, Span, Spans, State};
+pub(crate) use waiting::WaitingRecord;
 
 /// The range that selects every record of a delivery.
 const ALL_OFFSETS: Range<u64> = 0..u64::MAX;
@@ -112,9 +111,7 @@ pub(crate) struct Window {
     keys: Option<Box<Keys>>,
     /// Present if the group has a lease.
     leases: Option<Box<Leases>>,
-    /// Present if the window has started at a record that has failed in another process.
-    inherited: Option<Box<Inherited>>,
-    /// Present while records wait for a retry in shared or key order.
+    /// Present while records wait for a retry in shared or key order, or are inherited.
     retries: Option<Box<Retries>>,
     /// Present once a record has failed, which it has if there is a retry queue.
     failures: Option<Box<Failures>>,
@@ -149,7 +146,6 @@ impl Window {
             holder_counts: None,
             keys: (config.order == Order::Key).then(Box::default),
             leases: config.lease.map(new_leases),
-            inherited: None,
             retries: None,
             failures: None,
             next_retry: 0,
@@ -431,10 +427,6 @@ impl Window {
         now: Timestamp,
         failed: &mut FailedAttempts,
     ) -> DeliveryId {
-        if let Some(attempts) = self.inherited_at(offsets.start) {
-            self.admit_inherited(attempts);
-        }
-
         let mut is_from_queue = false;
         if self.failures.is_some() {
             is_from_queue = self.prepare_delivery(offsets.clone(), now);
@@ -505,8 +497,8 @@ impl Window {
             return None;
         }
 
-        // The fast path delivers only first attempts, and does not count them.
-        if self.inherited_at(self.next()).is_some() || self.is_throttled() {
+        // The fast path does not count the records that it delivers.
+        if self.is_throttled() {
             return None;
         }
 
@@ -1128,7 +1120,6 @@ impl Window {
             failures.end_throttle();
             failures.changes += 1;
         }
-        self.inherited = None;
         self.next_retry = 0;
 
         self.wake();
@@ -1171,13 +1162,18 @@ impl Window {
         self.read_only = true;
 
         // The records stay in the stats as unsettled, and a checkpoint still needs their due times.
+        let mut returned = Vec::new();
         for class in [Class::Blocked, Class::InFlight] {
             while let Some(span) = self.spans.take(class, ALL_OFFSETS, |_| true) {
-                self.put_back(Span {
-                    state: State::Pending,
-                    ..span
-                });
+                returned.push(span);
             }
+        }
+
+        for mut span in returned {
+            if span.state != State::Exhausted(None) {
+                span.state = State::Pending;
+            }
+            self.put_back(span);
         }
 
         self.spans.commit();

@@ -28,7 +28,8 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 use super::failures::LastError;
-use crate::delivery::config::RetryPayloads;
+use super::waiting::WaitingRecord;
+use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::time::Timestamp;
 
 /// A clone of one record, which lets publishers overwrite the original.
@@ -127,6 +128,11 @@ pub(super) struct Retries {
     /// The records that have entered the queue, or failed again, since a member last looked.
     arrivals: Vec<u64>,
     discarded: Vec<RecordCopy>,
+
+    /// The [inherited](super::inherited) records. They are in no index, and count towards no limit.
+    inherited: BTreeMap<u64, WaitingRecord>,
+    /// If the group tracks them, the records that have changed since a backend last looked.
+    unsaved: Option<BTreeSet<u64>>,
 }
 
 /// Queries.
@@ -209,13 +215,28 @@ impl Retries {
     pub(super) fn has_arrivals(&self) -> bool {
         !self.arrivals.is_empty()
     }
+
+    pub(super) fn inherited(&self) -> &BTreeMap<u64, WaitingRecord> {
+        &self.inherited
+    }
+
+    pub(super) fn has_unsaved(&self) -> bool {
+        let unsaved = self.unsaved.as_ref();
+
+        unsaved.is_some_and(|unsaved| !unsaved.is_empty())
+    }
+
+    /// Returns `true` if freeing the queue would lose nothing.
+    pub(super) fn is_unused(&self) -> bool {
+        self.entries.is_empty() && self.inherited.is_empty() && !self.has_unsaved()
+    }
 }
 
 /// Changes.
 impl Retries {
-    pub(super) fn new(payloads: RetryPayloads) -> Self {
+    pub(super) fn new(config: &WindowConfig) -> Self {
         Self {
-            payloads,
+            payloads: config.retry_payloads,
             entries: BTreeMap::new(),
             scheduled: BTreeSet::new(),
             due_retries: BTreeSet::new(),
@@ -228,6 +249,8 @@ impl Retries {
             bytes: 0,
             arrivals: Vec::new(),
             discarded: Vec::new(),
+            inherited: BTreeMap::new(),
+            unsaved: config.tracks_unsaved.then(BTreeSet::new),
         }
     }
 
@@ -246,13 +269,19 @@ impl Retries {
 
         self.put(offset, entry);
         self.note_arrival(offset);
+        self.note_unsaved(offset);
     }
 
     /// Changes a record, which must be in the queue. `change` must keep its key and invariant 1.
     pub(super) fn update(&mut self, offset: u64, change: impl FnOnce(&mut Entry)) {
         let mut entry = self.take(offset).expect("the record is in the queue");
+        let stored = |entry: &Entry| (entry.attempts, entry.due, entry.key_name.is_some());
+        let before = stored(&entry);
 
         change(&mut entry);
+        if stored(&entry) != before {
+            self.note_unsaved(offset);
+        }
         self.put(offset, entry);
     }
 
@@ -262,6 +291,7 @@ impl Retries {
             return false;
         };
         self.discarded.extend(entry.copy.map(|copy| *copy));
+        self.note_unsaved(offset);
 
         match entry.key {
             Some(key) if entry.state != RetryState::Blocked => {
@@ -317,6 +347,34 @@ impl Retries {
 
     pub(super) fn take_discarded(&mut self) -> Vec<RecordCopy> {
         mem::take(&mut self.discarded)
+    }
+
+    pub(super) fn inherit(&mut self, offset: u64, record: WaitingRecord) {
+        self.inherited.insert(offset, record);
+    }
+
+    /// Forgets what the records below `end` have inherited.
+    pub(super) fn remove_inherited(&mut self, end: u64) {
+        while let Some(first) = self.inherited.first_entry() {
+            if *first.key() >= end {
+                break;
+            }
+
+            let (offset, _) = first.remove_entry();
+            self.note_unsaved(offset);
+        }
+    }
+
+    pub(super) fn note_unsaved(&mut self, offset: u64) {
+        if let Some(unsaved) = &mut self.unsaved {
+            unsaved.insert(offset);
+        }
+    }
+
+    pub(super) fn take_unsaved(&mut self) -> Vec<u64> {
+        let unsaved = self.unsaved.as_mut().map(mem::take);
+
+        unsaved.into_iter().flatten().collect()
     }
 
     /// Adds a record to every index other than `active`.

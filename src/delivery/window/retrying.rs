@@ -31,6 +31,7 @@ use super::failures::LastError;
 use super::outcome::Skipped;
 use super::retries::{Entry, RecordCopy, Retries, RetryState};
 use super::spans::{Class, Span, State};
+use super::waiting::WaitingRecord;
 use crate::delivery::config::RetryPayloads;
 use crate::time::Timestamp;
 
@@ -87,6 +88,10 @@ impl Window {
             return Some(span.clone());
         }
 
+        if let Some(record) = self.inherited_at(offset) {
+            return Some(span_of_inherited(offset, record));
+        }
+
         let entry = self.entry(offset)?;
         let state = match entry.state {
             RetryState::Blocked => State::Blocked,
@@ -97,24 +102,28 @@ impl Window {
         Some(span_of_entry(offset, entry, state))
     }
 
-    fn retries_mut(&mut self) -> &mut Retries {
-        let payloads = self.config.retry_payloads;
-
+    pub(super) fn retries_mut(&mut self) -> &mut Retries {
         self.retries
-            .get_or_insert_with(|| Box::new(Retries::new(payloads)))
+            .get_or_insert_with(|| Box::new(Retries::new(&self.config)))
     }
 }
 
 /// The limits.
 impl Window {
-    /// Returns the number of records in the queue.
-    pub(in crate::delivery) fn waiting(&self) -> u64 {
-        self.retries.as_ref().map_or(0, |retries| retries.len())
+    /// Returns the number of records in the queue, including the inherited ones.
+    pub(crate) fn waiting(&self) -> u64 {
+        let retries = self.retries.as_deref();
+
+        retries.map_or(0, |retries| {
+            retries.len() + retries.inherited().len() as u64
+        })
     }
 
     /// Returns `true` if the queue has reached its limit of records.
     pub(super) fn has_max_waiting(&self) -> bool {
-        self.waiting() >= self.config.max_waiting
+        let len = self.retries.as_ref().map_or(0, |retries| retries.len());
+
+        len >= self.config.max_waiting
     }
 
     /// Returns `true` if the queue's copies have reached the topic's byte limit.
@@ -130,7 +139,7 @@ impl Window {
 
     /// Returns how many new records may enter the window.
     #[inline]
-    pub(super) fn room(&self) -> u64 {
+    pub(in crate::delivery) fn room(&self) -> u64 {
         let max_in_flight = self.config.max_in_flight;
         let room = max_in_flight.saturating_sub(self.spans.unsettled());
 
@@ -170,7 +179,7 @@ impl Window {
         now: Timestamp,
     ) -> Eligible {
         let budget = self.budget(now);
-        if self.failed_attempts(eligible.offsets.start) == 0 {
+        if eligible.offsets.is_empty() || self.failed_attempts(eligible.offsets.start) == 0 {
             eligible.max_len = budget;
         }
 
@@ -245,19 +254,27 @@ impl Window {
 
     /// If `key` has records in the queue, adds the next new record to those and returns `true`.
     pub(super) fn follow_key(&mut self, key: u64) -> bool {
-        let Some(retries) = &mut self.retries else {
-            return false;
-        };
-        if retries.active_record(key).is_none() {
+        if !self.is_key_in_queue(key) {
             return false;
         }
 
-        let offset = self.spans.next();
-        retries.insert(offset, Entry::new(Some(key)));
+        self.admit_to_queue(Entry::new(Some(key)));
+        true
+    }
+
+    pub(super) fn is_key_in_queue(&self, key: u64) -> bool {
+        let retries = self.retries.as_deref();
+
+        retries.is_some_and(|retries| retries.active_record(key).is_some())
+    }
+
+    /// Adds the next new record to the queue.
+    pub(super) fn admit_to_queue(&mut self, entry: Entry) {
+        let offset = self.next();
+        self.retries_mut().insert(offset, entry);
 
         self.spans.extend_to(offset + 1, State::Done);
         self.spans.commit();
-        true
     }
 
     /// Returns the copy of a record of the queue, if it has one.
@@ -272,9 +289,14 @@ impl Window {
     /// span in the state Retry gets the window's last error.
     pub(super) fn put_back(&mut self, span: Span) {
         let is_retry = matches!(span.state, State::Retry(_));
+        let is_in_queue = self.entry(span.offsets.start).is_some();
 
-        if span.state.is_waiting() && self.entry(span.offsets.start).is_some() {
+        if is_in_queue && span.state.is_waiting() {
             self.reschedule(&span);
+        } else if is_in_queue {
+            // The record is exhausted, which a checkpoint must show if no member notices.
+            self.retries_mut().note_unsaved(span.offsets.start);
+            self.spans.put(span);
         } else if is_retry && !self.config.is_partition_order() {
             self.move_to_queue(&span);
         } else {
@@ -370,14 +392,17 @@ impl Window {
         }
     }
 
-    /// Frees the queue if it is empty, and returns the copies of the records that have left it.
+    /// Frees what the queue no longer needs, and returns the copies of the records that have left it.
+    /// Call this after each operation.
     pub(in crate::delivery) fn take_discarded(&mut self) -> Vec<RecordCopy> {
         let Some(retries) = &mut self.retries else {
             return Vec::new();
         };
 
         let discarded = retries.take_discarded();
-        if retries.len() == 0 {
+        retries.remove_inherited(self.spans.next());
+
+        if retries.is_unused() {
             self.retries = None;
         }
         discarded
@@ -436,6 +461,10 @@ impl Window {
     /// Removes every record of the queue other than those among `kept` that have copies. The caller
     /// has removed all spans.
     pub(super) fn reset_retry_queue(&mut self, kept: Range<u64>) {
+        if let Some(retries) = &mut self.retries {
+            retries.remove_inherited(u64::MAX);
+        }
+
         let records = Vec::from_iter(self.entries(0..u64::MAX).map(|(offset, _)| offset));
 
         for offset in records {
@@ -474,6 +503,21 @@ fn span_of_entry(offset: u64, entry: &Entry, state: State) -> Span {
         offsets: offset..offset + 1,
         attempts: entry.attempts,
         was_deferred: entry.was_deferred,
+        state,
+    }
+}
+
+fn span_of_inherited(offset: u64, record: &WaitingRecord) -> Span {
+    let state = if record.attempts > 0 {
+        State::Retry(record.due)
+    } else {
+        State::Pending
+    };
+
+    Span {
+        offsets: offset..offset + 1,
+        attempts: record.attempts,
+        was_deferred: false,
         state,
     }
 }

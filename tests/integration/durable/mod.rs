@@ -13,7 +13,9 @@ mod history;
 mod identity;
 mod large_logs;
 mod lifecycle;
+mod outage;
 mod recovery;
+mod retries;
 mod settings;
 mod tools;
 

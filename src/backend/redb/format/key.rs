@@ -28,6 +28,8 @@ pub(crate) enum GroupField {
     DeadLetterEnd = b'e',
     DeadLetterIds = b'i',
     Offset = b'o',
+    Waiting = b'r',
+    Unsettled = b'u',
     Withheld = b'w',
 }
 

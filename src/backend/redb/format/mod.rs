@@ -9,7 +9,8 @@
 //! 0 topic 'g' group 0 'e'                 an id above those of all dead letters so far
 //! 0 topic 'g' group 0 'i'                 the ids of the dead letters, as ranges
 //! 0 topic 'g' group 0 'o' partition       the committed offset
-//! 0 topic 'g' group 0 'r' ...             reserved for records that wait for a retry
+//! 0 topic 'g' group 0 'r' partition offset   WaitingRow: a record of the retry queue
+//! 0 topic 'g' group 0 'u' partition       UnsettledRow, unless the offset says as much
 //! 0 topic 'g' group 0 'w' partition       the withheld records, as ranges
 //! 0 topic 'p' partition                   PartitionRow
 //! 1 topic partition end                   Chunk: the records before `end`
@@ -32,4 +33,6 @@ mod rows;
 
 pub(super) use chunk::{Chunk, ChunkBuilder};
 pub(super) use key::{GroupField, Key, TopicField};
-pub(super) use rows::{GroupRow, PartitionRow, TopicRow, corrupt, count_ids, parse};
+pub(super) use rows::{
+    GroupRow, PartitionRow, TopicRow, UnsettledRow, WaitingRow, corrupt, count_ids, parse,
+};

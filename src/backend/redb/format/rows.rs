@@ -35,6 +35,34 @@ pub(crate) struct GroupRow {
     pub(crate) has_stages: bool,
 }
 
+/// The end of a group's checkpoint in one partition, and the unsettled records below it that have no
+/// [`WaitingRow`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct UnsettledRow {
+    pub(crate) end: u64,
+    /// The number of settled records between the committed offset and `end`.
+    pub(crate) settled: u64,
+    /// The number of the partition's [`WaitingRow`]s.
+    pub(crate) queue_len: u64,
+    pub(crate) pending: Vec<Range<u64>>,
+    /// Those of the pending records that have failed, as in partition order.
+    pub(crate) failed: Vec<(u64, WaitingRow)>,
+}
+
+/// A record that waits for a retry or for its key.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct WaitingRow {
+    pub(crate) attempts: u32,
+    pub(crate) is_exhausted: bool,
+    /// The wall time of the save, and the time from then until the record is due, in nanoseconds.
+    pub(crate) saved_at: u64,
+    pub(crate) time_left: u64,
+    pub(crate) key_hash: Option<u64>,
+    pub(crate) key: Option<String>,
+    /// The kind and the message of the last error.
+    pub(crate) error: Option<(String, String)>,
+}
+
 /// Returns the number of ids in a stored list of ranges, which may be malformed.
 pub(crate) fn count_ids(ranges: &[Range<u64>]) -> u64 {
     let counts = ranges.iter().map(|ids| ids.end.saturating_sub(ids.start));

@@ -1,0 +1,335 @@
+//! Acks above a waiting record, attempts and due times survive a restart.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ringlog::stats::{DeliveryState, PartitionStatus};
+use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::time::Timestamp;
+use ringlog::{Error, Failure, Group, GroupConfig, Order, Record, RetryPolicy, StartAt, Topic};
+
+use super::{config, simulator_on, store};
+use crate::support::*;
+
+const HOUR: Duration = secs(3600);
+
+/// A process with one durable topic and one group. The key of a value is its last digit.
+struct Process {
+    disk: SimulatedDisk,
+    simulator: Simulator,
+    topic: Topic<u64>,
+    group: Group<u64>,
+    /// The value, the attempt and the time in seconds of each call.
+    calls: Arc<Mutex<Vec<(u64, u32, u64)>>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Stop {
+    Close,
+    /// The power fails after a flush.
+    Crash,
+}
+
+const STOPS: [Stop; 2] = [Stop::Close, Stop::Crash];
+
+impl Process {
+    fn new(group: GroupConfig<u64>) -> Result<Self, Error> {
+        Self::open(SimulatedDisk::new(0), Duration::ZERO, group)
+    }
+
+    fn open(disk: SimulatedDisk, now: Duration, group: GroupConfig<u64>) -> Result<Self, Error> {
+        let simulator = simulator_on(&disk);
+        simulator.advance(now);
+
+        let config = config().capacity(64).key_with(|value| value % 10);
+        let topic = simulator.broker().create_topic("t", config)?;
+        let group = topic.group("g", group)?;
+
+        Ok(Self {
+            disk,
+            simulator,
+            topic,
+            group,
+            calls: Arc::default(),
+        })
+    }
+
+    fn restart(self, stop: Stop, group: GroupConfig<u64>) -> Result<Self, Error> {
+        let now = self
+            .simulator
+            .now()
+            .saturating_duration_since(Timestamp::ZERO);
+        self.restart_at(stop, now, group)
+    }
+
+    fn restart_at(self, stop: Stop, now: Duration, group: GroupConfig<u64>) -> Result<Self, Error> {
+        match stop {
+            Stop::Close => drop(self.simulator.broker().close()),
+            Stop::Crash => self.topic.flush()?,
+        }
+
+        Self::open(self.disk.restart(), now, group)
+    }
+
+    fn subscribe(&self, handler: fn(Record<'_, u64>) -> Result<(), Failure>) -> Result<(), Error> {
+        let calls = self.calls.clone();
+        let broker = self.simulator.broker().clone();
+
+        self.group.subscribe("m", move |record| {
+            let seconds = broker.now().as_nanos() / 1_000_000_000;
+            calls
+                .lock()
+                .unwrap()
+                .push((*record, record.attempt(), seconds));
+            handler(record)
+        })?;
+        self.simulator.run_until_idle();
+        Ok(())
+    }
+
+    fn process(&self, values: impl IntoIterator<Item = u64>) {
+        store(&self.topic, values);
+        self.simulator.run_until_idle();
+    }
+
+    fn calls(&self) -> Vec<(u64, u32, u64)> {
+        self.calls.lock().unwrap().clone()
+    }
+}
+
+fn hourly(order: Order) -> GroupConfig<u64> {
+    GroupConfig::earliest()
+        .order(order)
+        .retry(RetryPolicy::fixed(5, HOUR))
+}
+
+fn zero_fails(record: Record<'_, u64>) -> Result<(), Failure> {
+    match *record {
+        0 => Err("unavailable".into()),
+        1 => Err(Failure::reject("invalid")),
+        _ => Ok(()),
+    }
+}
+
+#[test]
+fn restart_leaves_only_the_waiting_record() -> TestResult {
+    for stop in STOPS {
+        let process = Process::new(hourly(Order::Shared))?;
+        process.subscribe(zero_fails)?;
+        process.process(0..5_000);
+
+        // The second restart shows that a group without members keeps what it has inherited.
+        let process = process.restart(stop, hourly(Order::Shared))?;
+        let process = process.restart(stop, hourly(Order::Shared))?;
+        let stats = process.group.stats();
+        assert_eq!((stats.unacked, stats.partitions[0].waiting), (1, 1));
+        assert!(stats.is_consistent());
+
+        let stored = process.simulator.broker().stored_topics()?;
+        assert_eq!(stored[0].groups[0].backlog, 1);
+        assert_eq!(
+            process.group.delivery_state(at(0, 0))?,
+            DeliveryState::RetryScheduled
+        );
+
+        process.subscribe(|_| Ok(()))?;
+        process.process([5_000]);
+        process.simulator.advance(2 * HOUR);
+        assert_eq!(process.calls(), [(5_000, 1, 0), (0, 2, 3600)]);
+        assert_eq!(process.group.dead_letters()?.len(), 1);
+
+        // The dead letter above the waiting record is still withheld from a stage.
+        let mut stage = process
+            .topic
+            .consumer(GroupConfig::earliest().after(["g"]))?;
+        assert_eq!(consume(&mut stage)[..3], [0, 2, 3]);
+
+        let process = process.restart(stop, hourly(Order::Shared))?;
+        assert_eq!(process.group.lag()?, 0);
+    }
+    Ok(())
+}
+
+#[test]
+fn attempts_and_due_time_survive_a_restart_in_every_order() {
+    each_order(|order| {
+        for stop in STOPS {
+            let config = hourly(order).retry(RetryPolicy::exponential(5, secs(2)));
+            let process = Process::new(config.clone())?;
+            process.subscribe(zero_fails)?;
+            process.process([0]);
+            process.simulator.advance(secs(15));
+            assert_eq!(
+                process.calls(),
+                [(0, 1, 0), (0, 2, 2), (0, 3, 6), (0, 4, 14)]
+            );
+
+            let process = process.restart(stop, config)?;
+            process.subscribe(zero_fails)?;
+            let diagnosis = process.group.diagnose(0)?;
+            assert_eq!(diagnosis.status, PartitionStatus::RetryScheduled);
+            assert_eq!(diagnosis.failed_attempts, 4);
+
+            process.simulator.advance(HOUR);
+            assert_eq!(process.calls(), [(0, 5, 30)]);
+            assert_eq!(process.group.dead_letters()?[0].attempts(), 5);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn delayed_key_keeps_its_order_and_delays_no_other_after_a_restart() -> TestResult {
+    for stop in STOPS {
+        let config = hourly(Order::Key).max_in_flight(2);
+        let process = Process::new(config.clone())?;
+        process.subscribe(zero_fails)?;
+        process.process(0..300);
+
+        let process = process.restart(stop, config)?;
+        process.subscribe(|_| Ok(()))?;
+        process.process([300, 302]);
+        assert_eq!(process.calls(), [(302, 1, 0)]);
+
+        process.simulator.advance(HOUR);
+        let values = process.calls().into_iter().map(|(value, ..)| value);
+        assert!(values.skip(1).eq((0..=300).step_by(10)));
+    }
+    Ok(())
+}
+
+#[test]
+fn restart_repeats_only_the_records_in_flight() {
+    each_order(|order| {
+        let process = Process::new(hourly(order))?;
+        let mut consumer = process.group.consumer("m")?;
+        process.process(0..6);
+
+        let receipt = consumer.try_recv(6)?.detach();
+        for offset in [1, 2, 4] {
+            receipt.settle(offset, Ok(()))?;
+        }
+
+        let process = process.restart(Stop::Crash, hourly(order))?;
+        process.process([6]);
+        assert_eq!(consume(&mut process.group.consumer("m")?), [0, 3, 5, 6]);
+        Ok(())
+    });
+}
+
+#[test]
+fn ack_above_a_record_in_flight_is_saved_without_a_flush() -> TestResult {
+    let process = Process::new(hourly(Order::Shared))?;
+    let mut consumer = process.group.consumer("m")?;
+    process.process(0..2);
+
+    let _hung = consumer.try_recv(1)?.detach();
+    let receipt = consumer.try_recv(1)?.detach();
+    process.topic.flush()?;
+    process.simulator.advance(HOUR);
+
+    receipt.ack()?;
+    process.simulator.advance(HOUR);
+
+    let process = Process::open(process.disk.restart(), 2 * HOUR, hourly(Order::Shared))?;
+    assert_eq!(consume(&mut process.group.consumer("m")?), [0]);
+    Ok(())
+}
+
+#[test]
+fn new_filter_applies_to_the_waiting_records() -> TestResult {
+    let process = Process::new(hourly(Order::Shared))?;
+    process.subscribe(|record| match *record {
+        0 | 2 => Err("unavailable".into()),
+        _ => Ok(()),
+    })?;
+    process.process(0..5);
+
+    let config = hourly(Order::Shared).filter(|value| *value != 0);
+    let process = process.restart(Stop::Close, config)?;
+    process.subscribe(|_| Ok(()))?;
+    process.simulator.advance(HOUR);
+
+    assert_eq!(process.calls(), [(2, 2, 3600)]);
+    assert_eq!(process.group.lag()?, 0);
+    Ok(())
+}
+
+#[test]
+fn waiting_records_survive_a_change_of_the_order_and_the_limits() -> TestResult {
+    for order in ORDERS {
+        let process = Process::new(hourly(Order::Shared))?;
+        process.subscribe(|record| match *record % 10 {
+            0 => Err("unavailable".into()),
+            _ => Ok(()),
+        })?;
+        process.process(0..50);
+
+        let config = hourly(order).max_in_flight(1).replace_stored_settings();
+        let process = process.restart(Stop::Close, config)?;
+        process.subscribe(|_| Ok(()))?;
+        assert_eq!(process.calls(), []);
+
+        process.simulator.advance(HOUR);
+        let values = process.calls().into_iter().map(|(value, ..)| value);
+        assert_eq!(Vec::from_iter(values), [0, 10, 20, 30, 40]);
+    }
+    Ok(())
+}
+
+#[test]
+fn seek_discards_the_stored_retries() -> TestResult {
+    let process = Process::new(hourly(Order::Shared))?;
+    process.subscribe(zero_fails)?;
+    process.process([0, 2, 3]);
+
+    let process = process.restart(Stop::Close, hourly(Order::Shared))?;
+    process.group.seek(0, StartAt::Earliest)?;
+
+    let process = process.restart(Stop::Crash, hourly(Order::Shared))?;
+    process.subscribe(|_| Ok(()))?;
+    assert_eq!(process.calls(), [(0, 1, 0), (2, 1, 0), (3, 1, 0)]);
+    Ok(())
+}
+
+#[test]
+fn clock_that_has_stepped_back_does_not_postpone_a_retry_by_the_step() -> TestResult {
+    let process = Process::open(SimulatedDisk::new(0), 100 * HOUR, hourly(Order::Shared))?;
+    process.subscribe(zero_fails)?;
+    process.process([0]);
+
+    let process = process.restart_at(Stop::Close, Duration::ZERO, hourly(Order::Shared))?;
+    process.subscribe(|_| Ok(()))?;
+    process.simulator.advance(HOUR);
+    assert_eq!(process.calls(), [(0, 2, 3600)]);
+    Ok(())
+}
+
+#[test]
+fn retention_counts_only_the_unsettled_records_as_lost() -> TestResult {
+    let mut disk = SimulatedDisk::new(0);
+    let mut counts = Vec::new();
+
+    for now in [Duration::ZERO, secs(600)] {
+        let simulator = simulator_on(&disk);
+        simulator.advance(now);
+        let topic = simulator
+            .broker()
+            .create_topic("t", config().max_age(secs(60)))?;
+        let group = topic.group("g", hourly(Order::Shared))?;
+        group.subscribe("m", zero_fails)?;
+
+        if now.is_zero() {
+            store(&topic, [0, 2, 3, 4]);
+        }
+        simulator.advance(secs(1));
+
+        let stats = group.stats();
+        counts.push((stats.unacked, stats.counters.expired));
+        topic.flush()?;
+        disk = disk.restart();
+    }
+
+    assert_eq!(counts, [(1, 0), (0, 1)]);
+    Ok(())
+}
