@@ -251,7 +251,8 @@ impl Model {
             // A key has had its turn if its record waits for a retry or for an earlier record.
             let has_key = |(&at, _): (&u64, _)| records[at as usize].key == Some(key);
             let has_had_turn = progress.window.get(&old).is_some_and(|entry| {
-                matches!(entry.state, State::Backoff { .. })
+                entry.is_in_retry_queue
+                    || matches!(entry.state, State::Backoff { .. })
                     || (spec.order == Order::Key && progress.window.range(..old).any(has_key))
             });
             let old_since = if has_had_turn { admitted } else { old_since };

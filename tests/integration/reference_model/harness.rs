@@ -418,6 +418,9 @@ fn group_config(spec: GroupSpec) -> GroupConfig<Payload> {
     if spec.order == Order::Partition {
         config = config.assignor(spec.assignor);
     }
+    if let Some(max_waiting) = spec.max_waiting {
+        config = config.max_waiting(max_waiting);
+    }
     if let Some(lease) = spec.lease {
         config = config.lease(ms(lease));
     }
@@ -661,19 +664,24 @@ impl Harness {
                 }
                 self.model.groups[group].paused = paused;
             }
-            Operation::Advance(millis) => {
-                for _ in 0..millis {
-                    self.simulator.advance(ms(1));
-                    self.model.tick();
-                    self.run_tasks();
-                    self.finish_step(true);
-                    self.model.end_tick();
-                }
+            Operation::Advance(millis) => self.advance(millis),
+            Operation::AwaitThrottle => {
+                self.advance(self.model.next_throttle_period()? - self.model.now);
             }
             Operation::Close => self.close(),
             Operation::Restart { closes } => self.restart(closes),
         }
         Some(())
+    }
+
+    fn advance(&mut self, millis: u64) {
+        for _ in 0..millis {
+            self.simulator.advance(ms(1));
+            self.model.tick();
+            self.run_tasks();
+            self.finish_step(true);
+            self.model.end_tick();
+        }
     }
 
     fn close(&mut self) {

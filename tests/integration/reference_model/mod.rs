@@ -38,6 +38,15 @@ const DELAYS: Condition = |scenario| scenario.topic.delay_capacity.is_some();
 const BYTE_LIMIT: Condition = |scenario| scenario.topic.max_bytes.is_some();
 const STAGES: Condition = |scenario| groups(scenario).any(|group| group.after != 0);
 const FILTERS: Condition = |scenario| groups(scenario).any(|group| group.filters_or_conflates());
+const MAX_AGE: Condition = |scenario| scenario.topic.max_age.is_some();
+const FAILS: Condition = |scenario| scenario.topic.fails_often;
+const SMALL_WINDOW: Condition = |scenario| groups(scenario).any(|group| group.max_in_flight <= 2);
+
+/// Selects the scenarios whose first group clones the records of its retry queue.
+const CLONES: Condition = |scenario| {
+    let first = groups(scenario).next();
+    first.is_some_and(|group| group.clones_retries(&scenario.topic))
+};
 
 /// Selects the scenarios in which a handler is most likely to outlast its lease. Only with one
 /// partition do further steps run while it has its records.
@@ -382,13 +391,105 @@ fn durable_topics_match_model() {
     );
 }
 
+/// The orders that have a retry queue.
+const RETRY_ORDERS: [Order; 2] = [Order::Shared, Order::Key];
+
+#[test]
+fn retry_queues_match_model() {
+    let mut runner = Runner::fixed();
+
+    for order in RETRY_ORDERS {
+        for capacity in scenario::CAPACITIES {
+            let all = combinations(|other| {
+                other.order == order && other.capacity == capacity && other.policy.is_none()
+            });
+            let events = [
+                Event::PassedRetries,
+                Event::DeliveredCopy,
+                Event::CopyDeadLettered,
+                Event::CopyLeaseExpired,
+                Event::CopyKeptBySeek,
+                Event::CopySkippedBySeek,
+                Event::RetryQueueFull,
+            ];
+            let in_key_order = (order == Order::Key).then_some(Event::FollowedKey);
+            runner.reach(
+                &all,
+                &[FAILS, CLONES],
+                events.into_iter().chain(in_key_order),
+            );
+        }
+
+        for driver in scenario::DRIVERS {
+            let all = combinations(|other| other.order == order && other.driver == driver);
+            let events = [Event::Delivered(driver), Event::DeliveredCopy];
+            runner.reach(&all, &[FAILS, CLONES], events);
+        }
+    }
+}
+
+#[test]
+fn retry_queues_with_other_features_match_model() {
+    let mut runner = Runner::fixed();
+    let cases: [(&[Condition], &[Event]); 8] = [
+        (&[FAILS, CLONES], &[Event::DeliveredCopyAfterClose]),
+        (&[FAILS, CLONES, MAX_AGE], &[Event::CopyExpiredByAge]),
+        (&[FAILS, CLONES, BYTE_LIMIT], &[Event::RetryQueueOutOfBytes]),
+        (
+            &[FAILS, CLONES, FILTERS],
+            &[Event::DeliveredCopy, Event::Filtered],
+        ),
+        (&[FAILS, CLONES, STAGES], &[Event::DeliveredCopyToStage]),
+        (
+            &[FAILS, CLONES, WAITS],
+            &[Event::DeliveredCopy, Event::PublisherWoken],
+        ),
+        (
+            &[FAILS, CLONES, DELAYS],
+            &[Event::DeliveredCopy, Event::DueWhileFull],
+        ),
+        (
+            &[FAILS, DURABLE],
+            &[
+                Event::PassedRetries,
+                Event::RetryQueueFull,
+                Event::RestartedWithRetries,
+            ],
+        ),
+    ];
+
+    for order in RETRY_ORDERS {
+        let all = combinations(|combination| combination.order == order);
+        for (conditions, events) in cases {
+            runner.reach(&all, conditions, events.iter().copied());
+        }
+    }
+}
+
+#[test]
+fn throttles_match_model() {
+    let mut runner = Runner::fixed();
+    let events = [
+        Event::Throttled,
+        Event::ThrottleRenewed,
+        Event::ThrottleEnded,
+    ];
+
+    for order in scenario::ORDERS {
+        for capacity in scenario::CAPACITIES {
+            let all = combinations(|other| other.order == order && other.capacity == capacity);
+            runner.reach(&all, &[FAILS, SMALL_WINDOW], events);
+        }
+    }
+}
+
 #[test]
 fn random_scenarios_match_model() {
     let mut runner = Runner::from_environment();
     let all = combinations(|_| true);
 
     // Without these conditions, few scenarios would combine the features.
-    let conditions: [&[Condition]; 10] = [
+    let conditions: [&[Condition]; 13] = [
         &[],
         &[],
         &[WAITS],
@@ -399,6 +500,9 @@ fn random_scenarios_match_model() {
         &[FILTERS, BYTE_LIMIT],
         &[DELAYS, BYTE_LIMIT],
         &[DURABLE, FILTERS],
+        &[FAILS, CLONES],
+        &[FAILS, CLONES, STAGES],
+        &[FAILS, SMALL_WINDOW],
     ];
     let cases = runner.runner.config().cases as usize;
     for conditions in conditions.iter().cycle().take(cases) {
@@ -504,6 +608,13 @@ fn invalid_combinations_are_refused() {
             ),
             (topic, GroupSpec { after: 1, ..group }),
             (
+                topic,
+                GroupSpec {
+                    max_waiting: Some(1),
+                    ..group
+                },
+            ),
+            (
                 TopicSpec {
                     drop_oldest: true,
                     ..topic
@@ -539,5 +650,5 @@ fn invalid_combinations_are_refused() {
             problems.extend(group.problem(&topic));
         }
     }
-    assert_eq!(problems.len(), 11, "{problems:?}");
+    assert_eq!(problems.len(), 12, "{problems:?}");
 }

@@ -7,8 +7,12 @@
 
 #[path = "exclusion.rs"]
 mod exclusion;
+#[path = "retries.rs"]
+mod retries;
 #[path = "storage.rs"]
 mod storage;
+#[path = "throttle.rs"]
+mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::ops::Range;
@@ -18,6 +22,7 @@ use ringlog::stats::{Counters, PartitionStatus};
 use ringlog::{Order, StartAt};
 
 use super::scenario::{Driver, Fault, GroupSpec, MemberSpec, Policy, TopicSpec};
+use throttle::Throttle;
 
 /// Something that has happened to a group. The tests check that their scenarios reach these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -86,6 +91,36 @@ pub(super) enum Event {
     /// After a restart, the group resumed between the start and the end of a log.
     Resumed,
     DeadLetterRestored,
+    /// A new record was delivered although `max_in_flight` earlier ones were unsettled.
+    PassedRetries,
+    /// A new record followed the records of its key to the retry queue.
+    FollowedKey,
+    /// A record of the retry queue was delivered after the log had removed it.
+    DeliveredCopy,
+    /// The lease of such a delivery expired.
+    CopyLeaseExpired,
+    /// A record that the log had removed became too old in the retry queue.
+    CopyExpiredByAge,
+    /// A record that the log had removed became a dead letter.
+    CopyDeadLettered,
+    CopyKeptBySeek,
+    CopySkippedBySeek,
+    /// Some stage received a record that the log had removed.
+    DeliveredCopyToStage,
+    /// A record that the log had removed was delivered after the close.
+    DeliveredCopyAfterClose,
+    /// A new record had to wait, because the retry queue had `max_waiting` records.
+    RetryQueueFull,
+    /// A new record had to wait, because the copies had reached the byte limit.
+    RetryQueueOutOfBytes,
+    /// The broker restarted while records were in the retry queue.
+    RestartedWithRetries,
+    /// A record had to wait, because the throttle had no budget left.
+    Throttled,
+    /// The throttle let records through again, because its period had ended.
+    ThrottleRenewed,
+    /// An ack ended a throttle that had no budget left.
+    ThrottleEnded,
 }
 
 /// The reason why an operation on the topic or a group fails.
@@ -223,7 +258,11 @@ pub(super) struct Progress {
     pub(super) end: u64,
     /// The records that have not entered the window. An overflow policy limits their number.
     queue: VecDeque<u64>,
+    /// The records that have been admitted, including those of the retry queue.
     window: BTreeMap<u64, Entry>,
+    /// The highest gating offset since the last seek.
+    passed: u64,
+    throttle: Throttle,
     pub(super) counters: Counters,
     /// The lost records that no delivery has reported as a gap.
     unreported: Vec<u64>,
@@ -245,6 +284,9 @@ pub(super) struct Progress {
 struct Entry {
     state: State,
     failures: u32,
+    /// This stays set while the record is in flight again.
+    is_in_retry_queue: bool,
+    has_copy: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -312,11 +354,7 @@ impl Progress {
 
     /// Returns the records that wait for a delivery or a redelivery.
     pub(super) fn waiting(&self) -> impl Iterator<Item = u64> {
-        let is_waiting = |state| matches!(state, State::Ready | State::Backoff { .. });
-        let entered = self
-            .window
-            .iter()
-            .filter(move |(_, entry)| is_waiting(entry.state));
+        let entered = self.window.iter().filter(|(_, entry)| entry.is_waiting());
         entered
             .map(|(offset, _)| offset)
             .chain(&self.queue)
@@ -358,7 +396,7 @@ impl Progress {
     fn release(&mut self, select: impl Fn(u64, usize) -> bool) {
         for (offset, delivery) in self.in_flight() {
             if select(offset, delivery) {
-                self.entry(offset).state = State::Ready;
+                self.entry(offset).release();
             }
         }
     }
@@ -397,6 +435,7 @@ impl Progress {
             counters,
             queue,
             withheld,
+            checked_end: target,
             ..Self::default()
         };
         passed
@@ -409,6 +448,9 @@ impl GroupSpec {
         Some(match self.policy {
             _ if self.order == Order::Key && !topic.has_keys => "key order without keys",
             _ if self.conflates && !topic.has_keys => "conflation without keys",
+            _ if self.order == Order::Partition && self.max_waiting.is_some() => {
+                "a retry queue in partition order"
+            }
             Some(Policy::DropNewest) if self.conflates => "drop-newest with conflation",
             Some(Policy::DropNewest) if self.after != 0 => "a drop-newest stage",
             Some(_) if self.after != 0 && self.filters_or_conflates() && topic.drop_oldest => {
@@ -591,9 +633,10 @@ impl Model {
         }
     }
 
+    /// Returns the lowest gating offset, if the topic has a group.
     pub(super) fn min_committed(&self, partition: usize) -> Option<u64> {
         self.live_groups()
-            .map(|group| group.partitions[partition].committed())
+            .map(|group| group.partitions[partition].gating_offset())
             .min()
     }
 
@@ -643,7 +686,7 @@ impl Model {
             if *deleted || spec.drops() {
                 continue;
             }
-            if progress.end - progress.committed().max(start) == capacity {
+            if progress.end - progress.gating_offset().max(start) == capacity {
                 full.push((Some(index), capacity));
             }
             if spec.policy == Some(Policy::Block) && progress.queue.len() >= spec.capacity {
@@ -730,7 +773,7 @@ impl Model {
                 deleted,
                 ..
             } = &self.groups[index];
-            !deleted && !spec.drops() && partitions[partition].committed() <= start
+            !deleted && !spec.drops() && partitions[partition].gating_offset() <= start
         };
         match self.live_groups().next() {
             _ if self.spec.drop_oldest => Vec::new(),
@@ -781,7 +824,9 @@ impl Model {
             ..
         } = self.logs[partition];
         let is_waiting = |group: &Group| {
-            !group.spec.drops() && group.partitions[partition].waiting().next() == Some(offset)
+            let progress = &group.partitions[partition];
+            let is_first = progress.waiting().next() == Some(offset);
+            !group.spec.drops() && is_first && !progress.has_copy(offset)
         };
         // The broker commits these records only when it next uses the group.
         let is_late = |group: &Group| {
@@ -818,12 +863,17 @@ impl Model {
             for group in self.groups.iter_mut().filter(|group| !group.deleted) {
                 let (progress, policy) = (&mut group.partitions[partition], group.spec.policy);
                 // A group keeps its copies of overwritten records until they are too old.
-                let is_kept = group.spec.keeps_copies();
+                let is_kept = |at| group.spec.keeps_copies() || progress.has_copy(at);
                 let is_expired =
-                    |at| at < log.expired_end || (is_kept && is_old(&log.records[at as usize]));
-                let is_lost = |&at: &u64| is_expired(at) || (at < log.start && !is_kept);
-                for offset in Vec::from_iter(progress.waiting().take_while(is_lost)) {
-                    if is_expired(offset) {
+                    |at| at < log.expired_end || (is_kept(at) && is_old(&log.records[at as usize]));
+                let is_lost = |&at: &u64| is_expired(at) || (at < log.start && !is_kept(at));
+                let lost = progress.waiting().take_while(is_lost);
+                for (offset, is_expired) in Vec::from_iter(lost.map(|at| (at, is_expired(at)))) {
+                    if is_expired {
+                        let is_only_copy = progress.has_copy(offset) && offset >= log.expired_end;
+                        group
+                            .events
+                            .extend(is_only_copy.then_some(Event::CopyExpiredByAge));
                         progress.counters.expired += 1;
                         group.events.insert(Event::ExpiredByAge);
                     } else if policy == Some(Policy::DropOldest) {
@@ -834,6 +884,7 @@ impl Model {
                     }
                     progress.lose(offset);
                 }
+                progress.passed = progress.gating_offset();
             }
             // An upstream group's commit can make the queue of a stage overflow.
             self.live_indices()
@@ -1059,12 +1110,23 @@ impl Model {
     ) -> Result<u64, Refusal> {
         self.check_movable(group, partition)?;
         let target = self.resolve(partition, to);
-        let progress = &mut self.groups[group].partitions[partition];
-        progress.withheld.extend(Vec::from_iter(
-            progress.unsettled().filter(|&at| at < target),
-        ));
+        let kept = self.take_kept_retries(group, partition, to, target);
+
+        let Group {
+            partitions, events, ..
+        } = &mut self.groups[group];
+        let progress = &mut partitions[partition];
+        let skipped = Vec::from_iter(progress.unsettled().filter(|&at| at < target));
+        let skips_copy = skipped.iter().any(|&at| progress.has_copy(at));
+        events.insert(Event::Sought);
+        events.extend(skips_copy.then_some(Event::CopySkippedBySeek));
+        events.extend((!kept.is_empty()).then_some(Event::CopyKeptBySeek));
+
+        progress.withheld.extend(skipped);
         progress.counters.skipped += progress.restart(target);
-        self.groups[group].events.insert(Event::Sought);
+        progress.window = kept;
+        progress.passed = target;
+
         self.start_handler_deadlines(group);
         self.apply_retention();
         Ok(target)
@@ -1274,6 +1336,7 @@ impl Model {
     ) -> Option<Vec<u64>> {
         if self.groups[group].reads(member, partition) {
             self.check_records_as_member(group, partition, end);
+            self.clone_retries(group, partition);
         }
         let (spec, progress) = (
             self.groups[group].spec,
@@ -1342,13 +1405,27 @@ impl Model {
         } = &mut self.groups[group];
         let progress = &mut partitions[partition];
         let first_queued = progress.queue.front().copied();
+        let first = progress.window.get(&offsets.start).copied();
+        let has_passed_retries = first.is_none() && progress.window.len() >= spec.max_in_flight;
+        events.extend(has_passed_retries.then_some(Event::PassedRetries));
+
+        let first = first.unwrap_or_default();
+        if first.failures == 0 {
+            let throttle = &mut progress.throttle;
+            let is_renewed = throttle.charge(batch.len(), spec.max_in_flight, self.now);
+            events.extend(is_renewed.then_some(Event::ThrottleRenewed));
+        }
+
         let attempts = Vec::from_iter(batch.into_iter().map(|offset| {
             progress.admit(offset);
             progress.entry(offset).state = State::InFlight { delivery };
             progress.entry(offset).failures + 1
         }));
-        let takes_turns = spec.order != Order::Partition && attempts.iter().any(|&n| n > 1);
-        progress.next_retry = if takes_turns { offsets.end } else { 0 };
+        progress.next_retry = if first.is_in_retry_queue {
+            offsets.end
+        } else {
+            0
+        };
         // A dropped record counts only once the records that were queued before it have entered the
         // window. Otherwise a drop-newest group that stays behind would never report a gap.
         let limit = first_queued.unwrap_or(u64::MAX).max(offsets.start);
@@ -1363,6 +1440,13 @@ impl Model {
         events.extend((attempts[0] > 1).then_some(Event::Redelivered));
         events.extend(is_shared.then_some(Event::SharedPartition));
         events.extend((gap > 0).then_some(Event::GapReported));
+        if first.has_copy && offsets.start < self.logs[partition].start {
+            events.insert(Event::DeliveredCopy);
+            events.extend(self.closed.then_some(Event::DeliveredCopyAfterClose));
+            if spec.after != 0 {
+                self.note(Event::DeliveredCopyToStage);
+            }
+        }
         self.deliveries.push(Delivery {
             group,
             member,
@@ -1395,64 +1479,90 @@ impl Model {
         first_retry: u64,
     ) -> Vec<u64> {
         let end = self.visible_end(group, partition);
-        let Group {
-            spec,
-            ref partitions,
-            ..
-        } = self.groups[group];
-        let offsets = partitions[partition].unsettled().take(spec.max_in_flight);
-        let offsets = offsets.take_while(|&offset| offset < end);
-        let offsets =
-            Vec::from_iter(offsets.map(|at| (at, self.is_withheld(group, partition, at))));
-        let Group {
-            partitions, events, ..
-        } = &mut self.groups[group];
-        let (progress, log) = (&mut partitions[partition], &self.logs[partition]);
-        let max_page_len = if self.spec.single_producer { 1024 } else { 256 };
-        let page_len = self.spec.capacity.next_power_of_two().min(max_page_len);
+        let spec = self.groups[group].spec;
+        let progress = &self.groups[group].partitions[partition];
+        let offsets = Vec::from_iter(progress.unsettled().take_while(|&offset| offset < end));
+        let budget = progress.throttle.budget(spec.max_in_flight, self.now);
+        let has_room_for_retry = progress.window_len() < spec.max_in_flight;
+
         let (mut batch, mut busy_keys) = (Vec::new(), Vec::new());
-        for (offset, is_withheld) in offsets {
-            let Entry { state, failures } =
-                progress.window.get(&offset).copied().unwrap_or_default();
-            let key = log.records[offset as usize]
-                .key
-                .filter(|_| spec.order == Order::Key);
+        let mut max_len = size.max;
+        let mut new_in_batch = 0;
+        for offset in offsets {
+            let progress = &self.groups[group].partitions[partition];
+            let is_new = !progress.window.contains_key(&offset);
+            let entry = progress.window.get(&offset).copied().unwrap_or_default();
+            if is_new && new_in_batch >= self.room(group, partition) {
+                break;
+            }
+
+            let key = self.ordering_key(group, partition, offset);
             let is_key_busy = key.is_some_and(|key| busy_keys.contains(&key));
             busy_keys.extend(key.filter(|_| !is_key_busy));
+            let events = &mut self.groups[group].events;
             events.extend(is_key_busy.then_some(Event::WaitedForKey));
-            let is_ready = match state {
-                State::Backoff { due } if due > self.now && spec.order == Order::Partition => break,
-                State::Backoff { due } => due <= self.now && offset >= first_retry,
+
+            let is_due = match entry.state {
+                State::Backoff { due } => due <= self.now,
                 state => state == State::Ready,
             };
-            let is_alone = failures > 0 && spec.max_attempts.is_some();
-            let is_eligible = is_ready && !is_key_busy;
+            let is_throttled = budget == 0 && entry.failures == 0 && is_due;
+            events.extend(is_throttled.then_some(Event::Throttled));
+
+            let may_go = !entry.is_in_retry_queue || (has_room_for_retry && offset >= first_retry);
+            let is_eligible = is_due && may_go && !is_key_busy && !is_throttled;
+            let holds_back_later = spec.order == Order::Partition && entry.is_waiting();
+            if (is_new && is_throttled) || (holds_back_later && !is_eligible) {
+                break;
+            }
+
+            let is_alone =
+                entry.is_in_retry_queue || (entry.failures > 0 && spec.max_attempts.is_some());
             if batch
                 .last()
                 .is_some_and(|last| last + 1 != offset || !is_eligible || is_alone)
             {
                 break;
             }
-            if is_withheld && (is_eligible || !progress.window.contains_key(&offset)) {
+            if self.is_withheld(group, partition, offset) && (is_eligible || is_new) {
                 batch.extend(batch.is_empty().then_some(offset));
                 break;
             }
             if !is_eligible {
-                progress.admit(offset);
-            } else {
-                batch.push(offset);
-                // A batch ends at a page boundary. The broker is free to end it earlier in key
-                // order, which hashes keys in chunks, and among the copies of overwritten records.
-                // Copies from the disk have pages of their own.
-                let may_end = spec.order == Order::Key || batch[0] < log.memory_start();
-                let ends_page = (offset + 1) % page_len == 0 && batch[0] >= log.evicted_end;
-                let is_full = batch.len() >= size.max || (may_end && batch.len() == size.actual);
-                if is_alone || is_full || ends_page {
-                    break;
+                if is_new {
+                    self.admit_behind_key(group, partition, offset);
+                    self.clone_retries(group, partition);
                 }
+                continue;
+            }
+
+            if batch.is_empty() && entry.failures == 0 {
+                max_len = max_len.min(budget);
+            }
+            batch.push(offset);
+            new_in_batch += usize::from(is_new);
+            if is_alone || batch.len() >= max_len || self.ends_batch(group, partition, &batch, size)
+            {
+                break;
             }
         }
         batch
+    }
+
+    /// Returns whether a batch ends because of where its records are stored.
+    fn ends_batch(&self, group: usize, partition: usize, batch: &[u64], size: BatchSize) -> bool {
+        let log = &self.logs[partition];
+        let max_page_len = if self.spec.single_producer { 1024 } else { 256 };
+        let page_len = self.spec.capacity.next_power_of_two().min(max_page_len);
+        let end = batch[0] + batch.len() as u64;
+
+        // A batch ends at a page boundary. The broker is free to end it earlier in key order, which
+        // hashes keys in chunks, and among the copies of overwritten records. Copies from the disk
+        // have pages of their own.
+        let may_end = self.groups[group].spec.order == Order::Key || batch[0] < log.memory_start();
+        let ends_page = end % page_len == 0 && batch[0] >= log.evicted_end;
+
+        ends_page || (may_end && batch.len() == size.actual)
     }
 
     /// Moves a delivery's deadline to at least `deadline`. In partition order, all records in
@@ -1490,7 +1600,11 @@ impl Model {
             .remove(&offset)
             .expect("the record is in the window");
         let age = self.now - self.logs[partition].records[offset as usize].time;
-        let is_kept = group.spec.keeps_copies() && self.spec.max_age.is_none_or(|max| age <= max);
+        let has_copy = group.spec.keeps_copies() || entry.has_copy;
+        let is_kept = has_copy && self.spec.max_age.is_none_or(|max| age <= max);
+        if entry.has_copy && offset < self.logs[partition].start {
+            group.events.insert(Event::CopyDeadLettered);
+        }
         group.events.insert(Event::DeadLettered);
         progress.counters.dead_lettered += 1;
         progress.withheld.insert(offset);
@@ -1542,13 +1656,17 @@ impl Model {
             // A ring has up to twice as many slots as its capacity needs.
             let is_lapped = progress.end - offset > 3 * 2 * self.spec.capacity;
             events.extend(is_lapped.then_some(Event::Lapped));
+            progress.throttle.failures += usize::from(settlement.is_nack());
             let entry = progress.entry(offset);
             match settlement {
                 Settlement::Ack => {
+                    let was_closed = progress.throttle.budget(spec.max_in_flight, self.now) == 0;
+                    events.extend(was_closed.then_some(Event::ThrottleEnded));
+                    progress.throttle = Throttle::default();
                     progress.window.remove(&offset);
                     progress.counters.acked += 1;
                 }
-                Settlement::Release => entry.state = State::Ready,
+                Settlement::Release => entry.release(),
                 Settlement::Extend(by) => return self.extend(id, self.now + by),
                 Settlement::Fail(fault, kind) => {
                     entry.failures += 1;
@@ -1562,6 +1680,7 @@ impl Model {
                             due: self.now + delay,
                         };
                         progress.counters.retried += 1;
+                        self.move_to_retry_queue(group, partition, offset);
                     } else if kind == "LeaseExpired" {
                         entry.state = State::Exhausted;
                     } else {
@@ -1581,6 +1700,10 @@ impl Model {
     /// Applies a call on a batch or a receipt to `offsets`, which are in flight with it.
     fn settle_live(&mut self, id: usize, offsets: &[u64], settlement: Settlement) {
         self.apply(id, offsets, settlement);
+        if matches!(settlement, Settlement::Fail(..)) {
+            self.clone_retries(self.deliveries[id].group, self.deliveries[id].partition);
+        }
+
         let is_finished = self.live(id).is_empty();
         let delivery = &mut self.deliveries[id];
         delivery.is_finished = is_finished;
@@ -1682,6 +1805,15 @@ impl Model {
         }
     }
 
+    /// Returns the earliest time at which a throttle that has no budget left gets a new one.
+    pub(super) fn next_throttle_period(&self) -> Option<u64> {
+        let ends = self.live_groups().flat_map(|group| {
+            let throttles = group.partitions.iter().map(|progress| &progress.throttle);
+            throttles.filter_map(|t| t.closed_until(group.spec.max_in_flight, self.now))
+        });
+        ends.min()
+    }
+
     /// Notes that everything that the last tick has woken has run.
     pub(super) fn end_tick(&mut self) {
         for member in self.groups.iter_mut().flat_map(|group| &mut group.members) {
@@ -1733,6 +1865,10 @@ impl Model {
                         group.member(*member).stalled = group.spec.order == Order::Partition;
                         let driver = group.member(*member).spec.driver;
                         group.events.insert(Event::LeaseExpired(driver));
+                        let has_copy = group.partitions[partition].has_copy(live[0]);
+                        if has_copy && live[0] < self.logs[partition].start {
+                            group.events.insert(Event::CopyLeaseExpired);
+                        }
                         self.apply(id, &live, Settlement::Fail(Fault::Retry, "LeaseExpired"));
                     }
                 }

@@ -17,6 +17,7 @@ pub(super) type Setup = [Chunk; 5];
 const HOUR: u64 = 3_600_000;
 
 pub(super) const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
+pub(super) const CAPACITIES: [Option<u64>; 4] = [Some(1), Some(2), Some(3), None];
 const WEIGHTS: [[u32; 3]; 4] = [[1, 1, 1], [3, 2, 1], [1, 4, 2], [9, 1, 3]];
 pub(super) const POLICIES: [Option<Policy>; 4] = [
     None,
@@ -52,7 +53,7 @@ impl Combination {
             for policy in POLICIES {
                 for has_lease in [false, true] {
                     for driver in DRIVERS {
-                        for capacity in [Some(1), Some(2), Some(3), None] {
+                        for capacity in CAPACITIES {
                             all.push(Self {
                                 order,
                                 policy,
@@ -119,6 +120,8 @@ pub(super) struct TopicSpec {
     pub(super) max_wait: Option<u64>,
     /// Whether the topic is stored on a simulated disk.
     pub(super) is_durable: bool,
+    /// Whether most deliveries fail, and some retries wait for longer.
+    pub(super) fails_often: bool,
 }
 
 impl TopicSpec {
@@ -157,6 +160,7 @@ pub(super) struct GroupSpec {
     /// The delay after the first failure. Each further failure adds the same delay.
     pub(super) backoff: u64,
     pub(super) max_in_flight: usize,
+    pub(super) max_waiting: Option<usize>,
     pub(super) assignor: Assignor,
     pub(super) dead_letter_capacity: usize,
     /// Bit `i` is set if the group runs after group `i`.
@@ -167,15 +171,24 @@ pub(super) struct GroupSpec {
 }
 
 impl GroupSpec {
+    /// Returns whether the members clone the records of the retry queue.
+    pub(super) fn clones_retries(&self, topic: &TopicSpec) -> bool {
+        let is_lossless = !topic.drop_oldest && !self.drops() && !self.conflates;
+
+        self.order != Order::Partition && is_lossless && !topic.is_durable && !self.custom_copy
+    }
+
     /// Returns whether a receive that returns nothing can change the effect of the next append, by
-    /// settling a record or by taking one from the queue. A handler cannot report such a receive,
+    /// settling, cloning or admitting a record. A handler cannot report such a receive,
     /// so these groups have only pull members in a scenario that delays records.
     pub(super) fn has_unreported_effects(&self, topic: &TopicSpec) -> bool {
         let builds_dead_letters = self.lease.is_some() && self.max_attempts.is_some();
         let admits_records = self.order == Order::Key && (self.policy.is_some() || self.conflates);
         let skips_before_loss = self.after != 0 && topic.drop_oldest;
+        let clones_records =
+            self.clones_retries(topic) && (self.lease.is_some() || self.order == Order::Key);
 
-        builds_dead_letters || admits_records || skips_before_loss
+        builds_dead_letters || admits_records || skips_before_loss || clones_records
     }
 
     /// Returns whether the time of a receive that returns nothing decides which records the group
@@ -360,6 +373,8 @@ pub(super) enum Operation {
         paused: bool,
     },
     Advance(u64),
+    /// Advances the clock until a throttle that has no budget left gets a new one.
+    AwaitThrottle,
     Close,
     /// Opens a new broker on the same disk, after a close or else after a flush.
     Restart {
@@ -403,6 +418,7 @@ impl Scenario {
             has_exclusions: false,
             max_wait: None,
             is_durable: false,
+            fails_often: setup[4][15] % 4 == 3,
         };
         // With an age limit, the harness makes the groups skip expired records before each publish.
         // It cannot do that for a record that becomes due just when another one expires.
@@ -496,17 +512,29 @@ fn start(u: &mut Unstructured<'_>) -> Result<StartAt> {
     .copied()
 }
 
-fn fault(u: &mut Unstructured<'_>) -> Result<Fault> {
+fn fault(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Fault> {
     use Fault::{Reject, Retry, RetryAfter};
-    u.choose(&[Retry, Retry, Retry, RetryAfter(0), RetryAfter(3), Reject])
+    let long = if topic.fails_often {
+        RetryAfter(8)
+    } else {
+        Retry
+    };
+
+    u.choose(&[Retry, Retry, long, RetryAfter(0), RetryAfter(3), Reject])
         .copied()
 }
 
-fn script(u: &mut Unstructured<'_>) -> Result<Script> {
+fn script(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Script> {
+    let failures = if topic.fails_often {
+        [0, 0, 1, 1, 2, 2, 4, 4]
+    } else {
+        [0, 0, 0, 0, 1, 1, 2, 4]
+    };
+
     Ok(Script {
         key: *u.choose(&[Some(0), Some(0), Some(0), Some(1), Some(1), Some(2), None])?,
-        failures: *u.choose(&[0, 0, 0, 0, 1, 1, 2, 4])?,
-        fault: fault(u)?,
+        failures: *u.choose(&failures)?,
+        fault: fault(u, topic)?,
         steps: *u.choose(&[0, 0, 0, 0, 0, 1, 4, 12])?,
     })
 }
@@ -520,6 +548,10 @@ fn group(
     has_lease: bool,
 ) -> Result<GroupSpec> {
     let largest = (topic.capacity as usize - 1).max(1);
+    let limits: usize = u.int_in_range(0..=24)?;
+    let max_in_flight = [1024, 1024, 1, 2, 5][limits % 5];
+    let max_waiting = [None, None, None, Some(1), Some(3)][limits / 5];
+
     Ok(GroupSpec {
         start: if policy == Some(Policy::DropNewest) {
             StartAt::Latest
@@ -533,7 +565,8 @@ fn group(
         lease: has_lease.then_some(*u.choose(&[1, 3, 6])?),
         max_attempts: *u.choose(&[None, Some(1), Some(2), Some(3)])?,
         backoff: *u.choose(&[0, 0, 1, 2])?,
-        max_in_flight: *u.choose(&[1024, 1024, 1, 2, 5])?,
+        max_in_flight,
+        max_waiting: max_waiting.filter(|_| order != Order::Partition),
         assignor: *u.choose(&[Assignor::RoundRobin, Assignor::Range])?,
         // The order of dead letters across partitions depends on the scheduler, and so would the
         // choice of those that are evicted.
@@ -666,17 +699,18 @@ fn join(
     })
 }
 
-fn settle(u: &mut Unstructured<'_>) -> Result<Settle> {
+fn settle(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Settle> {
     let offset = *u.choose(&[0, 0, 0, 1, 1, 2, 3, 5])?;
     Ok(match u.int_in_range(0..=15)? {
+        1 | 2 | 7 | 9 if topic.fails_often => Settle::Nack(fault(u, topic)?),
         0..=2 => Settle::Ack,
-        3 => Settle::Nack(fault(u)?),
+        3 => Settle::Nack(fault(u, topic)?),
         4 => Settle::Release,
         5 => Settle::Drop,
         6 => Settle::Extend(u.int_in_range(0..=9)?),
         7..=8 => Settle::AckThrough(offset),
         9..=11 => Settle::One(offset, None),
-        12..=13 => Settle::One(offset, Some(fault(u)?)),
+        12..=13 => Settle::One(offset, Some(fault(u, topic)?)),
         _ => Settle::Detach,
     })
 }
@@ -686,7 +720,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
         0 if topic.delay_capacity.is_some() => Operation::TakeDelayed,
         1..=20 | 35..=45 if topic.delay_capacity.is_some() => {
             // The model can tell the partition only of a record that has a key.
-            let script = script(u)?;
+            let script = script(u, topic)?;
             let script = Script {
                 key: script.key.or(Some(3)),
                 ..script
@@ -698,7 +732,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
         }
         0..=34 => Operation::Publish {
             partition: partition(u, topic)?,
-            script: script(u)?,
+            script: script(u, topic)?,
         },
         35..=59 => {
             // The longest batch laps the ring several times, if no group applies backpressure.
@@ -707,7 +741,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
             Operation::PublishBatch {
                 len,
                 keys: *u.choose(&[1, 2, 3, 7])?,
-                script: script(u)?,
+                script: script(u, topic)?,
             }
         }
         60..=67 => Operation::Wait {
@@ -722,7 +756,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
                 0 | 1 => None,
                 2 => Some(Settle::Ack),
                 3 => Some(Settle::Detach),
-                _ => Some(settle(u)?),
+                _ => Some(settle(u, topic)?),
             },
         },
         130..=133 if topic.is_durable => Operation::Restart {
@@ -730,9 +764,10 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
         },
         130..=199 => Operation::Settle {
             delivery: index(u)?,
-            call: settle(u)?,
+            call: settle(u, topic)?,
         },
-        200..=219 => Operation::Advance(*u.choose(&[1, 1, 2, 4])?),
+        200 => Operation::AwaitThrottle,
+        201..=219 => Operation::Advance(*u.choose(&[1, 1, 2, 4])?),
         220..=225 => Operation::AckThrough {
             member: index(u)?,
             partition: partition(u, topic)?,

@@ -117,6 +117,10 @@ impl Model {
                 ..Progress::default()
             };
 
+            let mut admitted = old.partitions[partition].window.values();
+            if admitted.any(|entry| entry.is_in_retry_queue) {
+                group.events.insert(Event::RestartedWithRetries);
+            }
             if 0 < start && start < end {
                 group.events.insert(Event::Resumed);
             }

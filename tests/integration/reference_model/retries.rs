@@ -1,0 +1,196 @@
+//! The model's rules for the retry queue.
+//!
+//! The model has no separate structure for it. A record of the retry queue stays in the table of
+//! admitted records with a mark, and the rules here decide what the mark changes: the room in the
+//! window, the offset that gates publishers, and what a seek keeps.
+
+use std::collections::BTreeMap;
+
+use ringlog::{Order, StartAt};
+
+use super::{Entry, Event, Group, Model, Progress, State, weight};
+
+/// The default of `GroupConfig::max_waiting`.
+const DEFAULT_MAX_WAITING: usize = 65_536;
+
+impl Entry {
+    pub(super) fn is_waiting(&self) -> bool {
+        matches!(self.state, State::Ready | State::Backoff { .. })
+    }
+
+    /// Returns whether the record is in the window, to which each retry returns for its delivery.
+    fn is_in_window(&self) -> bool {
+        !self.is_in_retry_queue || !self.is_waiting()
+    }
+
+    /// Ends the record's delivery without using an attempt.
+    pub(super) fn release(&mut self) {
+        self.state = if self.is_in_retry_queue && self.failures > 0 {
+            State::Backoff { due: 0 }
+        } else {
+            State::Ready
+        };
+    }
+}
+
+impl Progress {
+    fn retry_queue(&self) -> impl Iterator<Item = (u64, Entry)> {
+        let entries = self.window.iter().map(|(&offset, &entry)| (offset, entry));
+        entries.filter(|(_, entry)| entry.is_in_retry_queue)
+    }
+
+    pub(super) fn has_copy(&self, offset: u64) -> bool {
+        self.window.get(&offset).is_some_and(|entry| entry.has_copy)
+    }
+
+    pub(super) fn window_len(&self) -> usize {
+        self.window.values().filter(|e| e.is_in_window()).count()
+    }
+
+    /// Returns the first record that the log must keep for the group.
+    pub(in super::super) fn gating_offset(&self) -> u64 {
+        let needs_log = |offset: &u64| {
+            let entry = self.window.get(offset);
+            *offset >= self.passed && entry.is_none_or(|e| !e.has_copy || e.is_in_window())
+        };
+
+        self.unsettled().find(needs_log).unwrap_or(self.end)
+    }
+}
+
+impl Model {
+    /// Returns whether a group's members clone the records of its retry queue.
+    fn clones_retries(&self, group: usize) -> bool {
+        self.groups[group].spec.clones_retries(&self.spec)
+    }
+
+    /// Returns the key that orders a record in a group, if there is one.
+    pub(super) fn ordering_key(&self, group: usize, partition: usize, offset: u64) -> Option<u8> {
+        let key = self.logs[partition].records[offset as usize].key;
+        key.filter(|_| self.groups[group].spec.order == Order::Key)
+    }
+
+    /// Moves a record that has failed to the retry queue, with the records that wait for its key.
+    pub(super) fn move_to_retry_queue(&mut self, group: usize, partition: usize, failed: u64) {
+        if self.groups[group].spec.order == Order::Partition {
+            return;
+        }
+
+        let key = self.ordering_key(group, partition, failed);
+        let admitted = &self.groups[group].partitions[partition].window;
+        for offset in Vec::from_iter(admitted.keys().copied()) {
+            let has_key = key.is_some() && self.ordering_key(group, partition, offset) == key;
+            if offset == failed || has_key {
+                let progress = &mut self.groups[group].partitions[partition];
+                progress.entry(offset).is_in_retry_queue = true;
+            }
+        }
+    }
+
+    /// Admits a new record whose key is busy. It follows the key's records to the retry queue.
+    pub(super) fn admit_behind_key(&mut self, group: usize, partition: usize, offset: u64) {
+        let key = self.ordering_key(group, partition, offset);
+        let follows = self.groups[group].partitions[partition]
+            .retry_queue()
+            .any(|(other, _)| self.ordering_key(group, partition, other) == key);
+
+        let Group {
+            partitions, events, ..
+        } = &mut self.groups[group];
+        partitions[partition].admit(offset);
+        partitions[partition].entry(offset).is_in_retry_queue = follows;
+        events.extend(follows.then_some(Event::FollowedKey));
+    }
+
+    /// Clones the records of the retry queue that have no copy. Returns whether there were any.
+    pub(super) fn clone_retries(&mut self, group: usize, partition: usize) -> bool {
+        if !self.clones_retries(group) || self.groups[group].deleted {
+            return false;
+        }
+
+        let mut has_cloned = false;
+        for entry in self.groups[group].partitions[partition].window.values_mut() {
+            if !entry.is_in_window() && !entry.has_copy {
+                entry.has_copy = true;
+                has_cloned = true;
+            }
+        }
+
+        if has_cloned {
+            self.apply_retention();
+        }
+        has_cloned
+    }
+
+    /// Returns how many new records may be admitted, apart from the throttle.
+    pub(super) fn room(&mut self, group: usize, partition: usize) -> usize {
+        let Group {
+            spec,
+            partitions,
+            events,
+            ..
+        } = &mut self.groups[group];
+        let (progress, log) = (&partitions[partition], &self.logs[partition]);
+
+        if progress.retry_queue().count() >= spec.max_waiting.unwrap_or(DEFAULT_MAX_WAITING) {
+            events.extend((!progress.queue.is_empty()).then_some(Event::RetryQueueFull));
+            return 0;
+        }
+
+        let copies = progress.retry_queue().filter(|(_, entry)| entry.has_copy);
+        let bytes: u64 = copies
+            .map(|(offset, _)| weight(log.records[offset as usize].payload))
+            .sum();
+        if self.spec.max_bytes.is_some_and(|max| bytes >= max) {
+            events.extend((!progress.queue.is_empty()).then_some(Event::RetryQueueOutOfBytes));
+            return 0;
+        }
+
+        // A record that can be read again from the disk needs no copy.
+        let is_on_disk = self.spec.is_durable && !spec.drops() && !spec.conflates;
+        let uses_room = |entry: &&Entry| entry.is_in_window() || !(entry.has_copy || is_on_disk);
+        let used = progress.window.values().filter(uses_room).count();
+
+        spec.max_in_flight.saturating_sub(used)
+    }
+
+    /// Removes and returns the records that a seek keeps, because only their copies remain.
+    /// `resolved` is the offset at which the group continues in the log.
+    pub(super) fn take_kept_retries(
+        &mut self,
+        group: usize,
+        partition: usize,
+        to: StartAt,
+        resolved: u64,
+    ) -> BTreeMap<u64, Entry> {
+        let log = &self.logs[partition];
+        let progress = &mut self.groups[group].partitions[partition];
+
+        let requested = match to {
+            StartAt::Earliest => 0,
+            StartAt::Offset(offset) => offset,
+            StartAt::LastN(count) => log.end().saturating_sub(count),
+            StartAt::Time(time) => {
+                let mut offsets = progress.retry_queue().map(|(offset, _)| offset);
+                let nanos = |offset: u64| log.records[offset as usize].time * 1_000_000;
+                let first = offsets.find(|&offset| nanos(offset) >= time.as_nanos());
+                first.unwrap_or(resolved)
+            }
+            _ => resolved,
+        };
+
+        let mut kept = BTreeMap::new();
+        for (offset, mut entry) in Vec::from_iter(progress.retry_queue()) {
+            if !entry.has_copy || !(requested..resolved).contains(&offset) {
+                continue;
+            }
+
+            if !entry.is_waiting() {
+                entry.release();
+            }
+            progress.remove(offset);
+            kept.insert(offset, entry);
+        }
+        kept
+    }
+}
