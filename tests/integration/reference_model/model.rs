@@ -1506,7 +1506,8 @@ impl Model {
                 State::Backoff { due } => due <= self.now,
                 state => state == State::Ready,
             };
-            let is_throttled = budget == 0 && entry.failures == 0 && is_due;
+            // Only the first record of a batch decides whether the throttle applies.
+            let is_throttled = batch.is_empty() && budget == 0 && entry.failures == 0 && is_due;
             events.extend(is_throttled.then_some(Event::Throttled));
 
             let may_go = !entry.is_in_retry_queue || (has_room_for_retry && offset >= first_retry);
