@@ -84,14 +84,11 @@ pub(crate) struct Fetcher {
 
 impl Fetcher {
     pub(crate) fn new(group: Arc<GroupState>, worker: Arc<Worker>) -> Self {
-        let levels = FairQueue::new(&group.topic.priority_weights);
-        let skips_idle_partitions = worker.ready.is_some() && levels.is_empty();
-
         Self {
             partitions: Vec::new(),
             next: 0,
-            levels,
-            active: skips_idle_partitions.then(Box::default),
+            levels: FairQueue::new(&group.topic.priority_weights),
+            active: None,
             is_waiting_with_others: false,
             is_final: false,
             has_poll_deadline: false,
@@ -626,6 +623,12 @@ impl Fetcher {
         self.may_collect = assignment.is_closing && self.worker.member.may_collect();
 
         self.update_readers(&assignment.partitions);
+
+        // A single partition must not become idle. Its fast path would not make it active again, so
+        // the worker would not register for its next record.
+        let skips_idle_partitions =
+            self.worker.ready.is_some() && self.levels.is_empty() && self.partitions.len() > 1;
+        self.active = skips_idle_partitions.then(Box::default);
         self.activate_all_partitions();
     }
 

@@ -258,3 +258,21 @@ fn parked_member_receives_every_record_of_concurrent_publishers() -> TestResult 
     });
     Ok(())
 }
+
+#[test]
+fn member_with_one_of_many_partitions_is_woken_for_each_record() {
+    each_driver(|fixture| {
+        let topic = fixture.topic(config());
+        let group = fixture.group(&topic, "g", GroupConfig::earliest())?;
+        let member = fixture.join(&group, MemberConfig::new("member").partitions([LAST]));
+
+        for value in 0..3 {
+            let_partitions_become_idle(fixture);
+            topic.publish_to(LAST, value)?;
+            fixture.run();
+        }
+
+        assert_eq!(member.values(), [0, 1, 2]);
+        Ok(())
+    });
+}
