@@ -323,6 +323,11 @@ impl Progress {
 
             self.intake.remove_admitted(&mut self.window, offset + 1);
             count += 1;
+
+            // Only its copy shows whether this record has brought the queue to the byte limit.
+            if self.window.has_arrivals() && self.window.config().weighs_copies() {
+                break;
+            }
         }
 
         count

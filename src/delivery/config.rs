@@ -44,6 +44,11 @@ impl WindowConfig {
         self.order == Order::Partition
     }
 
+    /// Returns `true` if the retry queue has copies, and a limit for their weight.
+    pub(crate) fn weighs_copies(&self) -> bool {
+        self.retry_payloads == RetryPayloads::Copies && self.max_waiting_bytes != u64::MAX
+    }
+
     /// Returns `true` in partition order without an overflow policy, filter or conflation. The
     /// committed offset alone then determines which records are delivered next.
     pub(crate) fn is_plain(&self) -> bool {

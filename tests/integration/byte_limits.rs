@@ -12,8 +12,8 @@ use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::stats::PartitionStats;
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, CancellationToken, Error, GroupConfig, Overflow, PublishError, StartAt, Topic,
-    TopicConfig,
+    Broker, CancellationToken, Error, Failure, GroupConfig, Order, Overflow, PublishError, StartAt,
+    Topic, TopicConfig,
 };
 
 use crate::support::*;
@@ -579,5 +579,26 @@ fn destructors_that_publish_do_not_nest_once_for_each_record() -> TestResult {
     topic.stats();
     assert_eq!(topic.stats().partitions[0].bytes, 100);
     assert!(DEPTHS.get().1 <= 10, "{:?}", DEPTHS.get());
+    Ok(())
+}
+
+#[test]
+fn records_follow_a_failed_key_only_until_the_retry_queue_is_at_the_limit() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = limited(10).key_with(|_| 0_u8);
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish(8)?;
+    let failure = Failure::retry_after(secs(3600), "failed");
+    consumer.try_recv(1)?.nack(failure)?;
+
+    for _ in 0..5 {
+        topic.try_publish(2)?;
+    }
+    assert!(consumer.try_recv(1).is_err());
+
+    assert_eq!(group.stats().partitions[0].waiting, 2);
     Ok(())
 }
