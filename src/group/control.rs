@@ -164,7 +164,7 @@ fn requested_offset(target: StartAt, offset: u64, end: u64, window: &Window) -> 
         StartAt::Latest => offset,
         StartAt::Offset(requested) => requested,
         StartAt::LastN(count) => end.saturating_sub(count),
-        StartAt::Time(time) => window.find_time_in_copies(time).0,
+        StartAt::Time(time) => window.find_time_in_copies(time, offset).0,
     };
 
     requested.min(offset)

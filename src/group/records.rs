@@ -160,14 +160,24 @@ impl GroupState {
         let log = self.log(partition);
         let (mut start, end) = log.bounds_for(self.cursor(partition).sequence());
 
-        if self.committed(partition) < start.offset {
+        let is_behind = self.committed(partition) < start.offset;
+        if is_behind {
             log.count_dropped(start.offset);
+        }
 
-            // The log knows only the ages of the records that it still has.
+        // The log knows only the ages of the records that it still has.
+        if self.has_retry_copies() {
+            // The start of a group that applies backpressure does not pass overwritten records.
+            if let Some((expired_end, _)) = self.expired_copies(partition) {
+                start.expired_end = start.expired_end.max(expired_end);
+                start.offset = start.offset.max(expired_end);
+            }
+        } else if is_behind {
             if let Some((expired_end, _)) = self.expired_copies(partition) {
                 start.expired_end = start.expired_end.max(expired_end.min(start.offset));
             }
         }
+
         (start, end)
     }
 
@@ -235,7 +245,10 @@ impl GroupState {
         }
 
         let oldest = now().saturating_sub(max_age);
-        let (end, next) = cursor.inspect(|progress| progress.window.find_time_in_copies(oldest));
+        let (end, next) = cursor.inspect(|progress| {
+            let window = &progress.window;
+            window.find_time_in_copies(oldest, window.gating_offset())
+        });
         Some((
             end,
             next.map_or(Timestamp::MAX, |time| expiry(time, max_age)),

@@ -8,7 +8,7 @@ use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::executor::Step;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::ManualClock;
-use ringlog::{Broker, GroupConfig, Overflow, TopicConfig};
+use ringlog::{Broker, Failure, GroupConfig, Order, Overflow, TopicConfig};
 
 use crate::support::*;
 
@@ -127,4 +127,25 @@ fn old_records_of_a_stored_chunk_expire() {
         }
         Ok(())
     });
+}
+
+#[test]
+fn waiting_record_expires_after_its_slot_is_overwritten() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().capacity(1).max_age(secs(10));
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish(0)?;
+    let failure = Failure::retry_after(secs(3600), "failed");
+    consumer.try_recv(1)?.nack(failure)?;
+
+    simulator.advance(secs(6));
+    topic.try_publish(1)?;
+    simulator.advance(secs(6));
+
+    let stats = group.stats();
+    assert_eq!((stats.counters.expired, stats.unacked), (1, 1));
+    Ok(())
 }

@@ -5,7 +5,7 @@ use ringlog::executor::Threads;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{BlockingHandler, RecordingHandler, Simulator};
 use ringlog::time::Timestamp;
-use ringlog::{Error, Group, GroupConfig, SettleError, StartAt, TopicConfig};
+use ringlog::{Error, Group, GroupConfig, Order, SettleError, StartAt, TopicConfig};
 
 use crate::support::*;
 
@@ -318,5 +318,25 @@ fn new_group_cannot_start_beyond_the_end_of_a_partition() -> TestResult {
     // The start does not apply to an existing group.
     topic.group("g", GroupConfig::earliest())?;
     assert_eq!(topic.group("g", config)?.lag().unwrap(), 1);
+    Ok(())
+}
+
+#[test]
+fn seek_to_a_time_skips_an_older_waiting_record_behind_one_in_flight() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().timestamps();
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish(0)?;
+    topic.publish(1)?;
+    let _in_flight = consumer.try_recv(1)?.detach();
+    consumer.try_recv(1)?.nack("failed")?;
+
+    group.seek(0, StartAt::Time(Timestamp::ZERO.saturating_add(secs(1))))?;
+
+    let stats = group.stats();
+    assert_eq!((stats.counters.skipped, stats.unacked), (2, 0));
     Ok(())
 }

@@ -453,12 +453,18 @@ impl Window {
     }
 
     /// Returns the end of the queue's first copies that are older than `time`, and the timestamp of
-    /// the next copy.
-    pub(crate) fn find_time_in_copies(&self, time: Timestamp) -> (u64, Option<Timestamp>) {
+    /// the next copy. This considers only the records below `limit`.
+    pub(crate) fn find_time_in_copies(
+        &self,
+        time: Timestamp,
+        limit: u64,
+    ) -> (u64, Option<Timestamp>) {
         let mut end = 0;
 
-        for (offset, entry) in self.entries(0..self.gating_offset()) {
-            let copy = entry.copy.as_ref().expect("the log need not keep it");
+        for (offset, entry) in self.entries(0..limit) {
+            let Some(copy) = &entry.copy else {
+                continue;
+            };
 
             match copy.timestamp {
                 Some(timestamp) if timestamp < time => end = offset + 1,
