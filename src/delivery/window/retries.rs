@@ -382,6 +382,49 @@ impl Retries {
     }
 }
 
+#[cfg(test)]
+impl Retries {
+    /// Panics unless the indexes and the totals are those of the entries, and invariant 1 holds.
+    pub(super) fn assert_consistent(&self) {
+        let select = |matches: &dyn Fn(&Entry) -> bool| {
+            let entries = self.entries.iter().filter(|(_, entry)| matches(entry));
+            Vec::from_iter(entries.map(|(&offset, entry)| (offset, entry)))
+        };
+        let offsets = |matches: &dyn Fn(&Entry) -> bool| {
+            BTreeSet::from_iter(select(matches).into_iter().map(|(offset, _)| offset))
+        };
+        let in_state = |state| select(&|entry| entry.state == state).into_iter();
+        let is_due = |entry: &Entry| entry.state == RetryState::Due;
+
+        let scheduled = in_state(RetryState::Scheduled).map(|(offset, entry)| (entry.due, offset));
+        let blocked = in_state(RetryState::Blocked).map(|(at, entry)| (blocked_key(entry), at));
+        assert_eq!(self.scheduled, BTreeSet::from_iter(scheduled));
+        assert_eq!(self.blocked, BTreeSet::from_iter(blocked));
+        assert_eq!(self.due_retries, offsets(&|e| is_due(e) && e.attempts > 0));
+        assert_eq!(
+            self.due_first_attempts,
+            offsets(&|e| is_due(e) && e.attempts == 0)
+        );
+        assert_eq!(self.without_copy, offsets(&|entry| entry.copy.is_none()));
+
+        let occupying = select(&|entry| entry.occupies_window(self.payloads));
+        let copies = self.entries.values().flat_map(|entry| &entry.copy);
+        assert_eq!(self.in_flight, in_state(RetryState::InFlight).len() as u64);
+        assert_eq!(self.occupying, occupying.len() as u64);
+        assert_eq!(self.bytes, copies.map(|copy| copy.weight).sum::<u64>());
+
+        // The active record of a key is its oldest one.
+        let mut oldest = FxHashMap::default();
+        for (&offset, entry) in &self.entries {
+            let first = entry
+                .key
+                .map_or(offset, |key| *oldest.entry(key).or_insert(offset));
+            assert_eq!(entry.state == RetryState::Blocked, first != offset);
+        }
+        assert_eq!(self.active, oldest);
+    }
+}
+
 fn blocked_key(entry: &Entry) -> u64 {
     entry.key.expect("only a record with a key is blocked")
 }

@@ -13,12 +13,12 @@ use super::fixture::{A, B, Fixture};
 use super::indexes::check_indexes;
 use super::operations::{Operation, configs, operations};
 use crate::delivery::acquire::{Acquired, Available};
-use crate::delivery::config::WindowConfig;
+use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::intake::{FilterResult, SkipReason};
 use crate::delivery::progress::Progress;
 use crate::delivery::window::spans::{InFlight, State};
 use crate::delivery::window::{
-    DeliveryId, Exhausted, Outcome, ReadAhead, Resume, SettleErrorKind, Suspension, Window,
+    Arrival, DeliveryId, Exhausted, Outcome, ReadAhead, Resume, SettleErrorKind, Suspension, Window,
 };
 use crate::time::Timestamp;
 use crate::types::MemberId;
@@ -41,6 +41,8 @@ struct Checker {
     deliveries: Vec<(DeliveryId, Range<u64>)>,
     /// The records whose dead letters are being built.
     exhausted: Vec<Exhausted>,
+    /// The records of the retry queue that are being cloned.
+    arrivals: Vec<Arrival>,
     sleepers: Vec<Sleeper>,
     suspensions: Vec<Vec<Suspension>>,
 }
@@ -53,6 +55,7 @@ impl Checker {
             config,
             deliveries: vec![],
             exhausted: vec![],
+            arrivals: vec![],
             sleepers: vec![],
             suspensions: vec![],
         }
@@ -74,6 +77,9 @@ impl Checker {
 
         let before = self.fixture.clone();
         self.apply(operation);
+
+        // The cursor does this after each operation, which frees an empty retry queue.
+        self.fixture.progress.window.take_discarded();
 
         self.check_structure();
         check_indexes(&self.fixture);
@@ -121,12 +127,17 @@ impl Checker {
                 window.next_retry,
             );
 
-            (Vec::from_iter(spans), window.counters, flags)
+            let offsets = (window.committed(), window.gating_offset());
+
+            (Vec::from_iter(spans), offsets, window.counters, flags)
         };
 
         for (&id, delivery) in &self.fixture.window().deliveries {
             let offset = delivery.offsets.start;
-            if delivery.offsets.end > offset + 1 {
+
+            // A member does not read ahead from a record of the retry queue.
+            let is_from_queue = self.fixture.window().entry(offset).is_some();
+            if delivery.offsets.end > offset + 1 || is_from_queue {
                 continue;
             }
 
@@ -146,7 +157,10 @@ impl Checker {
                 assert_eq!(tried.deadline(id), deadline);
 
                 // The cursor relies on this staying the same.
-                assert_eq!(tried.window().status(), self.fixture.window().status());
+                assert_eq!(
+                    tried.window().gating_status(),
+                    self.fixture.window().gating_status()
+                );
             }
 
             check_indexes(&tried);
@@ -199,7 +213,7 @@ impl Checker {
                 assert!(result.has_remaining && !result.interrupted);
 
                 // The cursor relies on these staying the same.
-                assert_eq!(tried.status(), window.status());
+                assert_eq!(tried.gating_status(), window.gating_status());
                 assert_eq!(tried.next_deadline(), window.next_deadline());
             }
 
@@ -284,6 +298,12 @@ impl Checker {
                 );
             }
             Operation::DeadLetter(_) => {}
+            Operation::TakeArrivals => self.arrivals.extend(progress.window.take_arrivals()),
+            Operation::AttachCopy(_) if self.arrivals.is_empty() => {}
+            Operation::AttachCopy(index) => {
+                let arrival = self.arrivals.remove(index.index(self.arrivals.len()));
+                self.fixture.prepare(arrival);
+            }
             Operation::Advance(millis) => self.fixture.advance(millis),
             Operation::Expire => {
                 progress.window.expire(*moment);
@@ -316,20 +336,36 @@ impl Checker {
             }
             Operation::SetPaused(paused) => progress.window.set_paused(paused),
             Operation::Seek { .. } if self.config.keeps_copies() => {}
-            Operation::Seek { to, acknowledge } => {
+            Operation::Seek {
+                to,
+                acknowledge,
+                keep,
+            } => {
                 let to =
                     log.start.offset + to.index((log.end() - log.start.offset) as usize + 1) as u64;
-                progress.seek(to, acknowledge);
-                assert!(
-                    progress.window.is_deleted()
-                        || (progress.window.committed(), progress.window.spans.next()) == (to, to)
-                );
+                self.seek(to.saturating_sub(keep), to, acknowledge);
             }
             Operation::Seal => progress.seal(log.end()),
             Operation::Delete => {
                 progress.delete(log.end());
                 assert_eq!(progress.window.spans.in_flight().count(), 0);
             }
+        }
+    }
+
+    /// A seek keeps exactly the copies from the requested offset to the resolved one.
+    fn seek(&mut self, requested: u64, to: u64, acknowledge: bool) {
+        let progress = &mut self.fixture.progress;
+        let has_copy = |&offset: &u64| progress.window.copy_of(offset).is_some();
+        let kept = Vec::from_iter((requested..to).filter(has_copy));
+
+        progress.seek_and_keep(requested, to, acknowledge);
+
+        let window = &progress.window;
+        if !window.is_deleted() {
+            assert_eq!((window.gating_offset(), window.next()), (to, to));
+            assert_eq!(Vec::from_iter(window.unsettled_records().flatten()), kept);
+            assert!(!window.is_throttled());
         }
     }
 
@@ -341,13 +377,14 @@ impl Checker {
         before.progress.window.expire(before.moment);
         let has_records = !matches!(before.clone().acquire(member, 1), Acquired::Empty(_));
 
+        let mut failed = Vec::new();
+        let acquired = self.fixture.acquire_with_attempts(member, max, &mut failed);
+
         let Fixture {
             progress,
             log,
             moment,
         } = &mut self.fixture;
-        let mut failed = Vec::new();
-        let acquired = progress.acquire(member, log, max, *moment, &mut failed);
         assert_eq!(has_records, !matches!(acquired, Acquired::Empty(_)));
 
         if progress.window.take_notifications().wake {
@@ -362,7 +399,17 @@ impl Checker {
                     "an id is reused"
                 );
                 assert!((1..=max).contains(&(offsets.end - offsets.start)));
-                assert!(!progress.window.paused && offsets.start >= log.start.offset);
+                assert!(!progress.window.paused);
+
+                let has_copy = progress.window.copy_of(offsets.start).is_some();
+                assert!(has_copy || offsets.start >= log.start.offset);
+
+                if progress.window.entries(offsets.clone()).next().is_some() {
+                    assert_eq!(offsets.end, offsets.start + 1, "a retry is not alone");
+                }
+                if progress.window.failed_attempts(offsets.start) == 0 {
+                    assert!(offsets.end - offsets.start <= before.window().budget(moment.now));
+                }
 
                 let is_partition_order = self.config.order == Order::Partition;
                 assert!(!is_partition_order || progress.window.assigned == Some(member));
@@ -416,6 +463,7 @@ impl Checker {
                 });
             }
             Acquired::NeedsKeys => panic!("the fake log supplies every key"),
+            Acquired::Arrivals => unreachable!("the fixture prepares them"),
             Acquired::Lost(offset) => {
                 let unacked = progress.stats(log.end(), moment.now).unacked;
                 progress.skip_to(log.start);
@@ -468,7 +516,10 @@ impl Checker {
 
         let exhausted = result.unwrap().exhausted;
         let releases_later = self.config.order == Order::Partition
-            && matches!(outcome, Outcome::Nack(_) | Outcome::Release);
+            && matches!(
+                outcome,
+                Outcome::Nack(_) | Outcome::Release | Outcome::Defer(_)
+            );
         let now = before.moment.now;
         let retry = self.config.retry;
 
@@ -500,6 +551,14 @@ impl Checker {
                 (_, State::Blocked, State::Pending) => {}
                 _ if !chosen.contains(&offset) => assert_eq!(new.0, old.0),
                 (Outcome::Ack, ..) => assert_eq!(new.0, State::Done),
+                // A record of the retry queue keeps the time at which it was due.
+                (Outcome::Release, _, State::Retry(due)) => {
+                    assert!(before.window().entry(offset).is_some());
+                    assert!(due <= now && new.1 == old.1);
+                }
+                (Outcome::Defer(delay), ..) => {
+                    assert_eq!(new, (State::Retry(now.saturating_add(delay)), old.1));
+                }
                 (Outcome::Release, ..) => assert_eq!(new, (State::Pending, old.1)),
                 (Outcome::Nack(delay), ..) if chosen.len() > 1 || retry.should_retry(attempts) => {
                     let delay =
@@ -522,7 +581,18 @@ impl Checker {
         } = &self.fixture;
 
         assert!(progress.window.next() <= log.end());
-        assert!(progress.window.unsettled() <= self.config.max_in_flight);
+        assert!(progress.window.spans.unsettled() <= self.config.max_in_flight);
+
+        // Only the records that were in the window can take the queue beyond its limit.
+        let max_waiting = self
+            .config
+            .max_waiting
+            .saturating_add(self.config.max_in_flight);
+        assert!(progress.window.unsettled() < max_waiting);
+
+        if self.config.retry_payloads == RetryPayloads::Ring {
+            assert!(progress.window.unsettled() <= self.config.max_in_flight);
+        }
 
         let stats = progress.stats(log.end(), moment.now);
         let Counters {
@@ -591,6 +661,7 @@ impl Checker {
             moment,
         } = &self.fixture;
         assert!(progress.window.committed() >= before.window().committed());
+        assert!(progress.window.gating_offset() >= before.window().gating_offset());
         assert!(progress.window.spans.next() >= before.window().spans.next());
 
         let may_expire = matches!(operation, Acquire { .. } | Expire | Suspend(_));
@@ -626,6 +697,7 @@ impl Checker {
 
         for (offset, (old, new)) in (0..).zip(zip(before.records(), self.fixture.records())) {
             let is_overdue = matches!(old.0, State::InFlight(d) if has_expired(d.id));
+            let has_copy = before.window().copy_of(offset).is_some();
             let is_allowed = match (old.0, new.0) {
                 (State::Done, state) => state == State::Done,
                 (_, State::Done) => match operation {
@@ -634,11 +706,15 @@ impl Checker {
                     Offer(_) => {
                         old.0.is_waiting() && (is_excluded(offset) || droppable.contains(&offset))
                     }
-                    Withhold { .. } => old.0.is_waiting() && is_withheld(offset),
+                    Withhold { .. } => old.0.is_waiting() && is_withheld(offset) && !has_copy,
                     SkipLost | Acquire { .. } => {
                         let is_returned = is_overdue || follows_expiry(offset);
-                        let is_lost =
-                            offset < log.start.offset && (old.0.is_waiting() || is_returned);
+                        let first_kept = if has_copy {
+                            log.start.expired_end
+                        } else {
+                            log.start.offset
+                        };
+                        let is_lost = offset < first_kept && (old.0.is_waiting() || is_returned);
                         is_lost || droppable.contains(&offset)
                     }
                     _ => false,
@@ -707,6 +783,9 @@ impl Checker {
             }
             for record in self.exhausted.drain(..) {
                 self.fixture.progress.dead_letter(record);
+            }
+            for arrival in self.arrivals.drain(..) {
+                self.fixture.prepare(arrival);
             }
 
             self.check_sleepers();

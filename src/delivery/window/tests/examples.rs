@@ -2,7 +2,7 @@
 
 use super::fixture::{A, B, Fixture, MEMBERS, ms};
 use crate::delivery::acquire::Acquired;
-use crate::delivery::config::WindowConfig;
+use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::window::spans::State;
 use crate::delivery::window::{Exhausted, Outcome, SettleErrorKind};
 use crate::types::MemberId;
@@ -18,6 +18,9 @@ fn config(order: Order) -> WindowConfig {
         lease: None,
         retry,
         max_in_flight: 100,
+        max_waiting: u64::MAX,
+        max_waiting_bytes: u64::MAX,
+        retry_payloads: RetryPayloads::Ring,
         has_filter: false,
         conflates: false,
         history: 100,

@@ -1,13 +1,17 @@
 //! A window and its intake, with a fake log and clock.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::delivery::acquire::{Acquired, Available};
 use crate::delivery::config::WindowConfig;
 use crate::delivery::progress::Progress;
 use crate::delivery::window::spans::State;
-use crate::delivery::window::{DeliveryId, Exhausted, Moment, Outcome, SettleErrorKind, Window};
+use crate::delivery::window::{
+    Arrival, DeliveryId, Exhausted, FailedAttempts, Moment, Outcome, RecordCopy, SettleErrorKind,
+    Window,
+};
 use crate::time::Timestamp;
 use crate::types::{LogStart, MemberId};
 
@@ -52,6 +56,10 @@ impl Available for FakeLog {
         }
 
         count
+    }
+
+    fn fetch_copy(&mut self, _offset: u64) -> Option<u64> {
+        Some(1)
     }
 
     fn truncate(&mut self, end: u64) {
@@ -110,8 +118,47 @@ impl Fixture {
     }
 
     pub(super) fn acquire(&mut self, member: MemberId, max: u64) -> Acquired {
-        self.progress
-            .acquire(member, &mut self.log, max, self.moment, &mut Vec::new())
+        self.acquire_with_attempts(member, max, &mut Vec::new())
+    }
+
+    /// Acquires as a member does, which first prepares the arrivals of the retry queue.
+    pub(super) fn acquire_with_attempts(
+        &mut self,
+        member: MemberId,
+        max: u64,
+        failed: &mut FailedAttempts,
+    ) -> Acquired {
+        loop {
+            let acquired = self
+                .progress
+                .acquire(member, &mut self.log, max, self.moment, failed);
+            if acquired != Acquired::Arrivals {
+                return acquired;
+            }
+
+            for arrival in self.progress.window.take_arrivals() {
+                self.prepare(arrival);
+            }
+        }
+    }
+
+    /// Attaches a copy to a record that needs one, unless the log has lost the record.
+    pub(super) fn prepare(
+        &mut self,
+        Arrival {
+            offset, needs_copy, ..
+        }: Arrival,
+    ) {
+        if !needs_copy || offset < self.log.start.offset {
+            return;
+        }
+
+        let copy = RecordCopy {
+            payload: Arc::new(()),
+            weight: offset % 3,
+            timestamp: None,
+        };
+        let _unused = self.progress.window.attach_copy(offset, copy);
     }
 
     /// Acquires records, which must be exactly `expected`.
@@ -152,12 +199,11 @@ impl Fixture {
     pub(super) fn records(&self) -> Vec<(State, u32)> {
         let window = self.window();
 
-        let mut records = vec![(State::Done, 0); window.committed() as usize];
-        for span in window.spans.iter() {
-            records.resize(span.offsets.start as usize, (State::Done, 0));
-            records.extend(span.offsets.clone().map(|_| (span.state, span.attempts)));
+        let mut records = Vec::new();
+        for offset in 0..window.next() {
+            let span = window.span_of(offset);
+            records.push(span.map_or((State::Done, 0), |span| (span.state, span.attempts)));
         }
-        records.resize(window.next() as usize, (State::Done, 0));
 
         for offset in records.len() as u64..self.log.end() {
             if self.progress.intake.is_settled(window, offset) {

@@ -8,6 +8,7 @@ use proptest::test_runner::RngSeed;
 
 use super::fixture::Fixture;
 use crate::delivery::window::Window;
+use crate::delivery::window::retries::RetryState;
 use crate::delivery::window::sorted_map::SortedMap;
 use crate::delivery::window::spans::{Class, Span, State};
 
@@ -24,6 +25,7 @@ pub(super) fn check_indexes(fixture: &Fixture) {
 
     check_spans(window, &spans);
     check_deliveries(window);
+    check_retry_queue(fixture, &spans);
 
     if let Some(leases) = &window.leases {
         leases.assert_matches(&window.deliveries);
@@ -37,6 +39,7 @@ pub(super) fn check_indexes(fixture: &Fixture) {
 
     if let Some(keys) = window.keys.as_ref().filter(|_| !window.is_read_only()) {
         let offsets = spans.iter().flat_map(|span| span.offsets.clone());
+        let offsets = offsets.filter(|&offset| window.entry(offset).is_none());
         let records = offsets.map(|offset| (offset, fixture.log.keys[offset as usize]));
         keys.assert_matches(&Vec::from_iter(records));
     }
@@ -44,18 +47,32 @@ pub(super) fn check_indexes(fixture: &Fixture) {
 
 /// Invariant 1, and the queries that do not visit every span.
 fn check_spans(window: &Window, spans: &[&Span]) {
-    let first_where = |matches: fn(State) -> bool| {
-        let first = spans.iter().find(|span| matches(span.state));
+    // A waiting record of the retry queue is described by the span that it would have.
+    let waiting_entries = window
+        .entries(0..u64::MAX)
+        .filter(|(_, entry)| entry.state != RetryState::InFlight);
+    let mut all = Vec::from_iter(spans.iter().copied().cloned());
+    all.extend(waiting_entries.map(|(offset, _)| window.span_of(offset).unwrap()));
+    all.sort_by_key(|span| span.offsets.start);
+
+    let first_where = |matches: &dyn Fn(&Span) -> bool| {
+        let first = all.iter().find(|span| matches(span));
         first.map_or(window.next(), |span| span.offsets.start)
     };
-    assert_eq!(window.committed(), first_where(|_| true));
-    assert_eq!(window.first_waiting(), first_where(State::is_waiting));
-    assert_eq!(
-        window.unsettled(),
-        spans.iter().map(|span| span.len()).sum::<u64>()
-    );
+    let needs_log = |span: &Span| {
+        let offset = span.offsets.start;
+        window.copy_of(offset).is_none() || (offset >= window.cursor() && !span.state.is_waiting())
+    };
 
-    let offsets = spans.iter().map(|span| span.offsets.clone());
+    assert_eq!(window.committed(), first_where(&|_| true));
+    assert_eq!(window.gating_offset(), first_where(&needs_log));
+    assert_eq!(
+        window.first_waiting(),
+        first_where(&|span| span.state.is_waiting())
+    );
+    assert_eq!(window.unsettled(), all.iter().map(Span::len).sum::<u64>());
+
+    let offsets = all.iter().map(|span| span.offsets.clone());
     assert!(window.unsettled_records().eq(offsets));
 
     for pair in spans.windows(2) {
@@ -65,19 +82,57 @@ fn check_spans(window: &Window, spans: &[&Span]) {
         assert!(!must_merge, "{pair:?}");
     }
 
-    let first_active = first_where(|state| !state.is_waiting());
+    let first_active = first_where(&|span| needs_log(span) && !span.state.is_waiting());
     let mut committable = Vec::new();
 
     for offset in window.committed()..window.next() {
         let span = spans.iter().find(|span| span.offsets.contains(&offset));
-        let state = span.map_or(State::Done, |span| span.state);
-        assert_eq!(window.spans.state_of(offset), Some(state));
+        assert_eq!(window.spans.state_of(offset), span.map(|span| span.state));
 
-        if state == State::Done && offset < first_active {
+        let unsettled = all.iter().find(|span| span.offsets.contains(&offset));
+        assert_eq!(window.is_done(offset), unsettled.is_none());
+
+        let is_passable = (window.gating_offset()..first_active).contains(&offset);
+        if is_passable && !unsettled.is_some_and(needs_log) {
             committable.push(offset);
         }
     }
     assert!(window.settled_behind_waiting().flatten().eq(committable));
+}
+
+/// The invariants of `retrying`, and the indexes of the queue.
+fn check_retry_queue(fixture: &Fixture, spans: &[&Span]) {
+    let window = fixture.window();
+    let Some(retries) = &window.retries else {
+        return;
+    };
+    assert!(!window.config.is_partition_order());
+    retries.assert_consistent();
+
+    let key_of = |offset: u64| {
+        window
+            .is_key_order()
+            .then(|| fixture.log.keys[offset as usize])
+    };
+
+    for (offset, entry) in window.entries(0..u64::MAX) {
+        assert!(offset < window.next());
+        assert_eq!(entry.key, key_of(offset));
+
+        let span = spans.iter().find(|span| span.offsets.contains(&offset));
+        assert_eq!(span.is_some(), entry.state == RetryState::InFlight);
+        assert!(span.is_none_or(|span| span.len() == 1 && !span.state.is_waiting()));
+    }
+
+    for span in spans {
+        assert!(!matches!(span.state, State::Retry(_)), "{span:?}");
+
+        for offset in span.offsets.clone() {
+            let is_key_in_queue = key_of(offset).and_then(|key| retries.active_record(key));
+            let must_be_in_queue = offset < window.cursor() || is_key_in_queue.is_some();
+            assert!(!must_be_in_queue || window.entry(offset).is_some());
+        }
+    }
 }
 
 /// Invariant 6.

@@ -5,7 +5,7 @@ use proptest::sample::{Index, select};
 use proptest::{collection, option};
 
 use super::fixture::{MEMBERS, ms};
-use crate::delivery::config::WindowConfig;
+use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::window::Outcome;
 use crate::types::policy::{Order, Overflow};
 use crate::types::retry::RetryPolicy;
@@ -42,6 +42,10 @@ pub(super) enum Operation {
         ahead: u64,
     },
     DeadLetter(Index),
+    /// A member takes the arrivals of the retry queue, and begins to clone them.
+    TakeArrivals,
+    /// That member has cloned one of them.
+    AttachCopy(Index),
     Advance(u64),
     Expire,
     /// Suspends the lease of one of the deliveries in flight.
@@ -54,12 +58,41 @@ pub(super) enum Operation {
     Seek {
         to: Index,
         acknowledge: bool,
+        /// How far the requested target is before the resolved one.
+        keep: u64,
     },
     Seal,
     Delete,
 }
 
 pub(super) fn configs() -> impl Strategy<Value = WindowConfig> {
+    let payloads = select(vec![
+        RetryPayloads::Ring,
+        RetryPayloads::Copies,
+        RetryPayloads::Copies,
+        RetryPayloads::Storage,
+    ]);
+    let limit = || select(vec![1, 3, u64::MAX, u64::MAX]);
+
+    let settings = (configs_without_retry_queue(), payloads, limit(), limit());
+    settings.prop_map(|(config, retry_payloads, max_waiting, max_waiting_bytes)| {
+        // The broker keeps the payloads of these groups in the ring.
+        let is_in_ring = config.is_partition_order() || config.drops_records() || config.conflates;
+
+        WindowConfig {
+            max_waiting,
+            max_waiting_bytes,
+            retry_payloads: if is_in_ring {
+                RetryPayloads::Ring
+            } else {
+                retry_payloads
+            },
+            ..config
+        }
+    })
+}
+
+fn configs_without_retry_queue() -> impl Strategy<Value = WindowConfig> {
     let retry = select(vec![
         RetryPolicy::immediate(1),
         RetryPolicy::immediate(3),
@@ -71,7 +104,7 @@ pub(super) fn configs() -> impl Strategy<Value = WindowConfig> {
     let order = select(vec![Order::Partition, Order::Shared, Order::Key]);
     let lease = option::of((1..8_u64).prop_map(ms));
     let overflow = prop_oneof![
-        2 => Just(None),
+        3 => Just(None),
         1 => (1..8_usize).prop_map(|capacity| Some(Overflow::Block(capacity))),
         1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropOldest(capacity))),
         1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropNewest(capacity))),
@@ -97,6 +130,9 @@ pub(super) fn configs() -> impl Strategy<Value = WindowConfig> {
                 lease,
                 retry,
                 max_in_flight,
+                max_waiting: u64::MAX,
+                max_waiting_bytes: u64::MAX,
+                retry_payloads: RetryPayloads::Ring,
                 has_filter,
                 conflates: conflates && can_conflate,
                 history: 100,
@@ -115,6 +151,7 @@ pub(super) fn operations() -> impl Strategy<Value = Operation> {
         Outcome::Nack(Some(ms(4))),
         Outcome::Reject,
         Outcome::Release,
+        Outcome::Defer(ms(2)),
         Outcome::Extend(ms(6)),
     ]);
     let settle = (any::<Index>(), option::of((0..3_u64, 1..3_u64)), outcome);
@@ -134,15 +171,19 @@ pub(super) fn operations() -> impl Strategy<Value = Operation> {
         8 => (member(), 0..6_u64)
             .prop_map(|(member, ahead)| Operation::AckThrough { member, ahead }),
         20 => any::<Index>().prop_map(Operation::DeadLetter),
+        15 => Just(Operation::TakeArrivals),
+        15 => any::<Index>().prop_map(Operation::AttachCopy),
         25 => (1..5_u64).prop_map(Operation::Advance),
+        // This ends a period of the throttle.
+        3 => Just(Operation::Advance(1000)),
         10 => Just(Operation::Expire),
         8 => any::<Index>().prop_map(Operation::Suspend),
         8 => Just(Operation::Resume),
         10 => option::weighted(0.9, member()).prop_map(Operation::Assign),
         5 => member().prop_map(Operation::Leave),
         8 => prop::bool::weighted(0.25).prop_map(Operation::SetPaused),
-        5 => (any::<Index>(), any::<bool>())
-            .prop_map(|(to, acknowledge)| Operation::Seek { to, acknowledge }),
+        5 => (any::<Index>(), any::<bool>(), select(vec![0, 2, u64::MAX]))
+            .prop_map(|(to, acknowledge, keep)| Operation::Seek { to, acknowledge, keep }),
         1 => select(vec![Operation::Seal, Operation::Seal, Operation::Delete]),
     ]
 }
