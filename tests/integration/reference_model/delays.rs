@@ -17,7 +17,7 @@ use super::{Harness, Payload, ms, refusal};
 #[derive(Debug)]
 pub(super) struct Delayed {
     partition: usize,
-    due: u64,
+    pub(super) due: u64,
     payload: usize,
     key: Option<u8>,
     /// Whether the record has been due while its partition was full.

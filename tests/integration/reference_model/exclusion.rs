@@ -111,7 +111,14 @@ impl Model {
     }
 
     /// Returns whether all upstream groups have committed a record, and one has not processed it.
+    /// A record that has a copy in the retry queue no longer depends on them.
     pub(super) fn is_withheld(&self, group: usize, partition: usize, offset: u64) -> bool {
+        let has_copy = self.groups[group].partitions[partition].has_copy(offset);
+
+        !has_copy && self.is_withheld_upstream(group, partition, offset)
+    }
+
+    fn is_withheld_upstream(&self, group: usize, partition: usize, offset: u64) -> bool {
         let withholds = |up: usize| {
             self.groups[up].partitions[partition]
                 .withheld
@@ -123,14 +130,16 @@ impl Model {
 
     fn withhold(&mut self, group: usize, partition: usize, offset: u64) {
         let progress = &mut self.groups[group].partitions[partition];
-        progress.counters.withheld += u64::from(progress.exclude(offset));
+        if !progress.has_copy(offset) {
+            progress.counters.withheld += u64::from(progress.exclude(offset));
+        }
         progress.withheld.insert(offset);
         self.note(Event::Withheld);
     }
 
     /// Skips the consecutive withheld records from `first` on.
     pub(super) fn withhold_from(&mut self, group: usize, partition: usize, first: u64) {
-        let offsets = (first..).take_while(|&offset| self.is_withheld(group, partition, offset));
+        let offsets = (first..).take_while(|&at| self.is_withheld_upstream(group, partition, at));
         for offset in Vec::from_iter(offsets) {
             self.withhold(group, partition, offset);
         }

@@ -665,9 +665,7 @@ impl Harness {
                 self.model.groups[group].paused = paused;
             }
             Operation::Advance(millis) => self.advance(millis),
-            Operation::AwaitThrottle => {
-                self.advance(self.model.next_throttle_period()? - self.model.now);
-            }
+            Operation::AwaitThrottle => self.advance_to(self.model.next_throttle_period()?),
             Operation::Close => self.close(),
             Operation::Restart { closes } => self.restart(closes),
         }
@@ -682,6 +680,40 @@ impl Harness {
             self.finish_step(true);
             self.model.end_tick();
         }
+    }
+
+    /// Advances the clock to `end`, which must not be after the end of any throttle's wait. To save
+    /// time, this makes a single step for the milliseconds in which nothing can happen.
+    fn advance_to(&mut self, end: u64) {
+        while self.model.now < end {
+            let idle = end - self.model.now - 1;
+
+            if idle > 0 && !self.has_timer_until(end) {
+                self.simulator.advance(ms(idle));
+                self.model.now += idle;
+                self.run_tasks();
+                self.finish_step(true);
+            }
+            self.advance(1);
+        }
+    }
+
+    /// Returns whether anything other than a throttle can happen by itself until `end`.
+    fn has_timer_until(&self, end: u64) -> bool {
+        let mut times = self.model.timers();
+        times.extend(self.delayed.iter().map(|delayed| delayed.due));
+        times.extend(self.publishers.iter().map(|publisher| publisher.deadline));
+
+        // An async member that has no handler keeps renewing its deadline.
+        for member in self.model.groups.iter().flat_map(|group| &group.members) {
+            if !member.spec.driver.is_async() || !self.deliveries_of(member.id).is_empty() {
+                times.push(member.poll_deadline);
+            }
+        }
+
+        times
+            .iter()
+            .any(|&time| self.model.now < time && time <= end)
     }
 
     fn close(&mut self) {
@@ -1264,6 +1296,7 @@ impl Harness {
             assert_eq!(actual.counters, progress.counters);
             assert_eq!((actual.start, actual.end), (progress.start, end));
             assert_eq!((actual.committed, actual.lag), (committed, end - committed));
+            assert_eq!(actual.waiting, progress.retry_queue_len() as u64);
             assert_eq!(actual.next, progress.waiting().next().unwrap_or(end));
             assert_eq!(
                 (actual.unacked, actual.in_flight),

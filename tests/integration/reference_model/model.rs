@@ -266,6 +266,8 @@ pub(super) struct Progress {
     pub(super) counters: Counters,
     /// The lost records that no delivery has reported as a gap.
     unreported: Vec<u64>,
+    /// From the first record of the last gap that was reported, to the record that reported it.
+    last_gap: Range<u64>,
     /// The records that were settled before an earlier one, or just after its loss. If that one is
     /// overwritten, the broker commits both only when it next uses the group.
     settled_early: HashSet<u64>,
@@ -1433,6 +1435,9 @@ impl Model {
         let mut gap = 0;
         if lost.iter().all(|&offset| offset < offsets.start) {
             (gap, progress.unreported) = (lost.len() as u64, later);
+            if let Some(&first_lost) = lost.iter().min() {
+                progress.last_gap = first_lost..offsets.start;
+            }
         }
         events.insert(Event::Delivered(driver));
         let is_evicted = offsets.start < self.logs[partition].evicted_end;
@@ -1481,7 +1486,7 @@ impl Model {
         let end = self.visible_end(group, partition);
         let spec = self.groups[group].spec;
         let progress = &self.groups[group].partitions[partition];
-        let offsets = Vec::from_iter(progress.unsettled().take_while(|&offset| offset < end));
+        let offsets = Vec::from_iter(progress.unsettled());
         let budget = progress.throttle.budget(spec.max_in_flight, self.now);
         let has_room_for_retry = progress.window_len() < spec.max_in_flight;
 
@@ -1492,7 +1497,7 @@ impl Model {
             let progress = &self.groups[group].partitions[partition];
             let is_new = !progress.window.contains_key(&offset);
             let entry = progress.window.get(&offset).copied().unwrap_or_default();
-            if is_new && new_in_batch >= self.room(group, partition) {
+            if is_new && (offset >= end || new_in_batch >= self.room(group, partition)) {
                 break;
             }
 
@@ -1523,6 +1528,11 @@ impl Model {
                 .last()
                 .is_some_and(|last| last + 1 != offset || !is_eligible || is_alone)
             {
+                break;
+            }
+
+            // An upstream group can have been moved back since the record was admitted.
+            if is_eligible && offset >= end && !entry.has_copy {
                 break;
             }
             if self.is_withheld(group, partition, offset) && (is_eligible || is_new) {
@@ -1701,9 +1711,7 @@ impl Model {
     /// Applies a call on a batch or a receipt to `offsets`, which are in flight with it.
     fn settle_live(&mut self, id: usize, offsets: &[u64], settlement: Settlement) {
         self.apply(id, offsets, settlement);
-        if matches!(settlement, Settlement::Fail(..)) {
-            self.clone_retries(self.deliveries[id].group, self.deliveries[id].partition);
-        }
+        self.clone_after_failure(id, settlement);
 
         let is_finished = self.live(id).is_empty();
         let delivery = &mut self.deliveries[id];
@@ -1726,6 +1734,7 @@ impl Model {
         if !live.is_empty() {
             self.settle_live(id, &live, settlement);
         } else if !self.deliveries[id].is_finished {
+            self.clone_after_failure(id, settlement);
             return Err(Unsettled::Fenced);
         }
         let Delivery { group, member, .. } = self.deliveries[id];
@@ -1760,6 +1769,9 @@ impl Model {
             self.settle_live(id, &chosen, settlement);
             return Ok(());
         }
+        self.clone_after_failure(id, settlement);
+
+        let delivery = &self.deliveries[id];
         let is_fenced = live.is_empty() && !delivery.is_finished;
         let is_after_nack = delivery.first_nack.is_some_and(|nack| nack < last);
         Err(
@@ -1813,6 +1825,27 @@ impl Model {
             throttles.filter_map(|t| t.closed_until(group.spec.max_in_flight, self.now))
         });
         ends.min()
+    }
+
+    /// Returns the times, past or future, at which leases end, retries are due and records expire.
+    pub(super) fn timers(&self) -> Vec<u64> {
+        let mut times = Vec::new();
+
+        for progress in self.live_groups().flat_map(|group| &group.partitions) {
+            for entry in progress.window.values() {
+                match entry.state {
+                    State::Backoff { due } => times.push(due),
+                    State::InFlight { delivery } => times.push(self.deliveries[delivery].deadline),
+                    State::Ready | State::Exhausted => {}
+                }
+            }
+        }
+
+        if let Some(max_age) = self.spec.max_age {
+            let newest = self.logs.iter().filter_map(|log| log.records.last());
+            times.extend(newest.map(|record| record.time + max_age + 1));
+        }
+        times
     }
 
     /// Notes that everything that the last tick has woken has run.

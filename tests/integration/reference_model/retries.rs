@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use ringlog::{Order, StartAt};
 
-use super::{Entry, Event, Group, Model, Progress, State, weight};
+use super::{Entry, Event, Group, Model, Progress, Settlement, State, weight};
 
 /// The default of `GroupConfig::max_waiting`.
 const DEFAULT_MAX_WAITING: usize = 65_536;
@@ -37,6 +37,10 @@ impl Progress {
     fn retry_queue(&self) -> impl Iterator<Item = (u64, Entry)> {
         let entries = self.window.iter().map(|(&offset, &entry)| (offset, entry));
         entries.filter(|(_, entry)| entry.is_in_retry_queue)
+    }
+
+    pub(in super::super) fn retry_queue_len(&self) -> usize {
+        self.retry_queue().count()
     }
 
     pub(super) fn has_copy(&self, offset: u64) -> bool {
@@ -122,6 +126,14 @@ impl Model {
         has_cloned
     }
 
+    /// Clones the pending records if a member has reported a failure, even one that is refused.
+    pub(super) fn clone_after_failure(&mut self, delivery: usize, settlement: Settlement) {
+        if matches!(settlement, Settlement::Fail(..)) {
+            let delivery = &self.deliveries[delivery];
+            self.clone_retries(delivery.group, delivery.partition);
+        }
+    }
+
     /// Returns how many new records may be admitted, apart from the throttle.
     pub(super) fn room(&mut self, group: usize, partition: usize) -> usize {
         let Group {
@@ -132,7 +144,7 @@ impl Model {
         } = &mut self.groups[group];
         let (progress, log) = (&partitions[partition], &self.logs[partition]);
 
-        if progress.retry_queue().count() >= spec.max_waiting.unwrap_or(DEFAULT_MAX_WAITING) {
+        if progress.retry_queue_len() >= spec.max_waiting.unwrap_or(DEFAULT_MAX_WAITING) {
             events.extend((!progress.queue.is_empty()).then_some(Event::RetryQueueFull));
             return 0;
         }
@@ -171,7 +183,8 @@ impl Model {
             StartAt::Offset(offset) => offset,
             StartAt::LastN(count) => log.end().saturating_sub(count),
             StartAt::Time(time) => {
-                let mut offsets = progress.retry_queue().map(|(offset, _)| offset);
+                let copies = progress.retry_queue().filter(|(_, entry)| entry.has_copy);
+                let mut offsets = copies.map(|(offset, _)| offset);
                 let nanos = |offset: u64| log.records[offset as usize].time * 1_000_000;
                 let first = offsets.find(|&offset| nanos(offset) >= time.as_nanos());
                 first.unwrap_or(resolved)
@@ -185,6 +198,10 @@ impl Model {
                 continue;
             }
 
+            // The seek also fences the dead letter, so the record repeats its last attempt.
+            if entry.state == State::Exhausted {
+                entry.failures -= 1;
+            }
             if !entry.is_waiting() {
                 entry.release();
             }

@@ -86,7 +86,7 @@ pub(super) struct WaitingPublisher {
     woken: Arc<Woken>,
     partition: usize,
     record: Stored,
-    deadline: u64,
+    pub(super) deadline: u64,
     has_waited: bool,
 }
 
