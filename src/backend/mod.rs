@@ -42,5 +42,5 @@ pub(crate) use memory::Memory;
 #[cfg(feature = "async")]
 pub(crate) use operation::Operation;
 pub(crate) use traits::{
-    Backend, Capability, Declaration, NewGroup, NewTopic, TopicBackend, TopicHost,
+    Backend, Backlog, Capability, Declaration, NewGroup, NewTopic, TopicBackend, TopicHost,
 };

@@ -5,6 +5,8 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use rangemap::RangeSet;
+
 use super::any_codec::AnyCodec;
 use super::operation::{BoxFuture, Operation, ready};
 use super::redrive::{QueuePass, RedrivePass};
@@ -74,6 +76,23 @@ pub(crate) trait Backend: Send + Sync {
     /// may not have been stored. The backend extends the deadline by the time that it needs.
     fn close<'a>(&'a self, _: Waits<'a>) -> BoxFuture<'a, Vec<StorageError>> {
         Box::pin(async { Vec::new() })
+    }
+}
+
+/// The records of a partition from a group's oldest unsettled one to the end.
+pub(crate) struct Backlog {
+    /// A server that has lost its last records ends before the start.
+    pub(crate) offsets: Range<u64>,
+    /// Records that a server knows to be settled.
+    pub(crate) settled: RangeSet<u64>,
+}
+
+impl Backlog {
+    pub(crate) fn unsettled_below(&self, end: u64) -> u64 {
+        let offsets = self.offsets.start..end.max(self.offsets.start);
+
+        let unsettled = self.settled.gaps(&offsets);
+        unsettled.map(|offsets| offsets.end - offsets.start).sum()
     }
 }
 
@@ -201,16 +220,15 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         Box::pin(group.seek(partition, to, waits))
     }
 
-    /// Returns the offsets of the records that a group has not committed in each partition.
-    fn backlogs<'a>(
-        &'a self,
-        group: &'a GroupState,
-        _: Waits<'a>,
-    ) -> Operation<'a, Vec<Range<u64>>> {
+    /// Returns the records that a group has not committed in each partition.
+    fn backlogs<'a>(&'a self, group: &'a GroupState, _: Waits<'a>) -> Operation<'a, Vec<Backlog>> {
         let mut backlogs = Vec::new();
         for partition in group.partitions() {
             let stats = group.partition_stats(partition);
-            backlogs.push(stats.committed..stats.committed + stats.lag);
+            backlogs.push(Backlog {
+                offsets: stats.committed..stats.committed + stats.lag,
+                settled: RangeSet::new(),
+            });
         }
 
         ready(Ok(backlogs))

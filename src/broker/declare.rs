@@ -328,9 +328,9 @@ fn retry_payloads(
     let discards_records = window.drops_records() || window.conflates;
     let overwrites_records = log.when_full == WhenFull::DropOldest;
 
-    if window.is_partition_order() || discards_records || backend.is_remote() {
+    if window.is_partition_order() || discards_records {
         RetryPayloads::Ring
-    } else if backend.is_durable() {
+    } else if backend.is_durable() || backend.is_remote() {
         RetryPayloads::Storage
     } else if overwrites_records || settings.copy_records.is_none() {
         RetryPayloads::Ring

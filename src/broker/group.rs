@@ -920,9 +920,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         let backlogs = self.topic.backend.backlogs(&self.inner, self.waits(mode));
 
         let mut lag = 0;
-        for offsets in backlogs.await? {
-            // A server that has lost its last records ends before the committed offset.
-            lag += offsets.end.saturating_sub(offsets.start);
+        for backlog in backlogs.await? {
+            lag += backlog.offsets.end.saturating_sub(backlog.offsets.start);
         }
         Ok(lag)
     }

@@ -149,9 +149,9 @@ impl Subscription {
 
         let backlogs = self.backend.backlogs(group, waits).await?;
         let mut unacked = 0;
-        for (partition, end) in (0..).zip(self.backlog_ends()) {
+        for (partition, &end) in (0..).zip(self.backlog_ends()) {
             if self.is_responsible_for(partition) {
-                unacked += end.saturating_sub(backlogs[partition as usize].start);
+                unacked += backlogs[partition as usize].unsettled_below(end);
             }
         }
         Error::require_settled(unacked)

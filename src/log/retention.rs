@@ -85,7 +85,7 @@ impl Log {
         self.wake_commit_waiters();
     }
 
-    pub(crate) fn set_external_start(&self, offset: u64) {
+    fn set_external_start(&self, offset: u64) {
         if let Some(external) = self.external() {
             // Relaxed: the caller's commit or lock orders this store. Pairs with
             // `ExternalLog::start`.

@@ -104,6 +104,9 @@ pub struct Diagnosis {
     pub retry_at: Option<Timestamp>,
     /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed).
     pub storage_error: Option<StorageError>,
+    /// On a remote topic, set if more records are waiting than the server can be told about. The
+    /// partition's next owner would repeat all records from this offset on, as first attempts.
+    pub checkpoint_cut_at: Option<u64>,
 }
 
 impl fmt::Display for Diagnosis {
@@ -119,6 +122,9 @@ impl fmt::Display for Diagnosis {
         }
         if self.was_deferred {
             f.write_str(" (deferred by backpressure)")?;
+        }
+        if let Some(offset) = self.checkpoint_cut_at {
+            write!(f, " (the checkpoint is cut at offset {offset})")?;
         }
 
         match self.failed_attempts {

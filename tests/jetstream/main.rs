@@ -22,6 +22,7 @@ mod outputs;
 mod proxy;
 mod publish;
 mod recovery;
+mod retries;
 mod runtime;
 mod stalls;
 mod support;

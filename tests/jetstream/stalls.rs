@@ -201,6 +201,7 @@ fn attempts_survive_a_restart_but_not_a_seek() {
         // The record comes alone, so that its failure is not blamed on the others.
         let b = Process::start(&server, "b", Order::Partition).await?;
         let mut consumer = b.group.consumer("m")?;
+        b.clock.advance(LEASE);
         let batch = consumer.recv_async(3).await?;
         assert_eq!(Vec::from_iter(batch.iter().map(|r| r.attempt())), [2]);
         let _receipt = batch.detach();

@@ -2,7 +2,6 @@
 
 use std::any::Any;
 use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::vec;
@@ -17,7 +16,7 @@ use super::streams::{Streams, delete_topic};
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::redrive::RedrivePass;
 use crate::backend::topic_settings::TopicSettings;
-use crate::backend::{AnyCodec, Backend, Capability, NewGroup, NewTopic, TopicBackend};
+use crate::backend::{AnyCodec, Backend, Backlog, Capability, NewGroup, NewTopic, TopicBackend};
 use crate::driver::attribution::Publishers;
 use crate::executor::mode::Waits;
 use crate::group::{GroupState, Member, RestoredGroup, TopicLogs};
@@ -301,7 +300,10 @@ impl TopicBackend for ServerTopic {
 
     fn diagnose(&self, group: &GroupState, partition: u32) -> Result<Diagnosis, Error> {
         let mut diagnosis = group.diagnose(partition)?;
-        if !self.coordinator(group).is_owned(partition) {
+        let coordinator = self.coordinator(group);
+
+        diagnosis.checkpoint_cut_at = coordinator.checkpoint_cut_at(partition);
+        if !coordinator.is_owned(partition) {
             diagnosis.status = PartitionStatus::NotOwned;
         }
         Ok(diagnosis)
@@ -332,7 +334,7 @@ impl TopicBackend for ServerTopic {
         &'a self,
         group: &'a GroupState,
         waits: Waits<'a>,
-    ) -> Operation<'a, Vec<Range<u64>>> {
+    ) -> Operation<'a, Vec<Backlog>> {
         self.run(group, waits, Coordinator::backlogs)
     }
 

@@ -2,9 +2,14 @@
 //!
 //! The log's high watermark is the end of these records while the process may deliver them, and
 //! zero otherwise. It changes only under the buffer's lock.
+//!
+//! A record stays until it is settled. It is *active* at first, and the reader pauses while too many
+//! are. One that enters the retry queue becomes *waiting*, and no longer holds up the reader. The
+//! waiting records have a limit of their own, which the window treats as a full queue.
+//!
+//! A thread that needs both locks takes the window's first.
 
-use std::collections::VecDeque;
-use std::ops::Range;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,6 +17,8 @@ use super::headers::Defect;
 use super::streams::RecordId;
 use crate::backend::AnyCodec;
 use crate::backend::decode::{decode_records, undecodable};
+use crate::delivery::window::Window;
+use crate::group::GroupState;
 use crate::log::{ExternalLog, Log, Read, ReadStored};
 use crate::ring::GatingSequence;
 use crate::sync::Mutex;
@@ -26,6 +33,10 @@ const MAX_READ_RECORDS: usize = 256;
 const MAX_SLOT_BYTES: usize = 256 * 1024;
 /// An estimate of the memory that a slot needs besides its payload.
 const SLOT_OVERHEAD: usize = 16;
+
+/// The limits for the payloads of the active and of the waiting records.
+const MAX_ACTIVE_BYTES: usize = 8 << 20;
+const MAX_WAITING_BYTES: usize = 64 << 20;
 
 /// The high watermark while the process may not deliver records.
 const NO_DELIVERY: u64 = 0;
@@ -44,6 +55,7 @@ pub(super) struct Generation(u64);
 
 #[derive(Clone)]
 pub(super) struct FetchedRecord {
+    pub(super) offset: u64,
     pub(super) timestamp: Timestamp,
     /// This is a copy, because a received message keeps the client's whole read buffer allocated.
     pub(super) payload: Arc<[u8]>,
@@ -51,12 +63,26 @@ pub(super) struct FetchedRecord {
     pub(super) defect: Option<Defect>,
 }
 
+impl FetchedRecord {
+    pub(super) fn id(&self) -> RecordId {
+        RecordId {
+            offset: self.offset,
+            timestamp: self.timestamp,
+        }
+    }
+}
+
 #[derive(Default)]
 struct State {
-    first: u64,
-    records: VecDeque<FetchedRecord>,
-    bytes: usize,
-    last_trimmed: Option<RecordId>,
+    /// These are in order, but need not be consecutive.
+    active: VecDeque<FetchedRecord>,
+    active_bytes: usize,
+    waiting: BTreeMap<u64, FetchedRecord>,
+    waiting_bytes: usize,
+    /// The offset after the last record that has been appended.
+    end: u64,
+    /// The highest record that has been removed.
+    last_settled: Option<RecordId>,
     generation: u64,
     /// The session that has claimed the partition.
     owner: Option<Arc<str>>,
@@ -65,8 +91,75 @@ struct State {
 }
 
 impl State {
-    fn offsets(&self) -> Range<u64> {
-        self.first..self.first + self.records.len() as u64
+    /// Returns the active records from `offset` on.
+    fn active_from(&self, offset: u64) -> impl Iterator<Item = &FetchedRecord> {
+        let index = self.active.partition_point(|record| record.offset < offset);
+
+        self.active.range(index..)
+    }
+
+    /// Returns the record at `offset`, if there is one, and the active ones that directly follow.
+    fn consecutive(&self, offset: u64) -> impl Iterator<Item = &FetchedRecord> {
+        let active = self.active_from(offset).zip(offset..);
+        let active = active.map_while(|(record, at)| (record.offset == at).then_some(record));
+
+        self.waiting.get(&offset).into_iter().chain(active)
+    }
+
+    fn has_max_waiting_bytes(&self) -> bool {
+        self.waiting_bytes >= MAX_WAITING_BYTES
+    }
+
+    /// Moves the active records that are settled to `settled`, and those of the retry queue to the
+    /// waiting ones.
+    fn trim_active(&mut self, window: &Window, settled: &mut Vec<FetchedRecord>) {
+        let admitted = self.active.partition_point(|r| r.offset < window.next());
+        let mut kept = Vec::new();
+
+        for _ in 0..admitted {
+            let record = self.active.pop_front().expect("it has been counted");
+            let len = record.payload.len();
+
+            if record.offset < window.committed() || window.is_done(record.offset) {
+                self.active_bytes -= len;
+                self.last_settled = RecordId::later(self.last_settled, Some(record.id()));
+                settled.push(record);
+            } else if window.is_queued(record.offset) && !self.has_max_waiting_bytes() {
+                self.active_bytes -= len;
+                self.waiting_bytes += len;
+                self.waiting.insert(record.offset, record);
+            } else {
+                kept.push(record);
+            }
+        }
+
+        for record in kept.into_iter().rev() {
+            self.active.push_front(record);
+        }
+    }
+
+    /// Moves the waiting records that have left the retry queue to `settled`.
+    fn trim_waiting(&mut self, window: &Window, settled: &mut Vec<FetchedRecord>) {
+        // Both lists are in order, so one pass compares them.
+        let mut queued = window.queued_offsets(0).peekable();
+        let mut removed = Vec::new();
+
+        for &offset in self.waiting.keys() {
+            while queued.next_if(|&next| next < offset).is_some() {}
+
+            if queued.peek() != Some(&offset) {
+                removed.push(offset);
+            }
+        }
+
+        for offset in removed {
+            debug_assert!(window.is_done(offset), "invariant 8");
+            let record = self.waiting.remove(&offset).expect("it has been found");
+
+            self.waiting_bytes -= record.payload.len();
+            self.last_settled = RecordId::later(self.last_settled, Some(record.id()));
+            settled.push(record);
+        }
     }
 
     fn may_deliver(&self) -> bool {
@@ -115,10 +208,10 @@ impl Buffer {
 
         let mut state = self.state.lock();
         let result = change(&mut state);
-        log.ring().extend(state.offsets().end);
+        log.ring().extend(state.end);
 
         let end = if state.may_deliver() {
-            state.offsets().end
+            state.end
         } else {
             NO_DELIVERY
         };
@@ -135,24 +228,19 @@ impl Buffer {
         result
     }
 
-    /// Runs [`update`](Self::update) unless the buffer has been closed since `generation`.
-    fn update_if(&self, log: &Log, generation: Generation, change: impl FnOnce(&mut State)) {
+    /// Prepares a closed buffer for records.
+    pub(super) fn open(&self, log: &Log, session: Arc<str>) -> Generation {
         self.update(log, |state| {
-            if state.generation == generation.0 {
-                change(state);
-            }
-        });
-    }
-
-    /// Prepares a closed buffer for the records from `offset` on.
-    pub(super) fn open(&self, log: &Log, session: Arc<str>, offset: u64) -> Generation {
-        self.update(log, |state| {
-            debug_assert!(state.records.is_empty(), "the buffer is closed");
+            debug_assert_eq!(state.end, 0, "the buffer is closed");
             state.owner = Some(session);
-            state.first = offset;
 
             Generation(state.generation)
         })
+    }
+
+    /// Returns `false` if the buffer has been closed since `generation`.
+    pub(super) fn is_open(&self, generation: Generation) -> bool {
+        self.state.lock().generation == generation.0
     }
 
     /// Discards the records, and stops their delivery.
@@ -183,57 +271,85 @@ impl Buffer {
         records: impl IntoIterator<Item = FetchedRecord>,
         stream_end: u64,
     ) {
-        self.update_if(log, generation, |state| {
+        self.update(log, |state| {
+            if state.generation != generation.0 {
+                return;
+            }
+
             for record in records {
-                state.bytes += record.payload.len();
-                state.records.push_back(record);
+                debug_assert!(record.offset >= state.end);
+
+                state.end = record.offset + 1;
+                state.active_bytes += record.payload.len();
+                state.active.push_back(record);
             }
 
             log.ring().extend(stream_end);
         });
     }
 
-    /// Discards the records, and makes the log start at `start`.
-    pub(super) fn skip_to(&self, log: &Log, generation: Generation, start: u64) {
-        self.update_if(log, generation, |state| {
-            state.records.clear();
-            state.first = start;
-            state.bytes = 0;
+    /// Returns the last fetched record before `end`, or a later one that has been settled.
+    pub(super) fn last_record(&self, end: u64) -> Option<RecordId> {
+        let state = self.state.lock();
 
-            log.ring().extend(start);
-            log.set_external_start(start);
+        let count = state.active.partition_point(|record| record.offset < end);
+        let active = state.active.range(..count).next_back();
+        let waiting = state.waiting.range(..end).next_back();
+
+        let kept = RecordId::later(
+            active.map(FetchedRecord::id),
+            waiting.map(|(_, record)| record.id()),
+        );
+        RecordId::later(kept, state.last_settled)
+    }
+
+    /// If the active records have reached `capacity` or their byte limit, returns the end of the
+    /// first half of them, which has at least one.
+    pub(super) fn middle_if_full(&self, capacity: usize) -> Option<u64> {
+        let state = self.state.lock();
+
+        let is_full = state.active.len() >= capacity || state.active_bytes >= MAX_ACTIVE_BYTES;
+        is_full.then(|| state.active[(state.active.len() - 1) / 2].offset + 1)
+    }
+
+    /// Frees the active records that `group` has settled, and sets those aside that are waiting.
+    pub(super) fn trim_active(&self, group: &GroupState) {
+        self.trim_with(group, State::trim_active);
+    }
+
+    /// Also frees the waiting records that are settled. This visits all of them.
+    pub(super) fn trim_all(&self, group: &GroupState) {
+        self.trim_with(group, |state, window, settled| {
+            state.trim_waiting(window, settled);
+            state.trim_active(window, settled);
         });
     }
 
-    /// Returns the last fetched record before `end`, unless a later one has been discarded.
-    pub(super) fn record_before(&self, end: u64) -> Option<RecordId> {
-        let offset = end.checked_sub(1)?;
-        let state = self.state.lock();
+    fn trim_with(
+        &self,
+        group: &GroupState,
+        trim: impl FnOnce(&mut State, &Window, &mut Vec<FetchedRecord>),
+    ) {
+        // The records are freed after both locks have been released.
+        let mut settled = Vec::new();
 
-        let Some(index) = offset.checked_sub(state.first) else {
-            return state.last_trimmed.filter(|record| record.offset < end);
-        };
-        let timestamp = state.records.get(index as usize)?.timestamp;
-        Some(RecordId { offset, timestamp })
-    }
+        // The buffer is closed before the window moves, so its records always belong to the window.
+        let must_tell_window = group.cursor(self.partition).inspect(|progress| {
+            let mut state = self.state.lock();
+            trim(&mut state, &progress.window, &mut settled);
 
-    /// Discards the records below `committed`. Returns the offsets and the size of the others.
-    pub(super) fn trim(&self, generation: Generation, committed: u64) -> (Range<u64>, usize) {
-        let mut state = self.state.lock();
+            state.has_max_waiting_bytes() != progress.window.is_backend_full()
+        });
 
-        while state.generation == generation.0 && state.first < committed {
-            let Some(record) = state.records.pop_front() else {
-                break;
-            };
+        if must_tell_window {
+            group.update(self.partition, |progress| {
+                let is_full = self.state.lock().has_max_waiting_bytes();
+                progress.window.set_backend_full(is_full);
+            });
 
-            let offset = state.first;
-            let timestamp = record.timestamp;
-            state.last_trimmed = Some(RecordId { offset, timestamp });
-            state.first += 1;
-            state.bytes -= record.payload.len();
+            // A close may now have nothing left to wait for.
+            group.log(self.partition).wake_commit_waiters();
         }
-
-        (state.offsets(), state.bytes)
     }
 }
 
@@ -242,27 +358,21 @@ impl ReadStored for Arc<Buffer> {
         let slot_size = self.codec.payload_size() + SLOT_OVERHEAD;
         let max_records = (MAX_SLOT_BYTES / slot_size).clamp(1, MAX_READ_RECORDS);
 
-        let state = self.state.lock();
-        if !state.offsets().contains(&offset) {
-            return Ok(Read::NotYet);
-        }
-
         // The codec is user code, so it must not run under the lock.
-        let index = (offset - state.first) as usize;
-        let shared: Vec<_> = state
-            .records
-            .range(index..)
-            .take(max_records)
-            .cloned()
-            .collect();
+        let state = self.state.lock();
+        let shared = Vec::from_iter(state.consecutive(offset).take(max_records).cloned());
         drop(state);
+
+        // The record has been settled, or the partition has moved (invariant 8).
+        let Some(record) = shared.first() else {
+            return Ok(Read::NotYet);
+        };
 
         let first = Position {
             partition: self.partition,
             offset,
         };
 
-        let record = &shared[0];
         if let Some(defect) = record.defect {
             let reason = format!("its headers {defect}");
             let bytes = Some(&*record.payload);
@@ -290,9 +400,9 @@ impl ReadStored for Arc<Buffer> {
     #[cfg(feature = "metrics")]
     fn timestamp(&self, offset: u64) -> Option<Timestamp> {
         let state = self.state.lock();
-        let index = offset.checked_sub(state.first)?;
+        let record = state.consecutive(offset).next()?;
 
-        Some(state.records.get(index as usize)?.timestamp)
+        Some(record.timestamp)
     }
 
     /// A remote group searches the stream itself, because that needs requests to the server.

@@ -40,7 +40,7 @@ pub struct RemoteGroupInfo {
     pub name: String,
     /// Its committed offset in each partition.
     pub committed: Vec<u64>,
-    /// The number of stored records from those offsets on.
+    /// The number of stored records that it has not settled.
     pub backlog: u64,
 }
 
@@ -161,10 +161,14 @@ async fn describe_group(
     for ((_, entry), StoredPartition { log_id, bounds }) in entries.into_iter().zip(partitions) {
         // Without an entry for this stream, the group has received none of its records.
         let entry = entry.filter(|entry| entry.log_id == *log_id);
-        let committed = entry.map_or(bounds.start, |entry| entry.committed);
+        let Some(entry) = entry else {
+            group.committed.push(bounds.start);
+            group.backlog += bounds.end.saturating_sub(bounds.start);
+            continue;
+        };
 
-        group.committed.push(committed);
-        group.backlog += bounds.end.saturating_sub(committed.max(bounds.start));
+        group.committed.push(entry.committed);
+        group.backlog += entry.backlog(bounds.clone()).unsettled_below(bounds.end);
     }
     Ok(Some(group))
 }

@@ -10,7 +10,7 @@ use super::partition::Entry;
 use super::permissions::PublishPermissions;
 use super::sessions::{Observations, Sessions};
 use super::stored_message::StoredMessage;
-use super::{dead_letters, stream_config};
+use super::{checkpoint, dead_letters, stream_config};
 use crate::backend::codec::{Json, erase};
 use crate::backend::dead_letter::decode_dead_letter;
 use crate::time::Timestamp;
@@ -36,7 +36,13 @@ pub fn decode_for_fuzzing(bytes: &[u8]) {
 }
 
 fn decode_entries(json: &[u8]) {
-    _ = serde_json::from_slice::<Entry>(json);
+    if let Ok(entry) = serde_json::from_slice::<Entry>(json) {
+        assert!(entry.backlog(1..1000).unsettled_below(1000) < 1000);
+
+        if let Some(stored) = entry.checkpoint() {
+            checkpoint::check_round_trip(stored, entry.committed);
+        }
+    }
 
     let Ok(mut sessions) = serde_json::from_slice::<Sessions>(json) else {
         return;

@@ -18,7 +18,7 @@ use super::partition::{Partition, Placement, Shared};
 use super::sessions::{Observations, Sessions};
 use super::streams::Streams;
 use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unfinished, unique_id};
-use crate::backend::AnyCodec;
+use crate::backend::{AnyCodec, Backlog};
 use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
@@ -35,7 +35,7 @@ pub struct PartitionOwner {
     /// The [name](crate::jetstream::JetStreamConfig::process_name) of the process that has claimed
     /// the partition. A process that has died stays the owner until another one takes over.
     pub process: Option<String>,
-    /// The offset at which the next owner would start.
+    /// The offset of the oldest unsettled record, at which the next owner would start.
     pub committed: u64,
 }
 
@@ -151,6 +151,10 @@ impl Coordinator {
 
     pub(crate) fn is_owned(&self, partition: u32) -> bool {
         self.partitions[partition as usize].is_owned()
+    }
+
+    pub(super) fn checkpoint_cut_at(&self, partition: u32) -> Option<u64> {
+        self.partitions[partition as usize].checkpoint_cut_at()
     }
 
     /// Makes the process join the group without delay, because it has a new member.
@@ -351,7 +355,7 @@ impl Coordinator {
         let all_bounds = self.stream_bounds().await?;
 
         for ((index, partition), bounds) in (0..).zip(&self.partitions).zip(all_bounds) {
-            while partition.backlog().await?.start < bounds.end {
+            while partition.backlog().await?.offsets.start < bounds.end {
                 // The caller reports a record that cannot be decoded.
                 if group.storage_error(index).is_some() {
                     break;
@@ -417,9 +421,9 @@ impl Coordinator {
         }
     }
 
-    /// Commits what this process has settled, if it can, and then returns the offsets of the stored
-    /// records that the group has not committed in each partition.
-    pub(crate) async fn backlogs(self: Arc<Self>) -> Result<Vec<Range<u64>>, StorageError> {
+    /// Commits what this process has settled, if it can, and then returns the stored records that
+    /// the group has not committed in each partition.
+    pub(crate) async fn backlogs(self: Arc<Self>) -> Result<Vec<Backlog>, StorageError> {
         join_all(self.partitions.iter().map(Partition::flush)).await;
 
         let read = || try_join_all(self.partitions.iter().map(Partition::backlog));

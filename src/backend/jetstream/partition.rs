@@ -1,5 +1,6 @@
-//! Claiming a partition, committing its offset and releasing it.
+//! Claiming a partition, committing its progress and releasing it.
 
+use std::mem;
 use std::ops::Range;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,58 +13,25 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::buffer::{Buffer, Generation, SessionDeadline};
+use super::checkpoint::{self, MAX_OFFSET, Snapshot, StoredCheckpoint};
 use super::dead_letters::DeadLetterStream;
 use super::dependents::{GroupId, Publishes};
 use super::outbox::Outboxes;
 use super::sessions::Sessions;
-use super::stream_reader::StreamReader;
+use super::stream_reader::{Needed, StreamReader};
 use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unique_id};
+use crate::backend::Backlog;
 use crate::delivery::checkpoint::Unsettled;
-use crate::delivery::window::{WaitingRecord, Window};
 use crate::group::GroupState;
 use crate::log::Log;
-use crate::ring::UNLIMITED;
 use crate::sync::Mutex;
 use crate::types::policy::StartAt;
-use crate::types::stats::PartitionStatus;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// An owner that has no reason to expect a change reads its entry once in this many heartbeats. That
 /// reveals a deleted key, or a seek whose process has died before it could announce it.
 const HEARTBEATS_PER_IDLE_READ: u32 = 60;
-
-/// The attempts that a partition's oldest unsettled record has used.
-#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-struct StoredAttempts {
-    failed: u32,
-    exhausted: bool,
-}
-
-impl StoredAttempts {
-    fn of(window: &Window) -> Option<Self> {
-        let record = window.waiting_record(window.committed())?;
-
-        (record.attempts > 0).then_some(Self {
-            failed: record.attempts,
-            exhausted: record.is_exhausted,
-        })
-    }
-
-    fn to_unsettled(self, offset: u64) -> Unsettled {
-        let record = WaitingRecord {
-            attempts: self.failed,
-            is_exhausted: self.exhausted,
-            ..WaitingRecord::default()
-        };
-
-        Unsettled {
-            end: offset + 1,
-            pending: Vec::new(),
-            waiting: vec![(offset, record)],
-        }
-    }
-}
 
 /// The value of a partition's key in the bucket.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -71,15 +39,43 @@ pub(super) struct Entry {
     /// The id of the session that may commit.
     pub(super) owner: Option<String>,
     pub(super) committed: u64,
-    /// A record below that offset, normally the last one (invariant 6).
+    /// The last record that is settled or in the checkpoint, or a later one (invariant 6).
     last_record: Option<RecordId>,
-    /// The attempts of the record at that offset, if it has failed (invariant 7).
+    /// The records from that offset on, if some have failed or are settled. It may be invalid.
     #[serde(skip_serializing_if = "Option::is_none")]
-    attempts: Option<StoredAttempts>,
+    checkpoint: Option<StoredCheckpoint>,
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.
     pub(super) log_id: String,
+}
+
+impl Entry {
+    /// Returns the checkpoint, unless it is invalid. Ignoring it then only repeats records.
+    pub(super) fn checkpoint(&self) -> Option<&StoredCheckpoint> {
+        let checkpoint = self.checkpoint.as_ref();
+
+        checkpoint.filter(|checkpoint| checkpoint.is_valid(self.committed))
+    }
+
+    /// Returns what the group has left of a stream that has the records `bounds`.
+    pub(super) fn backlog(&self, bounds: Range<u64>) -> Backlog {
+        let settled = self.checkpoint().map(StoredCheckpoint::settled);
+        let settled = settled.unwrap_or_default();
+
+        // Retention may have removed the oldest unsettled records.
+        let first = self.committed.max(bounds.start);
+        let start = settled.get(&first).map_or(first, |offsets| offsets.end);
+
+        Backlog {
+            offsets: start..bounds.end,
+            settled,
+        }
+    }
+
+    fn has(&self, commit: &Commit) -> bool {
+        self.committed == commit.offset && self.checkpoint == commit.checkpoint
+    }
 }
 
 /// What the partitions of a group have in common.
@@ -118,19 +114,28 @@ pub(super) struct Placement {
     pub(super) is_assigned: bool,
 }
 
-/// An offset to commit, with the record before it.
-#[derive(Clone, Copy)]
+/// The progress to store in the entry.
 struct Commit {
     offset: u64,
     last_record: Option<RecordId>,
+    checkpoint: Option<StoredCheckpoint>,
+    version: CommitVersion,
+}
+
+/// How much of the local group's progress a commit has.
+#[derive(Clone, Copy)]
+struct CommitVersion {
+    /// The window's number of changes when the commit was prepared.
+    changes: u64,
+    /// The checkpoint's end, if it has been cut.
+    cut_at: Option<u64>,
 }
 
 /// The state of the local group in a partition at one moment.
 struct LocalProgress {
     /// Whether no delivery is in flight.
     is_idle: bool,
-    committed: u64,
-    attempts: Option<StoredAttempts>,
+    changes: u64,
 }
 
 struct Ownership {
@@ -138,10 +143,12 @@ struct Ownership {
     revision: u64,
     entry: Entry,
     verified: Instant,
-    /// A task that returns an offset once invariant 4 allows its commit.
-    checkpoint: Option<AbortOnDrop<Result<Commit, StorageError>>>,
-    /// The last offset that such a task has returned.
+    /// A task that returns a commit once invariant 4 allows it.
+    checkpoint: Option<AbortOnDrop<Result<Option<Commit>, StorageError>>>,
+    /// The last commit that such a task has returned.
     committable: Commit,
+    /// The window's number of changes when the buffer was last trimmed.
+    trimmed: u64,
     /// How many publishes that the group depends on had failed before the first delivery.
     failed_publishes: u64,
     generation: Generation,
@@ -166,8 +173,8 @@ pub(super) struct Partition {
     /// This lock is held during requests. A cancelled operation leaves the same state as a failed
     /// one.
     state: tokio::sync::Mutex<State>,
-    /// The committed offset on the server, while this process owns the partition.
-    stored: Mutex<Option<u64>>,
+    /// The commit that the server has, while this process owns the partition.
+    stored: Mutex<Option<CommitVersion>>,
     /// Set when a heartbeat has reported a seek. Only the connection's thread uses it.
     has_seek: AtomicBool,
     commit_error: LastError,
@@ -210,7 +217,7 @@ impl Partition {
         self.has_seek.store(true, Relaxed);
     }
 
-    fn stored(&self) -> Option<u64> {
+    fn stored(&self) -> Option<CommitVersion> {
         *self.stored.lock()
     }
 
@@ -222,10 +229,14 @@ impl Partition {
         self.stored().is_some()
     }
 
-    /// Returns `true` if the process has settled records that it has not committed on the server.
+    /// Returns `true` if records have been settled or have failed since the last commit.
     pub(super) fn has_uncommitted(&self) -> bool {
         self.stored()
-            .is_some_and(|stored| stored < self.shared.group.committed(self.index))
+            .is_some_and(|stored| stored.changes < self.progress().changes)
+    }
+
+    pub(super) fn checkpoint_cut_at(&self) -> Option<u64> {
+        self.stored()?.cut_at
     }
 
     pub(super) fn errors(&self) -> Vec<StorageError> {
@@ -283,7 +294,7 @@ impl Partition {
                 owner: None,
                 committed,
                 last_record: stream.record_before(committed).await?,
-                attempts: None,
+                checkpoint: None,
                 epoch: unique_id(),
                 log_id: stream.log_id().into(),
             };
@@ -307,8 +318,7 @@ impl Partition {
             return Err(error.clone());
         }
 
-        // Any NATS client can write the entry, and offsets must stay far below `UNLIMITED`.
-        if entry.committed >= UNLIMITED / 2 {
+        if entry.committed >= MAX_OFFSET {
             let details = format!("the key `{}` has an impossible offset", self.key);
             return Err(StorageError::new(StorageErrorKind::Corrupt, details));
         }
@@ -316,12 +326,12 @@ impl Partition {
         Ok((revision, entry))
     }
 
-    /// Returns the offsets of the stored records that the group has not committed.
-    pub(super) async fn backlog(&self) -> Result<Range<u64>, StorageError> {
+    /// Returns the stored records that the group has not committed.
+    pub(super) async fn backlog(&self) -> Result<Backlog, StorageError> {
         let (_, entry) = self.read().await?;
         let bounds = self.stream().bounds().await?;
 
-        Ok(entry.committed.max(bounds.start)..bounds.end)
+        Ok(entry.backlog(bounds))
     }
 
     /// Sets the committed offset, whichever process owns the partition, and returns that owner.
@@ -336,7 +346,7 @@ impl Partition {
             let entry = Entry {
                 committed,
                 last_record,
-                attempts: None,
+                checkpoint: None,
                 epoch: unique_id(),
                 ..entry
             };
@@ -406,13 +416,11 @@ impl Partition {
 
     /// Commits the records that are settled now, unless that fails or takes the request timeout.
     pub(super) async fn flush(&self) {
-        let group = &self.shared.group;
         let request_timeout = self.shared.streams.server.config.request_timeout;
         let start = Instant::now();
-        let end = group.committed(self.index);
 
-        // A seek can lower the offset in the meantime.
-        let is_behind = |stored| stored < end.min(group.committed(self.index));
+        let changes = self.progress().changes;
+        let is_behind = |stored: CommitVersion| stored.changes < changes;
 
         while self.stored().is_some_and(is_behind) && start.elapsed() < request_timeout {
             if self.reconcile(false).await.is_err() {
@@ -474,7 +482,7 @@ impl Partition {
         Ok(())
     }
 
-    /// Starts to deliver the records from the entry's offset on, and fences earlier deliveries.
+    /// Starts to deliver the records that the entry leaves unsettled, and fences earlier deliveries.
     fn start(&self, state: &mut State, revision: u64, entry: Entry, is_seek: bool) {
         let Shared {
             group,
@@ -489,15 +497,29 @@ impl Partition {
 
         self.buffer.close(log);
 
-        // The reader finds out where the stream starts.
-        log.set_external_start(0);
-        log.ring().extend(offset);
-        let unsettled = entry.attempts.map(|attempts| attempts.to_unsettled(offset));
-        group.restart(self.index, offset, unsettled.unwrap_or_default(), is_seek);
+        let unsettled = match entry.checkpoint() {
+            Some(checkpoint) => checkpoint.restore(log.read_clock()),
+            None => Unsettled::default(),
+        };
+        log.ring().extend(offset.max(unsettled.end));
+        group.restart(self.index, offset, unsettled, is_seek);
         dead_letters.set_epoch(self.index, entry.epoch.clone());
 
+        // No record can be delivered until the buffer is open, so the entry is still up to date.
+        let mut needed = group.cursor(self.index).inspect(Needed::of);
+        let version = CommitVersion {
+            changes: self.progress().changes,
+            cut_at: None,
+        };
+        let committable = Commit {
+            offset,
+            last_record,
+            checkpoint: entry.checkpoint().cloned(),
+            version,
+        };
+
         let session = entry.owner.as_deref().expect("this process is the owner");
-        let generation = self.buffer.open(log, session.into(), offset);
+        let generation = self.buffer.open(log, session.into());
         let reader = StreamReader {
             group: group.clone(),
             partition: self.index,
@@ -506,20 +528,19 @@ impl Partition {
             buffer: self.buffer.clone(),
             generation,
             last_error: self.fetch_error.clone(),
-            next: offset,
+            next: needed.advance_to(offset),
+            needed,
             last_record,
         };
 
-        *self.stored.lock() = Some(offset);
+        *self.stored.lock() = Some(version);
         state.ownership = Some(Ownership {
             revision,
             entry,
             verified: Instant::now(),
             checkpoint: None,
-            committable: Commit {
-                offset,
-                last_record,
-            },
+            committable,
+            trimmed: version.changes,
             failed_publishes,
             generation,
             _reader: AbortOnDrop(self.shared.runtime.spawn(reader.run())),
@@ -557,10 +578,14 @@ impl Partition {
             .set_handing_over(self.log(), state.handover_start.is_some());
         let local = self.progress();
 
-        // A failure leaves `committable` as it is, which can still be written.
-        let checkpoint = self.checkpoint(own, local.committed).await;
+        if mem::replace(&mut own.trimmed, local.changes) != local.changes {
+            self.buffer.trim_all(&self.shared.group);
+        }
 
-        let is_current = own.committable.offset == local.committed;
+        // A failure leaves `committable` as it is, which can still be written.
+        let checkpoint = self.checkpoint(own, local.changes).await;
+
+        let is_current = own.committable.version.changes == local.changes;
         let is_drained = local.is_idle && is_current;
         let handover_timeout = self.handover_timeout(&own.entry, config.session_timeout);
         let is_release = state
@@ -570,13 +595,7 @@ impl Partition {
         let mut new = own.entry.clone();
         new.committed = own.committable.offset;
         new.last_record = own.committable.last_record;
-
-        // The stored attempts must be those of the record at the stored offset (invariant 7).
-        if is_current {
-            new.attempts = local.attempts;
-        } else if new.committed != own.entry.committed {
-            new.attempts = None;
-        }
+        new.checkpoint.clone_from(&own.committable.checkpoint);
 
         if is_release || self.has_lost_publish(own) {
             new.owner = None;
@@ -584,6 +603,9 @@ impl Partition {
 
         // An owner with nothing to write still reads the entry.
         let read_interval = self.read_interval(state.handover_start.is_some());
+
+        // Not every change of the window changes the entry.
+        self.note_if_stored(own);
 
         let has_changed = new != own.entry;
         let must_verify = state.must_verify || own.verified.elapsed() >= read_interval;
@@ -638,23 +660,28 @@ impl Partition {
         // An attempt that a handover interrupts does not count, so the retry of a failed record
         // gets a whole lease. Otherwise a slow record might never use up its attempts: it stalls
         // its process, and each recovery from that causes another handover.
+        let checkpoint = entry.checkpoint.as_ref();
+        let has_failed = checkpoint.is_some_and(StoredCheckpoint::has_failed_records);
+
         match self.shared.group.settings.window.lease {
-            Some(lease) if entry.attempts.is_some() => session_timeout.saturating_add(lease),
+            Some(lease) if has_failed => session_timeout.saturating_add(lease),
             _ => session_timeout,
         }
     }
 
     fn progress(&self) -> LocalProgress {
-        self.shared.group.cursor(self.index).inspect(|progress| {
-            let window = &progress.window;
-            let is_busy = window.status_at(window.committed()) == PartitionStatus::InFlight;
+        let cursor = self.shared.group.cursor(self.index);
 
-            LocalProgress {
-                is_idle: !is_busy && window.in_flight_bounds().is_none(),
-                committed: window.committed(),
-                attempts: StoredAttempts::of(window),
-            }
+        cursor.inspect(|progress| LocalProgress {
+            is_idle: progress.window.is_idle(),
+            changes: progress.window.version().changes(),
         })
+    }
+
+    fn note_if_stored(&self, own: &Ownership) {
+        if own.entry.has(&own.committable) {
+            *self.stored.lock() = Some(own.committable.version);
+        }
     }
 
     /// Returns `true` if a publish has failed that may be the result of a record which this owner
@@ -675,27 +702,50 @@ impl Partition {
             // Some process has moved the group with a seek.
             self.start(state, revision, entry, true);
         } else {
-            *self.stored.lock() = Some(entry.committed);
             own.revision = revision;
             own.entry = entry;
             own.verified = Instant::now();
+            self.note_if_stored(own);
         }
     }
 
-    /// Tries to raise `own.committable` to `committed`. If the server needs longer to confirm what
-    /// the members have produced, a later call continues the wait.
-    async fn checkpoint(&self, own: &mut Ownership, committed: u64) -> Result<(), StorageError> {
+    /// Returns the group's current progress. `previous` is the last commit.
+    fn prepare_commit(&self, previous: &Commit) -> Commit {
+        let cursor = self.shared.group.cursor(self.index);
+        let snapshot = cursor.inspect(Snapshot::take);
+
+        // The server's limit for a message can be lower, and must leave room for the other fields.
+        let max_payload = self.shared.streams.server.client.max_payload();
+        let max_bytes = checkpoint::MAX_BYTES.min(max_payload / 2);
+        let encoded = snapshot.encode(self.log().read_clock(), max_bytes);
+
+        let checkpoint = encoded.checkpoint.as_ref();
+        let end = checkpoint.map_or(snapshot.committed, StoredCheckpoint::end);
+
+        Commit {
+            offset: snapshot.committed,
+            last_record: RecordId::later(self.buffer.last_record(end), previous.last_record),
+            checkpoint: encoded.checkpoint,
+            version: CommitVersion {
+                changes: snapshot.changes,
+                cut_at: encoded.is_cut.then_some(end),
+            },
+        }
+    }
+
+    /// Tries to make `own.committable` include the window's `changes`. If the server needs longer to
+    /// confirm what the members have produced, a later call continues the wait.
+    async fn checkpoint(&self, own: &mut Ownership, changes: u64) -> Result<(), StorageError> {
         let shared = &*self.shared;
 
-        let has_work = committed > own.committable.offset || shared.dead_letters.unsent() > 0;
-        if has_work && own.checkpoint.is_none() {
-            let last_record = self.buffer.record_before(committed);
-            let commit = Commit {
-                offset: committed,
-                last_record: last_record.or(own.committable.last_record),
-            };
+        // The dead letters are shared by all partitions, and must not make each of them write.
+        let has_changed = changes > own.committable.version.changes;
+        let has_work = has_changed || shared.dead_letters.unsent() > 0;
 
-            // `committed` has been read already, so both waits cover its records (invariant 4).
+        if has_work && own.checkpoint.is_none() {
+            let commit = has_changed.then(|| self.prepare_commit(&own.committable));
+
+            // The commit has been prepared already, so both waits cover its records (invariant 4).
             let publishes = shared.outboxes.finished(shared.needed_publishes());
             let dead_letters = shared.dead_letters.clone();
 
@@ -721,8 +771,7 @@ impl Partition {
         };
 
         // The wait also ends if a publish fails.
-        let commit = result?;
-        if !self.has_lost_publish(own) {
+        if let Some(commit) = result?.filter(|_| !self.has_lost_publish(own)) {
             own.committable = commit;
         }
         Ok(())

@@ -8,8 +8,13 @@
 //! the connection. The reader therefore requests the next record before it creates a consumer. If
 //! that record is malformed, it continues to request each record separately, until it has seen no
 //! such record for a while.
+//!
+//! After a takeover, the unsettled records below the checkpoint's end are also requested separately,
+//! because any number of settled ones can lie between them.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -17,7 +22,8 @@ use std::time::Duration;
 use async_nats::jetstream::Message;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use futures_util::StreamExt;
-use tokio::time::{Instant, sleep, timeout_at};
+use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::buffer::{Buffer, FetchedRecord, Generation};
@@ -27,19 +33,23 @@ use super::server::{request_failed, timestamp};
 use super::stored_message::StoredMessage;
 use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{LastError, POLL_INTERVAL};
+use crate::delivery::intake::SkipReason;
+use crate::delivery::progress::Progress;
+use crate::delivery::window::{Version, Window};
 use crate::group::GroupState;
 use crate::log::Log;
 use crate::time::Timestamp;
 use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::Sleep;
 
-/// The reader pauses while the buffer has this many bytes.
-const MAX_BUFFER_BYTES: usize = 8 << 20;
 /// The most records and bytes to ask for at once. The consumer makes up to two such requests.
 const MAX_REQUEST_RECORDS: usize = 8192;
 const MAX_REQUEST_BYTES: usize = 2 << 20;
 /// The client miscounts records that arrive before it has noted their request. If they are more
 /// than half of a request, it sends no further one.
 const MIN_REQUEST_RECORDS: usize = 512;
+/// The most records to request separately at the same time.
+const MAX_LOOKUPS: usize = 32;
 /// The most records to append at once.
 const MAX_CHUNK: usize = 256;
 /// How long the reader uses no consumer after a malformed record.
@@ -47,6 +57,36 @@ const CONSUMER_PAUSE: Duration = Duration::from_secs(60);
 
 /// The messages that a consumer had ready at one time.
 type Chunk = Vec<Result<Message, pull::MessagesError>>;
+
+/// The records that a group needs when it starts: some below an end, and all from there on.
+pub(super) struct Needed {
+    below_end: VecDeque<Range<u64>>,
+    end: u64,
+}
+
+impl Needed {
+    /// The window is asked instead of the entry, because some groups repeat the settled records.
+    pub(super) fn of(progress: &Progress) -> Self {
+        let end = progress.accepted_end();
+        let mut below_end = VecDeque::from(progress.needed_records(end));
+        below_end.retain(|offsets| !offsets.is_empty());
+
+        Self { below_end, end }
+    }
+
+    /// Forgets the records below `offset`, and returns the first of the others.
+    pub(super) fn advance_to(&mut self, offset: u64) -> u64 {
+        while let Some(first) = self.below_end.front_mut() {
+            if first.end > offset {
+                first.start = first.start.max(offset);
+                return first.start;
+            }
+            self.below_end.pop_front();
+        }
+
+        self.end.max(offset)
+    }
+}
 
 /// The task that fills a buffer while the process owns its partition.
 pub(super) struct StreamReader {
@@ -59,7 +99,8 @@ pub(super) struct StreamReader {
     pub(super) last_error: Arc<LastError>,
     /// The offset of the next record to append.
     pub(super) next: u64,
-    /// The latest record before that one that the group is known to have received.
+    pub(super) needed: Needed,
+    /// The latest record that the group is known to have received.
     pub(super) last_record: Option<RecordId>,
 }
 
@@ -84,6 +125,7 @@ impl StreamReader {
     /// Creates a consumer, and appends its records until it must be replaced.
     async fn consume(&mut self) -> Result<(), StorageError> {
         self.update_bounds().await?;
+        self.read_inherited().await?;
 
         let next = self.stream().next_stored(self.next).await?;
         if next.is_some_and(|message| message.defect.is_some()) {
@@ -103,7 +145,7 @@ impl StreamReader {
         let mut has_worked = false;
         let mut next_check = None;
         loop {
-            self.wait_for_capacity(capacity as u64).await;
+            self.wait_for_capacity().await;
 
             // A close ends that wait, although the buffer is still full.
             if self.group.deleted.is_cancelled() {
@@ -145,13 +187,54 @@ impl StreamReader {
         }
     }
 
+    /// Appends the records that the previous owner has left unsettled below its checkpoint's end.
+    async fn read_inherited(&mut self) -> Result<(), StorageError> {
+        // The sizes of the records are unknown until some have arrived.
+        let mut count = 1;
+        let mut largest = 1;
+
+        while self.next < self.needed.end && !self.group.deleted.is_cancelled() {
+            self.wait_for_capacity().await;
+
+            let offsets = self.needed.below_end.iter().cloned().flatten();
+            let offsets = Vec::from_iter(offsets.take(count));
+            let lookups = offsets.iter().map(|&at| self.stream().next_stored(at));
+            let messages = try_join_all(lookups).await?;
+
+            // A record that is missing, or is another one, may show that the stream has lost its
+            // last records (invariant 6).
+            self.check_history().await?;
+            self.last_error.update(Ok(()))?;
+
+            for message in messages {
+                let Some(message) = message else {
+                    self.skip_to(self.needed.end).await;
+                    break;
+                };
+                largest = largest.max(message.body.len());
+
+                // The reply has a later record if the requested one is gone.
+                let offset = message.sequence.saturating_sub(1);
+                self.skip_to(offset).await;
+
+                if offset == self.next {
+                    self.append_stored(message);
+                    self.next = self.needed.advance_to(self.next);
+                }
+            }
+
+            count = (MAX_REQUEST_BYTES / largest).clamp(1, MAX_LOOKUPS);
+        }
+
+        Ok(())
+    }
+
     /// Appends records until none has been malformed for [`CONSUMER_PAUSE`].
     async fn read_without_consumer(&mut self) -> Result<(), StorageError> {
-        let capacity = self.log().config().capacity as u64;
         let mut last_defect = Instant::now();
 
         while last_defect.elapsed() < CONSUMER_PAUSE {
-            self.wait_for_capacity(capacity).await;
+            self.wait_for_capacity().await;
             if self.group.deleted.is_cancelled() {
                 break;
             }
@@ -174,19 +257,25 @@ impl StreamReader {
             }
 
             self.skip_to(message.sequence - 1).await;
-            let StoredMessage {
-                timestamp,
-                headers,
-                defect,
-                body,
-                ..
-            } = message;
-            let record = self.accept(timestamp, headers, defect, &body);
-            self.buffer
-                .append(self.log(), self.generation, [record], self.next);
+            self.append_stored(message);
         }
 
         Ok(())
+    }
+
+    /// Appends the message at the next offset, and moves past it.
+    fn append_stored(&mut self, message: StoredMessage) {
+        let StoredMessage {
+            timestamp,
+            headers,
+            defect,
+            body,
+            ..
+        } = message;
+
+        let record = self.accept(timestamp, headers, defect, &body);
+        self.buffer
+            .append(self.log(), self.generation, [record], self.next);
     }
 
     /// Converts the message at the next offset, and moves past it.
@@ -198,7 +287,7 @@ impl StreamReader {
         body: &[u8],
     ) -> FetchedRecord {
         let offset = self.next;
-        self.last_record = Some(RecordId { offset, timestamp });
+        self.last_record = RecordId::later(self.last_record, Some(RecordId { offset, timestamp }));
         self.next += 1;
 
         let Streams { topic, layout, .. } = &*self.streams;
@@ -212,30 +301,39 @@ impl StreamReader {
         layout.add_missing_fields(&mut headers, topic, timestamp, record_id);
 
         FetchedRecord {
+            offset,
             timestamp,
             payload: layout.to_payload(headers, body),
             defect,
         }
     }
 
-    /// Makes the log start and end no earlier than the stream does.
+    /// Skips the records before the start of the stream, and makes the log end where that does.
     async fn update_bounds(&mut self) -> Result<(), StorageError> {
-        let bounds = self.stream().bounds().await?;
-        if bounds.end < self.next {
-            let name = self.stream().name();
-            let details = format!(
-                "`{name}` ends at offset {}, but the group has reached {}",
-                bounds.end, self.next
-            );
-            return Err(StorageError::new(StorageErrorKind::Corrupt, details));
-        }
-
-        self.check_last_record().await?;
+        let bounds = self.check_history().await?;
 
         self.skip_to(bounds.start).await;
         self.buffer
             .append(self.log(), self.generation, [], bounds.end);
         Ok(())
+    }
+
+    /// Returns the stream's bounds, unless it has lost the last records that the group has reached.
+    async fn check_history(&self) -> Result<Range<u64>, StorageError> {
+        let bounds = self.stream().bounds().await?;
+
+        let reached = self.next.max(self.needed.end);
+        if bounds.end < reached {
+            let name = self.stream().name();
+            let details = format!(
+                "`{name}` ends at offset {}, but the group has reached {reached}",
+                bounds.end
+            );
+            return Err(StorageError::new(StorageErrorKind::Corrupt, details));
+        }
+
+        self.check_last_record().await?;
+        Ok(bounds)
     }
 
     /// Fails if the stream has reused the offset of the last record that the group has received.
@@ -305,7 +403,7 @@ impl StreamReader {
             stream_end = info.stream_sequence + info.pending;
 
             if offset > self.next {
-                // The group must settle the records before the gap, so it needs them now.
+                // The group must receive the records before the gap, so it needs them now.
                 self.buffer
                     .append(self.log(), self.generation, records.drain(..), stream_end);
 
@@ -331,44 +429,83 @@ impl StreamReader {
         Ok(is_intact)
     }
 
-    /// If the stream has lost the records from the next one up to `start`, lets the group settle
-    /// the fetched ones and then skip the gap.
+    /// If the stream has lost the records from the next one up to `start`, lets the group receive
+    /// the fetched ones and then skip the gap. Those that wait for a retry stay in the buffer.
     async fn skip_to(&mut self, start: u64) {
         if start <= self.next {
             return;
         }
 
-        self.wait_for_commit(self.next).await;
+        // A window can only skip records that it has reached.
+        while !self.group.deleted.is_cancelled() {
+            let (admitted, version) = self.inspect(|window| (window.next(), window.version()));
+            if admitted >= self.next {
+                break;
+            }
+            self.wait_for_window(self.next, version).await;
+        }
 
-        self.buffer.skip_to(self.log(), self.generation, start);
-        self.group.trim(self.partition);
-        self.next = start;
+        self.buffer.append(self.log(), self.generation, [], start);
+        self.group.update(self.partition, |progress| {
+            if self.buffer.is_open(self.generation) {
+                progress.skip(self.next..start, SkipReason::Overwritten);
+            }
+        });
+        self.next = self.needed.advance_to(start);
     }
 
     /// Waits while the buffer is full, or while too many dead letters are unconfirmed.
-    async fn wait_for_capacity(&self, capacity: u64) {
-        let trim = || {
-            let committed = self.group.committed(self.partition);
-            self.buffer.trim(self.generation, committed)
-        };
+    async fn wait_for_capacity(&self) {
+        let capacity = self.log().config().capacity;
 
-        let (offsets, bytes) = trim();
-        let is_full = offsets.end - offsets.start >= capacity || bytes >= MAX_BUFFER_BYTES;
-        if is_full {
-            // Wait until the group has committed half of the records, and at least one.
-            let middle = (offsets.start + 1).midpoint(offsets.end);
-            self.wait_for_commit(middle).await;
-            trim();
+        while self.buffer.middle_if_full(capacity).is_some() && !self.group.deleted.is_cancelled() {
+            let version = self.inspect(Window::version);
+            self.buffer.trim_active(&self.group);
+
+            if let Some(middle) = self.buffer.middle_if_full(capacity) {
+                self.wait_for_window(middle, version).await;
+            }
         }
 
-        while self.dead_letters.unsent() >= capacity {
+        while self.dead_letters.unsent() >= capacity as u64 {
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn wait_for_commit(&self, end: u64) {
-        let mut has_committed = self.group.has_committed(self.partition, end, || false);
-        poll_fn(|cx| has_committed(Some(cx.waker())).map_or(Poll::Pending, Poll::Ready)).await;
+    /// Waits until the window has changed since `version` and has admitted the records below `end`.
+    /// This also returns after a short time, because an ack behind a slow record wakes no one.
+    async fn wait_for_window(&self, end: u64, version: Version) {
+        let cursor = self.group.cursor(self.partition);
+
+        // In partition order the committed offset says as much, and the lock would slow the member.
+        let needs_lock = !self.group.settings.window.is_partition_order();
+        let has_admitted = |window: &Window| window.next() >= end && window.version() != version;
+
+        let check = |_| {
+            if cursor.synchronize() >= end || (needs_lock && self.inspect(has_admitted)) {
+                Ok(())
+            } else {
+                Err(Sleep::UNTIL_WOKEN)
+            }
+        };
+
+        // No more records will come to fill a batch.
+        self.group.make_due(self.partition, end);
+
+        let mut registration = None;
+        let changed = poll_fn(|cx| {
+            let result = self
+                .log()
+                .check_commits(&mut registration, Some(cx.waker()), check);
+            result.map_or(Poll::Pending, Poll::Ready)
+        });
+        let _ = timeout(POLL_INTERVAL, changed).await;
+    }
+
+    fn inspect<R>(&self, read: impl FnOnce(&Window) -> R) -> R {
+        let cursor = self.group.cursor(self.partition);
+
+        cursor.inspect(|progress| read(&progress.window))
     }
 }
 

@@ -28,7 +28,8 @@ use crate::types::storage::{StorageError, StorageErrorKind as Kind};
 /// The revision of a key that has never been written.
 const NO_REVISION: u64 = 0;
 
-/// The size of a bucket in an account that requires one. An entry has about 200 bytes.
+/// The size of a bucket in an account that requires one. An entry has about 200 bytes, and up
+/// to 32 KiB more while many records are waiting.
 const BUCKET_BYTES: u64 = 16 << 20;
 
 /// Returns a stream that has the settings in `config` which matter to ringlog. `required_bytes` is
@@ -112,6 +113,13 @@ pub(super) struct RecordId {
     /// Zero if retention had already removed the record. Any record that is later found at its
     /// offset then differs from it.
     pub(super) timestamp: Timestamp,
+}
+
+impl RecordId {
+    /// Returns the record with the higher offset.
+    pub(super) fn later(a: Option<Self>, b: Option<Self>) -> Option<Self> {
+        a.into_iter().chain(b).max_by_key(|record| record.offset)
+    }
 }
 
 /// The result of a query for the end of a stream, which idle readers share until it expires.

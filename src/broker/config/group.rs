@@ -446,6 +446,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// limit, or when the queue weighs as much as the topic's
     /// [`max_bytes`](crate::TopicConfig::max_bytes), the group receives no new records until one is
     /// settled. Records that it has already received can still exceed the limit, so none is lost.
+    /// On a remote topic, the limit for the queue's encoded records is 64 MiB.
     ///
     /// Creating a group in partition order with this setting fails.
     ///

@@ -59,6 +59,13 @@ impl Window {
         matches!(self.spans.state_of(offset), Some(State::Exhausted(Some(_))))
     }
 
+    /// Returns `true` if no record is in flight, and no thread is building a dead letter.
+    pub(crate) fn is_idle(&self) -> bool {
+        let mut spans = self.spans.below_cursor().chain(self.spans.iter());
+
+        !spans.any(|span| matches!(span.state, State::InFlight(_) | State::Exhausted(Some(_))))
+    }
+
     /// Returns the lowest and the highest offset in flight.
     pub(crate) fn in_flight_bounds(&self) -> Option<RangeInclusive<u64>> {
         let (first, _) = self.spans.in_flight().next()?;
@@ -331,6 +338,7 @@ impl Window {
             was_deferred: oldest.is_some_and(|span| span.was_deferred),
             retry_at,
             storage_error: None,
+            checkpoint_cut_at: None,
         };
         (diagnosis, member)
     }

@@ -100,6 +100,13 @@ pub(crate) struct Version {
     changes: u64,
 }
 
+impl Version {
+    /// Returns a number that rises with each change other than the admission of a record.
+    pub(crate) fn changes(self) -> u64 {
+        self.changes
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
     config: Arc<WindowConfig>,
@@ -172,7 +179,7 @@ impl Window {
     }
 
     /// Returns the first offset that has not entered the window.
-    pub(super) fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> u64 {
         self.spans.next()
     }
 
@@ -184,7 +191,7 @@ impl Window {
     }
 
     /// Returns `true` if a record is Done or committed.
-    pub(super) fn is_done(&self, offset: u64) -> bool {
+    pub(crate) fn is_done(&self, offset: u64) -> bool {
         offset < self.next() && self.span_of(offset).is_none()
     }
 

@@ -124,6 +124,8 @@ pub(super) struct Retries {
     occupying: u64,
     /// The weight of all copies.
     bytes: u64,
+    /// Whether the backend that keeps the payloads in memory has reached its own limit for them.
+    pub(super) is_backend_full: bool,
 
     /// The records that have entered the queue, or failed again, since a member last looked.
     arrivals: Vec<u64>,
@@ -247,6 +249,7 @@ impl Retries {
             in_flight: 0,
             occupying: 0,
             bytes: 0,
+            is_backend_full: false,
             arrivals: Vec::new(),
             discarded: Vec::new(),
             inherited: BTreeMap::new(),

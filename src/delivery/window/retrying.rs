@@ -130,7 +130,22 @@ impl Window {
     pub(super) fn has_max_bytes(&self) -> bool {
         let bytes = self.retries.as_ref().map_or(0, |retries| retries.bytes());
 
-        bytes >= self.config.max_waiting_bytes
+        bytes >= self.config.max_waiting_bytes || self.is_backend_full()
+    }
+
+    pub(crate) fn is_backend_full(&self) -> bool {
+        let retries = self.retries.as_deref();
+
+        retries.is_some_and(|retries| retries.is_backend_full)
+    }
+
+    /// Notes whether a backend that keeps the queue's payloads in memory has reached its limit.
+    /// That counts as the byte limit until the next call, a seek, or the end of the queue.
+    pub(crate) fn set_backend_full(&mut self, is_full: bool) {
+        if let Some(retries) = &mut self.retries {
+            retries.is_backend_full = is_full;
+            self.wake();
+        }
     }
 
     pub(super) fn is_retry_queue_full(&self) -> bool {
@@ -463,6 +478,7 @@ impl Window {
     pub(super) fn reset_retry_queue(&mut self, kept: Range<u64>) {
         if let Some(retries) = &mut self.retries {
             retries.remove_inherited(u64::MAX);
+            retries.is_backend_full = false;
         }
 
         let records = Vec::from_iter(self.entries(0..u64::MAX).map(|(offset, _)| offset));

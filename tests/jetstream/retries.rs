@@ -1,0 +1,717 @@
+//! Records that wait for a retry, and the checkpoint that moves with their partition.
+//!
+//! All processes of a test share one manual clock, so a retry is due only when the test says so.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
+use ringlog::stats::PartitionStatus;
+use ringlog::time::{Clock, ManualClock};
+use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, Record, RetryPolicy, StartAt};
+use ringlog::{StorageErrorKind, Subscription, TopicConfig};
+use serde_json::{Value, json};
+
+use crate::nats::{Cores, Server};
+use crate::proxy::Proxy;
+use crate::support::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3600);
+const STREAM: &str = "ringlog_t_0";
+
+type Handler = fn(&Record<'_, Event>) -> Result<(), Failure>;
+
+#[derive(Clone, Copy, Debug)]
+struct Call {
+    event: Event,
+    attempt: u32,
+    seconds: u64,
+    has_succeeded: bool,
+}
+
+/// How a partition gets its next owner.
+#[derive(Clone, Copy, Debug)]
+enum Move {
+    /// The owner closes, and another process starts.
+    Restart,
+    /// The owner's member stops while another process is running.
+    Handover,
+    /// The owner loses its connection after a commit.
+    Takeover,
+}
+
+const MOVES: [Move; 3] = [Move::Restart, Move::Handover, Move::Takeover];
+
+/// What the processes of one test have in common.
+struct Service {
+    url: String,
+    settings: JetStreamConfig,
+    clock: ManualClock,
+    topic: TopicConfig<Event>,
+    group: GroupConfig<Event>,
+    handler: Handler,
+    calls: Arc<Mutex<Vec<Call>>>,
+}
+
+struct Process {
+    member: Option<Subscription>,
+    group: Group<Event>,
+    topic: RemoteTopic<Event>,
+    broker: Broker,
+    proxy: Proxy,
+}
+
+impl Service {
+    fn new(server: &Server, group: GroupConfig<Event>, handler: Handler) -> Self {
+        Self {
+            url: server.url(),
+            settings: settings("p"),
+            clock: ManualClock::new(),
+            topic: keyed(1).capacity(64),
+            group,
+            handler,
+            calls: Arc::default(),
+        }
+    }
+
+    /// Starts a process that has no member yet.
+    async fn open(&self) -> TestResult<Process> {
+        let proxy = Proxy::start(&self.url);
+        let options = connect_options().ignore_discovered_servers();
+        let settings = self.settings.clone().connect_options(options);
+
+        let broker = Broker::with_config(broker_config().clock(self.clock.clone()));
+        retry_timeouts(async || broker.connect_async(proxy.url(), settings.clone()).await).await?;
+        let topic = open(&broker, self.topic.clone()).await?;
+        let group =
+            retry_timeouts(async || topic.group_async("g", self.group.clone()).await).await?;
+
+        Ok(Process {
+            member: None,
+            group,
+            topic,
+            broker,
+            proxy,
+        })
+    }
+
+    async fn start(&self) -> TestResult<Process> {
+        let mut process = self.open().await?;
+        let (calls, clock, handler) = (self.calls.clone(), self.clock.clone(), self.handler);
+
+        process.member = Some(process.group.subscribe("m", move |record| {
+            let result = handler(&record);
+            calls.lock().unwrap().push(Call {
+                event: *record,
+                attempt: record.attempt(),
+                seconds: clock.now().as_nanos() / 1_000_000_000,
+                has_succeeded: result.is_ok(),
+            });
+            result
+        })?);
+        Ok(process)
+    }
+
+    /// Moves the partitions of a process that has nothing in flight to a new one.
+    async fn replace(&self, old: Process, how: Move) -> TestResult<Process> {
+        let new = match how {
+            Move::Restart => {
+                // The clock stands still, so a close that waited for a retry would never return.
+                let report = old.broker.close_async().await;
+                assert!(report.store_errors.is_empty(), "{report}");
+                self.start().await?
+            }
+            Move::Handover => {
+                let new = self.start().await?;
+                old.member.as_ref().unwrap().stop_async().await;
+                new
+            }
+            Move::Takeover => {
+                self.wait_for_commit(&old).await?;
+                old.proxy.refuse();
+                old.proxy.cut();
+                self.expire_sessions().await?;
+                old.member.as_ref().unwrap().stop_async().await;
+                self.start().await?
+            }
+        };
+
+        let partitions = 0..new.group.stats().partitions.len() as u32;
+        let is_owned = |p| new.group.diagnose(p).unwrap().status != PartitionStatus::NotOwned;
+        wait_until("the claims", async || partitions.clone().all(is_owned)).await;
+        Ok(new)
+    }
+
+    /// Waits until the server knows of every record that a process has settled or failed.
+    async fn wait_for_commit(&self, process: &Process) -> TestResult {
+        wait_until("the commit", async || {
+            let has_flushed = process.group.lag_async().await.is_ok();
+            let topics = process.broker.remote_topics_async().await;
+            let unacked = process.group.stats().unacked;
+
+            has_flushed && topics.is_ok_and(|topics| topics[0].groups[0].backlog == unacked)
+        })
+        .await;
+        Ok(())
+    }
+
+    /// Removes the sessions, as another process would after their timeout.
+    async fn expire_sessions(&self) -> TestResult {
+        let client = connect_options().connect(&self.url).await?;
+        let context = async_nats::jetstream::new(client);
+
+        wait_until("the sessions are removed", async || {
+            let sent = context.publish("$KV.ringlog_t.g.sessions", "{}".into());
+            sent.await.unwrap().await.is_ok()
+        })
+        .await;
+        Ok(())
+    }
+
+    /// Returns the id and the attempt of each call since the last time, after waiting for `count`.
+    async fn take_calls(&self, process: &Process, count: usize) -> Vec<(u64, u32)> {
+        let calls = self.take_details(process, count).await;
+
+        Vec::from_iter(calls.iter().map(|call| (call.event.id, call.attempt)))
+    }
+
+    async fn take_details(&self, process: &Process, count: usize) -> Vec<Call> {
+        wait_until(&format!("{count} calls"), async || {
+            let has_calls = self.calls.lock().unwrap().len() >= count;
+            let partitions = process.group.stats().partitions;
+
+            // A rejected record is not in flight while its dead letter is built, but it is never
+            // the last one.
+            has_calls && partitions.iter().all(|p| p.in_flight == 0)
+        })
+        .await;
+
+        std::mem::take(&mut *self.calls.lock().unwrap())
+    }
+}
+
+fn hourly(order: Order) -> GroupConfig<Event> {
+    GroupConfig::earliest()
+        .order(order)
+        .retry(RetryPolicy::fixed(5, HOUR))
+}
+
+/// The records of the key 0 fail their first attempt.
+fn zero_fails_once(record: &Record<'_, Event>) -> Result<(), Failure> {
+    if record.key == 0 && record.attempt() == 1 {
+        return Err("unavailable".into());
+    }
+    Ok(())
+}
+
+/// Stores events in the first partition, so that each id is also the offset.
+async fn store(admin: &Admin, ids: Range<u64>, key: impl Fn(u64) -> u64) -> TestResult {
+    let count = ids.end;
+    for id in ids {
+        let json = serde_json::to_vec(&Event { id, key: key(id) })?;
+        admin.client.publish("ringlog.t.0", json.into()).await?;
+    }
+
+    let is_stored = async || admin.state(STREAM).await.unwrap().last_sequence == count;
+    wait_until("the records are stored", is_stored).await;
+    Ok(())
+}
+
+/// Returns the keys of a topic in which only these records have the key 0.
+fn zero_for(ids: &[u64]) -> impl Fn(u64) -> u64 {
+    |id| if ids.contains(&id) { 0 } else { 1 + id % 7 }
+}
+
+fn attempts(ids: impl IntoIterator<Item = u64>, attempt: u32) -> Vec<(u64, u32)> {
+    ids.into_iter().map(|id| (id, attempt)).collect()
+}
+
+async fn write_entry(admin: &Admin, entry: &Value) -> TestResult {
+    let json = serde_json::to_vec(entry)?;
+    let sent = admin.context.publish("$KV.ringlog_t.g.0", json.into());
+    sent.await?.await?;
+    Ok(())
+}
+
+#[test]
+fn waiting_jobs_hold_back_no_others_and_keep_their_attempts() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let mut process = service.start().await?;
+
+        // More records wait than `max_in_flight` or the capacity allows.
+        let waiting = || (0..1100).map(|index| 2 * index);
+        store(&admin, 0..2200, |id| id % 2).await?;
+        let calls = service.take_calls(&process, 2200).await;
+        assert_eq!(calls, attempts(0..2200, 1));
+
+        for (id, how) in (2200..).zip(MOVES) {
+            process = service.replace(process, how).await?;
+            store(&admin, id..id + 1, |_| 1).await?;
+            assert_eq!(service.take_calls(&process, 1).await, [(id, 1)], "{how:?}");
+        }
+
+        service.clock.advance(HOUR);
+        let calls = service.take_calls(&process, 1100).await;
+        assert_eq!(calls, attempts(waiting(), 2));
+
+        process.broker.drain_async(WATCHDOG).await?;
+        assert!(process.group.stats().is_consistent());
+        assert_eq!(admin.entry("g.0").await?.get("checkpoint"), None);
+        Ok(())
+    });
+}
+
+#[test]
+fn failing_key_holds_back_only_its_own_records() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Key), |record| match record.id {
+            0 => zero_fails_once(record),
+            _ => Ok(()),
+        });
+        let mut process = service.start().await?;
+
+        store(&admin, 0..1200, |id| id / 1100).await?;
+        let calls = service.take_calls(&process, 101).await;
+        assert_eq!(calls, attempts([0].into_iter().chain(1100..1200), 1));
+
+        // The new owner must know the keys of the waiting records before it sees a new one.
+        let mut blocked = Vec::from_iter(1..1100);
+        for (id, how) in (1200..).step_by(2).zip(MOVES) {
+            process = service.replace(process, how).await?;
+            store(&admin, id..id + 2, |id| id % 2).await?;
+            blocked.push(id);
+
+            let calls = service.take_calls(&process, 1).await;
+            assert_eq!(calls, [(id + 1, 1)], "{how:?}");
+        }
+
+        service.clock.advance(HOUR);
+        let calls = service.take_calls(&process, blocked.len() + 1).await;
+        assert_eq!(calls[0], (0, 2));
+        assert_eq!(calls[1..], attempts(blocked, 1));
+        Ok(())
+    });
+}
+
+#[test]
+fn new_owner_fetches_and_repeats_only_the_waiting_record() {
+    const COUNT: u64 = 3000;
+
+    let filtered = hourly(Order::Key).filter(|event: &Event| event.key != 9);
+    for group in [hourly(Order::Shared), hourly(Order::Key), filtered] {
+        run(async {
+            let server = Server::start();
+            let admin = Admin::connect(&server).await?;
+            let service = Service::new(&server, group, |record| match record.id {
+                1 => Err(Failure::reject("invalid")),
+                _ => zero_fails_once(record),
+            });
+            let process = service.start().await?;
+            store(&admin, 0..COUNT, zero_for(&[0])).await?;
+            service.take_calls(&process, COUNT as usize).await;
+
+            // The call neither waits for the retry, nor counts the settled records behind it.
+            let member = process.member.as_ref().unwrap();
+            let result = member.unsubscribe_async(WATCHDOG).await;
+            assert!(
+                matches!(result, Err(Error::Incomplete { unacked: 1, .. })),
+                "{result:?}"
+            );
+            assert_eq!(process.group.lag_async().await?, COUNT);
+
+            let process = service.replace(process, Move::Restart).await?;
+            service.clock.advance(HOUR);
+            process.broker.drain_async(WATCHDOG).await?;
+            assert_eq!(service.take_calls(&process, 1).await, [(0, 2)]);
+            assert_eq!(process.group.dead_letters_async().await?.len(), 1);
+
+            let statistics = process.topic.client().statistics();
+            assert!(statistics.in_messages.load(Relaxed) < COUNT);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn backoff_continues_with_the_next_owner() {
+    for order in [Order::Shared, Order::Key, Order::Partition] {
+        run(async {
+            let server = Server::start();
+            let admin = Admin::connect(&server).await?;
+            let retry = RetryPolicy::exponential(9, 2 * SECOND).jitter(0.0);
+            let group = GroupConfig::earliest().order(order).retry(retry);
+            let service = Service::new(&server, group, |_| Err("unavailable".into()));
+            let mut process = service.start().await?;
+
+            store(&admin, 0..1, |_| 0).await?;
+            for delay in [0, 2, 4, 8] {
+                service.clock.advance(delay * SECOND);
+                service.take_calls(&process, 1).await;
+            }
+
+            for how in MOVES {
+                service.clock.advance(SECOND);
+                process = service.replace(process, how).await?;
+
+                let diagnosis = process.group.diagnose(0)?;
+                let due = diagnosis.retry_at.map(|due| due.as_nanos());
+                let expected = (4, Some(30_000_000_000));
+                assert_eq!((diagnosis.failed_attempts, due), expected, "{how:?}");
+            }
+
+            service.clock.advance(13 * SECOND);
+            let calls = service.take_details(&process, 1).await;
+            assert_eq!(
+                (calls.len(), calls[0].attempt, calls[0].seconds),
+                (1, 5, 30)
+            );
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn owner_that_has_not_reached_an_inherited_record_passes_its_attempts_on() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let group = hourly(Order::Key).max_in_flight(1);
+        let service = Service::new(&server, group, |_| Ok(()));
+        let process = service.open().await?;
+        store(&admin, 0..3, |id| id).await?;
+
+        let mut entry = admin.entry("g.0").await?;
+        entry["checkpoint"] = json!({"end": 3, "saved_at": 0, "unsettled": [[0, 2], [0, 3, 7]]});
+        write_entry(&admin, &entry).await?;
+
+        let mut consumer = process.group.consumer("m")?;
+        consume(&mut consumer, 1).await?;
+        assert_eq!(process.group.lag_async().await?, 2);
+
+        let stored = &admin.entry("g.0").await?["checkpoint"];
+        assert_eq!(stored["unsettled"], json!([[1, 1], [0, 3, 7]]));
+        Ok(())
+    });
+}
+
+#[test]
+fn checkpoint_that_is_too_large_is_cut_and_loses_nothing() {
+    const COUNT: u64 = 6000;
+
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let process = service.start().await?;
+        store(&admin, 0..COUNT, |id| id % 2).await?;
+        service.take_calls(&process, COUNT as usize).await;
+
+        process.group.lag_async().await?;
+        let cut = process.group.diagnose(0)?.checkpoint_cut_at.unwrap();
+        let size = admin.entry("g.0").await?.to_string().len();
+        assert!((32_000..33_500).contains(&size), "{size}");
+
+        let process = service.replace(process, Move::Restart).await?;
+        let calls = service.take_calls(&process, (COUNT - cut) as usize).await;
+        assert_eq!(calls, attempts(cut..COUNT, 1));
+
+        service.clock.advance(HOUR);
+        let calls = service.take_calls(&process, COUNT as usize / 2).await;
+        assert_eq!(calls, attempts((0..COUNT).step_by(2), 2));
+
+        assert_eq!(process.group.lag_async().await?, 0);
+        assert_eq!(process.group.diagnose(0)?.checkpoint_cut_at, None);
+        Ok(())
+    });
+}
+
+#[test]
+fn waiting_records_that_the_stream_has_lost_are_counted() {
+    for order in [Order::Shared, Order::Key] {
+        run(async {
+            let server = Server::start();
+            let admin = Admin::connect(&server).await?;
+            let service = Service::new(&server, hourly(order), |record| match record.id {
+                0 | 10 | 20 | 29 if record.attempt() == 1 => Err("unavailable".into()),
+                _ => Ok(()),
+            });
+            let process = service.start().await?;
+            store(&admin, 0..30, |id| id).await?;
+            service.take_calls(&process, 30).await;
+            process.broker.close_async().await;
+
+            // This removes the first two of them.
+            let stream = admin.context.get_stream(STREAM).await?;
+            stream.purge().sequence(13).await?;
+
+            let process = service.start().await?;
+            store(&admin, 30..31, |id| id).await?;
+            assert_eq!(service.take_calls(&process, 1).await, [(30, 1)]);
+
+            service.clock.advance(HOUR);
+            process.broker.drain_async(WATCHDOG).await?;
+            assert_eq!(service.take_calls(&process, 2).await, [(20, 2), (29, 2)]);
+
+            let stats = process.group.stats();
+            assert!(
+                stats.counters.skipped == 2 && stats.is_consistent(),
+                "{stats:?}"
+            );
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn seek_discards_the_checkpoint() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let process = service.start().await?;
+        store(&admin, 0..10, zero_for(&[0, 5])).await?;
+        service.take_calls(&process, 10).await;
+
+        let process = service.replace(process, Move::Restart).await?;
+        process.group.seek_async(0, StartAt::Offset(3)).await?;
+        assert_eq!(service.take_calls(&process, 7).await, attempts(3..10, 1));
+
+        service.clock.advance(HOUR);
+        process.broker.drain_async(WATCHDOG).await?;
+        assert_eq!(service.take_calls(&process, 1).await, [(5, 2)]);
+        Ok(())
+    });
+}
+
+#[test]
+fn ack_above_a_waiting_record_is_not_stored_before_an_earlier_dead_letter() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Shared), |record| match record.id {
+            2 => Err(Failure::reject("invalid")),
+            _ => zero_fails_once(record),
+        });
+        let process = service.start().await?;
+        store(&admin, 0..2, zero_for(&[0])).await?;
+        service.take_calls(&process, 2).await;
+        process.group.lag_async().await?;
+
+        let config = admin.disable("ringlog_t_dead").await?;
+        store(&admin, 2..4, |_| 1).await?;
+        service.take_calls(&process, 2).await;
+        process.group.lag_async().await?;
+        assert_eq!(admin.entry("g.0").await?["checkpoint"]["end"], 2);
+
+        admin.context.update_stream(config).await?;
+        wait_until("the commit", async || {
+            admin.entry("g.0").await.unwrap()["checkpoint"]["end"] == 4
+        })
+        .await;
+        Ok(())
+    });
+}
+
+#[test]
+fn new_owner_notices_that_settled_offsets_have_been_reused() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let process = service.start().await?;
+        store(&admin, 0..10, zero_for(&[0])).await?;
+        service.take_calls(&process, 10).await;
+        process.broker.close_async().await;
+        assert_eq!(admin.entry("g.0").await?["last_record"]["offset"], 9);
+
+        admin.recreate(STREAM).await?;
+        store(&admin, 0..12, |_| 1).await?;
+
+        let process = service.start().await?;
+        wait_until("the error", async || {
+            let errors = process.broker.storage_errors();
+            errors.iter().any(|e| e.kind() == StorageErrorKind::Corrupt)
+        })
+        .await;
+        assert_eq!(service.take_calls(&process, 0).await, []);
+        Ok(())
+    });
+}
+
+#[test]
+fn invalid_checkpoint_only_repeats_records() {
+    let max = u64::MAX;
+    let invalid = [
+        (4, json!([])),
+        (4, json!([[1, 1]])),
+        (4, json!([[0, 0]])),
+        (4, json!([[0, 1], [3, 1]])),
+        (4, json!([[0, 1], [max, 1, 1]])),
+        (4, json!([[0, 1], [1, max]])),
+        (max, json!([[0, 1]])),
+        (9000, json!(vec![[0, 1]; 6000])),
+    ];
+
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Shared), |_| Ok(()));
+        let _idle = service.open().await?;
+        store(&admin, 0..4, |_| 1).await?;
+
+        let mut entry = admin.entry("g.0").await?;
+        for (end, unsettled) in invalid {
+            entry["checkpoint"] = json!({"end": end, "saved_at": 0, "unsettled": unsettled});
+            write_entry(&admin, &entry).await?;
+
+            let process = service.start().await?;
+            assert_eq!(service.take_calls(&process, 4).await, attempts(0..4, 1));
+            assert_clean(process.broker.close_async().await);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn waiting_records_are_limited_by_their_size() {
+    const COUNT: u64 = 100;
+
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let mut service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        service.topic = keyed(1).capacity(2);
+        let process = service.open().await?;
+
+        // Each record has just under 1 MiB, so the 65th reaches the limit.
+        for id in 0..COUNT {
+            let mut json = serde_json::to_vec(&Event { id, key: 0 })?;
+            json.extend_from_slice(&vec![b' '; 1_040_000]);
+            admin
+                .context
+                .publish("ringlog.t.0", json.into())
+                .await?
+                .await?;
+        }
+        drop(process);
+
+        // The close stops waiting when the group can admit no more records.
+        let process = service.start().await?;
+        let mut calls = service.take_calls(&process, 65).await;
+        process.broker.close_async().await;
+        calls.extend(service.take_calls(&process, 0).await);
+        assert!(calls.len() < 75, "{}", calls.len());
+
+        let process = service.start().await?;
+        wait_until("all records are settled", async || {
+            service.clock.advance(HOUR);
+            admin.committed("g").await.unwrap() == COUNT
+        })
+        .await;
+        calls.extend(service.take_calls(&process, 0).await);
+        assert_eq!(calls.len() as u64, 2 * COUNT);
+        Ok(())
+    });
+}
+
+/// Each round publishes records, lets an hour pass and moves the partitions. A record of a failing
+/// key fails if it is the first of its round, until its third attempt.
+#[test]
+fn failing_keys_on_a_cluster_delay_only_themselves() {
+    const KEYS: u64 = 50;
+    const PER_ROUND: u64 = 4 * KEYS;
+
+    let rounds: u64 = std::env::var("RINGLOG_TAKEOVERS").map_or(3, |text| text.parse().unwrap());
+    let servers = Server::cluster(3, Cores::One);
+
+    let is_failing = |event: &Event| event.key % 10 == 0;
+    let mut service = Service::new(&servers[0], hourly(Order::Key), |record| {
+        let is_first_of_round = record.id % PER_ROUND < KEYS;
+        if record.key % 10 == 0 && is_first_of_round && record.attempt() < 3 {
+            return Err("unavailable".into());
+        }
+        Ok(())
+    });
+    service.topic = keyed(2).capacity(64);
+    service.settings = settings("p").replicas(3);
+
+    let test = async {
+        let mut process = service.start().await?;
+        let mut calls = Vec::new();
+
+        for (round, how) in (0..rounds).zip(MOVES.into_iter().rev().cycle()) {
+            let ids = round * PER_ROUND..(round + 1) * PER_ROUND;
+            let published = Vec::from_iter(ids.map(|id| Event { id, key: id % KEYS }));
+            for &event in &published {
+                drop(process.topic.publish_async(event).await?);
+            }
+            process.topic.flush_async().await?;
+
+            // The clock stands still, so no healthy key can have waited for a backoff.
+            let healthy = published.iter().filter(|event| !is_failing(event));
+            let mut missing = BTreeSet::from_iter(healthy.map(|event| event.id));
+            wait_until("the healthy keys are processed", async || {
+                for call in service.take_details(&process, 0).await {
+                    missing.remove(&call.event.id);
+                    calls.push(call);
+                }
+                missing.is_empty()
+            })
+            .await;
+
+            // A takeover would repeat the calls after the last commit, so there must be none.
+            if let Move::Takeover = how {
+                process.group.pause();
+                calls.extend(service.take_details(&process, 0).await);
+            }
+
+            service.url = servers[(round as usize + 1) % 3].url();
+            process = service.replace(process, how).await?;
+            service.clock.advance(HOUR);
+        }
+
+        wait_until("all records are settled", async || {
+            service.clock.advance(HOUR);
+            process.group.lag_async().await.is_ok_and(|lag| lag == 0)
+        })
+        .await;
+        calls.extend(service.take_details(&process, 0).await);
+        anyhow::Ok(calls)
+    };
+
+    // Each wait has its own time limit, so the whole test needs none.
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let calls = runtime.block_on(test).unwrap();
+
+    let mut by_key = BTreeMap::<u64, Vec<Call>>::new();
+    for call in calls {
+        by_key.entry(call.event.key).or_default().push(call);
+    }
+    assert_eq!(by_key.len() as u64, KEYS);
+
+    for (key, calls) in by_key {
+        let mut expected = Vec::new();
+        for id in (key..rounds * PER_ROUND).step_by(KEYS as usize) {
+            let fails = is_failing(&Event { id, key }) && id % PER_ROUND < KEYS;
+            let last_attempt = if fails { 3 } else { 1 };
+            expected.extend((1..=last_attempt).map(|attempt| (id, attempt)));
+        }
+
+        let actual = Vec::from_iter(calls.iter().map(|call| (call.event.id, call.attempt)));
+        assert_eq!(actual, expected, "key {key}");
+
+        for pair in calls.windows(2) {
+            let is_early = !pair[0].has_succeeded && pair[1].seconds < pair[0].seconds + 3600;
+            assert!(!is_early, "{pair:?}");
+        }
+    }
+}
