@@ -8,8 +8,8 @@ use std::time::Duration;
 use super::any_codec::AnyCodec;
 use super::operation::{BoxFuture, Operation, ready};
 use super::redrive::{QueuePass, RedrivePass};
-use crate::executor::Runtime;
 use crate::executor::mode::Waits;
+use crate::executor::{Runtime, offload};
 use crate::group::{
     GroupList, GroupSettings, GroupState, Member, RestoredGroup, StoredSettings, TopicLogs,
 };
@@ -19,7 +19,7 @@ use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, StorageStats};
+use crate::types::stats::{Diagnosis, PartitionStatus, Retry, StorageStats};
 use crate::types::storage::StorageError;
 use crate::types::{Extent, Position};
 
@@ -226,6 +226,61 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         _: Waits<'a>,
     ) -> Operation<'a, Option<Vec<u64>>> {
         ready(Ok(None))
+    }
+
+    // Their waiting records.
+
+    /// Returns up to `limit` of a group's waiting records in one partition, from a position on.
+    fn retries<'a>(
+        &'a self,
+        group: &'a GroupState,
+        from: Position,
+        limit: usize,
+        _: Waits<'a>,
+    ) -> Operation<'a, Vec<Retry>> {
+        let owned = self.require_owner(group, from.partition);
+
+        ready(owned.and_then(|()| group.retries(from, limit)))
+    }
+
+    /// Makes a record's retry due now, and returns `false` if it is not waiting for one.
+    fn retry_now<'a>(
+        &'a self,
+        group: &'a GroupState,
+        position: Position,
+        _: Waits<'a>,
+    ) -> Operation<'a, bool> {
+        let owned = self.require_owner(group, position.partition);
+
+        ready(owned.and_then(|()| group.retry_now(position)))
+    }
+
+    /// Makes a waiting record a dead letter, and returns `false` if it is not waiting.
+    fn dead_letter_now<'a>(
+        &'a self,
+        group: &'a Arc<GroupState>,
+        position: Position,
+        waits: Waits<'a>,
+    ) -> Operation<'a, bool> {
+        Box::pin(async move {
+            self.require_owner(group, position.partition)?;
+
+            let Some(stored) = group.source(position.partition).on_disk() else {
+                return group.dead_letter_now(position);
+            };
+            let group = group.clone();
+            offload(waits, stored.payload_size(), move || {
+                group.dead_letter_now(position)
+            })
+            .await
+        })
+    }
+
+    /// Fails unless this process has the delivery state of a partition.
+    fn require_owner(&self, group: &GroupState, partition: u32) -> Result<(), Error> {
+        let is_owner = self.diagnose(group, partition)?.status != PartitionStatus::NotOwned;
+
+        Error::require(is_owner, "partition", "this process does not own it")
     }
 
     // Their dead letters.

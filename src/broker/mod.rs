@@ -30,6 +30,7 @@ pub(crate) mod presets;
 pub(crate) mod producer;
 pub(crate) mod publish;
 mod registry;
+mod retries;
 mod rollback;
 mod save_offsets;
 pub(crate) mod subscription;

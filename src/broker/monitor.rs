@@ -28,9 +28,15 @@ pub(crate) struct GroupSnapshot {
     pub(crate) identity: Identity,
     pub(crate) has_generated_name: bool,
     pub(crate) stats: GroupStats,
-    /// For each partition, the timestamp of the first record that exists from the committed
-    /// offset on, if it has one.
-    pub(crate) timestamps: Vec<Option<Timestamp>>,
+    pub(crate) timestamps: Vec<Timestamps>,
+}
+
+/// The timestamps of the first records that exist from two offsets of a partition on, if they have
+/// any.
+#[derive(Clone, Copy)]
+pub(crate) struct Timestamps {
+    pub(crate) committed: Option<Timestamp>,
+    pub(crate) cursor: Option<Timestamp>,
 }
 
 pub(crate) struct Monitor {
@@ -89,7 +95,15 @@ fn read_group(group: &Arc<GroupState>) -> GroupSnapshot {
 
     let mut timestamps = Vec::new();
     for (index, partition) in (0..).zip(&stats.partitions) {
-        timestamps.push(group.timestamp(index, partition.committed));
+        let committed = group.timestamp(index, partition.committed);
+
+        // Each call can read from the disk.
+        let cursor = if partition.cursor == partition.committed {
+            committed
+        } else {
+            group.timestamp(index, partition.cursor)
+        };
+        timestamps.push(Timestamps { committed, cursor });
     }
 
     GroupSnapshot {

@@ -23,14 +23,22 @@ impl Progress {
             unacked: self.window.unsettled() + self.queued() + not_offered,
             in_flight: self.window.in_flight(),
             waiting: self.window.waiting(),
+            delayed_keys: self.window.delayed_keys(),
+            cursor: self.window.cursor(),
             oldest_unacked_age: self.window.oldest_delivery_age(now),
             counters: self.window.counters,
         }
     }
 
     /// Returns a diagnosis without the member's name, and the id of that member.
-    pub(crate) fn diagnose(&self, log_end: u64) -> (Diagnosis, Option<MemberId>) {
-        self.window.diagnose(self.end(log_end))
+    pub(crate) fn diagnose(&self, log_end: u64, now: Timestamp) -> (Diagnosis, Option<MemberId>) {
+        let end = self.end(log_end);
+        let (mut diagnosis, member) = self.window.diagnose(end);
+
+        if self.window.next() < end {
+            diagnosis.limit = self.window.reached_limit(now);
+        }
+        (diagnosis, member)
     }
 
     /// Returns the end of the group's records, given an earlier end of the log.

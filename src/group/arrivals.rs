@@ -67,7 +67,12 @@ impl GroupState {
     }
 
     /// Makes `reader` borrow a record. Returns `false` if that is gone, or only on disk.
-    fn borrow_from_memory(&self, partition: u32, offset: u64, reader: &mut Reader) -> bool {
+    pub(super) fn borrow_from_memory(
+        &self,
+        partition: u32,
+        offset: u64,
+        reader: &mut Reader,
+    ) -> bool {
         if reader.fetch_with_copies(offset, 1) == Some(1) {
             return true;
         }

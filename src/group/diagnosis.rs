@@ -2,13 +2,21 @@
 //!
 //! Each of these first skips what the log has lost, so that it reports no record that is gone.
 
+use std::sync::Arc;
+
 use super::state::GroupState;
+use crate::delivery::window::Window;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
 use crate::types::error::Error;
+use crate::types::policy::WhenFull;
 use crate::types::stats::{
     Counters, DeliveryState, Diagnosis, GroupPartitionStats, GroupStats, PartitionStatus,
+    RetryBlocking,
 };
+
+/// The most waiting records that a diagnosis describes.
+const MAX_NEXT_RETRIES: usize = 5;
 
 impl GroupState {
     pub(crate) fn delivery_state(&self, position: Position) -> Result<DeliveryState, Error> {
@@ -37,8 +45,15 @@ impl GroupState {
         self.check_partition(partition)?;
 
         let end = self.trim(partition);
-        let cursor = self.cursor(partition);
-        let (mut diagnosis, member_id) = cursor.inspect(|progress| progress.diagnose(end));
+        let now = self.runtime().clock.now();
+
+        let (mut diagnosis, member_id) = self.cursor(partition).inspect(|progress| {
+            let (mut diagnosis, member_id) = progress.diagnose(end, now);
+
+            diagnosis.next_retries = progress.window.next_retries(partition, MAX_NEXT_RETRIES);
+            diagnosis.retry_blocking = self.retry_blocking(&progress.window, diagnosis.status);
+            (diagnosis, member_id)
+        });
 
         // The window knows nothing about storage or upstream groups.
         diagnosis.storage_error = self.storage_error(partition);
@@ -48,11 +63,41 @@ impl GroupState {
             diagnosis.status = self.upstream(partition).pending_status(diagnosis.offset);
         }
 
+        let has_failed = |upstream: &Arc<Self>| {
+            let cursor = upstream.cursor(partition);
+            cursor.inspect(|progress| progress.window.failed_attempts(diagnosis.offset) > 0)
+        };
+        let waits_for_upstream = diagnosis.status == PartitionStatus::WaitingForUpstream;
+        if waits_for_upstream && self.settings.upstream.iter().any(has_failed) {
+            diagnosis.retry_blocking = Some(RetryBlocking::Upstream);
+        }
+
         let members = self.membership.members();
         let member = members.iter().find(|member| Some(member.id) == member_id);
         diagnosis.member = member.map(|member| member.name.clone());
 
         Ok(diagnosis)
+    }
+
+    /// Returns why the group's own waiting records delay others, if they do.
+    fn retry_blocking(&self, window: &Window, status: PartitionStatus) -> Option<RetryBlocking> {
+        let config = &self.settings.window;
+        if config.is_partition_order() {
+            let is_waiting = status == PartitionStatus::RetryScheduled;
+            return is_waiting.then_some(RetryBlocking::PartitionOrder);
+        }
+        if !window.is_occupied_by_retry() {
+            return None;
+        }
+
+        let overwrites = self.log(0).config().when_full == WhenFull::DropOldest;
+        if config.drops_records() || config.conflates || overwrites {
+            Some(RetryBlocking::DropsRecords)
+        } else if self.source(0).is_storage() {
+            None
+        } else {
+            Some(RetryBlocking::NoClone)
+        }
     }
 
     pub(crate) fn partition_stats(&self, partition: u32) -> GroupPartitionStats {
@@ -66,6 +111,11 @@ impl GroupState {
     /// Returns the timestamp of a record, or of a later one if it has been overwritten.
     #[cfg(feature = "metrics")]
     pub(crate) fn timestamp(&self, partition: u32, offset: u64) -> Option<crate::time::Timestamp> {
+        let cursor = self.cursor(partition);
+        if offset < cursor.sequence().offset() {
+            return cursor.inspect(|progress| progress.window.copy_of(offset)?.timestamp);
+        }
+
         self.source(partition)
             .timestamp(self.log(partition), offset)
     }

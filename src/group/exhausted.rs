@@ -29,6 +29,8 @@ pub(crate) enum Payloads<'a> {
     Borrowed(&'a Reader),
     /// The records must be fetched again, for the worker that has received them.
     Released(&'a Worker),
+    /// The records must be fetched, and the caller may block to read them from the disk.
+    Anywhere,
 }
 
 impl GroupState {
@@ -85,6 +87,10 @@ impl GroupState {
                     let reader = reader.part_with(record.offset);
                     self.store_dead_letter(record, &cause, reader, receiver);
                 }
+            }
+            Payloads::Anywhere => {
+                let may_read_disk = true;
+                self.fetch_and_store(records, &cause, may_read_disk, receiver);
             }
             Payloads::Released(worker) => {
                 let may_read_disk = !worker.polls.has_task();

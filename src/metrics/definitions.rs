@@ -18,6 +18,12 @@ pub(super) enum Value<S> {
     MaxGauge(fn(&S) -> f64),
 }
 
+/// The times since the records at a group's committed offset and at its cursor were published.
+pub(super) struct Ages {
+    pub(super) committed: Duration,
+    pub(super) cursor: Duration,
+}
+
 use Value::{Counter, Gauge, MaxGauge};
 
 #[rustfmt::skip]
@@ -47,7 +53,7 @@ pub(super) const PARTITION: &[Metric<PartitionStats>] = &[
 const LOG_DROPPED: &str = "Records that were overwritten unacknowledged, or removed by age.";
 
 #[rustfmt::skip]
-pub(super) const GROUP_PARTITION: &[Metric<(GroupPartitionStats, Duration)>] = &[
+pub(super) const GROUP_PARTITION: &[Metric<(GroupPartitionStats, Ages)>] = &[
     ("ringlog_acked_total", None,
         "Records that were acknowledged.", Counter(|(s, _)| s.counters.acked)),
     ("ringlog_retried_total", None,
@@ -73,7 +79,14 @@ pub(super) const GROUP_PARTITION: &[Metric<(GroupPartitionStats, Duration)>] = &
         "Records that members have received and not settled.", Gauge(|(s, _)| s.in_flight as f64)),
     ("ringlog_oldest_unacked_age_seconds", None,
         "The time since the oldest unacknowledged record was published.",
-        MaxGauge(|(_, age)| age.as_secs_f64())),
+        MaxGauge(|(_, ages)| ages.committed.as_secs_f64())),
+    ("ringlog_cursor_age_seconds", None,
+        "The time since the oldest unacknowledged record outside the retry queue was published.",
+        MaxGauge(|(_, ages)| ages.cursor.as_secs_f64())),
+    ("ringlog_waiting_records", None,
+        "Records in the retry queue.", Gauge(|(s, _)| s.waiting as f64)),
+    ("ringlog_delayed_keys", None,
+        "Keys that have records in the retry queue.", Gauge(|(s, _)| s.delayed_keys as f64)),
 ];
 
 const EXCLUDED: &str = "Records that the group's settings exclude from delivery.";

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use metrics::{Label, counter, gauge};
 
 use super::definitions::Value::{Counter, Gauge, MaxGauge};
-use super::definitions::{GROUP, GROUP_PARTITION, Metric, PARTITION, STORAGE, TOPIC, describe};
+use super::definitions::{
+    Ages, GROUP, GROUP_PARTITION, Metric, PARTITION, STORAGE, TOPIC, describe,
+};
 use super::names::{Names, UNNAMED};
 use super::samples::Samples;
 use crate::broker::monitor::{GroupSnapshot, Identity, TopicSnapshot};
@@ -171,17 +173,25 @@ impl State {
 
         self.add(&subject, GROUP, &group.stats, extra);
         for (index, stats) in group.stats.partitions.into_iter().enumerate() {
-            let mut published = None;
-            if stats.unacked > 0 {
-                let log = topic.key.with_partition(index);
-                published = self.published_by(&log, stats.committed, group.timestamps[index]);
-            }
+            let log = topic.key.with_partition(index);
+            let timestamps = group.timestamps[index];
 
-            let age = time.saturating_duration_since(published.unwrap_or(time));
+            let mut age_at = |offset, timestamp| {
+                let mut published = None;
+                if stats.unacked > 0 && offset < stats.end {
+                    published = self.published_by(&log, offset, timestamp);
+                }
+                time.saturating_duration_since(published.unwrap_or(time))
+            };
+            let ages = Ages {
+                committed: age_at(stats.committed, timestamps.committed),
+                cursor: age_at(stats.cursor, timestamps.cursor),
+            };
+
             self.add(
                 &subject.partition(index),
                 GROUP_PARTITION,
-                &(stats, age),
+                &(stats, ages),
                 extra,
             );
         }

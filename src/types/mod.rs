@@ -14,6 +14,7 @@ pub mod stats;
 mod status;
 pub(crate) mod storage;
 pub mod store;
+mod waiting;
 
 use std::fmt;
 

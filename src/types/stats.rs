@@ -15,7 +15,8 @@
 //! | [unacked](GroupStats::unacked) | group | are not settled | how much work is left |
 //! | [in flight](GroupPartitionStats::in_flight) | group | members have received and not settled | what is being processed |
 //! | [queued](GroupStats::queued) | group | are neither settled nor in flight, including those that wait for a retry | what waits for a member |
-//! | [backlog](PartitionStats::backlog) | partition | the log retains and at least one group has not committed | how full the partition is |
+//! | [waiting](GroupPartitionStats::waiting) | group | are in the retry queue | what failures are delaying |
+//! | [backlog](PartitionStats::backlog) | partition | the log retains and at least one group still needs from it | how full the partition is |
 //!
 //! For each group, `lag >= unacked = in flight + queued`. The lag is higher only while records
 //! after the oldest unsettled one are settled, as in shared order or with a filter.
@@ -31,6 +32,7 @@ use std::ops::AddAssign;
 use std::time::Duration;
 
 pub use super::status::PartitionStatus;
+pub use super::waiting::{Limit, Retry, RetryBlocking};
 
 use super::error::Error;
 use super::storage::StorageError;
@@ -104,6 +106,17 @@ pub struct Diagnosis {
     pub retry_at: Option<Timestamp>,
     /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed).
     pub storage_error: Option<StorageError>,
+    /// The limit that keeps new records from being delivered, if there are any and one is reached.
+    pub limit: Option<Limit>,
+    /// The number of records in the retry queue.
+    pub waiting: u64,
+    /// In key order, the number of keys that those records have.
+    pub delayed_keys: u64,
+    /// Up to five of the records whose retries are next, with their keys and last errors.
+    /// [`Group::retries`](crate::Group::retries) has all of them.
+    pub next_retries: Vec<Retry>,
+    /// Set if a record that waits for a retry can delay more than itself and its key.
+    pub retry_blocking: Option<RetryBlocking>,
 }
 
 impl fmt::Display for Diagnosis {
@@ -122,10 +135,27 @@ impl fmt::Display for Diagnosis {
         }
 
         match self.failed_attempts {
-            0 => Ok(()),
-            1 => f.write_str(" after 1 failed attempt"),
-            attempts => write!(f, " after {attempts} failed attempts"),
+            0 => {}
+            1 => f.write_str(" after 1 failed attempt")?,
+            attempts => write!(f, " after {attempts} failed attempts")?,
         }
+
+        if let Some(limit) = self.limit {
+            write!(f, "; {limit}")?;
+        }
+        if let Some(blocking) = self.retry_blocking {
+            write!(f, "; {blocking}")?;
+        }
+        if self.waiting > 0 {
+            write!(f, "; waiting records: {}", self.waiting)?;
+        }
+        if self.delayed_keys > 0 {
+            write!(f, ", delayed keys: {}", self.delayed_keys)?;
+        }
+        for retry in &self.next_retries {
+            write!(f, "; {retry}")?;
+        }
+        Ok(())
     }
 }
 
@@ -198,7 +228,8 @@ pub struct PartitionStats {
     pub bytes: u64,
     /// The [byte limit](crate::TopicConfig::max_bytes), if the topic has one.
     pub max_bytes: Option<u64>,
-    /// The lowest committed offset of any group, or `None` if there are no groups.
+    /// The lowest committed offset of any group, or `None` if there are no groups. This and the
+    /// backlog ignore the records that have been cloned into a retry queue.
     pub min_committed: Option<u64>,
     /// The retained records that some group has not committed. Only on a durable topic can they
     /// exceed the capacity.
@@ -368,6 +399,11 @@ pub struct GroupPartitionStats {
     /// The records in the [retry queue](crate::GroupConfig::max_waiting), including those that are
     /// in flight again.
     pub waiting: u64,
+    /// In key order, the number of keys that those records have.
+    pub delayed_keys: u64,
+    /// The offset below which every record is settled or in the retry queue. If this advances and
+    /// `committed` does not, some records keep failing but the group is not stalled.
+    pub cursor: u64,
     /// In a group with a lease, the time since the oldest record in flight was delivered.
     pub oldest_unacked_age: Option<Duration>,
     /// The counters.

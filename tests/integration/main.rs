@@ -57,6 +57,7 @@ mod registry;
 mod requirements;
 mod retention;
 mod retry;
+mod retry_control;
 mod retry_queue;
 mod routing;
 mod seek;

@@ -540,3 +540,41 @@ fn max_deleted_names_decides_when_new_names_share_their_series() -> TestResult {
     }
     Ok(())
 }
+
+#[test]
+fn cursor_age_tells_a_failing_key_from_a_stalled_group() -> TestResult {
+    let (simulator, reporter, registry) = setup();
+    let config = TopicConfig::new().capacity(2).timestamps();
+    let config = config.key_with(|value: &u64| value % 10);
+    let topic = simulator.broker().create_topic("t", config)?;
+
+    let config = GroupConfig::earliest()
+        .order(ringlog::Order::Key)
+        .retry(RetryPolicy::fixed(2, secs(3600)));
+    let group = topic.group("g", config)?;
+    group.subscribe("m", |record| match *record {
+        0 => Err("unavailable".into()),
+        _ => Ok(()),
+    })?;
+
+    let read = || {
+        let values = registry.scrape(&reporter);
+        let names = ["cursor_age_seconds", "waiting_records", "delayed_keys"];
+        (
+            values[AGE],
+            names.map(|name| values[&format!("{name} t g 0")]),
+        )
+    };
+
+    for value in [0, 10, 1, 2, 3] {
+        topic.publish(value)?;
+        simulator.advance(secs(20));
+    }
+    assert_eq!(read(), (100.0, [0.0, 2.0, 1.0]));
+
+    group.pause();
+    topic.publish(4)?;
+    simulator.advance(secs(30));
+    assert_eq!(read(), (130.0, [30.0, 2.0, 1.0]));
+    Ok(())
+}

@@ -29,6 +29,7 @@ mod publish;
 mod publisher_queue;
 mod ready_set;
 mod reclaim;
+mod retry_queue;
 mod settle;
 mod shared_order;
 mod sleep;

@@ -53,9 +53,12 @@ impl Window {
             record.key = entry.key;
             record.key_name.clone_from(&entry.key_name);
             record.error.clone_from(&entry.error);
-        } else if let State::Retry(due) = span.state {
-            record.due = due;
+        } else if span.attempts > 0 && self.config.is_partition_order() {
             record.error = self.last_error();
+        }
+
+        if let State::Retry(due) = span.state {
+            record.due = due;
         }
         Some(record)
     }

@@ -331,6 +331,11 @@ impl Window {
             was_deferred: oldest.is_some_and(|span| span.was_deferred),
             retry_at,
             storage_error: None,
+            limit: None,
+            waiting: self.waiting(),
+            delayed_keys: self.delayed_keys(),
+            next_retries: Vec::new(),
+            retry_blocking: None,
         };
         (diagnosis, member)
     }

@@ -38,9 +38,10 @@
 //! 3. In partition order one member has records in flight. In key order a key has at most one
 //!    record in flight, and that is its oldest unsettled record.
 //! 4. Attempts are stored in the spans and the queue, so they survive a rebalance.
-//! 5. At most `max_in_flight` records have spans.
+//! 5. At most `max_in_flight` records have spans, apart from those that an operator has exhausted.
 //! 6. A delivery is in `deliveries` for exactly as long as it has a span in flight.
 
+mod control;
 mod deliveries;
 mod eligible;
 mod failures;
@@ -289,7 +290,14 @@ impl Window {
             next <= self.next() && unsettled == self.spans.unsettled(),
             "invariant 1"
         );
-        assert!(unsettled <= self.config.max_in_flight, "invariant 5");
+
+        let spans = self.spans.of_class(Class::InFlight);
+        let exhausted = spans.filter(|span| matches!(span.state, State::Exhausted(_)));
+        let exhausted: u64 = exhausted.map(Span::len).sum();
+        assert!(
+            unsettled - exhausted <= self.config.max_in_flight,
+            "invariant 5"
+        );
     }
 }
 

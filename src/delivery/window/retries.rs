@@ -187,6 +187,17 @@ impl Retries {
         self.active.get(&key).copied()
     }
 
+    pub(super) fn keys(&self) -> u64 {
+        self.active.len() as u64
+    }
+
+    /// Returns the Due records that have failed, and then the Scheduled ones by due time.
+    pub(super) fn by_due_time(&self) -> impl Iterator<Item = u64> {
+        let scheduled = self.scheduled.iter().map(|&(_, offset)| offset);
+
+        self.due_retries.iter().copied().chain(scheduled)
+    }
+
     pub(super) fn has_blocked(&self) -> bool {
         !self.blocked.is_empty()
     }
@@ -272,7 +283,7 @@ impl Retries {
         self.note_unsaved(offset);
     }
 
-    /// Changes a record, which must be in the queue. `change` must keep its key and invariant 1.
+    /// Changes a record, which must be in the queue. `change` must keep invariant 1.
     pub(super) fn update(&mut self, offset: u64, change: impl FnOnce(&mut Entry)) {
         let mut entry = self.take(offset).expect("the record is in the queue");
         let stored = |entry: &Entry| (entry.attempts, entry.due, entry.key_name.is_some());
@@ -315,6 +326,16 @@ impl Retries {
             entry.key_name = key_name;
         });
         true
+    }
+
+    /// Sets the due time of a record that is in the queue or inherited.
+    pub(super) fn set_due(&mut self, offset: u64, due: Timestamp) {
+        match self.inherited.get_mut(&offset) {
+            Some(record) => record.due = due,
+            None => self.update(offset, |entry| entry.due = due),
+        }
+
+        self.note_unsaved(offset);
     }
 
     /// Makes the Scheduled records Due whose time has come.

@@ -1,0 +1,145 @@
+//! The methods of [`Group`] for the records that wait for a retry.
+
+use super::group::Group;
+use crate::executor::mode::{Mode, complete};
+use crate::types::Position;
+use crate::types::error::Error;
+use crate::types::stats::Retry;
+
+impl<T: Send + Sync + 'static> Group<T> {
+    /// Returns up to `limit` of the records in one partition that have failed and are not settled,
+    /// or that wait behind such a record of their key. They are in offset order, from `from` on.
+    ///
+    /// For the next page, pass the offset after that of the last result. This changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PartitionNotFound`] if there is no such partition. On a
+    /// [remote topic](Self#remote-groups), it returns [`Error::InvalidConfig`] unless this process
+    /// owns the partition.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// let events = broker.create_topic("events", TopicConfig::<String>::new().key(|name| name))?;
+    /// let config = GroupConfig::earliest()
+    ///     .order(Order::Key)
+    ///     .retry(RetryPolicy::fixed(5, Duration::from_secs(3600)));
+    /// let webhooks = events.group("webhooks", config)?;
+    /// let mut consumer = webhooks.consumer("worker")?;
+    ///
+    /// let position = events.publish("acme".to_string())?;
+    /// consumer.recv(1)?.nack("connection refused")?;
+    ///
+    /// let retries = webhooks.retries(0, 0, 100)?;
+    /// assert_eq!(retries[0].to_string(), r#"key "acme": "connection refused""#);
+    ///
+    /// assert!(webhooks.retry_now(position)?);
+    /// consumer.try_recv(1)?.nack("connection refused")?;
+    ///
+    /// assert!(webhooks.dead_letter_now(position)?);
+    /// assert_eq!(webhooks.dead_letters()?[0].attempts(), 2);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn retries(&self, partition: u32, from: u64, limit: usize) -> Result<Vec<Retry>, Error> {
+        complete(self.retries_in(Mode::Block, partition, from, limit))
+    }
+
+    /// Ends the backoff of a record. Returns `false` if the record is not waiting for a retry, for
+    /// example because it is in flight, is settled or waits for its key.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`retries`](Self::retries) does, which also has an example. Returns
+    /// [`Error::Closed`] if the group is deleted, or is stored and its broker has closed.
+    pub fn retry_now(&self, position: Position) -> Result<bool, Error> {
+        complete(self.retry_now_in(Mode::Block, position))
+    }
+
+    /// Makes a dead letter of a record that waits for a retry, or behind one for its key. Returns
+    /// `false` if the record is doing neither. After a restart, it also returns `false` until a
+    /// member has resumed the partition as far as the record.
+    ///
+    /// The dead letter has the kind `Requested`, and its message includes the record's last error.
+    /// This call runs the group's [hook](crate::GroupConfig::on_dead_letter), and on a durable topic
+    /// it can read from disk.
+    ///
+    /// # Errors
+    ///
+    /// See [`retry_now`](Self::retry_now).
+    pub fn dead_letter_now(&self, position: Position) -> Result<bool, Error> {
+        complete(self.dead_letter_now_in(Mode::Block, position))
+    }
+
+    async fn retries_in(
+        &self,
+        mode: Mode,
+        partition: u32,
+        offset: u64,
+        limit: usize,
+    ) -> Result<Vec<Retry>, Error> {
+        let from = Position { partition, offset };
+        let backend = &self.topic.backend;
+
+        backend
+            .retries(&self.inner, from, limit, self.waits(mode))
+            .await
+    }
+
+    async fn retry_now_in(&self, mode: Mode, position: Position) -> Result<bool, Error> {
+        let backend = &self.topic.backend;
+        let result = backend.retry_now(&self.inner, position, self.waits(mode));
+
+        result
+            .await
+            .map_err(|error| self.topic.explain_closed(error))
+    }
+
+    async fn dead_letter_now_in(&self, mode: Mode, position: Position) -> Result<bool, Error> {
+        let backend = &self.topic.backend;
+        let result = backend.dead_letter_now(&self.inner, position, self.waits(mode));
+
+        result
+            .await
+            .map_err(|error| self.topic.explain_closed(error))
+    }
+}
+
+#[cfg(feature = "async")]
+impl<T: Send + Sync + 'static> Group<T> {
+    /// The async form of [`retries`](Self::retries).
+    ///
+    /// # Errors
+    ///
+    /// See that method.
+    pub async fn retries_async(
+        &self,
+        partition: u32,
+        from: u64,
+        limit: usize,
+    ) -> Result<Vec<Retry>, Error> {
+        self.retries_in(Mode::Suspend, partition, from, limit).await
+    }
+
+    /// The async form of [`retry_now`](Self::retry_now).
+    ///
+    /// # Errors
+    ///
+    /// See that method.
+    pub async fn retry_now_async(&self, position: Position) -> Result<bool, Error> {
+        self.retry_now_in(Mode::Suspend, position).await
+    }
+
+    /// The async form of [`dead_letter_now`](Self::dead_letter_now). If the future is dropped, the
+    /// record may still become a dead letter.
+    ///
+    /// # Errors
+    ///
+    /// See that method.
+    pub async fn dead_letter_now_async(&self, position: Position) -> Result<bool, Error> {
+        self.dead_letter_now_in(Mode::Suspend, position).await
+    }
+}

@@ -1,0 +1,170 @@
+//! What an operator can ask about the waiting records, and can do with one of them.
+
+use super::Window;
+use super::outcome::Exhausted;
+use super::retries::RetryState;
+use super::spans::{Class, Span, State};
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::stats::{Limit, Retry};
+
+/// Questions.
+impl Window {
+    /// Describes up to `limit` records from `from` on that have failed or are in the retry queue.
+    pub(crate) fn retries(&self, from: Position, limit: usize) -> Vec<Retry> {
+        let failed = self.own_records().filter(|&(_, attempts)| attempts > 0);
+        let failed = failed.flat_map(|(offsets, _)| offsets.start.max(from.offset)..offsets.end);
+
+        let mut offsets = Vec::from_iter(failed.take(limit));
+        offsets.extend(self.queued_offsets(from.offset).take(limit));
+        offsets.sort_unstable();
+        offsets.truncate(limit);
+
+        self.describe_all(from.partition, offsets)
+    }
+
+    /// Describes up to `limit` records whose retries are next. In key order, their keys differ.
+    pub(crate) fn next_retries(&self, partition: u32, limit: usize) -> Vec<Retry> {
+        let queued = self
+            .retries
+            .iter()
+            .flat_map(|retries| retries.by_due_time());
+        let offsets = Vec::from_iter(queued.take(limit));
+        if !offsets.is_empty() {
+            return self.describe_all(partition, offsets);
+        }
+
+        // The records are inherited, in flight again or in partition order.
+        let first = Position {
+            partition,
+            offset: 0,
+        };
+        let mut retries = self.retries(first, limit);
+        retries.retain(|retry| retry.failed_attempts > 0);
+        retries
+    }
+
+    fn describe_all(&self, partition: u32, offsets: Vec<u64>) -> Vec<Retry> {
+        let describe = |offset| self.describe(Position { partition, offset });
+
+        offsets.into_iter().filter_map(describe).collect()
+    }
+
+    fn describe(&self, position: Position) -> Option<Retry> {
+        let record = self.waiting_record(position.offset)?;
+        let retry_at = match self.span_of(position.offset)?.state {
+            State::Retry(due) => Some(due),
+            _ => None,
+        };
+
+        // Of the records of one key, only the active one has the key's name.
+        let active = record.key.and_then(|key| {
+            let retries = self.retries.as_ref()?;
+            retries.get(retries.active_record(key)?)
+        });
+        let key_name = active.and_then(|active| active.key_name.clone());
+
+        Some(Retry {
+            position,
+            key: record.key_name.or(key_name).map(|name| name.to_string()),
+            failed_attempts: record.attempts,
+            retry_at,
+            error_kind: record.error.as_ref().map(|error| error.kind.to_string()),
+            error: record.error.as_ref().map(|error| error.message.to_string()),
+        })
+    }
+
+    /// Returns the number of keys that have records in the retry queue.
+    pub(in crate::delivery) fn delayed_keys(&self) -> u64 {
+        self.retries.as_ref().map_or(0, |retries| retries.keys())
+    }
+
+    /// Returns the limit that would keep a new record from being delivered now, if there is one.
+    pub(in crate::delivery) fn reached_limit(&self, now: Timestamp) -> Option<Limit> {
+        let config = &self.config;
+
+        if self.has_max_waiting() {
+            Some(Limit::MaxWaiting(config.max_waiting))
+        } else if self.has_max_bytes() {
+            Some(Limit::MaxBytes(config.max_waiting_bytes))
+        } else if self.room() == 0 {
+            Some(Limit::MaxInFlight(config.max_in_flight))
+        } else if self.budget(now) == 0 {
+            Some(Limit::Throttle(config.max_in_flight))
+        } else {
+            None
+        }
+    }
+
+    /// Returns `true` if a record that has failed counts towards `max_in_flight` while it waits.
+    pub(crate) fn is_occupied_by_retry(&self) -> bool {
+        let Some(retries) = &self.retries else {
+            return false;
+        };
+
+        // A record that a member is about to clone does not count, and neither does backpressure.
+        let oldest = retries.first_without_copy().and_then(|at| retries.get(at));
+        let has_failed = oldest.is_some_and(|entry| !entry.is_only_deferred());
+        has_failed && retries.occupying() > 0 && !retries.has_arrivals()
+    }
+}
+
+/// Changes.
+impl Window {
+    /// Makes the retry of a record due at `now`. Returns `false` unless it is waiting for one.
+    pub(crate) fn retry_now(&mut self, offset: u64, now: Timestamp) -> bool {
+        let Some(State::Retry(due)) = self.span_of(offset).map(|span| span.state) else {
+            return false;
+        };
+        let due = due.min(now);
+
+        if self.is_queued(offset) {
+            self.retries_mut().set_due(offset, due);
+        } else {
+            self.spans
+                .set_state(Class::Pending, offset, State::Retry(due));
+        }
+
+        self.failures.get_or_insert_default().changes += 1;
+        self.wake();
+        true
+    }
+
+    /// Exhausts a record that waits for a retry or is in the retry queue, so that the caller can
+    /// build its dead letter. This needs no room in the window.
+    pub(crate) fn exhaust_now(&mut self, offset: u64) -> Option<Exhausted> {
+        let span = self.span_of(offset).filter(|_| offset < self.next())?;
+        let is_in_queue = self.entry(offset).is_some();
+
+        let is_retry = matches!(span.state, State::Retry(_));
+        if !(is_retry || (is_in_queue && span.state.is_waiting())) {
+            return None;
+        }
+
+        let id = self.new_id();
+        let state = State::Exhausted(Some(id));
+        let attempts = span.attempts;
+
+        if is_in_queue {
+            self.retries_mut().update(offset, |entry| {
+                // Only a key's active record may have a span, and this one will never be delivered.
+                if entry.state == RetryState::Blocked {
+                    entry.key = None;
+                }
+                entry.state = RetryState::InFlight;
+            });
+            self.spans.put(Span { state, ..span });
+        } else {
+            self.spans.set_state(Class::Pending, offset, state);
+        }
+
+        // In partition order, the later records no longer wait for this one.
+        self.wake();
+
+        Some(Exhausted {
+            id,
+            offset,
+            attempts,
+        })
+    }
+}

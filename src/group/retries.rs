@@ -1,0 +1,98 @@
+//! Listing the records that wait for a retry, and ending the wait of one of them.
+
+use super::exhausted::Payloads;
+use super::state::GroupState;
+use crate::delivery::progress::Progress;
+use crate::ring::Reader;
+use crate::types::Position;
+use crate::types::error::Error;
+use crate::types::failure::Failure;
+use crate::types::stats::Retry;
+
+impl GroupState {
+    /// Returns up to `limit` waiting records of one partition, from a position on.
+    pub(crate) fn retries(&self, from: Position, limit: usize) -> Result<Vec<Retry>, Error> {
+        let partition = from.partition;
+        self.check_partition(partition)?;
+        self.trim(partition);
+
+        let cursor = self.cursor(partition);
+        let mut retries = cursor.inspect(|progress| progress.window.retries(from, limit));
+
+        self.add_missing_keys(partition, &mut retries);
+        Ok(retries)
+    }
+
+    /// Looks up the keys that the window does not know, as in partition order.
+    fn add_missing_keys(&self, partition: u32, retries: &mut [Retry]) {
+        let Some(describe_key) = &self.settings.describe_key else {
+            return;
+        };
+        let log = self.log(partition);
+        let mut reader = Reader::new(log.ring().clone());
+
+        for retry in retries {
+            let offset = retry.position.offset;
+
+            if retry.key.is_none() && self.borrow_from_memory(partition, offset, &mut reader) {
+                retry.key = describe_key(&reader, offset).map(|key| key.to_string());
+            }
+        }
+
+        if reader.release() {
+            log.reclaim();
+        }
+    }
+
+    /// Makes a record's retry due now. Returns `false` unless it is waiting for one.
+    pub(crate) fn retry_now(&self, position: Position) -> Result<bool, Error> {
+        let now = self.runtime().clock.now();
+
+        self.change_waiting(position.partition, |progress| {
+            progress.window.retry_now(position.offset, now)
+        })
+    }
+
+    /// Makes a waiting record a dead letter. Returns `false` unless it is waiting. This runs the
+    /// group's hook, and can read from the disk.
+    pub(crate) fn dead_letter_now(&self, position: Position) -> Result<bool, Error> {
+        let Position { partition, offset } = position;
+
+        let (error, exhausted) = self.change_waiting(partition, |progress| {
+            let record = progress.window.waiting_record(offset);
+            let error = record.and_then(|record| record.error);
+
+            (error, progress.window.exhaust_now(offset))
+        })?;
+        let Some(record) = exhausted else {
+            return Ok(false);
+        };
+
+        let message = match error {
+            Some(error) => format!("its last error was {}: {}", error.kind, error.message),
+            None => "it was waiting for an earlier record of its key".into(),
+        };
+        let message = format!("the record was dead-lettered on request; {message}");
+        let failure = Failure::internal("Requested", &message);
+
+        self.dead_letter(partition, &[record], failure, Payloads::Anywhere, None);
+        Ok(true)
+    }
+
+    /// Runs `operation` on a partition, unless the group could not keep its result.
+    fn change_waiting<R>(
+        &self,
+        partition: u32,
+        operation: impl FnOnce(&mut Progress) -> R,
+    ) -> Result<R, Error> {
+        self.check_partition(partition)?;
+        self.trim(partition);
+
+        self.update(partition, |progress| {
+            if progress.window.is_read_only() {
+                return Err(Error::Closed);
+            }
+            Ok(operation(progress))
+        })
+    }
+}

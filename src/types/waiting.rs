@@ -1,0 +1,111 @@
+//! What the stats and the diagnosis say about the records that wait for a retry.
+
+use std::fmt;
+
+use super::Position;
+use crate::time::Timestamp;
+
+/// A record that has failed and is not settled, or that waits behind such a record of its key.
+///
+/// [`Group::retries`](crate::Group::retries) returns these. It displays as one line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct Retry {
+    /// The record's partition and offset.
+    pub position: Position,
+    /// The first 128 characters of its [key](crate::config::RecordKey::describe). This is `None` if
+    /// it has none, or the key is not known without reading the record from storage.
+    pub key: Option<String>,
+    /// The number of its attempts that have failed.
+    pub failed_attempts: u32,
+    /// When its retry is due. This is `None` while it is in flight or waits for its key.
+    pub retry_at: Option<Timestamp>,
+    /// The [kind](crate::DeadLetter::kind) of its last error.
+    pub error_kind: Option<String>,
+    /// The first 512 bytes of the message of that error.
+    pub error: Option<String>,
+}
+
+impl fmt::Display for Retry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The key and the error are untrusted, and can have line breaks.
+        match &self.key {
+            Some(key) => write!(f, "key {key:?}")?,
+            None => write!(f, "offset {}", self.position.offset)?,
+        }
+
+        match &self.error {
+            Some(error) => write!(f, ": {error:?}"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// A limit that keeps a group from receiving the new records of a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum Limit {
+    /// The group's [`max_in_flight`](crate::GroupConfig::max_in_flight), which has this value.
+    MaxInFlight(u64),
+    /// The group's [`max_waiting`](crate::GroupConfig::max_waiting), which has this value.
+    MaxWaiting(u64),
+    /// The waiting records weigh as much as the topic's
+    /// [`max_bytes`](crate::TopicConfig::max_bytes), which has this value.
+    MaxBytes(u64),
+    /// Every recent attempt has failed, so the group starts only this many records a second until
+    /// one succeeds.
+    Throttle(u64),
+}
+
+impl fmt::Display for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::MaxInFlight(max) => write!(f, "`max_in_flight` ({max}) is reached"),
+            Self::MaxWaiting(max) => write!(f, "`max_waiting` ({max}) is reached"),
+            Self::MaxBytes(max) => {
+                write!(f, "the waiting records have reached `max_bytes` ({max})")
+            }
+            Self::Throttle(rate) => {
+                write!(
+                    f,
+                    "every attempt fails, so at most {rate} records start each second"
+                )
+            }
+        }
+    }
+}
+
+/// The reason why a record that waits for a retry can delay records of other keys, or publishers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum RetryBlocking {
+    /// The group is in partition order, so the later records must wait.
+    PartitionOrder,
+    /// The record could not be cloned, so it keeps its slot. The group was created without `Clone`,
+    /// or the clone has panicked.
+    NoClone,
+    /// The group or its topic drops or conflates records, so the record counts towards
+    /// `max_in_flight`.
+    DropsRecords,
+    /// The record waits in an upstream group, and this stage cannot pass it.
+    Upstream,
+}
+
+impl fmt::Display for RetryBlocking {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::PartitionOrder => "in partition order, later records wait for a retry",
+            Self::NoClone => "a waiting record keeps its slot, because it cannot be cloned",
+            Self::DropsRecords => {
+                "waiting records count towards `max_in_flight`, because records can be dropped or \
+                 conflated"
+            }
+            Self::Upstream => "that record waits for a retry in the upstream group",
+        })
+    }
+}

@@ -1,0 +1,233 @@
+//! Listing the waiting records, ending their wait, and the diagnosis of what they delay.
+
+use ringlog::stats::{Limit, PartitionStatus, RetryBlocking};
+use ringlog::testing::Simulator;
+use ringlog::time::Timestamp;
+use ringlog::{Error, Failure, Group, GroupConfig, Order, Overflow, Record, RetryPolicy};
+use ringlog::{StartAt, Topic, TopicConfig};
+
+use crate::support::*;
+
+fn hourly(config: GroupConfig<u64>) -> GroupConfig<u64> {
+    config.retry(RetryPolicy::fixed(5, secs(3600)))
+}
+
+/// Fails the values from 100 on that end in 0 or 1.
+fn two_keys_fail(record: Record<'_, u64>) -> Result<(), Failure> {
+    if *record >= 100 && *record % 10 < 2 {
+        return Err(format!("no answer\nfor {}", *record).into());
+    }
+    Ok(())
+}
+
+/// Returns a topic in which the key of a value is its last digit, and a group with one member.
+fn failing_group(
+    simulator: &Simulator,
+    config: GroupConfig<u64>,
+) -> Result<(Topic<u64>, Group<u64>), Error> {
+    let keyed = TopicConfig::new().key_with(|value| value % 10);
+    let topic = simulator.broker().create_topic("t", keyed)?;
+
+    let group = topic.group("g", hourly(config))?;
+    group.subscribe("m", two_keys_fail)?;
+    Ok((topic, group))
+}
+
+#[test]
+fn pages_have_the_keys_attempts_due_times_and_errors() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, group) = failing_group(&simulator, GroupConfig::earliest().order(Order::Key))?;
+    topic.publish_batch(&mut vec![100, 2, 101, 10, 3, 20])?;
+    simulator.advance(secs(3600));
+
+    let before = group.stats();
+    let mut retries = group.retries(0, 0, 3)?;
+    assert_eq!(retries.len(), 3);
+    retries.extend(group.retries(0, retries[2].position.offset + 1, 3)?);
+    assert_eq!(group.stats(), before);
+
+    let due = Some(Timestamp::ZERO.saturating_add(secs(7200)));
+    let rows = retries.iter().map(|retry| {
+        let key = retry.key.as_deref().unwrap();
+        (
+            retry.position.offset,
+            key,
+            retry.failed_attempts,
+            retry.retry_at,
+        )
+    });
+    let expected = [
+        (0, "0", 2, due),
+        (2, "1", 2, due),
+        (3, "0", 0, None),
+        (5, "0", 0, None),
+    ];
+    assert_eq!(Vec::from_iter(rows), expected);
+
+    assert_eq!(retries[1].error.as_deref(), Some("no answer\nfor 101"));
+    assert_eq!(retries[2].error, None);
+    assert!(matches!(
+        group.retries(1, 0, 1),
+        Err(Error::PartitionNotFound(1))
+    ));
+    Ok(())
+}
+
+#[test]
+fn retry_now_ends_the_backoff_of_one_record() {
+    each_driver_order_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let group = f.group(&topic, "g", hourly(GroupConfig::earliest()))?;
+        let member = f.join_with(&group, "m", two_keys_fail);
+        f.publish(&topic, [2, 100]);
+        f.run();
+
+        assert!(!group.retry_now(at(0, 0))? && !group.retry_now(at(0, 2))?);
+        assert!(group.retry_now(at(0, 1))?);
+        f.run();
+        assert_eq!(member.calls(), [(2, 1), (100, 1), (100, 2)]);
+
+        let retries = group.retries(0, 0, 9)?;
+        assert_eq!((retries.len(), retries[0].failed_attempts), (1, 2));
+        assert_eq!(retries[0].error.as_deref(), Some("no answer\nfor 100"));
+        Ok(())
+    });
+}
+
+#[test]
+fn dead_letter_now_frees_the_records_behind_it() {
+    each_driver_with(&ORDERS, &[2, 3, 1000], |f| {
+        let topic = f.topic(TopicConfig::new());
+        let group = f.group(&topic, "g", hourly(GroupConfig::earliest()))?;
+        f.join_with(&group, "m", two_keys_fail);
+        f.publish(&topic, [100]);
+        f.run();
+        f.publish(&topic, [10]);
+        f.run();
+
+        assert!(group.dead_letter_now(at(0, 0))?);
+        assert!(!group.dead_letter_now(at(0, 0))?);
+        f.run();
+
+        let dead_letter = group.dead_letters()?.remove(0);
+        assert_eq!(
+            (dead_letter.payload(), dead_letter.attempts()),
+            (Some(&100), 1)
+        );
+        assert_eq!(dead_letter.kind(), "Requested");
+        assert!(dead_letter.error().to_string().contains("no answer"));
+        assert_eq!((group.lag()?, group.stats().counters.acked), (0, 1));
+        Ok(())
+    });
+}
+
+#[test]
+fn dead_letter_now_takes_a_record_from_the_middle_of_its_key() -> TestResult {
+    let simulator = Simulator::new(0);
+    let keyed = TopicConfig::new().capacity(1).key_with(|value| value % 10);
+    let topic = simulator.broker().create_topic("t", keyed)?;
+    let config = GroupConfig::earliest().order(Order::Key).max_in_flight(1);
+    let group = topic.group("g", hourly(config))?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish(0_u64)?;
+    consumer.try_recv(1)?.nack("unavailable")?;
+    for value in [10, 20] {
+        topic.try_publish(value)?;
+        assert!(consume(&mut consumer).is_empty());
+    }
+
+    // The window is full, and the group is paused.
+    topic.try_publish(1)?;
+    let receipt = consumer.try_recv(1)?.detach();
+    group.pause();
+    assert!(group.dead_letter_now(at(0, 1))?);
+    assert!(!group.dead_letter_now(at(0, 3))?);
+    assert_eq!(group.dead_letters()?[0].payload(), Some(&10));
+
+    group.resume();
+    receipt.ack()?;
+    assert!(consume(&mut consumer).is_empty());
+    assert!(group.retry_now(at(0, 0))?);
+    assert_eq!(consume(&mut consumer), [0, 20]);
+
+    group.delete()?;
+    assert!(matches!(group.retry_now(at(0, 0)), Err(Error::Closed)));
+    Ok(())
+}
+
+#[test]
+fn diagnosis_names_the_limit_the_keys_and_their_errors() -> TestResult {
+    use Limit::{MaxInFlight, MaxWaiting};
+
+    let keyed = || GroupConfig::earliest().order(Order::Key);
+    let no_clone = GroupConfig::without_clone(StartAt::Earliest).order(Order::Key);
+    let dropping = keyed().overflow(Overflow::DropOldest(100));
+    let cases = [
+        (keyed(), None, None),
+        (keyed().max_waiting(3), Some(MaxWaiting(3)), None),
+        (
+            no_clone.max_in_flight(3),
+            Some(MaxInFlight(3)),
+            Some(RetryBlocking::NoClone),
+        ),
+        (
+            dropping.max_in_flight(3),
+            Some(MaxInFlight(3)),
+            Some(RetryBlocking::DropsRecords),
+        ),
+    ];
+
+    for (config, limit, blocking) in cases {
+        let simulator = Simulator::new(0);
+        let (topic, group) = failing_group(&simulator, config)?;
+        topic.publish_batch(&mut vec![100, 101, 110, 2])?;
+        simulator.run_until_idle();
+
+        let diagnosis = group.diagnose(0)?;
+        assert_eq!(diagnosis.status, PartitionStatus::RetryScheduled);
+        assert_eq!(
+            (diagnosis.limit, diagnosis.retry_blocking),
+            (limit, blocking)
+        );
+        assert_eq!((diagnosis.waiting, diagnosis.delayed_keys), (3, 2));
+
+        let text = diagnosis.to_string();
+        assert!(
+            text.ends_with(r#"key "0": "no answer\nfor 100"; key "1": "no answer\nfor 101""#),
+            "{text}"
+        );
+        assert_eq!(text.contains("(3) is reached"), limit.is_some(), "{text}");
+    }
+    Ok(())
+}
+
+#[test]
+fn diagnosis_names_partition_order_an_upstream_retry_and_the_throttle() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, ordered) = failing_group(&simulator, GroupConfig::earliest())?;
+    let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
+    stage.subscribe("m", |_| Ok(()))?;
+
+    let config = GroupConfig::earliest().order(Order::Shared);
+    let shared = topic.group("shared", hourly(config.max_in_flight(2)))?;
+    shared.subscribe("m", two_keys_fail)?;
+
+    topic.publish_batch(&mut vec![100; 9])?;
+    simulator.run_until_idle();
+
+    let diagnosis = ordered.diagnose(0)?;
+    assert_eq!(
+        diagnosis.retry_blocking,
+        Some(RetryBlocking::PartitionOrder)
+    );
+    assert_eq!(diagnosis.next_retries.len(), 1);
+    assert_eq!(ordered.retries(0, 0, 9)?[0].key.as_deref(), Some("0"));
+
+    assert_eq!(
+        stage.diagnose(0)?.retry_blocking,
+        Some(RetryBlocking::Upstream)
+    );
+    assert_eq!(shared.diagnose(0)?.limit, Some(Limit::Throttle(2)));
+    Ok(())
+}
