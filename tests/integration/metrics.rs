@@ -388,6 +388,7 @@ fn deletion_resets_gauges_and_recreation_continues_counters() -> TestResult {
                 ("queued_records t g 0", 1),
                 ("members t g", 1),
                 (AGE, 3),
+                ("cursor_age_seconds t g 0", 3),
             ];
             registry.expect(&reporter, &[&counters[..], &gauges].concat());
             match deletes_topic {

@@ -34,6 +34,7 @@ fn stats_round_trip() -> TestResult {
         "partitions": [{
             "start": 0, "committed": 1, "next": 3, "end": 4, "lag": 3, "unacked": 3, "in_flight": 2,
             "oldest_unacked_age": { "secs": 5, "nanos": 0 }, "counters": counters,
+            "waiting": 0, "delayed_keys": 0, "cursor": 1,
         }],
     });
     let partition = json!({
@@ -63,7 +64,12 @@ fn diagnosis_and_position_round_trip() -> TestResult {
     let expected = json!({
         "offset": 0, "lag": 1, "status": "retry_scheduled", "member": "m", "failed_attempts": 1,
         "retry_at": simulator.now().as_nanos() + 2_000_000_000,
-        "storage_error": null, "was_deferred": false,
+        "storage_error": null, "was_deferred": false, "limit": null, "waiting": 0,
+        "delayed_keys": 0, "retry_blocking": "partition_order",
+        "next_retries": [{
+            "position": { "partition": 0, "offset": 0 }, "key": null, "failed_attempts": 1,
+            "retry_at": 2_000_000_000, "error_kind": "Error", "error": "later",
+        }],
     });
     assert_eq!(json!(group.diagnose(0)?), expected);
     assert_eq!(

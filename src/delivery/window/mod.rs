@@ -130,6 +130,8 @@ pub(crate) struct Window {
     read_only: bool,
     /// Whether an acquire has been refused for a reason that an ack could remove.
     awaiting_ack: bool,
+    /// Whether the window is paused, is sealed or has a retry queue. One flag is cheaper to test.
+    needs_checks: bool,
     /// The window counts the outcomes of deliveries. A caller that skips records, or seeks, counts
     /// those.
     pub(super) counters: Counters,
@@ -156,6 +158,7 @@ impl Window {
             final_end: None,
             read_only: false,
             awaiting_ack: false,
+            needs_checks: false,
             counters: Counters::default(),
             notifications: Notifications::default(),
             config,
@@ -216,6 +219,10 @@ impl Window {
     /// Makes the next settle or skip wake the members.
     pub(super) fn wake_on_ack(&mut self) {
         self.awaiting_ack = true;
+    }
+
+    fn update_needs_checks(&mut self) {
+        self.needs_checks = self.paused || self.is_sealed() || self.has_retry_queue();
     }
 
     fn wake(&mut self) {
@@ -597,7 +604,7 @@ impl Window {
     #[inline(always)]
     pub(super) fn try_ack(&mut self, id: DeliveryId, rest: Range<u64>) -> bool {
         let offset = rest.start;
-        if self.awaiting_ack | self.paused | self.is_sealed() | self.has_retry_queue() {
+        if self.awaiting_ack | self.needs_checks {
             return false;
         }
 
@@ -636,15 +643,15 @@ impl Window {
         debug_assert!(!self.config.is_partition_order());
 
         let next = self.next();
-        if next >= read_ahead.end || self.awaiting_ack || self.paused || self.is_sealed() {
+        if next >= read_ahead.end || self.awaiting_ack {
+            return None;
+        }
+        if self.needs_checks && !self.lets_new_record_pass(read_ahead.key_hash(next), now) {
             return None;
         }
 
         // The window's own records come before new ones, including those of an expired lease.
         if self.spans.has(Class::Pending) {
-            return None;
-        }
-        if self.has_retry_queue() && !self.lets_new_record_pass(read_ahead.key_hash(next), now) {
             return None;
         }
         if let Some(leases) = &self.leases {
@@ -1114,6 +1121,7 @@ impl Window {
 
     pub(crate) fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
+        self.update_needs_checks();
         self.wake();
     }
 
@@ -1136,6 +1144,7 @@ impl Window {
     /// Lets no new record from `end` on enter the window. Only the first call sets that end.
     pub(super) fn seal(&mut self, end: u64) {
         self.final_end.get_or_insert(end);
+        self.update_needs_checks();
         self.wake();
     }
 

@@ -103,6 +103,8 @@ impl Window {
     }
 
     pub(super) fn retries_mut(&mut self) -> &mut Retries {
+        self.needs_checks = true;
+
         self.retries
             .get_or_insert_with(|| Box::new(Retries::new(&self.config)))
     }
@@ -239,9 +241,13 @@ impl Window {
         true
     }
 
-    /// Returns `true` if an acquire at `now` would not look at the queue before it delivers the new
-    /// record that has this `key`.
+    /// Returns `true` if an acquire at `now` would have nothing else to do before it delivers the
+    /// new record that has this `key`.
+    #[cold]
     pub(super) fn lets_new_record_pass(&self, key: Option<u64>, now: Timestamp) -> bool {
+        if self.paused || self.is_sealed() {
+            return false;
+        }
         let Some(retries) = &self.retries else {
             return true;
         };
@@ -404,6 +410,7 @@ impl Window {
 
         if retries.is_unused() {
             self.retries = None;
+            self.update_needs_checks();
         }
         discarded
     }
