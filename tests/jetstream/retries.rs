@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
-use ringlog::stats::PartitionStatus;
+use ringlog::stats::{Limit, PartitionStatus};
 use ringlog::time::{Clock, ManualClock};
 use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, Record, RetryPolicy, StartAt};
 use ringlog::{StorageErrorKind, Subscription, TopicConfig};
@@ -607,6 +607,10 @@ fn waiting_records_are_limited_by_their_size() {
         // The close stops waiting when the group can admit no more records.
         let process = service.start().await?;
         let mut calls = service.take_calls(&process, 65).await;
+        wait_until("the limit", async || {
+            process.group.diagnose(0).unwrap().limit == Some(Limit::MaxBytes(64 << 20))
+        })
+        .await;
         process.broker.close_async().await;
         calls.extend(service.take_calls(&process, 0).await);
         assert!(calls.len() < 75, "{}", calls.len());

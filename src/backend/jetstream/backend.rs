@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::vec;
 
-use super::buffer::Buffer;
+use super::buffer::{Buffer, MAX_WAITING_BYTES};
 use super::connection::Connection;
 use super::dependents::{Dependents, GroupId, Publishes};
 use super::group::{Coordinator, PartitionOwner};
@@ -31,6 +31,7 @@ use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
 use crate::types::stats::{Diagnosis, PartitionStatus};
 use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::types::waiting::Limit;
 
 /// Returns the error for a setting or a call that a remote topic does not have.
 pub(crate) fn unsupported(field: &'static str) -> Error {
@@ -301,6 +302,11 @@ impl TopicBackend for ServerTopic {
     fn diagnose(&self, group: &GroupState, partition: u32) -> Result<Diagnosis, Error> {
         let mut diagnosis = group.diagnose(partition)?;
         let coordinator = self.coordinator(group);
+
+        // The window knows only that the buffer has reached its limit.
+        if let Some(Limit::MaxBytes(max)) = &mut diagnosis.limit {
+            *max = MAX_WAITING_BYTES as u64;
+        }
 
         diagnosis.checkpoint_cut_at = coordinator.checkpoint_cut_at(partition);
         if !coordinator.is_owned(partition) {

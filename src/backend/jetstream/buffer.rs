@@ -34,9 +34,10 @@ const MAX_SLOT_BYTES: usize = 256 * 1024;
 /// An estimate of the memory that a slot needs besides its payload.
 const SLOT_OVERHEAD: usize = 16;
 
-/// The limits for the payloads of the active and of the waiting records.
+/// The limit for the payloads of the active records.
 const MAX_ACTIVE_BYTES: usize = 8 << 20;
-const MAX_WAITING_BYTES: usize = 64 << 20;
+/// The limit for the payloads of the waiting records.
+pub(super) const MAX_WAITING_BYTES: usize = 64 << 20;
 
 /// The high watermark while the process may not deliver records.
 const NO_DELIVERY: u64 = 0;

@@ -339,6 +339,11 @@ impl Window {
             retry_at,
             storage_error: None,
             checkpoint_cut_at: None,
+            limit: None,
+            waiting: self.waiting(),
+            delayed_keys: self.delayed_keys(),
+            next_retries: Vec::new(),
+            retry_blocking: None,
         };
         (diagnosis, member)
     }

@@ -38,9 +38,10 @@
 //! 3. In partition order one member has records in flight. In key order a key has at most one
 //!    record in flight, and that is its oldest unsettled record.
 //! 4. Attempts are stored in the spans and the queue, so they survive a rebalance.
-//! 5. At most `max_in_flight` records have spans.
+//! 5. At most `max_in_flight` records have spans, apart from those that an operator has exhausted.
 //! 6. A delivery is in `deliveries` for exactly as long as it has a span in flight.
 
+mod control;
 mod deliveries;
 mod eligible;
 mod failures;
@@ -136,6 +137,8 @@ pub(crate) struct Window {
     read_only: bool,
     /// Whether an acquire has been refused for a reason that an ack could remove.
     awaiting_ack: bool,
+    /// Whether the window is paused, is sealed or has a retry queue. One flag is cheaper to test.
+    needs_checks: bool,
     /// The window counts the outcomes of deliveries. A caller that skips records, or seeks, counts
     /// those.
     pub(super) counters: Counters,
@@ -162,6 +165,7 @@ impl Window {
             final_end: None,
             read_only: false,
             awaiting_ack: false,
+            needs_checks: false,
             counters: Counters::default(),
             notifications: Notifications::default(),
             config,
@@ -222,6 +226,10 @@ impl Window {
     /// Makes the next settle or skip wake the members.
     pub(super) fn wake_on_ack(&mut self) {
         self.awaiting_ack = true;
+    }
+
+    fn update_needs_checks(&mut self) {
+        self.needs_checks = self.paused || self.is_sealed() || self.has_retry_queue();
     }
 
     fn wake(&mut self) {
@@ -296,7 +304,14 @@ impl Window {
             next <= self.next() && unsettled == self.spans.unsettled(),
             "invariant 1"
         );
-        assert!(unsettled <= self.config.max_in_flight, "invariant 5");
+
+        let spans = self.spans.of_class(Class::InFlight);
+        let exhausted = spans.filter(|span| matches!(span.state, State::Exhausted(_)));
+        let exhausted: u64 = exhausted.map(Span::len).sum();
+        assert!(
+            unsettled - exhausted <= self.config.max_in_flight,
+            "invariant 5"
+        );
     }
 }
 
@@ -596,7 +611,7 @@ impl Window {
     #[inline(always)]
     pub(super) fn try_ack(&mut self, id: DeliveryId, rest: Range<u64>) -> bool {
         let offset = rest.start;
-        if self.awaiting_ack | self.paused | self.is_sealed() | self.has_retry_queue() {
+        if self.awaiting_ack | self.needs_checks {
             return false;
         }
 
@@ -635,15 +650,15 @@ impl Window {
         debug_assert!(!self.config.is_partition_order());
 
         let next = self.next();
-        if next >= read_ahead.end || self.awaiting_ack || self.paused || self.is_sealed() {
+        if next >= read_ahead.end || self.awaiting_ack {
+            return None;
+        }
+        if self.needs_checks && !self.lets_new_record_pass(read_ahead.key_hash(next), now) {
             return None;
         }
 
         // The window's own records come before new ones, including those of an expired lease.
         if self.spans.has(Class::Pending) {
-            return None;
-        }
-        if self.has_retry_queue() && !self.lets_new_record_pass(read_ahead.key_hash(next), now) {
             return None;
         }
         if let Some(leases) = &self.leases {
@@ -1113,6 +1128,7 @@ impl Window {
 
     pub(crate) fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
+        self.update_needs_checks();
         self.wake();
     }
 
@@ -1135,6 +1151,7 @@ impl Window {
     /// Lets no new record from `end` on enter the window. Only the first call sets that end.
     pub(super) fn seal(&mut self, end: u64) {
         self.final_end.get_or_insert(end);
+        self.update_needs_checks();
         self.wake();
     }
 
