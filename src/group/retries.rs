@@ -59,6 +59,11 @@ impl GroupState {
         let Position { partition, offset } = position;
 
         let (error, exhausted) = self.change_waiting(partition, |progress| {
+            // The new owner of a remote partition may not have fetched the payload yet.
+            if self.upstream(partition).is_unstored(offset) {
+                return (None, None);
+            }
+
             let record = progress.window.waiting_record(offset);
             let error = record.and_then(|record| record.error);
 

@@ -29,9 +29,8 @@ use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, PartitionStatus};
+use crate::types::stats::{Diagnosis, Limit, PartitionStatus};
 use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::types::waiting::Limit;
 
 /// Returns the error for a setting or a call that a remote topic does not have.
 pub(crate) fn unsupported(field: &'static str) -> Error {
