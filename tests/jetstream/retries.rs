@@ -65,6 +65,15 @@ struct Process {
     proxy: Proxy,
 }
 
+impl Drop for Process {
+    fn drop(&mut self) {
+        // After a failure, the close might wait for the manual clock forever.
+        if std::thread::panicking() {
+            std::mem::forget(self.broker.clone());
+        }
+    }
+}
+
 impl Service {
     fn new(server: &Server, group: GroupConfig<Event>, handler: Handler) -> Self {
         Self {
@@ -84,7 +93,9 @@ impl Service {
         let options = connect_options().ignore_discovered_servers();
         let settings = self.settings.clone().connect_options(options);
 
-        let broker = Broker::with_config(broker_config().clock(self.clock.clone()));
+        // This timeout never passes. It decides which retries a close waits for.
+        let config = broker_config().close_timeout(5 * SECOND);
+        let broker = Broker::with_config(config.clock(self.clock.clone()));
         retry_timeouts(async || broker.connect_async(proxy.url(), settings.clone()).await).await?;
         let topic = open(&broker, self.topic.clone()).await?;
         let group =
@@ -143,6 +154,9 @@ impl Service {
         let partitions = 0..new.group.stats().partitions.len() as u32;
         let is_owned = |p| new.group.diagnose(p).unwrap().status != PartitionStatus::NotOwned;
         wait_until("the claims", async || partitions.clone().all(is_owned)).await;
+
+        // The close of the old process needs the server, from which it learns that it is fenced.
+        old.proxy.restore();
         Ok(new)
     }
 
@@ -543,6 +557,9 @@ fn new_owner_notices_that_settled_offsets_have_been_reused() {
         })
         .await;
         assert_eq!(service.take_calls(&process, 0).await, []);
+
+        process.group.seek_async(0, StartAt::Earliest).await?;
+        assert_eq!(service.take_calls(&process, 12).await, attempts(0..12, 1));
         Ok(())
     });
 }
