@@ -1392,3 +1392,38 @@ mod idle {
         });
     }
 }
+
+#[test]
+fn waiting_record_of_a_durable_topic_takes_at_most_256_bytes() -> Result<(), ringlog::Error> {
+    const RECORDS: u64 = 10_000;
+
+    for order in [ringlog::Order::Shared, ringlog::Order::Key] {
+        let directory = tempfile::tempdir().unwrap();
+        let storage = StorageConfig::new(directory.path());
+        let simulator = Simulator::open(0, storage, BrokerConfig::new())?;
+
+        let config = TopicConfig::<u64>::new().capacity(1 << 14).durable();
+        let topic = simulator
+            .broker()
+            .create_topic("t", config.key(|key| key))?;
+        let config = GroupConfig::earliest()
+            .order(order)
+            .max_in_flight(2 * RECORDS as usize)
+            .retry(ringlog::RetryPolicy::fixed(2, Duration::from_secs(3600)));
+        let mut consumer = topic.group("g", config)?.consumer("m")?;
+
+        topic.publish_batch(&mut Vec::from_iter(0..RECORDS))?;
+        topic.flush()?;
+
+        // The storage does not run meanwhile, so this includes the note that each is unsaved.
+        let before = LIVE_BYTES.get();
+        for _ in 0..RECORDS {
+            consumer.try_recv(1).unwrap().nack("unavailable").unwrap();
+        }
+        let bytes = (LIVE_BYTES.get() - before) / RECORDS as isize;
+
+        println!("{order:?} order: {bytes} bytes for each waiting record");
+        assert!(bytes <= 256, "{order:?} order: {bytes} bytes");
+    }
+    Ok(())
+}

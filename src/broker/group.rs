@@ -421,6 +421,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// record that fails again gets a second dead letter. On a durable topic, a seek to a time
     /// blocks while it searches the disk.
     ///
+    /// A record in the [retry queue](crate::GroupConfig::max_waiting) that is at or after `to` keeps
+    /// waiting if the log no longer has it, although the returned offset is higher.
+    ///
     /// On a remote topic, the partition's owner can no longer commit earlier deliveries. If it is
     /// another process, it notices the seek within about a second. [`StartAt::Time`] refers to the
     /// server's clock, and [`StartAt::Committed`] is not supported.

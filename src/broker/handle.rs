@@ -159,6 +159,7 @@ impl Broker {
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
     /// records as unacknowledged. A publish that waits for such a group fails with `Closed`.
+    /// Nor does it wait for a retry that is due after the timeout, or for the records behind that.
     ///
     /// A close publishes the [delayed](crate::Topic::publish_after) records that are due, and
     /// reports the others without waiting for them.

@@ -99,8 +99,9 @@ impl Subscription {
     /// call.
     ///
     /// Returns [`Error::Incomplete`] if records remain because the group is deleted, the broker has
-    /// closed or the member has been stopped. So does a call from the member's own handler, which
-    /// cannot wait for its own record; use [`stop`](Self::stop) there.
+    /// closed, the member has been stopped or their retries are due after the timeout. So does a
+    /// call from the member's own handler, which cannot wait for its own record; use
+    /// [`stop`](Self::stop) there.
     ///
     /// Called from another handler, it returns [`Error::WouldDeadlock`] if the member is waiting
     /// for that handler, for example as a later stage.

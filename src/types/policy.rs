@@ -77,8 +77,9 @@ pub enum Order {
     /// Any member can receive any record, oldest first. A backoff delays no other record, and
     /// retries that are due take turns with the other records.
     ///
-    /// The oldest unsettled record still holds its slot, so publishers wait once they are a full
-    /// partition ahead of it.
+    /// A record that waits for a retry moves to the [retry queue](crate::GroupConfig::max_waiting).
+    /// Any other unsettled record holds its slot, so publishers wait once they are a full partition
+    /// ahead of it.
     #[doc(alias = "work_queue")]
     Shared,
     /// As [`Shared`](Self::Shared), but a record is delivered only when all earlier records of its
@@ -86,9 +87,8 @@ pub enum Order {
     /// key. Records whose key is `None` are not ordered. The topic must have a key function, even
     /// if it has only one partition.
     ///
-    /// A retry delays only its own key, until the records that wait for a key fill
-    /// [`max_in_flight`](crate::GroupConfig::max_in_flight) or the partition is full. Keys are
-    /// compared by a 32-bit hash, so two different keys can, rarely, wait for each other.
+    /// A retry delays only its own key. The records behind a key that is merely busy count towards
+    /// [`max_in_flight`](crate::GroupConfig::max_in_flight). Keys are compared by a 64-bit hash.
     #[doc(alias = "key_shared")]
     Key,
 }

@@ -385,9 +385,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// Sets how failed records are retried. The default is 5 attempts with an exponential backoff
     /// from 100 ms.
     ///
-    /// A record that waits for a retry holds its slot, by default for up to 1.5 seconds. With a
-    /// backoff that approaches the topic's [wait](crate::TopicConfig::block), lengthen that wait
-    /// too.
+    /// In partition order, a record that waits for a retry holds its slot, by default for up to 1.5
+    /// seconds. With a backoff that approaches the topic's [wait](crate::TopicConfig::block),
+    /// lengthen that wait too.
     pub fn retry(mut self, retry: RetryPolicy) -> Self {
         Arc::make_mut(&mut self.settings.window).retry = retry;
         self.declared.retry = Some(retry);
@@ -430,8 +430,11 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         self
     }
 
-    /// Sets how many records of a partition may be in flight, waiting for a retry, or waiting for
-    /// their key. The default is 1,024, and the minimum is 1.
+    /// Sets how many records of a partition may be in flight or waiting, apart from those that have
+    /// left for the [retry queue](Self::max_waiting). The default is 1,024, and the minimum is 1.
+    ///
+    /// After this many failed attempts without an ack, a partition starts only this many records a
+    /// second until one succeeds. Retries are not limited, and rejections do not count.
     pub fn max_in_flight(mut self, max_in_flight: usize) -> Self {
         Arc::make_mut(&mut self.settings.window).max_in_flight = max_in_flight as u64;
         self.declared.max_in_flight = Some(max_in_flight);
@@ -447,7 +450,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// [`max_bytes`](crate::TopicConfig::max_bytes), the group receives no new records until one is
     /// settled. Records that it has already received can still exceed the limit, so none is lost.
     ///
-    /// Creating a group in partition order with this setting fails.
+    /// On an in-memory topic, the queue has a clone of each record. The guide's section on retries
+    /// lists the [exceptions](crate::stats::RetryBlocking). Creating a group in partition order with
+    /// this setting fails.
     ///
     /// # Examples
     ///
@@ -528,7 +533,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// `durable` feature.
     ///
     /// Without this, the stored [order](Self::order), [overflow policy](Self::overflow),
-    /// [retry policy](Self::retry), [lease](Self::lease), [`max_in_flight`](Self::max_in_flight) and
+    /// [retry policy](Self::retry), [lease](Self::lease), [`max_in_flight`](Self::max_in_flight),
+    /// [`max_waiting`](Self::max_waiting) and
     /// [`dead_letter_capacity`](Self::dead_letter_capacity) apply unless you set them. Changing the
     /// order or the overflow policy of a group that has a backlog then fails with
     /// [`SettingsMismatch`](crate::StorageErrorKind::SettingsMismatch).

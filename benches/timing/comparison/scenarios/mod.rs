@@ -7,6 +7,7 @@ mod growth;
 mod other;
 #[cfg(feature = "jetstream")]
 mod remote;
+mod retries;
 mod storage;
 
 use crate::scenario::Scenario;
@@ -15,6 +16,7 @@ pub(crate) fn all() -> Vec<Scenario> {
     let sections = [
         ("Defaults", defaults::all()),
         ("Growth", growth::all()),
+        ("Retries", retries::all()),
         ("Disruptor", disruptor::all()),
         ("Other", other::all()),
         ("Storage", storage::all()),
