@@ -486,6 +486,42 @@ fn waiting_records_that_the_stream_has_lost_are_counted() {
 }
 
 #[test]
+fn owner_passes_a_gap_while_an_earlier_record_waits() {
+    const COUNT: u64 = 3000;
+
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let process = service.start().await?;
+        store(&admin, 0..1, |_| 0).await?;
+        service.take_calls(&process, 1).await;
+
+        // The process prefetches far fewer records than this.
+        process.group.pause();
+        store(&admin, 1..COUNT, |_| 1).await?;
+        let stream = admin.context.get_stream(STREAM).await?;
+        stream.purge().keep(1).await?;
+        process.group.resume();
+
+        wait_until("the last record", async || {
+            let calls = service.take_calls(&process, 0).await;
+            calls.contains(&(COUNT - 1, 1))
+        })
+        .await;
+
+        // The owner still has the waiting record.
+        service.clock.advance(HOUR);
+        assert_eq!(service.take_calls(&process, 1).await, [(0, 2)]);
+
+        let counters = process.group.stats().counters;
+        assert!(counters.skipped > 0);
+        assert_eq!(counters.skipped + counters.acked, COUNT);
+        Ok(())
+    });
+}
+
+#[test]
 fn seek_discards_the_checkpoint() {
     run(async {
         let server = Server::start();
