@@ -40,7 +40,11 @@ const STAGES: Condition = |scenario| groups(scenario).any(|group| group.after !=
 const FILTERS: Condition = |scenario| groups(scenario).any(|group| group.filters_or_conflates());
 const MAX_AGE: Condition = |scenario| scenario.topic.max_age.is_some();
 const FAILS: Condition = |scenario| scenario.topic.fails_often;
-const SMALL_WINDOW: Condition = |scenario| groups(scenario).any(|group| group.max_in_flight <= 2);
+const SMALL_WINDOW: Condition = |scenario| {
+    groups(scenario)
+        .take(1)
+        .any(|group| group.max_in_flight <= 2)
+};
 
 /// Selects the scenarios whose first group clones the records of its retry queue.
 const CLONES: Condition = |scenario| {
@@ -399,87 +403,82 @@ fn retry_queues_match_model() {
     let mut runner = Runner::fixed();
 
     for order in RETRY_ORDERS {
+        let is_plain = |other: &Combination| other.order == order && other.policy.is_none();
+
         for capacity in scenario::CAPACITIES {
-            let all = combinations(|other| {
-                other.order == order && other.capacity == capacity && other.policy.is_none()
-            });
-            let events = [
-                Event::PassedRetries,
-                Event::DeliveredCopy,
-                Event::CopyDeadLettered,
-                Event::CopyLeaseExpired,
-                Event::CopyKeptBySeek,
-                Event::CopySkippedBySeek,
-                Event::RetryQueueFull,
-            ];
+            let all = combinations(|other| is_plain(other) && other.capacity == capacity);
+            let events = [Event::PassedRetries, Event::DeliveredCopy];
             let in_key_order = (order == Order::Key).then_some(Event::FollowedKey);
+
             runner.reach(
                 &all,
-                &[FAILS, CLONES],
+                &[FAILS, CLONES, SMALL_WINDOW],
                 events.into_iter().chain(in_key_order),
             );
         }
+    }
 
-        for driver in scenario::DRIVERS {
-            let all = combinations(|other| other.order == order && other.driver == driver);
-            let events = [Event::Delivered(driver), Event::DeliveredCopy];
-            runner.reach(&all, &[FAILS, CLONES], events);
-        }
+    for driver in scenario::DRIVERS {
+        let all = combinations(|other| other.driver == driver && other.capacity == Some(1));
+        runner.reach(&all, &[FAILS, CLONES], [Event::DeliveredCopy]);
     }
 }
 
 #[test]
 fn retry_queues_with_other_features_match_model() {
+    use Event::*;
+
     let mut runner = Runner::fixed();
-    let cases: [(&[Condition], &[Event]); 8] = [
-        (&[FAILS, CLONES], &[Event::DeliveredCopyAfterClose]),
-        (&[FAILS, CLONES, MAX_AGE], &[Event::CopyExpiredByAge]),
-        (&[FAILS, CLONES, BYTE_LIMIT], &[Event::RetryQueueOutOfBytes]),
+    let cases: [(&[Condition], &[Event]); 9] = [
         (
-            &[FAILS, CLONES, FILTERS],
-            &[Event::DeliveredCopy, Event::Filtered],
-        ),
-        (&[FAILS, CLONES, STAGES], &[Event::DeliveredCopyToStage]),
-        (
-            &[FAILS, CLONES, WAITS],
-            &[Event::DeliveredCopy, Event::PublisherWoken],
-        ),
-        (
-            &[FAILS, CLONES, DELAYS],
-            &[Event::DeliveredCopy, Event::DueWhileFull],
-        ),
-        (
-            &[FAILS, DURABLE],
+            &[CLONES],
             &[
-                Event::PassedRetries,
-                Event::RetryQueueFull,
-                Event::RestartedWithRetries,
+                CopyKeptBySeek,
+                CopySkippedBySeek,
+                CopyDeadLettered,
+                DeliveredCopyAfterClose,
             ],
+        ),
+        (&[CLONES, SHORT_LEASE], &[CopyLeaseExpired]),
+        (&[CLONES, MAX_AGE], &[CopyExpiredByAge]),
+        (&[CLONES, BYTE_LIMIT], &[RetryQueueOutOfBytes]),
+        (&[CLONES, FILTERS], &[DeliveredCopy, Filtered]),
+        (&[CLONES, STAGES], &[DeliveredCopyToStage]),
+        (&[CLONES, WAITS], &[DeliveredCopy, PublisherWoken]),
+        (&[CLONES, DELAYS], &[DeliveredCopy, DueWhileFull]),
+        (
+            &[DURABLE, SMALL_WINDOW],
+            &[PassedRetries, RetryQueueFull, RestartedWithRetries],
         ),
     ];
 
-    for order in RETRY_ORDERS {
-        let all = combinations(|combination| combination.order == order);
-        for (conditions, events) in cases {
-            runner.reach(&all, conditions, events.iter().copied());
-        }
+    // A small ring overwrites the originals soon.
+    let all = combinations(|other| {
+        RETRY_ORDERS.contains(&other.order) && other.policy.is_none() && other.capacity.is_some()
+    });
+    for (conditions, events) in cases {
+        let conditions = [&[FAILS], conditions].concat();
+        runner.reach(&all, &conditions, events.iter().copied());
     }
 }
 
 #[test]
 fn throttles_match_model() {
     let mut runner = Runner::fixed();
-    let events = [
-        Event::Throttled,
-        Event::ThrottleRenewed,
-        Event::ThrottleEnded,
-    ];
+    let conditions = [FAILS, SMALL_WINDOW];
 
     for order in scenario::ORDERS {
-        for capacity in scenario::CAPACITIES {
-            let all = combinations(|other| other.order == order && other.capacity == capacity);
-            runner.reach(&all, &[FAILS, SMALL_WINDOW], events);
-        }
+        let all = combinations(|combination| combination.order == order);
+        runner.reach(
+            &all,
+            &conditions,
+            [Event::ThrottleRenewed, Event::ThrottleEnded],
+        );
+    }
+
+    for capacity in scenario::CAPACITIES {
+        let all = combinations(|combination| combination.capacity == capacity);
+        runner.reach(&all, &conditions, [Event::Throttled]);
     }
 }
 

@@ -762,6 +762,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
         130..=133 if topic.is_durable => Operation::Restart {
             closes: !chance(u, 3)?,
         },
+        194..=199 if topic.fails_often => Operation::AwaitThrottle,
         130..=199 => Operation::Settle {
             delivery: index(u)?,
             call: settle(u, topic)?,
