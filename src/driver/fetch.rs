@@ -317,12 +317,18 @@ impl Fetcher {
         active.activate_ready(ready, &mut self.partitions);
 
         let count = active.len();
+        let turn = self.next;
         let result = self.fetch_first(max, is_busy, count, |this| {
             let active = this.active.as_ref().expect("checked above");
             let index = active.next_from(this.next);
             this.next = index + 1;
             index
         });
+
+        // An empty fetch must not give the turn to an idle partition that has just had one.
+        if count < self.partitions.len() && matches!(result, Err(NoRecords::Empty(_))) {
+            self.next = turn;
+        }
 
         // An idle partition has an entry of its own, so its next record would wake this worker as
         // well as one of those that share an entry.

@@ -276,3 +276,28 @@ fn member_with_one_of_many_partitions_is_woken_for_each_record() {
         Ok(())
     });
 }
+
+#[test]
+fn empty_receive_does_not_change_which_partition_is_next() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", config())?;
+    let retry = RetryPolicy::fixed(2, secs(60));
+    let group = topic.group("g", GroupConfig::earliest().retry(retry))?;
+    let mut consumer = group.consumer("m")?;
+
+    // A partition that waits for a retry stays active while the others become idle.
+    topic.publish_to(1, 1)?;
+    consumer.try_recv(1)?.nack("failed")?;
+    topic.publish_to(5, 5)?;
+    assert_eq!(consume(&mut consumer), [5]);
+
+    let waker = Arc::<CountingWaker>::default();
+    for _ in 0..2 {
+        assert!(waker.poll(&mut consumer).is_pending());
+    }
+
+    topic.publish_to(5, 5)?;
+    topic.publish_to(10, 10)?;
+    assert_eq!(consume(&mut consumer), [10, 5]);
+    Ok(())
+}
