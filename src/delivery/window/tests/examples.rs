@@ -222,3 +222,31 @@ fn records_that_a_lease_has_exhausted_are_claimed_in_order() {
     }
     assert!(fixture.is_empty_for(A));
 }
+
+#[test]
+fn throttle_applies_to_records_that_have_followed_their_key() {
+    let config = WindowConfig {
+        max_in_flight: 1,
+        retry_payloads: RetryPayloads::Copies,
+        ..config(Order::Key)
+    };
+    let mut fixture = Fixture::new(config, [7; 3]);
+
+    // The first failure starts the throttle, and the second record uses its budget.
+    for offset in 0..2 {
+        let id = fixture.receive(A, 1, offset..offset + 1);
+        fixture.settle(id, Outcome::Nack(None)).unwrap();
+        assert!(fixture.is_empty_for(A));
+
+        fixture.advance(10);
+        let id = fixture.receive(A, 1, offset..offset + 1);
+        let exhausted = fixture.settle(id, Outcome::Nack(None)).unwrap();
+        assert!(fixture.progress.dead_letter(exhausted[0]));
+    }
+
+    assert_eq!(fixture.window().waiting(), 1);
+    assert!(fixture.is_empty_for(A));
+
+    fixture.advance(1000);
+    fixture.receive(A, 1, 2..3);
+}
