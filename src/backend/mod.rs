@@ -41,6 +41,8 @@ pub(crate) use any_codec::AnyCodec;
 pub(crate) use memory::Memory;
 #[cfg(feature = "async")]
 pub(crate) use operation::Operation;
+#[cfg(feature = "jetstream")]
+pub(crate) use traits::Backlog;
 pub(crate) use traits::{
-    Backend, Backlog, Capability, Declaration, NewGroup, NewTopic, TopicBackend, TopicHost,
+    Backend, Capability, Declaration, NewGroup, NewTopic, TopicBackend, TopicHost,
 };

@@ -418,7 +418,7 @@ fn redelivered_record_is_dead_lettered_once() {
         let (a, b) = (start("a").await?, start("b").await?);
         publish(&a.topic, 0..2).await?;
 
-        // The first record is never acknowledged, so the second one is not committed.
+        // The first record is never acknowledged, so only the checkpoint settles the second one.
         let mut consumer = a.group.consumer("m")?;
         let (_, first) = receive(&mut consumer).await?;
         receive(&mut consumer)
@@ -430,6 +430,13 @@ fn redelivered_record_is_dead_lettered_once() {
         a.group.pause();
         first.release()?;
         drop(consumer);
+
+        // This is the entry that `a` would have left if it had died before its commit.
+        let read = async || admin.entry("g.0").await.unwrap();
+        wait_until("the release", async || read().await["owner"].is_null()).await;
+        let mut entry = read().await;
+        entry["checkpoint"] = Value::Null;
+        admin.write_entry("g.0", &entry).await?;
 
         let mut consumer = b.group.consumer("m")?;
         assert_eq!(consume(&mut consumer, 1).await?, [0]);

@@ -13,7 +13,7 @@ use ringlog::stats::{Limit, PartitionStatus};
 use ringlog::time::{Clock, ManualClock};
 use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, Record, RetryPolicy, StartAt};
 use ringlog::{StorageErrorKind, Subscription, TopicConfig};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::nats::{Cores, Server};
 use crate::proxy::Proxy;
@@ -244,13 +244,6 @@ fn attempts(ids: impl IntoIterator<Item = u64>, attempt: u32) -> Vec<(u64, u32)>
     ids.into_iter().map(|id| (id, attempt)).collect()
 }
 
-async fn write_entry(admin: &Admin, entry: &Value) -> TestResult {
-    let json = serde_json::to_vec(entry)?;
-    let sent = admin.context.publish("$KV.ringlog_t.g.0", json.into());
-    sent.await?.await?;
-    Ok(())
-}
-
 #[test]
 fn waiting_jobs_hold_back_no_others_and_keep_their_attempts() {
     run(async {
@@ -405,7 +398,7 @@ fn owner_that_has_not_reached_an_inherited_record_passes_its_attempts_on() {
 
         let mut entry = admin.entry("g.0").await?;
         entry["checkpoint"] = json!({"end": 3, "saved_at": 0, "unsettled": [[0, 2], [0, 3, 7]]});
-        write_entry(&admin, &entry).await?;
+        admin.write_entry("g.0", &entry).await?;
 
         let mut consumer = process.group.consumer("m")?;
         consume(&mut consumer, 1).await?;
@@ -624,7 +617,7 @@ fn invalid_checkpoint_only_repeats_records() {
         let mut entry = admin.entry("g.0").await?;
         for (end, unsettled) in invalid {
             entry["checkpoint"] = json!({"end": end, "saved_at": 0, "unsettled": unsettled});
-            write_entry(&admin, &entry).await?;
+            admin.write_entry("g.0", &entry).await?;
 
             let process = service.start().await?;
             assert_eq!(service.take_calls(&process, 4).await, attempts(0..4, 1));
@@ -690,10 +683,10 @@ fn failing_keys_on_a_cluster_delay_only_themselves() {
     let rounds: u64 = std::env::var("RINGLOG_TAKEOVERS").map_or(3, |text| text.parse().unwrap());
     let servers = Server::cluster(3, Cores::One);
 
-    let is_failing = |event: &Event| event.key % 10 == 0;
+    let is_failing = |event: &Event| event.key % 10 == 1;
     let mut service = Service::new(&servers[0], hourly(Order::Key), |record| {
         let is_first_of_round = record.id % PER_ROUND < KEYS;
-        if record.key % 10 == 0 && is_first_of_round && record.attempt() < 3 {
+        if record.key % 10 == 1 && is_first_of_round && record.attempt() < 3 {
             return Err("unavailable".into());
         }
         Ok(())

@@ -320,6 +320,15 @@ impl Admin {
         let message = stream.get_last_raw_message_by_subject(&subject).await?;
         Ok(serde_json::from_slice(&message.payload)?)
     }
+
+    /// Replaces such an entry, whatever its revision is.
+    pub(crate) async fn write_entry(&self, key: &str, entry: &Value) -> TestResult {
+        let subject = format!("$KV.ringlog_t.{key}");
+        let json = serde_json::to_vec(entry)?;
+
+        self.context.publish(subject, json.into()).await?.await?;
+        Ok(())
+    }
 }
 
 /// Deletes all of a group's dead letters, and returns them.
