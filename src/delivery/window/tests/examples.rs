@@ -23,6 +23,7 @@ fn config(order: Order) -> WindowConfig {
         retry_payloads: RetryPayloads::Ring,
         has_filter: false,
         conflates: false,
+        tracks_unsaved: false,
         history: 100,
     }
 }

@@ -135,6 +135,7 @@ fn configs_without_retry_queue() -> impl Strategy<Value = WindowConfig> {
                 retry_payloads: RetryPayloads::Ring,
                 has_filter,
                 conflates: conflates && can_conflate,
+                tracks_unsaved: false,
                 history: 100,
             }
         },
