@@ -40,6 +40,11 @@ pub(crate) trait Available {
     /// publisher may have overwritten them in the meantime.
     fn truncate(&mut self, end: u64);
 
+    /// Returns `true` if a record that the caller could not fetch is being loaded from storage.
+    fn is_loading(&self) -> bool {
+        false
+    }
+
     /// Returns `true` if the member receives batches by size or time.
     fn fills_batches(&self) -> bool {
         false
@@ -172,10 +177,11 @@ impl Progress {
             return Acquired::Exhausted(exhausted);
         }
 
-        // The retries that have just had a turn go again only if nothing else can be delivered.
+        // The retries that have just had a turn go again only if nothing else can be delivered. A
+        // record that is being loaded soon can be.
         let first_retry = self.window.next_retry();
         match self.acquire_from(first_retry, member, available, max, moment.now, failed) {
-            Acquired::Empty(_) if first_retry > 0 => {
+            Acquired::Empty(_) if first_retry > 0 && !available.is_loading() => {
                 self.acquire_from(0, member, available, max, moment.now, failed)
             }
             acquired => acquired,
@@ -221,6 +227,11 @@ impl Progress {
                 if let Some(acquired) = self.admit_inherited(available) {
                     return acquired;
                 }
+            }
+
+            if self.inherited_waits_for_key(available) {
+                eligible.room = 0;
+                new = 0;
             }
 
             // An inherited record must not be delivered as a new one.
@@ -328,6 +339,11 @@ impl Progress {
                 break;
             };
 
+            // An inherited record would lose its attempts here.
+            if self.window.inherited_at(offset).is_some() {
+                break;
+            }
+
             // An upstream group may have been moved back since the member computed this key.
             if !available.has_passed_upstream(offset) || !self.window.admit_if_busy(key) {
                 break;
@@ -398,6 +414,10 @@ impl Progress {
                 break;
             }
 
+            if self.inherited_waits_for_key(available) {
+                break;
+            }
+
             let mut key = None;
             if self.window.is_key_order() {
                 key = record.key.or_else(|| available.key_hash(offset));
@@ -406,8 +426,10 @@ impl Progress {
                 }
             }
 
-            // A dead letter needs the payload, which a new owner may not have fetched yet.
-            if record.is_exhausted && available.fetch(offset, 1) != Some(1) {
+            // A dead letter needs the payload, which the caller may have to load. An exhausted record
+            // is therefore admitted alone, whether or not it happens to be in memory.
+            if record.is_exhausted && (acquired.is_some() || available.fetch(offset, 1) != Some(1))
+            {
                 break;
             }
 
@@ -421,6 +443,21 @@ impl Progress {
         }
 
         acquired
+    }
+
+    /// Returns `true` if the next new record is inherited, and must wait until the earlier records
+    /// of its key have left the window.
+    fn inherited_waits_for_key(&self, available: &impl Available) -> bool {
+        let offset = self.window.next();
+        let Some(record) = self.window.inherited_at(offset) else {
+            return false;
+        };
+        if record.is_exhausted || !self.window.is_key_order() {
+            return false;
+        }
+
+        let key = record.key.or_else(|| available.key_hash(offset));
+        key.is_some_and(|key| self.window.is_key_in_window(key))
     }
 
     /// Puts the chosen records in flight.

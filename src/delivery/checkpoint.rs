@@ -38,6 +38,9 @@ pub(crate) struct Checkpoint {
 }
 
 /// Which records below an end are not settled. A record can be in both lists.
+///
+/// No record from the end on is known to be settled. `waiting` can have such records too, if the
+/// group had inherited them and has not reached them again.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Unsettled {
     pub(crate) end: u64,
@@ -123,7 +126,7 @@ impl Progress {
         };
 
         for (offset, record) in unsettled.waiting {
-            if (self.window.next()..unsettled.end).contains(&offset) {
+            if offset >= self.window.next() {
                 self.window.inherit(offset, record);
             }
         }

@@ -58,6 +58,10 @@ pub(super) fn restore(
     for (offset, failed) in row.failed {
         waiting.push((offset, decode(failed)));
     }
+
+    // A new record will get the offset of one that the log does not have.
+    waiting.retain(|&(offset, _)| offset < log_end);
+
     Ok(Unsettled {
         end: row.end.min(log_end),
         pending: row.pending,

@@ -210,10 +210,12 @@ impl Intake {
             FilterResult::Conflate(key) => self.conflate(window, offset, key),
             FilterResult::Filtered => {
                 self.queue_mut().pass();
+                window.forget_inherited(offset..offset + 1);
                 window.counters.filtered += 1;
             }
             FilterResult::Withheld => {
                 self.queue_mut().pass();
+                window.forget_inherited(offset..offset + 1);
                 window.counters.withheld += 1;
             }
             FilterResult::Failed(message) => {
@@ -239,7 +241,10 @@ impl Intake {
     fn accept(&mut self, window: &mut Window, end: u64) {
         if let Some(queue) = &mut self.queue {
             let capacity = self.config.max_queued().unwrap_or(u64::MAX);
-            window.counters.dropped += queue.offer(end, capacity);
+            let dropped = queue.offer(end, capacity);
+
+            window.forget_inherited(end - dropped..end);
+            window.counters.dropped += dropped;
         }
 
         if let Some(oldest) = self.config.oldest_to_keep(self.queue.as_deref(), end) {
@@ -280,6 +285,7 @@ impl Intake {
             return None;
         }
 
+        window.forget_inherited(old.offset..old.offset + 1);
         window.counters.conflated += 1;
         Some(old)
     }

@@ -115,4 +115,9 @@ impl Failures {
 
         self.started += count;
     }
+
+    /// Returns the budget of a first attempt that has not reached a handler.
+    pub(super) fn cancel_first_attempt(&mut self) {
+        self.started = self.started.saturating_sub(1);
+    }
 }

@@ -93,6 +93,13 @@ impl Window {
         self.retries_mut().inherit(offset, record);
     }
 
+    /// Forgets what the records among `offsets` have inherited, because they are settled.
+    pub(in crate::delivery) fn forget_inherited(&mut self, offsets: Range<u64>) {
+        if let Some(retries) = &mut self.retries {
+            retries.remove_inherited(offsets);
+        }
+    }
+
     /// Returns what a record has inherited, unless it has entered the window or has been skipped.
     #[inline]
     pub(in crate::delivery) fn inherited_at(&self, offset: u64) -> Option<&WaitingRecord> {
@@ -109,18 +116,23 @@ impl Window {
         retries.flat_map(move |retries| retries.inherited().range(first..).map(|(&at, _)| at))
     }
 
+    /// Returns `true` if an inherited record that has this key cannot be admitted yet, because the
+    /// records of a key are either all in the retry queue or all outside it.
+    ///
+    /// That happens if the order has changed, or the group repeats records that it had settled.
+    pub(in crate::delivery) fn is_key_in_window(&self, key: u64) -> bool {
+        self.keys.as_ref().is_some_and(|keys| keys.is_busy(key))
+    }
+
     /// Admits the next new record, which must be inherited. The window must have room. `key` is the
     /// record's key hash in key order. If the record is exhausted, the caller builds its dead letter.
+    /// Otherwise its key must not be [in the window](Self::is_key_in_window).
     pub(in crate::delivery) fn admit_inherited(&mut self, key: Option<u64>) -> Option<Exhausted> {
         let offset = self.next();
         let record = self.inherited_at(offset).expect("it is inherited").clone();
 
-        if key.is_some_and(|key| self.is_key_busy(key)) {
-            self.admit_if_busy(key?);
-            return None;
-        }
-
         if record.is_exhausted {
+            // The record reaches no handler, so it enters without its key if that is busy.
             let id = self.new_id();
             self.reserve_free_keys(offset + 1, |_| key);
             self.admit_span(State::Exhausted(Some(id)), record.attempts);
@@ -139,6 +151,7 @@ impl Window {
             return None;
         }
 
+        debug_assert!(key.is_none_or(|key| !self.is_key_in_window(key)));
         let entry = Entry {
             state: RetryState::Scheduled,
             attempts: record.attempts,
@@ -149,12 +162,6 @@ impl Window {
         };
         self.admit_to_queue(entry);
         None
-    }
-
-    fn is_key_busy(&self, key: u64) -> bool {
-        let is_in_window = self.keys.as_ref().is_some_and(|keys| keys.is_busy(key));
-
-        is_in_window || self.is_key_in_queue(key)
     }
 
     /// Gives the next new record a span.

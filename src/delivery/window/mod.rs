@@ -895,6 +895,14 @@ impl Window {
             return false;
         };
 
+        // No handler has seen the record, so it has used neither its turn nor the throttle.
+        self.next_retry = offset;
+        if let Some(failures) = &mut self.failures {
+            if span.attempts == 0 {
+                failures.cancel_first_attempt();
+            }
+        }
+
         self.put_back(Span {
             state: State::Pending,
             ..span

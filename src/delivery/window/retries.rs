@@ -322,7 +322,12 @@ impl Retries {
 
         self.active.insert(key, next);
         self.update(next, |entry| {
-            entry.state = RetryState::Due;
+            // Only an inherited record can have failed before it was blocked.
+            entry.state = if entry.attempts > 0 {
+                RetryState::Scheduled
+            } else {
+                RetryState::Due
+            };
             entry.key_name = key_name;
         });
         true
@@ -374,14 +379,10 @@ impl Retries {
         self.inherited.insert(offset, record);
     }
 
-    /// Forgets what the records below `end` have inherited.
-    pub(super) fn remove_inherited(&mut self, end: u64) {
-        while let Some(first) = self.inherited.first_entry() {
-            if *first.key() >= end {
-                break;
-            }
-
-            let (offset, _) = first.remove_entry();
+    /// Forgets what the records among `offsets` have inherited.
+    pub(super) fn remove_inherited(&mut self, offsets: Range<u64>) {
+        while let Some((&offset, _)) = self.inherited.range(offsets.clone()).next() {
+            self.inherited.remove(&offset);
             self.note_unsaved(offset);
         }
     }

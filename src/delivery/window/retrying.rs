@@ -268,7 +268,7 @@ impl Window {
         true
     }
 
-    pub(super) fn is_key_in_queue(&self, key: u64) -> bool {
+    fn is_key_in_queue(&self, key: u64) -> bool {
         let retries = self.retries.as_deref();
 
         retries.is_some_and(|retries| retries.active_record(key).is_some())
@@ -406,7 +406,7 @@ impl Window {
         };
 
         let discarded = retries.take_discarded();
-        retries.remove_inherited(self.spans.next());
+        retries.remove_inherited(0..self.spans.next());
 
         if retries.is_unused() {
             self.retries = None;
@@ -468,9 +468,7 @@ impl Window {
     /// Removes every record of the queue other than those among `kept` that have copies. The caller
     /// has removed all spans.
     pub(super) fn reset_retry_queue(&mut self, kept: Range<u64>) {
-        if let Some(retries) = &mut self.retries {
-            retries.remove_inherited(u64::MAX);
-        }
+        self.forget_inherited(0..u64::MAX);
 
         let records = Vec::from_iter(self.entries(0..u64::MAX).map(|(offset, _)| offset));
 
@@ -521,7 +519,9 @@ fn span_of_entry(offset: u64, entry: &Entry, state: State) -> Span {
 }
 
 fn span_of_inherited(offset: u64, record: &WaitingRecord) -> Span {
-    let state = if record.attempts > 0 {
+    let state = if record.is_exhausted {
+        State::Exhausted(None)
+    } else if record.attempts > 0 {
         State::Retry(record.due)
     } else {
         State::Pending

@@ -333,3 +333,125 @@ fn retention_counts_only_the_unsettled_records_as_lost() -> TestResult {
     assert_eq!(counts, [(1, 0), (0, 1)]);
     Ok(())
 }
+
+#[test]
+fn attempts_survive_restarts_between_which_no_member_runs() {
+    each_order(|order| {
+        for stop in STOPS {
+            let process = Process::new(hourly(order))?;
+            process.subscribe(zero_fails)?;
+            process.process([0]);
+
+            let process = process.restart(stop, hourly(order))?;
+            let process = process.restart(stop, hourly(order))?;
+            process.subscribe(|_| Ok(()))?;
+            process.simulator.advance(HOUR);
+            assert_eq!(process.calls(), [(0, 2, 3600)]);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn attempts_survive_behind_an_earlier_record_of_the_same_key() -> TestResult {
+    // The first record is in flight or waits for a retry when the second one is reached.
+    for first_fails in [false, true] {
+        let process = Process::new(hourly(Order::Shared))?;
+        let mut consumer = process.group.consumer("m")?;
+        process.process([0, 10]);
+
+        let _in_flight = consumer.try_recv(1)?.detach();
+        let failure = Failure::retry_after(2 * HOUR, "unavailable");
+        consumer.try_recv(1)?.nack(failure)?;
+
+        let config = hourly(Order::Key).replace_stored_settings();
+        let process = process.restart(Stop::Crash, config)?;
+        let mut consumer = process.group.consumer("c")?;
+        let first = consumer.try_recv(1)?.detach();
+        assert!(consumer.try_recv(1).is_err());
+
+        let mut expected = vec![(10, 2, 7200)];
+        if first_fails {
+            first.nack("unavailable")?;
+            expected.insert(0, (0, 2, 3600));
+        } else {
+            first.ack()?;
+        }
+
+        process.subscribe(|_| Ok(()))?;
+        process.simulator.advance(2 * HOUR);
+        assert_eq!(process.calls(), expected);
+    }
+    Ok(())
+}
+
+#[test]
+fn filtered_record_no_longer_counts_as_waiting() -> TestResult {
+    let process = Process::new(hourly(Order::Shared))?;
+    process.subscribe(|_| Err("unavailable".into()))?;
+    process.process(0..2);
+
+    let config = hourly(Order::Shared).filter(|value| *value != 1);
+    let process = process.restart(Stop::Close, config)?;
+    process.group.pause();
+    process.subscribe(|_| Ok(()))?;
+
+    let stats = process.group.stats();
+    assert_eq!((stats.unacked, stats.partitions[0].waiting), (1, 1));
+    Ok(())
+}
+
+#[test]
+fn record_that_is_filtered_again_keeps_its_turn() -> TestResult {
+    let config = hourly(Order::Shared).filter(|_| true);
+    let process = Process::new(config.clone())?;
+    process.subscribe(zero_fails)?;
+    process.process([0, 2]);
+
+    let process = process.restart_at(Stop::Close, HOUR, config)?;
+    process.process([3]);
+    process.subscribe(|_| Ok(()))?;
+    assert_eq!(process.calls(), [(0, 2, 3600), (3, 1, 3600)]);
+    Ok(())
+}
+
+#[test]
+fn filtering_a_record_again_does_not_use_the_throttle() -> TestResult {
+    let config = hourly(Order::Shared).filter(|_| true);
+    let process = Process::new(config.clone())?;
+    let mut consumer = process.group.consumer("m")?;
+    process.process(0..3);
+
+    let receipt = consumer.try_recv(3)?.detach();
+    receipt.settle(2, Ok(()))?;
+
+    let config = config.max_in_flight(1).replace_stored_settings();
+    let process = process.restart(Stop::Crash, config)?;
+    process.subscribe(|_| Err("unavailable".into()))?;
+    assert_eq!(process.calls(), [(0, 1, 0), (1, 1, 0)]);
+    Ok(())
+}
+
+#[test]
+fn exhausted_record_becomes_a_dead_letter_without_another_attempt() {
+    each_order(|order| {
+        let retry = RetryPolicy::fixed(1, HOUR);
+        let config = hourly(order).retry(retry).lease(secs(1));
+        let process = Process::new(config.clone())?;
+        let mut consumer = process.group.consumer("m")?;
+        process.process([0]);
+
+        let _hung = consumer.try_recv(1)?.detach();
+        process.topic.flush()?;
+        process.simulator.advance(HOUR);
+        let state = process.group.delivery_state(at(0, 0))?;
+
+        let process = process.restart(Stop::Crash, config)?;
+        assert_eq!(process.group.delivery_state(at(0, 0))?, state);
+
+        process.subscribe(|_| Ok(()))?;
+        assert_eq!(process.calls(), []);
+        assert_eq!(process.group.dead_letters()?[0].attempts(), 1);
+        Ok(())
+    });
+}
