@@ -921,6 +921,14 @@ impl Harness {
         if self.model.groups[group].spec.excludes_unreported() {
             spec.driver = Driver::Pull;
         }
+
+        // A receive that waits for the disk reports nothing, although it can move records to the
+        // retry queue while another one is due. That decides whose turn is next.
+        let is_key_order = self.model.groups[group].spec.order == Order::Key;
+        if self.model.spec.is_durable && is_key_order && spec.driver.is_async() {
+            spec.driver = Driver::Pull;
+        }
+
         let id = self.next_member;
         self.next_member += 1;
         let mut config = MemberConfig::new(id.to_string());
@@ -1296,7 +1304,7 @@ impl Harness {
             assert_eq!(actual.counters, progress.counters);
             assert_eq!((actual.start, actual.end), (progress.start, end));
             assert_eq!((actual.committed, actual.lag), (committed, end - committed));
-            assert_eq!(actual.waiting, progress.retry_queue_len() as u64);
+            assert_eq!(actual.waiting, progress.waiting_len() as u64);
             assert_eq!(actual.next, progress.waiting().next().unwrap_or(end));
             assert_eq!(
                 (actual.unacked, actual.in_flight),

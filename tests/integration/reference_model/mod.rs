@@ -488,7 +488,7 @@ fn random_scenarios_match_model() {
     let all = combinations(|_| true);
 
     // Without these conditions, few scenarios would combine the features.
-    let conditions: [&[Condition]; 13] = [
+    let conditions: [&[Condition]; 14] = [
         &[],
         &[],
         &[WAITS],
@@ -502,6 +502,7 @@ fn random_scenarios_match_model() {
         &[FAILS, CLONES],
         &[FAILS, CLONES, STAGES],
         &[FAILS, SMALL_WINDOW],
+        &[FAILS, DURABLE],
     ];
     let cases = runner.runner.config().cases as usize;
     for conditions in conditions.iter().cycle().take(cases) {

@@ -7,6 +7,8 @@
 
 #[path = "exclusion.rs"]
 mod exclusion;
+#[path = "inherited.rs"]
+mod inherited;
 #[path = "retries.rs"]
 mod retries;
 #[path = "storage.rs"]
@@ -115,6 +117,18 @@ pub(super) enum Event {
     RetryQueueOutOfBytes,
     /// The broker restarted while records were in the retry queue.
     RestartedWithRetries,
+    /// A restart did not repeat the settled records above one that waited for a retry.
+    PassedSettled,
+    /// A record that had failed before a restart was delivered with its attempts.
+    DeliveredInherited,
+    /// The same happened in some stage.
+    DeliveredInheritedToStage,
+    /// A record whose last lease had expired before a restart became a dead letter.
+    InheritedExhausted,
+    /// An inherited record had to wait, because the retry queue had `max_waiting` records.
+    InheritedWhileFull,
+    /// A record from before a restart was delivered after the filter had seen it again.
+    Rechecked,
     /// A record had to wait, because the throttle had no budget left.
     Throttled,
     /// The throttle let records through again, because its period had ended.
@@ -280,6 +294,12 @@ pub(super) struct Progress {
     turns: exclusion::Turns,
     /// The records that the group has settled without processing them. Later stages skip them.
     withheld: BTreeSet<u64>,
+    /// The queued records that were waiting or had failed before a restart.
+    inherited: BTreeMap<u64, Entry>,
+    /// If the group has resumed above settled records, the end of that checkpoint.
+    resumed_end: u64,
+    /// The records from before a restart that the filter sees again just before their delivery.
+    to_recheck: BTreeSet<u64>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -289,6 +309,8 @@ struct Entry {
     /// This stays set while the record is in flight again.
     is_in_retry_queue: bool,
     has_copy: bool,
+    /// Whether the record has not been delivered since it was inherited.
+    is_inherited: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -390,7 +412,8 @@ impl Progress {
     fn admit(&mut self, offset: u64) {
         if self.queue.front() == Some(&offset) {
             self.queue.pop_front();
-            self.window.insert(offset, Entry::default());
+            let entry = self.inherited.remove(&offset).unwrap_or_default();
+            self.window.insert(offset, entry);
             self.turns.admitted += 1;
         }
     }
@@ -404,6 +427,7 @@ impl Progress {
     }
 
     fn remove(&mut self, offset: u64) {
+        self.inherited.remove(&offset);
         if self.window.remove(&offset).is_none() {
             self.queue.remove(
                 self.queue
@@ -484,7 +508,7 @@ impl Group {
     /// Returns what the oldest unsettled record is waiting for, and its failed attempts.
     pub(super) fn status(&self, partition: usize, upstream_limit: u64) -> (PartitionStatus, u32) {
         let progress = &self.partitions[partition];
-        let oldest = progress.window.values().next().copied().unwrap_or_default();
+        let oldest = progress.describe(progress.committed());
         let has_member = self
             .members
             .iter()
@@ -999,7 +1023,9 @@ impl Model {
             .partitions
             .iter_mut()
             .flat_map(|p| p.window.values_mut());
-        entries.for_each(|entry| entry.state = State::Ready);
+        for entry in entries.filter(|entry| entry.state != State::Exhausted) {
+            entry.state = State::Ready;
+        }
         self.apply_retention();
     }
 
@@ -1411,6 +1437,9 @@ impl Model {
         let has_passed_retries = first.is_none() && progress.window.len() >= spec.max_in_flight;
         events.extend(has_passed_retries.then_some(Event::PassedRetries));
 
+        let is_rechecked = progress.to_recheck.remove(&offsets.start);
+        events.extend(is_rechecked.then_some(Event::Rechecked));
+
         let first = first.unwrap_or_default();
         if first.failures == 0 {
             let throttle = &mut progress.throttle;
@@ -1420,6 +1449,7 @@ impl Model {
 
         let attempts = Vec::from_iter(batch.into_iter().map(|offset| {
             progress.admit(offset);
+            progress.entry(offset).is_inherited = false;
             progress.entry(offset).state = State::InFlight { delivery };
             progress.entry(offset).failures + 1
         }));
@@ -1450,6 +1480,12 @@ impl Model {
             events.extend(self.closed.then_some(Event::DeliveredCopyAfterClose));
             if spec.after != 0 {
                 self.note(Event::DeliveredCopyToStage);
+            }
+        }
+        if first.is_inherited && first.failures > 0 {
+            self.groups[group].events.insert(Event::DeliveredInherited);
+            if spec.after != 0 {
+                self.note(Event::DeliveredInheritedToStage);
             }
         }
         self.deliveries.push(Delivery {
@@ -1496,7 +1532,20 @@ impl Model {
         for offset in offsets {
             let progress = &self.groups[group].partitions[partition];
             let is_new = !progress.window.contains_key(&offset);
-            let entry = progress.window.get(&offset).copied().unwrap_or_default();
+            let entry = progress.describe(offset);
+
+            // An inherited record is admitted first, and is then chosen like any other that waits.
+            if progress.inherited.contains_key(&offset) {
+                if batch.is_empty() && budget > 0 && self.admit_inherited(group, partition) {
+                    return self.choose_batch(group, partition, size, first_retry);
+                }
+                break;
+            }
+
+            let starts_batch = progress.to_recheck.contains(&offset);
+            if starts_batch && !batch.is_empty() {
+                break;
+            }
             if is_new && (offset >= end || new_in_batch >= self.room(group, partition)) {
                 break;
             }

@@ -143,8 +143,8 @@ impl Harness {
             // A deleted group must have left nothing on the disk, so it starts as a new one does.
             if !group.deleted {
                 let stats = self.groups[index].stats();
-                let offsets = Vec::from_iter(stats.partitions.iter().map(|stats| stats.start));
-                self.model.restore(index, group, &offsets);
+                let starts = Vec::from_iter(stats.partitions.iter().map(|stats| stats.start));
+                self.model.restore(index, group, &starts);
             }
             self.check_group(index);
         }

@@ -39,7 +39,7 @@ impl Progress {
         entries.filter(|(_, entry)| entry.is_in_retry_queue)
     }
 
-    pub(in super::super) fn retry_queue_len(&self) -> usize {
+    pub(super) fn retry_queue_len(&self) -> usize {
         self.retry_queue().count()
     }
 
@@ -146,6 +146,10 @@ impl Model {
 
         if progress.retry_queue_len() >= spec.max_waiting.unwrap_or(DEFAULT_MAX_WAITING) {
             events.extend((!progress.queue.is_empty()).then_some(Event::RetryQueueFull));
+
+            let next = progress.queue.front();
+            let is_inherited = next.is_some_and(|next| progress.inherited.contains_key(next));
+            events.extend(is_inherited.then_some(Event::InheritedWhileFull));
             return 0;
         }
 

@@ -9,7 +9,54 @@ use std::ops::RangeInclusive;
 use super::super::scenario::Policy;
 use super::{Event, Group, Log, Model, Progress};
 
+impl Progress {
+    /// Returns the end of the records of which a checkpoint knows whether they are settled. A later
+    /// record can be settled only by the filter, conflation or the overflow policy.
+    fn checkpoint_end(&self) -> u64 {
+        let next_new = self.queue.front().copied().unwrap_or(self.end);
+        next_new.max(self.resumed_end)
+    }
+}
+
 impl Group {
+    /// Returns a partition as a restart leaves it. `start` is the value of its `start` stat.
+    fn resume(&self, partition: usize, start: u64) -> Progress {
+        let old = &self.partitions[partition];
+        let checkpoint_end = old.checkpoint_end();
+        let unsettled = Vec::from_iter(old.unsettled().filter(|&at| at < checkpoint_end));
+        let settled = checkpoint_end - old.committed() - unsettled.len() as u64;
+
+        let mut new = Progress {
+            start,
+            end: old.end,
+            inherited: old.records_to_inherit(self.spec.order),
+            ..Progress::default()
+        };
+
+        // A group that drops or conflates must see all records again to decide which ones to keep.
+        let repeats_from = if settled == 0 || self.spec.drops() || self.spec.conflates {
+            let allowed = self.resume_offsets(partition);
+            assert!(
+                allowed.contains(&start),
+                "the group resumes at {start}, not {allowed:?}"
+            );
+            start
+        } else {
+            new.start = old.committed() + settled;
+            new.resumed_end = checkpoint_end;
+            new.checked_end = checkpoint_end;
+            if self.spec.filter.is_some() {
+                new.to_recheck.extend(&unsettled);
+            }
+            new.queue.extend(unsettled);
+            checkpoint_end
+        };
+
+        new.queue.extend(repeats_from..old.end);
+        new.withheld.extend(old.withheld.range(..repeats_from));
+        new
+    }
+
     /// Returns the offsets at which the group may resume after a restart.
     fn resume_offsets(&self, partition: usize) -> RangeInclusive<u64> {
         let progress = &self.partitions[partition];
@@ -92,9 +139,9 @@ impl Model {
         }
     }
 
-    /// Gives a group that has just been declared the stored state of `old`. `offsets` are those at
-    /// which the broker has resumed it.
-    pub(in super::super) fn restore(&mut self, index: usize, old: &Group, offsets: &[u64]) {
+    /// Gives a group that has just been declared the stored state of `old`. `starts` are the values
+    /// of its `start` stat.
+    pub(in super::super) fn restore(&mut self, index: usize, old: &Group, starts: &[u64]) {
         let group = &mut self.groups[index];
         group.dead_letters = old.dead_letters.clone();
         group.restored = old.dead_letters.len();
@@ -102,34 +149,19 @@ impl Model {
             group.events.insert(Event::DeadLetterRestored);
         }
 
-        for (partition, &start) in offsets.iter().enumerate() {
-            let allowed = old.resume_offsets(partition);
-            assert!(
-                allowed.contains(&start),
-                "group {index} resumes at {start}, not {allowed:?}"
-            );
-
-            let end = self.logs[partition].end();
-            let queue = (start..end).collect();
-            let withheld = old.partitions[partition]
-                .withheld
-                .range(..start)
-                .copied()
-                .collect();
-            group.partitions[partition] = Progress {
-                start,
-                end,
-                queue,
-                withheld,
-                ..Progress::default()
-            };
+        for (partition, &start) in starts.iter().enumerate() {
+            let progress = old.resume(partition, start);
 
             if old.partitions[partition].retry_queue_len() > 0 {
                 group.events.insert(Event::RestartedWithRetries);
             }
-            if 0 < start && start < end {
+            if progress.describe(progress.committed()).failures > 0 && progress.resumed_end > 0 {
+                group.events.insert(Event::PassedSettled);
+            }
+            if 0 < progress.committed() && progress.committed() < progress.end {
                 group.events.insert(Event::Resumed);
             }
+            group.partitions[partition] = progress;
         }
 
         self.apply_retention();
