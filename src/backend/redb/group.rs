@@ -130,6 +130,14 @@ impl GroupWriter {
             if saved.is_none_or(|saved| saved.committed != committed) {
                 return true;
             }
+
+            // Reporting a gap moves the offset to resume at, although it commits nothing.
+            if let Some(saved) = saved.filter(|saved| saved.unreported > 0) {
+                let current = group.cursor(partition).inspect(|p| p.checkpoint());
+                if current.unreported != saved.unreported {
+                    return true;
+                }
+            }
         }
 
         self.dead_letters.has_changed(&group.dead_letters)

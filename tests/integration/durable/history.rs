@@ -347,3 +347,27 @@ fn filtered_group_finds_a_free_key_behind_many_busy_ones() -> TestResult {
     assert_eq!(consumer.try_recv(1)?.offsets(), 40..41);
     Ok(())
 }
+
+#[test]
+fn gap_that_was_reported_before_a_flush_is_not_reported_after_a_restart() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+
+    for (values, gap) in [(0..3, 2), (3..3, 0)] {
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config())?;
+        let lossy = GroupConfig::earliest().overflow(Overflow::DropOldest(1));
+        let group = topic.group("g", lossy)?;
+        store(&topic, values);
+
+        // The drops are saved first. The delivery then changes only what is left to report.
+        assert_eq!(group.stats().partitions[0].committed, 2);
+        simulator.advance(secs(10));
+        let mut consumer = group.consumer("m")?;
+        let batch = consumer.try_recv(1)?;
+        assert_eq!(batch.gap(), gap);
+
+        topic.flush()?;
+        disk = disk.restart();
+    }
+    Ok(())
+}
