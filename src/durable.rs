@@ -73,6 +73,35 @@
 //! Records are kept until [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes) or
 //! [`max_age`](crate::TopicConfig::max_age) removes them.
 //!
+//! # Delayed records
+//!
+//! [`publish_after`](crate::Topic::publish_after) and [`publish_at`](crate::Topic::publish_at) store
+//! a record outside the log, where it uses no memory. One transaction later moves it to its
+//! partition, so it arrives there exactly once. A record that became due while no broker was running
+//! is published as soon as its topic is declared.
+//!
+//! ```
+//! # use ringlog::*;
+//! # use std::time::Duration;
+//! # let directory = tempfile::tempdir().unwrap();
+//! let broker = Broker::open(&directory)?;
+//! let reminders = broker.create_topic("reminders", TopicConfig::<String>::new().durable())?;
+//! reminders.publish_after("Your trial has ended.".into(), Duration::from_secs(30 * 86_400))?;
+//! reminders.flush()?; // The record is on disk.
+//! assert!(broker.close().is_drained());
+//!
+//! let broker = Broker::open(&directory)?;
+//! let reminders = broker.create_topic("reminders", TopicConfig::<String>::new().durable())?;
+//! assert_eq!(reminders.stats().delayed, 1);
+//! # Ok::<(), Error>(())
+//! ```
+//!
+//! The times follow the wall clock, and the broker notices a step of that clock within a minute.
+//!
+//! A due record that cannot be decoded stays on disk, and later ones pass it. The broker tries
+//! again after a second, and doubles that interval up to 17 minutes. Meanwhile the error is reported
+//! as a failed read is, and [`Directory::delayed`] returns the bytes.
+//!
 //! # Failures
 //!
 //! Every failure has a [`StorageError`](crate::StorageError) with a specific
@@ -106,6 +135,7 @@ pub use crate::backend::redb::MemoryStore;
 pub use crate::backend::redb::tools::decode_for_fuzzing;
 #[cfg(not(ringlog_loom))]
 pub use crate::backend::redb::tools::{
-    CompactReport, Directory, LostRecords, Progress, RawDeadLetter, RawRecord, SalvageReport,
+    CompactReport, Directory, LostRecords, Progress, RawDeadLetter, RawDelayed, RawRecord,
+    SalvageReport,
 };
 pub use crate::backend::redb::{GroupInfo, StorageConfig, TopicInfo};

@@ -111,8 +111,9 @@ pub trait Clock: Send + Sync + 'static {
 
     /// Returns the time of day, which steps when the system time is set.
     ///
-    /// A durable topic uses it for the timestamps of its records, because those are compared with
-    /// the time of a later process. The default implementation returns [`now`](Clock::now).
+    /// A durable topic uses it for the timestamps and the delays of its records, because those are
+    /// compared with the time of a later process. The default implementation returns
+    /// [`now`](Clock::now).
     fn wall_time(&self) -> Timestamp {
         self.now()
     }
@@ -135,6 +136,13 @@ pub trait Clock: Send + Sync + 'static {
     /// The default implementation does nothing.
     fn cancel_wake(&self, waker: &Waker) {
         let _ = waker;
+    }
+
+    /// Returns `false` if the wall time is always [`now`](Clock::now). A long sleep then need not
+    /// be interrupted to read it, which would slow down a test that skips ahead.
+    #[doc(hidden)]
+    fn can_step(&self) -> bool {
+        true
     }
 
     /// Lets a simulated clock run tasks or advance time in place of a thread that is about to wait
@@ -318,6 +326,10 @@ impl Clock for ManualClock {
     fn now(&self) -> Timestamp {
         // Acquire pairs with the store in `update`.
         Timestamp(self.shared.now.load(Ordering::Acquire))
+    }
+
+    fn can_step(&self) -> bool {
+        false
     }
 
     /// Registers `waker` and returns `None`, or returns a zero duration if `deadline` is due.

@@ -143,7 +143,7 @@ fn delayed_record_is_published_or_taken() -> TestResult {
     simulator.advance(Duration::from_secs(1));
 
     assert_eq!(consume(&mut consumer), [0]);
-    assert_eq!(*topic.take_delayed()[0].1, 1);
+    assert_eq!(*topic.take_delayed()?[0].1, 1);
     Ok(())
 }
 

@@ -342,6 +342,28 @@ mod allocation {
     }
 
     #[test]
+    fn stored_delayed_records_use_no_memory() {
+        isolated(|| {
+            let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+            let directory = directory.unwrap();
+            let storage = StorageConfig::new(&directory).cache_bytes(0);
+            let simulator = Simulator::open(0, storage, BrokerConfig::new()).unwrap();
+            let broker = simulator.broker();
+            let topic = broker.create_topic("t", config().durable()).unwrap();
+
+            // The maps of the file's pages grow with it. Ten keys alone would take 160 bytes.
+            assert_grows_by_at_most(50, || {
+                for value in 0..10 {
+                    let delay = Duration::from_secs(1 + value);
+                    topic.publish_after(value, delay).unwrap();
+                }
+                topic.flush().unwrap();
+            });
+            assert_eq!(topic.stats().delayed, 8000);
+        });
+    }
+
+    #[test]
     fn dead_letters_leave_no_withheld_ranges_behind() {
         isolated(|| {
             let simulator = Simulator::new(0);

@@ -3,7 +3,8 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use crate::ring::{CopiedRecords, Reader};
+use crate::log::Pending;
+use crate::ring::{CopiedRecords, Reader, Ring};
 use crate::time::Timestamp;
 
 /// A codec whose payload type is known only at run time. Its methods do not panic, and its errors
@@ -39,6 +40,9 @@ pub(crate) trait AnyCodec: Send + Sync {
     ) -> Result<(), String>;
 
     fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String>;
+
+    /// Decodes a value that is about to be pushed into `ring`.
+    fn decode_for_ring(&self, bytes: &[u8], ring: &Arc<Ring>) -> Result<Box<dyn Pending>, String>;
 
     /// Decodes records up to the first one that fails. That is an error only for the first record.
     /// Returns `None` if there is not enough memory.

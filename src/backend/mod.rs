@@ -26,6 +26,7 @@ pub(crate) mod codec;
 mod dead_letter;
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 mod decode;
+mod delay_store;
 #[cfg(feature = "jetstream")]
 pub(crate) mod jetstream;
 mod memory;
@@ -38,6 +39,8 @@ mod topic_settings;
 mod traits;
 
 pub(crate) use any_codec::AnyCodec;
+#[allow(unused_imports, reason = "only durable topics need the status")]
+pub(crate) use delay_store::{DelayRefusal, DelayStatus, DelayStore};
 pub(crate) use memory::Memory;
 #[cfg(feature = "async")]
 pub(crate) use operation::Operation;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::any_codec::AnyCodec;
+use super::delay_store::DelayStore;
 use super::operation::{BoxFuture, Operation, ready};
 use super::redrive::{QueuePass, RedrivePass};
 use crate::executor::Runtime;
@@ -13,7 +14,7 @@ use crate::executor::mode::Waits;
 use crate::group::{
     GroupList, GroupSettings, GroupState, Member, RestoredGroup, StoredSettings, TopicLogs,
 };
-use crate::log::{ExternalLog, LogConfig};
+use crate::log::{ExternalLog, LogConfig, Weigher};
 use crate::ring::SlotLayout;
 use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
@@ -120,6 +121,11 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     /// Fails if the backend could not store a value of the payload type. This runs the codec.
     fn check_value(&self, _value: &dyn Any) -> Result<(), StorageError> {
         Ok(())
+    }
+
+    /// Returns the topic's delayed records, unless the broker must keep those in memory.
+    fn delay_store(&self) -> Option<&dyn DelayStore> {
+        None
     }
 
     /// Returns the stored records of a partition whose ring has this capacity.
@@ -313,6 +319,7 @@ pub(crate) struct NewTopic<'a> {
     pub(crate) layout: SlotLayout,
     /// Present if the topic must be stored.
     pub(crate) codec: Option<ContainedArc<dyn AnyCodec>>,
+    pub(crate) weigher: Option<ContainedArc<Weigher>>,
     pub(crate) max_disk_bytes: Option<u64>,
     pub(crate) declaration: Declaration,
     /// A number from the broker's generator, for the id of a new log.

@@ -97,6 +97,10 @@ pub(super) async fn append_delayed(
 ) -> bool {
     let mut is_done = true;
     for topic in topics {
+        if let Some(store) = topic.backend.delay_store() {
+            is_done &= store.until_published(extent, waits).await;
+        }
+
         let Some(queue) = topic.delay_queue() else {
             continue;
         };
@@ -130,14 +134,20 @@ pub(super) fn groups_of(topics: &[Arc<TopicState>]) -> Vec<Arc<GroupState>> {
     topics.iter().flat_map(|topic| topic.groups()).collect()
 }
 
-/// Returns the distinct failures of storage that keep any of the groups from advancing.
-pub(super) fn storage_errors(groups: &[Arc<GroupState>]) -> Vec<StorageError> {
+/// Returns the distinct failures of storage that keep any of the groups from advancing, or a
+/// delayed record of any of the topics from being published.
+pub(super) fn storage_errors(
+    topics: &[Arc<TopicState>],
+    groups: &[Arc<GroupState>],
+) -> Vec<StorageError> {
     let mut errors = Vec::new();
     for group in groups {
         for partition in group.partitions() {
             add_distinct(&mut errors, group.storage_error(partition));
         }
     }
+
+    add_distinct(&mut errors, topics.iter().filter_map(|t| t.delay_error()));
     errors
 }
 

@@ -82,7 +82,7 @@ pub(super) async fn close(
     }
 
     let mut store_errors = save_offsets(&groups, waits).await;
-    store_errors.extend(close_backends(context, &groups, waits, delays).await);
+    store_errors.extend(close_backends(context, topics, &groups, waits, delays).await);
 
     CloseReport {
         dropped: count_dropped(topics),
@@ -373,11 +373,12 @@ async fn stop_push_members(
 /// reported only if the server has stored everything, because its errors would name them too.
 async fn close_backends(
     context: &Context,
+    topics: &[Arc<TopicState>],
     groups: &[Arc<GroupState>],
     waits: Waits<'_>,
     delays: Vec<StorageError>,
 ) -> Vec<Error> {
-    let group_errors = storage_errors(groups);
+    let group_errors = storage_errors(topics, groups);
 
     let mut errors = context.local_backend().close(waits).await;
     add_distinct(&mut errors, group_errors);
@@ -394,9 +395,9 @@ async fn close_backends(
     errors.into_iter().map(Error::from).collect()
 }
 
-/// Returns the topics that have delayed records, with the number of those.
+/// Returns the topics that have delayed records only in memory, with the number of those.
 pub(super) fn count_delayed(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
-    count_by_topic(topics, TopicState::delayed)
+    count_by_topic(topics, TopicState::unstored_delayed)
 }
 
 /// Returns the topics that have dropped records, with the number of those.

@@ -28,7 +28,7 @@ impl Broker {
     /// # Errors
     ///
     /// Returns [`Error::TimedOut`] if `timeout` passes first, and [`Error::Storage`] if a failure
-    /// of storage has stopped a group. Returns [`Error::Incomplete`] if records can no longer be
+    /// of storage has stopped a group or a delayed record. Returns [`Error::Incomplete`] if records can no longer be
     /// settled, because their group or topic is deleted during the call or the broker has closed.
     /// Returns [`Error::Closed`] if the broker has closed before it could check its remote topics,
     /// and [`Error::WouldDeadlock`] if this thread would have to run their tasks.
@@ -67,7 +67,10 @@ impl Broker {
 
             // A handler may have created a topic or a group meanwhile, or moved a group back.
             let has_grown = seen.add(&self.0.topics());
-            if let Some(error) = storage_errors(&seen.groups).into_iter().next() {
+            if let Some(error) = storage_errors(&seen.topics, &seen.groups)
+                .into_iter()
+                .next()
+            {
                 return Err(error.into());
             }
             if let Err(error) = waited {

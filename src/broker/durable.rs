@@ -163,7 +163,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     /// Blocks until everything that has happened to the broker's durable topics is on disk: their
-    /// records, and the offsets and dead letters of their groups.
+    /// records, including [delayed](Self::publish_after) ones, and the offsets and dead letters of
+    /// their groups.
     ///
     /// # Errors
     ///

@@ -161,7 +161,7 @@ impl Broker {
     /// records as unacknowledged. A publish that waits for such a group fails with `Closed`.
     ///
     /// A close publishes the [delayed](crate::Topic::publish_after) records that are due, and
-    /// reports the others without waiting for them.
+    /// does not wait for the others. It reports those, unless a durable topic has stored them.
     ///
     /// A later call waits up to `timeout` for the first one and returns its report. If the first
     /// call has not finished by then, the report is [in progress](CloseReport::in_progress).
@@ -219,7 +219,7 @@ impl Broker {
     }
 
     /// Returns the time on the broker's clock, for example as a base for
-    /// [`Topic::publish_at`](crate::Topic::publish_at).
+    /// [`Topic::publish_at`](crate::Topic::publish_at) on a topic in memory.
     pub fn now(&self) -> Timestamp {
         self.0.context.runtime.clock.now()
     }
@@ -260,9 +260,9 @@ impl Broker {
         }
     }
 
-    /// Returns the failures that have stopped the storage of durable topics or any group. For
-    /// remote topics, it also has the failures of the requests that the broker is retrying. The
-    /// result is empty while the broker is healthy, and if all topics are in memory.
+    /// Returns the failures that have stopped the storage of durable topics, any group or a delayed
+    /// record. For remote topics, it also has the failures of the requests that the broker is
+    /// retrying. The result is empty while the broker is healthy, and if all topics are in memory.
     ///
     /// # Examples
     ///
@@ -273,7 +273,7 @@ impl Broker {
     /// }
     /// ```
     pub fn storage_errors(&self) -> Vec<StorageError> {
-        let mut errors = catch_up::storage_errors(&self.0.groups());
+        let mut errors = catch_up::storage_errors(&self.0.topics(), &self.0.groups());
 
         for backend in self.0.context.backends() {
             catch_up::add_distinct(&mut errors, backend.errors());

@@ -190,6 +190,9 @@ impl Broker {
         if config.weigher.is_some() {
             return Err(unsupported("max_bytes"));
         }
+        if config.delay_capacity.is_some() {
+            return Err(unsupported("delay_capacity"));
+        }
 
         let waits = context.waits(mode);
         let mut new = self.describe_topic(name, &config)?;

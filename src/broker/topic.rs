@@ -292,8 +292,13 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// whose partition is full waits for capacity without a time limit, and ordinary publishes can
     /// overtake it. Its timestamp, and so its age, counts from when it enters the partition.
     ///
-    /// The first call starts a thread for the topic. [`drain`](crate::Broker::drain) waits for
-    /// delayed records, but [`close`](crate::Broker::close) does not wait for them to become due.
+    /// In memory, the first call starts a thread for the topic. [`drain`](crate::Broker::drain)
+    /// waits for delayed records, but [`close`](crate::Broker::close) does not wait for them to
+    /// become due.
+    ///
+    /// A durable topic keeps the record on disk, and measures the delay in
+    /// [wall time](crate::time::Clock::wall_time). Call `flush` or `flush_async` to confirm it. It
+    /// then enters its partition exactly once, even across crashes.
     ///
     /// # Errors
     ///
@@ -301,7 +306,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// [`delay_capacity`](crate::TopicConfig::delay_capacity), [`Spawn`](PublishErrorKind::Spawn)
     /// if the thread cannot be started, or an error of [`publish`](Self::publish) other than
     /// `Full`. A single-producer topic cannot delay records, because that thread would be a second
-    /// producer. A durable topic returns [`DelayNotDurable`](PublishErrorKind::DelayNotDurable).
+    /// producer. A durable topic also returns `DelayQueueFull` while 64 MiB of its delayed records
+    /// have yet to be written.
     ///
     /// # Panics
     ///
@@ -320,12 +326,13 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn publish_after(&self, value: T, delay: Duration) -> Result<(), PublishError<T>> {
-        let now = self.state().context.runtime.clock.now();
+        let now = self.state().topic.logs[0].read_clock().timestamp;
 
         self.publish_at(value, now.saturating_add(delay))
     }
 
-    /// Publishes a record once the broker's clock has reached `time`, which may be in the past.
+    /// Publishes a record once the broker's clock has reached `time`, which may be in the past. On a
+    /// durable topic, `time` is a [wall time](crate::time::Clock::wall_time).
     ///
     /// This never waits for capacity. See [`publish_after`](Self::publish_after) for the errors and
     /// panics.
@@ -341,6 +348,11 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// This also works after the broker has closed or the topic has been deleted. It blocks only
     /// while another thread is appending one of the records.
     ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the topic is durable. Its delayed records stay on disk
+    /// for the next broker.
+    ///
     /// # Examples
     ///
     /// ```
@@ -351,15 +363,20 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// let time = Timestamp::from_nanos(10_000_000_000_000_000_000); // In the year 2286.
     /// jobs.publish_at(7, time)?;
     /// assert!(!broker.close().is_drained());
-    /// assert_eq!(jobs.take_delayed(), [(time, 7)]);
+    /// assert_eq!(jobs.take_delayed()?, [(time, 7)]);
     /// # Ok::<(), Error>(())
     /// ```
-    pub fn take_delayed(&self) -> Vec<(Timestamp, T)> {
-        let Some(queue) = self.state().delay_queue() else {
-            return Vec::new();
-        };
+    pub fn take_delayed(&self) -> Result<Vec<(Timestamp, T)>, Error> {
+        let state = self.state();
+        if state.backend.delay_store().is_some() {
+            let reason = format!("topic `{}` keeps its delayed records on disk", self.name());
+            return Err(Error::invalid("topic", reason));
+        }
 
-        queue.take(self.state().context.runtime.wait(Duration::MAX))
+        let Some(queue) = state.delay_queue() else {
+            return Ok(Vec::new());
+        };
+        Ok(queue.take(state.context.runtime.wait(Duration::MAX)))
     }
 
     /// Returns the partition that [`publish`](Self::publish) would choose, or `None` if the topic

@@ -21,7 +21,7 @@ use crate::types::error::Error;
 use crate::types::message::{MESSAGE_PREFIX, Message};
 use crate::types::refusal::{Backpressure, Shortage};
 use crate::types::stats::{PartitionStats, StorageStats, TopicStats};
-use crate::types::storage::StorageErrorKind;
+use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// A topic with its typed handle, as the registry keeps it.
 #[derive(Clone)]
@@ -139,7 +139,10 @@ impl TopicState {
             } => self.waits_for_new_member(partition, Awaited::Capacity { weight, queue }),
             Shortage::DelayQueue => {
                 // A record that leaves for any partition makes room in the queue.
-                let shortages = self.delay_queue().and_then(DelayQueue::shortages);
+                let shortages = match self.backend.delay_store() {
+                    Some(store) => store.shortages(),
+                    None => self.delay_queue().and_then(DelayQueue::shortages),
+                };
                 shortages
                     .is_some_and(|all| all.into_iter().all(|one| self.lasts_until_new_member(one)))
             }
@@ -167,7 +170,31 @@ impl TopicState {
 
     /// Returns the number of delayed records.
     pub(super) fn delayed(&self) -> u64 {
-        self.delay_queue().map_or(0, DelayQueue::len)
+        match self.backend.delay_store() {
+            Some(store) => store.status().len,
+            None => self.unstored_delayed(),
+        }
+    }
+
+    /// Returns the number of delayed records that are only in memory.
+    pub(super) fn unstored_delayed(&self) -> u64 {
+        match self.backend.delay_store() {
+            Some(store) => store.status().unstored,
+            None => self.delay_queue().map_or(0, DelayQueue::len),
+        }
+    }
+
+    /// Returns `true` if a delayed record is due, and may be waiting for a group.
+    pub(super) fn has_due_delayed_record(&self) -> bool {
+        match self.backend.delay_store() {
+            Some(store) => store.status().has_full_partition,
+            None => self.delay_queue().is_some_and(DelayQueue::has_due_record),
+        }
+    }
+
+    /// Returns the reason why a stored delayed record cannot be published, if there is one.
+    pub(super) fn delay_error(&self) -> Option<StorageError> {
+        self.backend.delay_store()?.status().error
     }
 
     pub(super) fn find_group(&self, name: &str) -> Option<Arc<GroupState>> {
@@ -382,6 +409,9 @@ impl TopicState {
         self.groups.lock().is_sealed = true;
         if let Some(queue) = self.delay_queue() {
             queue.seal();
+        }
+        if let Some(store) = self.backend.delay_store() {
+            store.seal();
         }
 
         let ends = seal_logs(&self.topic);

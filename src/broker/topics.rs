@@ -185,6 +185,7 @@ impl Broker {
             log: config.log,
             layout: SlotLayout::of::<T>(),
             codec: config.codec.clone(),
+            weigher: config.weigher.clone(),
             max_disk_bytes: config.max_disk_bytes,
             declaration: config.declaration.clone(),
             random,
@@ -326,7 +327,7 @@ impl Broker {
 
     /// Deletes a local topic and [its groups](crate::Group::delete) without waiting for delivery.
     /// Later publishes through existing handles fail with `Closed`. Delayed records are never
-    /// published, and [`Topic::take_delayed`] still returns them.
+    /// published. [`Topic::take_delayed`] still returns those of a topic in memory.
     ///
     /// If the broker's directory has a topic with this name, even one that has not been declared
     /// again, this blocks until its records and groups are erased.

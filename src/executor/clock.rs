@@ -50,6 +50,10 @@ impl<C: Clock> Clock for ContainedClock<C> {
         unwind::contain(|| self.clock.wall_time()).unwrap_or_else(|| self.now())
     }
 
+    fn can_step(&self) -> bool {
+        unwind::contain(|| self.clock.can_step()).unwrap_or(true)
+    }
+
     fn wake_at(&self, deadline: Timestamp, waker: &Waker) -> Option<Duration> {
         unwind::contain(|| self.clock.wake_at(deadline, waker)).unwrap_or(Some(RETRY_INTERVAL))
     }

@@ -183,6 +183,10 @@ impl Clock for TokioClock {
             .saturating_add(elapsed + self.blocked_time.total())
     }
 
+    fn can_step(&self) -> bool {
+        false
+    }
+
     fn wake_at(&self, deadline: Timestamp, _: &Waker) -> Option<Duration> {
         if Handle::try_current().is_ok() {
             self.blocked_time.before_sleep(self.runtime_now());

@@ -37,7 +37,7 @@ pub(crate) use append::{AppendError, Attempt};
 pub(crate) use config::LogConfig;
 pub(crate) use external::{ExternalLog, Read};
 pub(crate) use memory::check_memory;
-pub(crate) use new_record::{Limit, NewRecord, Pending};
+pub(crate) use new_record::{Limit, NewRecord, Pending, Weigher, weigh};
 pub(crate) use retention_clock::{ClockReading, expiry};
 pub(crate) use state::Log;
 

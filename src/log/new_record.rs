@@ -4,8 +4,22 @@ use std::any::Any;
 use std::sync::Weak;
 
 use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Permit};
+use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::refusal::QueueId;
+
+/// Returns the weight of a value, which must have the topic's payload type.
+pub(crate) type Weigher = dyn Fn(&dyn Any) -> u64 + Send + Sync;
+
+/// The weight of a value whose weigher has panicked. It exceeds every limit, so the publish returns
+/// the value.
+const UNKNOWN_WEIGHT: u64 = u64::MAX;
+
+/// Runs a weigher, and contains its panic.
+#[inline]
+pub(crate) fn weigh(weigher: &Weigher, value: &dyn Any) -> u64 {
+    unwind::contain(|| weigher(value)).unwrap_or(UNKNOWN_WEIGHT)
+}
 
 /// A publisher's values with the means to write them to one partition, without their type.
 pub(crate) trait Pending {

@@ -129,6 +129,10 @@ impl Ring {
         self.retention_start.fetch_max(offset, Relaxed);
     }
 
+    pub(crate) fn is_single_producer(&self) -> bool {
+        self.single_producer.is_some()
+    }
+
     /// Claims up to `max` offsets on one page, publishes that many of `values`, and returns the
     /// first offset. `max` must be from 1 to the number of values. A `permit` replaces the claim
     /// limit.

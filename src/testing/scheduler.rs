@@ -172,6 +172,10 @@ impl Clock for Scheduler {
         self.clock.now()
     }
 
+    fn can_step(&self) -> bool {
+        false
+    }
+
     fn simulate_wait(&self, deadline: Timestamp, steps: &mut u32) -> bool {
         if self.counted_step(steps) {
             return true;

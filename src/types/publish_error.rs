@@ -159,8 +159,11 @@ pub enum PublishErrorKind {
     DelayQueueFull {
         /// The topic's name.
         topic: Arc<str>,
-        /// The topic's [`delay_capacity`](crate::TopicConfig::delay_capacity).
+        /// The topic's [`delay_capacity`](crate::TopicConfig::delay_capacity), or the limit in bytes.
         capacity: u64,
+        /// Whether the disk of a durable topic is too far behind. The publish can succeed after a
+        /// `flush`.
+        is_byte_limit: bool,
         #[doc(hidden)]
         source: Backpressure,
     },
@@ -178,9 +181,6 @@ pub enum PublishErrorKind {
         /// The reason. If the storage has failed, this is its first failure.
         error: StorageError,
     },
-    /// A durable topic cannot [delay](crate::Topic::publish_after) a record, because a crash would
-    /// lose it.
-    DelayNotDurable,
 }
 
 impl PublishErrorKind {
@@ -242,6 +242,15 @@ impl fmt::Display for PublishErrorKind {
                 )
             }
             Self::DelayQueueFull {
+                topic,
+                capacity,
+                is_byte_limit: true,
+                ..
+            } => {
+                write!(f, "the delay queue of {topic} is full ")?;
+                write!(f, "(limit {capacity} bytes that are not on disk yet)")
+            }
+            Self::DelayQueueFull {
                 topic, capacity, ..
             } => {
                 write!(
@@ -266,9 +275,6 @@ impl fmt::Display for PublishErrorKind {
                 f.write_str("publish failed: only the topic's `Producer` can publish to it")
             }
             Self::Storage { error } => write!(f, "publish failed: {error}"),
-            Self::DelayNotDurable => {
-                f.write_str("publish failed: a durable topic cannot delay records")
-            }
         }
     }
 }

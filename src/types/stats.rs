@@ -395,7 +395,8 @@ pub struct CloseReport {
     /// The topics that have [dropped](PartitionStats::dropped) records, with the number of those.
     pub dropped: Vec<(String, u64)>,
     /// The topics that have unpublished [delayed](TopicStats::delayed) records, with the number of
-    /// those. [`Topic::take_delayed`](crate::Topic::take_delayed) returns their values.
+    /// those. [`Topic::take_delayed`](crate::Topic::take_delayed) returns their values. A durable
+    /// topic is listed only for the records that it has failed to store, which are lost.
     pub delayed: Vec<(String, u64)>,
     /// The stored groups, as `topic/group`, that were not declared and have a backlog, with the
     /// number of its records.

@@ -264,7 +264,7 @@ fn close_delivers_due_records_and_reports_the_others() -> TestResult {
         ));
         simulator.advance(secs(60));
         assert_eq!(
-            second.take_delayed(),
+            second.take_delayed()?,
             [(time(1), 7), (time(2), 11), (time(2), 10)]
         );
         assert_eq!(second.stats().delayed, 0);
@@ -286,7 +286,7 @@ fn close_without_waiting_publishes_the_due_records_that_fit() -> TestResult {
         topic.publish_after(2, secs(0))?;
         let report = simulator.broker().close_timeout(timeout);
         assert_eq!((report.unacked(), simulator.now()), (2, time(0)));
-        assert_eq!(topic.take_delayed(), [(time(0), 2)]);
+        assert_eq!(topic.take_delayed()?, [(time(0), 2)]);
     }
     Ok(())
 }
@@ -312,7 +312,7 @@ fn deleted_topic_keeps_its_delayed_records_for_the_caller() -> TestResult {
     }
     simulator.advance(secs(2));
     assert_eq!(
-        (topic.take_delayed(), unused.take_delayed()),
+        (topic.take_delayed()?, unused.take_delayed()?),
         (vec![(time(1), 1)], vec![])
     );
     Ok(())
@@ -335,6 +335,7 @@ fn destructors_may_panic_and_call_the_topic() -> TestResult {
         let reentrant = OnDrop::new(move || {
             handle
                 .take_delayed()
+                .unwrap()
                 .into_iter()
                 .for_each(|(t, v)| handle.publish_at(v, t).unwrap());
             last.into_iter()
@@ -373,7 +374,7 @@ fn blocked_destructor_holds_up_neither_publishers_nor_close() -> TestResult {
     topic.publish_after(OnDrop::new(|| {}), secs(0))?;
     assert_eq!(broker.close_timeout(secs(0)).delayed, [("t".into(), 1)]);
     barrier.wait();
-    assert_eq!(topic.take_delayed().len(), 1);
+    assert_eq!(topic.take_delayed()?.len(), 1);
     Ok(())
 }
 
@@ -404,14 +405,14 @@ fn every_record_is_delivered_or_taken_once_while_close_races() -> TestResult {
                 }
             });
             wait_until(|| delivered.lock().unwrap().len() >= 5);
-            let mut taken = topic.take_delayed();
+            let mut taken = topic.take_delayed().unwrap();
             let left: u64 = broker
                 .close_timeout(WATCHDOG)
                 .delayed
                 .iter()
                 .map(|(_, n)| n)
                 .sum();
-            let rest = topic.take_delayed();
+            let rest = topic.take_delayed().unwrap();
             assert_eq!(rest.len() as u64, left);
             taken.extend(rest);
             (

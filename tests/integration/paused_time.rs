@@ -64,6 +64,26 @@ fn time_skips_ahead_while_the_storage_is_idle_and_only_then() {
 }
 
 #[test]
+fn time_skips_to_a_stored_delayed_record() {
+    with_paused_time(async {
+        let broker = open(&SimulatedDisk::new(0))?;
+        let topic = broker.create_topic("t", TopicConfig::<u64>::new().durable())?;
+        let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+
+        let start = Instant::now();
+        let year = 365 * 24 * HOUR;
+        topic.publish_after(7, year)?;
+        topic.flush_async().await?;
+        consumer.recv_async(1).await?.ack()?;
+
+        topic.publish_after(8, year)?;
+        assert!(broker.close_async().await.is_drained());
+        assert_eq!(start.elapsed(), year);
+        Ok(())
+    });
+}
+
+#[test]
 fn storage_saves_offsets_when_time_has_skipped_to_its_interval() {
     with_paused_time(async {
         let disk = SimulatedDisk::new(0);

@@ -496,7 +496,7 @@ fn expired_record_of_an_idle_group_does_not_keep_settled_records_in_the_log() ->
             assert!(waker.take());
             while simulator.step() {}
         }
-        assert_eq!(topic.take_delayed(), []);
+        assert_eq!(topic.take_delayed()?, []);
     }
     Ok(())
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use super::interface::{Codec, CodecError};
 use crate::backend::any_codec::AnyCodec;
-use crate::ring::{CopiedRecords, Reader};
+use crate::log::Pending;
+use crate::ring::{CopiedRecords, Permit, Reader, Ring};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 
@@ -22,6 +23,23 @@ struct Erased<C, T> {
     codec: C,
     name: String,
     payload: PhantomData<fn(T)>,
+}
+
+/// A decoded value, and the ring that it is for.
+struct Decoded<T> {
+    /// After a successful push, this has the value that the new one has displaced, if any.
+    value: Option<T>,
+    ring: Arc<Ring>,
+}
+
+impl<T: 'static> Pending for Decoded<T> {
+    fn value(&mut self) -> Option<&dyn Any> {
+        self.value.as_ref().map(|value| value as &dyn Any)
+    }
+
+    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
+        self.ring.push(&mut self.value, 1, timestamp, permit)
+    }
 }
 
 /// Runs user code, and converts its error or panic to a message.
@@ -74,6 +92,16 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
     fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String> {
         // The value moves to the heap at once, so that a large one is not copied on the stack.
         call(|| Ok(Arc::new(self.codec.decode(bytes)?) as Arc<dyn Any + Send + Sync>))
+    }
+
+    fn decode_for_ring(&self, bytes: &[u8], ring: &Arc<Ring>) -> Result<Box<dyn Pending>, String> {
+        call(|| {
+            let decoded = Decoded {
+                value: Some(self.codec.decode(bytes)?),
+                ring: ring.clone(),
+            };
+            Ok(Box::new(decoded) as Box<dyn Pending>)
+        })
     }
 
     fn decode_records(

@@ -9,15 +9,20 @@ use super::storage::{Storage, Ticket};
 use super::stored_topic::StoredTopic;
 use super::writer::is_writer_thread;
 use crate::backend::operation::{BoxFuture, Operation, ready};
-use crate::backend::{Backend, Memory, NewGroup, NewTopic, TopicBackend, TopicHost};
+use crate::backend::{
+    Backend, DelayRefusal, DelayStatus, DelayStore, Memory, NewGroup, NewTopic, TopicBackend,
+    TopicHost,
+};
 use crate::executor::mode::Waits;
 use crate::group::{GroupState, RestoredGroup, StoredSettings, TopicLogs};
 use crate::log::ExternalLog;
 use crate::sync::atomic::Ordering::Relaxed;
-use crate::types::Position;
+use crate::time::Timestamp;
 use crate::types::error::Error;
+use crate::types::refusal::Shortage;
 use crate::types::stats::StorageStats;
 use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::types::{Extent, Position};
 use crate::wait::Sleep;
 
 /// The time that the last transaction gets, even if delivery has used the whole timeout.
@@ -112,7 +117,11 @@ impl TopicBackend for StoredTopic {
     }
 
     fn check_value(&self, value: &dyn Any) -> Result<(), StorageError> {
-        self.check(value)
+        self.encode(value).map(drop)
+    }
+
+    fn delay_store(&self) -> Option<&dyn DelayStore> {
+        Some(self)
     }
 
     fn external_log(
@@ -213,6 +222,49 @@ impl TopicBackend for StoredTopic {
             Some(ticket) => Box::pin(wait_for_request(&self.storage, ticket, waits)),
             None => ready(Ok(())),
         }
+    }
+}
+
+impl DelayStore for StoredTopic {
+    fn insert(
+        &self,
+        partition: u32,
+        due: Timestamp,
+        value: &dyn Any,
+        capacity: usize,
+    ) -> Result<(), DelayRefusal> {
+        let payload = self.encode(value).map_err(DelayRefusal::Unencodable)?;
+
+        self.inbox.insert(partition, due, payload, capacity)
+    }
+
+    fn status(&self) -> DelayStatus {
+        self.inbox.status()
+    }
+
+    fn shortages(&self) -> Option<Vec<Shortage>> {
+        self.inbox.shortages()
+    }
+
+    fn seal(&self) {
+        self.inbox.seal();
+    }
+
+    fn until_published<'a>(&'a self, extent: Extent, waits: Waits<'a>) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let mut condition = self.inbox.until_published(extent);
+
+            // User code that the writer is running would wait for itself. A close can continue,
+            // because the records stay on disk.
+            if is_writer_thread() {
+                return matches!(extent, Extent::Close) || condition(None).is_ok();
+            }
+
+            match extent {
+                Extent::All => waits.until(condition).await.is_ok(),
+                Extent::Close => waits.until_backend(condition).await.is_ok(),
+            }
+        })
     }
 }
 

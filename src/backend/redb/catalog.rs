@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 
+use super::delayed::DelayedRows;
 use super::format::{
     GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, corrupt, count_ids, parse,
 };
@@ -31,6 +32,8 @@ pub struct TopicInfo {
     /// The disk space that the records of all partitions use, as `max_disk_bytes` counts it. This
     /// includes an allowance for overhead, so the sum for all topics can exceed the file's size.
     pub disk_bytes: u64,
+    /// The number of its [delayed](crate::Topic::publish_after) records.
+    pub delayed: u64,
     /// Its groups in name order.
     pub groups: Vec<GroupInfo>,
 }
@@ -137,6 +140,11 @@ pub(super) fn describe_topic(store: &dyn Store, row: &TopicRow) -> Result<TopicI
         disk_bytes = disk_bytes.saturating_add(stored.footprint);
     }
 
+    let mut delayed = 0_u64;
+    for (_, summary) in DelayedRows::summaries(store, row)? {
+        delayed = delayed.saturating_add(summary.len);
+    }
+
     let mut groups = Vec::new();
     for name in group_names(store, row.log_id)? {
         groups.extend(describe_group(store, row.log_id, name, &partitions)?);
@@ -150,6 +158,7 @@ pub(super) fn describe_topic(store: &dyn Store, row: &TopicRow) -> Result<TopicI
         max_age: row.settings.max_age,
         partitions,
         disk_bytes,
+        delayed,
         groups,
     })
 }

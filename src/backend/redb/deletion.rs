@@ -21,6 +21,7 @@ impl Deletions {
         let start = Key::of_topic(log_id, TopicField::Row).prefixed().end;
         self.0.push(start..Key::topic(log_id).prefixed().end);
         self.0.push(Key::chunks(log_id).prefixed());
+        self.0.push(Key::delayed(log_id).prefixed());
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | An ordered map of bytes | `store`, `database`, `memory` |
 //! | What the rows mean | `format`, `catalog`, `chunks` |
-//! | The writer | `writer`, `topic`, `partition`, `group`, `activity`, `share`, `deletion` |
+//! | The writer | `writer`, `topic`, `partition`, `group`, `activity`, `share`, `deletion`, `delayed` |
 //! | The broker's side | `backend`, `storage`, `stored_topic`, `config` |
 //! | Inspection and repair | `tools` |
 
@@ -18,6 +18,7 @@ mod config;
 #[cfg(not(ringlog_loom))]
 pub(crate) mod database;
 mod dead_letters;
+mod delayed;
 mod deletion;
 mod format;
 mod group;

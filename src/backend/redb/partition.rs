@@ -5,7 +5,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::chunks::Chunks;
-use super::format::{Chunk, ChunkBuilder, Key, PartitionRow, TopicRow, corrupt};
+use super::format::{Chunk, ChunkBuilder, DelayedRow, Key, PartitionRow, TopicRow, corrupt};
 use super::store::Change;
 use crate::backend::AnyCodec;
 use crate::log::{ExternalLog, Log, expiry};
@@ -240,8 +240,13 @@ impl PartitionWriter {
     }
 
     /// Encodes the records of this round as new chunks, and stops once they have `share` bytes.
-    /// Returns their bytes.
-    pub(super) fn append(&mut self, share: usize, changes: &mut Vec<Change>) -> usize {
+    /// Returns their bytes. `delayed` has the offsets and the rows of the delayed ones, in order.
+    pub(super) fn append<'a>(
+        &mut self,
+        share: usize,
+        delayed: impl Iterator<Item = (u64, &'a DelayedRow)>,
+        changes: &mut Vec<Change>,
+    ) -> usize {
         if !self.has_backlog() {
             return 0;
         }
@@ -262,7 +267,7 @@ impl PartitionWriter {
         let key_len = prefix.number(0_u64).0.len();
         let mut builder = ChunkBuilder::new(&self.row, self.chunks.store.chunk_len(key_len));
 
-        self.encode(max_len, &mut builder);
+        self.encode(max_len, delayed, &mut builder);
         self.reader.release();
 
         let len = builder.len();
@@ -273,7 +278,13 @@ impl PartitionWriter {
         len
     }
 
-    fn encode(&mut self, max_len: usize, builder: &mut ChunkBuilder) {
+    fn encode<'a>(
+        &mut self,
+        max_len: usize,
+        delayed: impl Iterator<Item = (u64, &'a DelayedRow)>,
+        builder: &mut ChunkBuilder,
+    ) {
+        let mut delayed = delayed.peekable();
         let mut offsets = self.row.end..self.round_end;
         let mut payload = Vec::new();
 
@@ -291,18 +302,27 @@ impl PartitionWriter {
                 let timestamp = self.reader.timestamp(offset);
                 let timestamp = timestamp.expect("a durable topic has timestamps");
 
-                match self.codec.encode_record(&self.reader, offset, &mut payload) {
-                    Ok(()) => builder.push(timestamp, Some(&payload)),
-                    // The publish has encoded the value, so the codec or the value has changed.
-                    Err(reason) => {
-                        self.report_unencodable(offset, &reason);
-                        builder.push(timestamp, None);
-                    }
+                // A delayed record keeps the bytes of its row, so the codec cannot lose it here.
+                match delayed.next_if(|&(next, _)| next == offset) {
+                    Some((_, row)) => builder.push_delayed(timestamp, row),
+                    None => builder.push(timestamp, self.encode_record(offset, &mut payload)),
                 }
 
                 if builder.len() >= max_len {
                     return;
                 }
+            }
+        }
+    }
+
+    /// Encodes the record that the reader has borrowed at `offset`, or reports why it cannot.
+    fn encode_record<'a>(&self, offset: u64, buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+        match self.codec.encode_record(&self.reader, offset, buffer) {
+            Ok(()) => Some(buffer),
+            // The publish has encoded the value, so the codec or the value has changed.
+            Err(reason) => {
+                self.report_unencodable(offset, &reason);
+                None
             }
         }
     }

@@ -14,7 +14,7 @@ const REDUCED_SHARE: usize = 96 * 1024;
 const IN_USE_ROUNDS: u32 = 256;
 
 /// How much of its share a topic has used in a round.
-#[derive(Clone, Copy, Default, PartialEq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Usage {
     #[default]
     Nothing,

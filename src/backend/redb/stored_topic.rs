@@ -8,6 +8,7 @@ use super::activity::Activity;
 use super::catalog::{backlog, read_group, read_partition, read_rows};
 use super::chunks::{Chunks, DecodedChunks};
 use super::dead_letters::{DeadLetterReader, new_ids};
+use super::delayed::{DelayWriter, Inbox};
 use super::format::{GroupField, Key, TopicRow, corrupt, parse};
 use super::group::restore;
 use super::partition::PartitionWriter;
@@ -16,7 +17,7 @@ use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewGroup, NewTopic, TopicHost};
 use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
-use crate::log::{Epochs, ExternalLog};
+use crate::log::{Epochs, ExternalLog, Weigher};
 use crate::sync::unwind::ContainedArc;
 use crate::types::LogStart;
 use crate::types::error::Error;
@@ -34,6 +35,8 @@ pub(crate) struct StoredTopic {
     pub(super) storage: Arc<Storage>,
     pub(super) row: TopicRow,
     codec: ContainedArc<dyn AnyCodec>,
+    weigher: Option<ContainedArc<Weigher>>,
+    pub(super) inbox: Arc<Inbox>,
     /// The id of the epoch in which this broker appends.
     epoch: u64,
     /// The settings that were stored before this declaration.
@@ -59,16 +62,18 @@ impl StoredTopic {
             epoch: RandomState::new().hash_one(row.log_id),
             row,
             codec,
+            weigher: topic.weigher.clone(),
+            inbox: Inbox::new(storage.writer.clone()),
             previous,
         })
     }
 
-    /// Fails if the writer could not store a value.
-    pub(super) fn check(&self, value: &dyn Any) -> Result<(), StorageError> {
+    /// Encodes a value that is being published. Fails if the writer could not store it.
+    pub(super) fn encode(&self, value: &dyn Any) -> Result<Vec<u8>, StorageError> {
         let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
 
         let reason = match self.codec.encode_new(value, &mut bytes) {
-            Ok(()) if bytes.len() <= MAX_VALUE_BYTES => return Ok(()),
+            Ok(()) if bytes.len() <= MAX_VALUE_BYTES => return Ok(bytes),
             Ok(()) => "the encoded value is larger than 1 GiB".into(),
             Err(reason) => reason,
         };
@@ -140,13 +145,40 @@ impl StoredTopic {
             ));
         }
 
+        let delayed = self.open_delayed(topic)?;
         let activity = Activity::new(self.storage.writer.clone());
         let codec = self.codec.clone();
-        let writer = TopicWriter::new(self.row.clone(), codec, host, partitions, activity);
+        let row = self.row.clone();
+        let writer = TopicWriter::new(row, codec, host, partitions, delayed, activity);
         let retention_applied = writer.retention_applied();
 
         self.storage.request(Request::AddTopic(Box::new(writer)));
         Ok(retention_applied)
+    }
+
+    fn open_delayed(&self, topic: &TopicLogs) -> Result<DelayWriter, StorageError> {
+        let writer = DelayWriter::open(
+            self.inbox.clone(),
+            self.storage.store.clone(),
+            self.row.clone(),
+            topic.logs.clone(),
+            self.codec.clone(),
+            self.weigher.clone(),
+        )?;
+
+        // The writer would be a second producer.
+        let count = self.inbox.status().len;
+        if count > 0 && topic.logs[0].ring().is_single_producer() {
+            let details = format!(
+                "topic `{}` cannot have a single producer while it has delayed records ({count})",
+                self.row.name
+            );
+            return Err(StorageError::new(
+                StorageErrorKind::SettingsMismatch,
+                details,
+            ));
+        }
+        Ok(writer)
     }
 
     /// Frees the name of a topic that could not be created. What was stored before stays.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::activity::Activity;
+use super::delayed::DelayWriter;
 use super::format::TopicRow;
 use super::group::{GroupWriter, Snapshot};
 use super::partition::PartitionWriter;
@@ -14,6 +15,7 @@ use super::share::{Shares, Usage};
 use super::store::{Change, Store};
 use crate::backend::{AnyCodec, TopicHost};
 use crate::group::GroupState;
+use crate::log::ClockReading;
 use crate::ring::GatingSequence;
 use crate::sync::unwind::ContainedArc;
 use crate::time::{Clock, Timestamp};
@@ -26,6 +28,7 @@ pub(super) struct TopicWriter {
     codec: ContainedArc<dyn AnyCodec>,
     host: Arc<dyn TopicHost>,
     partitions: Vec<PartitionWriter>,
+    pub(super) delayed: DelayWriter,
     groups: BTreeMap<Arc<str>, GroupWriter>,
 
     activity: Arc<Activity>,
@@ -56,6 +59,7 @@ impl TopicWriter {
         codec: ContainedArc<dyn AnyCodec>,
         host: Arc<dyn TopicHost>,
         partitions: Vec<PartitionWriter>,
+        delayed: DelayWriter,
         activity: Arc<Activity>,
     ) -> Self {
         Self {
@@ -63,6 +67,7 @@ impl TopicWriter {
             codec,
             host,
             partitions,
+            delayed,
             groups: BTreeMap::new(),
             activity,
             is_active: true,
@@ -108,11 +113,12 @@ impl TopicWriter {
     }
 
     /// Makes the topic active if a round has records of it to store or to remove.
-    pub(super) fn activate_for_round(&mut self, begins_checkpoint: bool, now: Timestamp) {
+    pub(super) fn activate_for_round(&mut self, begins_checkpoint: bool, time: ClockReading) {
         // A handler's output may be in a topic that has not been activated yet (invariant 1).
         let has_outputs = begins_checkpoint && self.has_new_records();
+        let has_delayed = self.delayed.begin_round(begins_checkpoint, time);
 
-        self.is_active |= has_outputs || self.next_removal.is_due_at(now);
+        self.is_active |= has_outputs || has_delayed || self.next_removal.is_due_at(time.now);
     }
 
     /// Returns the number of records that are not stored.
@@ -266,7 +272,8 @@ impl TopicWriter {
         let mut share = whole_share;
 
         for index in (first..count).chain(0..first) {
-            let bytes = self.partitions[index].append(share, changes);
+            let delayed = self.delayed.appended(index as u32);
+            let bytes = self.partitions[index].append(share, delayed, changes);
             share = share.saturating_sub(bytes);
 
             // The partitions take turns, so that a busy one cannot starve the others.
@@ -285,6 +292,10 @@ impl TopicWriter {
         } else {
             Usage::Nothing
         };
+
+        let end_of = |partition| self.partitions[partition as usize].end();
+        let delayed_usage = self.delayed.save(whole_share, end_of, changes);
+        self.usage = self.usage.max(delayed_usage);
     }
 
     pub(super) fn usage(&self) -> Usage {
@@ -314,9 +325,10 @@ impl TopicWriter {
 
     /// Returns `true` if the records that the current checkpoint needs are stored or prepared.
     pub(super) fn has_checkpoint_records(&self) -> bool {
-        self.partitions
-            .iter()
-            .all(PartitionWriter::has_checkpoint_records)
+        let mut partitions = self.partitions.iter();
+
+        self.delayed.has_checkpoint_records()
+            && partitions.all(PartitionWriter::has_checkpoint_records)
     }
 
     /// Adds the changes to the groups, because the checkpoint is complete (step 5).
@@ -354,6 +366,9 @@ impl TopicWriter {
 
     /// Lets groups and publishers continue, now that the round is on disk (step 6).
     pub(super) fn finish_commit(&mut self) {
+        // This comes first, so that a handler which receives a delayed record can use its place.
+        self.delayed.finish_commit(self.usage != Usage::Nothing);
+
         for partition in &mut self.partitions {
             partition.finish_commit();
         }

@@ -11,7 +11,9 @@
 //!
 //! Every round then does the following:
 //!
-//! 3. It adds the topics that have been created meanwhile, and reads the ends of the partitions.
+//! 3. It adds the topics that have been created meanwhile, pushes the [delayed](super::delayed)
+//!    records that are due into their rings, and reads the ends of the partitions. The new delayed
+//!    records count as one more partition.
 //! 4. It encodes a [share](super::share) of each topic's new records, and applies retention.
 //! 5. It saves the checkpoint, if the records up to the ends that were read in the checkpoint's
 //!    first round are now stored or encoded. In any case, it saves the starts of new groups.
@@ -43,8 +45,9 @@ use super::share::Shares;
 use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::store::Change;
 use super::topic::TopicWriter;
-use crate::executor::{Job, Runtime, Step};
+use crate::executor::{Job, Runtime, Step, with_stack_for};
 use crate::group::GroupState;
+use crate::log::ClockReading;
 use crate::time::Timestamp;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
@@ -183,7 +186,8 @@ impl Writer {
             return None;
         }
 
-        let now = self.storage.clock.now();
+        let time = self.read_clock();
+        let now = time.now;
         if has_unsaved_groups && self.save_at.is_none() {
             self.save_at = Some(now.saturating_add(self.storage.save_interval));
         }
@@ -196,7 +200,19 @@ impl Writer {
         if until.is_due_at(now) {
             return None;
         }
-        Some(Sleep { until, recheck })
+
+        let mut sleep = Sleep { until, recheck };
+        for topic in &mut self.topics {
+            sleep = sleep.earlier(topic.delayed.sleep(time, &*self.storage.clock)?);
+        }
+        Some(sleep)
+    }
+
+    fn read_clock(&self) -> ClockReading {
+        ClockReading {
+            now: self.storage.clock.now(),
+            timestamp: self.storage.clock.wall_time(),
+        }
     }
 
     /// Spins while records keep arriving and no caller waits for them. Otherwise the first record
@@ -250,17 +266,18 @@ impl Writer {
             self.add_topic(topic, &mut changes);
         }
 
-        let now = self.storage.clock.now();
+        let time = self.read_clock();
         for topic in &mut self.topics {
-            topic.activate_for_round(begins_checkpoint, now);
+            topic.activate_for_round(begins_checkpoint, time);
 
             if topic.is_active() {
+                release_delayed(topic, &self.shares);
                 topic.read_ends(begins_checkpoint);
             }
         }
 
         // Step 4.
-        self.append_and_remove(now, &mut changes);
+        self.append_and_remove(time.now, &mut changes);
         let is_complete = self.active_topics().all(|t| t.has_checkpoint_records());
 
         // Step 5.
@@ -409,6 +426,20 @@ impl Writer {
             Ok(Step::Done)
         }
     }
+}
+
+/// Pushes a topic's share of its due records into its rings (step 3).
+fn release_delayed(topic: &mut TopicWriter, shares: &Shares) {
+    let Some(payload_size) = topic.delayed.payload_size() else {
+        return;
+    };
+    let share = shares.next_share(topic.usage());
+
+    with_stack_for(payload_size, || {
+        // For a large payload type, this is another thread.
+        let _writing = Writing::begin();
+        topic.delayed.release(share);
+    });
 }
 
 impl Job for Writer {

@@ -11,8 +11,8 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::backend::codec::{self, Codec, MessagePack};
 use crate::backend::{AnyCodec, Declaration};
 use crate::broker::partitioner::{KeyHash, Partitioner, RecordKey};
-use crate::broker::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of};
-use crate::log::LogConfig;
+use crate::broker::publish::{DigestKey, RouteByKey, Router, partition_of};
+use crate::log::{LogConfig, Weigher};
 use crate::sync::unwind::ContainedArc;
 use crate::types::MAX_PARTITIONS;
 use crate::types::error::Error;
@@ -53,7 +53,7 @@ pub struct TopicConfig<T> {
     /// `None` for the default, which each topic creates for itself.
     pub(in crate::broker) partitioner: Option<ContainedArc<dyn Partitioner>>,
     pub(in crate::broker) membarrier: bool,
-    delay_capacity: Option<usize>,
+    pub(in crate::broker) delay_capacity: Option<usize>,
     /// Present if the topic is durable.
     pub(in crate::broker) codec: Option<ContainedArc<dyn AnyCodec>>,
     pub(in crate::broker) max_disk_bytes: Option<u64>,
@@ -344,8 +344,10 @@ impl<T> TopicConfig<T> {
     }
 
     /// Sets how many [delayed](crate::Topic::publish_after) records the topic can hold in addition
-    /// to those in its partitions. It must be at least 1, and the default is 8,192. Memory is
-    /// allocated for each record as it is added. A durable or remote topic rejects this setting.
+    /// to those in its partitions. It must be at least 1. A remote topic rejects this setting.
+    ///
+    /// In memory the default is 8,192, and each record is allocated as it is added. A durable topic
+    /// keeps them on disk, where `max_disk_bytes` does not count them, and has no limit by default.
     pub fn delay_capacity(self, delay_capacity: usize) -> Self {
         Self {
             delay_capacity: Some(delay_capacity),
@@ -381,7 +383,13 @@ impl<T> TopicConfig<T> {
 
     /// Returns the number of delayed records that the topic can hold.
     pub(in crate::broker) fn delay_limit(&self) -> usize {
-        self.delay_capacity.unwrap_or(8192)
+        let default = if self.codec.is_some() {
+            usize::MAX
+        } else {
+            8192
+        };
+
+        self.delay_capacity.unwrap_or(default)
     }
 
     pub(in crate::broker) fn validate(&self) -> Result<(), Error> {
@@ -416,9 +424,6 @@ impl<T> TopicConfig<T> {
 
         let is_large_enough = self.max_disk_bytes.is_none_or(|limit| limit >= 1 << 16);
         Error::require(is_large_enough, "max_disk_bytes", "must be at least 65,536")?;
-
-        let reason = "a durable or remote topic cannot delay records";
-        Error::require(self.delay_capacity.is_none(), "delay_capacity", reason)?;
 
         let reason = "a durable topic must store each record; limit it with `max_disk_bytes`";
         let drops_oldest = self.log.when_full == WhenFull::DropOldest;

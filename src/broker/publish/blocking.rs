@@ -9,6 +9,7 @@ use super::publisher::Publisher;
 use super::router::Router;
 use super::slow::{Call, SlowAppend, Waiter};
 use super::writer::{PendingValues, Writer};
+use crate::backend::DelayRefusal;
 use crate::driver::current::{current_member, running_handlers};
 use crate::executor::Runtime;
 use crate::group::deadlock::Hold;
@@ -17,7 +18,7 @@ use crate::ring::ValueBatch;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
-use crate::types::publish_error::PublishError;
+use crate::types::publish_error::{PublishError, PublishErrorKind};
 use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait};
 
 impl Publisher {
@@ -178,21 +179,15 @@ impl Publisher {
         value: T,
         due: Timestamp,
     ) -> Result<(), PublishError<T>> {
-        let weight = self.weigh(&value);
         let mut value = Some(value);
 
-        let Err(code) = self.delay(partition, due, &mut value, weight) else {
+        let Err(kind) = self.delay(partition, due, &mut value) else {
+            // A backend keeps the encoded bytes, and leaves the value here.
+            unwind::drop_contained(value);
             return Ok(());
         };
 
-        if matches!(code, ErrorCode::Closed) {
-            self.state.interrupt_handlers();
-        }
-
-        let value = value.expect("a failed publish does not take the value");
-        Err(self
-            .error(code, partition, weight, Duration::ZERO)
-            .with_value(value))
+        Err(kind.with_value(value.expect("a failed publish does not take the value")))
     }
 
     fn delay<T: Send + 'static>(
@@ -200,20 +195,38 @@ impl Publisher {
         partition: u32,
         due: Timestamp,
         value: &mut Option<T>,
-        weight: Option<u64>,
-    ) -> Result<(), ErrorCode> {
-        let log = self.open_log(false, partition, None)?;
+    ) -> Result<(), PublishErrorKind> {
+        let borrowed = value.as_ref().expect("the value has not been published");
+        let weight = self.weigh(borrowed);
+        let capacity = self.state.delay_capacity;
+
+        let fail = |code| {
+            if matches!(code, ErrorCode::Closed) {
+                self.state.interrupt_handlers();
+            }
+            self.error(code, partition, weight, Duration::ZERO)
+        };
 
         // When the record is due, there is no caller to return it to.
+        let log = self.open_log(false, partition, None).map_err(fail)?;
         if log.is_too_large(weight) {
-            return Err(ErrorCode::TooLarge);
-        }
-        if log.external().is_some() {
-            return Err(ErrorCode::DelayNotDurable);
+            return Err(fail(ErrorCode::TooLarge));
         }
 
-        let queue = self.state.start_delay_queue(size_of::<T>())?;
-        queue.insert(partition, due, value, weight, self.state.delay_capacity)
+        if let Some(store) = self.state.backend.delay_store() {
+            return match store.insert(partition, due, borrowed, capacity) {
+                Ok(()) => Ok(()),
+                Err(DelayRefusal::Sealed) => Err(fail(ErrorCode::Closed)),
+                Err(DelayRefusal::Full) => Err(fail(ErrorCode::DelayQueueFull)),
+                Err(DelayRefusal::UnstoredBytes(limit)) => Err(self.unstored_delays_full(limit)),
+                Err(DelayRefusal::Unencodable(error)) => Err(PublishErrorKind::Storage { error }),
+            };
+        }
+
+        let queue = self.state.start_delay_queue(size_of::<T>()).map_err(fail)?;
+        queue
+            .insert(partition, due, value, weight, capacity)
+            .map_err(fail)
     }
 }
 

@@ -34,7 +34,6 @@ impl Publisher {
             ErrorCode::PartitionNotFound => PublishErrorKind::PartitionNotFound { partition },
             ErrorCode::OutOfMemory => PublishErrorKind::OutOfMemory,
             ErrorCode::Spawn => PublishErrorKind::Spawn,
-            ErrorCode::DelayNotDurable => PublishErrorKind::DelayNotDurable,
             ErrorCode::SingleProducer => PublishErrorKind::SingleProducer,
         }
     }
@@ -107,15 +106,28 @@ impl Publisher {
 
     fn delay_queue_full(&self) -> PublishErrorKind {
         // Until one of its records is due, the queue waits for the clock and for no group.
-        let source = match self.state.delay_queue() {
-            Some(queue) if queue.has_due_record() => self.backpressure(Shortage::DelayQueue),
-            _ => Backpressure::UNKNOWN_TOPIC,
+        let source = if self.state.has_due_delayed_record() {
+            self.backpressure(Shortage::DelayQueue)
+        } else {
+            Backpressure::UNKNOWN_TOPIC
         };
 
         PublishErrorKind::DelayQueueFull {
             topic: self.state.topic.name.clone(),
             capacity: self.state.delay_capacity as u64,
+            is_byte_limit: false,
             source,
+        }
+    }
+
+    /// Describes the limit on the bytes of the delayed records that are not stored yet.
+    pub(super) fn unstored_delays_full(&self, capacity: u64) -> PublishErrorKind {
+        PublishErrorKind::DelayQueueFull {
+            topic: self.state.topic.name.clone(),
+            capacity,
+            is_byte_limit: true,
+            // The records wait for the disk, and for no group.
+            source: Backpressure::UNKNOWN_TOPIC,
         }
     }
 

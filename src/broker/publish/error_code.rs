@@ -15,7 +15,6 @@ pub(in crate::broker) enum ErrorCode {
     PartitionNotFound,
     SingleProducer,
     DelayQueueFull,
-    DelayNotDurable,
     Spawn,
 }
 

@@ -19,8 +19,8 @@ mod slow;
 mod writer;
 
 pub(super) use error_code::ErrorCode;
+pub(super) use publisher::Publisher;
 #[allow(unused_imports, reason = "only remote topics need it")]
 pub(super) use publisher::is_processing;
-pub(super) use publisher::{Publisher, Weigher};
 pub(super) use router::{DigestKey, RouteByKey, Router, partition_of};
 pub(super) use writer::{MultiWriter, PendingValues};

@@ -12,18 +12,11 @@ use crate::broker::topic_state::TopicState;
 use crate::driver::current::current_member;
 use crate::executor::Runtime;
 use crate::group::{Member, deadlock};
-use crate::log::Log;
-use crate::sync::unwind::{self, ContainedArc};
+use crate::log::{Log, Weigher, weigh};
+use crate::sync::unwind::ContainedArc;
 use crate::types::policy::WhenFull;
 use crate::types::publish_error::PublishErrorKind;
 use crate::wait::{CancellationToken, Wait};
-
-/// Returns the weight of a value, which must have the topic's payload type.
-pub(in crate::broker) type Weigher = dyn Fn(&dyn Any) -> u64 + Send + Sync;
-
-/// The weight of a value whose weigher has panicked. It exceeds every limit, so the publish returns
-/// the value.
-const UNKNOWN_WEIGHT: u64 = u64::MAX;
 
 /// Returns `true` if this thread is running a dead-letter hook, or a handler of this broker.
 fn is_in_handler(runtime: &Arc<Runtime>) -> bool {
@@ -81,7 +74,7 @@ impl Publisher {
     pub(super) fn weigh(&self, value: &dyn Any) -> Option<u64> {
         let weigher = self.weigher.as_ref()?;
 
-        Some(unwind::contain(|| weigher(value)).unwrap_or(UNKNOWN_WEIGHT))
+        Some(weigh(&**weigher, value))
     }
 
     /// Fails if the topic's storage could not store a value. The writer would find that out only

@@ -6,6 +6,8 @@
 //! it does so.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{env, thread};
@@ -23,6 +25,7 @@ use ringlog::{
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
+use super::take;
 use crate::support::WATCHDOG;
 
 const PARTITIONS: usize = 3;
@@ -40,6 +43,12 @@ struct Id {
 }
 
 type Value = (Id, String);
+
+/// The run of a delayed publish, and its number in that run.
+type Serial = (u32, u32);
+
+/// A delayed record, with the input for which the stage has published it, if any.
+type Delayed = (Serial, Option<Id>);
 
 impl Id {
     /// Returns the record. Its size is up to more than a chunk.
@@ -105,6 +114,8 @@ enum Event {
     Received(GroupId, Id, u64),
     /// The group `Late` was declared before the records from these offsets on were published.
     LateDeclared(Vec<u64>),
+    /// The delayed records with these numbers have been flushed.
+    DelaysConfirmed(Vec<Serial>),
 }
 
 type Report = Arc<dyn Fn(Event) + Send + Sync>;
@@ -117,6 +128,42 @@ fn declare_topics(broker: &Broker, capacity: usize) -> Result<[Topic<Value>; 2],
         broker.create_topic("inputs", config.clone())?,
         broker.create_topic("outputs", config)?,
     ])
+}
+
+/// Publishes to the topic of the delayed records. No two calls have the same number.
+struct Delayer {
+    topic: Topic<Delayed>,
+    run: u32,
+    next: AtomicU32,
+}
+
+impl Delayer {
+    fn declare(broker: &Broker, capacity: usize, run: u32) -> Result<Self, Error> {
+        let config = TopicConfig::new().durable().partitions(2);
+
+        Ok(Self {
+            topic: broker.create_topic("delayed", config.capacity(capacity))?,
+            run,
+            next: AtomicU32::new(0),
+        })
+    }
+
+    fn publish(&self, input: Option<Id>) -> Result<Serial, PublishError<Delayed>> {
+        let serial = (self.run, self.next.fetch_add(1, Relaxed));
+        let delay = Duration::from_micros(u64::from(serial.1 % 4) * 500);
+
+        self.topic.publish_after((serial, input), delay)?;
+        Ok(serial)
+    }
+
+    /// Publishes and confirms bursts of records until the storage fails.
+    fn run(&self, mut rng: Rng, report: &Report) -> Result<(), Error> {
+        loop {
+            let burst: Result<_, _> = (0..rng.u32(1..6)).map(|_| self.publish(None)).collect();
+            self.topic.flush()?;
+            report(Event::DelaysConfirmed(burst?));
+        }
+    }
 }
 
 /// Runs until the storage fails, and returns that error.
@@ -144,6 +191,7 @@ fn publish_and_consume(
     report: &Report,
 ) -> Result<(), Error> {
     let [inputs, outputs] = declare_topics(broker, [1, 3, 16, 64][rng.usize(..4)])?;
+    let delayer = Arc::new(Delayer::declare(broker, [1, 3, 64][rng.usize(..3)], run)?);
     for id in [GroupId::Ordered, GroupId::Shared] {
         let group = id.declare(&inputs)?;
         for member in ["a", "b"] {
@@ -168,9 +216,11 @@ fn publish_and_consume(
 
     // Large outputs need several transactions, and their acknowledgements must wait for the last.
     let output_len = [0, 0, 0, 300_000][rng.usize(..4)];
+    let stage_delayer = delayer.clone();
     stage.subscribe("a", move |record| {
         stage_report(Event::Received(GroupId::Stage, record.0, record.offset()));
         output.publish((record.0, "x".repeat(output_len)))?;
+        stage_delayer.publish(Some(record.0))?;
         Ok(())
     })?;
 
@@ -182,6 +232,11 @@ fn publish_and_consume(
                 assert!(matches!(result, Err(Error::Storage(_))), "{result:?}");
             });
         }
+        let (delayer, delayer_rng) = (&delayer, rng.fork());
+        scope.spawn(move || {
+            let result = delayer.run(delayer_rng, report);
+            assert!(matches!(result, Err(Error::Storage(_))), "{result:?}");
+        });
         publish(&inputs, run, 0, rng.usize(..3), rng, report)?;
         let mut late = GroupId::Late.declare(&inputs)?.consumer("a")?;
         report(Event::LateDeclared(
@@ -254,6 +309,8 @@ struct Checker {
     committed: HashMap<(GroupId, usize), usize>,
     /// The offsets from which `Late` must receive every record.
     late_start: Option<Vec<u64>>,
+    /// The delayed records that have been confirmed, or have survived a crash.
+    delayed: HashSet<Serial>,
 }
 
 const LOST_CONFIRMED: &str = "a confirmed record is lost";
@@ -301,6 +358,7 @@ impl Checker {
                     redelivered += usize::from(!self.received.insert((group, id)));
                 }
                 Event::LateDeclared(ref ends) => _ = self.late_start.get_or_insert(ends.clone()),
+                Event::DelaysConfirmed(ref serials) => self.delayed.extend(serials),
             }
         }
         count(
@@ -319,7 +377,8 @@ impl Checker {
         count("redeliveries", redelivered);
         self.was_opened |= is_open;
 
-        self.check_groups(&inputs, count)?;
+        let delayed_outputs = self.check_delayed(&broker, &mut count)?;
+        self.check_groups(&inputs, &delayed_outputs, count)?;
         broker.close_timeout(Duration::ZERO);
         Ok(())
     }
@@ -355,10 +414,43 @@ impl Checker {
         })
     }
 
+    /// Checks that each delayed record enters the log exactly once. Returns the inputs for which the
+    /// stage has published one.
+    fn check_delayed(
+        &mut self,
+        broker: &Broker,
+        mut count: impl FnMut(&'static str, usize),
+    ) -> anyhow::Result<HashSet<Id>> {
+        let stored = broker.stored_topics()?;
+        let stored = stored.iter().find(|topic| topic.name == "delayed");
+        let waiting = stored.map_or(0, |topic| topic.delayed);
+        let published = stored.map_or(0, |topic| topic.partitions.iter().map(|p| p.end).sum());
+        count("delayed records that were waiting", waiting as usize);
+        count("delayed records that were published", published as usize);
+
+        let topic = Delayer::declare(broker, 64, 0)?.topic;
+        broker.drain(WATCHDOG)?;
+        let len: u64 = topic.stats().partitions.iter().map(|p| p.end).sum();
+        ensure!(len == waiting + published, "a count is wrong");
+        let records = take(&mut topic.consumer(GroupConfig::earliest())?, len as usize);
+
+        let mut serials = HashSet::new();
+        for &(serial, _) in &records {
+            ensure!(serials.insert(serial), "{serial:?} is published twice");
+        }
+        if let Some(lost) = self.delayed.difference(&serials).next() {
+            anyhow::bail!("the delayed record {lost:?} is lost");
+        }
+
+        self.delayed = serials;
+        Ok(records.iter().filter_map(|&(_, input)| input).collect())
+    }
+
     /// Checks that each group has handled every record below the offset at which it resumes.
     fn check_groups(
         &mut self,
         inputs: &Topic<Value>,
+        delayed_outputs: &HashSet<Id>,
         mut count: impl FnMut(&'static str, usize),
     ) -> anyhow::Result<()> {
         // `Late` is certain to be stored only if a record that followed its creation is.
@@ -415,7 +507,9 @@ impl Checker {
                     let is_done = match (group_id, id.is_rejected()) {
                         (GroupId::Ordered | GroupId::Shared, true) => dead.contains(&id),
                         (GroupId::Stage, true) => true,
-                        (GroupId::Stage, false) => outputs.contains(&id),
+                        (GroupId::Stage, false) => {
+                            outputs.contains(&id) && delayed_outputs.contains(&id)
+                        }
                         _ => self.received.contains(&(group_id, id)),
                     };
                     ensure!(is_done, "{group_id:?} has skipped {id:?}");
@@ -497,7 +591,10 @@ fn run_until_failed_sync(
 ) -> anyhow::Result<()> {
     // The next run can reuse the offsets that are not confirmed, before the checker sees them.
     let report = Arc::new(move |event| {
-        if matches!(event, Event::Confirmed(..) | Event::Received(..)) {
+        if matches!(
+            event,
+            Event::Confirmed(..) | Event::Received(..) | Event::DelaysConfirmed(..)
+        ) {
             _ = sender.send(event);
         }
     });

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use ringlog::PublishErrorKind::{DelayNotDurable, Full, Storage};
+use ringlog::PublishErrorKind::{Full, Storage};
 use ringlog::config::RetentionPolicy;
 use ringlog::durable::{Codec, CodecError, MessagePack, Postcard};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::time::Timestamp;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Order, PublishError, RecvError, RetryPolicy, SettleError,
-    StartAt, StorageErrorKind, Topic, TopicConfig,
+    Broker, Error, Failure, GroupConfig, Order, RecvError, RetryPolicy, SettleError, StartAt,
+    StorageErrorKind, Topic, TopicConfig,
 };
 
 use super::{config, open, simulator, simulator_on, storage_kind, store, take};
@@ -355,16 +355,8 @@ fn settings_that_would_lose_records_are_rejected() -> TestResult {
         field(broker, TopicConfig::new().max_disk_bytes(1 << 20)),
         "max_disk_bytes"
     );
-    assert_eq!(field(broker, config().delay_capacity(8)), "delay_capacity");
 
     let durable = broker.create_topic("t", config())?;
-    assert_eq!(
-        durable.publish_after(7, secs(1)),
-        Err(PublishError {
-            value: 7,
-            kind: DelayNotDurable
-        })
-    );
     assert!(matches!(
         durable.confirm(at(0, 0)),
         Err(Error::OffsetOutOfRange { .. })

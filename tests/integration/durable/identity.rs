@@ -168,17 +168,17 @@ fn damage_after_an_idle_second_is_not_taken_for_an_interrupted_transaction() -> 
     Ok(())
 }
 
-const DAY: u64 = 24 * 3600;
+pub(super) const DAY: u64 = 24 * 3600;
 
 /// A clock whose wall time a test can set, as an administrator can set the system time.
 #[derive(Clone)]
-struct SteppingClock {
+pub(super) struct SteppingClock {
     monotonic: ManualClock,
     wall: Arc<Mutex<Timestamp>>,
 }
 
 impl SteppingClock {
-    fn at_day(day: u64) -> Self {
+    pub(super) fn at_day(day: u64) -> Self {
         let monotonic = ManualClock::new();
         monotonic.advance(secs(day * DAY));
 
@@ -186,11 +186,11 @@ impl SteppingClock {
         Self { monotonic, wall }
     }
 
-    fn set_wall_time(&self, day: u64) {
+    pub(super) fn set_wall_time(&self, day: u64) {
         *self.wall.lock().unwrap() = Timestamp::ZERO.saturating_add(secs(day * DAY));
     }
 
-    fn advance(&self, duration: Duration) {
+    pub(super) fn advance(&self, duration: Duration) {
         let mut wall = self.wall.lock().unwrap();
         *wall = wall.saturating_add(duration);
         self.monotonic.advance(duration);

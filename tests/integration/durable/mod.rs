@@ -6,6 +6,7 @@ mod containment;
 mod corruption;
 mod crashes;
 mod dead_letters;
+mod delayed;
 mod failed_syncs;
 mod failures;
 mod fixture;

@@ -10,6 +10,7 @@ use fastrand::Rng;
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, Progress, RawBytes, SalvageReport, StorageConfig};
 use ringlog::testing::Simulator;
+use ringlog::time::Timestamp;
 use ringlog::{Broker, Error, Failure, GroupConfig, StorageErrorKind, TopicConfig};
 use tempfile::TempDir;
 
@@ -539,5 +540,124 @@ fn random_bit_flips_are_refused_and_salvaged() -> TestResult {
 
     println!("{refused} of {flips} were refused, and {with_loss} lost records");
     assert!(with_loss > 0 && refused > with_loss);
+    Ok(())
+}
+
+/// The delayed records in [`delayed_samples`]. Each is due after as many seconds as its index.
+const DELAYED: u64 = 12;
+
+fn delayed_value(index: u64) -> Vec<u8> {
+    noise(1000 + index, 300)
+}
+
+/// Returns a data file in which the first half of the delayed records has been published, as a
+/// crash leaves it and as a close does. `retains` is `false` if retention removes those again.
+fn delayed_samples(retains: bool) -> Result<[Vec<u8>; 2], Error> {
+    let directory = new_directory();
+    let read = || fs::read(directory.path().join(DATA_FILE)).unwrap();
+    let simulator = open(&directory)?;
+    let max_age = Duration::from_millis(if retains { 1 << 30 } else { 1 });
+    let topic = simulator
+        .broker()
+        .create_topic("t", config().max_age(max_age))?;
+
+    for index in (1..DELAYED).rev() {
+        topic.publish_after(delayed_value(index), Duration::from_secs(index))?;
+    }
+    simulator.advance(Duration::from_secs(DELAYED / 2 - 1));
+
+    // This one precedes records that have already been published.
+    topic.publish_at(delayed_value(0), Timestamp::ZERO)?;
+    simulator.advance(Duration::from_millis(2 * u64::from(!retains)));
+
+    let crashed = read();
+    simulator.broker().close_timeout(Duration::ZERO);
+    Ok([crashed, read()])
+}
+
+/// Verifies a directory, and returns the indices of its published and of its waiting records.
+fn delayed_indices(path: impl AsRef<Path>) -> Result<[Vec<u64>; 2], Error> {
+    let directory = Directory::open(path)?;
+    directory.verify(|_| {})?;
+
+    let name = &directory.topics()?[0].name;
+    let index_of = |bytes: Vec<u8>| (0..DELAYED).find(|&i| delayed_value(i) == bytes).unwrap();
+    let published = directory.records(name, 0, 0)?;
+    let waiting = directory.delayed(name)?;
+
+    Ok([
+        Vec::from_iter(published.map(|record| index_of(record.unwrap().bytes.unwrap()))),
+        Vec::from_iter(waiting.map(|record| index_of(record.unwrap().bytes))),
+    ])
+}
+
+#[test]
+fn copies_of_a_directory_have_exactly_its_delayed_records() -> TestResult {
+    for retains in [true, false] {
+        let published = if retains {
+            vec![1, 2, 3, 4, 5, 0]
+        } else {
+            vec![]
+        };
+        let expected = [published, Vec::from_iter(DELAYED / 2..DELAYED)];
+
+        for sample in delayed_samples(retains)? {
+            let original = directory_with(&sample);
+            assert_eq!(delayed_indices(&original)?, expected);
+
+            let salvaged = new_directory();
+            let report = Directory::salvage(&original, &salvaged, |_| {})?;
+            assert_eq!(report, SalvageReport::default());
+            assert_eq!(delayed_indices(&salvaged)?, expected);
+
+            let backup = new_directory();
+            open(&original)?.broker().backup(&backup, |_| {})?;
+            Directory::compact(&backup, |_| {})?;
+            assert_eq!(delayed_indices(&backup)?, expected);
+
+            // A broker continues with the salvaged records.
+            let simulator = open(&salvaged)?;
+            let topic = simulator.broker().create_topic("t", config())?;
+            simulator.broker().drain(Duration::MAX)?;
+            assert_eq!(topic.stats().partitions[0].end, DELAYED);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn salvage_neither_repeats_a_delayed_record_nor_loses_one_silently() -> TestResult {
+    let [_, sample] = delayed_samples(true)?;
+    let salvage = |bytes: &[u8]| {
+        let target = new_directory();
+        let report = Directory::salvage(directory_with(bytes), &target, |_| {})?;
+        Ok::<_, Error>((delayed_indices(&target)?, report.lost_delayed))
+    };
+    let published = vec![1, 2, 3, 4, 5, 0];
+
+    // Damage every version of the summary. Its key ends with a `d` and the partition.
+    let mut damaged = sample.clone();
+    for start in find_all(&sample, b"d\0\0\0\0\0\0\0\0") {
+        damaged[start] ^= 1;
+    }
+    let expected = [published.clone(), vec![6, 7, 8, 9, 10, 11]];
+    assert_eq!(salvage(&damaged)?, (expected, vec![]));
+
+    // Damage the chunks instead. Only there is a payload preceded by its length.
+    let mut damaged = sample.clone();
+    for &index in &published {
+        for start in find_all(&sample, &[&[0xac, 2], &delayed_value(index)[..]].concat()) {
+            damaged[start] ^= 1;
+        }
+    }
+    let expected = [vec![], vec![6, 7, 8, 9, 10, 11]];
+    assert_eq!(salvage(&damaged)?, (expected, vec![]));
+
+    let mut damaged = sample.clone();
+    for start in find_all(&sample, &delayed_value(8)) {
+        damaged[start] ^= 1;
+    }
+    let expected = [published, vec![6, 7, 9, 10, 11]];
+    assert_eq!(salvage(&damaged)?, (expected, vec![("t/0".into(), 1)]));
     Ok(())
 }

@@ -66,9 +66,14 @@ impl Harness {
     }
 
     pub(super) fn take_delayed(&mut self) {
+        if self.model.spec.is_durable {
+            assert!(self.topic.take_delayed().is_err());
+            return;
+        }
+
         let describe =
             |(due, value): (Timestamp, Payload)| (due.as_nanos() / 1_000_000, value.id());
-        let actual = Vec::from_iter(self.topic.take_delayed().into_iter().map(describe));
+        let actual = Vec::from_iter(self.topic.take_delayed().unwrap().into_iter().map(describe));
         assert_eq!(
             actual,
             Vec::from_iter(self.delayed.drain(..).map(|d| (d.due, d.payload)))
@@ -136,6 +141,11 @@ impl Harness {
             .append(partition, record)
             .expect("the log must refuse the record");
         self.model.forget_exemptions(payload);
+
+        // The writer stores the record in the same step, without calling the codec again.
+        if self.model.spec.is_durable {
+            self.model.store(payload);
+        }
         self.model.note(if has_waited {
             Event::DueWhileFull
         } else {

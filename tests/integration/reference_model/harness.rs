@@ -694,7 +694,9 @@ impl Harness {
         assert!(report.groups.iter().all(GroupStats::is_consistent));
         assert!(report.store_errors.is_empty(), "{report}");
         let delayed: u64 = report.delayed.iter().map(|(_, count)| count).sum();
-        if !self.model.closed {
+        if self.model.spec.is_durable {
+            assert_eq!(delayed, 0);
+        } else if !self.model.closed {
             assert_eq!(delayed, self.delayed.len() as u64);
         }
         self.model.close();
@@ -1346,6 +1348,11 @@ impl Harness {
         assert_eq!(stats.bytes, if has_limit { log.bytes() } else { 0 });
         let is_eager =
             (has_limit || self.model.spec.retention == RetentionPolicy::Unacked) && !is_borrowed;
+
+        // The ring has a decoded copy of a stored delayed record. The end of the run checks that.
+        if self.model.spec.is_durable && self.model.spec.delay_capacity.is_some() {
+            return;
+        }
         let drops = self.drops.lock().unwrap().clone();
         for (offset, record) in (0..).zip(&log.records) {
             if offset >= log.memory_start() || is_eager {

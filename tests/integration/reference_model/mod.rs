@@ -380,6 +380,11 @@ fn durable_topics_match_model() {
         &[DURABLE, BYTE_LIMIT],
         [Event::RemovedForBytes, Event::WaitedForStorage],
     );
+    runner.reach(
+        &all,
+        &[DURABLE, DELAYS],
+        [Event::Due, Event::DueWhileFull, Event::Resumed],
+    );
 }
 
 #[test]
@@ -388,7 +393,7 @@ fn random_scenarios_match_model() {
     let all = combinations(|_| true);
 
     // Without these conditions, few scenarios would combine the features.
-    let conditions: [&[Condition]; 10] = [
+    let conditions: [&[Condition]; 11] = [
         &[],
         &[],
         &[WAITS],
@@ -399,6 +404,7 @@ fn random_scenarios_match_model() {
         &[FILTERS, BYTE_LIMIT],
         &[DELAYS, BYTE_LIMIT],
         &[DURABLE, FILTERS],
+        &[DURABLE, DELAYS],
     ];
     let cases = runner.runner.config().cases as usize;
     for conditions in conditions.iter().cycle().take(cases) {

@@ -128,6 +128,9 @@ impl Harness {
         simulator.advance(ms(old.now));
         (self.topic, self.producer) = create_topic(simulator.broker(), old.spec, Some(storage));
         self.simulator = simulator;
+        if old.spec.delay_capacity.is_some() {
+            self.calls.delaying = Arc::downgrade(&self.topic);
+        }
 
         // The model does not follow the old broker after its power has failed.
         self.calls.list.lock().unwrap().clear();

@@ -134,7 +134,6 @@ impl TopicSpec {
             // A durable topic refuses these settings.
             retention,
             drop_oldest: false,
-            delay_capacity: None,
             // The model knows neither when the writer removes old records, nor the state that a
             // stopped wildcard subscription leaves on the disk.
             max_age: None,

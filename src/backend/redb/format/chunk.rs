@@ -3,7 +3,7 @@
 //! ```text
 //! chunk    start:u64  end:u64  max_time:u64  kind:u8  body
 //! body     PLAIN: records    LZ4: length:u32 and the compressed records    LOST: nothing
-//! record   the change of the timestamp, and the payload as an `Option`, in postcard's format
+//! record   the change of the timestamp, a `RecordHeader` and the payload, in postcard's format
 //! ```
 //!
 //! The fixed-size numbers are little-endian. A record has no payload if the writer could not encode
@@ -13,6 +13,9 @@ use std::borrow::Cow;
 use std::mem;
 use std::ops::Range;
 
+use serde::{Deserialize, Serialize};
+
+use super::delayed::DelayedRow;
 use super::rows::{PartitionRow, append, corrupt, take};
 use crate::time::Timestamp;
 use crate::types::storage::StorageError;
@@ -26,11 +29,28 @@ const LOST: u8 = 2;
 /// The most bytes that precede a payload: the change of the timestamp, the tag and the length.
 const MAX_RECORD_HEADER_LEN: usize = 21;
 
+/// The most bytes that the id of a delayed record adds to that.
+const MAX_ID_LEN: usize = 10;
+
 /// Setting up the compression of fewer bytes takes longer than writing them.
 const MIN_COMPRESSED_LEN: usize = 512;
 
 /// No byte of LZ4 expands to more than this many, which bounds what a chunk can allocate.
 const MAX_EXPANSION: usize = 255;
+
+/// What precedes the bytes of a payload.
+#[derive(Serialize, Deserialize)]
+enum RecordHeader {
+    WithoutPayload,
+    Published {
+        len: usize,
+    },
+    /// The id tells a salvage that the record's row is obsolete, even if it finds no other trace.
+    Delayed {
+        id: u64,
+        len: usize,
+    },
+}
 
 pub(crate) struct Chunk<'a> {
     pub(crate) offsets: Range<u64>,
@@ -108,6 +128,8 @@ pub(crate) struct Record<'a> {
     pub(crate) offset: u64,
     pub(crate) timestamp: Timestamp,
     pub(crate) payload: Option<&'a [u8]>,
+    /// The [id](DelayedRow::id) of the record, if it has been delayed.
+    pub(crate) delayed_id: Option<u64>,
 }
 
 impl Records<'_> {
@@ -118,17 +140,32 @@ impl Records<'_> {
 
         // Each record takes bytes, so this ends however many offsets the header claims.
         for offset in self.offsets.clone() {
-            let (change, payload) = take::<(i64, Option<&[u8]>)>(&mut bytes)?;
+            let (change, header) = take(&mut bytes)?;
             time = time.wrapping_add_signed(change);
+
+            let (payload, delayed_id) = match header {
+                RecordHeader::WithoutPayload => (None, None),
+                RecordHeader::Published { len } => (Some(take_bytes(&mut bytes, len)?), None),
+                RecordHeader::Delayed { id, len } => (Some(take_bytes(&mut bytes, len)?), Some(id)),
+            };
 
             records.push(Record {
                 offset,
                 timestamp: Timestamp::from_nanos(time),
                 payload,
+                delayed_id,
             });
         }
         Ok(records)
     }
+}
+
+fn take_bytes<'a>(bytes: &mut &'a [u8], len: usize) -> Result<&'a [u8], StorageError> {
+    let parts = bytes.split_at_checked(len);
+    let (taken, rest) = parts.ok_or_else(|| corrupt("a record is longer than its chunk"))?;
+
+    *bytes = rest;
+    Ok(taken)
 }
 
 fn header(offsets: Range<u64>, max_time: u64, kind: u8) -> Vec<u8> {
@@ -185,15 +222,36 @@ impl ChunkBuilder {
     }
 
     pub(crate) fn push(&mut self, timestamp: Timestamp, payload: Option<&[u8]>) {
+        let header = match payload {
+            Some(bytes) => RecordHeader::Published { len: bytes.len() },
+            None => RecordHeader::WithoutPayload,
+        };
         let bytes = payload.unwrap_or_default();
-        if HEADER_LEN + self.records.len() + MAX_RECORD_HEADER_LEN + bytes.len() > self.max_len {
+
+        self.make_room(MAX_RECORD_HEADER_LEN + bytes.len());
+        self.push_record(timestamp, header, bytes);
+    }
+
+    pub(crate) fn push_delayed(&mut self, timestamp: Timestamp, row: &DelayedRow) {
+        let len = row.payload.len();
+        let header = RecordHeader::Delayed { id: row.id, len };
+
+        self.make_room(MAX_RECORD_HEADER_LEN + MAX_ID_LEN + len);
+        self.push_record(timestamp, header, &row.payload);
+    }
+
+    /// Begins a new chunk unless the current one has room for `len` more bytes.
+    fn make_room(&mut self, len: usize) {
+        if HEADER_LEN + self.records.len() + len > self.max_len {
             self.finish_chunk();
         }
+    }
 
+    fn push_record(&mut self, timestamp: Timestamp, header: RecordHeader, bytes: &[u8]) {
         // The change from the previous timestamp takes fewer bytes than the timestamp itself.
         let time = timestamp.as_nanos();
         let change = time.wrapping_sub(self.last_time) as i64;
-        append(&mut self.records, &(change, payload.map(<[u8]>::len)));
+        append(&mut self.records, &(change, header));
         self.records.extend_from_slice(bytes);
 
         self.last_time = time;

@@ -15,6 +15,7 @@ pub(crate) struct Key(pub(crate) Vec<u8>);
 #[repr(u8)]
 pub(crate) enum TopicField {
     Row = 0,
+    DelaySummary = b'd',
     Epoch = b'e',
     Group = b'g',
     Partition = b'p',
@@ -41,12 +42,12 @@ impl Key {
         vec![0]..vec![0xff]
     }
 
-    /// Returns the prefix of all rows other than chunks.
+    /// Returns the prefix of all rows other than chunks and delayed records.
     pub(crate) fn topics() -> Self {
         Self(vec![0])
     }
 
-    /// Returns the prefix of a topic's rows other than chunks.
+    /// Returns the prefix of a topic's rows other than chunks and delayed records.
     pub(crate) fn topic(log_id: u64) -> Self {
         Self::topics().number(log_id)
     }
@@ -78,6 +79,11 @@ impl Key {
     /// Returns the prefix of a topic's chunks.
     pub(crate) fn chunks(log_id: u64) -> Self {
         Self(vec![1]).number(log_id)
+    }
+
+    /// Returns the prefix of a topic's delayed records.
+    pub(crate) fn delayed(log_id: u64) -> Self {
+        Self(vec![2]).number(log_id)
     }
 
     /// Appends a partition, an offset or an id.
@@ -117,19 +123,23 @@ impl Key {
         key.last_chunk().copied().map(u64::from_be_bytes)
     }
 
-    /// Returns the partition in the key of a chunk, of a partition's row or of a group's offset.
+    /// Returns the partition in the key of a chunk, a partition's row, a group's offset, a delayed
+    /// record or a summary of those.
     pub(crate) fn partition_in(key: &[u8]) -> Option<u32> {
         let log_id = Self::log_id_in(key)?;
 
-        let prefix = match Self::group_name_in(key) {
-            Some(group) => Self::group(log_id, group).field(GroupField::Offset),
-            None if key.starts_with(&Self::topics().0) => {
-                Self::of_topic(log_id, TopicField::Partition)
-            }
-            None => Self::chunks(log_id),
-        };
+        let mut prefixes = vec![
+            Self::chunks(log_id),
+            Self::delayed(log_id),
+            Self::of_topic(log_id, TopicField::Partition),
+            Self::of_topic(log_id, TopicField::DelaySummary),
+        ];
+        if let Some(group) = Self::group_name_in(key) {
+            prefixes.push(Self::group(log_id, group).field(GroupField::Offset));
+        }
 
-        let (number, _) = key.strip_prefix(&prefix.0[..])?.split_first_chunk()?;
+        let rest = prefixes.iter().find_map(|p| key.strip_prefix(&p.0[..]))?;
+        let (number, _) = rest.split_first_chunk()?;
         u32::try_from(u64::from_be_bytes(*number)).ok()
     }
 
@@ -140,6 +150,13 @@ impl Key {
         };
 
         key == Self::group(log_id, name).field(GroupField::Row).0
+    }
+
+    /// Returns `true` for the key of the summary of a partition's delayed records.
+    pub(crate) fn is_delay_summary(key: &[u8]) -> bool {
+        Self::log_id_in(key).is_some_and(|log_id| {
+            key.starts_with(&Self::of_topic(log_id, TopicField::DelaySummary).0)
+        })
     }
 
     /// Returns the name in the key of a group's row.

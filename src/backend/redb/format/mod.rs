@@ -3,6 +3,7 @@
 //! ```text
 //! key                                     value
 //! 0 topic 0                               Option<TopicRow>; `None` once the topic is deleted
+//! 0 topic 'd' partition                   DelaySummary
 //! 0 topic 'e' partition start             the id of the epoch that begins at `start`
 //! 0 topic 'g' group 0 0                   Option<GroupRow>; `None` once the group is deleted
 //! 0 topic 'g' group 0 'd' id              DeadLetterRow
@@ -13,7 +14,7 @@
 //! 0 topic 'g' group 0 'w' partition       the withheld records, as ranges
 //! 0 topic 'p' partition                   PartitionRow
 //! 1 topic partition end                   Chunk: the records before `end`
-//! 2 topic ...                             reserved for delayed records
+//! 2 topic partition time sequence         DelayedRow
 //! ```
 //!
 //! A topic is identified by its log id, so its rows can be removed gradually while a new topic has
@@ -22,14 +23,17 @@
 //! keeps them on few pages. Values are in postcard's format.
 //!
 //! A salvage also finds rows that have been removed. Each removal therefore leaves a trace in a row
-//! that stays: a `None`, the ids of the dead letters, or the start of a partition.
+//! that stays: a `None`, the ids of the dead letters, the start of a partition, or the summary of
+//! its delayed records.
 //!
 //! A change to any of this needs a new format version, and a new fixture in `tests/fixtures`.
 
 mod chunk;
+mod delayed;
 mod key;
 mod rows;
 
 pub(super) use chunk::{Chunk, ChunkBuilder};
+pub(super) use delayed::{DelayKey, DelaySummary, DelayedRow, RemovedRows};
 pub(super) use key::{GroupField, Key, TopicField};
 pub(super) use rows::{GroupRow, PartitionRow, TopicRow, corrupt, count_ids, parse};

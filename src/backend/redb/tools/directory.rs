@@ -1,6 +1,7 @@
 //! A directory that is open for reading only.
 
 use std::collections::VecDeque;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, iter};
@@ -14,7 +15,10 @@ use crate::backend::redb::catalog::{
 };
 use crate::backend::redb::chunks::Chunks;
 use crate::backend::redb::database::{Access, RedbStore};
-use crate::backend::redb::format::{Chunk, GroupField, Key, TopicRow, corrupt, parse};
+use crate::backend::redb::delayed::DelayedRows;
+use crate::backend::redb::format::{
+    Chunk, DelayKey, DelayedRow, GroupField, Key, TopicRow, corrupt, parse,
+};
 use crate::backend::redb::store::Store;
 use crate::time::Timestamp;
 use crate::types::Position;
@@ -85,6 +89,20 @@ pub struct RawDeadLetter {
     pub failed_at: Timestamp,
     /// What the topic's codec has written, if the dead letter has a payload.
     pub bytes: Option<Vec<u8>>,
+}
+
+/// A stored [delayed](crate::Topic::publish_after) record whose payload has not been decoded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RawDelayed {
+    /// The partition that it will be published to.
+    pub partition: u32,
+    /// The wall time at which it is due.
+    pub due: Timestamp,
+    /// How often a broker has failed to decode it since then.
+    pub failures: u32,
+    /// What the topic's codec has written.
+    pub bytes: Vec<u8>,
 }
 
 /// Reading.
@@ -189,6 +207,41 @@ impl Directory {
         }))
     }
 
+    /// Returns the delayed records of a topic by partition, in the order in which a broker will try
+    /// to publish them. It reads one at a time.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TopicNotFound`]. If reading fails, the last item of that partition is an
+    /// [`Error::Storage`].
+    pub fn delayed(
+        &self,
+        topic: &str,
+    ) -> Result<impl Iterator<Item = Result<RawDelayed, Error>> + '_, Error> {
+        let topic = self.find_topic(topic)?;
+
+        Ok((0..topic.settings.partitions).flat_map(move |partition| {
+            let rows = DelayedRows::new(self.store.clone(), topic, partition);
+            let mut next = DelayKey::default();
+
+            in_pages(move |page| {
+                let Some((key, row)) = rows.first_from(next)? else {
+                    return Ok(false);
+                };
+                let row = row?;
+                next = key.next();
+
+                page.push_back(RawDelayed {
+                    partition,
+                    due: row.due,
+                    failures: row.failures,
+                    bytes: row.payload,
+                });
+                Ok(true)
+            })
+        }))
+    }
+
     fn find_topic(&self, name: &str) -> Result<&TopicRow, Error> {
         let row = self.catalog.topics.iter().find(|row| row.name == name);
 
@@ -198,8 +251,8 @@ impl Directory {
 
 /// Checking and repairing. Each of these calls `progress` on the calling thread.
 impl Directory {
-    /// Reads every row, and checks that each partition has all of its records and each group all of
-    /// its offsets. It does not decode payloads.
+    /// Reads every row, and checks that each partition has all of its records, including the
+    /// delayed ones, and each group all of its offsets. It does not decode payloads.
     ///
     /// # Errors
     ///
@@ -243,6 +296,20 @@ impl Directory {
             }
         }
 
+        let mut delayed = 0;
+        let keys = Key::delayed(row.log_id).prefixed();
+        self.store.scan(keys, &mut |row| {
+            DelayedRow::parse(row.value?)?;
+            delayed += 1;
+            reporter.advance(row.len as u64);
+            Ok(ControlFlow::Continue(()))
+        })?;
+
+        if delayed != topic.delayed {
+            let details = format!("{} has the wrong number of delayed records", topic.name);
+            return Err(corrupt(details));
+        }
+
         for (partition, offsets) in (0..).zip(topic.partitions) {
             let chunks = Chunks::new(self.store.clone(), row, partition);
             let mut next = offsets.start;
@@ -264,7 +331,7 @@ impl Directory {
     /// Records keep their offsets, and groups see the lost ones as a [gap](crate::Record::gap).
     /// Records are stored in chunks of up to 64 KiB, and damage inside one loses only that chunk. If
     /// a group's latest offset is damaged or was written just before a crash, it resumes at one that
-    /// it had before. The call searches the whole file, and needs about 150 bytes of memory for each
+    /// it had before. A delayed record is not published again if its chunk is intact. The call searches the whole file, and needs about 150 bytes of memory for each
     /// row that it finds.
     ///
     /// # Errors

@@ -6,10 +6,11 @@ mod directory;
 mod fuzzing;
 mod progress;
 mod salvage;
+mod salvage_delayed;
 
 pub use copy::CompactReport;
 pub(crate) use copy::backup;
-pub use directory::{Directory, RawDeadLetter, RawRecord};
+pub use directory::{Directory, RawDeadLetter, RawDelayed, RawRecord};
 #[cfg(feature = "testing")]
 pub use fuzzing::decode_for_fuzzing;
 pub use progress::Progress;

@@ -11,6 +11,7 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 
 use super::progress::Reporter;
+use super::salvage_delayed::FoundDelayed;
 use crate::backend::redb::database::{CarvedRows, NewFile};
 use crate::backend::redb::format::{
     Chunk, GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, count_ids, parse,
@@ -29,6 +30,9 @@ pub struct SalvageReport {
     pub lost_records: Vec<LostRecords>,
     /// The groups, as `topic/group`, that have lost dead letters, with the number of those.
     pub lost_dead_letters: Vec<(String, u64)>,
+    /// The partitions, as `topic/partition`, that have lost [delayed](crate::Topic::publish_after)
+    /// records, with the number of those.
+    pub lost_delayed: Vec<(String, u64)>,
     /// The groups, as `topic/group`, that have lost an offset, and start again at the oldest record
     /// of that partition.
     pub reset_groups: Vec<String>,
@@ -57,7 +61,11 @@ pub(super) fn salvage(
     // After a crash, the last transaction may be incomplete, and an acknowledgement must not
     // survive without the output that was stored with it. The groups' progress in that transaction
     // is therefore left out. A group that it has created is kept, and is reported as reset.
-    let is_progress = |key: &[u8]| Key::group_name_in(key).is_some() && !Key::is_group_row(key);
+    // Likewise, the removal of a delayed record must not survive without the chunk that has it.
+    let is_progress = |key: &[u8]| {
+        let is_of_group = Key::group_name_in(key).is_some() && !Key::is_group_row(key);
+        is_of_group || Key::is_delay_summary(key)
+    };
 
     // The file is read once to find the rows, and once to copy them.
     let rows = CarvedRows::search(damaged, is_progress, &mut |searched, file_len| {
@@ -135,7 +143,9 @@ impl Salvage<'_> {
         // The last partition may have lost its records too, or may never have had any.
         let chunk_keys = self.rows.keys(Key::chunks(log_id).prefixed());
         let other_keys = self.rows.keys(Key::topic(log_id).prefixed());
-        let partitions = chunk_keys.chain(other_keys).filter_map(Key::partition_in);
+        let delayed_keys = self.rows.keys(Key::delayed(log_id).prefixed());
+        let keys = chunk_keys.chain(other_keys).chain(delayed_keys);
+        let partitions = keys.filter_map(Key::partition_in);
         let last_partition = partitions.max()?;
 
         let name = format!("salvaged-{log_id:016x}");
@@ -254,7 +264,8 @@ impl Salvage<'_> {
         Ok(count_ids(&listed).saturating_sub(found_listed))
     }
 
-    /// Copies a partition's chunks and epochs, and fills the holes up to at least `min_end`.
+    /// Copies a partition's chunks, epochs and delayed records, and fills the holes up to at least
+    /// `min_end`.
     fn copy_partition(
         &mut self,
         topic: &TopicRow,
@@ -276,6 +287,8 @@ impl Salvage<'_> {
             },
         };
 
+        let mut delayed = FoundDelayed::search(rows, topic.log_id, partition);
+
         for key in rows.keys(Key::chunks(topic.log_id).number(partition).prefixed()) {
             let Some(value) = rows.value(key) else {
                 continue;
@@ -284,6 +297,7 @@ impl Salvage<'_> {
                 continue;
             };
             self.reporter.advance(value.len() as u64);
+            delayed.remove_published(&chunk);
 
             // Retention has removed the chunks before the start.
             if chunk.offsets.start < copy.row.end {
@@ -300,6 +314,12 @@ impl Salvage<'_> {
 
         for key in rows.keys(Key::epochs(topic.log_id, partition).numbered(0..copy.row.end)) {
             self.copy_row(key)?;
+        }
+
+        let lost = delayed.copy_to(&mut self.target)?;
+        if lost > 0 {
+            let label = format!("{}/{partition}", topic.name);
+            self.report.lost_delayed.push((label, lost));
         }
         self.target.apply(key.put(&copy.row))
     }

@@ -1,0 +1,352 @@
+//! Storing, releasing and removing the delayed records of one partition.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use super::inbox::RECORD_OVERHEAD;
+use super::rows::DelayedRows;
+use crate::backend::AnyCodec;
+use crate::backend::redb::format::{
+    DelayKey, DelaySummary, DelayedRow, Key, RemovedRows, TopicField,
+};
+use crate::backend::redb::store::Change;
+use crate::log::{AppendError, Log, NewRecord, Pending, Weigher, weigh};
+use crate::sync::unwind;
+use crate::time::Timestamp;
+use crate::trace;
+use crate::types::refusal::Shortage;
+use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::{Registration, Sleep};
+
+/// How long a partition waits after a failed read.
+const READ_BACKOFF: Duration = Duration::from_secs(1);
+
+/// A record that cannot be decoded is postponed by a second, and then by twice as long each time.
+/// The delay stops growing after this many failures, at about 17 minutes.
+const MAX_DOUBLINGS: u32 = 10;
+
+/// What all partitions of a topic need in order to release their records in one round.
+pub(super) struct Release<'a> {
+    pub(super) codec: &'a dyn AnyCodec,
+    pub(super) weigher: Option<&'a Weigher>,
+    /// Woken when a full partition may have room.
+    pub(super) waker: &'a Waker,
+    /// The records up to this wall time are released.
+    pub(super) horizon: Timestamp,
+    /// The time on the broker's clock.
+    pub(super) now: Timestamp,
+    /// The bytes after which a partition stops.
+    pub(super) share: usize,
+}
+
+/// When a partition tries again to release a record, unless the waker is woken first.
+#[derive(Clone, Copy)]
+pub(super) struct Retry {
+    /// A time on the broker's clock, or `Timestamp::MAX`.
+    until: Timestamp,
+    /// The end of the interval of a recheck, which is in real time.
+    recheck_at: Option<Instant>,
+}
+
+impl Retry {
+    pub(super) const NEVER: Self = Self {
+        until: Timestamp::MAX,
+        recheck_at: None,
+    };
+
+    fn after(sleep: Sleep) -> Self {
+        let recheck_at = || Instant::now() + Sleep::RECHECK_INTERVAL;
+
+        Self {
+            until: sleep.until,
+            recheck_at: sleep.recheck.then(recheck_at),
+        }
+    }
+
+    pub(super) fn earlier(self, other: Self) -> Self {
+        Self {
+            until: self.until.min(other.until),
+            recheck_at: self.recheck_at.into_iter().chain(other.recheck_at).min(),
+        }
+    }
+
+    pub(super) fn is_due_at(self, now: Timestamp) -> bool {
+        self.until.is_due_at(now) || self.recheck_at.is_some_and(|time| time <= Instant::now())
+    }
+
+    pub(super) fn sleep(self) -> Sleep {
+        Sleep {
+            until: self.until,
+            recheck: self.recheck_at.is_some(),
+        }
+    }
+}
+
+/// A row that has been released, and that no transaction removes yet.
+struct Released {
+    key: DelayKey,
+    row: DelayedRow,
+    /// The record's offset, or `None` if it must be postponed.
+    offset: Option<u64>,
+}
+
+pub(super) struct DelayedPartition {
+    rows: DelayedRows,
+    log: Arc<Log>,
+    /// The state after the changes that have been prepared so far.
+    pub(super) summary: DelaySummary,
+    is_summary_saved: bool,
+    /// No row that has yet to be released is below this key. `None` if there is no such row.
+    first: Option<DelayKey>,
+    /// The rows are in key order, and so are their offsets.
+    released: VecDeque<Released>,
+    /// What holds once all of those are removed.
+    release_end: RemovedRows,
+    damaged: BTreeSet<DelayKey>,
+    /// Present if the first row is due, and could not be read or has found the log full.
+    pub(super) retry: Option<Retry>,
+    /// What had no room in the last attempt to append a record, if that has failed.
+    shortage: Option<Shortage>,
+    commit_waiter: Option<Registration>,
+}
+
+impl DelayedPartition {
+    pub(super) fn new(rows: DelayedRows, log: Arc<Log>, summary: DelaySummary) -> Self {
+        Self {
+            rows,
+            log,
+            // The lowest key is always due, so the first round looks for the real one.
+            first: (summary.len > 0).then(DelayKey::default),
+            summary,
+            is_summary_saved: true,
+            released: VecDeque::new(),
+            release_end: RemovedRows::default(),
+            damaged: BTreeSet::new(),
+            retry: None,
+            shortage: None,
+            commit_waiter: None,
+        }
+    }
+
+    /// Returns the wall time from which the partition needs a round, or `Timestamp::MAX`.
+    pub(super) fn next_due(&self) -> Timestamp {
+        if self.has_released_rows() {
+            return Timestamp::ZERO;
+        }
+
+        match (self.first, self.retry) {
+            (Some(first), None) => first.time(),
+            _ => Timestamp::MAX,
+        }
+    }
+
+    pub(super) fn has_released_rows(&self) -> bool {
+        !self.released.is_empty()
+    }
+
+    /// Returns what keeps the first record out of the log, if it is due and the log is full.
+    pub(super) fn shortage(&self) -> Option<Shortage> {
+        self.retry.and(self.shortage)
+    }
+
+    /// Returns the number of rows that are postponed or damaged.
+    pub(super) fn failed_rows(&self) -> u64 {
+        self.summary.postponed + self.damaged.len() as u64
+    }
+
+    /// Adds the row of a new record (step 2).
+    pub(super) fn store(&mut self, due: Timestamp, payload: Vec<u8>, changes: &mut Vec<Change>) {
+        let row = DelayedRow {
+            id: self.summary.next_sequence,
+            due,
+            failures: 0,
+            payload,
+        };
+
+        self.add_row(due, &row, changes);
+    }
+
+    fn add_row(&mut self, time: Timestamp, row: &DelayedRow, changes: &mut Vec<Change>) {
+        let key = self.summary.add(time, row);
+        self.is_summary_saved = false;
+        changes.push(Change::Put(key.within(&self.rows.prefix()).0, row.encode()));
+
+        // The new record may fit although the one that was first does not.
+        if self.first.is_none_or(|first| key < first) {
+            self.first = Some(key);
+            self.retry = None;
+        }
+    }
+
+    /// Pushes the due records that fit into the ring (step 3). All rows so far must be committed.
+    /// Returns the last failure of a record, if there was one.
+    pub(super) fn release(&mut self, release: &Release<'_>) -> Option<StorageError> {
+        // Invariant 2.
+        if self.has_released_rows() {
+            return None;
+        }
+
+        let end = DelayKey::first_after(release.horizon);
+        let mut failure = None;
+        let mut bytes = 0;
+
+        while bytes < release.share && self.retry.is_none() {
+            let Some(first) = self.first.filter(|&first| first < end) else {
+                break;
+            };
+
+            let found = match self.rows.first_from(first) {
+                Ok(found) => found,
+                Err(error) => {
+                    trace::storage_failed(&error);
+                    let until = release.now.saturating_add(READ_BACKOFF);
+                    self.retry = Some(Retry::after(Sleep::until(until)));
+                    break;
+                }
+            };
+
+            self.first = found.as_ref().map(|&(key, _)| key);
+            let Some((key, row)) = found.filter(|&(key, _)| key < end) else {
+                break;
+            };
+
+            bytes += RECORD_OVERHEAD + row.as_ref().map_or(0, |row| row.payload.len());
+            failure = self.release_row(key, row, release).err().or(failure);
+
+            if self.retry.is_none() {
+                self.first = Some(key.next());
+            }
+        }
+
+        self.release_end = RemovedRows {
+            sequence_end: self.summary.next_sequence,
+            key_end: self.first.map_or(end, |first| first.min(end)),
+        };
+        failure
+    }
+
+    /// Releases one row, or sets `retry` if the log has no room for it.
+    fn release_row(
+        &mut self,
+        key: DelayKey,
+        row: Result<DelayedRow, StorageError>,
+        release: &Release<'_>,
+    ) -> Result<(), StorageError> {
+        let row = row.inspect_err(|_| _ = self.damaged.insert(key))?;
+        self.damaged.remove(&key);
+
+        let mut value = match release.codec.decode_for_ring(&row.payload, self.log.ring()) {
+            Ok(value) => value,
+            Err(reason) => {
+                let offset = None;
+                self.released.push_back(Released { key, row, offset });
+
+                let error = StorageError::new(StorageErrorKind::Decode, reason);
+                return Err(self.rows.locate(&error));
+            }
+        };
+
+        match self.append(&mut *value, release).map(Some) {
+            Ok(offset) => self.released.push_back(Released { key, row, offset }),
+            Err(sleep) => self.retry = Some(Retry::after(sleep)),
+        }
+
+        // After a successful push, this has the value that the new one has displaced.
+        unwind::drop_contained(value);
+        Ok(())
+    }
+
+    /// Appends a value to the log and returns its offset, or returns how to sleep.
+    fn append(&mut self, value: &mut dyn Pending, release: &Release<'_>) -> Result<u64, Sleep> {
+        let log = &self.log;
+
+        // The record has been accepted, so it is published even if a restart has lowered the limit.
+        let mut weight = None;
+        if let Some((weigher, max_bytes)) = release.weigher.zip(log.config().max_bytes) {
+            let value = value.value().expect("the value has not been pushed");
+            weight = Some(weigh(weigher, value).min(max_bytes));
+        }
+
+        // The waker is armed only if the partition is full.
+        let mut record = NewRecord::new(value, log.before_append(), weight);
+        let appended = match log.poll_append(&mut record, &mut self.commit_waiter, None) {
+            Ok(appended) => Ok(appended),
+            Err(_) => log.poll_append(&mut record, &mut self.commit_waiter, Some(release.waker)),
+        };
+
+        self.shortage = appended.is_err().then_some(Shortage::Log {
+            partition: self.rows.partition,
+            weight,
+            queue: record.needed_queue,
+        });
+
+        match appended? {
+            Ok(offset) => {
+                log.wake_consumers();
+                log.reclaim();
+                Ok(offset)
+            }
+            // Nothing reports that memory has become available.
+            Err(AppendError::OutOfMemory) => Err(Sleep::UNTIL_RECHECK),
+            Err(AppendError::Sealed) => Err(Sleep::UNTIL_WOKEN),
+            Err(AppendError::TooLarge) => unreachable!("the weight is within the limit"),
+        }
+    }
+
+    /// Returns the offsets and the rows of the released records, in order.
+    pub(super) fn appended(&self) -> impl Iterator<Item = (u64, &DelayedRow)> {
+        self.released
+            .iter()
+            .filter_map(|released| Some((released.offset?, &released.row)))
+    }
+
+    /// Removes the released rows whose records are below `end`, up to which this round stores the
+    /// log (step 4).
+    pub(super) fn remove_released(
+        &mut self,
+        end: u64,
+        wall_time: Timestamp,
+        changes: &mut Vec<Change>,
+    ) {
+        let prefix = self.rows.prefix();
+
+        // The trace in the summary can describe only a removal in key order.
+        while let Some(released) = self.released.front() {
+            if released.offset.is_some_and(|offset| offset >= end) {
+                break;
+            }
+
+            let Released {
+                key,
+                mut row,
+                offset,
+            } = self.released.pop_front().expect("it was just found");
+
+            let mut removed = self.release_end;
+            if let Some(next) = self.released.front() {
+                removed.key_end = next.key;
+            }
+
+            self.summary.remove(&row, removed);
+            self.is_summary_saved = false;
+            changes.push(Change::Remove(key.within(&prefix).prefixed()));
+
+            if offset.is_none() {
+                let delay = Duration::from_secs(1 << row.failures.min(MAX_DOUBLINGS));
+                row.failures = row.failures.saturating_add(1);
+                self.add_row(wall_time.saturating_add(delay), &row, changes);
+            }
+        }
+    }
+
+    /// Adds the summary if it has changed.
+    pub(super) fn save_summary(&mut self, changes: &mut Vec<Change>) {
+        if !self.is_summary_saved {
+            let prefix = Key::of_topic(self.rows.log_id, TopicField::DelaySummary);
+            changes.push(prefix.number(self.rows.partition).put(&self.summary));
+            self.is_summary_saved = true;
+        }
+    }
+}
