@@ -10,6 +10,7 @@ use super::retries::{self, PartitionSnapshot};
 use super::store::{Change, Store};
 use crate::backend::AnyCodec;
 use crate::delivery::checkpoint::{Checkpoint, Resumed};
+use crate::delivery::progress::Progress;
 use crate::delivery::withheld::Withheld;
 use crate::group::{GroupState, RestoredGroup, TopicLogs};
 use crate::ring::GatingSequence;
@@ -129,7 +130,10 @@ impl GroupWriter {
                 return true;
             };
             let Checkpoint {
-                committed, version, ..
+                committed,
+                version,
+                unreported,
+                ..
             } = saved.checkpoint;
 
             // The records of a durable topic have no copies, so the sequence is never ahead.
@@ -138,6 +142,11 @@ impl GroupWriter {
                 return true;
             }
             if cursor.version().is_some_and(|current| current != version) {
+                return true;
+            }
+
+            // Reporting a gap moves the offset to resume at, although it commits nothing.
+            if unreported > 0 && cursor.inspect(Progress::checkpoint).unreported != unreported {
                 return true;
             }
         }
