@@ -734,7 +734,9 @@ impl Harness {
         assert!(report.groups.iter().all(GroupStats::is_consistent));
         assert!(report.store_errors.is_empty(), "{report}");
         let delayed: u64 = report.delayed.iter().map(|(_, count)| count).sum();
-        if !self.model.closed {
+        if self.model.spec.is_durable {
+            assert_eq!(delayed, 0);
+        } else if !self.model.closed {
             assert_eq!(delayed, self.delayed.len() as u64);
         }
         self.model.close();
@@ -921,6 +923,14 @@ impl Harness {
         if self.model.groups[group].spec.excludes_unreported() {
             spec.driver = Driver::Pull;
         }
+
+        // A receive that waits for the disk reports nothing, although it can move records to the
+        // retry queue while another one is due. That decides whose turn is next.
+        let is_key_order = self.model.groups[group].spec.order == Order::Key;
+        if self.model.spec.is_durable && is_key_order && spec.driver.is_async() {
+            spec.driver = Driver::Pull;
+        }
+
         let id = self.next_member;
         self.next_member += 1;
         let mut config = MemberConfig::new(id.to_string());
@@ -1296,7 +1306,7 @@ impl Harness {
             assert_eq!(actual.counters, progress.counters);
             assert_eq!((actual.start, actual.end), (progress.start, end));
             assert_eq!((actual.committed, actual.lag), (committed, end - committed));
-            assert_eq!(actual.waiting, progress.retry_queue_len() as u64);
+            assert_eq!(actual.waiting, progress.waiting_len() as u64);
             assert_eq!(actual.next, progress.waiting().next().unwrap_or(end));
             assert_eq!(
                 (actual.unacked, actual.in_flight),
@@ -1387,6 +1397,11 @@ impl Harness {
         assert_eq!(stats.bytes, if has_limit { log.bytes() } else { 0 });
         let is_eager =
             (has_limit || self.model.spec.retention == RetentionPolicy::Unacked) && !is_borrowed;
+
+        // The ring has a decoded copy of a stored delayed record. The end of the run checks that.
+        if self.model.spec.is_durable && self.model.spec.delay_capacity.is_some() {
+            return;
+        }
         let drops = self.drops.lock().unwrap().clone();
         for (offset, record) in (0..).zip(&log.records) {
             if offset >= log.memory_start() || is_eager {
