@@ -280,8 +280,6 @@ pub(super) struct Progress {
     pub(super) counters: Counters,
     /// The lost records that no delivery has reported as a gap.
     unreported: Vec<u64>,
-    /// From the first record of the last gap that was reported, to the record that reported it.
-    last_gap: Range<u64>,
     /// The records that were settled before an earlier one, or just after its loss. If that one is
     /// overwritten, the broker commits both only when it next uses the group.
     settled_early: HashSet<u64>,
@@ -1465,9 +1463,6 @@ impl Model {
         let mut gap = 0;
         if lost.iter().all(|&offset| offset < offsets.start) {
             (gap, progress.unreported) = (lost.len() as u64, later);
-            if let Some(&first_lost) = lost.iter().min() {
-                progress.last_gap = first_lost..offsets.start;
-            }
         }
         events.insert(Event::Delivered(driver));
         let is_evicted = offsets.start < self.logs[partition].evicted_end;

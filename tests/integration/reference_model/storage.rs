@@ -62,13 +62,7 @@ impl Group {
         let progress = &self.partitions[partition];
         let committed = progress.committed();
 
-        // Reporting a gap does not cause a save. Until the record that has reported it is settled,
-        // the group may therefore still find that gap again.
         let drops_oldest = self.spec.policy == Some(Policy::DropOldest);
-        if drops_oldest && progress.last_gap.end == committed {
-            return progress.last_gap.start..=committed;
-        }
-
         let first_lost = progress
             .unreported
             .iter()
