@@ -1615,7 +1615,7 @@ impl Model {
         // hashes keys in chunks, and among the copies of overwritten records. Copies from the disk
         // have pages of their own.
         let may_end = self.groups[group].spec.order == Order::Key || batch[0] < log.memory_start();
-        let ends_page = end % page_len == 0 && batch[0] >= log.evicted_end;
+        let ends_page = end.is_multiple_of(page_len) && batch[0] >= log.evicted_end;
 
         ends_page || (may_end && batch.len() == size.actual)
     }
