@@ -260,6 +260,10 @@ impl Harness {
                 });
                 let _ = self.model.settle_rest(id, settlement);
                 self.model.deliveries[id].is_borrowed = false;
+
+                if !has_left {
+                    self.admit_blocked_records(group, member);
+                }
             }
             Report::Ended => {
                 self.ask_in_model(group, member);
@@ -271,6 +275,20 @@ impl Harness {
                 self.members.retain(|other| other.id != member);
                 self.model.leave(group, member);
             }
+        }
+    }
+
+    /// Repeats the receive that a member makes as soon as its only handler has finished. Even if
+    /// that returns nothing, it admits the records that wait for their keys, and another member's
+    /// failure then moves those to the retry queue.
+    fn admit_blocked_records(&mut self, group: usize, member: usize) {
+        let spec = self.model.groups[group].spec;
+
+        // A filter reports its own calls, and other partitions may have come first.
+        let is_predictable = !spec.filters_or_conflates() && self.model.spec.partitions == 1;
+        if spec.order == Order::Key && is_predictable && self.deliveries_of(member).is_empty() {
+            let size = BatchSize { max: 1, actual: 0 };
+            self.model.prepare(group, member, 0, size, u64::MAX);
         }
     }
 
