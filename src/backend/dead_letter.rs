@@ -97,6 +97,7 @@ pub(super) fn decode_dead_letter(
         error: error.into(),
         failed_at: Timestamp::from_nanos(row.failed_at),
         bytes: row.payload.map(Arc::from),
+        replaces: None,
     };
 
     AnyDeadLetter {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::any_codec::AnyCodec;
 use super::operation::{BoxFuture, Operation, ready};
-use super::redrive::{QueuePass, RedrivePass};
+use super::redrive::redrive_local;
 use crate::executor::Runtime;
 use crate::executor::mode::Waits;
 use crate::group::{
@@ -19,7 +19,7 @@ use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, StorageStats};
+use crate::types::stats::{Diagnosis, RedriveReport, StorageStats};
 use crate::types::storage::StorageError;
 use crate::types::{Extent, Position};
 
@@ -254,13 +254,14 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         ready(deleted)
     }
 
-    /// Begins a pass over a group's dead letters that removes those which are processed.
-    fn begin_redrive<'a>(
+    /// Makes the group's members receive the records of the dead letters with these ids.
+    fn redrive<'a>(
         &'a self,
-        group: &'a GroupState,
-        waits: Waits<'a>,
-    ) -> Operation<'a, Box<dyn RedrivePass + 'a>> {
-        Box::pin(QueuePass::begin(group, waits))
+        group: &'a Arc<GroupState>,
+        ids: Vec<DeadLetterId>,
+        _: Waits<'a>,
+    ) -> Operation<'a, RedriveReport> {
+        ready(redrive_local(group, None, &ids))
     }
 }
 

@@ -36,6 +36,12 @@ pub(super) async fn catch_up(
                     let condition = group.has_committed(partition, end, || skip(&group, partition));
 
                     waits.until(condition).await.map_err(|_| Error::TimedOut)?;
+
+                    if let Extent::All = extent {
+                        let condition =
+                            group.has_finished_redrives(partition, || skip(&group, partition));
+                        waits.until(condition).await.map_err(|_| Error::TimedOut)?;
+                    }
                 }
             }
         }

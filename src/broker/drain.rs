@@ -17,7 +17,8 @@ use crate::types::error::Error;
 
 impl Broker {
     /// Blocks until every group has settled every record, including those that stages publish in
-    /// the meantime and [delayed](crate::Topic::publish_after) ones.
+    /// the meantime, [delayed](crate::Topic::publish_after) ones and
+    /// [redriven](crate::Group::redrive) ones.
     ///
     /// Publishers are not stopped. A group that has records and is paused or has no members keeps
     /// this waiting. Called from a handler or a dead-letter hook of this broker, it does not block,
@@ -102,7 +103,9 @@ impl Broker {
         group.partitions().any(|partition| {
             let log = group.log(partition);
             let has_records = !log.is_remote() && group.committed(partition) < log.ring().end();
-            has_records && !self.is_stuck(group, partition)
+            let has_redriven = group.cursor(partition).has_redriven();
+
+            (has_records || has_redriven) && !self.is_stuck(group, partition)
         })
     }
 

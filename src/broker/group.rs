@@ -4,9 +4,7 @@
 //! topic's backend. Its blocking form is here, and its async form is in `group_async`.
 
 use std::fmt;
-use std::future::{poll_fn, ready};
 use std::marker::PhantomData;
-use std::pin::pin;
 use std::sync::Arc;
 
 use super::config::MemberConfig;
@@ -15,13 +13,10 @@ use super::subscription::Subscription;
 use super::topic_state::TopicState;
 use crate::backend::Capability;
 use crate::driver::Fetcher;
-use crate::driver::attribution::while_redriving;
 use crate::driver::batch::Batch;
 use crate::driver::consumer::Consumer;
-use crate::driver::handler::call as call_handler;
 use crate::driver::push::{Handler, PerBatch, PerRecord, PushJob};
 use crate::driver::record::Record;
-use crate::driver::redrive::record_of;
 use crate::driver::unacked;
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::executor::{Task, offload};
@@ -31,7 +26,7 @@ use crate::types::dead_letter::{AnyDeadLetter, DeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
-use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
+use crate::types::stats::{DeliveryState, Diagnosis, GroupStats, RedriveReport};
 
 /// A consumer group: a set of members that share one offset in each partition of a topic.
 ///
@@ -740,76 +735,72 @@ impl<T: Send + Sync + 'static> Group<T> {
             .map_err(|error| self.topic.explain_closed(error))
     }
 
-    /// Calls `handler` once for each queued dead letter, on the calling thread, and returns the
-    /// number of calls that succeeded. Other groups see nothing.
+    /// Delivers the records of the dead letters with these ids to the group's members again. This
+    /// does not wait for the deliveries, but [`Broker::drain`](crate::Broker::drain) does.
     ///
-    /// A dead letter is removed if the call succeeds. It is queued again, with the new error, if
-    /// the call fails or panics, and unchanged if it [cannot publish](Failure). Dead letters
-    /// without a payload stay in the queue.
-    /// [`Record::attempt`] continues from the attempts that have already failed.
+    /// Each record has the payload of its dead letter, is delivered alone, and gets all attempts of
+    /// the retry policy. Its dead letter stays until it is settled. An ack then removes the dead
+    /// letter, and a final failure replaces it with one that has a new id. Repeating the call
+    /// meanwhile changes nothing. A seek, a close or a crash cancels the redrive, and leaves the
+    /// dead letter. Deleting the dead letter does not cancel it.
     ///
-    /// On a remote topic, a dead letter whose call fails stays unchanged, and processes that
-    /// redrive at the same time can both receive one. Before each removal, this waits without a
-    /// time limit until the server has confirmed the handler's publishes, and any others during
-    /// the call that a commit of the group would wait for.
+    /// A redriven record waits for the earlier records that are in flight or, in partition order,
+    /// that wait for a retry. In key order it also takes turns with the other records of its key,
+    /// which wait for its retries. It holds up no other record, and has no age limit. The offsets,
+    /// the counts of settled and unsettled records, and the stages after this group ignore it.
+    ///
+    /// The payloads are in memory until they are settled, so redrive very many dead letters one
+    /// [page](Self::dead_letter_page) at a time. On a remote topic, the owner of each partition
+    /// delivers them, which may be another process.
     ///
     /// # Errors
     ///
-    /// Fails as [`delete_dead_letters`](Self::delete_dead_letters) does. If that happens while the
-    /// handler is running, its dead letter stays in the queue, whatever the handler returns.
+    /// Returns [`Error::Closed`] if the group is deleted or the broker is closing, and
+    /// [`Error::Storage`] if storage fails. Some of the dead letters may have been accepted by
+    /// then. A dead letter that cannot be redriven is no error: the report has the reason.
     ///
     /// # Examples
     ///
     /// ```
-    /// use ringlog::{Broker, Failure, GroupConfig, TopicConfig};
+    /// use ringlog::{Broker, DeadLetter, Failure, GroupConfig, TopicConfig};
     ///
     /// let broker = Broker::new();
-    /// let orders = broker.create_topic("orders", TopicConfig::<u32>::new())?;
+    /// let orders = broker.create_topic("orders", TopicConfig::<&str>::new())?;
     /// let billing = orders.group("billing", GroupConfig::earliest())?;
-    /// orders.publish(7)?;
-    /// billing.consumer("worker")?.recv(1)?.nack(Failure::reject("unknown customer"))?;
+    /// let mut consumer = billing.consumer("worker")?;
+    /// orders.publish_batch(&mut vec!["ada", "bob"])?;
+    /// consumer.recv(2)?.nack(Failure::reject("unknown customer"))?;
     ///
-    /// assert_eq!(billing.redrive(|order| Ok(println!("billing {order}")))?, 1);
-    /// assert!(billing.dead_letters()?.is_empty());
+    /// let mut selected = billing.dead_letters()?;
+    /// selected.retain(|dead_letter| dead_letter.payload() == Some(&"bob"));
+    /// assert_eq!(billing.redrive(selected.iter().flat_map(DeadLetter::id))?.accepted, 1);
+    ///
+    /// consumer.recv(1)?.ack()?;
+    /// assert_eq!(billing.dead_letters()?.len(), 1);
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn redrive(
         &self,
-        mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>,
-    ) -> Result<usize, Error> {
-        complete(self.redrive_in(Mode::Block, |record| {
-            ready(call_handler(|| handler(record)))
-        }))
+        ids: impl IntoIterator<Item = DeadLetterId>,
+    ) -> Result<RedriveReport, Error> {
+        complete(self.redrive_in(Mode::Block, Vec::from_iter(ids)))
     }
 
-    /// `call` starts a call of the handler. Neither it nor its future panics.
-    pub(super) async fn redrive_in<F: Future<Output = Result<(), Failure>>>(
+    pub(super) async fn redrive_in(
         &self,
         mode: Mode,
-        mut call: impl FnMut(Record<'_, T>) -> F,
-    ) -> Result<usize, Error> {
-        let waits = self.waits(mode);
-        let explain = |error| self.topic.explain_closed(error);
-
-        let begin = self.topic.backend.begin_redrive(&self.inner, waits);
-        let mut pass = begin.await.map_err(explain)?;
-
-        let mut succeeded = 0;
-        while let Some(dead_letter) = pass.advance().map_err(explain)? {
-            let Some(record) = record_of(dead_letter) else {
-                continue;
-            };
-
-            let result = {
-                let mut call = pin!(while_redriving(&self.inner, || call(record)));
-                poll_fn(|cx| while_redriving(&self.inner, || call.as_mut().poll(cx))).await
-            };
-            if result.is_ok() {
-                succeeded += 1;
-            }
-            pass.finish(result, waits).await.map_err(explain)?;
+        ids: Vec<DeadLetterId>,
+    ) -> Result<RedriveReport, Error> {
+        if self.inner.deleted.is_cancelled() {
+            return Err(self.topic.explain_closed(Error::Closed));
         }
-        Ok(succeeded)
+
+        let backend = &self.topic.backend;
+        let redrive = backend.redrive(&self.inner, ids, self.waits(mode));
+
+        redrive
+            .await
+            .map_err(|error| self.topic.explain_closed(error))
     }
 
     /// Writes the committed offsets to the group's

@@ -1,16 +1,12 @@
 //! The async forms of the methods of a group that may need I/O.
 
 use super::group::Group;
-use crate::driver::handler::call as call_handler;
-use crate::driver::owned_record::OwnedRecord;
 use crate::driver::record::Record;
-use crate::driver::redrive::call_async;
 use crate::executor::mode::Mode;
 use crate::types::dead_letter::{DeadLetter, DeadLetterId};
 use crate::types::error::Error;
-use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
-use crate::types::stats::GroupStats;
+use crate::types::stats::{GroupStats, RedriveReport};
 
 /// These methods need the `async` feature. They suspend the task while they wait for a server or a
 /// disk. A call that uses an offset store, or reads or searches a durable topic, starts a thread
@@ -136,8 +132,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.delete_dead_letters_in(Mode::Suspend, Vec::from_iter(ids))
     }
 
-    /// Does what [`redrive`](Self::redrive) does with an async handler, such as the one given to
-    /// [`Consumer::run`](crate::Consumer::run). The calls run one after another.
+    /// Does what [`redrive`](Self::redrive) does without blocking the thread.
     ///
     /// # Errors
     ///
@@ -145,38 +140,12 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the dead letter of the running call stays with the group,
-    /// unchanged.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use ringlog::*;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Error> {
-    /// # let broker = Broker::new();
-    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
-    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
-    /// # let mut consumer = workers.consumer("worker")?;
-    /// jobs.publish_async(7).await?;
-    /// consumer.recv_async(1).await?.nack(Failure::reject("unknown job"))?;
-    /// assert_eq!(workers.redrive_async(async |job| Ok(println!("{job}"))).await?, 1);
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn redrive_async<F, Fut>(&self, mut handler: F) -> Result<usize, Error>
-    where
-        T: Clone,
-        F: FnMut(OwnedRecord<T>) -> Fut,
-        Fut: Future<Output = Result<(), Failure>>,
-    {
-        let redrive = self.redrive_in(Mode::Suspend, |record| {
-            // Cloning the payload and creating the future can panic too.
-            let started = call_handler(|| Ok(handler(record.into())));
-
-            async move { call_async(started?).await }
-        });
-        redrive.await
+    /// A future that is dropped may have redriven some of the dead letters.
+    pub fn redrive_async(
+        &self,
+        ids: impl IntoIterator<Item = DeadLetterId>,
+    ) -> impl Future<Output = Result<RedriveReport, Error>> + Send {
+        self.redrive_in(Mode::Suspend, Vec::from_iter(ids))
     }
 
     /// Does what [`save_offsets`](Self::save_offsets) does without blocking the thread.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::intake::Check;
 use super::progress::Progress;
 use super::wake_on::WakeOn;
-use super::window::{DeliveryId, Eligible, Exhausted, FailedAttempts, Moment};
+use super::window::{DeliveryId, Eligible, Exhausted, FailedAttempts, Moment, RecordCopy};
 use crate::time::Timestamp;
 use crate::types::MemberId;
 
@@ -31,6 +31,11 @@ pub(crate) trait Available {
     /// Does what [`fetch`](Self::fetch) does for one record that has a copy in the retry queue. The
     /// upstream groups passed it long ago, and may no longer remember that.
     fn fetch_copy(&mut self, offset: u64) -> Option<u64> {
+        self.fetch(offset, 1)
+    }
+
+    /// Does the same for a redriven record, for which only `copy` will do.
+    fn fetch_redriven(&mut self, offset: u64, _copy: &RecordCopy) -> Option<u64> {
         self.fetch(offset, 1)
     }
 
@@ -224,8 +229,12 @@ impl Progress {
         let min_fetch = if needs_keys { MIN_KEYS } else { 1 };
         let fetched = if wanted == 0 {
             Some(0)
-        } else if self.window.copy_of(first).is_some() {
-            available.fetch_copy(first)
+        } else if let Some(copy) = self.window.copy_of(first) {
+            if self.window.is_redriven(first) {
+                available.fetch_redriven(first, copy)
+            } else {
+                available.fetch_copy(first)
+            }
         } else {
             available.fetch(first, wanted.min(max.max(min_fetch)))
         };

@@ -692,6 +692,18 @@ impl Cursor {
         self.state.lock().progress.window.finish_stall(member);
     }
 
+    /// Returns `true` if the retry queue has redriven records. The fast path is off while it does.
+    pub(crate) fn has_redriven(&self) -> bool {
+        self.state.lock().progress.window.has_redriven()
+    }
+
+    /// Returns the copy of a record, if that is redriven.
+    pub(crate) fn redriven_copy(&self, offset: u64) -> Option<RecordCopy> {
+        let state = self.state.lock();
+
+        state.progress.window.redriven_copy(offset).cloned()
+    }
+
     /// Reads the up-to-date window without revoking the fast path.
     pub(crate) fn inspect<R>(&self, read: impl FnOnce(&Progress) -> R) -> R {
         let state = self.state.lock();

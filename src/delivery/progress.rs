@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::config::WindowConfig;
 use super::intake::{FilterResult, Intake, SkipReason};
-use super::window::{DeliveryId, Exhausted, Moment, Window};
+use super::window::{DeliveryId, Exhausted, Moment, RedrivenRecord, Window};
 use super::withheld::Withheld;
 use crate::types::LogStart;
 use crate::types::stats::Counters;
@@ -176,9 +176,23 @@ impl Progress {
             return false;
         }
 
-        self.withhold(record.offset..record.offset + 1);
+        // A replay may have processed a redriven record, and stages must not see that change.
+        if !self.window.is_redriven(record.offset) {
+            self.withhold(record.offset..record.offset + 1);
+        }
         self.window.dead_letter(record);
         true
+    }
+
+    /// Delivers a record again, whose filter and key function the caller has run. Returns `false`,
+    /// and changes nothing, unless the record is settled.
+    pub(crate) fn redrive(&mut self, record: &RedrivenRecord) -> bool {
+        let is_added = self.window.redrive(record);
+
+        if is_added {
+            self.intake.mark_checked(record.offset);
+        }
+        is_added
     }
 
     /// Restarts delivery at `offset`, which fences every delivery. The unsettled records that this

@@ -3,18 +3,13 @@
 //! The commits of a remote group wait for the publishes that may be the results of its records. A
 //! publish in a handler is normally the result of that handler's group alone. These cases differ:
 //!
-//! - A dead-letter hook and the handler of a redrive work for their group, wherever they are called.
+//! - A dead-letter hook works for its group, wherever it is called.
 //! - The code that calls `Batch::process` can hold the records of other groups too.
 //! - A handler can receive or settle the records of another group, as in a join. That group then
 //!   [shares its results](GroupState::shares_results).
 
-use std::cell::Cell;
-use std::mem::ManuallyDrop;
 use std::ptr;
-use std::sync::{Arc, Weak};
-
-#[cfg(ringlog_loom)]
-use loom::thread_local;
+use std::sync::Weak;
 
 use super::current::running_handlers;
 use crate::group::GroupState;
@@ -24,7 +19,7 @@ type Groups = Vec<Weak<GroupState>>;
 
 /// The groups on whose behalf a thread publishes.
 pub(crate) struct Publishers {
-    /// The groups whose handlers, hooks or redrives are running, or whose output is used.
+    /// The groups whose handlers or hooks are running, or whose output is used.
     pub(crate) groups: Groups,
     /// Whether the thread may also hold the records of any other group.
     pub(crate) may_hold_others: bool,
@@ -37,7 +32,6 @@ impl Publishers {
         let is_consumer_code = handlers.last().is_none_or(RunningHandler::processes_batch);
 
         let mut groups = groups_in_hook();
-        groups.extend(redriven_groups());
         groups.extend(handlers.into_iter().map(|handler| handler.owner.group));
         groups.extend(output.cloned());
 
@@ -66,36 +60,4 @@ fn is_in_handler_of_other_group(group: &GroupState) -> bool {
         return false;
     }
     groups.any(|other| other.upgrade().is_some_and(|other| other.is_remote()))
-}
-
-thread_local! {
-    /// The groups whose redrive handlers this thread is running. It has no destructor, so a thread
-    /// can still publish while it is exiting.
-    #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
-    static REDRIVEN: Cell<ManuallyDrop<Groups>> = Cell::default();
-}
-
-fn replace_redriven_groups(groups: Groups) -> Groups {
-    let old = REDRIVEN.with(|slot| slot.replace(ManuallyDrop::new(groups)));
-    ManuallyDrop::into_inner(old)
-}
-
-fn redriven_groups() -> Groups {
-    // A `Cell` cannot be borrowed, so this takes the list out and puts a copy back.
-    let groups = replace_redriven_groups(Vec::new());
-    replace_redriven_groups(groups.clone());
-
-    groups
-}
-
-/// Runs `call`, which calls or polls the handler of a redrive and must not unwind.
-pub(crate) fn while_redriving<R>(group: &Arc<GroupState>, call: impl FnOnce() -> R) -> R {
-    let mut groups = redriven_groups();
-    groups.push(Arc::downgrade(group));
-    let outer = replace_redriven_groups(groups);
-
-    let result = call();
-
-    replace_redriven_groups(outer);
-    result
 }

@@ -602,7 +602,8 @@ impl<T: 'static> Batch<'_, T> {
     /// On a topic with a `max_age`, this releases the prefetched records that have become too old
     /// during earlier calls. The next acquire counts them as expired.
     fn settle_each_checked(self, handler: &mut dyn FnMut(Record<'_, T>) -> Action) {
-        if self.partition_reader.group.topic.max_age.is_none() {
+        let has_max_age = self.partition_reader.group.topic.max_age.is_some();
+        if !has_max_age || self.partition_reader.reader.borrows_substitute() {
             return self.settle_each_eager(handler);
         }
 

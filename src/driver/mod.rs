@@ -29,7 +29,6 @@ mod priorities;
 pub(crate) mod push;
 pub(crate) mod receipt;
 pub(crate) mod record;
-pub(crate) mod redrive;
 #[cfg(feature = "async")]
 mod run;
 #[cfg(feature = "async")]

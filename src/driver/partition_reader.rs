@@ -266,6 +266,11 @@ impl PartitionReader {
         loop {
             self.acquire_any(max)?;
 
+            // The age limit does not apply to a redriven record.
+            if self.reader.borrows_substitute() {
+                return Ok(());
+            }
+
             let Range { start, end } = self.delivery.offsets;
             let oldest = self.group.oldest_deliverable(self.partition);
             let is_expired = |offset| self.reader.timestamp(offset).is_some_and(|t| t < oldest);

@@ -19,7 +19,7 @@ use rangemap::RangeSet;
 
 use crate::executor::mode::Waits;
 use crate::executor::offload;
-use crate::ring::Reader;
+use crate::ring::{CopiedRecords, Reader};
 use crate::sync::Mutex;
 use crate::sync::unwind::{self, ContainedArc};
 use crate::types::Position;
@@ -34,6 +34,8 @@ const KEPT_IN_MEMORY: usize = 1024;
 /// Copies the payload of the record that a reader has borrowed at an offset.
 pub(crate) type CopyPayload =
     dyn Fn(&Reader, u64) -> Option<Arc<dyn Any + Send + Sync>> + Send + Sync;
+/// Copies the payload of a dead letter to a record at its offset.
+pub(crate) type CopyToRecord = dyn Fn(&AnyDeadLetter) -> Option<CopiedRecords> + Send + Sync;
 /// Receives each dead letter. It does not panic.
 pub(crate) type Hook = dyn Fn(AnyDeadLetter) + Send + Sync;
 
@@ -43,6 +45,7 @@ pub(crate) struct DeadLetterConfig {
     /// Whether a record that cannot be decoded becomes a dead letter instead of stopping the group.
     pub(crate) takes_undecodable: bool,
     pub(crate) copy_payload: ContainedArc<CopyPayload>,
+    pub(crate) copy_to_record: ContainedArc<CopyToRecord>,
     /// The type of the user's copy function, if that has no state, so that its type identifies it.
     pub(crate) copy_type: Option<TypeId>,
     pub(crate) hook: Option<ContainedArc<Hook>>,
@@ -54,12 +57,31 @@ impl DeadLetterConfig {
         // A copy that panics leaves the dead letter without a payload.
         let copy = || (self.copy_payload)(reader, details.position.offset);
         let payload = unwind::contain(copy).flatten().map(Into::into);
-        let dead_letter = AnyDeadLetter {
+
+        self.call_hook(AnyDeadLetter {
             id: None,
             payload,
             details,
+        })
+    }
+
+    /// Does what [`build`](Self::build) does for a record whose redrive has failed.
+    pub(super) fn rebuild(&self, old: &AnyDeadLetter, details: Details) -> AnyDeadLetter {
+        let details = Details {
+            timestamp: old.details.timestamp,
+            bytes: old.details.bytes.clone(),
+            replaces: old.id,
+            ..details
         };
 
+        self.call_hook(AnyDeadLetter {
+            id: None,
+            payload: old.payload.clone(),
+            details,
+        })
+    }
+
+    fn call_hook(&self, dead_letter: AnyDeadLetter) -> AnyDeadLetter {
         if let Some(hook) = &self.hook {
             unwind::contain(|| hook(dead_letter.clone()));
         }
@@ -168,33 +190,44 @@ impl DeadLetterQueue {
         }
     }
 
-    /// Appends a dead letter, and returns the one that this evicts, if any. The caller must drop
-    /// that without holding a lock.
+    /// Appends a dead letter, and returns the one that this replaces or evicts, if any. The caller
+    /// must drop that without holding a lock.
     #[must_use]
     pub(crate) fn push(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
         let mut state = self.state.lock();
-        state.push(dead_letter, true);
-        state.evict(self.capacity)
+        let replaces = dead_letter.details.replaces;
+
+        let Some(DeadLetterId(old)) = replaces.filter(|old| state.ids.present.contains(&old.0))
+        else {
+            state.push(dead_letter, true);
+            return state.evict(self.capacity);
+        };
+        if state.is_read_only {
+            return Some(dead_letter);
+        }
+
+        // A failed redrive must not expose a restored dead letter to eviction (invariant 3).
+        let is_evictable = state.evictable.contains(&old);
+        state.push(dead_letter, is_evictable);
+        state.remove(old)
     }
 
-    /// Removes the dead letter with an id, and appends `new` in its place. If there is no such dead
-    /// letter, this adds none.
-    pub(crate) fn replace(&self, id: DeadLetterId, new: AnyDeadLetter) -> Result<(), Error> {
+    /// Appends the dead letter of a remote group whose redrive has failed. The ids of a server are
+    /// not those of this queue, so it replaces none here.
+    pub(crate) fn push_replacement(&self, dead_letter: AnyDeadLetter) {
+        self.state.lock().push(dead_letter, false);
+    }
+
+    /// Removes a dead letter whose redrive has succeeded. The caller must drop the result without
+    /// holding a lock.
+    #[must_use]
+    pub(super) fn remove_redriven(&self, id: DeadLetterId) -> Option<AnyDeadLetter> {
         let mut state = self.state.lock();
-        if state.is_read_only {
-            return Err(Error::Closed);
-        }
-        if !state.ids.present.contains(&id.0) {
-            return Ok(());
+        if state.is_read_only || !state.ids.present.contains(&id.0) {
+            return None;
         }
 
-        let is_evictable = state.evictable.contains(&id.0);
-        let old = state.remove(id.0);
-        state.push(new, is_evictable);
-
-        drop(state);
-        drop(old);
-        Ok(())
+        state.remove(id.0)
     }
 
     /// Removes the dead letters with these ids, and returns how many there were.
@@ -232,22 +265,13 @@ impl DeadLetterQueue {
     ) -> Result<Vec<AnyDeadLetter>, Error> {
         let start = DeadLetterId::page_start(after);
 
-        self.read(waits, move |queue| queue.read_page(start, limit))
-            .await
-    }
-
-    /// Returns the result of `call`, which runs on another thread if it could block a task.
-    async fn read<R: Send + 'static>(
-        self: &Arc<Self>,
-        waits: Waits<'_>,
-        call: impl FnOnce(&Self) -> Result<R, StorageError> + Send + 'static,
-    ) -> Result<R, Error> {
         let Some(store) = &self.store else {
-            return Ok(call(self)?);
+            return Ok(self.read_page(start, limit)?);
         };
 
         let this = self.clone();
-        offload(waits, store.payload_size(), move || Ok(call(&this)?)).await
+        let read = move || Ok(this.read_page(start, limit)?);
+        offload(waits, store.payload_size(), read).await
     }
 
     fn read_page(&self, start: u64, limit: usize) -> Result<Vec<AnyDeadLetter>, StorageError> {
@@ -266,7 +290,7 @@ impl DeadLetterQueue {
     }
 
     /// Returns the dead letter with an id, if there is one. This may read the disk.
-    fn get(&self, id: DeadLetterId) -> Result<Option<AnyDeadLetter>, StorageError> {
+    pub(crate) fn get(&self, id: DeadLetterId) -> Result<Option<AnyDeadLetter>, StorageError> {
         let state = self.state.lock();
         if let Some(dead_letter) = state.in_memory.get(&id.0) {
             return Ok(Some(dead_letter.clone()));
@@ -277,6 +301,14 @@ impl DeadLetterQueue {
         drop(state);
 
         self.store.as_ref().expect("invariant 2").read(id.0)
+    }
+
+    pub(super) fn contains(&self, id: DeadLetterId) -> bool {
+        self.state.lock().ids.present.contains(&id.0)
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.state.lock().is_read_only
     }
 
     /// Returns `true` if a dead letter in memory is that of a record.

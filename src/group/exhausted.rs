@@ -16,6 +16,7 @@ use super::state::GroupState;
 use crate::delivery::window::{Exhausted, Window};
 use crate::executor::{Job, Step};
 use crate::ring::Reader;
+use crate::source::Redriven;
 use crate::trace;
 use crate::types::dead_letter::{Details, Undecodable};
 use crate::types::failure::Failure;
@@ -183,14 +184,19 @@ impl GroupState {
         };
 
         let details = self.describe_failure(record, cause, reader);
-        let build = || self.settings.dead_letters.build(reader, details);
+        let redriven = self.cursor(position.partition).redriven_copy(record.offset);
+        let config = &self.settings.dead_letters;
+        let build = || match &redriven {
+            Some(copy) => config.rebuild(&Redriven::of(copy).dead_letter, details),
+            None => config.build(reader, details),
+        };
         let dead_letter = deadlock::while_building(self, held, receiver, build);
 
         // The dead letter is stored in the critical section that commits the record, so a thread
         // that sees the commit also finds the dead letter.
         let (is_stored, discarded) = self.update(position.partition, |progress| {
             if progress.dead_letter(record) {
-                (true, self.dead_letters.push(dead_letter))
+                (true, self.queue_dead_letter(dead_letter))
             } else {
                 (false, Some(dead_letter))
             }
@@ -198,6 +204,10 @@ impl GroupState {
 
         // Dropping a payload runs user code, so it must happen outside the lock.
         drop(discarded);
+
+        if redriven.is_some() {
+            self.after_redrive(position.partition);
+        }
 
         if is_stored {
             let origin = self.membership.origin(position.partition);
@@ -224,6 +234,7 @@ impl GroupState {
             error: cause.error.clone(),
             failed_at: cause.failed_at,
             bytes: undecodable.and_then(|record| record.bytes.as_deref().map(Arc::from)),
+            replaces: None,
         }
     }
 }

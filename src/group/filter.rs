@@ -206,6 +206,14 @@ impl PartitionFilter {
         results.swap_remove(0)
     }
 
+    /// Returns `true` if the filter accepts the record that `reader` borrows.
+    pub(super) fn accepts(&self, reader: &Reader) -> bool {
+        matches!(
+            self.repeat(reader),
+            FilterResult::Accept | FilterResult::Conflate(_)
+        )
+    }
+
     /// Skips the records that the log has lost.
     fn trim(&self, apply: impl Fn(Effects)) {
         let sequence = self.cursor.sequence();

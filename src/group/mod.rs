@@ -15,6 +15,7 @@
 //! - [`records`]: filtering, loading and skipping the records that members are about to acquire.
 //! - [`settling`], [`backpressure`] and [`exhausted`]: acks, failures and building dead letters.
 //! - [`arrivals`]: cloning the records that have moved to the retry queue.
+//! - [`redrive`]: returning dead letters to the members.
 //! - [`control`]: seeking, pausing and saving offsets.
 //! - [`progress`] and [`deadlock`]: whether the group can still advance, for those who wait for it.
 //! - [`diagnosis`]: stats and explanations.
@@ -39,6 +40,7 @@ mod offset_store;
 mod partition;
 mod progress;
 mod records;
+mod redrive;
 mod settings;
 mod settling;
 mod state;
@@ -48,7 +50,7 @@ mod topic;
 
 pub(crate) use backpressure::{SuspendedLeases, WaitingDeliveries};
 pub(crate) use create::RestoredGroup;
-pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
+pub(crate) use dead_letters::{CopyPayload, CopyToRecord, DeadLetterConfig};
 pub(crate) use exhausted::Payloads;
 pub(crate) use filter::{AnyFilter, BatchFilter};
 pub(crate) use idle_members::IdleMembers;
@@ -56,6 +58,7 @@ pub(crate) use loading::DiskAccess;
 pub(crate) use membership::{Member, MemberKind, Worker};
 pub(crate) use progress::Collected;
 pub(crate) use records::AfterMiss;
+pub(crate) use redrive::PreparedRedrive;
 pub(crate) use settings::{DescribeKey, HashKeys};
 pub(crate) use settling::Action;
 pub(crate) use state::{GroupList, GroupSettings, GroupState, GroupWorker};

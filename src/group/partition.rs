@@ -11,7 +11,9 @@ use crate::delivery::cursor::{Cursor, CursorLimits};
 use crate::delivery::withheld::Withheld;
 use crate::log::Log;
 use crate::source::{Copies, FilterAhead, Source, Upstream};
+use crate::sync::Mutex;
 use crate::types::LogStart;
+use crate::types::dead_letter::DeadLetterId;
 use crate::types::policy::StartAt;
 
 /// Where a new group starts in one partition.
@@ -29,6 +31,9 @@ pub(super) struct GroupPartition {
     /// Present if the group filters or conflates.
     pub(super) filter: Option<Arc<PartitionFilter>>,
     pub(super) exhausted: ExhaustedQueue,
+    /// In a remote group, the redriven dead letters that the backend has yet to remove. It is
+    /// locked after the window.
+    pub(super) settled_redrives: Mutex<Vec<DeadLetterId>>,
     /// The log's key of the gating sequence that holds the committed offset.
     committed_key: usize,
     /// The log's key of the gating sequence that a blocking policy or the copies add.
@@ -80,6 +85,7 @@ impl GroupPartition {
                 source,
                 filter,
                 exhausted: ExhaustedQueue::default(),
+                settled_redrives: Mutex::default(),
                 committed_key,
                 overflow_key,
             }

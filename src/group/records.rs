@@ -79,6 +79,9 @@ impl GroupState {
         Position { partition, offset }: Position,
         reader: &mut Reader,
     ) -> bool {
+        if self.lend_redriven(Position { partition, offset }, reader) {
+            return true;
+        }
         if !self.has_retry_copies() {
             return false;
         }

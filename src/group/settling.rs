@@ -46,7 +46,7 @@ impl GroupState {
         };
 
         let moment = self.membership.moment(partition);
-        let result = self.update(partition, |progress| {
+        let result = self.update_with_acks(partition, |progress| {
             progress.window.settle(id, offsets, outcome, moment)
         });
 
@@ -132,7 +132,7 @@ impl GroupState {
         }
 
         let moment = self.membership.moment(partition);
-        let is_acked = self.update(partition, |progress| {
+        let is_acked = self.update_with_acks(partition, |progress| {
             progress.window.ack_through(member, offset, moment)
         });
 

@@ -7,9 +7,9 @@
 //! To borrow records on several pages, a reader owns a further reader for each later page. Each of
 //! those protects its own records, as any other reader does.
 
-use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
+use std::{mem, ptr};
 
 use super::buffer::Ring;
 use super::copy::CopiedRecords;
@@ -44,6 +44,8 @@ pub(crate) struct Reader {
     protected: Range<u64>,
     /// Records that can be borrowed after the ring has lost them.
     copies: Option<Arc<CopiedRecords>>,
+    /// Whether `copies` may differ from the log, so that they must be asked for explicitly.
+    are_substitutes: bool,
     /// The readers that borrow the records after `borrowed`, in offset order.
     later: Box<[Reader]>,
     ring: Arc<Ring>,
@@ -64,6 +66,7 @@ impl Reader {
             hazard,
             protected: 0..0,
             copies: None,
+            are_substitutes: false,
             later: Box::default(),
             ring,
         }
@@ -108,6 +111,26 @@ impl Reader {
             return Some(count);
         }
 
+        if self.are_substitutes {
+            return None;
+        }
+        self.fetch_copies(offset, max)
+    }
+
+    /// Borrows one record from `substitutes`, whatever the ring has at its offset. Returns `None`
+    /// unless they have been passed to [`set_substitutes`](Self::set_substitutes).
+    pub(crate) fn fetch_substitute(
+        &mut self,
+        offset: u64,
+        substitutes: &CopiedRecords,
+    ) -> Option<u64> {
+        if !ptr::eq(self.copies.as_deref()?, substitutes) {
+            return None;
+        }
+        self.fetch_copies(offset, 1)
+    }
+
+    fn fetch_copies(&mut self, offset: u64, max: u64) -> Option<u64> {
         let copies = self.copies.as_ref()?;
         if !copies.contains(offset) {
             return None;
@@ -212,6 +235,22 @@ impl Reader {
             assert!(copies.page.has_layout(self.ring.pages.layout()));
         }
         self.copies = copies;
+        self.are_substitutes = false;
+    }
+
+    /// Does what [`set_copies`](Self::set_copies) does, for values that the log may not have.
+    pub(crate) fn set_substitutes(&mut self, substitutes: Arc<CopiedRecords>) {
+        self.set_copies(Some(substitutes));
+        self.are_substitutes = true;
+    }
+
+    /// Returns `true` if the reader borrows a [substitute](Self::fetch_substitute).
+    pub(crate) fn borrows_substitute(&self) -> bool {
+        let page = self.page.as_deref();
+        let copies = self.copies.as_deref().filter(|_| self.are_substitutes);
+
+        page.zip(copies)
+            .is_some_and(|(page, copies)| ptr::eq(page, &copies.page))
     }
 
     fn unpin(&mut self) {

@@ -6,9 +6,11 @@
 use std::sync::Arc;
 
 use super::batcher::Batcher;
+use super::redriven::Redriven;
 use super::upstream::{Upstream, UpstreamState};
 use crate::delivery::acquire::{Available, NewRecords};
 use crate::delivery::wake_on::WakeOn;
+use crate::delivery::window::RecordCopy;
 use crate::ring::Reader;
 use crate::time::Timestamp;
 
@@ -108,6 +110,16 @@ impl Available for Supply<'_> {
 
     fn fetch_copy(&mut self, offset: u64) -> Option<u64> {
         self.reader.fetch_with_copies(offset, 1)
+    }
+
+    fn fetch_redriven(&mut self, offset: u64, copy: &RecordCopy) -> Option<u64> {
+        // A process that is handing a remote partition over must deliver nothing.
+        if self.upstream.is_unstored(offset) {
+            return Some(0);
+        }
+
+        self.reader
+            .fetch_substitute(offset, &Redriven::of(copy).records)
     }
 
     fn fills_batches(&self) -> bool {

@@ -109,6 +109,8 @@ pub(crate) struct Details {
     pub(crate) failed_at: Timestamp,
     /// The payload as it was stored. Encoding the decoded payload again could lose fields.
     pub(crate) bytes: Option<Arc<[u8]>>,
+    /// The dead letter whose redrive has failed. It is not stored.
+    pub(crate) replaces: Option<DeadLetterId>,
 }
 
 /// A stored record that the topic's codec cannot decode. It is also the error of its dead letter.

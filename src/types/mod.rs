@@ -8,6 +8,7 @@ pub(crate) mod failure;
 pub mod message;
 pub(crate) mod policy;
 pub(crate) mod publish_error;
+pub(crate) mod redrive;
 pub(crate) mod refusal;
 pub(crate) mod retry;
 pub mod stats;
@@ -51,7 +52,7 @@ pub(crate) struct LogStart {
 /// The records that a drain includes, besides those in the local logs.
 #[derive(Clone, Copy)]
 pub(crate) enum Extent {
-    /// All delayed records, and all records of remote groups.
+    /// All delayed and redriven records, and all records of remote groups.
     All,
     /// The delayed records that are due and fit in their partitions, and the records of the remote
     /// partitions that this process owns.

@@ -33,6 +33,7 @@ use std::time::Duration;
 pub use super::status::PartitionStatus;
 
 use super::error::Error;
+pub use super::redrive::{RedriveRefusal, RedriveReport};
 use super::storage::StorageError;
 use crate::time::Timestamp;
 

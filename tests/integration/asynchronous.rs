@@ -904,42 +904,6 @@ mod run {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn redrive_keeps_dead_letters_that_fail_panic_or_are_cancelled() -> TestResult {
-        let broker = paused_broker();
-        let topic = keyed_topic(&broker);
-        let group = group_with(&topic, Order::Partition);
-        topic.publish_batch(&mut (1..=5).collect())?;
-        group
-            .consumer("m")?
-            .recv(5)?
-            .nack(Failure::reject(std::fmt::Error))?;
-        let handler = async |record: OwnedRecord<u64>| {
-            sleep(secs(10)).await;
-            match *record {
-                2 => Err("x".parse::<u8>().unwrap_err().into()),
-                3 => std::panic::resume_unwind(Box::new("failed")),
-                _ => Ok(()),
-            }
-        };
-        assert!(
-            timeout(secs(35), group.redrive_async(handler))
-                .await
-                .is_err()
-        );
-        let expected = [
-            (4, 1, "Error"),
-            (5, 1, "Error"),
-            (2, 2, "ParseIntError"),
-            (3, 2, "Panic"),
-        ];
-        assert_eq!(dead_letters(&group), expected);
-
-        let redrive = tokio::spawn(async move { group.redrive_async(handler).await });
-        assert_eq!(finish(redrive).await.unwrap()?, 2);
-        Ok(())
-    }
-
-    #[tokio::test(start_paused = true)]
     async fn seek_does_not_overlap_calls_of_one_partition() -> TestResult {
         let broker = paused_broker();
         let topic = keyed_topic(&broker);

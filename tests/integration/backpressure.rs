@@ -21,8 +21,8 @@ use ringlog::{
 };
 
 use crate::support::{
-    CountingWaker, TestResult, WATCHDOG, consume, each_driver, each_driver_and_order, millis, secs,
-    wait_until,
+    CountingWaker, TestResult, WATCHDOG, consume, dead_letter_ids, each_driver,
+    each_driver_and_order, millis, secs, wait_until,
 };
 
 /// The value that fills a topic of `full_topic`.
@@ -285,10 +285,10 @@ fn redrive_into_a_full_topic_leaves_the_dead_letter_unchanged() -> TestResult {
     let group = source(&broker, strict(), 1)?;
     group.consumer("m")?.recv(1)?.nack("malformed")?;
 
-    assert_eq!(
-        group.redrive(|record| Ok(target.try_publish(*record).map(drop)?))?,
-        0
-    );
+    group.redrive(dead_letter_ids(&group))?;
+    let refusal = target.try_publish(0).unwrap_err();
+    group.consumer("m")?.try_recv(1)?.nack(refusal)?;
+
     let dead_letter = &group.dead_letters().unwrap()[0];
     assert_eq!((dead_letter.attempts(), dead_letter.kind()), (1, "Error"));
     Ok(())

@@ -51,6 +51,7 @@ mod pull;
 mod read_ahead;
 mod rebalance;
 mod redeclaration;
+mod redrive;
 mod reentrancy;
 mod reference_model;
 mod registry;

@@ -317,7 +317,12 @@ fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestRes
             let batch = consumer.try_recv(9)?;
             batch.iter().try_for_each(check).unwrap();
             batch.nack(Failure::reject("malformed"))?;
-            assert_eq!(group.redrive(check)?, 4);
+
+            group.redrive(dead_letter_ids(&group))?;
+            for _ in 0..4 {
+                consumer.try_recv(9)?.process(check);
+            }
+            assert_eq!(group.stats().dead_letters, 0);
         }
     }
     Ok(())

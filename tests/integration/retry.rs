@@ -1,4 +1,4 @@
-//! Retries, backoff, dead letters and redrives.
+//! Retries, backoff, and dead letters.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -270,34 +270,6 @@ fn rejecting_group(topic: &Topic<u64>) -> Result<Group<u64>, Error> {
 }
 
 #[test]
-fn group_redrive_keeps_the_dead_letters_that_fail_again() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    let group = rejecting_group(&topic)?;
-    assert_eq!(
-        group.redrive(|record| if *record == 2 {
-            Err("again".into())
-        } else {
-            Ok(())
-        })?,
-        2
-    );
-    let [without_payload, failed] = &group.dead_letters().unwrap()[..] else {
-        panic!("expected two")
-    };
-    assert_eq!(
-        (without_payload.payload(), failed.payload()),
-        (None, Some(&2))
-    );
-    assert_eq!(
-        (failed.attempts(), failed.error().to_string()),
-        (2, "again".into())
-    );
-    assert_eq!(topic.stats().partitions[0].end, 4);
-    Ok(())
-}
-
-#[test]
 fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator
@@ -406,27 +378,5 @@ fn topic_redrive_that_fails_or_panics_keeps_the_remaining_dead_letters() -> Test
             .map(|d| d.payload())
             .eq([None, Some(&2), Some(&3)])
     );
-    Ok(())
-}
-
-#[test]
-fn redrive_ends_although_its_handler_adds_and_takes_dead_letters() -> TestResult {
-    let broker = Broker::new();
-    let topic = broker.create_topic("t", TopicConfig::new())?;
-    let group = rejecting_group(&topic)?;
-    let succeeded = group.redrive(|record| {
-        topic.publish(*record + 10)?;
-        Ok(group
-            .consumer("m")?
-            .try_recv(1)?
-            .nack(Failure::reject("malformed"))?)
-    })?;
-    assert_eq!((succeeded, dead_payloads(&group)), (3, vec![11, 12, 13]));
-
-    let succeeded = group.redrive(|_| {
-        group.delete_dead_letters(dead_letter_ids(&group))?;
-        Err("unavailable".into())
-    })?;
-    assert_eq!((succeeded, dead_payloads(&group)), (0, vec![]));
     Ok(())
 }

@@ -18,7 +18,7 @@ use ringlog::{Broker, Error, Failure, Group, GroupConfig, PublishError, RetryPol
 use ringlog::{Subscription, TopicConfig};
 
 use crate::fixtures::{JoinableThreads, LiveCounts, Tracked, with_watchdog};
-use crate::support::{TestResult, WATCHDOG, secs, wait_until};
+use crate::support::{TestResult, WATCHDOG, dead_letter_ids, secs, wait_until};
 
 /// A payload or an error whose destructor panics.
 #[derive(Clone, Debug)]
@@ -190,8 +190,9 @@ fn dead_letters_whose_payload_and_error_panic_on_drop_are_dropped_once() -> Test
     simulator.run_until_idle();
     assert_eq!(group.stats().dead_letters_evicted, 3);
 
-    let redriven = group.redrive(|record| if record.0.id() == 3 { Ok(()) } else { panic!() })?;
-    assert_eq!((redriven, group.stats().dead_letters), (1, 2));
+    assert_eq!(group.redrive(dead_letter_ids(&group))?.accepted, 3);
+    simulator.run_until_idle();
+    assert_eq!(group.stats().dead_letters, 3);
     drop((simulator, topic, group));
     counts.assert_all_dropped_once();
     Ok(())

@@ -12,7 +12,7 @@ use ringlog::PublishErrorKind::{Closed, Full, PartitionNotFound};
 use ringlog::config::Crc32;
 use ringlog::durable::StorageConfig;
 use ringlog::jetstream::RemoteTopic;
-use ringlog::stats::{BrokerState, PartitionStatus};
+use ringlog::stats::{BrokerState, PartitionStatus, RedriveRefusal};
 use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler};
 use ringlog::{AnyTopic, Batch, Broker, DeadLetter, Error, Failure, Group, GroupConfig, Order};
 use ringlog::{PublishError, Record, RecvError, RetryPolicy, SettleError, StartAt};
@@ -838,34 +838,72 @@ fn dead_letters_are_read_in_pages_and_deleted_by_id() {
 
 /// C-18.
 #[test]
-fn redrive_keeps_failures() {
+fn redrive_delivers_the_selected_dead_letters_to_the_members() {
     on_each_backend(async |fixture| {
-        let (_topic, group) = fixture.filled(3, Config::earliest()).await?;
-        group.subscribe("m", |_: Record<'_, Event>| {
-            Err(Failure::reject("unavailable"))
+        let (_topic, group) = fixture.filled(4, Config::earliest()).await?;
+        let rejecting = group.subscribe("m", |_| Err(Failure::reject("unavailable")))?;
+        fixture.drain().await;
+        rejecting.stop_async().await;
+
+        let ids = Vec::from_iter(group.dead_letters()?.iter().flat_map(DeadLetter::id));
+        for _ in 0..2 {
+            let report = group.redrive_async(ids[..3].to_vec()).await?;
+            assert_eq!((report.accepted, report.refused), (3, vec![]));
+        }
+
+        let (sender, received) = mpsc::channel();
+        group.subscribe("n", move |record: Record<'_, Event>| {
+            sender.send((record.id, record.attempt()))?;
+            match record.id {
+                1 => Err(Failure::reject("again")),
+                _ => Ok(()),
+            }
+        })?;
+        fixture.drain().await;
+        assert!(received.try_iter().eq([(0, 1), (1, 1), (2, 1)]));
+
+        // Each failure replaces the dead letter.
+        for _ in 0..2 {
+            let [untouched, new] = &group.dead_letters_async().await?[..] else {
+                panic!("expected two dead letters")
+            };
+            assert_eq!(untouched.id(), Some(ids[3]));
+            assert_eq!(
+                (new.position(), &*new.error().to_string()),
+                (at(0, 1), "again")
+            );
+
+            let report = group.redrive([ids[1]].into_iter().chain(new.id()))?;
+            assert_eq!(report.refused, [(ids[1], RedriveRefusal::NotFound)]);
+            fixture.drain().await;
+            assert!(received.try_iter().eq([(1, 1)]));
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn seek_cancels_a_redrive() {
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture.filled(2, Config::earliest()).await?;
+        let (sender, received) = mpsc::channel();
+        group.subscribe("m", move |record: Record<'_, Event>| {
+            sender.send(record.id)?;
+            Err(Failure::reject("no"))
         })?;
         fixture.drain().await;
 
-        let handler = FlakyHandler::new(0).poison(|event: &Event| event.id == 1);
-        assert_eq!(group.redrive(handler.handler())?, 2);
-        assert_eq!(handler.payloads(), events([0, 2]));
-        let [dead] = &group.dead_letters_async().await?[..] else {
-            panic!("expected one dead letter")
-        };
-        // JetStream leaves the stored message as it is, so it still describes the first failure.
-        let (attempts, error) = match fixture.backend {
-            Backend::JetStream => (1, "unavailable"),
-            _ => (2, "poison"),
-        };
-        assert_eq!((dead.position(), dead.attempts()), (at(0, 1), attempts));
-        assert!(dead.error().to_string().contains(error), "{dead}");
+        group.pause();
+        let ids = Vec::from_iter(group.dead_letters()?.iter().flat_map(DeadLetter::id));
+        assert_eq!(group.redrive(ids.clone())?.accepted, 2);
+        group.seek_async(0, StartAt::Offset(1)).await?;
+        let refused = group.redrive([ids[1]])?.refused;
+        assert_eq!(refused, [(ids[1], RedriveRefusal::NotSettled)]);
 
-        let handler = |record: ringlog::future::OwnedRecord<Event>| async move {
-            assert_eq!((record.position(), *record), (at(0, 1), event(1)));
-            Ok(())
-        };
-        let redriven = group.redrive_async(handler).await?;
-        assert_eq!((redriven, group.dead_letters_async().await?.len()), (1, 0));
+        group.resume();
+        fixture.drain().await;
+        assert!(received.try_iter().eq([0, 1, 1]));
+        assert_eq!(group.dead_letters()?.len(), 3);
         Ok(())
     });
 }

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
+use crate::support::redrive_all;
 use crate::support::take_dead_letters;
 use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, assert_clean, at};
 use crate::support::{assert_once_in_key_order, connect, consume, event, events, keyed, millis};
@@ -741,6 +742,44 @@ fn group_keeps_all_dead_letters_or_none_with_a_capacity_of_zero() {
             assert_eq!(group.stats().counters.dead_lettered, 3);
             assert_eq!(group.dead_letters_async().await?.len(), kept);
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn owner_carries_out_the_redrive_of_another_process() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let start = async |name| Process::new(&server.url(), settings(name), 1).await;
+        let (operator, a, b) = (
+            start("operator").await?,
+            start("a").await?,
+            start("b").await?,
+        );
+        publish(&a.topic, 0..2).await?;
+
+        let mut consumer = a.group.consumer("m")?;
+        for _ in 0..2 {
+            receive(&mut consumer)
+                .await?
+                .1
+                .nack(Failure::reject("no"))?;
+        }
+        a.drain().await;
+
+        // The owner is idle. It settles one record, and leaves the other to the next owner.
+        assert_eq!(redrive_all(&operator.group).await?.accepted, 2);
+        assert_eq!(consume(&mut consumer, 1).await?, [0]);
+        drop(consumer);
+        assert_clean(a.broker.close_async().await);
+
+        let inbox = RecordingHandler::new();
+        b.join(&inbox)?;
+        operator.drain().await;
+        assert_eq!(inbox.payloads(), events([1]));
+        assert!(operator.group.dead_letters_async().await?.is_empty());
+        assert!(admin.entry("g.0").await?.get("redrives").is_none());
         Ok(())
     });
 }

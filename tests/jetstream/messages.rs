@@ -7,6 +7,7 @@ use ringlog::message::Message;
 use ringlog::{Broker, Failure, GroupConfig, PublishErrorKind, StorageErrorKind, TopicConfig};
 
 use crate::nats::Server;
+use crate::support::redrive_all;
 use crate::support::{Admin, TestResult, WATCHDOG, connect, run, settings};
 
 type Text = Message<String>;
@@ -195,7 +196,7 @@ fn dead_letter_and_redrive_keep_the_id_and_the_headers() {
 
         let config = GroupConfig::earliest().dead_letter_undecodable();
         let group = topic.group_async("g", config).await?;
-        group.subscribe("m", |_| Err(Failure::reject("no")))?;
+        let rejecting = group.subscribe("m", |_| Err(Failure::reject("no")))?;
         broker.drain_async(WATCHDOG).await?;
 
         let stream = admin.context.get_stream("ringlog_t_dead").await?;
@@ -205,12 +206,16 @@ fn dead_letter_and_redrive_keep_the_id_and_the_headers() {
             assert_eq!((header, &*stored.payload), (Some(region), body.as_bytes()));
         }
 
-        let mut redriven = Vec::new();
-        group.redrive(|record| {
-            redriven.push(Text::clone(&record));
-            Ok(())
-        })?;
-        assert_eq!(redriven, [message]);
+        rejecting.stop_async().await;
+        assert_eq!(redrive_all(&group).await?.accepted, 1);
+        let mut consumer = group.consumer("n")?;
+        let batch = consumer.recv_async(1).await?;
+        assert!(
+            batch
+                .iter()
+                .map(|record| Text::clone(&record))
+                .eq([message])
+        );
         Ok(())
     });
 }

@@ -307,160 +307,31 @@ fn record_whose_output_has_failed_is_delivered_again() {
 }
 
 #[test]
-fn redrive_keeps_a_dead_letter_whose_output_fails() {
+fn redriven_record_whose_output_has_failed_is_delivered_again() {
     run(async {
         let fixture = Fixture::with_short_session().await?;
         let group = fixture.group("g").await?;
-        group.subscribe("m", |_| Err(Failure::reject("no")))?;
+        let output = group.output(&fixture.results)?;
+        let mut calls = 0;
+        group.subscribe("m", move |event| {
+            calls += 1;
+            match calls {
+                // The publish is accepted, so the record is acknowledged before its output fails.
+                2 => Ok(output.publish(*event).map(drop)?),
+                _ => Err(Failure::reject(calls.to_string())),
+            }
+        })?;
         publish(&fixture.input, [0]).await?;
         fixture.wait_for_commit("g", 1).await;
 
         fixture.admin.context.delete_stream(RESULTS).await?;
-        let redrive = group.redrive(|event| Ok(fixture.results.publish(*event).map(drop)?));
-        assert_eq!(storage_kind(redrive), Kind::Rejected);
-        assert_eq!(fixture.admin.state("ringlog_t_dead").await?.messages, 1);
+        retry_timeouts(async || group.redrive_async(["1".parse().unwrap()]).await).await?;
+
+        wait_until("the third call has replaced the dead letter", async || {
+            let all = group.dead_letters_async().await.unwrap_or_default();
+            all.iter().map(|dead| dead.error().to_string()).eq(["3"])
+        })
+        .await;
         Ok(())
-    });
-}
-
-/// Returns the group `g` with one dead letter.
-async fn group_with_dead_letter(fixture: &Fixture) -> TestResult<Group<Event>> {
-    let group = fixture.group("g").await?;
-    group.subscribe("m", |_| Err(Failure::reject("no")))?;
-    publish(&fixture.input, [0]).await?;
-    fixture.wait_for_commit("g", 1).await;
-    Ok(group)
-}
-
-#[test]
-fn redrive_does_not_wait_for_publishes_that_are_not_its_result() {
-    run(async {
-        let fixture = Fixture::new(keyed(1)).await?;
-        let group = group_with_dead_letter(&fixture).await?;
-        let output = fixture.group("other").await?.output(&fixture.results)?;
-
-        let enabled = fixture.admin.disable(RESULTS).await?;
-        drop(fixture.results.publish(event(0))?);
-
-        // The other group publishes while the handler is running.
-        let redrive = group.redrive_async(|_| async {
-            let output = output.clone();
-            let publish = async move { output.publish_async(event(1)).await.map(drop) };
-            Ok(tokio::spawn(publish).await??)
-        });
-        assert_eq!(redrive.await?, 1);
-        assert_eq!(fixture.admin.state("ringlog_t_dead").await?.messages, 0);
-
-        fixture.admin.context.update_stream(enabled).await?;
-        Ok(())
-    });
-}
-
-#[test]
-fn redrive_waits_for_its_output_on_a_topic_that_opts_out() {
-    run(async {
-        let config = keyed(1).commits_wait_only_for_outputs();
-        let fixture = Fixture::with(Server::start(), short_timeouts("a"), config).await?;
-        let group = group_with_dead_letter(&fixture).await?;
-
-        fixture.admin.context.delete_stream(RESULTS).await?;
-        let redrive = group.redrive_async(|_| async {
-            tokio::task::yield_now().await;
-            Ok(fixture.results.publish_async(event(0)).await.map(drop)?)
-        });
-        assert_eq!(storage_kind(redrive.await), Kind::Rejected);
-        assert_eq!(fixture.admin.state("ringlog_t_dead").await?.messages, 1);
-        Ok(())
-    });
-}
-
-/// Checks that the group `g` commits its first record only once the results can be stored again.
-async fn assert_commit_waits(fixture: &Fixture, enabled: Config) -> TestResult {
-    fixture.wait_for_heartbeats("g").await;
-    assert_eq!(fixture.admin.committed("g").await?, 0);
-
-    fixture.admin.context.update_stream(enabled).await?;
-    fixture.wait_for_commit("g", 1).await;
-    Ok(())
-}
-
-#[test]
-fn commit_waits_for_the_output_of_a_dead_letter_hook() {
-    run(async {
-        let fixture = Fixture::new(keyed(1).commits_wait_only_for_outputs()).await?;
-        let enabled = fixture.admin.disable(RESULTS).await?;
-        publish(&fixture.input, [0]).await?;
-
-        let results = fixture.results.clone();
-        let config = GroupConfig::earliest().on_dead_letter(move |_| {
-            drop(results.publish(event(0)).unwrap());
-        });
-        let declare = async || fixture.input.group_async("g", config.clone()).await;
-        let mut consumer = retry_timeouts(declare).await?.consumer("m")?;
-        consumer.recv_async(1).await?.nack(Failure::reject("no"))?;
-
-        assert_commit_waits(&fixture, enabled).await
-    });
-}
-
-#[test]
-fn commit_waits_for_the_output_of_another_handler_that_settles_its_record() {
-    run(async {
-        let fixture = Fixture::new(keyed(1)).await?;
-        let enabled = fixture.admin.disable(RESULTS).await?;
-        publish(&fixture.input, [0]).await?;
-
-        let mut consumer = fixture.group("g").await?.consumer("m")?;
-        let mut receipt = Some(receive(&mut consumer).await?.1);
-
-        let join = fixture.group("join").await?;
-        let results = fixture.results.clone();
-        join.subscribe("m", move |event| {
-            drop(results.publish(*event)?);
-            Ok(receipt.take().unwrap().ack()?)
-        })?;
-        wait_until("the ack", async || join.stats().counters.acked == 1).await;
-
-        assert_commit_waits(&fixture, enabled).await
-    });
-}
-
-#[test]
-fn commit_waits_for_the_output_of_another_handler_that_receives_its_record() {
-    run(async {
-        let fixture = Fixture::new(keyed(1)).await?;
-        let enabled = fixture.admin.disable(RESULTS).await?;
-        publish(&fixture.input, [0]).await?;
-
-        let mut consumer = fixture.group("g").await?.consumer("m")?;
-        let results = fixture.results.clone();
-        let (sender, receiver) = std::sync::mpsc::channel();
-        fixture.group("join").await?.subscribe("m", move |event| {
-            let batch = consumer.recv(1)?;
-            drop(results.publish(*event)?);
-            sender.send(batch.detach()).ok();
-            Ok(())
-        })?;
-        receiver.recv_timeout(WATCHDOG)?.ack()?;
-
-        assert_commit_waits(&fixture, enabled).await
-    });
-}
-
-#[test]
-fn commit_waits_for_a_publish_made_while_its_consumer_processes_another_batch() {
-    run(async {
-        let fixture = Fixture::new(keyed(1)).await?;
-        let enabled = fixture.admin.disable(RESULTS).await?;
-        publish(&fixture.input, [0]).await?;
-
-        let mut left = fixture.group("g").await?.consumer("m")?;
-        let mut right = fixture.group("right").await?.consumer("m")?;
-        let batch = left.recv_async(1).await?;
-        let joined = right.recv_async(1).await?;
-        joined.process(|event| Ok(fixture.results.publish(*event).map(drop)?))?;
-        batch.ack()?;
-
-        assert_commit_waits(&fixture, enabled).await
     });
 }

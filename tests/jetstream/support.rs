@@ -9,6 +9,7 @@ use async_nats::{Client, ConnectOptions};
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Codec, CodecError};
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
+use ringlog::stats::RedriveReport;
 use ringlog::{
     Broker, CloseReport, Consumer, DeadLetter, Error, Group, GroupConfig, Position, Receipt,
 };
@@ -329,4 +330,16 @@ pub(crate) async fn take_dead_letters(group: &Group<Event>) -> TestResult<Vec<De
 
     assert_eq!(group.delete_dead_letters_async(ids).await?, all.len());
     Ok(all)
+}
+
+/// Redrives all of a group's dead letters.
+pub(crate) async fn redrive_all<T>(group: &Group<T>) -> TestResult<RedriveReport>
+where
+    T: Send + Sync + 'static,
+{
+    let all = group.dead_letters_async().await?;
+
+    Ok(group
+        .redrive_async(all.iter().flat_map(DeadLetter::id))
+        .await?)
 }

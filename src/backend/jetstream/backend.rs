@@ -5,17 +5,15 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::vec;
 
 use super::buffer::Buffer;
 use super::connection::Connection;
 use super::dependents::{Dependents, GroupId, Publishes};
 use super::group::{Coordinator, PartitionOwner};
 use super::layout::Layout;
-use super::outbox::{Mark, Outbox};
+use super::outbox::Outbox;
 use super::streams::{Streams, delete_topic};
 use crate::backend::operation::{BoxFuture, Operation, ready};
-use crate::backend::redrive::RedrivePass;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, Backend, Capability, NewGroup, NewTopic, TopicBackend};
 use crate::driver::attribution::Publishers;
@@ -24,13 +22,12 @@ use crate::group::{GroupState, Member, RestoredGroup, TopicLogs};
 use crate::log::{Log, LogConfig};
 use crate::ring::SlotLayout;
 use crate::sync::Mutex;
-use crate::sync::unwind::{self, ContainedArc};
+use crate::sync::unwind::ContainedArc;
 use crate::types::Extent;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
-use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, PartitionStatus};
+use crate::types::stats::{Diagnosis, PartitionStatus, RedriveReport};
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// Returns the error for a setting or a call that a remote topic does not have.
@@ -390,89 +387,12 @@ impl TopicBackend for ServerTopic {
         })
     }
 
-    fn begin_redrive<'a>(
+    fn redrive<'a>(
         &'a self,
-        group: &'a GroupState,
+        group: &'a Arc<GroupState>,
+        ids: Vec<DeadLetterId>,
         waits: Waits<'a>,
-    ) -> Operation<'a, Box<dyn RedrivePass + 'a>> {
-        let read = self.dead_letters(group, None, usize::MAX, waits);
-
-        Box::pin(async move {
-            let pass = StreamPass {
-                connection: &self.connection,
-                coordinator: self.coordinator(group),
-                remaining: read.await?.into_iter(),
-                current: None,
-            };
-            Ok(Box::new(pass) as Box<dyn RedrivePass>)
-        })
-    }
-}
-
-/// A pass over copies of the dead letters on the server.
-struct StreamPass<'t> {
-    connection: &'t Connection,
-    coordinator: Arc<Coordinator>,
-    remaining: vec::IntoIter<AnyDeadLetter>,
-    current: Option<Call>,
-}
-
-/// A dead letter whose handler is being called.
-struct Call {
-    sequence: u64,
-    dead_letter: AnyDeadLetter,
-    /// The publishes before the call, none of which is its result.
-    earlier_publishes: Mark,
-    /// How many publishes that the group depends on had failed before the call.
-    failed_publishes: u64,
-}
-
-impl RedrivePass for StreamPass<'_> {
-    fn advance(&mut self) -> Result<Option<&AnyDeadLetter>, Error> {
-        let outboxes = &self.connection.outboxes;
-        let needed = Publishes::NeededBy(self.coordinator.id());
-
-        self.current = self.remaining.next().map(|dead_letter| Call {
-            sequence: dead_letter.id.expect("a stored dead letter has an id").0,
-            dead_letter,
-            earlier_publishes: outboxes.mark(),
-            failed_publishes: outboxes.failures(needed),
-        });
-        Ok(self.current.as_ref().map(|call| &call.dead_letter))
-    }
-
-    fn finish<'a>(
-        &'a mut self,
-        result: Result<(), Failure>,
-        waits: Waits<'a>,
-    ) -> Operation<'a, ()> {
-        let Call {
-            sequence,
-            earlier_publishes,
-            failed_publishes,
-            ..
-        } = self.current.take().expect("there is a current dead letter");
-
-        // A stored message cannot be changed, so it keeps describing the first failure.
-        if let Err(failure) = result {
-            unwind::drop_contained(failure);
-            return ready(Ok(()));
-        }
-
-        let coordinator = self.coordinator.clone();
-        let outboxes = self.connection.outboxes.clone();
-        let needed = Publishes::NeededBy(coordinator.id());
-        let publishes = outboxes.finished_since(&earlier_publishes, needed);
-
-        Box::pin(self.connection.tasks.run(waits, async move {
-            // The handler's result may be a publish, which must be stored first.
-            publishes.await?;
-            if outboxes.failures(needed) > failed_publishes {
-                let details = "a publish has failed during the redrive, so the dead letter stays";
-                return Err(StorageError::new(StorageErrorKind::Rejected, details).into());
-            }
-
-            Ok(coordinator.dead_letters().remove(sequence).await?)
-        }))
+    ) -> Operation<'a, RedriveReport> {
+        self.run(group, waits, move |group| group.redrive(ids))
     }
 }

@@ -9,16 +9,19 @@ use std::sync::Arc;
 use async_nats::Subject;
 use async_nats::jetstream::message::PublishMessage;
 
-use super::layout::Layout;
+use super::layout::{DEDUPLICATION_ID, Layout};
 use super::server::request_failed;
 use super::stored_message::{Lookup, StoredMessage};
 use super::streams::Streams;
 use crate::backend::AnyCodec;
 use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
-use crate::group::GroupState;
+use crate::backend::redrive::prepare;
+use crate::group::{GroupState, PreparedRedrive};
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
+use crate::types::Position;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
+use crate::types::redrive::RedriveRefusal;
 use crate::types::storage::StorageError;
 
 const PARTITION: &str = "Ringlog-Partition";
@@ -34,6 +37,14 @@ const PAYLOAD_OMITTED: &str = "Ringlog-Payload-Omitted";
 const MAX_ERROR_CHARS: usize = 1024;
 /// An upper bound for the size of the headers without the error and its kind.
 const FIXED_HEADER_LEN: usize = 512;
+
+/// A dead letter on the server that can be redriven.
+pub(super) struct StoredRedrive {
+    pub(super) prepared: PreparedRedrive,
+    pub(super) position: Position,
+    /// The epoch of the partition in which the record has failed.
+    pub(super) epoch: String,
+}
 
 pub(crate) struct DeadLetterStream {
     group: Arc<GroupState>,
@@ -100,7 +111,11 @@ impl DeadLetterStream {
         let row = encode_dead_letter(&dead_letter, &*self.codec);
 
         let epoch = self.epochs.lock()[row.partition as usize].clone();
-        let id = format!("{epoch}-{}", row.offset);
+        let id = match dead_letter.details.replaces {
+            // The server would take it for a duplicate of the one that it replaces.
+            Some(old) => format!("{epoch}-{}-{old}", row.offset),
+            None => format!("{epoch}-{}", row.offset),
+        };
         let kind = header_value(&row.kind);
         let error = header_value(&row.error);
         let header_len = FIXED_HEADER_LEN + id.len() + kind.len() + error.len();
@@ -183,6 +198,30 @@ impl DeadLetterStream {
         Ok(message.filter(|message| message.sequence == id.0))
     }
 
+    /// Reads a dead letter, and makes the record for its redrive.
+    pub(super) async fn prepare_redrive(
+        &self,
+        id: DeadLetterId,
+    ) -> Result<Result<StoredRedrive, RedriveRefusal>, StorageError> {
+        let Some(message) = self.find(id).await? else {
+            return Ok(Err(RedriveRefusal::NotFound));
+        };
+
+        let message_id = message.headers.get(DEDUPLICATION_ID);
+        let epoch = message_id.and_then(|id| id.split_once('-'));
+        let epoch = epoch.map_or("", |(epoch, _)| epoch).to_owned();
+
+        let dead_letter = self.decode(message);
+        let position = dead_letter.position();
+
+        let prepared = prepare(&self.group, Some(&*self.codec), dead_letter);
+        Ok(prepared.map(|prepared| StoredRedrive {
+            prepared,
+            position,
+            epoch,
+        }))
+    }
+
     /// Removes the dead letters with these ids, and returns how many the group had.
     pub(super) async fn delete(&self, ids: &[DeadLetterId]) -> Result<usize, StorageError> {
         let server = &self.streams.server;
@@ -198,7 +237,7 @@ impl DeadLetterStream {
     }
 
     /// Removes one dead letter, unless another process has already done so.
-    pub(crate) async fn remove(&self, sequence: u64) -> Result<(), StorageError> {
+    pub(super) async fn remove(&self, sequence: u64) -> Result<(), StorageError> {
         let server = &self.streams.server;
         let stream = &self.streams.dead_letters;
 

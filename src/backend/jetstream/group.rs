@@ -1,6 +1,6 @@
 //! One process's part in a group: its session, and the operations that span the partitions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,6 +15,7 @@ use super::dead_letters::DeadLetterStream;
 use super::dependents::GroupId;
 use super::outbox::Outboxes;
 use super::partition::{Partition, Placement, Shared};
+use super::redrive::Candidate;
 use super::sessions::{Observations, Sessions};
 use super::streams::Streams;
 use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unfinished, unique_id};
@@ -23,8 +24,10 @@ use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 use crate::types::Extent;
+use crate::types::dead_letter::DeadLetterId;
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
+use crate::types::redrive::RedriveReport;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The owner and the committed offset of one partition of a remote group, as the server has them.
@@ -345,13 +348,14 @@ impl Coordinator {
         }
     }
 
-    /// Waits until the group has committed the records that the streams have now.
+    /// Waits until the group has committed the records that the streams have now, and has no
+    /// redrive left.
     async fn wait_for_commits(&self) -> Result<(), StorageError> {
         let group = &self.shared.group;
         let all_bounds = self.stream_bounds().await?;
 
         for ((index, partition), bounds) in (0..).zip(&self.partitions).zip(all_bounds) {
-            while partition.backlog().await?.start < bounds.end {
+            while partition.has_work_below(bounds.end).await? {
                 // The caller reports a record that cannot be decoded.
                 if group.storage_error(index).is_some() {
                     break;
@@ -392,6 +396,45 @@ impl Coordinator {
         server.retry(|| partition.reconcile(true)).await?;
 
         Ok(offset)
+    }
+
+    /// Asks the owners of their partitions to redrive dead letters.
+    pub(crate) async fn redrive(
+        self: Arc<Self>,
+        ids: Vec<DeadLetterId>,
+    ) -> Result<RedriveReport, StorageError> {
+        let server = &self.shared.streams.server;
+        let mut report = RedriveReport::default();
+
+        let mut by_partition = BTreeMap::<u32, Vec<Candidate>>::new();
+        for id in ids {
+            match server
+                .retry(|| self.dead_letters().prepare_redrive(id))
+                .await?
+            {
+                Ok(stored) => {
+                    let candidates = by_partition.entry(stored.position.partition).or_default();
+                    candidates.push(Candidate::new(id, stored));
+                }
+                Err(refusal) => report.add(id, Err(refusal)),
+            }
+        }
+
+        for (index, candidates) in by_partition {
+            let partition = &self.partitions[index as usize];
+            let (added, owner) = server
+                .retry(|| partition.request_redrives(&candidates))
+                .await?;
+            report.accepted += added.accepted;
+            report.refused.extend(added.refused);
+
+            if let Some(owner) = owner {
+                server.retry(|| self.announce_seek(&owner, index)).await?;
+            }
+            // If this process is the owner, it need not wait for its heartbeat.
+            partition.request_verification();
+        }
+        Ok(report)
     }
 
     /// Makes the session that owns a partition read its entry after the next heartbeat.

@@ -23,7 +23,7 @@ const ID: &str = "Ringlog-Message-Id";
 const KEY: &str = "Ringlog-Message-Key";
 const TOPIC: &str = "Ringlog-Message-Topic";
 const CREATED: &str = "Ringlog-Message-Created";
-const DEDUPLICATION_ID: &str = "Nats-Msg-Id";
+pub(super) const DEDUPLICATION_ID: &str = "Nats-Msg-Id";
 
 /// The server stores at most 64 KiB of headers, and a dead letter adds its own.
 const MAX_BLOCK_LEN: usize = 56 << 10;

@@ -48,6 +48,7 @@ mod layout;
 mod outbox;
 mod partition;
 mod permissions;
+mod redrive;
 mod server;
 mod sessions;
 mod stored_message;

@@ -314,17 +314,8 @@ impl Outbox {
         self: &Arc<Self>,
         publishes: Publishes,
     ) -> impl Future<Output = Result<(), StorageError>> + use<> {
-        self.finished_from(0, publishes)
-    }
-
-    /// Does what [`finished`](Self::finished) does, without the records before `first_id`.
-    fn finished_from(
-        self: &Arc<Self>,
-        first_id: u64,
-        publishes: Publishes,
-    ) -> impl Future<Output = Result<(), StorageError>> + use<> {
         let this = self.clone();
-        let mut remaining = first_id..self.accepted();
+        let mut remaining = 0..self.accepted();
         let mut registration = None;
 
         poll_fn(move |cx| {
@@ -627,17 +618,6 @@ impl Outbox {
     }
 }
 
-/// How many records each outbox had accepted at one moment.
-#[derive(Default)]
-pub(super) struct Mark(Vec<(Arc<Outbox>, u64)>);
-
-impl Mark {
-    fn accepted_by(&self, outbox: &Arc<Outbox>) -> u64 {
-        let entry = self.0.iter().find(|(other, _)| Arc::ptr_eq(other, outbox));
-        entry.map_or(0, |&(_, accepted)| accepted)
-    }
-}
-
 /// The outboxes of all remote topics of a broker.
 #[derive(Default)]
 pub(super) struct Outboxes(Mutex<Vec<Arc<Outbox>>>);
@@ -664,24 +644,10 @@ impl Outboxes {
         &self,
         publishes: Publishes,
     ) -> impl Future<Output = Result<(), StorageError>> + use<> {
-        self.finished_since(&Mark::default(), publishes)
-    }
-
-    /// Does what [`finished`](Self::finished) does, without the records before `mark`.
-    pub(super) fn finished_since(
-        &self,
-        mark: &Mark,
-        publishes: Publishes,
-    ) -> impl Future<Output = Result<(), StorageError>> + use<> {
-        let wait = |outbox: &Arc<Outbox>| outbox.finished_from(mark.accepted_by(outbox), publishes);
+        let wait = |outbox: &Arc<Outbox>| outbox.finished(publishes);
         let waits = join_all(self.all().iter().map(wait));
 
         async { waits.await.into_iter().collect() }
-    }
-
-    pub(super) fn mark(&self) -> Mark {
-        let count = |outbox: &Arc<Outbox>| (outbox.clone(), outbox.accepted());
-        Mark(self.all().iter().map(count).collect())
     }
 
     /// Returns how many of `publishes` have ever failed.

@@ -15,6 +15,7 @@ use super::buffer::{Buffer, Generation, SessionDeadline};
 use super::dead_letters::DeadLetterStream;
 use super::dependents::{GroupId, Publishes};
 use super::outbox::Outboxes;
+use super::redrive::{Candidate, Redrives, Request, add_requests};
 use super::sessions::Sessions;
 use super::stream_reader::StreamReader;
 use super::streams::{PartitionStream, RecordId, Streams};
@@ -25,7 +26,7 @@ use crate::log::Log;
 use crate::ring::UNLIMITED;
 use crate::sync::Mutex;
 use crate::types::policy::StartAt;
-use crate::types::stats::PartitionStatus;
+use crate::types::stats::{PartitionStatus, RedriveReport};
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// An owner that has no reason to expect a change reads its entry once in this many heartbeats. That
@@ -62,6 +63,9 @@ pub(super) struct Entry {
     /// The attempts of the record at that offset, if it has failed (invariant 7).
     #[serde(skip_serializing_if = "Option::is_none")]
     attempts: Option<StoredAttempts>,
+    /// The dead letters that the owner must [redrive](super::redrive).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) redrives: Vec<Request>,
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.
@@ -130,6 +134,7 @@ struct Ownership {
     committable: Commit,
     /// How many publishes that the group depends on had failed before the first delivery.
     failed_publishes: u64,
+    redrives: Redrives,
     generation: Generation,
     _reader: AbortOnDrop,
 }
@@ -270,6 +275,7 @@ impl Partition {
                 committed,
                 last_record: stream.record_before(committed).await?,
                 attempts: None,
+                redrives: Vec::new(),
                 epoch: unique_id(),
                 log_id: stream.log_id().into(),
             };
@@ -310,6 +316,14 @@ impl Partition {
         Ok(entry.committed.max(bounds.start)..bounds.end)
     }
 
+    /// Returns `true` if the group has stored records below `end` to commit, or any to redrive.
+    pub(super) async fn has_work_below(&self, end: u64) -> Result<bool, StorageError> {
+        let (_, entry) = self.read().await?;
+        let start = self.stream().bounds().await?.start;
+
+        Ok(entry.committed.max(start) < end || !entry.redrives.is_empty())
+    }
+
     /// Sets the committed offset, whichever process owns the partition, and returns that owner.
     pub(super) async fn seek(&self, committed: u64) -> Result<Option<String>, StorageError> {
         let streams = &self.shared.streams;
@@ -323,11 +337,36 @@ impl Partition {
                 committed,
                 last_record,
                 attempts: None,
+                redrives: Vec::new(),
                 epoch: unique_id(),
                 ..entry
             };
             if streams.write(&self.key, revision, &entry).await?.is_some() {
                 return Ok(entry.owner);
+            }
+        }
+    }
+
+    /// Asks the partition's owner to redrive dead letters, and also returns that owner.
+    pub(super) async fn request_redrives(
+        &self,
+        candidates: &[Candidate],
+    ) -> Result<(RedriveReport, Option<String>), StorageError> {
+        let streams = &self.shared.streams;
+
+        loop {
+            let (revision, mut entry) = self.read().await?;
+            let known = entry.redrives.len();
+            let report = add_requests(
+                &mut entry.redrives,
+                &entry.epoch,
+                entry.committed,
+                candidates,
+            );
+
+            let is_unchanged = entry.redrives.len() == known;
+            if is_unchanged || streams.write(&self.key, revision, &entry).await?.is_some() {
+                return Ok((report, entry.owner));
             }
         }
     }
@@ -449,10 +488,15 @@ impl Partition {
             }
         }
 
-        let entry = Entry {
+        let has_failed_owner = other_owner.is_some();
+        let mut entry = Entry {
             owner: Some(session.into()),
             ..entry
         };
+        if has_failed_owner {
+            entry.redrives.clear();
+        }
+
         if let Some(revision) = streams.write(&self.key, revision, &entry).await? {
             self.start(state, revision, entry, false);
             state.handover_start = None;
@@ -506,6 +550,7 @@ impl Partition {
                 last_record,
             },
             failed_publishes,
+            redrives: Redrives::new(group.clone(), dead_letters.clone(), self.index),
             generation,
             _reader: AbortOnDrop(self.shared.runtime.spawn(reader.run())),
         });
@@ -542,9 +587,10 @@ impl Partition {
 
         // A failure leaves `committable` as it is, which can still be written.
         let checkpoint = self.checkpoint(own, local.committed).await;
+        let checkpoint = checkpoint.and(self.advance_redrives(own).await);
 
         let is_current = own.committable.offset == local.committed;
-        let is_drained = local.is_idle && is_current;
+        let is_drained = local.is_idle && is_current && !own.redrives.has_settled();
         let handover_timeout = self.handover_timeout(&own.entry, config.session_timeout);
         let is_release = state
             .handover_start
@@ -553,6 +599,7 @@ impl Partition {
         let mut new = own.entry.clone();
         new.committed = own.committable.offset;
         new.last_record = own.committable.last_record;
+        own.redrives.remove_finished(&mut new.redrives);
 
         // The stored attempts must be those of the record at the stored offset (invariant 7).
         if is_current {
@@ -600,6 +647,21 @@ impl Partition {
         }
 
         written.and(checkpoint)
+    }
+
+    async fn advance_redrives(&self, own: &mut Ownership) -> Result<(), StorageError> {
+        let shared = self.shared.clone();
+        let failed_before = own.failed_publishes;
+
+        let outputs = move || {
+            let publishes = shared.outboxes.finished(shared.needed_publishes());
+
+            async move {
+                publishes.await?;
+                Ok(shared.failed_publishes() <= failed_before)
+            }
+        };
+        own.redrives.advance(&own.entry.redrives, outputs).await
     }
 
     /// Returns how often an owner reads its entry while it has nothing to write.

@@ -9,14 +9,17 @@ use super::storage::{Storage, Ticket};
 use super::stored_topic::StoredTopic;
 use super::writer::is_writer_thread;
 use crate::backend::operation::{BoxFuture, Operation, ready};
+use crate::backend::redrive::redrive_local;
 use crate::backend::{Backend, Memory, NewGroup, NewTopic, TopicBackend, TopicHost};
 use crate::executor::mode::Waits;
+use crate::executor::offload;
 use crate::group::{GroupState, RestoredGroup, StoredSettings, TopicLogs};
 use crate::log::ExternalLog;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
+use crate::types::dead_letter::DeadLetterId;
 use crate::types::error::Error;
-use crate::types::stats::StorageStats;
+use crate::types::stats::{RedriveReport, StorageStats};
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::Sleep;
 
@@ -194,6 +197,19 @@ impl TopicBackend for StoredTopic {
         };
 
         group.build(restored)
+    }
+
+    fn redrive<'a>(
+        &'a self,
+        group: &'a Arc<GroupState>,
+        ids: Vec<DeadLetterId>,
+        waits: Waits<'a>,
+    ) -> Operation<'a, RedriveReport> {
+        let group = group.clone();
+        let codec = self.codec.clone();
+        let redrive = move || redrive_local(&group, Some(&*codec), &ids);
+
+        Box::pin(offload(waits, self.codec.payload_size(), redrive))
     }
 
     fn erase_groups<'a>(

@@ -33,7 +33,7 @@ const INITIAL_BUFFER_BYTES: usize = 512;
 pub(crate) struct StoredTopic {
     pub(super) storage: Arc<Storage>,
     pub(super) row: TopicRow,
-    codec: ContainedArc<dyn AnyCodec>,
+    pub(super) codec: ContainedArc<dyn AnyCodec>,
     /// The id of the epoch in which this broker appends.
     epoch: u64,
     /// The settings that were stored before this declaration.

@@ -10,8 +10,8 @@ use crate::broker::publish::KeyFunctions;
 use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::intake::FilterResult;
 use crate::group::{
-    AnyFilter, BatchFilter, CopyPayload, DeadLetterConfig, GroupSettings, SettingsOrigin,
-    StoredSettings,
+    AnyFilter, BatchFilter, CopyPayload, CopyToRecord, DeadLetterConfig, GroupSettings,
+    SettingsOrigin, StoredSettings,
 };
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
@@ -112,6 +112,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         // A function without state is identified by its type, so two declarations of the group can
         // be compared.
         let copy_type = (size_of::<F>() == 0).then(TypeId::of::<F>);
+        let copy = Arc::new(copy);
+        let copy_to_record = copy_to_record(copy.clone());
         let copy_payload = Arc::new(move |reader: &Reader, offset| {
             let (value, _) = reader.records::<T>()?.get(offset)?;
             Some(Arc::new(copy(value)?) as Arc<dyn Any + Send + Sync>)
@@ -135,6 +137,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             capacity: 1024,
             takes_undecodable: false,
             copy_payload: ContainedArc::<CopyPayload>::new(copy_payload),
+            copy_to_record: ContainedArc::new(copy_to_record),
             copy_type,
             hook: None,
         };
@@ -734,4 +737,19 @@ impl<T> fmt::Debug for GroupConfig<T> {
             .field("after", &self.after)
             .finish_non_exhaustive()
     }
+}
+
+/// Returns the function that makes the record of a redrive with the user's `copy` function.
+fn copy_to_record<T: Send + Sync + 'static>(
+    copy: Arc<impl Fn(&T) -> Option<T> + Send + Sync + 'static>,
+) -> Arc<CopyToRecord> {
+    Arc::new(move |dead_letter: &AnyDeadLetter| {
+        let payload = dead_letter.payload()?.downcast_ref()?;
+        let offset = dead_letter.position().offset;
+        let timestamp = dead_letter.details.timestamp;
+
+        let mut records = CopiedRecords::empty::<T>(offset..offset + 1, timestamp.is_some())?;
+        records.insert(offset, copy(payload)?, timestamp);
+        Some(records)
+    })
 }

@@ -405,6 +405,11 @@ impl Intake {
         self.unchecked.insert(offset, check);
     }
 
+    /// Lets a record reach a handler, even if an earlier check has failed.
+    pub(super) fn mark_checked(&mut self, offset: u64) {
+        self.unchecked.remove(offset);
+    }
+
     /// Returns the end of the longest prefix of `offsets` that may be delivered together.
     pub(super) fn end_of_delivery(&self, offsets: Range<u64>) -> u64 {
         self.unchecked.end_of_delivery(offsets)

@@ -359,10 +359,11 @@ impl Window {
         in_queue.map_or(in_window, |(offset, _)| offset)
     }
 
-    /// Returns the number of records in flight.
+    /// Returns the number of records in flight that are not redriven.
     pub(in crate::delivery) fn in_flight(&self) -> u64 {
         self.spans
             .in_flight()
+            .filter(|(offsets, _)| !self.is_redriven(offsets.start))
             .map(|(offsets, _)| offsets.end - offsets.start)
             .sum()
     }

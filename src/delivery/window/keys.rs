@@ -61,6 +61,13 @@ fn search(records: &Records, offset: u64) -> Option<usize> {
 }
 
 impl Keys {
+    /// Returns `true` if a key has unsettled records.
+    pub(super) fn is_busy(&self, key: u64) -> bool {
+        let newest = self.newest.get(&key);
+
+        newest.is_some_and(|&newest| index_of(&self.records, newest).is_some())
+    }
+
     /// Adds a record and returns `true`, if its key is busy.
     pub(super) fn push_if_busy(&mut self, offset: u64, key: u64) -> bool {
         let Some(newest) = self.newest.get_mut(&key) else {

@@ -50,6 +50,7 @@ mod inspect;
 mod keys;
 mod leases;
 mod outcome;
+mod redriving;
 mod retries;
 mod retrying;
 mod sorted_map;
@@ -81,6 +82,7 @@ pub(super) use outcome::Skipped;
 pub(crate) use outcome::{
     Exhausted, ExpiredLease, FailedAttempts, Moment, Outcome, ReadAhead, SettleErrorKind, Settled,
 };
+pub(crate) use redriving::RedrivenRecord;
 pub(crate) use retries::RecordCopy;
 use retries::Retries;
 pub(crate) use retrying::Arrival;
@@ -184,11 +186,11 @@ impl Window {
     pub(super) fn unsettled(&self) -> u64 {
         let waiting = self.retries.as_ref().map_or(0, |retries| retries.waiting());
 
-        self.spans.unsettled() + waiting
+        self.spans.unsettled() - self.redriven_in_flight() + waiting
     }
 
     /// Returns `true` if a record is Done or committed.
-    pub(super) fn is_done(&self, offset: u64) -> bool {
+    pub(crate) fn is_done(&self, offset: u64) -> bool {
         offset < self.next() && self.span_of(offset).is_none()
     }
 
@@ -553,6 +555,9 @@ impl Window {
 
         let mut exhausted = Vec::new();
         let has_changed = match outcome {
+            Outcome::Ack if self.is_redriven(all.start) && self.is_in_flight(id, all.start) => {
+                self.ack_redriven(offsets)
+            }
             Outcome::Ack => self.ack(id, offsets),
             Outcome::Extend(by) => self.extend(id, offsets, moment.now.saturating_add(by)),
             _ => self.give_back(id, offsets, outcome, moment, &mut exhausted),
@@ -583,10 +588,21 @@ impl Window {
     ) -> Result<Settled, SettleErrorKind> {
         let is_retry = matches!(outcome, Outcome::Nack(_) | Outcome::Defer(_));
 
-        if is_retry && self.in_flight_with(id, offsets.clone()).next().is_some() {
-            self.failures.get_or_insert_default().set_last_error(error);
+        let failed = self.in_flight_with(id, offsets.clone()).next();
+        let Some(failed) = failed.filter(|_| is_retry) else {
+            return self.settle(id, offsets, outcome, moment);
+        };
+
+        // In partition order, the last error must stay that of the record which the others wait for.
+        let kept_error = self.is_redriven(failed.start).then(|| self.last_error());
+
+        self.failures.get_or_insert_default().set_last_error(error);
+        let settled = self.settle(id, offsets, outcome, moment);
+
+        if let Some(error) = kept_error {
+            self.failures.get_or_insert_default().last_error = error;
         }
-        self.settle(id, offsets, outcome, moment)
+        settled
     }
 
     /// Acknowledges the first record in `rest`, which is the remainder of a delivery.
@@ -751,13 +767,18 @@ impl Window {
         let are_several = records.next().is_some();
         drop(records);
 
+        // A redriven record is outside the partition's order, and is no sign of an outage.
+        let is_redriven = self.is_redriven(lowest);
+
         let retry = self.config.retry;
         while let Some(mut span) = self.take_in_flight(id, &mut offsets) {
             if matches!(outcome, Outcome::Nack(_) | Outcome::Reject) {
                 span.attempts = span.attempts.saturating_add(1);
             }
             let attempts = span.attempts;
-            self.count_failure(outcome, span.len());
+            if !is_redriven {
+                self.count_failure(outcome, span.len());
+            }
 
             span.state = match outcome {
                 Outcome::Release => State::Pending,
@@ -787,7 +808,7 @@ impl Window {
 
         if outcome != Outcome::Reject {
             // In partition order, the later records must not overtake those that were returned.
-            if self.config.is_partition_order() {
+            if self.config.is_partition_order() && !is_redriven {
                 self.release_where(lowest..self.next(), |_| true);
             }
             self.wake();
@@ -907,10 +928,14 @@ impl Window {
     pub(super) fn dead_letter(&mut self, record: Exhausted) {
         debug_assert!(self.is_claimed(record), "invariant 2");
 
-        self.spans
-            .set_state(Class::InFlight, record.offset, State::Done);
-        self.forget(record.offset..record.offset + 1);
-        self.counters.dead_lettered += 1;
+        if self.is_redriven(record.offset) {
+            self.finish_redriven(record.offset);
+        } else {
+            self.spans
+                .set_state(Class::InFlight, record.offset, State::Done);
+            self.forget(record.offset..record.offset + 1);
+            self.counters.dead_lettered += 1;
+        }
         self.commit();
     }
 
@@ -1122,6 +1147,7 @@ impl Window {
     pub(super) fn reset(&mut self, offset: u64, keep_from: u64) {
         self.spans.reset(offset);
         self.fence_all();
+        self.cancel_redrives();
         self.reset_retry_queue(keep_from..offset);
 
         if let Some(failures) = &mut self.failures {

@@ -17,6 +17,9 @@
 //! 1. Each key in the queue has exactly one *active* record. Its other records are Blocked.
 //! 2. A copy is never dropped here, because that runs user code. A removed record's copy waits in
 //!    `discarded` until the caller takes it.
+//! 3. A [redriven](super::redriving) record is already settled as far as the group's offsets are
+//!    concerned. It takes part in its key's order, but only the methods that name an offset or say
+//!    "redriven" return or count it.
 
 use std::any::Any;
 use std::collections::hash_map::Entry as MapEntry;
@@ -68,6 +71,7 @@ pub(super) struct Entry {
     pub(super) key_name: Option<Arc<str>>,
     pub(super) error: Option<Arc<LastError>>,
     pub(super) copy: Option<Box<RecordCopy>>,
+    pub(super) is_redriven: bool,
 }
 
 impl Entry {
@@ -82,6 +86,7 @@ impl Entry {
             key_name: None,
             error: None,
             copy: None,
+            is_redriven: false,
         }
     }
 
@@ -106,6 +111,7 @@ impl Entry {
 pub(super) struct Retries {
     payloads: RetryPayloads,
     entries: BTreeMap<u64, Entry>,
+    redriven: BTreeMap<u64, Entry>,
 
     /// The Scheduled records, by due time.
     scheduled: BTreeSet<(Timestamp, u64)>,
@@ -113,6 +119,8 @@ pub(super) struct Retries {
     due_retries: BTreeSet<u64>,
     /// The other Due records. The throttle applies only to these.
     due_first_attempts: BTreeSet<u64>,
+    /// The Due records that are redriven, which are in neither of those sets.
+    due_redriven: BTreeSet<u64>,
     /// The Blocked records, by key hash.
     blocked: BTreeSet<(u64, u64)>,
     /// The offset of each key's active record.
@@ -120,6 +128,7 @@ pub(super) struct Retries {
     without_copy: BTreeSet<u64>,
 
     in_flight: u64,
+    redriven_in_flight: u64,
     occupying: u64,
     /// The weight of all copies.
     bytes: u64,
@@ -127,6 +136,8 @@ pub(super) struct Retries {
     /// The records that have entered the queue, or failed again, since a member last looked.
     arrivals: Vec<u64>,
     discarded: Vec<RecordCopy>,
+    /// The copies of the redriven records that the current operation has acknowledged.
+    pub(super) acked_redriven: Vec<RecordCopy>,
 }
 
 /// Queries.
@@ -150,7 +161,19 @@ impl Retries {
     }
 
     pub(super) fn get(&self, offset: u64) -> Option<&Entry> {
-        self.entries.get(&offset)
+        self.entries.get(&offset).or(self.redriven.get(&offset))
+    }
+
+    pub(super) fn redriven(&self) -> &BTreeMap<u64, Entry> {
+        &self.redriven
+    }
+
+    pub(super) fn due_redriven(&self) -> &BTreeSet<u64> {
+        &self.due_redriven
+    }
+
+    pub(super) fn redriven_in_flight(&self) -> u64 {
+        self.redriven_in_flight
     }
 
     /// Returns the records among `offsets` in order.
@@ -185,8 +208,11 @@ impl Retries {
         !self.blocked.is_empty()
     }
 
+    /// Returns `true` if any record is Due, redriven or not.
     pub(super) fn has_due(&self) -> bool {
-        !self.due_retries.is_empty() || !self.due_first_attempts.is_empty()
+        !self.due_retries.is_empty()
+            || !self.due_first_attempts.is_empty()
+            || !self.due_redriven.is_empty()
     }
 
     /// Returns the earliest due time of a Scheduled record, or `Timestamp::MAX`.
@@ -217,17 +243,21 @@ impl Retries {
         Self {
             payloads,
             entries: BTreeMap::new(),
+            redriven: BTreeMap::new(),
             scheduled: BTreeSet::new(),
             due_retries: BTreeSet::new(),
             due_first_attempts: BTreeSet::new(),
+            due_redriven: BTreeSet::new(),
             blocked: BTreeSet::new(),
             active: FxHashMap::default(),
             without_copy: BTreeSet::new(),
             in_flight: 0,
+            redriven_in_flight: 0,
             occupying: 0,
             bytes: 0,
             arrivals: Vec::new(),
             discarded: Vec::new(),
+            acked_redriven: Vec::new(),
         }
     }
 
@@ -281,7 +311,14 @@ impl Retries {
 
         self.active.insert(key, next);
         self.update(next, |entry| {
-            entry.state = RetryState::Due;
+            // A record can fail in the window while a redriven one is its key's active record.
+            let has_due_time = entry.attempts > 0 || entry.was_deferred;
+
+            entry.state = if has_due_time {
+                RetryState::Scheduled
+            } else {
+                RetryState::Due
+            };
             entry.key_name = key_name;
         });
         true
@@ -331,7 +368,13 @@ impl Retries {
             RetryState::Due => {
                 self.due_set(&entry).insert(offset);
             }
+            RetryState::InFlight if entry.is_redriven => self.redriven_in_flight += 1,
             RetryState::InFlight => self.in_flight += 1,
+        }
+
+        if entry.is_redriven {
+            self.redriven.insert(offset, entry);
+            return;
         }
 
         match &entry.copy {
@@ -347,7 +390,8 @@ impl Retries {
 
     /// Undoes [`put`](Self::put).
     fn take(&mut self, offset: u64) -> Option<Entry> {
-        let entry = self.entries.remove(&offset)?;
+        let entry = self.entries.remove(&offset);
+        let entry = entry.or_else(|| self.redriven.remove(&offset))?;
 
         match entry.state {
             RetryState::Blocked => {
@@ -359,7 +403,12 @@ impl Retries {
             RetryState::Due => {
                 self.due_set(&entry).remove(&offset);
             }
+            RetryState::InFlight if entry.is_redriven => self.redriven_in_flight -= 1,
             RetryState::InFlight => self.in_flight -= 1,
+        }
+
+        if entry.is_redriven {
+            return Some(entry);
         }
 
         match &entry.copy {
@@ -374,7 +423,9 @@ impl Retries {
     }
 
     fn due_set(&mut self, entry: &Entry) -> &mut BTreeSet<u64> {
-        if entry.attempts > 0 {
+        if entry.is_redriven {
+            &mut self.due_redriven
+        } else if entry.attempts > 0 {
             &mut self.due_retries
         } else {
             &mut self.due_first_attempts

@@ -97,7 +97,7 @@ impl Window {
         Some(span_of_entry(offset, entry, state))
     }
 
-    fn retries_mut(&mut self) -> &mut Retries {
+    pub(super) fn retries_mut(&mut self) -> &mut Retries {
         let payloads = self.config.retry_payloads;
 
         self.retries
@@ -199,7 +199,9 @@ impl Window {
         let first_attempt = retries.due_first_attempt(first_retry);
         let first_attempt = first_attempt.filter(|_| budget > 0);
 
-        match retry.into_iter().chain(first_attempt).min() {
+        let redriven = self.deliverable_redriven(first_retry);
+
+        match [retry, first_attempt, redriven].into_iter().flatten().min() {
             Some(offset) if offset < eligible.offsets.start => Eligible {
                 next_due: eligible.next_due,
                 ..Eligible::new(offset..offset + 1, 0)
@@ -214,7 +216,7 @@ impl Window {
     pub(super) fn prepare_delivery(&mut self, offsets: Range<u64>, now: Timestamp) -> bool {
         let offset = offsets.start;
 
-        if self.is_throttled() && self.failed_attempts(offset) == 0 {
+        if self.is_throttled() && self.failed_attempts(offset) == 0 && !self.is_redriven(offset) {
             let failures = self.failures.as_mut().expect("the window is throttled");
             failures.start_first_attempts(offsets.end - offset, now);
         }
@@ -377,7 +379,7 @@ impl Window {
         };
 
         let discarded = retries.take_discarded();
-        if retries.len() == 0 {
+        if retries.len() == 0 && retries.redriven().is_empty() {
             self.retries = None;
         }
         discarded

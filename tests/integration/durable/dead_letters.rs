@@ -10,7 +10,7 @@ use ringlog::durable::{Codec, CodecError, Postcard};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{Error, Failure, Group, GroupConfig, StartAt, StorageErrorKind, Topic, TopicConfig};
 
-use super::{config, simulator_on, storage_kind, store};
+use super::{config, simulator_on, storage_kind, store, take};
 use crate::support::{TestResult, WATCHDOG, dead_letter_ids};
 
 /// One run of a program that declares the topic and the group.
@@ -239,15 +239,16 @@ fn restored_dead_letter_is_not_evicted_after_a_failed_redrive() {
 
         let run = Run::start(&disk, Some(capacity as usize));
         run.topic.flush().unwrap();
-        run.group
-            .redrive(|value| {
-                if *value == 2 {
-                    Ok(())
-                } else {
-                    Err("no".into())
-                }
-            })
-            .unwrap();
+        run.group.redrive(dead_letter_ids(&run.group)).unwrap();
+        let mut consumer = run.group.consumer("m").unwrap();
+        for value in 0..4 {
+            let batch = consumer.try_recv(1).unwrap();
+            match value {
+                2 => batch.ack().unwrap(),
+                _ => batch.nack(Failure::reject("no")).unwrap(),
+            }
+        }
+        drop(consumer);
         run.reject(4..8);
         drop(run);
 
@@ -313,7 +314,7 @@ impl Codec<u8> for FirstByte {
 fn removal_errors(group: &Group<u64>) -> [Error; 3] {
     [
         group.delete_dead_letters([]).unwrap_err(),
-        group.redrive(|_| Ok(())).unwrap_err(),
+        group.redrive([]).unwrap_err(),
         group
             .delete_dead_letters_async([])
             .now_or_never()
@@ -383,17 +384,41 @@ fn removing_dead_letters_fails_after_their_wildcard_has_stopped() -> TestResult 
 }
 
 #[test]
-fn redrive_fails_if_the_broker_closes_during_its_last_call() {
+fn redriven_record_has_the_payload_of_its_dead_letter_and_a_replayed_one_has_not() -> TestResult {
+    let simulator = simulator_on(&SimulatedDisk::new(1));
+    let topic = simulator.broker().create_topic("t", config().capacity(1))?;
+    let config = GroupConfig::with_payload_copy(StartAt::Earliest, |_: &u64| Some(99));
+    let group = topic.group("g", config)?;
+    let mut consumer = group.consumer("m")?;
+    store(&topic, [7]);
+    consumer.try_recv(1)?.nack(Failure::reject("no"))?;
+
+    // The record is in the ring in the first round, and only on disk in the second.
+    for _ in 0..2 {
+        group.redrive(dead_letter_ids(&group).pop())?;
+        assert_eq!(take(&mut consumer, 1), [99]);
+
+        store(&topic, 0..200);
+        group.seek(0, StartAt::Earliest)?;
+        let batch = consumer.try_recv(1)?;
+        assert!(batch.iter().map(|record| *record).eq([7]));
+        batch.nack(Failure::reject("no"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn close_cancels_a_redrive() {
     let disk = SimulatedDisk::new(1);
     let run = Run::start(&disk, None);
     run.reject(0..1);
 
-    let result = run.group.redrive(|_| {
-        run.simulator.broker().close();
-        Ok(())
-    });
+    run.group.redrive(dead_letter_ids(&run.group)).unwrap();
+    let mut consumer = run.group.consumer("m").unwrap();
+    let receipt = consumer.try_recv(1).unwrap().detach();
+    assert!(run.simulator.broker().close().is_drained());
 
-    assert!(matches!(result, Err(Error::Closed)));
+    assert!(receipt.ack().is_err());
     assert_eq!(run.group.dead_letters().unwrap().len(), 1);
     assert_eq!(
         Run::start(&disk, None).group.dead_letters().unwrap().len(),
@@ -423,15 +448,19 @@ fn failed_redrive_keeps_the_fields_that_its_payload_type_ignores() -> TestResult
     let partial = TopicConfig::<Partial>::new().durable();
     let topic = simulator.broker().create_topic("t", partial)?;
     let group = topic.group("g", GroupConfig::earliest())?;
-    group.redrive(|_| Err(Failure::reject("no")))?;
+    group.redrive(dead_letter_ids(&group))?;
+    group
+        .consumer("m")?
+        .try_recv(1)?
+        .nack(Failure::reject("again"))?;
     simulator.broker().close();
 
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config)?;
     let dead_letter = &topic.group("g", GroupConfig::earliest())?.dead_letters()?[0];
     assert_eq!(
-        (dead_letter.attempts(), dead_letter.payload()),
-        (2, Some(&whole))
+        (&*dead_letter.error().to_string(), dead_letter.payload()),
+        ("again", Some(&whole))
     );
     Ok(())
 }

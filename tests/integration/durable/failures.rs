@@ -302,7 +302,8 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
         dead_letter.error().to_string(),
         "no (the payload cannot be decoded: unknown field)"
     );
-    assert_eq!(group.redrive(|_| Ok(()))?, 0);
+    let refused = group.redrive(dead_letter.id())?.refused;
+    assert_eq!(refused[0].1, ringlog::stats::RedriveRefusal::NoPayload);
     simulator.broker().close();
     assert_eq!(
         open_group(config()).0?.dead_letters().unwrap()[0].payload(),

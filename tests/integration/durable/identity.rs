@@ -17,7 +17,7 @@ use ringlog::{
 };
 
 use super::{DATA_FILE, config, find_all, noise, simulator_on, storage_kind, store};
-use crate::support::{TestResult, at, consume, secs};
+use crate::support::{TestResult, at, consume, dead_letter_ids, secs};
 
 fn open(directory: &Path) -> Result<(Simulator, Topic<u64>), Error> {
     let simulator = Simulator::open(1, StorageConfig::new(directory), BrokerConfig::new())?;
@@ -368,7 +368,8 @@ fn stored_dead_letter_has_the_wall_time_of_its_failure() -> TestResult {
     assert_eq!(group.dead_letters()?[0].failed_at(), clock.wall_time());
 
     clock.set_wall_time(11);
-    group.redrive(|_| Err(Failure::reject("no")))?;
+    group.redrive(dead_letter_ids(&group))?;
+    consumer.try_recv(1)?.nack(Failure::reject("no"))?;
     assert_eq!(group.dead_letters()?[0].failed_at(), clock.wall_time());
     Ok(())
 }

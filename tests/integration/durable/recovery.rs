@@ -188,13 +188,11 @@ fn dead_letters_are_restored_until_they_are_taken() -> TestResult {
         topic.flush()?;
         match step {
             0 => {
-                _ = group.redrive(|value| {
-                    if *value == 11 {
-                        Ok(())
-                    } else {
-                        Err("no".into())
-                    }
-                })?
+                group.redrive(dead_letter_ids(&group))?;
+                let mut consumer = group.consumer("m")?;
+                consumer.try_recv(1)?.nack(Failure::reject("no"))?;
+                consumer.try_recv(1)?.ack()?;
+                consumer.try_recv(1)?.nack(Failure::reject("no"))?;
             }
             _ => _ = group.delete_dead_letters(dead_letter_ids(&group))?,
         }
@@ -213,18 +211,16 @@ fn crash_during_redrive_keeps_the_dead_letter() -> TestResult {
     let group = topic.group("g", GroupConfig::earliest())?;
     store(&topic, [7]);
     group.consumer("m")?.recv(1)?.nack(Failure::reject("no"))?;
-    let mut survivor = None;
-    group.redrive(|_| {
-        topic.flush()?;
-        survivor = Some(disk.restart());
-        Ok(())
-    })?;
+    group.redrive(dead_letter_ids(&group))?;
+    let _receipt = group.consumer("m")?.try_recv(1)?.detach();
+    topic.flush()?;
 
-    let broker = open(&survivor.unwrap());
+    let broker = open(&disk.restart());
     let group = broker
         .create_topic("t", config())?
         .group("g", GroupConfig::earliest())?;
     assert_eq!(group.dead_letters().unwrap()[0].payload(), Some(&7));
+    assert!(group.consumer("m")?.try_recv(1).is_err());
     Ok(())
 }
 

@@ -1,0 +1,239 @@
+//! Redriving dead letters in a partition that any process may own.
+//!
+//! # Protocol
+//!
+//! 1. The caller adds a [`Request`] to the partition's entry, and makes the owner read that.
+//! 2. The owner reads the dead letter, and gives its record to the local group as soon as the
+//!    record is settled there. After a takeover, it may first have to be delivered again.
+//! 3. When a member has settled the record again, the owner waits until the server has confirmed
+//!    its outputs and its new dead letter, if any. It then deletes the old dead letter.
+//! 4. The owner removes the request from the entry. It also does so if it cannot redrive the dead
+//!    letter, for example because that is gone.
+//!
+//! An owner that releases the partition leaves the requests to the next one. A seek removes them,
+//! and so does a claim that replaces a failed owner, because a redriven record may have killed it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::dead_letters::{DeadLetterStream, StoredRedrive};
+use super::tasks::{AbortOnDrop, POLL_INTERVAL};
+use crate::group::{GroupState, PreparedRedrive};
+use crate::types::Position;
+use crate::types::dead_letter::DeadLetterId;
+use crate::types::redrive::{RedriveRefusal, RedriveReport};
+use crate::types::storage::StorageError;
+
+/// The most requests in an entry, which each commit writes again.
+const MAX_REQUESTS: usize = 2048;
+
+/// The most dead letters that one task reads, and that it deletes. A task that fails starts again.
+const MAX_PER_TASK: usize = 128;
+
+/// The id of a dead letter, and the offset of its record.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) struct Request(DeadLetterId, u64);
+
+/// What a caller knows about a dead letter before it has read the partition's entry.
+pub(super) struct Candidate {
+    request: Request,
+    /// The epoch of the partition in which the record has failed.
+    epoch: String,
+}
+
+impl Candidate {
+    pub(super) fn new(id: DeadLetterId, stored: StoredRedrive) -> Self {
+        Self {
+            request: Request(id, stored.position.offset),
+            epoch: stored.epoch,
+        }
+    }
+}
+
+/// Adds `candidates` to the `requests` of an entry that has this epoch and committed offset.
+pub(super) fn add_requests(
+    requests: &mut Vec<Request>,
+    epoch: &str,
+    committed: u64,
+    candidates: &[Candidate],
+) -> RedriveReport {
+    let mut report = RedriveReport::default();
+
+    for candidate in candidates {
+        let Request(id, offset) = candidate.request;
+
+        // Without a seek, a record that has a dead letter is settled even if it is not committed.
+        let is_settled = offset < committed || candidate.epoch == epoch;
+
+        let result = match requests.iter().find(|other| other.1 == offset) {
+            Some(other) if other.0 == id => Ok(()),
+            Some(_) => Err(RedriveRefusal::NotSettled),
+            None if !is_settled => Err(RedriveRefusal::NotSettled),
+            None if requests.len() >= MAX_REQUESTS => Err(RedriveRefusal::TooMany),
+            None => {
+                requests.push(candidate.request);
+                Ok(())
+            }
+        };
+        report.add(id, result);
+    }
+    report
+}
+
+/// What the server has done for one task.
+struct Batch {
+    deleted: Vec<DeadLetterId>,
+    /// The dead letters that were read, with their records unless they cannot be redriven.
+    read: Vec<(DeadLetterId, Option<PreparedRedrive>)>,
+}
+
+/// One owner's progress with the requests of its partition.
+pub(super) struct Redrives {
+    group: Arc<GroupState>,
+    dead_letters: Arc<DeadLetterStream>,
+    partition: u32,
+    /// The requests that have passed step 2.
+    started: BTreeSet<DeadLetterId>,
+    /// Those of them that wait for step 3.
+    settled: BTreeSet<DeadLetterId>,
+    /// The requests that wait for step 4.
+    finished: BTreeSet<DeadLetterId>,
+    task: Option<AbortOnDrop<Result<Batch, StorageError>>>,
+}
+
+impl Redrives {
+    /// Starts an ownership. The caller has fenced the deliveries of earlier ones.
+    pub(super) fn new(
+        group: Arc<GroupState>,
+        dead_letters: Arc<DeadLetterStream>,
+        partition: u32,
+    ) -> Self {
+        // The outputs of those deliveries may have been lost, so their dead letters stay.
+        group.take_settled_redrives(partition);
+
+        Self {
+            group,
+            dead_letters,
+            partition,
+            started: BTreeSet::new(),
+            settled: BTreeSet::new(),
+            finished: BTreeSet::new(),
+            task: None,
+        }
+    }
+
+    /// Returns `true` if a new owner would deliver a record that this one has settled again.
+    pub(super) fn has_settled(&self) -> bool {
+        !self.settled.is_empty()
+    }
+
+    /// Continues with steps 2 and 3, for a limited time.
+    ///
+    /// `outputs` returns a future that waits for the publishes so far, and returns `false` if one
+    /// of them is lost.
+    pub(super) async fn advance<F>(
+        &mut self,
+        requests: &[Request],
+        outputs: impl FnOnce() -> F,
+    ) -> Result<(), StorageError>
+    where
+        F: Future<Output = Result<bool, StorageError>> + Send + 'static,
+    {
+        self.settled
+            .extend(self.group.take_settled_redrives(self.partition));
+
+        // A request that has left the entry can be made again.
+        let requested = BTreeSet::from_iter(requests.iter().map(|request| request.0));
+        self.finished.retain(|id| requested.contains(id));
+
+        if self.task.is_none() {
+            self.spawn_task(requests, outputs);
+        }
+        let Some(AbortOnDrop(task)) = &mut self.task else {
+            return Ok(());
+        };
+        let Ok(joined) = timeout(POLL_INTERVAL, task).await else {
+            return Ok(());
+        };
+        self.task = None;
+
+        // The task is cancelled only if the runtime shuts down.
+        if let Ok(batch) = joined {
+            self.apply(batch?);
+        }
+        Ok(())
+    }
+
+    /// Takes step 4 in the next value of the entry.
+    pub(super) fn remove_finished(&self, requests: &mut Vec<Request>) {
+        requests.retain(|request| !self.finished.contains(&request.0));
+    }
+
+    fn spawn_task<F>(&mut self, requests: &[Request], outputs: impl FnOnce() -> F)
+    where
+        F: Future<Output = Result<bool, StorageError>> + Send + 'static,
+    {
+        let can_start = |&&Request(id, offset): &&Request| {
+            let is_new = !self.started.contains(&id) && !self.finished.contains(&id);
+            is_new && self.group.can_redrive(self.partition, offset)
+        };
+        let new = requests.iter().filter(can_start).take(MAX_PER_TASK);
+        let new = Vec::from_iter(new.copied());
+        let settled = Vec::from_iter(self.settled.iter().copied().take(MAX_PER_TASK));
+        if new.is_empty() && settled.is_empty() {
+            return;
+        }
+
+        // The records are settled already, so this wait covers their outputs.
+        let outputs = (!settled.is_empty()).then(outputs);
+        let dead_letters = self.dead_letters.clone();
+        let partition = self.partition;
+
+        self.task = Some(AbortOnDrop(tokio::spawn(async move {
+            let mut deleted = Vec::new();
+            if let Some(outputs) = outputs {
+                dead_letters.flush().await?;
+                if outputs.await? {
+                    deleted = settled;
+                }
+            }
+            for id in &deleted {
+                dead_letters.remove(id.0).await?;
+            }
+
+            let mut read = Vec::new();
+            for Request(id, offset) in new {
+                // Any NATS client can write a request.
+                let stored = dead_letters.prepare_redrive(id).await?.ok();
+                let stored =
+                    stored.filter(|stored| stored.position == Position { partition, offset });
+
+                read.push((id, stored.map(|stored| stored.prepared)));
+            }
+            Ok(Batch { deleted, read })
+        })));
+    }
+
+    fn apply(&mut self, batch: Batch) {
+        for id in batch.deleted {
+            self.started.remove(&id);
+            self.settled.remove(&id);
+            self.finished.insert(id);
+        }
+
+        for (id, prepared) in batch.read {
+            let Some(prepared) = prepared else {
+                self.finished.insert(id);
+                continue;
+            };
+
+            // Otherwise the request waits, for a later step or for the next owner.
+            if let Ok(Ok(())) = self.group.start_redrive(&prepared) {
+                self.started.insert(id);
+            }
+        }
+    }
+}

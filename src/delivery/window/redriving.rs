@@ -1,0 +1,143 @@
+//! Delivering the records of dead letters again.
+//!
+//! A redriven record is an entry of the [retry queue](super::retries), in every order. It has a copy
+//! from the start, and is delivered, retried and exhausted as any other entry is.
+//!
+//! # Invariants
+//!
+//! 1. The record was settled when it entered the queue, and the offsets, the counters of settled
+//!    records, the limits and the throttle all continue to treat it so.
+//! 2. It is delivered only while it is below the cursor, so its span cannot hold the cursor back.
+//! 3. In key order, it is delivered only while its key has no record outside the queue. The key's
+//!    new records follow it into the queue, so the older ones in the window cannot delay it forever.
+//!    This is the one exception to invariant 2 of [`retrying`](super::retrying).
+//! 4. It leaves the queue only by an ack, a dead letter or a seek.
+
+use std::mem;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::Window;
+use super::retries::{Entry, RecordCopy};
+use super::spans::{Class, State};
+
+/// The record of a dead letter, ready to enter the retry queue.
+pub(crate) struct RedrivenRecord {
+    pub(crate) offset: u64,
+    /// The key hash, in key order.
+    pub(crate) key: Option<u64>,
+    pub(crate) key_name: Option<Arc<str>>,
+    pub(crate) copy: RecordCopy,
+}
+
+impl Window {
+    /// Returns `true` unless the window is sealed or read-only.
+    pub(crate) fn accepts_redrives(&self) -> bool {
+        !self.read_only && !self.is_sealed()
+    }
+
+    /// Adds a record to the queue. Returns `false`, and changes nothing, unless it is settled.
+    pub(in crate::delivery) fn redrive(&mut self, record: &RedrivenRecord) -> bool {
+        if !self.is_done(record.offset) {
+            return false;
+        }
+
+        let entry = Entry {
+            key_name: record.key_name.clone(),
+            copy: Some(Box::new(record.copy.clone())),
+            is_redriven: true,
+            ..Entry::new(record.key)
+        };
+        self.retries_mut().insert(record.offset, entry);
+
+        // An acquire looks at the queue only in a window that has had failures.
+        self.failures.get_or_insert_default();
+        self.wake();
+        true
+    }
+
+    pub(crate) fn has_redriven(&self) -> bool {
+        let retries = self.retries.as_deref();
+
+        retries.is_some_and(|retries| !retries.redriven().is_empty())
+    }
+
+    #[inline]
+    pub(crate) fn is_redriven(&self, offset: u64) -> bool {
+        self.has_retry_queue() && self.redriven_copy(offset).is_some()
+    }
+
+    /// Returns the copy of a record, if that is redriven.
+    pub(crate) fn redriven_copy(&self, offset: u64) -> Option<&RecordCopy> {
+        let entry = self.retries.as_ref()?.redriven().get(&offset)?;
+
+        entry.copy.as_deref()
+    }
+
+    /// Returns the number of redriven records that have spans.
+    pub(super) fn redriven_in_flight(&self) -> u64 {
+        let retries = self.retries.as_deref();
+
+        retries.map_or(0, |retries| retries.redriven_in_flight())
+    }
+
+    /// Returns the lowest redriven record from `first` on that may be delivered now. If another one
+    /// waits for records in the window, their ack will wake the members.
+    pub(super) fn deliverable_redriven(&mut self, first: u64) -> Option<u64> {
+        let retries = self.retries.as_deref()?;
+
+        // At most one record of each key is Due, so this passes few records.
+        for &offset in retries.due_redriven().range(first..) {
+            if offset >= self.spans.cursor() {
+                self.awaiting_ack = true;
+                break;
+            }
+
+            let keys = self.keys.as_deref();
+            let key = retries.redriven()[&offset].key;
+            if !keys.zip(key).is_some_and(|(keys, key)| keys.is_busy(key)) {
+                return Some(offset);
+            }
+            self.awaiting_ack = true;
+        }
+        None
+    }
+
+    /// Acknowledges a redriven record that is in flight. Returns `false` if `offsets` is empty.
+    #[cold]
+    pub(super) fn ack_redriven(&mut self, mut offsets: Range<u64>) -> bool {
+        let Some(offset) = offsets.next() else {
+            return false;
+        };
+
+        let copy = self.redriven_copy(offset).cloned();
+        self.retries_mut().acked_redriven.extend(copy);
+        self.finish_redriven(offset);
+        true
+    }
+
+    /// Removes a redriven record that is in flight or exhausted.
+    pub(super) fn finish_redriven(&mut self, offset: u64) {
+        debug_assert!(offset < self.cursor(), "invariant 2");
+
+        self.spans.set_state(Class::InFlight, offset, State::Done);
+        self.remove_from_queue(offset);
+    }
+
+    /// Returns the copies of the redriven records that have just been acknowledged. The queue's
+    /// discarded copies include them, so dropping these under the lock runs no user code.
+    #[cold]
+    pub(crate) fn take_acked_redriven(&mut self) -> Vec<RecordCopy> {
+        mem::take(&mut self.retries_mut().acked_redriven)
+    }
+
+    /// Removes all redriven records. The caller has removed all spans.
+    pub(super) fn cancel_redrives(&mut self) {
+        let retries = self.retries.iter();
+        let records = retries.flat_map(|retries| retries.redriven().keys().copied());
+
+        for offset in Vec::from_iter(records) {
+            self.remove_from_queue(offset);
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Returning the records of dead letters to the group's members.
+//!
+//! # Protocol
+//!
+//! 1. Without a lock, the caller makes a record from the dead letter's payload, and runs the filter
+//!    and the key function on it.
+//! 2. Under the cursor's lock, the record enters the retry queue. The dead letter stays as it is.
+//! 3. The critical section that acknowledges the record, or gives it a new dead letter, also removes
+//!    the old one. In a remote group it leaves that to the backend, which first waits for the
+//!    record's outputs.
+//!
+//! So whatever cancels a redrive has nothing to undo, and a drain that sees no redriven record also
+//! sees the dead letters as they are afterwards.
+
+use std::mem;
+use std::sync::Arc;
+use std::task::Waker;
+
+use super::state::GroupState;
+use crate::delivery::progress::Progress;
+use crate::delivery::window::{RecordCopy, RedrivenRecord};
+use crate::ring::{CopiedRecords, Reader};
+use crate::source::{KeyHashes, Redriven};
+use crate::sync::unwind;
+use crate::types::Position;
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
+use crate::types::error::Error;
+use crate::types::redrive::RedriveRefusal;
+use crate::wait::Sleep;
+
+/// The result of step 1.
+pub(crate) struct PreparedRedrive {
+    partition: u32,
+    record: RedrivenRecord,
+}
+
+impl GroupState {
+    /// Takes step 1, which runs user code. `records` has the payload, if it could be copied.
+    pub(crate) fn prepare_redrive(
+        &self,
+        dead_letter: AnyDeadLetter,
+        records: Option<CopiedRecords>,
+    ) -> Result<PreparedRedrive, RedriveRefusal> {
+        let Position { partition, offset } = dead_letter.position();
+        let records = Arc::new(records.ok_or(RedriveRefusal::NoPayload)?);
+
+        // Any client of a server can write a dead letter.
+        if self.check_partition(partition).is_err() {
+            return Err(RedriveRefusal::NotSettled);
+        }
+
+        let mut reader = Reader::new(self.log(partition).ring().clone());
+        reader.set_substitutes(records.clone());
+        reader
+            .fetch_substitute(offset, &records)
+            .ok_or(RedriveRefusal::NoPayload)?;
+
+        // The record may have become a dead letter before the filter had accepted it.
+        if self
+            .filter(partition)
+            .is_some_and(|filter| !filter.accepts(&reader))
+        {
+            return Err(RedriveRefusal::Filtered);
+        }
+
+        let mut key = None;
+        if let Some(hash_keys) = &self.settings.hash_keys {
+            let mut keys = KeyHashes::default();
+            hash_keys(&reader, &mut keys);
+            key = Some(*keys.hashes.first().ok_or(RedriveRefusal::Filtered)?);
+        }
+
+        let describe_key = self.settings.describe_key.as_ref();
+        let record = RedrivenRecord {
+            offset,
+            key,
+            key_name: describe_key.and_then(|describe| describe(&reader, offset)),
+            copy: RecordCopy {
+                timestamp: records.timestamp(offset),
+                payload: Arc::new(Redriven {
+                    records,
+                    dead_letter,
+                }),
+                weight: 0,
+            },
+        };
+        Ok(PreparedRedrive { partition, record })
+    }
+
+    /// Copies the payload of a dead letter with the group's copy function.
+    pub(crate) fn copy_to_record(&self, dead_letter: &AnyDeadLetter) -> Option<CopiedRecords> {
+        let copy = &self.settings.dead_letters.copy_to_record;
+
+        unwind::contain(|| copy(dead_letter)).flatten()
+    }
+
+    /// Returns `true` if step 2 would accept a record now.
+    pub(crate) fn can_redrive(&self, partition: u32, offset: u64) -> bool {
+        self.cursor(partition).inspect(|progress| {
+            progress.window.accepts_redrives() && progress.window.is_done(offset)
+        })
+    }
+
+    /// Takes step 2. Fails if the group delivers no new records any more.
+    pub(crate) fn start_redrive(
+        &self,
+        redrive: &PreparedRedrive,
+    ) -> Result<Result<(), RedriveRefusal>, Error> {
+        let PreparedRedrive { partition, record } = redrive;
+        let id = id_of(&record.copy);
+
+        self.update(*partition, |progress| {
+            if !progress.window.accepts_redrives() {
+                return Err(Error::Closed);
+            }
+
+            // An earlier redrive of the dead letter may be running, or may just have finished.
+            if progress.window.redriven_copy(record.offset).map(id_of) == Some(id) {
+                return Ok(Ok(()));
+            }
+            if !self.is_remote() && !self.dead_letters.contains(id) {
+                return Ok(Err(RedriveRefusal::NotFound));
+            }
+
+            let is_added = progress.redrive(record);
+            Ok(is_added.then_some(()).ok_or(RedriveRefusal::NotSettled))
+        })
+    }
+
+    /// Gives `reader` the payload of a record. Returns `false` unless the record is redriven.
+    pub(super) fn lend_redriven(&self, position: Position, reader: &mut Reader) -> bool {
+        let Some(copy) = self
+            .cursor(position.partition)
+            .redriven_copy(position.offset)
+        else {
+            return false;
+        };
+
+        reader.set_substitutes(Redriven::of(&copy).records.clone());
+        true
+    }
+
+    /// Runs an operation that can acknowledge records, as [`update`](Self::update) does, and takes
+    /// step 3 for the redriven ones.
+    #[inline]
+    pub(super) fn update_with_acks<R>(
+        &self,
+        partition: u32,
+        operation: impl FnOnce(&mut Progress) -> R,
+    ) -> R {
+        let (result, removed) = self.update(partition, |progress| {
+            let result = operation(progress);
+            let has_queue = progress.window.has_retry_queue();
+
+            (
+                result,
+                has_queue.then(|| self.remove_acked(partition, progress)),
+            )
+        });
+
+        if let Some(Some(removed)) = removed {
+            self.after_redrive(partition);
+
+            // Dropping a payload runs user code, so it must happen outside the lock.
+            drop(removed);
+        }
+        result
+    }
+
+    /// Removes the dead letters of the redriven records that have just been acknowledged, and
+    /// returns those in memory. Returns `None` if there is no such record.
+    #[cold]
+    fn remove_acked(&self, partition: u32, progress: &mut Progress) -> Option<Vec<AnyDeadLetter>> {
+        let acked = progress.window.take_acked_redriven();
+
+        let mut removed = Vec::new();
+        for id in acked.iter().map(id_of) {
+            if self.is_remote() {
+                self.partitions[partition as usize]
+                    .settled_redrives
+                    .lock()
+                    .push(id);
+            } else {
+                removed.extend(self.dead_letters.remove_redriven(id));
+            }
+        }
+        (!acked.is_empty()).then_some(removed)
+    }
+
+    /// Queues a dead letter under the cursor's lock, and takes step 3 if it replaces another. The
+    /// caller must drop the result without holding a lock.
+    #[must_use]
+    pub(super) fn queue_dead_letter(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
+        let Some(old) = dead_letter.details.replaces.filter(|_| self.is_remote()) else {
+            return self.dead_letters.push(dead_letter);
+        };
+
+        // The backend sends the new dead letter before it removes the old one.
+        let partition = &self.partitions[dead_letter.position().partition as usize];
+        self.dead_letters.push_replacement(dead_letter);
+        partition.settled_redrives.lock().push(old);
+        None
+    }
+
+    /// Wakes the drains and the storage, because the end of a redrive moves no offset.
+    pub(super) fn after_redrive(&self, partition: u32) {
+        self.log(partition).wake_commit_waiters();
+    }
+
+    /// Returns the dead letters on a server whose records have been settled again since the last
+    /// call.
+    pub(crate) fn take_settled_redrives(&self, partition: u32) -> Vec<DeadLetterId> {
+        mem::take(&mut self.partitions[partition as usize].settled_redrives.lock())
+    }
+
+    /// Returns a condition for a wait. It holds when a partition has no redriven record, or the
+    /// group is deleted, or `give_up` returns `true`.
+    pub(crate) fn has_finished_redrives(
+        &self,
+        partition: u32,
+        give_up: impl Fn() -> bool,
+    ) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
+        let mut registration = None;
+
+        move |waker| {
+            self.log(partition)
+                .check_commits(&mut registration, waker, |_| {
+                    let has_redriven = self.cursor(partition).has_redriven();
+
+                    if !has_redriven || self.deleted.is_cancelled() || give_up() {
+                        Ok(())
+                    } else {
+                        Err(Sleep::UNTIL_WOKEN)
+                    }
+                })
+        }
+    }
+}
+
+fn id_of(copy: &RecordCopy) -> DeadLetterId {
+    let id = Redriven::of(copy).dead_letter.id;
+
+    id.expect("a stored dead letter has an id")
+}

@@ -1,0 +1,20 @@
+//! The payload of a redriven record.
+
+use std::sync::Arc;
+
+use crate::delivery::window::RecordCopy;
+use crate::ring::CopiedRecords;
+use crate::types::dead_letter::AnyDeadLetter;
+
+/// What the retry queue keeps for a redriven record, in place of a clone.
+pub(crate) struct Redriven {
+    /// One record, which has the payload of the dead letter.
+    pub(crate) records: Arc<CopiedRecords>,
+    pub(crate) dead_letter: AnyDeadLetter,
+}
+
+impl Redriven {
+    pub(crate) fn of(copy: &RecordCopy) -> &Self {
+        copy.payload.downcast_ref().expect("the record is redriven")
+    }
+}

@@ -1,0 +1,376 @@
+//! Returning selected dead letters to a group's own members.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+use ringlog::stats::RedriveRefusal::{Filtered, NoPayload, NotFound, NotSettled};
+use ringlog::testing::Simulator;
+use ringlog::{Broker, Consumer, DeadLetter, Error, Failure, Group, GroupConfig, Order};
+use ringlog::{Receipt, RetryPolicy, StartAt, Topic, TopicConfig};
+
+use crate::support::*;
+
+/// Returns the payload and the error of each dead letter.
+fn dead(group: &Group<u64>) -> Vec<(u64, String)> {
+    let describe = |dead: &DeadLetter<u64>| (*dead.payload().unwrap(), dead.error().to_string());
+
+    group.dead_letters().unwrap().iter().map(describe).collect()
+}
+
+fn retrying() -> GroupConfig<u64> {
+    GroupConfig::earliest().retry(RetryPolicy::fixed(2, millis(10)))
+}
+
+/// A group with one consumer. The key of a value is its last decimal digit.
+struct Pull {
+    consumer: Consumer<u64>,
+    group: Group<u64>,
+    topic: Topic<u64>,
+    simulator: Simulator,
+}
+
+impl Pull {
+    fn new(config: GroupConfig<u64>) -> Result<Self, Error> {
+        Self::with(TopicConfig::new(), config)
+    }
+
+    fn with(topic: TopicConfig<u64>, config: GroupConfig<u64>) -> Result<Self, Error> {
+        let simulator = Simulator::new(0);
+        let topic = topic.key_with(|value| value % 10);
+        let topic = simulator.broker().create_topic("t", topic)?;
+        let group = topic.group("g", config)?;
+
+        Ok(Self {
+            consumer: group.consumer("m")?,
+            group,
+            topic,
+            simulator,
+        })
+    }
+
+    #[track_caller]
+    fn receive(&mut self, expected: u64) -> Receipt {
+        let batch = self.consumer.try_recv(1).unwrap();
+        assert_eq!(
+            Vec::from_iter(batch.iter().map(|record| *record)),
+            [expected]
+        );
+
+        batch.detach()
+    }
+
+    fn is_empty(&mut self) -> bool {
+        self.consumer.try_recv(1).is_err()
+    }
+
+    #[track_caller]
+    fn publish_and_receive(&mut self, value: u64) -> Receipt {
+        self.topic.publish(value).unwrap();
+        self.receive(value)
+    }
+
+    #[track_caller]
+    fn reject(&mut self, value: u64) {
+        let receipt = self.publish_and_receive(value);
+        receipt.nack(Failure::reject("no")).unwrap();
+    }
+
+    #[track_caller]
+    fn redrive_all(&self) {
+        let report = self.group.redrive(dead_letter_ids(&self.group)).unwrap();
+        assert_eq!(report.refused, []);
+    }
+}
+
+#[test]
+fn redrive_of_one_customer_leaves_the_other_dead_letters_unchanged() {
+    each_driver_order_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let group = f.group(&topic, "g", retrying())?;
+        let stage = f.join(
+            &topic.group("stage", GroupConfig::earliest().after(["g"]))?,
+            "m",
+        );
+        let is_down = Arc::new(AtomicBool::new(true));
+        let member = f.join_with(&group, "m", {
+            let is_down = is_down.clone();
+            move |record| match *record {
+                _ if is_down.load(SeqCst) => Err(Failure::reject("down")),
+                21 => Err("still down".into()),
+                _ => Ok(()),
+            }
+        });
+        f.publish(&topic, [1, 2, 11, 12, 21, 22]);
+        f.run();
+
+        is_down.store(false, SeqCst);
+        let (mut selected, others): (Vec<_>, Vec<_>) =
+            (group.dead_letters()?.into_iter()).partition(|dead| dead.payload().unwrap() % 10 == 1);
+        selected.extend(selected.clone());
+        assert_eq!(
+            group
+                .redrive(selected.iter().flat_map(DeadLetter::id))?
+                .accepted,
+            6
+        );
+        f.advance(10);
+
+        assert_eq!(member.calls()[6..], [(1, 1), (11, 1), (21, 1), (21, 2)]);
+        let expected = [(2, "down"), (12, "down"), (22, "down"), (21, "still down")];
+        assert_eq!(
+            dead(&group),
+            expected.map(|(value, error)| (value, error.into()))
+        );
+        assert!(
+            others
+                .iter()
+                .flat_map(DeadLetter::id)
+                .eq(dead_letter_ids(&group).drain(..3))
+        );
+
+        let stats = group.stats();
+        assert_eq!(
+            (
+                stats.lag,
+                stats.counters.acked,
+                stats.counters.dead_lettered
+            ),
+            (0, 0, 6)
+        );
+
+        f.publish(&topic, [3]);
+        f.run();
+        assert_eq!(stage.values(), [3]);
+        Ok(())
+    });
+}
+
+#[test]
+fn redrive_ignores_the_age_limit() {
+    each_driver_and_order(|f| {
+        let topic = f.topic(TopicConfig::new().max_age(millis(5)));
+        let group = f.group(&topic, "g", retrying())?;
+        let member = f.join_with(&group, "m", |_| Err(Failure::reject("no")));
+        f.publish(&topic, [7]);
+        f.advance(10);
+
+        group.redrive(dead_letter_ids(&group))?;
+        f.run();
+        assert_eq!(member.values(), [7, 7]);
+        Ok(())
+    });
+}
+
+#[test]
+fn failing_redriven_record_holds_up_no_record_of_another_key() {
+    each_order(|order| {
+        let mut p = Pull::new(retrying().order(order).max_in_flight(2))?;
+        for value in [1, 2, 3] {
+            p.reject(value);
+        }
+        let later = p.publish_and_receive(4);
+
+        p.redrive_all();
+        for value in [1, 2, 3] {
+            p.receive(value).nack("down")?;
+        }
+        later.ack()?;
+
+        // These exceed what a throttled group would deliver.
+        for value in 5..10 {
+            p.publish_and_receive(value).ack()?;
+        }
+        let stats = p.group.stats();
+        assert_eq!((stats.lag, stats.unacked, stats.dead_letters), (0, 0, 3));
+        Ok(())
+    });
+}
+
+#[test]
+fn redriven_record_does_not_hold_the_committed_offset_back() {
+    each_order(|order| {
+        let mut p = Pull::new(retrying().order(order))?;
+        let earlier = p.publish_and_receive(1);
+        p.reject(2);
+        p.redrive_all();
+
+        let waker = Arc::new(CountingWaker::default());
+        assert!(waker.poll(&mut p.consumer).is_pending());
+        earlier.ack()?;
+        assert!(waker.take());
+
+        let _redriven = p.receive(2);
+        let stats = p.group.stats();
+        assert_eq!((stats.lag, stats.unacked, stats.queued), (0, 0, 0));
+        Ok(())
+    });
+}
+
+#[test]
+fn redriven_record_takes_turns_with_the_records_of_its_key() -> TestResult {
+    let mut p = Pull::new(retrying().order(Order::Key))?;
+    p.reject(1);
+    let in_flight = p.publish_and_receive(11);
+    p.redrive_all();
+    p.topic.publish(21)?;
+    assert!(p.is_empty());
+
+    // The failure frees the key, and the failed record must still wait for its backoff.
+    in_flight.nack("down")?;
+    let redriven = p.receive(1);
+    assert!(p.is_empty());
+    redriven.ack()?;
+    assert!(p.is_empty());
+
+    p.simulator.advance(millis(10));
+    for value in [11, 21] {
+        let receipt = p.receive(value);
+        assert!(p.is_empty());
+        receipt.ack()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn seek_cancels_a_redrive_and_leaves_the_dead_letter() {
+    each_order(|order| {
+        let mut p = Pull::new(retrying().order(order))?;
+        p.reject(1);
+        p.reject(2);
+        let ids = dead_letter_ids(&p.group);
+        p.redrive_all();
+        let receipt = p.receive(1);
+
+        p.group.seek(0, StartAt::Offset(1))?;
+        assert!(receipt.ack().is_err());
+        assert_eq!(p.group.redrive([ids[1]])?.refused, [(ids[1], NotSettled)]);
+
+        p.receive(2).ack()?;
+        assert!(p.is_empty());
+        assert_eq!(dead_letter_ids(&p.group), ids);
+        Ok(())
+    });
+}
+
+#[test]
+fn expired_leases_of_a_redriven_record_give_it_a_new_dead_letter() {
+    each_order(|order| {
+        let mut p = Pull::new(retrying().order(order).lease(secs(1)))?;
+        p.reject(1);
+        p.redrive_all();
+
+        for _ in 0..2 {
+            let _held = p.receive(1);
+            p.simulator.advance(secs(2));
+        }
+        assert!(p.is_empty());
+
+        let [new] = &p.group.dead_letters()?[..] else {
+            panic!("expected one dead letter");
+        };
+        assert_eq!(
+            (new.kind(), new.attempts(), new.payload()),
+            ("LeaseExpired", 2, Some(&1))
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn report_has_the_reason_for_each_refusal() -> TestResult {
+    let is_broken = Arc::new(AtomicBool::new(true));
+    let copy = |&value: &u64| (value > 0).then_some(value);
+    let config = GroupConfig::with_payload_copy(StartAt::Earliest, copy);
+    let mut p = Pull::new(config.retry(RetryPolicy::immediate(1)).filter({
+        let is_broken = is_broken.clone();
+        move |&value| match value {
+            1 | 2 if is_broken.load(SeqCst) => std::panic::resume_unwind(Box::new("broken")),
+            value => value != 2,
+        }
+    }))?;
+    p.reject(0);
+    p.topic.publish_batch(&mut vec![1, 2])?;
+    assert!(p.is_empty());
+
+    let ids = dead_letter_ids(&p.group);
+    let refused = [(ids[0], NoPayload), (ids[1], Filtered), (ids[2], Filtered)];
+    assert_eq!(p.group.redrive(ids.clone())?.refused, refused);
+
+    is_broken.store(false, SeqCst);
+    assert_eq!(
+        p.group.redrive(ids.clone())?.refused,
+        [refused[0], refused[2]]
+    );
+    p.receive(1).ack()?;
+    assert_eq!(p.group.redrive([ids[1]])?.refused, [(ids[1], NotFound)]);
+
+    p.group.delete()?;
+    assert!(matches!(p.group.redrive(ids), Err(Error::Closed)));
+    Ok(())
+}
+
+#[test]
+fn ack_of_a_replayed_batch_does_not_settle_its_redriven_record() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let group = topic.group("g", retrying().order(Order::Shared))?;
+    topic.publish_batch(&mut vec![0, 1])?;
+    let mut consumer = group.consumer("m")?;
+    consumer.try_recv(1)?.nack(Failure::reject("no"))?;
+
+    group.seek(0, StartAt::Earliest)?;
+    consumer.try_recv(2)?.process(|record| {
+        if *record == 1 {
+            assert_eq!(group.redrive(dead_letter_ids(&group))?.accepted, 1);
+        }
+        Ok(())
+    });
+    assert_eq!((group.lag()?, group.stats().dead_letters), (0, 1));
+    assert_eq!(consume(&mut consumer), [0]);
+    Ok(())
+}
+
+#[test]
+fn drain_waits_for_a_redriven_record_and_a_close_does_not() -> TestResult {
+    let mut p = Pull::new(retrying())?;
+    p.reject(1);
+    p.redrive_all();
+
+    let broker = p.simulator.broker();
+    assert!(matches!(broker.drain(secs(1)), Err(Error::TimedOut)));
+    let start = p.simulator.now();
+    assert!(broker.close().is_drained());
+    assert_eq!(
+        (p.simulator.now(), p.group.stats().dead_letters),
+        (start, 1)
+    );
+    Ok(())
+}
+
+#[test]
+fn drain_on_another_thread_sees_the_result_of_each_redrive() -> TestResult {
+    let broker: Broker = threaded_broker();
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    let group = topic.group("g", GroupConfig::<u64>::earliest())?;
+    let mut calls = 0;
+    group.subscribe("m", move |_| {
+        calls += 1;
+        if calls % 3 == 0 {
+            Ok(())
+        } else {
+            Err(Failure::reject(calls.to_string()))
+        }
+    })?;
+
+    for round in 0..100 {
+        topic.publish(round)?;
+        for failure in 1..3 {
+            broker.drain(WATCHDOG)?;
+            assert_eq!(dead(&group), [(round, (3 * round + failure).to_string())]);
+            group.redrive(dead_letter_ids(&group))?;
+        }
+        broker.drain(WATCHDOG)?;
+        assert_eq!(dead(&group), []);
+    }
+    Ok(())
+}
