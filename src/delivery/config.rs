@@ -31,6 +31,8 @@ pub(crate) struct WindowConfig {
     /// The same limit for the weight of the queue's copies.
     pub(crate) max_waiting_bytes: u64,
     pub(crate) retry_payloads: RetryPayloads,
+    /// Whether the retry queue remembers which records have changed, for a backend that saves those.
+    pub(crate) tracks_unsaved: bool,
     /// Whether the group filters or conflates. A new record then waits until its
     /// [`FilterResult`](super::intake::FilterResult) has been applied.
     pub(crate) has_filter: bool,
@@ -42,6 +44,11 @@ pub(crate) struct WindowConfig {
 impl WindowConfig {
     pub(crate) fn is_partition_order(&self) -> bool {
         self.order == Order::Partition
+    }
+
+    /// Returns `true` if the retry queue has copies, and a limit for their weight.
+    pub(crate) fn weighs_copies(&self) -> bool {
+        self.retry_payloads == RetryPayloads::Copies && self.max_waiting_bytes != u64::MAX
     }
 
     /// Returns `true` in partition order without an overflow policy, filter or conflation. The

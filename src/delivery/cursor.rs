@@ -704,6 +704,14 @@ impl Cursor {
         state.progress.window.redriven_copy(offset).cloned()
     }
 
+    /// Returns the window's version, or `None` on the fast path, where only the word changes.
+    pub(crate) fn version(&self) -> Option<Version> {
+        let state = self.state.lock();
+        let is_locked = state.fast_path.is_none();
+
+        is_locked.then(|| state.progress.window.version())
+    }
+
     /// Reads the up-to-date window without revoking the fast path.
     pub(crate) fn inspect<R>(&self, read: impl FnOnce(&Progress) -> R) -> R {
         let state = self.state.lock();

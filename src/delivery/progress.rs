@@ -23,8 +23,11 @@ use crate::types::stats::Counters;
 /// Everything that a cursor's lock covers. It has no atomics, clock, payloads or user code.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
-    /// The offset at which the group was created.
+    /// The offset at which the group was created, plus the later records that another process had
+    /// settled.
     pub(super) start: u64,
+    /// If the group has resumed above settled records, the end of that checkpoint. Otherwise zero.
+    pub(super) resumed_end: u64,
     pub(crate) window: Window,
     pub(super) intake: Intake,
     pub(super) withheld: Withheld,
@@ -38,6 +41,7 @@ impl Progress {
     pub(super) fn new(config: Arc<WindowConfig>, start: u64) -> Self {
         Self {
             start,
+            resumed_end: 0,
             window: Window::new(config.clone(), start),
             intake: Intake::new(config, start),
             withheld: Withheld::new(start),
@@ -184,15 +188,17 @@ impl Progress {
         true
     }
 
-    /// Delivers a record again, whose filter and key function the caller has run. Returns `false`,
-    /// and changes nothing, unless the record is settled.
-    pub(crate) fn redrive(&mut self, record: &RedrivenRecord) -> bool {
-        let is_added = self.window.redrive(record);
+    /// Returns `true` if a record is settled, and is not being redriven.
+    pub(crate) fn can_redrive(&self, offset: u64) -> bool {
+        self.intake.is_settled(&self.window, offset) && !self.window.is_redriven(offset)
+    }
 
-        if is_added {
-            self.intake.mark_checked(record.offset);
-        }
-        is_added
+    /// Delivers a record again, whose filter and key function the caller has run.
+    pub(crate) fn redrive(&mut self, record: &RedrivenRecord) {
+        debug_assert!(self.can_redrive(record.offset));
+
+        self.window.redrive(record);
+        self.intake.mark_checked(record.offset);
     }
 
     /// Restarts delivery at `offset`, which fences every delivery. The unsettled records that this
@@ -242,6 +248,7 @@ impl Progress {
 
         self.window.reset(offset, requested);
         self.intake.reset(offset);
+        self.resumed_end = 0;
         self.debug_assert_invariants();
     }
 

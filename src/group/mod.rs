@@ -17,6 +17,7 @@
 //! - [`arrivals`]: cloning the records that have moved to the retry queue.
 //! - [`redrive`]: returning dead letters to the members.
 //! - [`control`]: seeking, pausing and saving offsets.
+//! - [`retries`]: listing the waiting records, and ending the wait of one.
 //! - [`progress`] and [`deadlock`]: whether the group can still advance, for those who wait for it.
 //! - [`diagnosis`]: stats and explanations.
 
@@ -41,6 +42,7 @@ mod partition;
 mod progress;
 mod records;
 mod redrive;
+mod retries;
 mod settings;
 mod settling;
 mod state;

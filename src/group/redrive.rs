@@ -96,9 +96,8 @@ impl GroupState {
 
     /// Returns `true` if step 2 would accept a record now.
     pub(crate) fn can_redrive(&self, partition: u32, offset: u64) -> bool {
-        self.cursor(partition).inspect(|progress| {
-            progress.window.accepts_redrives() && progress.window.is_done(offset)
-        })
+        self.cursor(partition)
+            .inspect(|progress| progress.window.accepts_redrives() && progress.can_redrive(offset))
     }
 
     /// Takes step 2. Fails if the group delivers no new records any more.
@@ -121,9 +120,12 @@ impl GroupState {
             if !self.is_remote() && !self.dead_letters.contains(id) {
                 return Ok(Err(RedriveRefusal::NotFound));
             }
+            if !progress.can_redrive(record.offset) {
+                return Ok(Err(RedriveRefusal::NotSettled));
+            }
 
-            let is_added = progress.redrive(record);
-            Ok(is_added.then_some(()).ok_or(RedriveRefusal::NotSettled))
+            progress.redrive(record);
+            Ok(Ok(()))
         })
     }
 

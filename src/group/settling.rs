@@ -53,6 +53,12 @@ impl GroupState {
         if matches!(outcome, Outcome::Release | Outcome::Defer(_)) {
             self.after_return(partition);
         }
+
+        // An ack above an unsettled record commits nothing, and must be saved all the same.
+        let window = &self.settings.window;
+        if window.tracks_unsaved && !window.is_partition_order() {
+            self.log(partition).wake_commit_waiters();
+        }
         result
     }
 
@@ -80,7 +86,7 @@ impl GroupState {
             // A member cannot receive while its reader is in use, which a hook's publish must know.
             let receiver = match payloads {
                 Payloads::Borrowed(_) => progress.window.holder_of(id),
-                Payloads::Released(_) => None,
+                Payloads::Released(_) | Payloads::Anywhere => None,
             };
 
             let result = progress.window.fail(id, offsets, outcome, moment, &error);

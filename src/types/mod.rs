@@ -15,6 +15,7 @@ pub mod stats;
 mod status;
 pub(crate) mod storage;
 pub mod store;
+mod waiting;
 
 use std::fmt;
 

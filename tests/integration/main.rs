@@ -58,6 +58,8 @@ mod registry;
 mod requirements;
 mod retention;
 mod retry;
+mod retry_control;
+mod retry_queue;
 mod routing;
 mod seek;
 mod select;

@@ -1,11 +1,14 @@
 //! Returning selected dead letters to a group's own members.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use ringlog::stats::RedriveRefusal::{Filtered, NoPayload, NotFound, NotSettled};
 use ringlog::testing::Simulator;
-use ringlog::{Broker, Consumer, DeadLetter, Error, Failure, Group, GroupConfig, Order};
+use ringlog::{
+    Broker, Consumer, DeadLetter, DeadLetterId, Error, Failure, Group, GroupConfig, Order,
+};
 use ringlog::{Receipt, RetryPolicy, StartAt, Topic, TopicConfig};
 
 use crate::support::*;
@@ -371,6 +374,215 @@ fn drain_on_another_thread_sees_the_result_of_each_redrive() -> TestResult {
         }
         broker.drain(WATCHDOG)?;
         assert_eq!(dead(&group), []);
+    }
+    Ok(())
+}
+
+/// Applies random operations to a group, and follows what must become of each record. A value is
+/// ten times its offset plus its key.
+struct RandomRun {
+    p: Pull,
+    rng: fastrand::Rng,
+    order: Order,
+    values: Vec<u64>,
+    /// The offsets that the group has yet to settle, apart from the redriven ones.
+    unsettled: BTreeSet<u64>,
+    redriven: BTreeMap<u64, DeadLetterId>,
+    /// The offset of each dead letter.
+    dead: BTreeMap<DeadLetterId, u64>,
+    in_flight: BTreeMap<u64, Receipt>,
+    /// The waker of a poll that has found no record, unless the consumer has received since.
+    sleeper: Option<Arc<CountingWaker>>,
+}
+
+impl RandomRun {
+    fn new(seed: u64) -> Result<Self, Error> {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let order = rng.choice(ORDERS).unwrap();
+        let capacity = rng.choice(CAPACITIES).unwrap() as usize;
+
+        let mut config = GroupConfig::earliest();
+        if rng.bool() {
+            config = GroupConfig::with_payload_copy(StartAt::Earliest, |&value| Some(value));
+        }
+        if rng.bool() {
+            config = config.filter(|_| true);
+        }
+        let retry = RetryPolicy::fixed(1, millis(10)).unlimited_attempts();
+        let config = config
+            .order(order)
+            .retry(retry)
+            .max_in_flight(rng.usize(1..6));
+
+        Ok(Self {
+            p: Pull::with(TopicConfig::new().capacity(capacity), config)?,
+            rng,
+            order,
+            values: Vec::new(),
+            unsettled: BTreeSet::new(),
+            redriven: BTreeMap::new(),
+            dead: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            sleeper: None,
+        })
+    }
+
+    fn step(&mut self) -> TestResult {
+        match self.rng.u32(..100) {
+            0..20 => {
+                let value = 10 * self.values.len() as u64 + self.rng.u64(..3);
+                if let Ok(position) = self.p.topic.try_publish(value) {
+                    self.values.push(value);
+                    self.unsettled.insert(position.offset);
+                }
+            }
+            20..50 => self.receive(),
+            50..80 => {
+                let outcome = self.rng.u32(..6);
+                self.settle(outcome)?;
+            }
+            80..92 => self.redrive()?,
+            92..99 => self.p.simulator.advance(millis(6)),
+            _ => {
+                let target = StartAt::LastN(self.rng.u64(..4));
+                self.p.group.seek(0, target)?;
+
+                // The group can keep waiting records below the offset at which it continues.
+                self.unsettled.clear();
+                self.p
+                    .group
+                    .for_each_unacked(|record| _ = self.unsettled.insert(record.offset()))?;
+                self.redriven.clear();
+                self.in_flight.clear();
+            }
+        }
+
+        self.check();
+        Ok(())
+    }
+
+    fn receive(&mut self) {
+        let was_asleep = self.sleeper.take().is_some_and(|waker| !waker.take());
+        let waker = Arc::new(CountingWaker::default());
+        if waker.poll(&mut self.p.consumer).is_pending() {
+            self.sleeper = Some(waker);
+            return;
+        }
+        assert!(!was_asleep, "a wake-up is lost");
+
+        let batch = self.p.consumer.try_recv(1).unwrap();
+        let offset = batch.offsets().start;
+        assert!(
+            batch
+                .iter()
+                .map(|record| *record)
+                .eq([self.values[offset as usize]])
+        );
+
+        let key = |offset: u64| self.values[offset as usize] % 10;
+        let has_key = |&other: &u64| self.order == Order::Key && key(other) == key(offset);
+        assert!(
+            !self.in_flight.keys().any(has_key),
+            "a key is in flight twice"
+        );
+
+        if !self.redriven.contains_key(&offset) {
+            assert!(self.unsettled.contains(&offset));
+            assert!(
+                !self.unsettled.range(..offset).any(has_key),
+                "a key is out of order"
+            );
+        }
+        assert!(self.in_flight.insert(offset, batch.detach()).is_none());
+    }
+
+    fn settle(&mut self, outcome: u32) -> TestResult {
+        let Some(&offset) = self.rng.choice(self.in_flight.keys()) else {
+            return Ok(());
+        };
+        let receipt = self.in_flight.remove(&offset).unwrap();
+
+        match outcome {
+            0 | 1 => receipt.ack()?,
+            2 | 3 => receipt.nack(Failure::reject("no"))?,
+            4 => receipt.nack("down")?,
+            _ => receipt.release()?,
+        }
+
+        if outcome > 3 {
+            if self.order == Order::Partition && !self.redriven.contains_key(&offset) {
+                self.in_flight.retain(|&other, _| other < offset);
+            }
+            return Ok(());
+        }
+
+        self.unsettled.remove(&offset);
+        if let Some(old) = self.redriven.remove(&offset) {
+            self.dead.remove(&old);
+        }
+        if outcome > 1 {
+            let new = dead_letter_ids(&self.p.group).pop().unwrap();
+            assert!(self.dead.insert(new, offset).is_none());
+        }
+        Ok(())
+    }
+
+    fn redrive(&mut self) -> TestResult {
+        let Some((&id, &offset)) = self.rng.choice(&self.dead) else {
+            return Ok(());
+        };
+        let has_other = self.redriven.get(&offset).is_some_and(|&other| other != id);
+
+        let refused = self.p.group.redrive([id])?.refused;
+        if has_other || self.unsettled.contains(&offset) {
+            assert_eq!(refused, [(id, NotSettled)]);
+        } else {
+            assert_eq!(refused, []);
+            self.redriven.insert(offset, id);
+        }
+        Ok(())
+    }
+
+    fn check(&self) {
+        let stats = self.p.group.stats();
+        let committed = self.unsettled.first().copied();
+
+        assert!(stats.is_consistent(), "{stats:?}");
+        assert_eq!(stats.unacked, self.unsettled.len() as u64);
+        assert_eq!(
+            stats.partitions[0].committed,
+            committed.unwrap_or(self.values.len() as u64)
+        );
+        assert!(self.dead.keys().eq(&dead_letter_ids(&self.p.group)));
+    }
+
+    /// Checks that a consumer which acknowledges everything receives every record that is left.
+    fn finish(&mut self) -> TestResult {
+        self.p.simulator.advance(secs(2));
+
+        while !self.unsettled.is_empty() || !self.redriven.is_empty() {
+            self.receive();
+            assert!(!self.in_flight.is_empty(), "a record is never delivered");
+
+            self.settle(0)?;
+            self.check();
+        }
+        self.p.simulator.broker().drain(secs(0))
+    }
+}
+
+#[test]
+fn random_redrives_keep_the_order_the_offsets_and_the_dead_letters() -> TestResult {
+    let seeds = std::env::var("RINGLOG_REDRIVES").map_or(100, |seeds| seeds.parse().unwrap());
+
+    for seed in 0..seeds {
+        println!("seed {seed}");
+
+        let mut run = RandomRun::new(seed)?;
+        for _ in 0..150 {
+            run.step()?;
+        }
+        run.finish()?;
     }
     Ok(())
 }

@@ -331,6 +331,11 @@ impl Window {
             was_deferred: oldest.is_some_and(|span| span.was_deferred),
             retry_at,
             storage_error: None,
+            limit: None,
+            waiting: self.waiting(),
+            delayed_keys: self.delayed_keys(),
+            next_retries: Vec::new(),
+            retry_blocking: None,
         };
         (diagnosis, member)
     }
@@ -339,7 +344,7 @@ impl Window {
     pub(in crate::delivery) fn delivery_state(&self, offset: u64) -> Option<DeliveryState> {
         match self.span_of(offset)?.state {
             State::InFlight(_) => Some(DeliveryState::InFlight),
-            State::Retry(_) if self.read_only => None,
+            State::Retry(_) | State::Exhausted(_) if self.read_only => None,
             State::Retry(_) => Some(DeliveryState::RetryScheduled),
             State::Exhausted(_) => Some(DeliveryState::DeadLettered),
             State::Pending | State::Blocked | State::Done => None,

@@ -38,10 +38,10 @@
 //! 3. In partition order one member has records in flight. In key order a key has at most one
 //!    record in flight, and that is its oldest unsettled record.
 //! 4. Attempts are stored in the spans and the queue, so they survive a rebalance.
-//! 5. At most `max_in_flight` records have spans.
+//! 5. At most `max_in_flight` records have spans, apart from those that an operator has exhausted.
 //! 6. A delivery is in `deliveries` for exactly as long as it has a span in flight.
 
-mod attempts;
+mod control;
 mod deliveries;
 mod eligible;
 mod failures;
@@ -57,6 +57,7 @@ mod sorted_map;
 mod spans;
 #[cfg(test)]
 mod tests;
+mod waiting;
 
 use std::collections::hash_map::Entry;
 use std::ops::Range;
@@ -68,8 +69,6 @@ use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::policy::Order;
 use crate::types::stats::Counters;
-use attempts::Inherited;
-pub(crate) use attempts::UsedAttempts;
 use deliveries::{DeliveryInfo, DeliveryMap, HolderCounts};
 pub(super) use eligible::Eligible;
 use failures::Failures;
@@ -88,6 +87,7 @@ use retries::Retries;
 pub(crate) use retrying::Arrival;
 pub(crate) use spans::DeliveryId;
 use spans::{Class, InFlight, Span, Spans, State};
+pub(crate) use waiting::WaitingRecord;
 
 /// The range that selects every record of a delivery.
 const ALL_OFFSETS: Range<u64> = 0..u64::MAX;
@@ -114,9 +114,7 @@ pub(crate) struct Window {
     keys: Option<Box<Keys>>,
     /// Present if the group has a lease.
     leases: Option<Box<Leases>>,
-    /// Present if the window has started at a record that has failed in another process.
-    inherited: Option<Box<Inherited>>,
-    /// Present while records wait for a retry in shared or key order.
+    /// Present while records wait for a retry in shared or key order, or are inherited.
     retries: Option<Box<Retries>>,
     /// Present once a record has failed, which it has if there is a retry queue.
     failures: Option<Box<Failures>>,
@@ -134,6 +132,8 @@ pub(crate) struct Window {
     read_only: bool,
     /// Whether an acquire has been refused for a reason that an ack could remove.
     awaiting_ack: bool,
+    /// Whether the window is paused, is sealed or has a retry queue. One flag is cheaper to test.
+    needs_checks: bool,
     /// The window counts the outcomes of deliveries. A caller that skips records, or seeks, counts
     /// those.
     pub(super) counters: Counters,
@@ -151,7 +151,6 @@ impl Window {
             holder_counts: None,
             keys: (config.order == Order::Key).then(Box::default),
             leases: config.lease.map(new_leases),
-            inherited: None,
             retries: None,
             failures: None,
             next_retry: 0,
@@ -161,6 +160,7 @@ impl Window {
             final_end: None,
             read_only: false,
             awaiting_ack: false,
+            needs_checks: false,
             counters: Counters::default(),
             notifications: Notifications::default(),
             config,
@@ -190,7 +190,7 @@ impl Window {
     }
 
     /// Returns `true` if a record is Done or committed.
-    pub(crate) fn is_done(&self, offset: u64) -> bool {
+    pub(super) fn is_done(&self, offset: u64) -> bool {
         offset < self.next() && self.span_of(offset).is_none()
     }
 
@@ -221,6 +221,10 @@ impl Window {
     /// Makes the next settle or skip wake the members.
     pub(super) fn wake_on_ack(&mut self) {
         self.awaiting_ack = true;
+    }
+
+    fn update_needs_checks(&mut self) {
+        self.needs_checks = self.paused || self.is_sealed() || self.has_retry_queue();
     }
 
     fn wake(&mut self) {
@@ -295,7 +299,14 @@ impl Window {
             next <= self.next() && unsettled == self.spans.unsettled(),
             "invariant 1"
         );
-        assert!(unsettled <= self.config.max_in_flight, "invariant 5");
+
+        let spans = self.spans.of_class(Class::InFlight);
+        let exhausted = spans.filter(|span| matches!(span.state, State::Exhausted(_)));
+        let exhausted: u64 = exhausted.map(Span::len).sum();
+        assert!(
+            unsettled - exhausted <= self.config.max_in_flight,
+            "invariant 5"
+        );
     }
 }
 
@@ -433,10 +444,6 @@ impl Window {
         now: Timestamp,
         failed: &mut FailedAttempts,
     ) -> DeliveryId {
-        if let Some(attempts) = self.inherited_at(offsets.start) {
-            self.admit_inherited(attempts);
-        }
-
         let mut is_from_queue = false;
         if self.failures.is_some() {
             is_from_queue = self.prepare_delivery(offsets.clone(), now);
@@ -507,8 +514,8 @@ impl Window {
             return None;
         }
 
-        // The fast path delivers only first attempts, and does not count them.
-        if self.inherited_at(self.next()).is_some() || self.is_throttled() {
+        // The fast path does not count the records that it delivers.
+        if self.is_throttled() {
             return None;
         }
 
@@ -613,7 +620,7 @@ impl Window {
     #[inline(always)]
     pub(super) fn try_ack(&mut self, id: DeliveryId, rest: Range<u64>) -> bool {
         let offset = rest.start;
-        if self.awaiting_ack | self.paused | self.is_sealed() | self.has_retry_queue() {
+        if self.awaiting_ack | self.needs_checks {
             return false;
         }
 
@@ -652,15 +659,15 @@ impl Window {
         debug_assert!(!self.config.is_partition_order());
 
         let next = self.next();
-        if next >= read_ahead.end || self.awaiting_ack || self.paused || self.is_sealed() {
+        if next >= read_ahead.end || self.awaiting_ack {
+            return None;
+        }
+        if self.needs_checks && !self.lets_new_record_pass(read_ahead.key_hash(next), now) {
             return None;
         }
 
         // The window's own records come before new ones, including those of an expired lease.
         if self.spans.has(Class::Pending) {
-            return None;
-        }
-        if self.has_retry_queue() && !self.lets_new_record_pass(read_ahead.key_hash(next), now) {
             return None;
         }
         if let Some(leases) = &self.leases {
@@ -1139,6 +1146,7 @@ impl Window {
 
     pub(crate) fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
+        self.update_needs_checks();
         self.wake();
     }
 
@@ -1154,7 +1162,6 @@ impl Window {
             failures.end_throttle();
             failures.changes += 1;
         }
-        self.inherited = None;
         self.next_retry = 0;
 
         self.wake();
@@ -1163,6 +1170,7 @@ impl Window {
     /// Lets no new record from `end` on enter the window. Only the first call sets that end.
     pub(super) fn seal(&mut self, end: u64) {
         self.final_end.get_or_insert(end);
+        self.update_needs_checks();
         self.wake();
     }
 
@@ -1197,13 +1205,18 @@ impl Window {
         self.read_only = true;
 
         // The records stay in the stats as unsettled, and a checkpoint still needs their due times.
+        let mut returned = Vec::new();
         for class in [Class::Blocked, Class::InFlight] {
             while let Some(span) = self.spans.take(class, ALL_OFFSETS, |_| true) {
-                self.put_back(Span {
-                    state: State::Pending,
-                    ..span
-                });
+                returned.push(span);
             }
+        }
+
+        for mut span in returned {
+            if span.state != State::Exhausted(None) {
+                span.state = State::Pending;
+            }
+            self.put_back(span);
         }
 
         self.spans.commit();

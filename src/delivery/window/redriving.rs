@@ -36,12 +36,8 @@ impl Window {
         !self.read_only && !self.is_sealed()
     }
 
-    /// Adds a record to the queue. Returns `false`, and changes nothing, unless it is settled.
-    pub(in crate::delivery) fn redrive(&mut self, record: &RedrivenRecord) -> bool {
-        if !self.is_done(record.offset) {
-            return false;
-        }
-
+    /// Adds a record to the queue. It must be settled, but the window need not have passed it yet.
+    pub(in crate::delivery) fn redrive(&mut self, record: &RedrivenRecord) {
         let entry = Entry {
             key_name: record.key_name.clone(),
             copy: Some(Box::new(record.copy.clone())),
@@ -53,7 +49,6 @@ impl Window {
         // An acquire looks at the queue only in a window that has had failures.
         self.failures.get_or_insert_default();
         self.wake();
-        true
     }
 
     pub(crate) fn has_redriven(&self) -> bool {
@@ -93,9 +88,8 @@ impl Window {
                 break;
             }
 
-            let keys = self.keys.as_deref();
             let key = retries.redriven()[&offset].key;
-            if !keys.zip(key).is_some_and(|(keys, key)| keys.is_busy(key)) {
+            if !key.is_some_and(|key| self.is_key_in_window(key)) {
                 return Some(offset);
             }
             self.awaiting_ack = true;

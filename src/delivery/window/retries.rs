@@ -31,7 +31,8 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 use super::failures::LastError;
-use crate::delivery::config::RetryPayloads;
+use super::waiting::WaitingRecord;
+use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::time::Timestamp;
 
 /// A clone of one record, which lets publishers overwrite the original.
@@ -138,6 +139,11 @@ pub(super) struct Retries {
     discarded: Vec<RecordCopy>,
     /// The copies of the redriven records that the current operation has acknowledged.
     pub(super) acked_redriven: Vec<RecordCopy>,
+
+    /// The [inherited](super::inherited) records. They are in no index, and count towards no limit.
+    inherited: BTreeMap<u64, WaitingRecord>,
+    /// If the group tracks them, the records that have changed since a backend last looked.
+    unsaved: Option<BTreeSet<u64>>,
 }
 
 /// Queries.
@@ -204,6 +210,17 @@ impl Retries {
         self.active.get(&key).copied()
     }
 
+    pub(super) fn keys(&self) -> u64 {
+        self.active.len() as u64
+    }
+
+    /// Returns the Due records that have failed, and then the Scheduled ones by due time.
+    pub(super) fn by_due_time(&self) -> impl Iterator<Item = u64> {
+        let scheduled = self.scheduled.iter().map(|&(_, offset)| offset);
+
+        self.due_retries.iter().copied().chain(scheduled)
+    }
+
     pub(super) fn has_blocked(&self) -> bool {
         !self.blocked.is_empty()
     }
@@ -235,13 +252,30 @@ impl Retries {
     pub(super) fn has_arrivals(&self) -> bool {
         !self.arrivals.is_empty()
     }
+
+    pub(super) fn inherited(&self) -> &BTreeMap<u64, WaitingRecord> {
+        &self.inherited
+    }
+
+    pub(super) fn has_unsaved(&self) -> bool {
+        let unsaved = self.unsaved.as_ref();
+
+        unsaved.is_some_and(|unsaved| !unsaved.is_empty())
+    }
+
+    /// Returns `true` if freeing the queue would lose nothing.
+    pub(super) fn is_unused(&self) -> bool {
+        let has_entries = !self.entries.is_empty() || !self.redriven.is_empty();
+
+        !has_entries && self.inherited.is_empty() && !self.has_unsaved()
+    }
 }
 
 /// Changes.
 impl Retries {
-    pub(super) fn new(payloads: RetryPayloads) -> Self {
+    pub(super) fn new(config: &WindowConfig) -> Self {
         Self {
-            payloads,
+            payloads: config.retry_payloads,
             entries: BTreeMap::new(),
             redriven: BTreeMap::new(),
             scheduled: BTreeSet::new(),
@@ -258,6 +292,8 @@ impl Retries {
             arrivals: Vec::new(),
             discarded: Vec::new(),
             acked_redriven: Vec::new(),
+            inherited: BTreeMap::new(),
+            unsaved: config.tracks_unsaved.then(BTreeSet::new),
         }
     }
 
@@ -276,13 +312,19 @@ impl Retries {
 
         self.put(offset, entry);
         self.note_arrival(offset);
+        self.note_unsaved(offset);
     }
 
-    /// Changes a record, which must be in the queue. `change` must keep its key and invariant 1.
+    /// Changes a record, which must be in the queue. `change` must keep invariant 1.
     pub(super) fn update(&mut self, offset: u64, change: impl FnOnce(&mut Entry)) {
         let mut entry = self.take(offset).expect("the record is in the queue");
+        let stored = |entry: &Entry| (entry.attempts, entry.due, entry.key_name.is_some());
+        let before = stored(&entry);
 
         change(&mut entry);
+        if stored(&entry) != before {
+            self.note_unsaved(offset);
+        }
         self.put(offset, entry);
     }
 
@@ -292,6 +334,7 @@ impl Retries {
             return false;
         };
         self.discarded.extend(entry.copy.map(|copy| *copy));
+        self.note_unsaved(offset);
 
         match entry.key {
             Some(key) if entry.state != RetryState::Blocked => {
@@ -324,6 +367,16 @@ impl Retries {
         true
     }
 
+    /// Sets the due time of a record that is in the queue or inherited.
+    pub(super) fn set_due(&mut self, offset: u64, due: Timestamp) {
+        match self.inherited.get_mut(&offset) {
+            Some(record) => record.due = due,
+            None => self.update(offset, |entry| entry.due = due),
+        }
+
+        self.note_unsaved(offset);
+    }
+
     /// Makes the Scheduled records Due whose time has come.
     pub(super) fn advance_time(&mut self, now: Timestamp) {
         while let Some(&(due, offset)) = self.scheduled.first() {
@@ -354,6 +407,34 @@ impl Retries {
 
     pub(super) fn take_discarded(&mut self) -> Vec<RecordCopy> {
         mem::take(&mut self.discarded)
+    }
+
+    pub(super) fn inherit(&mut self, offset: u64, record: WaitingRecord) {
+        self.inherited.insert(offset, record);
+    }
+
+    /// Forgets what the records below `end` have inherited.
+    pub(super) fn remove_inherited(&mut self, end: u64) {
+        while let Some(first) = self.inherited.first_entry() {
+            if *first.key() >= end {
+                break;
+            }
+
+            let (offset, _) = first.remove_entry();
+            self.note_unsaved(offset);
+        }
+    }
+
+    pub(super) fn note_unsaved(&mut self, offset: u64) {
+        if let Some(unsaved) = &mut self.unsaved {
+            unsaved.insert(offset);
+        }
+    }
+
+    pub(super) fn take_unsaved(&mut self) -> Vec<u64> {
+        let unsaved = self.unsaved.as_mut().map(mem::take);
+
+        unsaved.into_iter().flatten().collect()
     }
 
     /// Adds a record to every index other than `active`.
@@ -430,6 +511,49 @@ impl Retries {
         } else {
             &mut self.due_first_attempts
         }
+    }
+}
+
+#[cfg(test)]
+impl Retries {
+    /// Panics unless the indexes and the totals are those of the entries, and invariant 1 holds.
+    pub(super) fn assert_consistent(&self) {
+        let select = |matches: &dyn Fn(&Entry) -> bool| {
+            let entries = self.entries.iter().filter(|(_, entry)| matches(entry));
+            Vec::from_iter(entries.map(|(&offset, entry)| (offset, entry)))
+        };
+        let offsets = |matches: &dyn Fn(&Entry) -> bool| {
+            BTreeSet::from_iter(select(matches).into_iter().map(|(offset, _)| offset))
+        };
+        let in_state = |state| select(&|entry| entry.state == state).into_iter();
+        let is_due = |entry: &Entry| entry.state == RetryState::Due;
+
+        let scheduled = in_state(RetryState::Scheduled).map(|(offset, entry)| (entry.due, offset));
+        let blocked = in_state(RetryState::Blocked).map(|(at, entry)| (blocked_key(entry), at));
+        assert_eq!(self.scheduled, BTreeSet::from_iter(scheduled));
+        assert_eq!(self.blocked, BTreeSet::from_iter(blocked));
+        assert_eq!(self.due_retries, offsets(&|e| is_due(e) && e.attempts > 0));
+        assert_eq!(
+            self.due_first_attempts,
+            offsets(&|e| is_due(e) && e.attempts == 0)
+        );
+        assert_eq!(self.without_copy, offsets(&|entry| entry.copy.is_none()));
+
+        let occupying = select(&|entry| entry.occupies_window(self.payloads));
+        let copies = self.entries.values().flat_map(|entry| &entry.copy);
+        assert_eq!(self.in_flight, in_state(RetryState::InFlight).len() as u64);
+        assert_eq!(self.occupying, occupying.len() as u64);
+        assert_eq!(self.bytes, copies.map(|copy| copy.weight).sum::<u64>());
+
+        // The active record of a key is its oldest one.
+        let mut oldest = FxHashMap::default();
+        for (&offset, entry) in &self.entries {
+            let first = entry
+                .key
+                .map_or(offset, |key| *oldest.entry(key).or_insert(offset));
+            assert_eq!(entry.state == RetryState::Blocked, first != offset);
+        }
+        assert_eq!(self.active, oldest);
     }
 }
 

@@ -8,10 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use futures::FutureExt;
 use ringlog::durable::{Codec, CodecError, Postcard};
 use ringlog::testing::{SimulatedDisk, Simulator};
-use ringlog::{Error, Failure, Group, GroupConfig, StartAt, StorageErrorKind, Topic, TopicConfig};
+use ringlog::{
+    Error, Failure, Group, GroupConfig, Order, RetryPolicy, StartAt, StorageErrorKind, Topic,
+    TopicConfig,
+};
 
 use super::{config, simulator_on, storage_kind, store, take};
-use crate::support::{TestResult, WATCHDOG, dead_letter_ids};
+use crate::support::{TestResult, WATCHDOG, dead_letter_ids, secs};
 
 /// One run of a program that declares the topic and the group.
 struct Run {
@@ -404,6 +407,60 @@ fn redriven_record_has_the_payload_of_its_dead_letter_and_a_replayed_one_has_not
         assert!(batch.iter().map(|record| *record).eq([7]));
         batch.nack(Failure::reject("no"))?;
     }
+    Ok(())
+}
+
+#[test]
+fn redrive_after_a_restart_leaves_the_waiting_records_as_they_are() -> TestResult {
+    let start = |disk: &SimulatedDisk| -> Result<_, Error> {
+        let simulator = simulator_on(disk);
+        let topic = simulator
+            .broker()
+            .create_topic("t", config().key_with(|value| value % 10))?;
+        let config = GroupConfig::earliest().order(Order::Key);
+        let group = topic.group("g", config.retry(RetryPolicy::fixed(3, secs(3600))))?;
+        Ok((group.consumer("m")?, group, topic, simulator))
+    };
+
+    // One dead letter has the key of the waiting record, and the other is above that record.
+    let mut disk = SimulatedDisk::new(1);
+    let (mut consumer, _, topic, _simulator) = start(&disk)?;
+    store(&topic, [1, 11, 2]);
+    for failure in [Failure::reject("no"), "down".into(), Failure::reject("no")] {
+        consumer.try_recv(1)?.nack(failure)?;
+    }
+    topic.flush()?;
+
+    // The first redrive is still waiting for its retries at the next restart.
+    for succeeds in [false, true] {
+        disk = disk.restart();
+        let (mut consumer, group, topic, _simulator) = start(&disk)?;
+        assert_eq!(group.redrive(dead_letter_ids(&group))?.accepted, 2);
+
+        for offset in [0, 2] {
+            let batch = consumer.try_recv(9)?;
+            assert_eq!(batch.offsets(), offset..offset + 1);
+            if succeeds {
+                batch.ack()?
+            } else {
+                batch.nack("down")?
+            }
+        }
+        assert!(consumer.try_recv(1).is_err());
+        topic.flush()?;
+    }
+
+    let (mut consumer, group, _topic, simulator) = start(&disk.restart())?;
+    assert!(consumer.try_recv(1).is_err());
+    simulator.advance(secs(3600));
+    assert!(
+        consumer
+            .try_recv(9)?
+            .iter()
+            .map(|record| (*record, record.attempt()))
+            .eq([(11, 2)])
+    );
+    assert_eq!((group.stats().unacked, group.stats().dead_letters), (1, 0));
     Ok(())
 }
 

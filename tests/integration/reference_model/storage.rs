@@ -15,13 +15,20 @@ impl Group {
         let progress = &self.partitions[partition];
         let committed = progress.committed();
 
+        // Reporting a gap does not cause a save. Until the record that has reported it is settled,
+        // the group may therefore still find that gap again.
+        let drops_oldest = self.spec.policy == Some(Policy::DropOldest);
+        if drops_oldest && progress.last_gap.end == committed {
+            return progress.last_gap.start..=committed;
+        }
+
         let first_lost = progress
             .unreported
             .iter()
             .copied()
             .min()
             .unwrap_or(committed);
-        if self.spec.policy != Some(Policy::DropOldest) || first_lost >= committed {
+        if !drops_oldest || first_lost >= committed {
             return committed..=committed;
         }
 
@@ -117,6 +124,9 @@ impl Model {
                 ..Progress::default()
             };
 
+            if old.partitions[partition].retry_queue_len() > 0 {
+                group.events.insert(Event::RestartedWithRetries);
+            }
             if 0 < start && start < end {
                 group.events.insert(Event::Resumed);
             }
