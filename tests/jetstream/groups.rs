@@ -6,6 +6,7 @@ use std::sync::{Arc, mpsc};
 
 use futures::StreamExt;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
+use ringlog::stats::RedriveRefusal;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::{Clock, SystemClock, Timestamp};
 use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, RecvError, SettleError, StartAt};
@@ -780,6 +781,40 @@ fn owner_carries_out_the_redrive_of_another_process() {
         assert_eq!(inbox.payloads(), events([1]));
         assert!(operator.group.dead_letters_async().await?.is_empty());
         assert!(admin.entry("g.0").await?.get("redrives").is_none());
+        Ok(())
+    });
+}
+
+#[test]
+fn takeover_from_a_failed_owner_cancels_the_redrives() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let start = async |name| Process::new(&server.url(), settings(name), 1).await;
+        let (a, b) = (start("a").await?, start("b").await?);
+        publish(&a.topic, [0]).await?;
+        a.group.subscribe("m", |_| Err(Failure::reject("no")))?;
+        a.drain().await;
+        assert_clean(a.broker.close_async().await);
+
+        // The owner has no session, and has left as many requests as an entry can have.
+        let mut entry = admin.entry("g.0").await?;
+        entry["owner"] = "killed/1".into();
+        let bucket = admin.context.get_key_value("ringlog_t").await?;
+        for (count, refusal) in [(2048, Some(RedriveRefusal::TooMany)), (2047, None)] {
+            let requests = (10..10 + count).map(|id| (id.to_string(), id));
+            entry["redrives"] = serde_json::to_value(Vec::from_iter(requests))?;
+            bucket.put("g.0", entry.to_string().into()).await?;
+
+            let refused = redrive_all(&b.group).await?.refused;
+            assert_eq!(refused.first().map(|&(_, refusal)| refusal), refusal);
+        }
+
+        let inbox = RecordingHandler::new();
+        b.join(&inbox)?;
+        b.drain().await;
+        assert_eq!(inbox.payloads(), []);
+        assert_eq!(b.group.dead_letters_async().await?.len(), 1);
         Ok(())
     });
 }
