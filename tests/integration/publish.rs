@@ -320,7 +320,7 @@ fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestRes
 
             group.redrive(dead_letter_ids(&group))?;
             for _ in 0..4 {
-                consumer.try_recv(9)?.process(check);
+                consumer.try_recv(9)?.process(check)?;
             }
             assert_eq!(group.stats().dead_letters, 0);
         }

@@ -1,9 +1,10 @@
 //! Returning selected dead letters to a group's own members.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, mpsc};
 
+use ringlog::config::MemberConfig;
 use ringlog::stats::RedriveRefusal::{Filtered, NoPayload, NotFound, NotSettled};
 use ringlog::testing::Simulator;
 use ringlog::{
@@ -174,17 +175,18 @@ fn failing_redriven_record_holds_up_no_record_of_another_key() {
         let later = p.publish_and_receive(4);
 
         p.redrive_all();
-        for value in [1, 2, 3] {
+        p.receive(1).nack("down")?;
+        later.ack()?;
+        for value in [2, 3] {
             p.receive(value).nack("down")?;
         }
-        later.ack()?;
 
         // These exceed what a throttled group would deliver.
         for value in 5..10 {
-            p.publish_and_receive(value).ack()?;
+            p.reject(value);
         }
         let stats = p.group.stats();
-        assert_eq!((stats.lag, stats.unacked, stats.dead_letters), (0, 0, 3));
+        assert_eq!((stats.lag, stats.unacked, stats.dead_letters), (0, 0, 8));
         Ok(())
     });
 }
@@ -318,18 +320,25 @@ fn ack_of_a_replayed_batch_does_not_settle_its_redriven_record() -> TestResult {
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
     let group = topic.group("g", retrying().order(Order::Shared))?;
     topic.publish_batch(&mut vec![0, 1])?;
-    let mut consumer = group.consumer("m")?;
-    consumer.try_recv(1)?.nack(Failure::reject("no"))?;
-
+    group
+        .consumer("m")?
+        .try_recv(1)?
+        .nack(Failure::reject("no"))?;
     group.seek(0, StartAt::Earliest)?;
-    consumer.try_recv(2)?.process(|record| {
+
+    let (sender, received) = mpsc::channel();
+    let own_group = group.clone();
+    group.subscribe(MemberConfig::new("n").prefetch(2), move |record| {
         if *record == 1 {
-            assert_eq!(group.redrive(dead_letter_ids(&group))?.accepted, 1);
+            own_group.redrive(dead_letter_ids(&own_group))?;
         }
-        Ok(())
-    });
-    assert_eq!((group.lag()?, group.stats().dead_letters), (0, 1));
-    assert_eq!(consume(&mut consumer), [0]);
+        Ok(sender.send(*record)?)
+    })?;
+    simulator.run_until_idle();
+
+    assert!(received.try_iter().eq([0, 1, 0]));
+    let stats = group.stats();
+    assert_eq!((stats.counters.acked, stats.dead_letters), (2, 0));
     Ok(())
 }
 

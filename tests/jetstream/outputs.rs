@@ -8,7 +8,7 @@ use ringlog::{StorageErrorKind as Kind, TopicConfig};
 use crate::nats::{Server, binary};
 use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, connect, connect_options, consume};
 use crate::support::{event, events, keyed, millis, open, publish, retry_timeouts, run, settings};
-use crate::support::{receive, short_timeouts, storage_kind, wait_until};
+use crate::support::{short_timeouts, storage_kind, wait_until};
 
 const RESULTS: &str = "ringlog_r_0";
 

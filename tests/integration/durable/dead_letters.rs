@@ -446,7 +446,10 @@ fn redrive_after_a_restart_leaves_the_waiting_records_as_they_are() -> TestResul
                 batch.nack("down")?
             }
         }
-        assert!(consumer.try_recv(1).is_err());
+
+        // This ack makes the writer save a checkpoint.
+        store(&topic, [3]);
+        assert_eq!(take(&mut consumer, 1), [3]);
         topic.flush()?;
     }
 
