@@ -107,6 +107,9 @@ pub struct Diagnosis {
     pub retry_at: Option<Timestamp>,
     /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed).
     pub storage_error: Option<StorageError>,
+    /// On a remote topic, set if more records are waiting than the server can be told about. The
+    /// partition's next owner would repeat all records from this offset on, as first attempts.
+    pub checkpoint_cut_at: Option<u64>,
     /// The limit that keeps new records from being delivered, if there are any and one is reached.
     pub limit: Option<Limit>,
     /// The number of records in the retry queue.
@@ -133,6 +136,9 @@ impl fmt::Display for Diagnosis {
         }
         if self.was_deferred {
             f.write_str(" (deferred by backpressure)")?;
+        }
+        if let Some(offset) = self.checkpoint_cut_at {
+            write!(f, " (the checkpoint is cut at offset {offset})")?;
         }
 
         match self.failed_attempts {

@@ -2,11 +2,10 @@
 
 use std::any::Any;
 use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::buffer::Buffer;
+use super::buffer::{Buffer, MAX_WAITING_BYTES};
 use super::connection::Connection;
 use super::dependents::{Dependents, GroupId, Publishes};
 use super::group::{Coordinator, PartitionOwner};
@@ -15,7 +14,7 @@ use super::outbox::Outbox;
 use super::streams::{Streams, delete_topic};
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::topic_settings::TopicSettings;
-use crate::backend::{AnyCodec, Backend, Capability, NewGroup, NewTopic, TopicBackend};
+use crate::backend::{AnyCodec, Backend, Backlog, Capability, NewGroup, NewTopic, TopicBackend};
 use crate::driver::attribution::Publishers;
 use crate::executor::mode::Waits;
 use crate::group::{GroupState, Member, RestoredGroup, TopicLogs};
@@ -27,7 +26,7 @@ use crate::types::Extent;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, PartitionStatus, RedriveReport};
+use crate::types::stats::{Diagnosis, Limit, PartitionStatus, RedriveReport};
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// Returns the error for a setting or a call that a remote topic does not have.
@@ -298,7 +297,15 @@ impl TopicBackend for ServerTopic {
 
     fn diagnose(&self, group: &GroupState, partition: u32) -> Result<Diagnosis, Error> {
         let mut diagnosis = group.diagnose(partition)?;
-        if !self.coordinator(group).is_owned(partition) {
+        let coordinator = self.coordinator(group);
+
+        // The window knows only that the buffer has reached its limit.
+        if let Some(Limit::MaxBytes(max)) = &mut diagnosis.limit {
+            *max = MAX_WAITING_BYTES as u64;
+        }
+
+        diagnosis.checkpoint_cut_at = coordinator.checkpoint_cut_at(partition);
+        if !coordinator.is_owned(partition) {
             diagnosis.status = PartitionStatus::NotOwned;
         }
         Ok(diagnosis)
@@ -329,7 +336,7 @@ impl TopicBackend for ServerTopic {
         &'a self,
         group: &'a GroupState,
         waits: Waits<'a>,
-    ) -> Operation<'a, Vec<Range<u64>>> {
+    ) -> Operation<'a, Vec<Backlog>> {
         self.run(group, waits, Coordinator::backlogs)
     }
 
