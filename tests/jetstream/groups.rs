@@ -818,3 +818,30 @@ fn takeover_from_a_failed_owner_cancels_the_redrives() {
         Ok(())
     });
 }
+
+#[test]
+fn new_owner_redrives_a_dead_letter_above_a_waiting_record() {
+    run(async {
+        let server = Server::start();
+        let start = async |name| {
+            let retry = ringlog::RetryPolicy::fixed(2, millis(3_600_000));
+            let config = GroupConfig::earliest().order(Order::Shared).retry(retry);
+            Process::with(&server.url(), settings(name), keyed(1), config).await
+        };
+        let (a, b) = (start("a").await?, start("b").await?);
+        publish(&a.topic, 0..2).await?;
+
+        let mut consumer = a.group.consumer("m")?;
+        for failure in ["down".into(), Failure::reject("no")] {
+            receive(&mut consumer).await?.1.nack(failure)?;
+        }
+        drop(consumer);
+        a.broker.close_async().await;
+
+        assert_eq!(redrive_all(&b.group).await?.accepted, 1);
+        assert_eq!(consume(&mut b.group.consumer("m")?, 1).await?, [1]);
+        let is_removed = async || b.group.dead_letters_async().await.unwrap().is_empty();
+        wait_until("the dead letter is removed", is_removed).await;
+        Ok(())
+    });
+}
