@@ -435,6 +435,9 @@ fn redrive_after_a_restart_leaves_the_waiting_records_as_they_are() -> TestResul
     for succeeds in [false, true] {
         disk = disk.restart();
         let (mut consumer, group, topic, _simulator) = start(&disk)?;
+
+        // Only the saves after the first one look at the records that have changed.
+        topic.flush()?;
         assert_eq!(group.redrive(dead_letter_ids(&group))?.accepted, 2);
 
         for offset in [0, 2] {
