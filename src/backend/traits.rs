@@ -5,9 +5,11 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use rangemap::RangeSet;
+
 use super::any_codec::AnyCodec;
 use super::operation::{BoxFuture, Operation, ready};
-use super::redrive::{QueuePass, RedrivePass};
+use super::redrive::redrive_local;
 use crate::executor::mode::Waits;
 use crate::executor::{Runtime, offload};
 use crate::group::{
@@ -19,7 +21,7 @@ use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, PartitionStatus, Retry, StorageStats};
+use crate::types::stats::{Diagnosis, PartitionStatus, RedriveReport, Retry, StorageStats};
 use crate::types::storage::StorageError;
 use crate::types::{Extent, Position};
 
@@ -74,6 +76,23 @@ pub(crate) trait Backend: Send + Sync {
     /// may not have been stored. The backend extends the deadline by the time that it needs.
     fn close<'a>(&'a self, _: Waits<'a>) -> BoxFuture<'a, Vec<StorageError>> {
         Box::pin(async { Vec::new() })
+    }
+}
+
+/// The records of a partition from a group's oldest unsettled one to the end.
+pub(crate) struct Backlog {
+    /// A server that has lost its last records ends before the start.
+    pub(crate) offsets: Range<u64>,
+    /// Records that a server knows to be settled.
+    pub(crate) settled: RangeSet<u64>,
+}
+
+impl Backlog {
+    pub(crate) fn unsettled_below(&self, end: u64) -> u64 {
+        let offsets = self.offsets.start..end.max(self.offsets.start);
+
+        let unsettled = self.settled.gaps(&offsets);
+        unsettled.map(|offsets| offsets.end - offsets.start).sum()
     }
 }
 
@@ -201,16 +220,15 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         Box::pin(group.seek(partition, to, waits))
     }
 
-    /// Returns the offsets of the records that a group has not committed in each partition.
-    fn backlogs<'a>(
-        &'a self,
-        group: &'a GroupState,
-        _: Waits<'a>,
-    ) -> Operation<'a, Vec<Range<u64>>> {
+    /// Returns the records that a group has not committed in each partition.
+    fn backlogs<'a>(&'a self, group: &'a GroupState, _: Waits<'a>) -> Operation<'a, Vec<Backlog>> {
         let mut backlogs = Vec::new();
         for partition in group.partitions() {
             let stats = group.partition_stats(partition);
-            backlogs.push(stats.committed..stats.committed + stats.lag);
+            backlogs.push(Backlog {
+                offsets: stats.committed..stats.committed + stats.lag,
+                settled: RangeSet::new(),
+            });
         }
 
         ready(Ok(backlogs))
@@ -309,13 +327,14 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         ready(deleted)
     }
 
-    /// Begins a pass over a group's dead letters that removes those which are processed.
-    fn begin_redrive<'a>(
+    /// Makes the group's members receive the records of the dead letters with these ids.
+    fn redrive<'a>(
         &'a self,
-        group: &'a GroupState,
-        waits: Waits<'a>,
-    ) -> Operation<'a, Box<dyn RedrivePass + 'a>> {
-        Box::pin(QueuePass::begin(group, waits))
+        group: &'a Arc<GroupState>,
+        ids: Vec<DeadLetterId>,
+        _: Waits<'a>,
+    ) -> Operation<'a, RedriveReport> {
+        ready(redrive_local(group, None, &ids))
     }
 }
 

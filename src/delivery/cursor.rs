@@ -692,6 +692,18 @@ impl Cursor {
         self.state.lock().progress.window.finish_stall(member);
     }
 
+    /// Returns `true` if the retry queue has redriven records. The fast path is off while it does.
+    pub(crate) fn has_redriven(&self) -> bool {
+        self.state.lock().progress.window.has_redriven()
+    }
+
+    /// Returns the copy of a record, if that is redriven.
+    pub(crate) fn redriven_copy(&self, offset: u64) -> Option<RecordCopy> {
+        let state = self.state.lock();
+
+        state.progress.window.redriven_copy(offset).cloned()
+    }
+
     /// Returns the window's version, or `None` on the fast path, where only the word changes.
     pub(crate) fn version(&self) -> Option<Version> {
         let state = self.state.lock();

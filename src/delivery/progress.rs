@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::config::WindowConfig;
 use super::intake::{FilterResult, Intake, SkipReason};
-use super::window::{DeliveryId, Exhausted, Moment, Window};
+use super::window::{DeliveryId, Exhausted, Moment, RedrivenRecord, Window};
 use super::withheld::Withheld;
 use crate::types::LogStart;
 use crate::types::stats::Counters;
@@ -180,9 +180,25 @@ impl Progress {
             return false;
         }
 
-        self.withhold(record.offset..record.offset + 1);
+        // A replay may have processed a redriven record, and stages must not see that change.
+        if !self.window.is_redriven(record.offset) {
+            self.withhold(record.offset..record.offset + 1);
+        }
         self.window.dead_letter(record);
         true
+    }
+
+    /// Returns `true` if a record is settled, and is not being redriven.
+    pub(crate) fn can_redrive(&self, offset: u64) -> bool {
+        self.intake.is_settled(&self.window, offset) && !self.window.is_redriven(offset)
+    }
+
+    /// Delivers a record again, whose filter and key function the caller has run.
+    pub(crate) fn redrive(&mut self, record: &RedrivenRecord) {
+        debug_assert!(self.can_redrive(record.offset));
+
+        self.window.redrive(record);
+        self.intake.mark_checked(record.offset);
     }
 
     /// Restarts delivery at `offset`, which fences every delivery. The unsettled records that this

@@ -6,6 +6,7 @@ use std::sync::{Arc, mpsc};
 
 use futures::StreamExt;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
+use ringlog::stats::RedriveRefusal;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::{Clock, SystemClock, Timestamp};
 use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, RecvError, SettleError, StartAt};
@@ -14,6 +15,7 @@ use serde_json::Value;
 
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
+use crate::support::redrive_all;
 use crate::support::take_dead_letters;
 use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, assert_clean, at};
 use crate::support::{assert_once_in_key_order, connect, consume, event, events, keyed, millis};
@@ -741,6 +743,105 @@ fn group_keeps_all_dead_letters_or_none_with_a_capacity_of_zero() {
             assert_eq!(group.stats().counters.dead_lettered, 3);
             assert_eq!(group.dead_letters_async().await?.len(), kept);
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn owner_carries_out_the_redrive_of_another_process() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let start = async |name| Process::new(&server.url(), settings(name), 1).await;
+        let (operator, a, b) = (
+            start("operator").await?,
+            start("a").await?,
+            start("b").await?,
+        );
+        publish(&a.topic, 0..2).await?;
+
+        let mut consumer = a.group.consumer("m")?;
+        for _ in 0..2 {
+            receive(&mut consumer)
+                .await?
+                .1
+                .nack(Failure::reject("no"))?;
+        }
+        a.drain().await;
+
+        // The owner is idle. It settles one record, and leaves the other to the next owner.
+        assert_eq!(redrive_all(&operator.group).await?.accepted, 2);
+        assert_eq!(consume(&mut consumer, 1).await?, [0]);
+        drop(consumer);
+        assert_clean(a.broker.close_async().await);
+
+        let inbox = RecordingHandler::new();
+        b.join(&inbox)?;
+        operator.drain().await;
+        assert_eq!(inbox.payloads(), events([1]));
+        assert!(operator.group.dead_letters_async().await?.is_empty());
+        assert!(admin.entry("g.0").await?.get("redrives").is_none());
+        Ok(())
+    });
+}
+
+#[test]
+fn takeover_from_a_failed_owner_cancels_the_redrives() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let start = async |name| Process::new(&server.url(), settings(name), 1).await;
+        let (a, b) = (start("a").await?, start("b").await?);
+        publish(&a.topic, [0]).await?;
+        a.group.subscribe("m", |_| Err(Failure::reject("no")))?;
+        a.drain().await;
+        assert_clean(a.broker.close_async().await);
+
+        // The owner has no session, and has left as many requests as an entry can have.
+        let mut entry = admin.entry("g.0").await?;
+        entry["owner"] = "killed/1".into();
+        let bucket = admin.context.get_key_value("ringlog_t").await?;
+        for (count, refusal) in [(2048, Some(RedriveRefusal::TooMany)), (2047, None)] {
+            let requests = (10..10 + count).map(|id| (id.to_string(), id));
+            entry["redrives"] = serde_json::to_value(Vec::from_iter(requests))?;
+            bucket.put("g.0", entry.to_string().into()).await?;
+
+            let refused = redrive_all(&b.group).await?.refused;
+            assert_eq!(refused.first().map(|&(_, refusal)| refusal), refusal);
+        }
+
+        let inbox = RecordingHandler::new();
+        b.join(&inbox)?;
+        b.drain().await;
+        assert_eq!(inbox.payloads(), []);
+        assert_eq!(b.group.dead_letters_async().await?.len(), 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn new_owner_redrives_a_dead_letter_above_a_waiting_record() {
+    run(async {
+        let server = Server::start();
+        let start = async |name| {
+            let retry = ringlog::RetryPolicy::fixed(2, millis(3_600_000));
+            let config = GroupConfig::earliest().order(Order::Shared).retry(retry);
+            Process::with(&server.url(), settings(name), keyed(1), config).await
+        };
+        let (a, b) = (start("a").await?, start("b").await?);
+        publish(&a.topic, 0..2).await?;
+
+        let mut consumer = a.group.consumer("m")?;
+        for failure in ["down".into(), Failure::reject("no")] {
+            receive(&mut consumer).await?.1.nack(failure)?;
+        }
+        drop(consumer);
+        a.broker.close_async().await;
+
+        assert_eq!(redrive_all(&b.group).await?.accepted, 1);
+        assert_eq!(consume(&mut b.group.consumer("m")?, 1).await?, [1]);
+        let is_removed = async || b.group.dead_letters_async().await.unwrap().is_empty();
+        wait_until("the dead letter is removed", is_removed).await;
         Ok(())
     });
 }

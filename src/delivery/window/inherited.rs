@@ -32,7 +32,9 @@ impl Window {
 
     /// Returns `true` if a record is among the [`queued_offsets`](Self::queued_offsets).
     pub(crate) fn is_queued(&self, offset: u64) -> bool {
-        self.entry(offset).is_some() || self.inherited_at(offset).is_some()
+        let is_entry = self.entry(offset).is_some_and(|entry| !entry.is_redriven);
+
+        is_entry || self.inherited_at(offset).is_some()
     }
 
     /// Describes an unsettled record that has entered the window or is inherited.
@@ -115,12 +117,15 @@ impl Window {
         let offset = self.next();
         let record = self.inherited_at(offset).expect("it is inherited").clone();
 
-        if key.is_some_and(|key| self.is_key_busy(key)) {
+        // Behind a redriven record of its key, the record must keep its attempts and its due time.
+        let follows_key = key.is_some_and(|key| self.is_key_in_queue(key));
+
+        if !follows_key && key.is_some_and(|key| self.is_key_in_window(key)) {
             self.admit_if_busy(key?);
             return None;
         }
 
-        if record.is_exhausted {
+        if record.is_exhausted && !follows_key {
             let id = self.new_id();
             self.reserve_free_keys(offset + 1, |_| key);
             self.admit_span(State::Exhausted(Some(id)), record.attempts);
@@ -151,10 +156,8 @@ impl Window {
         None
     }
 
-    fn is_key_busy(&self, key: u64) -> bool {
-        let is_in_window = self.keys.as_ref().is_some_and(|keys| keys.is_busy(key));
-
-        is_in_window || self.is_key_in_queue(key)
+    pub(super) fn is_key_in_window(&self, key: u64) -> bool {
+        self.keys.as_ref().is_some_and(|keys| keys.is_busy(key))
     }
 
     /// Gives the next new record a span.

@@ -132,7 +132,22 @@ impl Window {
     pub(super) fn has_max_bytes(&self) -> bool {
         let bytes = self.retries.as_ref().map_or(0, |retries| retries.bytes());
 
-        bytes >= self.config.max_waiting_bytes
+        bytes >= self.config.max_waiting_bytes || self.is_backend_full()
+    }
+
+    pub(crate) fn is_backend_full(&self) -> bool {
+        let retries = self.retries.as_deref();
+
+        retries.is_some_and(|retries| retries.is_backend_full)
+    }
+
+    /// Notes whether a backend that keeps the queue's payloads in memory has reached its limit.
+    /// That counts as the byte limit until the next call, a seek, or the end of the queue.
+    pub(crate) fn set_backend_full(&mut self, is_full: bool) {
+        if let Some(retries) = &mut self.retries {
+            retries.is_backend_full = is_full;
+            self.wake();
+        }
     }
 
     pub(super) fn is_retry_queue_full(&self) -> bool {
@@ -210,7 +225,9 @@ impl Window {
         let first_attempt = retries.due_first_attempt(first_retry);
         let first_attempt = first_attempt.filter(|_| budget > 0);
 
-        match retry.into_iter().chain(first_attempt).min() {
+        let redriven = self.deliverable_redriven(first_retry);
+
+        match [retry, first_attempt, redriven].into_iter().flatten().min() {
             Some(offset) if offset < eligible.offsets.start => Eligible {
                 next_due: eligible.next_due,
                 ..Eligible::new(offset..offset + 1, 0)
@@ -225,7 +242,7 @@ impl Window {
     pub(super) fn prepare_delivery(&mut self, offsets: Range<u64>, now: Timestamp) -> bool {
         let offset = offsets.start;
 
-        if self.is_throttled() && self.failed_attempts(offset) == 0 {
+        if self.is_throttled() && self.failed_attempts(offset) == 0 && !self.is_redriven(offset) {
             let failures = self.failures.as_mut().expect("the window is throttled");
             failures.start_first_attempts(offsets.end - offset, now);
         }
@@ -470,6 +487,7 @@ impl Window {
     pub(super) fn reset_retry_queue(&mut self, kept: Range<u64>) {
         if let Some(retries) = &mut self.retries {
             retries.remove_inherited(u64::MAX);
+            retries.is_backend_full = false;
         }
 
         let records = Vec::from_iter(self.entries(0..u64::MAX).map(|(offset, _)| offset));
