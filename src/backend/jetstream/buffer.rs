@@ -80,7 +80,7 @@ struct State {
     active_bytes: usize,
     waiting: BTreeMap<u64, FetchedRecord>,
     waiting_bytes: usize,
-    /// The offset after the last record that has been appended.
+    /// Every record below this offset has been appended, or is not needed.
     end: u64,
     /// The highest record that has been removed.
     last_settled: Option<RecordId>,
@@ -154,7 +154,10 @@ impl State {
         }
 
         for offset in removed {
-            debug_assert!(window.is_done(offset), "invariant 8");
+            debug_assert!(
+                window.is_done(offset) || window.is_redriven(offset),
+                "invariant 8"
+            );
             let record = self.waiting.remove(&offset).expect("it has been found");
 
             self.waiting_bytes -= record.payload.len();
@@ -286,6 +289,15 @@ impl Buffer {
             }
 
             log.ring().extend(stream_end);
+        });
+    }
+
+    /// Notes that the group needs no further record below `end`.
+    pub(super) fn pass_settled(&self, log: &Log, generation: Generation, end: u64) {
+        self.update(log, |state| {
+            if state.generation == generation.0 {
+                state.end = state.end.max(end);
+            }
         });
     }
 

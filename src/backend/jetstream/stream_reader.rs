@@ -127,6 +127,10 @@ impl StreamReader {
         self.update_bounds().await?;
         self.read_inherited().await?;
 
+        // A redriven record is delivered only below the high watermark, although it is not fetched.
+        self.buffer
+            .pass_settled(self.log(), self.generation, self.next);
+
         let next = self.stream().next_stored(self.next).await?;
         if next.is_some_and(|message| message.defect.is_some()) {
             return self.read_without_consumer().await;
