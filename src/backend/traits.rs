@@ -8,6 +8,7 @@ use std::time::Duration;
 use rangemap::RangeSet;
 
 use super::any_codec::AnyCodec;
+use super::delay_store::DelayStore;
 use super::operation::{BoxFuture, Operation, ready};
 use super::redrive::redrive_local;
 use crate::executor::mode::Waits;
@@ -15,7 +16,7 @@ use crate::executor::{Runtime, offload};
 use crate::group::{
     GroupList, GroupSettings, GroupState, Member, RestoredGroup, StoredSettings, TopicLogs,
 };
-use crate::log::{ExternalLog, LogConfig};
+use crate::log::{ExternalLog, LogConfig, Weigher};
 use crate::ring::SlotLayout;
 use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
@@ -139,6 +140,11 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     /// Fails if the backend could not store a value of the payload type. This runs the codec.
     fn check_value(&self, _value: &dyn Any) -> Result<(), StorageError> {
         Ok(())
+    }
+
+    /// Returns the topic's delayed records, unless the broker must keep those in memory.
+    fn delay_store(&self) -> Option<&dyn DelayStore> {
+        None
     }
 
     /// Returns the stored records of a partition whose ring has this capacity.
@@ -387,6 +393,7 @@ pub(crate) struct NewTopic<'a> {
     pub(crate) layout: SlotLayout,
     /// Present if the topic must be stored.
     pub(crate) codec: Option<ContainedArc<dyn AnyCodec>>,
+    pub(crate) weigher: Option<ContainedArc<Weigher>>,
     pub(crate) max_disk_bytes: Option<u64>,
     pub(crate) declaration: Declaration,
     /// A number from the broker's generator, for the id of a new log.

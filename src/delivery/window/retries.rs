@@ -357,7 +357,8 @@ impl Retries {
 
         self.active.insert(key, next);
         self.update(next, |entry| {
-            // A record can fail in the window while a redriven one is its key's active record.
+            // A record can have failed before it was blocked, if it is inherited or the key's
+            // active record is redriven.
             let has_due_time = entry.attempts > 0 || entry.was_deferred;
 
             entry.state = if has_due_time {
@@ -416,14 +417,10 @@ impl Retries {
         self.inherited.insert(offset, record);
     }
 
-    /// Forgets what the records below `end` have inherited.
-    pub(super) fn remove_inherited(&mut self, end: u64) {
-        while let Some(first) = self.inherited.first_entry() {
-            if *first.key() >= end {
-                break;
-            }
-
-            let (offset, _) = first.remove_entry();
+    /// Forgets what the records among `offsets` have inherited.
+    pub(super) fn remove_inherited(&mut self, offsets: Range<u64>) {
+        while let Some((&offset, _)) = self.inherited.range(offsets.clone()).next() {
+            self.inherited.remove(&offset);
             self.note_unsaved(offset);
         }
     }

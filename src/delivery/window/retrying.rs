@@ -285,7 +285,7 @@ impl Window {
         true
     }
 
-    pub(super) fn is_key_in_queue(&self, key: u64) -> bool {
+    fn is_key_in_queue(&self, key: u64) -> bool {
         let retries = self.retries.as_deref();
 
         retries.is_some_and(|retries| retries.active_record(key).is_some())
@@ -423,7 +423,7 @@ impl Window {
         };
 
         let discarded = retries.take_discarded();
-        retries.remove_inherited(self.spans.next());
+        retries.remove_inherited(0..self.spans.next());
 
         if retries.is_unused() {
             self.retries = None;
@@ -485,8 +485,8 @@ impl Window {
     /// Removes every record of the queue other than those among `kept` that have copies. The caller
     /// has removed all spans.
     pub(super) fn reset_retry_queue(&mut self, kept: Range<u64>) {
+        self.forget_inherited(0..u64::MAX);
         if let Some(retries) = &mut self.retries {
-            retries.remove_inherited(u64::MAX);
             retries.is_backend_full = false;
         }
 
@@ -539,7 +539,9 @@ fn span_of_entry(offset: u64, entry: &Entry, state: State) -> Span {
 }
 
 fn span_of_inherited(offset: u64, record: &WaitingRecord) -> Span {
-    let state = if record.attempts > 0 {
+    let state = if record.is_exhausted {
+        State::Exhausted(None)
+    } else if record.attempts > 0 {
         State::Retry(record.due)
     } else {
         State::Pending

@@ -393,6 +393,11 @@ fn durable_topics_match_model() {
         &[DURABLE, BYTE_LIMIT],
         [Event::RemovedForBytes, Event::WaitedForStorage],
     );
+    runner.reach(
+        &all,
+        &[DURABLE, DELAYS],
+        [Event::Due, Event::DueWhileFull, Event::Resumed],
+    );
 }
 
 /// The orders that have a retry queue.
@@ -488,7 +493,7 @@ fn random_scenarios_match_model() {
     let all = combinations(|_| true);
 
     // Without these conditions, few scenarios would combine the features.
-    let conditions: [&[Condition]; 13] = [
+    let conditions: [&[Condition]; 15] = [
         &[],
         &[],
         &[WAITS],
@@ -502,6 +507,8 @@ fn random_scenarios_match_model() {
         &[FAILS, CLONES],
         &[FAILS, CLONES, STAGES],
         &[FAILS, SMALL_WINDOW],
+        &[FAILS, DURABLE],
+        &[DURABLE, DELAYS],
     ];
     let cases = runner.runner.config().cases as usize;
     for conditions in conditions.iter().cycle().take(cases) {

@@ -128,6 +128,9 @@ impl Harness {
         simulator.advance(ms(old.now));
         (self.topic, self.producer) = create_topic(simulator.broker(), old.spec, Some(storage));
         self.simulator = simulator;
+        if old.spec.delay_capacity.is_some() {
+            self.calls.delaying = Arc::downgrade(&self.topic);
+        }
 
         // The model does not follow the old broker after its power has failed.
         self.calls.list.lock().unwrap().clear();
@@ -143,8 +146,8 @@ impl Harness {
             // A deleted group must have left nothing on the disk, so it starts as a new one does.
             if !group.deleted {
                 let stats = self.groups[index].stats();
-                let offsets = Vec::from_iter(stats.partitions.iter().map(|stats| stats.start));
-                self.model.restore(index, group, &offsets);
+                let starts = Vec::from_iter(stats.partitions.iter().map(|stats| stats.start));
+                self.model.restore(index, group, &starts);
             }
             self.check_group(index);
         }
