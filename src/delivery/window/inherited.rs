@@ -166,10 +166,6 @@ impl Window {
         None
     }
 
-    pub(super) fn is_key_in_window(&self, key: u64) -> bool {
-        self.keys.as_ref().is_some_and(|keys| keys.is_busy(key))
-    }
-
     /// Gives the next new record a span.
     fn admit_span(&mut self, state: State, attempts: u32) {
         let offset = self.next();
