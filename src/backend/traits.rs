@@ -10,7 +10,7 @@ use rangemap::RangeSet;
 use super::any_codec::AnyCodec;
 use super::delay_store::DelayStore;
 use super::operation::{BoxFuture, Operation, ready};
-use super::redrive::{QueuePass, RedrivePass};
+use super::redrive::redrive_local;
 use crate::executor::mode::Waits;
 use crate::executor::{Runtime, offload};
 use crate::group::{
@@ -22,7 +22,7 @@ use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, PartitionStatus, Retry, StorageStats};
+use crate::types::stats::{Diagnosis, PartitionStatus, RedriveReport, Retry, StorageStats};
 use crate::types::storage::StorageError;
 use crate::types::{Extent, Position};
 
@@ -333,13 +333,14 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         ready(deleted)
     }
 
-    /// Begins a pass over a group's dead letters that removes those which are processed.
-    fn begin_redrive<'a>(
+    /// Makes the group's members receive the records of the dead letters with these ids.
+    fn redrive<'a>(
         &'a self,
-        group: &'a GroupState,
-        waits: Waits<'a>,
-    ) -> Operation<'a, Box<dyn RedrivePass + 'a>> {
-        Box::pin(QueuePass::begin(group, waits))
+        group: &'a Arc<GroupState>,
+        ids: Vec<DeadLetterId>,
+        _: Waits<'a>,
+    ) -> Operation<'a, RedriveReport> {
+        ready(redrive_local(group, None, &ids))
     }
 }
 

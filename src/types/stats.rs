@@ -35,6 +35,7 @@ pub use super::status::PartitionStatus;
 pub use super::waiting::{Limit, Retry, RetryBlocking};
 
 use super::error::Error;
+pub use super::redrive::{RedriveRefusal, RedriveReport};
 use super::storage::StorageError;
 use crate::time::Timestamp;
 

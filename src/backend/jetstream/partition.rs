@@ -17,6 +17,7 @@ use super::checkpoint::{self, MAX_OFFSET, Snapshot, StoredCheckpoint};
 use super::dead_letters::DeadLetterStream;
 use super::dependents::{GroupId, Publishes};
 use super::outbox::Outboxes;
+use super::redrive::{Candidate, Redrives, Request, add_requests};
 use super::sessions::Sessions;
 use super::stream_reader::{Needed, StreamReader};
 use super::streams::{PartitionStream, RecordId, Streams};
@@ -27,6 +28,7 @@ use crate::group::GroupState;
 use crate::log::Log;
 use crate::sync::Mutex;
 use crate::types::policy::StartAt;
+use crate::types::stats::RedriveReport;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// An owner that has no reason to expect a change reads its entry once in this many heartbeats. That
@@ -44,6 +46,9 @@ pub(super) struct Entry {
     /// The records from that offset on, if some have failed or are settled. It may be invalid.
     #[serde(skip_serializing_if = "Option::is_none")]
     checkpoint: Option<StoredCheckpoint>,
+    /// The dead letters that the owner must [redrive](super::redrive).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) redrives: Vec<Request>,
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.
@@ -151,6 +156,7 @@ struct Ownership {
     trimmed: u64,
     /// How many publishes that the group depends on had failed before the first delivery.
     failed_publishes: u64,
+    redrives: Redrives,
     generation: Generation,
     _reader: AbortOnDrop,
 }
@@ -295,6 +301,7 @@ impl Partition {
                 committed,
                 last_record: stream.record_before(committed).await?,
                 checkpoint: None,
+                redrives: Vec::new(),
                 epoch: unique_id(),
                 log_id: stream.log_id().into(),
             };
@@ -334,6 +341,14 @@ impl Partition {
         Ok(entry.backlog(bounds))
     }
 
+    /// Returns `true` if the group has stored records below `end` to commit, or any to redrive.
+    pub(super) async fn has_work_below(&self, end: u64) -> Result<bool, StorageError> {
+        let (_, entry) = self.read().await?;
+        let backlog = entry.backlog(self.stream().bounds().await?);
+
+        Ok(backlog.offsets.start < end || !entry.redrives.is_empty())
+    }
+
     /// Sets the committed offset, whichever process owns the partition, and returns that owner.
     pub(super) async fn seek(&self, committed: u64) -> Result<Option<String>, StorageError> {
         let streams = &self.shared.streams;
@@ -347,11 +362,36 @@ impl Partition {
                 committed,
                 last_record,
                 checkpoint: None,
+                redrives: Vec::new(),
                 epoch: unique_id(),
                 ..entry
             };
             if streams.write(&self.key, revision, &entry).await?.is_some() {
                 return Ok(entry.owner);
+            }
+        }
+    }
+
+    /// Asks the partition's owner to redrive dead letters, and also returns that owner.
+    pub(super) async fn request_redrives(
+        &self,
+        candidates: &[Candidate],
+    ) -> Result<(RedriveReport, Option<String>), StorageError> {
+        let streams = &self.shared.streams;
+
+        loop {
+            let (revision, mut entry) = self.read().await?;
+            let known = entry.redrives.len();
+            let report = add_requests(
+                &mut entry.redrives,
+                &entry.epoch,
+                entry.committed,
+                candidates,
+            );
+
+            let is_unchanged = entry.redrives.len() == known;
+            if is_unchanged || streams.write(&self.key, revision, &entry).await?.is_some() {
+                return Ok((report, entry.owner));
             }
         }
     }
@@ -471,10 +511,15 @@ impl Partition {
             }
         }
 
-        let entry = Entry {
+        let has_failed_owner = other_owner.is_some();
+        let mut entry = Entry {
             owner: Some(session.into()),
             ..entry
         };
+        if has_failed_owner {
+            entry.redrives.clear();
+        }
+
         if let Some(revision) = streams.write(&self.key, revision, &entry).await? {
             self.start(state, revision, entry, false);
             state.handover_start = None;
@@ -542,6 +587,7 @@ impl Partition {
             committable,
             trimmed: version.changes,
             failed_publishes,
+            redrives: Redrives::new(group.clone(), dead_letters.clone(), self.index),
             generation,
             _reader: AbortOnDrop(self.shared.runtime.spawn(reader.run())),
         });
@@ -584,9 +630,10 @@ impl Partition {
 
         // A failure leaves `committable` as it is, which can still be written.
         let checkpoint = self.checkpoint(own, local.changes).await;
+        let checkpoint = checkpoint.and(self.advance_redrives(own).await);
 
         let is_current = own.committable.version.changes == local.changes;
-        let is_drained = local.is_idle && is_current;
+        let is_drained = local.is_idle && is_current && !own.redrives.has_settled();
         let handover_timeout = self.handover_timeout(&own.entry, config.session_timeout);
         let is_release = state
             .handover_start
@@ -596,6 +643,7 @@ impl Partition {
         new.committed = own.committable.offset;
         new.last_record = own.committable.last_record;
         new.checkpoint.clone_from(&own.committable.checkpoint);
+        own.redrives.remove_finished(&mut new.redrives);
 
         if is_release || self.has_lost_publish(own) {
             new.owner = None;
@@ -639,6 +687,21 @@ impl Partition {
         }
 
         written.and(checkpoint)
+    }
+
+    async fn advance_redrives(&self, own: &mut Ownership) -> Result<(), StorageError> {
+        let shared = self.shared.clone();
+        let failed_before = own.failed_publishes;
+
+        let outputs = move || {
+            let publishes = shared.outboxes.finished(shared.needed_publishes());
+
+            async move {
+                publishes.await?;
+                Ok(shared.failed_publishes() <= failed_before)
+            }
+        };
+        own.redrives.advance(&own.entry.redrives, outputs).await
     }
 
     /// Returns how often an owner reads its entry while it has nothing to write.

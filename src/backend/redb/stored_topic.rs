@@ -34,7 +34,7 @@ const INITIAL_BUFFER_BYTES: usize = 512;
 pub(crate) struct StoredTopic {
     pub(super) storage: Arc<Storage>,
     pub(super) row: TopicRow,
-    codec: ContainedArc<dyn AnyCodec>,
+    pub(super) codec: ContainedArc<dyn AnyCodec>,
     weigher: Option<ContainedArc<Weigher>>,
     pub(super) inbox: Arc<Inbox>,
     /// The id of the epoch in which this broker appends.

@@ -118,7 +118,7 @@ impl Window {
         };
         let due = due.min(now);
 
-        if self.is_queued(offset) {
+        if self.is_queued(offset) || self.is_redriven(offset) {
             self.retries_mut().set_due(offset, due);
         } else {
             self.spans
@@ -133,6 +133,11 @@ impl Window {
     /// Exhausts a record that waits for a retry or is in the retry queue, so that the caller can
     /// build its dead letter. This needs no room in the window.
     pub(crate) fn exhaust_now(&mut self, offset: u64) -> Option<Exhausted> {
+        // Such a record already has a dead letter.
+        if self.is_redriven(offset) {
+            return None;
+        }
+
         let span = self.span_of(offset).filter(|_| offset < self.next())?;
         let is_in_queue = self.entry(offset).is_some();
 

@@ -32,7 +32,9 @@ impl Window {
 
     /// Returns `true` if a record is among the [`queued_offsets`](Self::queued_offsets).
     pub(crate) fn is_queued(&self, offset: u64) -> bool {
-        self.entry(offset).is_some() || self.inherited_at(offset).is_some()
+        let is_entry = self.entry(offset).is_some_and(|entry| !entry.is_redriven);
+
+        is_entry || self.inherited_at(offset).is_some()
     }
 
     /// Describes an unsettled record that has entered the window or is inherited.

@@ -225,7 +225,9 @@ impl Window {
         let first_attempt = retries.due_first_attempt(first_retry);
         let first_attempt = first_attempt.filter(|_| budget > 0);
 
-        match retry.into_iter().chain(first_attempt).min() {
+        let redriven = self.deliverable_redriven(first_retry);
+
+        match [retry, first_attempt, redriven].into_iter().flatten().min() {
             Some(offset) if offset < eligible.offsets.start => Eligible {
                 next_due: eligible.next_due,
                 ..Eligible::new(offset..offset + 1, 0)
@@ -240,7 +242,7 @@ impl Window {
     pub(super) fn prepare_delivery(&mut self, offsets: Range<u64>, now: Timestamp) -> bool {
         let offset = offsets.start;
 
-        if self.is_throttled() && self.failed_attempts(offset) == 0 {
+        if self.is_throttled() && self.failed_attempts(offset) == 0 && !self.is_redriven(offset) {
             let failures = self.failures.as_mut().expect("the window is throttled");
             failures.start_first_attempts(offsets.end - offset, now);
         }
