@@ -40,11 +40,6 @@ pub(crate) trait Available {
     /// publisher may have overwritten them in the meantime.
     fn truncate(&mut self, end: u64);
 
-    /// Returns `true` if a record that the caller could not fetch is being loaded from storage.
-    fn is_loading(&self) -> bool {
-        false
-    }
-
     /// Returns `true` if the member receives batches by size or time.
     fn fills_batches(&self) -> bool {
         false
@@ -177,11 +172,10 @@ impl Progress {
             return Acquired::Exhausted(exhausted);
         }
 
-        // The retries that have just had a turn go again only if nothing else can be delivered. A
-        // record that is being loaded soon can be.
+        // The retries that have just had a turn go again only if nothing else can be delivered.
         let first_retry = self.window.next_retry();
         match self.acquire_from(first_retry, member, available, max, moment.now, failed) {
-            Acquired::Empty(_) if first_retry > 0 && !available.is_loading() => {
+            Acquired::Empty(_) if first_retry > 0 => {
                 self.acquire_from(0, member, available, max, moment.now, failed)
             }
             acquired => acquired,

@@ -108,8 +108,6 @@ struct LockedAcquire {
     has_new_keys: bool,
     /// The lowest record that could not be read from storage.
     unreadable: Option<u64>,
-    /// Whether that record is being loaded.
-    is_loading: bool,
     /// The record that could not be decoded, until it has been rejected.
     undecodable: Option<(u64, Arc<Undecodable>)>,
     /// The number of retries in a row that have failed in the filter.
@@ -419,7 +417,6 @@ impl PartitionReader {
             unfiltered: None,
             has_new_keys: false,
             unreadable: None,
-            is_loading: false,
             undecodable: None,
             failed_checks: 0,
         };
@@ -515,7 +512,6 @@ impl PartitionReader {
             keys: self.keys.as_deref(),
             has_new_keys: mem::take(&mut call.has_new_keys),
             unreadable: call.unreadable,
-            is_loading: call.is_loading,
             undecodable: call.undecodable.as_ref().map(|&(offset, _)| offset),
             batcher: self.batcher.as_deref_mut(),
         };
@@ -632,10 +628,6 @@ impl PartitionReader {
             AfterMiss::Continue(log_start) => call.log_start = log_start,
             // The window may still have an earlier record to deliver.
             AfterMiss::Unreadable => call.unreadable = Some(offset),
-            AfterMiss::Loading => {
-                call.unreadable = Some(offset);
-                call.is_loading = true;
-            }
             AfterMiss::Undecodable(record) => call.undecodable = Some((offset, record)),
         }
     }

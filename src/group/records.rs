@@ -24,8 +24,6 @@ pub(crate) enum AfterMiss {
     Continue(LogStart),
     /// It acquires nothing from this record on, because that cannot be read now.
     Unreadable,
-    /// The record is being read in the background, which wakes the member when it ends.
-    Loading,
     /// It acquires the record without its payload, and rejects it.
     Undecodable(Arc<Undecodable>),
 }
@@ -131,8 +129,7 @@ impl GroupState {
         }
 
         match access.fetch(self.source(partition), offset, reader) {
-            Fetched::Failed => return AfterMiss::Unreadable,
-            Fetched::Loading => return AfterMiss::Loading,
+            Fetched::Failed | Fetched::Loading => return AfterMiss::Unreadable,
             Fetched::Undecodable(record) => return AfterMiss::Undecodable(record),
             Fetched::Lost(end) => {
                 // A stage must not pass its upstream groups.

@@ -45,8 +45,6 @@ pub(crate) struct Supply<'a> {
     /// The lowest record that the member has just failed to read from storage. It tries no later
     /// one.
     pub(crate) unreadable: Option<u64>,
-    /// Whether that record is being loaded.
-    pub(crate) is_loading: bool,
     /// The record that the member has just failed to decode, if its group dead-letters those.
     pub(crate) undecodable: Option<u64>,
     /// Present if the member receives batches by size or time.
@@ -106,10 +104,6 @@ impl Available for Supply<'_> {
             0 => Some(0),
             count => Some(count.max(batch_len)),
         }
-    }
-
-    fn is_loading(&self) -> bool {
-        self.is_loading
     }
 
     fn fetch_copy(&mut self, offset: u64) -> Option<u64> {
