@@ -468,6 +468,48 @@ fn retry_queues_with_other_features_match_model() {
 }
 
 #[test]
+fn restarts_with_unsettled_records_match_model() {
+    let mut runner = Runner::fixed();
+    let in_order = |order| combinations(|other| other.order == order && other.policy.is_none());
+
+    for order in scenario::ORDERS {
+        let passes_settled = RETRY_ORDERS
+            .contains(&order)
+            .then_some(Event::PassedSettled);
+        let events = passes_settled
+            .into_iter()
+            .chain([Event::DeliveredInherited]);
+        runner.reach(&in_order(order), &[FAILS, DURABLE], events);
+    }
+
+    let has_filter: Condition = |scenario| {
+        let first = groups(scenario).next();
+        first.is_some_and(|group| group.filter.is_some() && !group.conflates)
+    };
+    let has_short_queue: Condition = |scenario| {
+        let first = groups(scenario).next();
+        first.is_some_and(|group| group.max_waiting == Some(1))
+    };
+    let cases = [
+        (Order::Shared, has_filter, Event::Rechecked),
+        (Order::Shared, STAGES, Event::DeliveredInheritedToStage),
+        (Order::Key, has_short_queue, Event::InheritedWhileFull),
+    ];
+    for (order, condition, event) in cases {
+        runner.reach(&in_order(order), &[FAILS, DURABLE, condition], [event]);
+    }
+
+    // Any other member would build the dead letter before the restart.
+    let pulling = combinations(|other| other.driver == Driver::Pull && other.has_lease);
+    let has_one_attempt: Condition = |scenario| {
+        let first = groups(scenario).next();
+        first.is_some_and(|group| group.max_attempts == Some(1))
+    };
+    let conditions = [DURABLE, SHORT_LEASE, has_one_attempt];
+    runner.reach(&pulling, &conditions, [Event::InheritedExhausted]);
+}
+
+#[test]
 fn throttles_match_model() {
     let mut runner = Runner::fixed();
     let conditions = [FAILS, SMALL_WINDOW];
