@@ -38,7 +38,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn new(config: Arc<WindowConfig>, start: u64) -> Self {
+    pub(crate) fn new(config: Arc<WindowConfig>, start: u64) -> Self {
         Self {
             start,
             resumed_end: 0,

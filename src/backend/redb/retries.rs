@@ -38,35 +38,17 @@ pub(super) fn restore(
         return Ok(Unsettled::default());
     };
 
-    // Most records have the error of the one before them, and then share its memory.
-    let mut last_error = None;
-    let mut decode = |row| decode(row, clock, &mut last_error);
-
     let prefix = group.field(GroupField::Waiting).number(partition);
-    let mut waiting = store.collect(prefix.prefixed(), |stored| {
+    let mut decoder = Decoder::new(clock);
+
+    let waiting = store.collect(prefix.prefixed(), |stored| {
         let offset = Key::last_number_in(stored.key);
         let offset = offset.ok_or_else(|| corrupt("a key is malformed"))?;
 
-        Ok((offset, decode(parse(stored.value?)?)))
+        Ok((offset, decoder.waiting(parse(stored.value?)?)))
     })?;
 
-    // Invariant 2.
-    if waiting.len() as u64 != row.queue_len {
-        return Ok(Unsettled::default());
-    }
-
-    for (offset, failed) in row.failed {
-        waiting.push((offset, decode(failed)));
-    }
-
-    // A new record will get the offset of one that the log does not have.
-    waiting.retain(|&(offset, _)| offset < log_end);
-
-    Ok(Unsettled {
-        end: row.end.min(log_end),
-        pending: row.pending,
-        waiting,
-    })
+    Ok(decoder.unsettled(row, waiting, log_end))
 }
 
 /// The state of a group in one partition at one time.
@@ -200,33 +182,73 @@ fn encode(record: &WaitingRecord, clock: ClockReading) -> WaitingRow {
     }
 }
 
-fn decode(
-    row: WaitingRow,
+/// Decodes the rows of one partition.
+pub(super) struct Decoder {
     clock: ClockReading,
-    last_error: &mut Option<Arc<LastError>>,
-) -> WaitingRecord {
-    let error = row.error.map(|(kind, message)| {
-        let error = LastError {
-            kind: kind.into(),
-            message: message.into(),
-        };
+    /// Most records have the error of the one before them, and then share its memory.
+    last_error: Option<Arc<LastError>>,
+}
 
-        match last_error {
-            Some(last) if **last == error => last.clone(),
-            _ => last_error.insert(Arc::new(error)).clone(),
+impl Decoder {
+    pub(super) fn new(clock: ClockReading) -> Self {
+        Self {
+            clock,
+            last_error: None,
         }
-    });
+    }
 
-    // If the wall clock has stepped back since the save, the retry waits no longer than it had to.
-    let saved_at = Timestamp::from_nanos(row.saved_at);
-    let due = clock.time_after(saved_at, Duration::from_nanos(row.time_left));
+    pub(super) fn waiting(&mut self, row: WaitingRow) -> WaitingRecord {
+        let error = row.error.map(|(kind, message)| {
+            let error = LastError {
+                kind: kind.into(),
+                message: message.into(),
+            };
 
-    WaitingRecord {
-        attempts: row.attempts,
-        is_exhausted: row.is_exhausted,
-        due,
-        key: row.key_hash,
-        key_name: row.key.map(Arc::from),
-        error,
+            match &self.last_error {
+                Some(last) if **last == error => last.clone(),
+                _ => self.last_error.insert(Arc::new(error)).clone(),
+            }
+        });
+
+        // If the wall clock has stepped back since the save, the retry waits no longer than it had
+        // to.
+        let saved_at = Timestamp::from_nanos(row.saved_at);
+        let time_left = Duration::from_nanos(row.time_left);
+
+        WaitingRecord {
+            attempts: row.attempts,
+            is_exhausted: row.is_exhausted,
+            due: self.clock.time_after(saved_at, time_left),
+            key: row.key_hash,
+            key_name: row.key.map(Arc::from),
+            error,
+        }
+    }
+
+    /// Combines the row with the end and the records of the retry queue. The stored records end at
+    /// `log_end`.
+    pub(super) fn unsettled(
+        mut self,
+        row: UnsettledRow,
+        mut waiting: Vec<(u64, WaitingRecord)>,
+        log_end: u64,
+    ) -> Unsettled {
+        // Invariant 2.
+        if waiting.len() as u64 != row.queue_len {
+            return Unsettled::default();
+        }
+
+        for (offset, failed) in row.failed {
+            waiting.push((offset, self.waiting(failed)));
+        }
+
+        // A new record will get the offset of one that the log does not have.
+        waiting.retain(|&(offset, _)| offset < log_end);
+
+        Unsettled {
+            end: row.end.min(log_end),
+            pending: row.pending,
+            waiting,
+        }
     }
 }

@@ -272,6 +272,70 @@ fn salvage_of_an_intact_directory_copies_it_without_what_was_removed() -> TestRe
 
 #[test]
 #[cfg(unix)]
+fn salvaged_group_resumes_at_its_committed_offset_and_loses_no_waiting_record() -> TestResult {
+    let group_config = || GroupConfig::earliest().order(ringlog::Order::Shared);
+
+    let directory = new_directory();
+    let simulator = open(&directory)?;
+    let topic = simulator.broker().create_topic("t", config())?;
+    let mut consumer = topic.group("g", group_config())?.consumer("m")?;
+    topic.publish_batch(&mut (0..5).map(value).collect())?;
+    topic.flush()?;
+
+    for offset in 0..5 {
+        let batch = consumer.try_recv(1)?;
+        if offset % 2 == 1 {
+            batch.nack(Failure::retry_after(Duration::from_secs(3600), "later"))?;
+        } else {
+            batch.ack()?;
+        }
+    }
+    simulator.broker().close_timeout(Duration::ZERO);
+
+    let backlog = |path: &TempDir| -> Result<u64, Error> {
+        Ok(Directory::open(path)?.topics()?[0].groups[0].backlog)
+    };
+    assert_eq!(backlog(&directory)?, 2);
+
+    let target = new_directory();
+    let report = Directory::salvage(&directory, &target, |_| {})?;
+    assert_eq!(report, SalvageReport::default());
+    assert_eq!(backlog(&target)?, 4);
+
+    let simulator = open(&target)?;
+    let topic = simulator.broker().create_topic("t", config())?;
+    let mut consumer = topic.group("g", group_config())?.consumer("m")?;
+
+    for offset in 1..5 {
+        let batch = consumer.try_recv(1)?;
+        let record = batch.iter().next().unwrap();
+        assert_eq!((record.offset(), record.attempt()), (offset, 1));
+        batch.ack()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn group_resumes_from_random_rows() {
+    let mut rng = Rng::with_seed(0);
+
+    // Small bytes are valid as lengths, flags and variants, so many inputs can be parsed.
+    for _ in 0..20_000 {
+        let mut byte = || {
+            if rng.u8(..3) == 0 {
+                rng.u8(..12)
+            } else {
+                rng.u8(..2)
+            }
+        };
+        let bytes: [u8; 64] = std::array::from_fn(|_| byte());
+
+        ringlog::durable::decode_for_fuzzing(&bytes);
+    }
+}
+
+#[test]
+#[cfg(unix)]
 fn flip_inside_a_chunk_loses_only_that_chunk_which_groups_see_as_a_gap() -> TestResult {
     let [sample, _] = samples()?;
 

@@ -331,8 +331,12 @@ impl Directory {
     /// Records keep their offsets, and groups see the lost ones as a [gap](crate::Record::gap).
     /// Records are stored in chunks of up to 64 KiB, and damage inside one loses only that chunk. If
     /// a group's latest offset is damaged or was written just before a crash, it resumes at one that
-    /// it had before. A delayed record is not published again if its chunk is intact. The call searches the whole file, and needs about 150 bytes of memory for each
-    /// row that it finds.
+    /// it had before. A delayed record is not published again if its chunk is intact. The call
+    /// searches the whole file, and needs about 150 bytes of memory for each row that it finds.
+    ///
+    /// Every group resumes at its committed offset, and receives all later records again, even those
+    /// that it had settled. A record that was waiting for a retry is thus not lost, but starts again
+    /// with its first attempt.
     ///
     /// # Errors
     ///

@@ -211,6 +211,8 @@ impl Salvage<'_> {
             let position = self.row::<u64>(&offset_key).zip(withheld);
             is_reset |= position.is_none();
 
+            // The rows of the unsettled records are left out. They could be from different
+            // transactions, and a record that none of them mentions would count as settled.
             let (offset, withheld) = position.unwrap_or_default();
             *min_end = offset.max(*min_end);
             self.target.apply(offset_key.put(&offset))?;

@@ -5,3 +5,4 @@ mod examples;
 mod fixture;
 mod indexes;
 mod operations;
+mod resuming;
