@@ -44,6 +44,8 @@ pub(crate) use delay_store::{DelayRefusal, DelayStatus, DelayStore};
 pub(crate) use memory::Memory;
 #[cfg(feature = "async")]
 pub(crate) use operation::Operation;
+#[cfg(feature = "jetstream")]
+pub(crate) use traits::Backlog;
 pub(crate) use traits::{
     Backend, Capability, Declaration, NewGroup, NewTopic, TopicBackend, TopicHost,
 };

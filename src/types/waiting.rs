@@ -53,7 +53,8 @@ pub enum Limit {
     /// The group's [`max_waiting`](crate::GroupConfig::max_waiting), which has this value.
     MaxWaiting(u64),
     /// The waiting records weigh as much as the topic's
-    /// [`max_bytes`](crate::TopicConfig::max_bytes), which has this value.
+    /// [`max_bytes`](crate::TopicConfig::max_bytes), or as the fixed limit of a remote topic.
+    /// That limit has this value.
     MaxBytes(u64),
     /// Every recent attempt has failed, so the group starts only this many records a second until
     /// one succeeds.
@@ -66,7 +67,10 @@ impl fmt::Display for Limit {
             Self::MaxInFlight(max) => write!(f, "`max_in_flight` ({max}) is reached"),
             Self::MaxWaiting(max) => write!(f, "`max_waiting` ({max}) is reached"),
             Self::MaxBytes(max) => {
-                write!(f, "the waiting records have reached `max_bytes` ({max})")
+                write!(
+                    f,
+                    "the waiting records have reached their limit of {max} bytes"
+                )
             }
             Self::Throttle(rate) => {
                 write!(

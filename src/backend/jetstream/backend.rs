@@ -2,12 +2,11 @@
 
 use std::any::Any;
 use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::vec;
 
-use super::buffer::Buffer;
+use super::buffer::{Buffer, MAX_WAITING_BYTES};
 use super::connection::Connection;
 use super::dependents::{Dependents, GroupId, Publishes};
 use super::group::{Coordinator, PartitionOwner};
@@ -17,7 +16,7 @@ use super::streams::{Streams, delete_topic};
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::redrive::RedrivePass;
 use crate::backend::topic_settings::TopicSettings;
-use crate::backend::{AnyCodec, Backend, Capability, NewGroup, NewTopic, TopicBackend};
+use crate::backend::{AnyCodec, Backend, Backlog, Capability, NewGroup, NewTopic, TopicBackend};
 use crate::driver::attribution::Publishers;
 use crate::executor::mode::Waits;
 use crate::group::{GroupState, Member, RestoredGroup, TopicLogs};
@@ -30,7 +29,7 @@ use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, PartitionStatus};
+use crate::types::stats::{Diagnosis, Limit, PartitionStatus};
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// Returns the error for a setting or a call that a remote topic does not have.
@@ -301,7 +300,15 @@ impl TopicBackend for ServerTopic {
 
     fn diagnose(&self, group: &GroupState, partition: u32) -> Result<Diagnosis, Error> {
         let mut diagnosis = group.diagnose(partition)?;
-        if !self.coordinator(group).is_owned(partition) {
+        let coordinator = self.coordinator(group);
+
+        // The window knows only that the buffer has reached its limit.
+        if let Some(Limit::MaxBytes(max)) = &mut diagnosis.limit {
+            *max = MAX_WAITING_BYTES as u64;
+        }
+
+        diagnosis.checkpoint_cut_at = coordinator.checkpoint_cut_at(partition);
+        if !coordinator.is_owned(partition) {
             diagnosis.status = PartitionStatus::NotOwned;
         }
         Ok(diagnosis)
@@ -332,7 +339,7 @@ impl TopicBackend for ServerTopic {
         &'a self,
         group: &'a GroupState,
         waits: Waits<'a>,
-    ) -> Operation<'a, Vec<Range<u64>>> {
+    ) -> Operation<'a, Vec<Backlog>> {
         self.run(group, waits, Coordinator::backlogs)
     }
 
