@@ -87,10 +87,18 @@ impl TokioClock {
         // If the runtime has no time driver, this panics here and not later in the timer's task.
         let start = sleep_until(Instant::now()).deadline();
 
+        // A paused runtime is ahead of real time or behind it. Applying that difference gives all
+        // brokers on one runtime the same time, so that a test can restart a durable one.
+        let real_time = SystemClock::new().now();
+        let real_start = std::time::Instant::now();
+        let start_time = real_time
+            .saturating_add(start.into_std().saturating_duration_since(real_start))
+            .saturating_sub(real_start.saturating_duration_since(start.into_std()));
+
         Self {
             handle: handle.clone(),
             start,
-            start_time: SystemClock::new().now(),
+            start_time,
             blocked_time: Arc::default(),
         }
     }

@@ -3,7 +3,8 @@
 #![cfg(unix)]
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
@@ -13,8 +14,6 @@ use serde_json::{Value, json};
 
 /// Ends a test that would otherwise hang. No passing test waits for it.
 const WATCHDOG: Duration = Duration::from_secs(60);
-/// The capacity of the service's topics.
-const CAPACITY: u64 = 16;
 
 /// Kills the process when it is dropped, so that a failed test does not leave it running.
 struct KillOnDrop(Child);
@@ -36,7 +35,6 @@ struct Service {
 #[derive(Debug)]
 struct Response {
     status: u16,
-    head: String,
     body: String,
 }
 
@@ -47,10 +45,12 @@ struct Exit {
 }
 
 impl Service {
-    fn start() -> Self {
+    fn start(directory: &Path) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_service"));
         command
             .arg("0")
+            .arg(directory)
+            .arg(WATCHDOG.as_secs().to_string())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut process = KillOnDrop(command.spawn().unwrap());
@@ -91,7 +91,6 @@ impl Service {
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         Response {
             status,
-            head: head.to_owned(),
             body: body.to_owned(),
         }
     }
@@ -102,49 +101,29 @@ impl Service {
         response
     }
 
-    fn order(&self, card: &str) -> Response {
-        let order = json!({ "customer": "ada", "cents": 2500, "card": card });
-        self.request("POST", "/orders", &order.to_string())
+    fn post(&self, path: &str) -> u16 {
+        self.request("POST", path, "").status
     }
 
-    fn accept_order(&self, card: &str, offset: u64) {
-        let response = self.order(card);
+    /// Sends an event whose data is `number`.
+    fn accept(&self, endpoint: &Endpoint, customer: &str, number: u64) {
+        let event = json!({ "customer": customer, "url": endpoint.url, "data": number });
+        let response = self.request("POST", "/events", &event.to_string());
+
         assert_eq!(response.status, 202, "{response:?}");
-        assert_eq!(response.json(), json!({ "partition": 0, "offset": offset }));
     }
 
-    fn control(&self, group: &str, action: &str) {
-        assert_eq!(
-            self.request("POST", &format!("/groups/{group}/{action}"), "")
-                .status,
-            204
-        );
-    }
-
-    /// Requests the stats until they satisfy `condition`.
-    fn wait_for_stats(&self, condition: impl Fn(&Value) -> bool) -> Value {
+    /// Requests `path` until its response satisfies `condition`.
+    fn wait_for(&self, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
         let start = Instant::now();
-        loop {
-            let stats = self.get("/stats").json();
-            if condition(&stats) {
-                return stats;
-            }
-            assert!(
-                start.elapsed() < WATCHDOG,
-                "the condition is still false for {stats:#}"
-            );
-        }
-    }
 
-    /// Waits until all three groups have committed `count` records.
-    fn wait_until_committed(&self, count: u64) -> Value {
-        let committed =
-            |stats: &Value, name| group(stats, name)["partitions"][0]["committed"] == count;
-        self.wait_for_stats(|stats| {
-            ["billing", "enrichment", "view"]
-                .into_iter()
-                .all(|name| committed(stats, name))
-        })
+        loop {
+            let value = self.get(path).json();
+            if condition(&value) {
+                return value;
+            }
+            assert!(start.elapsed() < WATCHDOG, "{path} is still {value:#}");
+        }
     }
 
     fn signal(&self, name: &str) {
@@ -174,20 +153,6 @@ impl Response {
     }
 }
 
-impl Exit {
-    /// Checks the report that ends the output. The order of the groups does not matter.
-    fn assert_report(&self, summary: &str, groups: [&str; 3]) {
-        let report = self
-            .stdout
-            .split_once(&format!("\n{summary}\n"))
-            .expect(&self.stdout)
-            .1;
-        let mut lines: Vec<_> = report.lines().collect();
-        lines.sort_unstable();
-        assert_eq!(lines, groups);
-    }
-}
-
 /// Reads a pipe on another thread, so that the service never blocks on it.
 fn lines(pipe: impl Read + Send + 'static) -> Receiver<String> {
     let (sender, receiver) = mpsc::channel();
@@ -207,197 +172,242 @@ fn remaining_lines(lines: &Receiver<String>) -> String {
     }
 }
 
-fn group<'a>(stats: &'a Value, name: &str) -> &'a Value {
-    let topics = stats["topics"].as_array().unwrap();
-    let mut groups = topics
-        .iter()
-        .flat_map(|topic| topic["groups"].as_array().unwrap());
-    groups.find(|group| group["name"] == name).expect(name)
+/// The endpoint of all customers. The test answers each call itself.
+struct Endpoint {
+    url: String,
+    calls: Receiver<Call>,
 }
 
-/// Returns the value of the only sample of a metric that has the given label.
-fn sample(scrape: &str, metric: &str, label: &str) -> f64 {
-    let prefix = format!("{metric}{{");
-    let samples = scrape
-        .lines()
-        .filter(|line| line.starts_with(&prefix) && line.contains(label));
-    let [line] = samples.collect::<Vec<_>>()[..] else {
-        panic!("expected one sample of {metric} with {label} in:\n{scrape}");
-    };
-    line.rsplit(' ').next().unwrap().parse().unwrap()
+struct Call {
+    socket: TcpStream,
+    data: u64,
+    attempt: u32,
+}
+
+impl Endpoint {
+    fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/hook", listener.local_addr().unwrap());
+
+        let (sender, calls) = mpsc::channel();
+        thread::spawn(move || {
+            let mut calls = listener
+                .incoming()
+                .filter_map(|socket| Call::read(socket.ok()?));
+            calls.try_for_each(|call| sender.send(call))
+        });
+        Self { url, calls }
+    }
+
+    fn next(&self) -> Call {
+        self.calls.recv_timeout(WATCHDOG).expect("there is no call")
+    }
+
+    /// Returns the next call with this data. Only the retries of `failing` may precede it.
+    fn next_besides(&self, failing: u64, data: u64) -> Call {
+        loop {
+            let call = self.next();
+            if call.data == data {
+                return call;
+            }
+
+            assert_eq!(call.data, failing);
+            call.answer(503);
+        }
+    }
+}
+
+impl Call {
+    /// Returns `None` if the service has closed the connection without a whole request.
+    fn read(socket: TcpStream) -> Option<Self> {
+        let mut reader = BufReader::new(&socket);
+        let lines = reader.by_ref().lines().map_while(Result::ok);
+        let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+        let header = |name| head.iter().find_map(|line| line.strip_prefix(name));
+
+        let mut body = vec![0; header("content-length: ")?.parse().unwrap()];
+        reader.read_exact(&mut body).ok()?;
+
+        Some(Self {
+            data: serde_json::from_slice(&body).unwrap(),
+            attempt: header("webhook-attempt: ")?.parse().unwrap(),
+            socket,
+        })
+    }
+
+    fn answer(mut self, status: u16) {
+        let response =
+            format!("HTTP/1.1 {status} \r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+
+        self.socket.write_all(response.as_bytes()).unwrap();
+    }
 }
 
 #[test]
-fn orders_are_billed_enriched_and_reported() {
-    let service = Service::start();
-    assert_eq!(service.request("GET", "/orders/0", "").status, 404);
-    service.accept_order("valid", 0);
-    service.accept_order("flaky", 1);
-    service.accept_order("declined", 2);
+fn outage_of_one_customer_delays_no_other_and_survives_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::start();
+    let service = Service::start(directory.path());
 
-    let stats = service.wait_until_committed(3);
-    let billing = &group(&stats, "billing")["counters"];
-    assert_eq!(
-        [
-            &billing["acked"],
-            &billing["retried"],
-            &billing["dead_lettered"]
-        ],
-        [2, 1, 1]
-    );
-    let order = json!({ "customer": "ada", "cents": 2500, "card": "flaky" });
-    let enriched = json!({ "offset": 1, "order": order, "loyalty_points": 25 });
-    assert_eq!(service.get("/orders/1").json(), enriched);
-    let dead_letters = service.get("/groups/billing/dead-letters").body;
-    assert_eq!(dead_letters.lines().count(), 1, "{dead_letters}");
-    assert!(
-        dead_letters.contains("the card was declined"),
-        "{dead_letters}"
-    );
+    service.accept(&endpoint, "ada", 0);
+    service.accept(&endpoint, "ada", 1);
+    service.accept(&endpoint, "bob", 2);
+    endpoint.next_besides(0, 2).answer(200);
 
-    let scrape = service.get("/metrics");
-    assert!(
-        scrape
-            .head
-            .contains("content-type: text/plain; version=0.0.4"),
-        "{scrape:?}"
-    );
-    for (metric, label, expected) in [
-        ("ringlog_published_total", r#"topic="orders""#, 3.0),
-        ("ringlog_acked_total", r#"group="billing""#, 2.0),
-        ("ringlog_retried_total", r#"group="billing""#, 1.0),
-        ("ringlog_dead_lettered_total", r#"group="billing""#, 1.0),
-        ("ringlog_acked_total", r#"group="view""#, 3.0),
-    ] {
-        assert_eq!(
-            sample(&scrape.body, metric, label),
-            expected,
-            "{metric} with {label}"
-        );
+    // After these attempts, the next one is due long after any close has timed out.
+    for attempt in 1..8 {
+        let retries = service.get("/retries").json();
+        if retries[0]["failed_attempts"].as_u64() < Some(attempt) {
+            service.post("/retries/0/now");
+            endpoint.next_besides(0, 0).answer(503);
+        }
+        service.wait_for("/retries", |retries| {
+            let has_failed = retries[0]["failed_attempts"].as_u64() >= Some(attempt);
+            has_failed && !retries[0]["retry_at"].is_null()
+        });
     }
+
+    let metrics = service.get("/metrics").body;
+    assert!(
+        metrics
+            .lines()
+            .any(|line| line.starts_with("ringlog_delayed_keys{") && line.ends_with(" 1"))
+    );
 
     service.signal("TERM");
     let exit = service.wait_for_exit();
-    exit.assert_report(
-        "closed with 0 unacknowledged records",
-        [
-            "enriched/view: 3 acked",
-            "orders/billing: 2 acked, 1 dead-lettered",
-            "orders/enrichment: 3 acked",
-        ],
-    );
-    assert_eq!(exit.code, Some(0));
+    assert_eq!(exit.code, Some(0), "{}", exit.stderr);
     assert!(
-        exit.stderr.contains("the card was declined"),
+        exit.stdout.contains("closed with 2 unacknowledged records"),
         "{}",
-        exit.stderr
+        exit.stdout
     );
+
+    let service = Service::start(directory.path());
+    let retries = service.get("/retries").json();
+    assert_eq!(
+        (&retries[0]["key"], &retries[0]["failed_attempts"]),
+        (&json!("ada"), &json!(7))
+    );
+    assert_eq!(
+        retries[0]["error"],
+        "the endpoint answered 503 Service Unavailable"
+    );
+
+    assert_eq!(service.post("/retries/1/now"), 409);
+    assert_eq!(service.post("/retries/0/now"), 202);
+    for expected in [(0, 8), (1, 1)] {
+        let call = endpoint.next();
+        assert_eq!((call.data, call.attempt), expected);
+        call.answer(200);
+    }
 }
 
 #[test]
-fn invalid_orders_are_not_published() {
-    let service = Service::start();
-    for (body, status, message) in [
-        ("{", 400, "JSON"),
-        (r#"{"customer":"ada"}"#, 422, "missing field `cents`"),
-        (
-            r#"{"customer":"ada","cents":1,"crad":"flaky"}"#,
-            422,
-            "unknown field `crad`",
-        ),
-        (
-            r#"{"customer":"ada","cents":0}"#,
-            422,
-            "`cents` must be positive",
-        ),
-        (
-            r#"{"customer":"","cents":1}"#,
-            422,
-            "`customer` must not be empty",
-        ),
+fn accepted_events_survive_a_kill_and_fifty_are_delivered_at_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::start();
+
+    let service = Service::start(directory.path());
+    for number in 0..60 {
+        service.accept(&endpoint, &format!("customer {number}"), number);
+    }
+
+    // No call is answered, so the other ten events must wait.
+    let unanswered = Vec::from_iter((0..50).map(|_| endpoint.next()));
+    let in_flight = &service.get("/stats").json()["topics"][0]["groups"][0]["partitions"][0];
+    assert_eq!(in_flight["in_flight"], 50);
+    drop(service);
+    drop(unanswered);
+
+    let _service = Service::start(directory.path());
+    let mut delivered = Vec::new();
+    for _ in 0..60 {
+        let call = endpoint.next();
+        delivered.push(call.data);
+        call.answer(200);
+    }
+
+    delivered.sort_unstable();
+    assert_eq!(delivered, Vec::from_iter(0..60));
+}
+
+#[test]
+fn refused_event_is_listed_and_can_be_redriven() {
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::start();
+    let service = Service::start(directory.path());
+
+    for number in 0..2 {
+        service.accept(&endpoint, "eve", number);
+        endpoint.next().answer(410);
+    }
+    let listed = service.wait_for("/dead-letters", |listed| !listed[1].is_null());
+    assert_eq!(listed[0]["error"], "the endpoint answered 410 Gone");
+
+    let id = listed[0]["id"].as_str().unwrap();
+    let rest = service.get(&format!("/dead-letters?after={id}")).json();
+    assert_eq!(rest, json!([listed[1]]));
+
+    let redrive = format!("/dead-letters/{id}/redrive");
+    assert_eq!(service.post(&redrive), 202);
+    let call = endpoint.next();
+    assert_eq!(call.data, 0);
+    call.answer(200);
+
+    service.wait_for("/dead-letters", |listed| *listed == rest);
+    assert_eq!(service.post(&redrive), 409);
+}
+
+#[test]
+fn invalid_events_are_not_published() {
+    let directory = tempfile::tempdir().unwrap();
+    let service = Service::start(directory.path());
+
+    for (customer, url) in [
+        ("", "http://127.0.0.1/"),
+        ("ada", "http://192.0.2.1/"),
+        ("ada", "http://127.0.0.1@192.0.2.1/"),
+        ("ada", "127.0.0.1"),
     ] {
-        let response = service.request("POST", "/orders", body);
-        assert!(
-            response.status == status && response.body.contains(message),
-            "{response:?}"
+        let event = json!({ "customer": customer, "url": url, "data": 0 });
+        assert_eq!(
+            service
+                .request("POST", "/events", &event.to_string())
+                .status,
+            422
         );
     }
-    service.accept_order("valid", 0);
+
+    let stats = service.get("/stats").json();
+    assert_eq!(stats["topics"][0]["partitions"][0]["end"], 0);
 }
 
 #[test]
-fn full_topic_returns_503_until_billing_resumes() {
-    let service = Service::start();
-    service.control("billing", "pause");
-    (0..CAPACITY).for_each(|offset| service.accept_order("valid", offset));
-    service.wait_for_stats(|stats| group(stats, "enrichment")["lag"] == 0);
+fn shutdown_refuses_new_events_and_finishes_the_current_call() {
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::start();
+    let service = Service::start(directory.path());
 
-    let response = service.order("valid");
-    assert_eq!(response.status, 503, "{response:?}");
-    assert!(response.head.contains("retry-after: 1"), "{response:?}");
+    service.accept(&endpoint, "ada", 0);
+    let call = endpoint.next();
+    service.signal("INT");
+    service.wait_for("/stats", |stats| stats["state"] == "draining");
+
+    let event = json!({ "customer": "bob", "url": endpoint.url, "data": 1 });
+    assert_eq!(
+        service
+            .request("POST", "/events", &event.to_string())
+            .status,
+        503
+    );
+
+    call.answer(200);
+    let exit = service.wait_for_exit();
+    assert_eq!(exit.code, Some(0), "{}", exit.stderr);
     assert!(
-        response.body.contains("because of group `billing`"),
-        "{response:?}"
+        exit.stdout.contains("events/webhooks: 1 acked"),
+        "{}",
+        exit.stdout
     );
-    let scrape = service.get("/metrics").body;
-    assert_eq!(
-        sample(&scrape, "ringlog_lag_records", r#"group="billing""#),
-        CAPACITY as f64
-    );
-
-    service.control("billing", "resume");
-    service.wait_until_committed(CAPACITY);
-    service.accept_order("valid", CAPACITY);
-}
-
-/// Returns a service that has received SIGINT, and whose two paused groups have a full backlog.
-fn interrupt_with_backlog() -> Service {
-    let service = Service::start();
-    service.control("billing", "pause");
-    service.control("enrichment", "pause");
-    service.accept_order("flaky", 0);
-    (1..CAPACITY).for_each(|offset| service.accept_order("valid", offset));
-    service.signal("INT");
-    service.wait_for_stats(|stats| stats["state"] == "draining");
-    service
-}
-
-#[test]
-fn sigint_rejects_new_orders_and_drains_the_backlog() {
-    let service = interrupt_with_backlog();
-    let response = service.order("valid");
-    assert_eq!(
-        (response.status, &*response.body),
-        (503, "the service is shutting down\n")
-    );
-
-    service.control("billing", "resume");
-    // The service can finish its backlog and exit before it responds to this request.
-    _ = service.send("POST", "/groups/enrichment/resume", "");
-    let exit = service.wait_for_exit();
-    exit.assert_report(
-        "closed with 0 unacknowledged records",
-        [
-            "enriched/view: 16 acked",
-            "orders/billing: 16 acked",
-            "orders/enrichment: 16 acked",
-        ],
-    );
-    assert_eq!(exit.code, Some(0));
-}
-
-#[test]
-fn second_sigint_reports_the_backlog_and_fails() {
-    let service = interrupt_with_backlog();
-    service.signal("INT");
-    let exit = service.wait_for_exit();
-    exit.assert_report(
-        "closed with 32 unacknowledged records",
-        [
-            "enriched/view: 0 acked",
-            "orders/billing: 0 acked, 16 unacked",
-            "orders/enrichment: 0 acked, 16 unacked",
-        ],
-    );
-    assert_eq!(exit.code, Some(1));
 }

@@ -1,0 +1,12 @@
+//! A durable webhook service on axum and tokio.
+//!
+//! ```text
+//! POST /events -> the topic `events`, on disk -> the group `webhooks` -> the customers' endpoints
+//! ```
+//!
+//! The service keeps no delivery state of its own. The group knows which events are delivered,
+//! when each failed one is tried again, and which are dead letters, also after a restart.
+
+pub mod api;
+pub mod client;
+pub mod webhooks;

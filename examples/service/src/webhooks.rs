@@ -1,0 +1,64 @@
+//! The topic, the group and the worker.
+
+use std::time::Duration;
+
+use ringlog::future::OwnedRecord;
+use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, RetryPolicy, Topic, TopicConfig};
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinHandle;
+
+/// The most calls to endpoints at once.
+pub const CONCURRENCY: usize = 50;
+
+/// The delay doubles from 2 seconds to an hour. The last attempt comes after about 12 hours.
+pub const RETRY: RetryPolicy = RetryPolicy::exponential(23, Duration::from_secs(2))
+    .max_delay(Duration::from_secs(3600))
+    .jitter(0.1);
+
+/// Something that a customer must be told.
+#[derive(Clone, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Event {
+    /// The events of one customer are delivered in order.
+    pub customer: String,
+    /// The endpoint, which receives `data` in a `POST` request.
+    pub url: String,
+    pub data: serde_json::Value,
+}
+
+/// The handles of the service's topic and group.
+#[derive(Clone)]
+pub struct Webhooks {
+    pub events: Topic<Event>,
+    pub group: Group<Event>,
+}
+
+impl Webhooks {
+    /// Declares the topic and the group, which resume if the broker's directory has them.
+    pub fn open(broker: &Broker) -> Result<Self, Error> {
+        let config = TopicConfig::<Event>::new()
+            .durable()
+            .key(|event| &event.customer)
+            .block(Duration::from_secs(1));
+        let events = broker.create_topic("events", config)?;
+
+        // In key order, a customer whose endpoint is down delays no other customer.
+        let config = GroupConfig::earliest().order(Order::Key).retry(RETRY);
+        let group = events.group("webhooks", config)?;
+
+        Ok(Self { events, group })
+    }
+
+    /// Spawns the task that passes each event to `deliver`. It ends when the broker has closed.
+    pub fn spawn_worker<F>(
+        &self,
+        deliver: impl FnMut(OwnedRecord<Event>) -> F + Send + 'static,
+    ) -> Result<JoinHandle<Result<(), Error>>, Error>
+    where
+        F: Future<Output = Result<(), Failure>> + Send + 'static,
+    {
+        let consumer = self.group.consumer("worker")?;
+
+        Ok(tokio::spawn(consumer.run(CONCURRENCY, deliver)))
+    }
+}
