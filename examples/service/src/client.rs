@@ -21,7 +21,7 @@ pub fn is_local(url: &str) -> bool {
 }
 
 /// An HTTP client. Its clones share their connections.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Client {
     http: hyper_util::client::legacy::Client<HttpConnector, String>,
     timeout: Duration,

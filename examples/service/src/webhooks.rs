@@ -16,20 +16,23 @@ pub const RETRY: RetryPolicy = RetryPolicy::exponential(23, Duration::from_secs(
     .jitter(0.1);
 
 /// Something that a customer must be told.
-#[derive(Clone, Deserialize, Serialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
     /// The events of one customer are delivered in order.
     pub customer: String,
     /// The endpoint, which receives `data` in a `POST` request.
     pub url: String,
+    /// The body of that request.
     pub data: serde_json::Value,
 }
 
 /// The handles of the service's topic and group.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Webhooks {
+    /// The events that have been accepted.
     pub events: Topic<Event>,
+    /// The group that delivers them.
     pub group: Group<Event>,
 }
 
