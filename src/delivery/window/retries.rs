@@ -24,9 +24,9 @@
 use std::any::Any;
 use std::collections::hash_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
+use std::{iter, mem};
 
 use rustc_hash::FxHashMap;
 
@@ -126,7 +126,8 @@ pub(super) struct Retries {
     blocked: BTreeSet<(u64, u64)>,
     /// The offset of each key's active record.
     active: FxHashMap<u64, u64>,
-    without_copy: BTreeSet<u64>,
+    /// Present if the group makes copies. Otherwise it would repeat the keys of `entries`.
+    without_copy: Option<BTreeSet<u64>>,
 
     in_flight: u64,
     redriven_in_flight: u64,
@@ -199,11 +200,24 @@ impl Retries {
 
     /// Returns the records from `offset` on that have no copy, in order.
     pub(super) fn without_copy(&self, offset: u64) -> impl Iterator<Item = u64> {
-        self.without_copy.range(offset..).copied()
+        let mut from = offset;
+
+        iter::from_fn(move || {
+            let next = match &self.without_copy {
+                Some(offsets) => *offsets.range(from..).next()?,
+                None => *self.entries.range(from..).next()?.0,
+            };
+
+            from = next + 1;
+            Some(next)
+        })
     }
 
     pub(super) fn first_without_copy(&self) -> Option<u64> {
-        self.without_copy.first().copied()
+        match &self.without_copy {
+            Some(offsets) => offsets.first().copied(),
+            None => self.first(),
+        }
     }
 
     /// Returns the offset of a key's active record, if the key has records in the queue.
@@ -286,7 +300,7 @@ impl Retries {
             due_redriven: BTreeSet::new(),
             blocked: BTreeSet::new(),
             active: FxHashMap::default(),
-            without_copy: BTreeSet::new(),
+            without_copy: (config.retry_payloads == RetryPayloads::Copies).then(BTreeSet::new),
             in_flight: 0,
             redriven_in_flight: 0,
             occupying: 0,
@@ -393,7 +407,8 @@ impl Retries {
 
     /// Gives a record its copy, unless it has one or has left the queue.
     pub(super) fn attach_copy(&mut self, offset: u64, copy: RecordCopy) -> Result<(), RecordCopy> {
-        if !self.without_copy.contains(&offset) {
+        let offsets = self.without_copy.as_ref();
+        if !offsets.is_some_and(|offsets| offsets.contains(&offset)) {
             return Err(copy);
         }
 
@@ -458,11 +473,10 @@ impl Retries {
             return;
         }
 
-        match &entry.copy {
-            Some(copy) => self.bytes += copy.weight,
-            None => {
-                self.without_copy.insert(offset);
-            }
+        if let Some(copy) = &entry.copy {
+            self.bytes += copy.weight;
+        } else if let Some(without_copy) = &mut self.without_copy {
+            without_copy.insert(offset);
         }
 
         self.occupying += u64::from(entry.occupies_window(self.payloads));
@@ -492,11 +506,10 @@ impl Retries {
             return Some(entry);
         }
 
-        match &entry.copy {
-            Some(copy) => self.bytes -= copy.weight,
-            None => {
-                self.without_copy.remove(&offset);
-            }
+        if let Some(copy) = &entry.copy {
+            self.bytes -= copy.weight;
+        } else if let Some(without_copy) = &mut self.without_copy {
+            without_copy.remove(&offset);
         }
 
         self.occupying -= u64::from(entry.occupies_window(self.payloads));
@@ -537,7 +550,10 @@ impl Retries {
             self.due_first_attempts,
             offsets(&|e| is_due(e) && e.attempts == 0)
         );
-        assert_eq!(self.without_copy, offsets(&|entry| entry.copy.is_none()));
+        assert_eq!(
+            BTreeSet::from_iter(self.without_copy(0)),
+            offsets(&|entry| entry.copy.is_none())
+        );
 
         let occupying = select(&|entry| entry.occupies_window(self.payloads));
         let copies = self.entries.values().flat_map(|entry| &entry.copy);

@@ -163,11 +163,7 @@ impl Spans {
     #[inline]
     pub(super) fn first(&self) -> Option<&Span> {
         // The oldest record cannot be waiting for an earlier one.
-        let mut in_flight = self.first_of(Class::InFlight);
-        if in_flight.is_some_and(|span| span.offsets.start < self.cursor) {
-            in_flight = self.first_in_flight_from_cursor();
-        }
-
+        let in_flight = self.first_in_flight();
         let Some(pending) = self.first_of(Class::Pending) else {
             return in_flight;
         };
@@ -176,6 +172,17 @@ impl Spans {
             Some(in_flight) if in_flight.offsets.start < pending.offsets.start => Some(in_flight),
             _ => Some(pending),
         }
+    }
+
+    /// Returns the first span from the cursor on that is in flight or exhausted.
+    #[inline]
+    fn first_in_flight(&self) -> Option<&Span> {
+        let first = self.first_of(Class::InFlight)?;
+        if first.offsets.start < self.cursor {
+            return self.first_in_flight_from_cursor();
+        }
+
+        Some(first)
     }
 
     #[cold]
@@ -390,7 +397,7 @@ impl Spans {
     }
 
     /// Marks the record at `offset`, which must be in flight in a span of its own, as Done, and
-    /// puts the next new record in flight with the same delivery.
+    /// puts the next new record in flight with the same delivery. No record may be Pending.
     #[inline]
     pub(super) fn replace_with_next(&mut self, offset: u64) {
         let new = self.next..self.next + 1;
@@ -404,8 +411,11 @@ impl Spans {
         span.attempts = 0;
         span.was_deferred = false;
 
+        // Unlike `commit`, this need not look for a Pending span.
+        debug_assert!(!self.has(Class::Pending));
         if self.cursor == offset {
-            self.commit();
+            let first = self.first_in_flight();
+            self.cursor = first.expect("a record is in flight").offsets.start;
         }
     }
 
