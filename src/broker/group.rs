@@ -693,7 +693,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Deletes the dead letters with these ids, and returns how many of them the group had.
     ///
     /// A durable topic stores the deletion with the group's offsets, so a crash can undo it unless
-    /// you [flush](crate::Topic::flush).
+    /// you call `Topic::flush`.
     ///
     /// # Errors
     ///
