@@ -646,8 +646,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Returns up to `limit` of the [dead letters](Self::dead_letters) that follow the id `after`,
-    /// or the oldest ones if that is `None`. Only the last page has fewer than `limit`. The dead
-    /// letter with that id need not exist any more.
+    /// or the oldest ones if that is `None`. Only the last page has fewer than `limit`. The
+    /// dead letter with that id need not exist any more.
     ///
     /// # Errors
     ///
@@ -742,8 +742,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// does not wait for the deliveries, but [`Broker::drain`](crate::Broker::drain) does.
     ///
     /// Each record has the payload of its dead letter, is delivered alone, and gets all attempts of
-    /// the retry policy. Its dead letter stays until it is settled. An ack then removes the dead
-    /// letter, and a final failure replaces it with one that has a new id. Repeating the call
+    /// the retry policy. Its dead letter stays until it is settled. An ack then removes the
+    /// dead letter, and a final failure replaces it with one that has a new id. Repeating the call
     /// meanwhile changes nothing. A seek, a close or a crash cancels the redrive, and leaves the
     /// dead letter. Deleting the dead letter does not cancel it.
     ///

@@ -1,7 +1,7 @@
 //! A group's queue of dead letters.
 //!
-//! The queue knows the id of each dead letter. On a durable topic it keeps only some of the dead
-//! letters themselves in memory, and reads the others from a [`DeadLetterStore`].
+//! The queue knows the id of each dead letter. On a durable topic it keeps only some of the
+//! dead letters themselves in memory, and reads the others from a [`DeadLetterStore`].
 //!
 //! # Invariants
 //!

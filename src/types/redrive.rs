@@ -37,8 +37,8 @@ pub enum RedriveRefusal {
     NoPayload,
     /// The group's filter does not accept the payload, or the filter or the key function panics.
     Filtered,
-    /// The group is going to deliver the record anyway, because of a seek or because another dead
-    /// letter of that record is being redriven.
+    /// The group is going to deliver the record anyway, because of a seek or because another
+    /// dead letter of that record is being redriven.
     NotSettled,
     /// The partition of a remote topic already has 2,048 redriven records. Try again later.
     TooMany,

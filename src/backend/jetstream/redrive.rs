@@ -7,8 +7,8 @@
 //!    record is settled there. After a takeover, it may first have to be delivered again.
 //! 3. When a member has settled the record again, the owner waits until the server has confirmed
 //!    its outputs and its new dead letter, if any. It then deletes the old dead letter.
-//! 4. The owner removes the request from the entry. It also does so if it cannot redrive the dead
-//!    letter, for example because that is gone.
+//! 4. The owner removes the request from the entry. It also does so if it cannot redrive the
+//!    dead letter, for example because that is gone.
 //!
 //! An owner that releases the partition leaves the requests to the next one. A seek removes them,
 //! and so does a claim that replaces a failed owner, because a redriven record may have killed it.

@@ -19,8 +19,8 @@ use crate::types::storage::StorageError;
 /// for those of a later one with its name.
 const FIRST_IDS: Range<u64> = 1 << 60..1 << 62;
 
-/// A restored group skips a random number of ids. A crash, or a return to a backup, can lose dead
-/// letters whose ids an operator has already seen, and those must not select other ones.
+/// A restored group skips a random number of ids. A crash, or a return to a backup, can lose
+/// dead letters whose ids an operator has already seen, and those must not select other ones.
 const SKIPPED_IDS: Range<u64> = 1 << 24..1 << 32;
 
 /// Stored ids are below this, which leaves room for new ones.
