@@ -11,7 +11,7 @@ use super::any_codec::AnyCodec;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
-use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId, Details, RestoredError};
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId, Details, RestoredError, Undecodable};
 
 /// The most distinct kinds of error that restored dead letters can have.
 const MAX_KINDS: usize = 4096;
@@ -72,7 +72,11 @@ pub(super) fn decode_dead_letter(
     topic: &Arc<str>,
     group: &Arc<str>,
 ) -> AnyDeadLetter {
-    let (payload, decode_error) = match row.payload.as_ref().map(|bytes| codec.decode(bytes)) {
+    // Decoding may be what has killed the process.
+    let is_poison = row.kind == Undecodable::POISON_KIND;
+    let bytes = row.payload.as_ref().filter(|_| !is_poison);
+
+    let (payload, decode_error) = match bytes.map(|bytes| codec.decode(bytes)) {
         Some(Ok(payload)) => (Some(payload.into()), None),
         // The record may have become a dead letter for this very reason.
         Some(Err(reason)) if row.error.ends_with(&reason) => (None, None),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::any_codec::AnyCodec;
-use crate::log::Read;
+use crate::log::{Decode, Read};
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::Undecodable;
@@ -15,7 +15,15 @@ pub(super) fn decode_records(
     topic: &str,
     first: Position,
     records: &[(Timestamp, &[u8])],
+    decode: Decode,
 ) -> Result<Read, StorageError> {
+    let (timestamp, bytes) = records[0];
+    let records = match decode {
+        Decode::Many => records,
+        Decode::One => &records[..1],
+        Decode::Nothing => return Ok(poison(topic, first, timestamp, bytes)),
+    };
+
     match codec.decode_records(first.offset, records) {
         Ok(Some(copies)) => Ok(Read::Records(Arc::new(copies))),
         // The record is intact, so it must not become a dead letter.
@@ -23,11 +31,19 @@ pub(super) fn decode_records(
             let details = format!("{topic}/{first}: there is not enough memory to decode it");
             Err(StorageError::new(StorageErrorKind::Io, details))
         }
-        Err(reason) => {
-            let (timestamp, bytes) = records[0];
-            Ok(undecodable(topic, first, timestamp, Some(bytes), &reason))
-        }
+        Err(reason) => Ok(undecodable(topic, first, timestamp, Some(bytes), &reason)),
     }
+}
+
+fn poison(topic: &str, position: Position, timestamp: Timestamp, bytes: &[u8]) -> Read {
+    let details = format!("{topic}/{position}: the process has crashed repeatedly on this record");
+
+    Read::Undecodable(Arc::new(Undecodable {
+        error: StorageError::new(StorageErrorKind::Decode, details),
+        bytes: Some(bytes.to_vec()),
+        timestamp,
+        is_poison: true,
+    }))
 }
 
 pub(super) fn undecodable(
@@ -43,5 +59,6 @@ pub(super) fn undecodable(
         error: StorageError::new(StorageErrorKind::Decode, details),
         bytes: bytes.map(<[u8]>::to_vec),
         timestamp,
+        is_poison: false,
     }))
 }

@@ -265,6 +265,14 @@ impl TopicState {
         new.notify_storage();
 
         let listed = listed.map_err(|error| self.explain_closed(error))?;
+
+        // A crash must be counted on disk before a delivery can cause the next one. If this fails,
+        // the group's members report the failure of the storage.
+        if is_stored && is_new && listed.is_recovering() {
+            let waits = self.context.waits(Mode::Block);
+            let _ = complete(self.backend.flush(waits));
+        }
+
         Ok((listed, is_new))
     }
 

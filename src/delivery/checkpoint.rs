@@ -15,6 +15,7 @@ use std::ops::Range;
 use rangemap::RangeSet;
 
 use super::progress::Progress;
+use super::recovery::Crashes;
 use super::window::{Version, WaitingRecord};
 use super::withheld::Withheld;
 
@@ -35,6 +36,8 @@ pub(crate) struct Checkpoint {
     /// The number of settled records between `committed` and the end of `unsettled`.
     pub(crate) settled: u64,
     pub(crate) version: Version,
+    /// Present while the partition is recovering. The backend must report when it has stored this.
+    pub(crate) crashes: Option<Crashes>,
 }
 
 /// Which records below an end are not settled. A record can be in both lists.
@@ -100,6 +103,7 @@ impl Progress {
             settled: unsettled.end - committed - count,
             unsettled,
             version: self.window.version(),
+            crashes: self.crashes(),
         }
     }
 

@@ -3,7 +3,7 @@
 use super::progress::Progress;
 use crate::time::Timestamp;
 use crate::types::MemberId;
-use crate::types::stats::{DeliveryState, Diagnosis, GroupPartitionStats};
+use crate::types::stats::{DeliveryState, Diagnosis, GroupPartitionStats, Limit};
 
 impl Progress {
     /// Returns the stats, given an end of the log that was read before the cursor was locked.
@@ -37,6 +37,9 @@ impl Progress {
 
         if self.window.next() < end {
             diagnosis.limit = self.window.reached_limit(now);
+        }
+        if self.is_searching() {
+            diagnosis.limit = Some(Limit::CrashRecovery);
         }
         (diagnosis, member)
     }

@@ -6,7 +6,7 @@ use crate::delivery::progress::Progress;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
 use crate::group::{DiskAccess, GroupState};
-use crate::log::Read;
+use crate::log::{Decode, Read};
 use crate::ring::Reader;
 use crate::source::UpstreamState;
 use crate::types::Position;
@@ -105,7 +105,7 @@ impl Borrow<'_> {
             let log = self.group.topic.logs[self.partition as usize].clone();
             let read = move || {
                 let external = log.external().expect("the log is stored");
-                Ok(external.records.read(offset)?)
+                Ok(external.records.read(offset, Decode::Many)?)
             };
             match offload(waits, size_of::<T>(), read).await? {
                 Read::Records(copies) => self.reader.set_copies(Some(copies)),

@@ -16,6 +16,7 @@
 //! - [`settling`], [`backpressure`] and [`exhausted`]: acks, failures and building dead letters.
 //! - [`arrivals`]: cloning the records that have moved to the retry queue.
 //! - [`redrive`]: returning dead letters to the members.
+//! - [`recovery`]: searching for a record that kills the process.
 //! - [`control`]: seeking, pausing and saving offsets.
 //! - [`retries`]: listing the waiting records, and ending the wait of one.
 //! - [`progress`] and [`deadlock`]: whether the group can still advance, for those who wait for it.
@@ -41,6 +42,7 @@ mod offset_store;
 mod partition;
 mod progress;
 mod records;
+mod recovery;
 mod redrive;
 mod retries;
 mod settings;

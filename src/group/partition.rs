@@ -2,6 +2,7 @@
 
 use std::iter;
 use std::sync::{Arc, OnceLock, Weak};
+use std::task::Waker;
 
 use super::exhausted_queue::ExhaustedQueue;
 use super::filter::PartitionFilter;
@@ -34,6 +35,8 @@ pub(super) struct GroupPartition {
     /// In a remote group, the redriven dead letters that the backend has yet to remove. It is
     /// locked after the window.
     pub(super) settled_redrives: Mutex<Vec<DeadLetterId>>,
+    /// Makes the backend save the partition soon. It is set when a recovery begins.
+    pub(super) save: OnceLock<Waker>,
     /// The log's key of the gating sequence that holds the committed offset.
     committed_key: usize,
     /// The log's key of the gating sequence that a blocking policy or the copies add.
@@ -86,6 +89,7 @@ impl GroupPartition {
                 filter,
                 exhausted: ExhaustedQueue::default(),
                 settled_redrives: Mutex::default(),
+                save: OnceLock::new(),
                 committed_key,
                 overflow_key,
             }

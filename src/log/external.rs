@@ -43,11 +43,21 @@ pub(crate) enum Read {
     Lost(u64),
 }
 
+/// How many records [`ReadStored::read`] decodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Decode {
+    /// As many as is efficient.
+    Many,
+    One,
+    /// The record has killed the process, so the result has only its bytes.
+    Nothing,
+}
+
 /// Reads the stored records of one partition. The methods block and may run user code, but they do
 /// not panic.
 pub(crate) trait ReadStored: Send + Sync {
     /// Reads and decodes the record at `offset`.
-    fn read(&self, offset: u64) -> Result<Read, StorageError>;
+    fn read(&self, offset: u64, decode: Decode) -> Result<Read, StorageError>;
 
     /// Returns the size of a decoded value, which `read` keeps on its stack.
     fn payload_size(&self) -> usize;

@@ -10,7 +10,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::fetched::Fetched;
-use crate::log::{ExternalLog, Log, Read};
+use crate::delivery::recovery::Decoding;
+use crate::log::{Decode, ExternalLog, Log, Read};
 use crate::ring::Reader;
 use crate::sync::Mutex;
 use crate::trace;
@@ -34,6 +35,7 @@ struct State {
     unreadable: BTreeMap<u64, StorageError>,
     /// Whether a job is reading in the background.
     is_loading: bool,
+    decoding: Decoding,
 }
 
 impl StoredRecords {
@@ -91,8 +93,16 @@ impl StoredRecords {
     /// Reads the record at `offset`, and keeps the result for all members. Returns `None` if the
     /// group cannot pass the record, or if it has been removed.
     pub(crate) fn load(&self, offset: u64) -> Option<Read> {
-        let read = match self.external().records.read(offset) {
-            Ok(Read::Undecodable(record)) if !self.takes_undecodable => Err(record.error.clone()),
+        let decode = match self.state.lock().decoding {
+            Decoding::Ahead => Decode::Many,
+            Decoding::Singly { poison } if poison == Some(offset) => Decode::Nothing,
+            Decoding::Singly { .. } => Decode::One,
+        };
+
+        let read = match self.external().records.read(offset, decode) {
+            Ok(Read::Undecodable(record)) if !(self.takes_undecodable || record.is_poison) => {
+                Err(record.error.clone())
+            }
             result => result,
         };
 
@@ -114,6 +124,10 @@ impl StoredRecords {
         let old = self.state.lock().last.replace((offsets, read.clone()));
         drop(old);
         Some(read)
+    }
+
+    pub(super) fn set_decoding(&self, decoding: Decoding) {
+        self.state.lock().decoding = decoding;
     }
 
     fn stop_at(&self, offset: u64, error: StorageError) {

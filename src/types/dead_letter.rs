@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::Position;
+use super::failure::Failure;
 use super::storage::StorageError;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
@@ -120,6 +121,22 @@ pub(crate) struct Undecodable {
     /// `None` if the record was stored without its payload.
     pub(crate) bytes: Option<Vec<u8>>,
     pub(crate) timestamp: Timestamp,
+    /// Whether the codec has not been tried, because the record has killed the process.
+    pub(crate) is_poison: bool,
+}
+
+impl Undecodable {
+    /// The kind of error that the dead letter of a poison record has.
+    pub(crate) const POISON_KIND: &str = "ProcessCrashed";
+
+    /// Returns the failure that dead-letters the record.
+    pub(crate) fn into_failure(self) -> Failure {
+        if self.is_poison {
+            Failure::reject(self).with_kind(Self::POISON_KIND)
+        } else {
+            Failure::reject(self)
+        }
+    }
 }
 
 impl fmt::Debug for Undecodable {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::progress::Progress;
+use crate::delivery::recovery::Crashes;
 use crate::delivery::window::WaitingRecord;
 use crate::log::ClockReading;
 use crate::ring::UNLIMITED;
@@ -147,6 +148,7 @@ pub(super) struct Snapshot {
     pub(super) committed: u64,
     /// The window's [number of changes](crate::delivery::window::Version::changes).
     pub(super) changes: u64,
+    pub(super) crashes: Option<Crashes>,
     unsettled: Unsettled,
     is_cut: bool,
 }
@@ -201,6 +203,7 @@ impl Snapshot {
         Self {
             committed: checkpoint.committed,
             changes: checkpoint.version.changes(),
+            crashes: checkpoint.crashes,
             unsettled,
             is_cut,
         }
@@ -290,6 +293,7 @@ pub(super) fn check_round_trip(stored: &StoredCheckpoint, committed: u64) {
     let snapshot = Snapshot {
         committed,
         changes: 0,
+        crashes: None,
         unsettled: stored.restore(clock),
         is_cut: false,
     };

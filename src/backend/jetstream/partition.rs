@@ -2,14 +2,18 @@
 
 use std::mem;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
+use std::task::{Wake, Waker};
 use std::time::{Duration, Instant};
 
 use async_nats::Subject;
+use futures_util::future::select;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::buffer::{Buffer, Generation, SessionDeadline};
@@ -24,6 +28,7 @@ use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unique_id};
 use crate::backend::Backlog;
 use crate::delivery::checkpoint::Unsettled;
+use crate::delivery::recovery::Crashes;
 use crate::group::GroupState;
 use crate::log::Log;
 use crate::sync::Mutex;
@@ -49,6 +54,9 @@ pub(super) struct Entry {
     /// The dead letters that the owner must [redrive](super::redrive).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) redrives: Vec<Request>,
+    /// The failures of earlier owners, for the search for a record that kills them.
+    #[serde(default, skip_serializing_if = "Crashes::is_empty")]
+    crashes: Crashes,
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.
@@ -79,7 +87,9 @@ impl Entry {
     }
 
     fn has(&self, commit: &Commit) -> bool {
-        self.committed == commit.offset && self.checkpoint == commit.checkpoint
+        self.committed == commit.offset
+            && self.checkpoint == commit.checkpoint
+            && self.crashes == commit.crashes.unwrap_or_default()
     }
 }
 
@@ -124,6 +134,8 @@ struct Commit {
     offset: u64,
     last_record: Option<RecordId>,
     checkpoint: Option<StoredCheckpoint>,
+    /// Present if the group is recovering.
+    crashes: Option<Crashes>,
     version: CommitVersion,
 }
 
@@ -134,6 +146,16 @@ struct CommitVersion {
     changes: u64,
     /// The checkpoint's end, if it has been cut.
     cut_at: Option<u64>,
+}
+
+/// The reason why an owner starts to deliver from its entry.
+#[derive(Clone, Copy, PartialEq)]
+enum Start {
+    Claim {
+        /// The end of the stream, if the entry has crashes.
+        suspects_end: u64,
+    },
+    Seek,
 }
 
 /// The state of the local group in a partition at one moment.
@@ -170,6 +192,16 @@ struct State {
     must_verify: bool,
 }
 
+/// Ends a partition's wait for its next step.
+#[derive(Default)]
+struct StepRequest(Notify);
+
+impl Wake for StepRequest {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
 pub(super) struct Partition {
     shared: Arc<Shared>,
     index: u32,
@@ -183,6 +215,7 @@ pub(super) struct Partition {
     stored: Mutex<Option<CommitVersion>>,
     /// Set when a heartbeat has reported a seek. Only the connection's thread uses it.
     has_seek: AtomicBool,
+    step_request: Arc<StepRequest>,
     commit_error: LastError,
     fetch_error: Arc<LastError>,
     /// Set when another process has moved the group to a new stream with the same name.
@@ -200,6 +233,7 @@ impl Partition {
             state: tokio::sync::Mutex::default(),
             stored: Mutex::default(),
             has_seek: AtomicBool::new(false),
+            step_request: Arc::default(),
             commit_error: LastError::default(),
             fetch_error: Arc::default(),
             obsolete: OnceLock::new(),
@@ -302,6 +336,7 @@ impl Partition {
                 last_record: stream.record_before(committed).await?,
                 checkpoint: None,
                 redrives: Vec::new(),
+                crashes: Crashes::default(),
                 epoch: unique_id(),
                 log_id: stream.log_id().into(),
             };
@@ -363,6 +398,7 @@ impl Partition {
                 last_record,
                 checkpoint: None,
                 redrives: Vec::new(),
+                crashes: Crashes::default(),
                 epoch: unique_id(),
                 ..entry
             };
@@ -406,7 +442,9 @@ impl Partition {
             // A step that gives up the partition can fail, and only another one clears its error.
             let has_failed = self.reconcile(false).await.is_err();
             if is_assigned || has_failed || self.is_owned() {
-                let _ = timeout(POLL_INTERVAL, assignment.changed()).await;
+                let changed = pin!(assignment.changed());
+                let requested = pin!(self.step_request.0.notified());
+                let _ = timeout(POLL_INTERVAL, select(changed, requested)).await;
             } else {
                 let _ = assignment.changed().await;
             }
@@ -518,17 +556,29 @@ impl Partition {
         };
         if has_failed_owner {
             entry.redrives.clear();
+            entry.crashes = entry.crashes.after_crash();
+        } else {
+            entry.crashes = entry.crashes.after_clean_stop();
+        }
+
+        // Only the records that exist already can have caused the crashes.
+        let mut suspects_end = 0;
+        if !entry.crashes.is_empty() {
+            suspects_end = self.stream().bounds().await?.end;
+        }
+        if entry.committed >= suspects_end {
+            entry.crashes = Crashes::default();
         }
 
         if let Some(revision) = streams.write(&self.key, revision, &entry).await? {
-            self.start(state, revision, entry, false);
+            self.start(state, revision, entry, Start::Claim { suspects_end });
             state.handover_start = None;
         }
         Ok(())
     }
 
     /// Starts to deliver the records that the entry leaves unsettled, and fences earlier deliveries.
-    fn start(&self, state: &mut State, revision: u64, entry: Entry, is_seek: bool) {
+    fn start(&self, state: &mut State, revision: u64, entry: Entry, cause: Start) {
         let Shared {
             group,
             streams,
@@ -547,7 +597,14 @@ impl Partition {
             None => Unsettled::default(),
         };
         log.ring().extend(offset.max(unsettled.end));
-        group.restart(self.index, offset, unsettled, is_seek);
+        group.restart(self.index, offset, unsettled, cause == Start::Seek);
+
+        let mut crashes = None;
+        if let Start::Claim { suspects_end } = cause {
+            let save = Waker::from(self.step_request.clone());
+            group.begin_recovery(self.index, entry.crashes, suspects_end, &save);
+            crashes = Some(entry.crashes).filter(|crashes| !crashes.is_empty());
+        }
         dead_letters.set_epoch(self.index, entry.epoch.clone());
 
         // No record can be delivered until the buffer is open, so the entry is still up to date.
@@ -560,6 +617,7 @@ impl Partition {
             offset,
             last_record,
             checkpoint: entry.checkpoint().cloned(),
+            crashes,
             version,
         };
 
@@ -643,6 +701,7 @@ impl Partition {
         new.committed = own.committable.offset;
         new.last_record = own.committable.last_record;
         new.checkpoint.clone_from(&own.committable.checkpoint);
+        new.crashes = own.committable.crashes.unwrap_or_default();
         own.redrives.remove_finished(&mut new.redrives);
 
         if is_release || self.has_lost_publish(own) {
@@ -742,8 +801,13 @@ impl Partition {
     }
 
     fn note_if_stored(&self, own: &Ownership) {
-        if own.entry.has(&own.committable) {
-            *self.stored.lock() = Some(own.committable.version);
+        if !own.entry.has(&own.committable) {
+            return;
+        }
+        *self.stored.lock() = Some(own.committable.version);
+
+        if let Some(crashes) = own.committable.crashes {
+            self.shared.group.note_crashes_stored(self.index, crashes);
         }
     }
 
@@ -763,7 +827,7 @@ impl Partition {
             self.revoke(state);
         } else if entry.epoch != own.entry.epoch {
             // Some process has moved the group with a seek.
-            self.start(state, revision, entry, true);
+            self.start(state, revision, entry, Start::Seek);
         } else {
             own.revision = revision;
             own.entry = entry;
@@ -789,6 +853,7 @@ impl Partition {
             offset: snapshot.committed,
             last_record: RecordId::later(self.buffer.last_record(end), previous.last_record),
             checkpoint: encoded.checkpoint,
+            crashes: snapshot.crashes,
             version: CommitVersion {
                 changes: snapshot.changes,
                 cut_at: encoded.is_cut.then_some(end),

@@ -199,13 +199,20 @@ impl TopicBackend for StoredTopic {
     }
 
     fn open_group(&self, group: NewGroup) -> Result<Arc<GroupState>, Error> {
-        let restored = if group.settings.is_stored() {
-            self.restore_group(&group)?
-        } else {
-            RestoredGroup::default()
-        };
+        if !group.settings.is_stored() {
+            return group.build(RestoredGroup::default());
+        }
 
-        group.build(restored)
+        let restored = self.restore_group(&group)?;
+        let crashes = self.restore_crashes(&group)?;
+        let group = group.build(restored)?;
+
+        let save = self.storage.flush_on_wake();
+        for (partition, crashes) in crashes {
+            let log_end = group.log(partition).ring().end();
+            group.begin_recovery(partition, crashes, log_end, &save);
+        }
+        Ok(group)
     }
 
     fn redrive<'a>(

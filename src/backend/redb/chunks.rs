@@ -7,7 +7,7 @@ use super::format::{Chunk, Key, TopicRow, corrupt};
 use super::store::{Row, Store};
 use crate::backend::AnyCodec;
 use crate::backend::decode::{decode_records, undecodable};
-use crate::log::{Read, ReadStored};
+use crate::log::{Decode, Read, ReadStored};
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
 use crate::types::Position;
@@ -138,7 +138,7 @@ pub(super) struct DecodedChunks {
 }
 
 impl ReadStored for DecodedChunks {
-    fn read(&self, offset: u64) -> Result<Read, StorageError> {
+    fn read(&self, offset: u64, decode: Decode) -> Result<Read, StorageError> {
         let Chunks {
             topic, partition, ..
         } = &self.chunks;
@@ -192,7 +192,7 @@ impl ReadStored for DecodedChunks {
                 reason,
             ));
         }
-        decode_records(&*self.codec, topic, position, &payloads)
+        decode_records(&*self.codec, topic, position, &payloads, decode)
     }
 
     fn payload_size(&self) -> usize {

@@ -242,6 +242,17 @@ impl GroupWriter {
         self.has_saved_queues |= snapshot.is_first;
     }
 
+    /// Tells the group what the store has, now that the last save is on disk.
+    pub(super) fn finish_save(&self, group: &GroupState) {
+        group.dead_letters.mark_stored(self.dead_letters.end());
+
+        for (partition, saved) in (0..).zip(&self.partitions) {
+            if let Some(crashes) = saved.checkpoint.crashes {
+                group.note_crashes_stored(partition, crashes);
+            }
+        }
+    }
+
     /// Adds the rows in which `new` differs from what is stored for a partition.
     fn save_partition(
         &self,
@@ -258,6 +269,15 @@ impl GroupWriter {
 
         if old.is_none_or(|old| old.offset() != new.offset()) {
             changes.push(key(GroupField::Offset).put(&new.offset()));
+        }
+
+        let crashes = new.crashes.unwrap_or_default();
+        if old.and_then(|old| old.crashes).unwrap_or_default() != crashes {
+            changes.push(if crashes.is_empty() {
+                Change::Remove(key(GroupField::Crashes).prefixed())
+            } else {
+                key(GroupField::Crashes).put(&crashes)
+            });
         }
 
         if old.is_none_or(|old| old.withheld != new.withheld) {

@@ -1,11 +1,12 @@
 //! A durable topic, as the broker's threads see it.
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use super::activity::Activity;
-use super::catalog::{backlog, read_group, read_partition, read_rows};
+use super::catalog::{backlog, read_group, read_partition, read_row, read_rows};
 use super::chunks::{Chunks, DecodedChunks};
 use super::dead_letters::{DeadLetterReader, new_ids};
 use super::delayed::{DelayWriter, Inbox};
@@ -16,8 +17,10 @@ use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewGroup, NewTopic, TopicHost};
+use crate::delivery::recovery::Crashes;
 use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
 use crate::log::{Epochs, ExternalLog, Weigher};
+use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 use crate::types::LogStart;
 use crate::types::error::Error;
@@ -41,6 +44,8 @@ pub(crate) struct StoredTopic {
     epoch: u64,
     /// The settings that were stored before this declaration.
     previous: Option<TopicRow>,
+    /// If the last process has crashed, the names of the groups that have counted that.
+    recovered_groups: Mutex<BTreeSet<Arc<str>>>,
 }
 
 impl StoredTopic {
@@ -65,6 +70,7 @@ impl StoredTopic {
             weigher: topic.weigher.clone(),
             inbox: Inbox::new(storage.writer.clone()),
             previous,
+            recovered_groups: Mutex::default(),
         })
     }
 
@@ -233,5 +239,38 @@ impl StoredTopic {
             group: group.name.clone(),
         }));
         Ok(restored)
+    }
+
+    /// Returns the partitions of a stored group that have had crashes, including the last process's.
+    pub(super) fn restore_crashes(
+        &self,
+        group: &NewGroup,
+    ) -> Result<Vec<(u32, Crashes)>, StorageError> {
+        if !group.resumes {
+            return Ok(Vec::new());
+        }
+
+        // A group that has no rows counts the crash too, because that may have preceded its first
+        // save. A group that is declared a second time does not.
+        let store = &*self.storage.store;
+        let has_crashed =
+            store.was_left_open() && self.recovered_groups.lock().insert(group.name.clone());
+
+        let prefix = Key::group(self.row.log_id, &group.name).field(GroupField::Crashes);
+        let mut partitions = Vec::new();
+
+        for partition in 0..self.row.settings.partitions {
+            let stored: Crashes = read_row(store, &prefix.number(partition))?.unwrap_or_default();
+            let crashes = if has_crashed {
+                stored.after_crash()
+            } else {
+                stored.after_clean_stop()
+            };
+
+            if !crashes.is_empty() {
+                partitions.push((partition, crashes));
+            }
+        }
+        Ok(partitions)
     }
 }

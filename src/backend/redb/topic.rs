@@ -44,8 +44,8 @@ pub(super) struct TopicWriter {
 
     /// The state of the groups in the current checkpoint.
     snapshots: Vec<(Arc<GroupState>, Snapshot)>,
-    /// The groups whose snapshots this round saves, each with the end of its saved dead letters.
-    saved: Vec<(Arc<GroupState>, u64)>,
+    /// The groups whose snapshots this round saves.
+    saved: Vec<Arc<GroupState>>,
     /// The partition that is first in the next round.
     next_partition: usize,
     /// How much of its share the topic has used in its last round.
@@ -342,7 +342,7 @@ impl TopicWriter {
 
             if let Some(writer) = writer.filter(|writer| writer.is_for(&group)) {
                 writer.save(snapshot, &ends, &*self.codec, changes);
-                self.saved.push((group, writer.dead_letters.end()));
+                self.saved.push(group);
             }
         }
     }
@@ -373,8 +373,10 @@ impl TopicWriter {
             partition.finish_commit();
         }
 
-        for (group, end) in self.saved.drain(..) {
-            group.dead_letters.mark_stored(end);
+        for group in mem::take(&mut self.saved) {
+            if let Some(writer) = self.writer_of(&group) {
+                writer.finish_save(&group);
+            }
         }
     }
 

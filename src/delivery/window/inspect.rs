@@ -66,6 +66,18 @@ impl Window {
         !spans.any(|span| matches!(span.state, State::InFlight(_) | State::Exhausted(Some(_))))
     }
 
+    /// Returns `true` if each record below `end` is settled, or waits because of a failure.
+    pub(in crate::delivery) fn has_tried_all_below(&self, end: u64) -> bool {
+        let spans = self.spans.below_cursor().chain(self.spans.iter());
+
+        match spans.map(|span| (span.offsets.start, span.state)).next() {
+            // Only partition order has such a span, and there all later records wait for it.
+            Some((_, State::Retry(_))) => true,
+            Some((first, _)) => first >= end,
+            None => self.next() >= end,
+        }
+    }
+
     /// Returns the lowest and the highest offset in flight.
     pub(crate) fn in_flight_bounds(&self) -> Option<RangeInclusive<u64>> {
         let (first, _) = self.spans.in_flight().next()?;

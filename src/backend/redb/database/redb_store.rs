@@ -28,10 +28,18 @@ pub(crate) struct RedbStore {
     access: Access,
     cache_bytes: usize,
     stats: Arc<FileStats>,
-    /// Whether the first opening has discarded a transaction.
-    rolled_back: bool,
+    /// What the first opening has found.
+    last_stop: LastStop,
     /// Scans and commits share this lock. Opening the database again and closing it do not.
     state: RwLock<State>,
+}
+
+/// How the file was left when it was last in use.
+#[derive(Clone, Copy)]
+struct LastStop {
+    was_left_open: bool,
+    /// Whether opening has discarded a transaction.
+    rolled_back: bool,
 }
 
 /// The fields are in the order in which they must be dropped.
@@ -96,13 +104,13 @@ impl RedbStore {
         cache_bytes: usize,
     ) -> Result<Self, StorageError> {
         let stats = Arc::default();
-        let (database, rolled_back) = OpenDatabase::open(&file, access, cache_bytes, &stats, 0)?;
+        let (database, last_stop) = OpenDatabase::open(&file, access, cache_bytes, &stats, 0)?;
 
         Ok(Self {
             access,
             cache_bytes,
             stats,
-            rolled_back,
+            last_stop,
             state: RwLock::new(State {
                 database: Ok(database),
                 file: Some(file),
@@ -202,7 +210,7 @@ impl OpenDatabase {
         cache_bytes: usize,
         stats: &Arc<FileStats>,
         committed: u64,
-    ) -> Result<(Self, bool), StorageError> {
+    ) -> Result<(Self, LastStop), StorageError> {
         let file = DataFile::new(locked.name.clone(), locked.backend.clone(), stats.clone());
 
         let len = file.len()?;
@@ -237,9 +245,12 @@ impl OpenDatabase {
             return Err(open.file.error(StorageErrorKind::Corrupt, details));
         }
 
-        let rolled_back = header.transaction > history.last;
+        let last_stop = LastStop {
+            was_left_open: header.was_left_open,
+            rolled_back: header.transaction > history.last,
+        };
         if access == Access::Read {
-            return Ok((open, rolled_back));
+            return Ok((open, last_stop));
         }
 
         open.file.apply_deferred_writes()?;
@@ -253,7 +264,7 @@ impl OpenDatabase {
         if header.was_left_open {
             open.commit(&[])?;
         }
-        Ok((open, rolled_back))
+        Ok((open, last_stop))
     }
 
     fn check_version(&self) -> Result<(), StorageError> {
@@ -415,9 +426,13 @@ impl Store for RedbStore {
 
     fn stats(&self) -> StorageStats {
         StorageStats {
-            rolled_back: self.rolled_back,
+            rolled_back: self.last_stop.rolled_back,
             ..self.stats.read()
         }
+    }
+
+    fn was_left_open(&self) -> bool {
+        self.last_stop.was_left_open
     }
 
     fn close(&self, cause: Option<&StorageError>) -> Result<(), StorageError> {

@@ -25,6 +25,7 @@ pub(crate) enum TopicField {
 #[repr(u8)]
 pub(crate) enum GroupField {
     Row = 0,
+    Crashes = b'c',
     DeadLetter = b'd',
     DeadLetterEnd = b'e',
     DeadLetterIds = b'i',

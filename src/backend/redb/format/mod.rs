@@ -6,6 +6,7 @@
 //! 0 topic 'd' partition                   DelaySummary
 //! 0 topic 'e' partition start             the id of the epoch that begins at `start`
 //! 0 topic 'g' group 0 0                   Option<GroupRow>; `None` once the group is deleted
+//! 0 topic 'g' group 0 'c' partition       Crashes, unless there have been none
 //! 0 topic 'g' group 0 'd' id              DeadLetterRow
 //! 0 topic 'g' group 0 'e'                 an id above those of all dead letters so far
 //! 0 topic 'g' group 0 'i'                 the ids of the dead letters, as ranges
