@@ -24,8 +24,8 @@
 //!     +---------------------------- no attempt is stored ------------------------------+
 //! ```
 //!
-//! A search is slow, so it ends after a time, even if a suspect is still running. If the process
-//! then crashes again at once, the next search lasts twice as long.
+//! A search is slow, so it ends with such a dead letter. It also ends after a time, even if a suspect
+//! is still running. If the process then crashes again at once, the next search lasts twice as long.
 //!
 //! # Invariants
 //!
@@ -367,15 +367,25 @@ impl Recovery {
             (Some(Step::Running(_) | Step::Clearing), None) => {
                 self.finish_suspect();
 
-                // A redrive or a replay of the record starts without blame.
-                let is_settled =
-                    |blamed: &mut Blamed| intake.is_settled(window, blamed.last.offset);
-                self.blamed.take_if(is_settled);
+                self.forget_settled(window, intake);
             }
             _ => return,
         }
 
         window.wake();
+    }
+
+    /// Forgets the blamed record if it is settled, so that a redrive starts without blame.
+    fn forget_settled(&mut self, window: &mut Window, intake: &Intake) {
+        let is_settled = |blamed: &mut Blamed| intake.is_settled(window, blamed.last.offset);
+        let Some(blamed) = self.blamed.take_if(is_settled) else {
+            return;
+        };
+
+        // The cause has been found, and its dead letter is stored.
+        if blamed.is_exhausted(&window.config().retry) {
+            self.end_search(window);
+        }
     }
 
     fn finish_suspect(&mut self) {

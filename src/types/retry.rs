@@ -13,6 +13,25 @@ use std::time::Duration;
 /// The methods of this type accept any value. Creating a group fails if its policy allows no
 /// attempt, or if the multiplier or the jitter is out of range.
 ///
+/// # Crashes
+///
+/// A record can kill the process, for example with `panic = "abort"`, a stack overflow or a lack of
+/// memory. On a durable or remote topic, such a record becomes a dead letter too.
+///
+/// After two crashes in a row without progress, a partition searches for the cause. It delivers its
+/// backlog one record at a time, and stores each attempt before it decodes the record, so a crash
+/// counts as a failed attempt. The next attempt follows the restart, without a backoff. A record is
+/// dead-lettered once it has used all its attempts and has crashed at least twice, or has crashed
+/// ten times under any policy. Its dead letter has the kind `ProcessCrashed`, and has
+/// [`bytes`](crate::DeadLetter::bytes) instead of a payload, because decoding may be the cause.
+///
+/// A search ends with that dead letter, with the backlog, or after a minute. That time doubles with
+/// each further crash. Meanwhile `try_recv` can find no record although the group has a lag. The
+/// partitions of one broker take turns, and wait at most 10 seconds for each other's records.
+///
+/// A group cannot tell why its process has died. If you kill the process repeatedly while one slow
+/// record is running, that record can become a dead letter although it is healthy.
+///
 /// # Examples
 ///
 /// ```

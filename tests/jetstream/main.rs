@@ -19,6 +19,7 @@ mod messages;
 #[path = "../../examples/cluster/nats.rs"]
 mod nats;
 mod outputs;
+mod poison;
 mod proxy;
 mod publish;
 mod recovery;

@@ -15,6 +15,7 @@ mod identity;
 mod large_logs;
 mod lifecycle;
 mod outage;
+mod poison;
 mod recovery;
 mod retries;
 mod settings;
