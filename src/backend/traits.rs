@@ -22,7 +22,7 @@ use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, PartitionStatus, RedriveReport, Retry, StorageStats};
+use crate::types::stats::{Diagnosis, RedriveReport, Retry, StorageStats};
 use crate::types::storage::StorageError;
 use crate::types::{Extent, Position};
 
@@ -262,9 +262,7 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         limit: usize,
         _: Waits<'a>,
     ) -> Operation<'a, Vec<Retry>> {
-        let owned = self.require_owner(group, from.partition);
-
-        ready(owned.and_then(|()| group.retries(from, limit)))
+        ready(group.retries(from, limit))
     }
 
     /// Makes a record's retry due now, and returns `false` if it is not waiting for one.
@@ -274,9 +272,7 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         position: Position,
         _: Waits<'a>,
     ) -> Operation<'a, bool> {
-        let owned = self.require_owner(group, position.partition);
-
-        ready(owned.and_then(|()| group.retry_now(position)))
+        ready(group.retry_now(position))
     }
 
     /// Makes a waiting record a dead letter, and returns `false` if it is not waiting.
@@ -287,7 +283,7 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         waits: Waits<'a>,
     ) -> Operation<'a, bool> {
         Box::pin(async move {
-            self.require_owner(group, position.partition)?;
+            group.check_partition(position.partition)?;
 
             let Some(stored) = group.source(position.partition).on_disk() else {
                 return group.dead_letter_now(position);
@@ -298,13 +294,6 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
             })
             .await
         })
-    }
-
-    /// Fails unless this process has the delivery state of a partition.
-    fn require_owner(&self, group: &GroupState, partition: u32) -> Result<(), Error> {
-        let is_owner = self.diagnose(group, partition)?.status != PartitionStatus::NotOwned;
-
-        Error::require(is_owner, "partition", "this process does not own it")
     }
 
     // Their dead letters.

@@ -48,12 +48,12 @@ use crate::types::stats::{DeliveryState, Diagnosis, GroupStats, RedriveReport};
 ///
 /// A process takes part in the group of a remote topic while it has a member. Each partition is
 /// owned by one such process, whose members share its records. The owner commits about every
-/// 100 ms. When it fails, the next owner receives the records that it had not committed, starting
-/// again at the first attempt.
+/// 100 ms. When it fails, the next owner receives the records that it had not committed, and continues
+/// with their attempts and backoffs.
 ///
 /// | Methods | On a remote topic |
 /// |---|---|
-/// | `lag`, `seek`, `replay`, and those for dead letters | concern the whole group |
+/// | `lag`, `seek`, `replay`, and those for retries and dead letters | concern the whole group |
 /// | `stats`, `diagnose`, `pause`, `resume` | concern only this process |
 /// | `commit`, `delete`, `delivery_state`, `for_each_unacked`, `save_offsets` | return [`Error::InvalidConfig`] |
 ///

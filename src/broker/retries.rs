@@ -12,11 +12,15 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// For the next page, pass the offset after that of the last result. This changes nothing.
     ///
+    /// On a [remote topic](Self#remote-groups), only the partition's owner knows the keys, the errors
+    /// since it took over, and the records that wait for their key. Any other process asks the
+    /// server, and receives the failed records of the owner's last commit, without keys or errors.
+    /// That list ends where the commit's checkpoint is [cut](crate::stats::Diagnosis::checkpoint_cut_at).
+    ///
     /// # Errors
     ///
-    /// Returns [`Error::PartitionNotFound`] if there is no such partition. On a
-    /// [remote topic](Self#remote-groups), it returns [`Error::InvalidConfig`] unless this process
-    /// owns the partition.
+    /// Returns [`Error::PartitionNotFound`] if there is no such partition, and [`Error::Storage`] if
+    /// a request to the server fails.
     ///
     /// # Examples
     ///
@@ -51,10 +55,16 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Ends the backoff of a record. Returns `false` if the record is not waiting for a retry, for
     /// example because it is in flight, is settled or waits for its key.
     ///
+    /// On a [remote topic](Self#remote-groups), a process that cannot deliver the record itself
+    /// stores a request on the server, and returns `true` if the owner's last commit has a retry
+    /// for the record. The owner follows the request within about a second, unless the record is
+    /// settled first. If there is no owner, the next one does. A seek cancels the request.
+    ///
     /// # Errors
     ///
     /// Fails as [`retries`](Self::retries) does, which also has an example. Returns
-    /// [`Error::Closed`] if the group is deleted, or is stored and its broker has closed.
+    /// [`Error::Closed`] if the group is deleted, or is stored and its broker has closed, and
+    /// [`Error::Storage`] if a remote partition has no room for another request.
     pub fn retry_now(&self, position: Position) -> Result<bool, Error> {
         complete(self.retry_now_in(Mode::Block, position))
     }
@@ -65,7 +75,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// The dead letter has the kind `Requested`, and its message includes the record's last error.
     /// This call runs the group's [hook](crate::GroupConfig::on_dead_letter), and on a durable topic
-    /// it can read from disk.
+    /// it can read from disk. On a remote topic it can store a request instead, as
+    /// [`retry_now`](Self::retry_now) does, and the owner then runs the hook.
     ///
     /// # Errors
     ///

@@ -787,7 +787,7 @@ fn owner_carries_out_the_redrive_of_another_process() {
         operator.drain().await;
         assert_eq!(inbox.payloads(), events([1]));
         assert!(operator.group.dead_letters_async().await?.is_empty());
-        assert!(admin.entry("g.0").await?.get("redrives").is_none());
+        assert!(admin.entry("g.0").await?.get("requests").is_none());
         Ok(())
     });
 }
@@ -809,8 +809,9 @@ fn takeover_from_a_failed_owner_cancels_the_redrives() {
         entry["owner"] = "killed/1".into();
         let bucket = admin.context.get_key_value("ringlog_t").await?;
         for (count, refusal) in [(2048, Some(RedriveRefusal::TooMany)), (2047, None)] {
-            let requests = (10..10 + count).map(|id| (id.to_string(), id));
-            entry["redrives"] = serde_json::to_value(Vec::from_iter(requests))?;
+            let requests =
+                (10..10 + count).map(|id| serde_json::json!({"redrive": [id.to_string(), id]}));
+            entry["requests"] = serde_json::to_value(Vec::from_iter(requests))?;
             bucket.put("g.0", entry.to_string().into()).await?;
 
             let refused = redrive_all(&b.group).await?.refused;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
-use ringlog::stats::{Limit, PartitionStatus};
+use ringlog::stats::{Limit, PartitionStatus, Retry};
 use ringlog::time::{Clock, ManualClock};
 use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, Record, RetryPolicy, StartAt};
 use ringlog::{StorageErrorKind, Subscription, TopicConfig};
@@ -408,6 +408,273 @@ fn owner_that_has_not_reached_an_inherited_record_passes_its_attempts_on() {
         assert_eq!(stored["unsettled"], json!([[1, 1], [0, 3, 7]]));
         Ok(())
     });
+}
+
+/// Returns the offset, the failed attempts and the due time in seconds of each record.
+fn summarize(retries: &[Retry]) -> Vec<(u64, u32, u64)> {
+    let summarize = |retry: &Retry| {
+        let seconds = retry.retry_at.unwrap().as_nanos() / 1_000_000_000;
+        (retry.position.offset, retry.failed_attempts, seconds)
+    };
+
+    retries.iter().map(summarize).collect()
+}
+
+/// Waits until the group has a dead letter, and checks that only a request for `id` has made one.
+async fn expect_requested_dead_letter(group: &Group<Event>, id: u64) -> TestResult {
+    let has_any = async || !group.dead_letters_async().await.unwrap().is_empty();
+    wait_until("the dead letter", has_any).await;
+
+    let dead_letters = take_dead_letters(group).await?;
+    let found = dead_letters.iter().map(|dead_letter| {
+        let id = dead_letter.payload().map(|event| event.id);
+        (id, dead_letter.kind())
+    });
+    assert_eq!(Vec::from_iter(found), [(Some(id), "Requested")]);
+    Ok(())
+}
+
+async fn wait_until_no_requests(admin: &Admin) {
+    let is_empty = async || admin.entry("g.0").await.unwrap().get("requests").is_none();
+
+    wait_until("the requests are removed", is_empty).await;
+}
+
+#[test]
+fn other_process_lists_the_failed_records() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let (owner, operator) = (service.start().await?, service.open().await?);
+        assert_eq!(operator.group.retries(0, 0, 9)?, []);
+
+        store(&admin, 0..6, zero_for(&[1, 2])).await?;
+        service.take_calls(&owner, 6).await;
+        service.clock.advance(SECOND);
+        store(&admin, 6..8, zero_for(&[6])).await?;
+        service.take_calls(&owner, 2).await;
+        service.wait_for_commit(&owner).await?;
+
+        let expected = [(1, 1, 3600), (2, 1, 3600), (6, 1, 3601)];
+        let all = operator.group.retries_async(0, 0, 9).await?;
+        assert_eq!(summarize(&all), expected);
+        assert_eq!((&all[0].key, &all[0].error), (&None, &None));
+        assert_eq!(operator.group.retries(0, 2, 1)?, all[1..2]);
+
+        let own = owner.group.retries(0, 0, 9)?;
+        assert_eq!(summarize(&own), expected);
+        assert_eq!(own[0].to_string(), r#"key "0": "unavailable""#);
+
+        let missing = operator.group.retries(1, 0, 9);
+        assert!(matches!(missing, Err(Error::PartitionNotFound { .. })));
+        Ok(())
+    });
+}
+
+#[test]
+fn other_process_ends_the_wait_of_a_record() {
+    for order in [Order::Shared, Order::Key, Order::Partition] {
+        run(async {
+            let server = Server::start();
+            let admin = Admin::connect(&server).await?;
+            let service = Service::new(&server, hourly(order), |record| match record.id {
+                0 => Err("unavailable".into()),
+                _ => Ok(()),
+            });
+            let (owner, operator) = (service.start().await?, service.open().await?);
+            store(&admin, 0..1, |_| 0).await?;
+            service.take_calls(&owner, 1).await;
+            service.wait_for_commit(&owner).await?;
+
+            assert!(!operator.group.retry_now(at(0, 1))?);
+            assert!(operator.group.retry_now_async(at(0, 0)).await?);
+            assert_eq!(service.take_calls(&owner, 1).await, [(0, 2)]);
+            wait_until_no_requests(&admin).await;
+            service.wait_for_commit(&owner).await?;
+
+            assert!(operator.group.dead_letter_now_async(at(0, 0)).await?);
+            operator.broker.drain_async(WATCHDOG).await?;
+            assert_eq!(admin.entry("g.0").await?.get("requests"), None);
+            expect_requested_dead_letter(&operator.group, 0).await?;
+
+            assert!(!operator.group.dead_letter_now(at(0, 0))?);
+            assert_eq!(service.take_calls(&owner, 0).await, []);
+
+            operator.broker.close_async().await;
+            let closed = operator.group.retry_now(at(0, 0));
+            assert!(matches!(closed, Err(Error::Closed)), "{closed:?}");
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn requests_wait_for_the_successor_of_a_failed_owner() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Key), |_| Ok(()));
+        let operator = service.open().await?;
+        store(&admin, 0..4, |id| id).await?;
+
+        // The last record has failed again since the request for it, and the first one is settled.
+        let mut entry = admin.entry("g.0").await?;
+        let hour = HOUR.as_millis() as u64;
+        let unsettled = json!([[1, 1, hour], [0, 1, hour], [0, 2, hour]]);
+        entry["owner"] = "killed/1".into();
+        entry["committed"] = 1.into();
+        entry["checkpoint"] = json!({"end": 4, "saved_at": 0, "unsettled": unsettled});
+        entry["requests"] = json!([{"retry": [3, 1]}, {"dead_letter": 0}]);
+        admin.write_entry("g.0", &entry).await?;
+
+        assert!(operator.group.retry_now(at(0, 1))?);
+        assert!(operator.group.dead_letter_now(at(0, 2))?);
+
+        let owner = service.start().await?;
+        assert_eq!(service.take_calls(&owner, 1).await, [(1, 2)]);
+        expect_requested_dead_letter(&operator.group, 2).await?;
+
+        wait_until_no_requests(&admin).await;
+        assert_eq!(summarize(&owner.group.retries(0, 0, 9)?), [(3, 2, 3600)]);
+
+        owner.broker.close_async().await;
+        entry = admin.entry("g.0").await?;
+        entry["requests"] = json!(vec![json!({"dead_letter": 0}); 2048]);
+        admin.write_entry("g.0", &entry).await?;
+
+        let refused = operator.group.retry_now(at(0, 3));
+        assert_eq!(storage_kind(refused), StorageErrorKind::Rejected);
+        Ok(())
+    });
+}
+
+#[test]
+fn request_stays_until_its_result_is_committed() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let (owner, operator) = (service.start().await?, service.open().await?);
+        store(&admin, 0..1, |_| 0).await?;
+        service.take_calls(&owner, 1).await;
+        service.wait_for_commit(&owner).await?;
+
+        // The owner settles the record, but cannot store its dead letter.
+        let config = admin.disable("ringlog_t_dead").await?;
+        assert!(operator.group.dead_letter_now(at(0, 0))?);
+        wait_until("the failure", async || {
+            !owner.broker.storage_errors().is_empty()
+        })
+        .await;
+        owner.group.lag_async().await?;
+
+        let requests = &admin.entry("g.0").await?["requests"];
+        assert_eq!(*requests, json!([{"dead_letter": 0}]));
+
+        admin.context.update_stream(config).await?;
+        wait_until_no_requests(&admin).await;
+        assert_eq!(admin.committed("g").await?, 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn dead_letter_of_a_record_that_the_owner_has_not_fetched_has_its_payload() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let mut service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        service.topic = keyed(1).capacity(2);
+        let process = service.start().await?;
+        store(&admin, 0..100, |_| 0).await?;
+        service.take_calls(&process, 100).await;
+        process.broker.close_async().await;
+
+        // The new owner fetches only a few records while it is paused.
+        let process = service.open().await?;
+        process.group.pause();
+        let _member = process.group.subscribe("m", |_| Ok(()))?;
+        let is_owned = async || admin.entry("g.0").await.unwrap()["owner"].is_string();
+        wait_until("the claim", is_owned).await;
+
+        assert!(process.group.dead_letter_now(at(0, 99))?);
+        assert_eq!(process.group.lag_async().await?, 100);
+        assert!(process.group.dead_letters_async().await?.is_empty());
+
+        process.group.resume();
+        expect_requested_dead_letter(&process.group, 99).await
+    });
+}
+
+#[test]
+fn dead_letter_during_a_handover_is_left_to_the_next_owner() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let mut service = Service::new(&server, hourly(Order::Shared), |_| Ok(()));
+        service.topic = keyed(2);
+        let old = service.open().await?;
+        let mut consumer = old.group.consumer("m")?;
+
+        // Each partition has a record that waits, and a retry in flight that delays its handover.
+        let mut receipts = Vec::new();
+        for partition in 0..2 {
+            for id in 0..2 {
+                let json = serde_json::to_vec(&event(id))?;
+                let subject = format!("ringlog.t.{partition}");
+                admin.context.publish(subject, json.into()).await?.await?;
+                receive(&mut consumer).await?.1.nack("unavailable")?;
+            }
+            assert!(old.group.retry_now(at(partition, 0))?);
+            receipts.push(receive(&mut consumer).await?.1);
+        }
+
+        // The owner refuses to retry a record in flight, until it leaves the call to the server.
+        let new = service.start().await?;
+        let is_moving = |&partition: &u32| old.group.retry_now(at(partition, 0)).unwrap();
+        wait_until("the handover", async || (0..2).any(|p| is_moving(&p))).await;
+        let partition = (0..2).find(is_moving).unwrap();
+
+        assert!(old.group.dead_letter_now(at(partition, 1))?);
+        let entry = admin.entry(&format!("g.{partition}")).await?;
+        let requests = entry["requests"].as_array().unwrap();
+        assert!(requests.contains(&json!({"dead_letter": 1})), "{entry}");
+
+        for receipt in receipts {
+            receipt.ack()?;
+        }
+        expect_requested_dead_letter(&new.group, 1).await?;
+        assert_eq!(old.group.stats().counters.dead_lettered, 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn new_owner_lists_the_keys_of_inherited_records() {
+    for order in [Order::Shared, Order::Key] {
+        run(async {
+            let server = Server::start();
+            let admin = Admin::connect(&server).await?;
+            let service = Service::new(&server, hourly(order), |record| match record.id {
+                0 | 2 | 4 => Err("unavailable".into()),
+                _ => Ok(()),
+            });
+            let process = service.start().await?;
+            store(&admin, 0..6, |id| id).await?;
+            service.take_calls(&process, 6).await;
+
+            // The new owner has passed the waiting records when it delivers a later one.
+            let process = service.replace(process, Move::Restart).await?;
+            store(&admin, 6..7, |id| id).await?;
+            service.take_calls(&process, 1).await;
+
+            let retries = process.group.retries(0, 0, 9)?;
+            let keys = Vec::from_iter(retries.iter().map(|retry| retry.key.as_deref()));
+            assert_eq!(keys, [Some("0"), Some("2"), Some("4")], "{order:?}");
+            Ok(())
+        });
+    }
 }
 
 #[test]

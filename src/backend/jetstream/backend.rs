@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::buffer::{Buffer, MAX_WAITING_BYTES};
 use super::connection::Connection;
+use super::control::Action;
 use super::dependents::{Dependents, GroupId, Publishes};
 use super::group::{Coordinator, PartitionOwner};
 use super::layout::Layout;
@@ -22,12 +23,12 @@ use crate::log::{Log, LogConfig};
 use crate::ring::SlotLayout;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
-use crate::types::Extent;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, Limit, PartitionStatus, RedriveReport};
+use crate::types::stats::{Diagnosis, Limit, PartitionStatus, RedriveReport, Retry};
 use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::types::{Extent, Position};
 
 /// Returns the error for a setting or a call that a remote topic does not have.
 pub(crate) fn unsupported(field: &'static str) -> Error {
@@ -190,6 +191,41 @@ impl ServerTopic {
 
     fn coordinator(&self, group: &GroupState) -> Arc<Coordinator> {
         self.coordinators.lock()[&group.name].clone()
+    }
+
+    /// Ends the wait of a record, in the local group if that can deliver it, and otherwise with a
+    /// request to the partition's owner.
+    async fn end_wait(
+        &self,
+        group: &GroupState,
+        action: Action,
+        position: Position,
+        waits: Waits<'_>,
+    ) -> Result<bool, Error> {
+        group.check_partition(position.partition)?;
+        if group.deleted.is_cancelled() {
+            return Err(Error::Closed);
+        }
+
+        // This is `false` in other processes than the owner, during a handover, and until a new
+        // owner has fetched the record.
+        let upstream = group.upstream(position.partition);
+        let can_deliver = || !upstream.is_unstored(position.offset);
+
+        if can_deliver() {
+            let is_done = match action {
+                Action::Retry => group.retry_now(position)?,
+                Action::DeadLetter => group.dead_letter_now(position)?,
+            };
+
+            // The partition may have moved during the call.
+            if is_done || can_deliver() {
+                return Ok(is_done);
+            }
+        }
+
+        self.run(group, waits, |group| group.request_action(action, position))
+            .await
     }
 
     /// Runs an operation of a group's coordinator in a task.
@@ -369,6 +405,49 @@ impl TopicBackend for ServerTopic {
             }
             Ok(Some(ends))
         })
+    }
+
+    fn retries<'a>(
+        &'a self,
+        group: &'a GroupState,
+        from: Position,
+        limit: usize,
+        waits: Waits<'a>,
+    ) -> Operation<'a, Vec<Retry>> {
+        Box::pin(async move {
+            group.check_partition(from.partition)?;
+            let coordinator = self.coordinator(group);
+
+            if coordinator.is_owned(from.partition) {
+                let retries = group.retries(from, limit)?;
+
+                // The window is empty if the partition has moved during the call.
+                if coordinator.is_owned(from.partition) {
+                    return Ok(retries);
+                }
+            }
+
+            self.run(group, waits, |group| group.retries(from, limit))
+                .await
+        })
+    }
+
+    fn retry_now<'a>(
+        &'a self,
+        group: &'a GroupState,
+        position: Position,
+        waits: Waits<'a>,
+    ) -> Operation<'a, bool> {
+        Box::pin(self.end_wait(group, Action::Retry, position, waits))
+    }
+
+    fn dead_letter_now<'a>(
+        &'a self,
+        group: &'a Arc<GroupState>,
+        position: Position,
+        waits: Waits<'a>,
+    ) -> Operation<'a, bool> {
+        Box::pin(self.end_wait(group, Action::DeadLetter, position, waits))
     }
 
     fn dead_letters<'a>(

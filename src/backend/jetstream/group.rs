@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::buffer::{Buffer, SessionDeadline};
+use super::control::Action;
 use super::dead_letters::DeadLetterStream;
 use super::dependents::GroupId;
 use super::outbox::Outboxes;
@@ -23,12 +24,13 @@ use crate::backend::{AnyCodec, Backlog};
 use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
-use crate::types::Extent;
 use crate::types::dead_letter::DeadLetterId;
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
 use crate::types::redrive::RedriveReport;
+use crate::types::stats::Retry;
 use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::types::{Extent, Position};
 
 /// The owner and the committed offset of one partition of a remote group, as the server has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -353,7 +355,7 @@ impl Coordinator {
     }
 
     /// Waits until the group has committed the records that the streams have now, and has no
-    /// redrive left.
+    /// request left.
     async fn wait_for_commits(&self) -> Result<(), StorageError> {
         let group = &self.shared.group;
         let all_bounds = self.stream_bounds().await?;
@@ -432,13 +434,58 @@ impl Coordinator {
             report.accepted += added.accepted;
             report.refused.extend(added.refused);
 
-            if let Some(owner) = owner {
-                server.retry(|| self.announce_seek(&owner, index)).await?;
-            }
-            // If this process is the owner, it need not wait for its heartbeat.
-            partition.request_verification();
+            self.announce_requests(owner, index).await?;
         }
         Ok(report)
+    }
+
+    /// Describes up to `limit` of the failed records that the server knows, from a position on.
+    pub(super) async fn retries(
+        self: Arc<Self>,
+        from: Position,
+        limit: usize,
+    ) -> Result<Vec<Retry>, StorageError> {
+        let server = &self.shared.streams.server;
+        let partition = &self.partitions[from.partition as usize];
+
+        server.retry(|| partition.retries(from.offset, limit)).await
+    }
+
+    /// Asks the owner of its partition to end the wait of a record. Returns `false` unless the
+    /// server has a retry for that record.
+    pub(super) async fn request_action(
+        self: Arc<Self>,
+        action: Action,
+        position: Position,
+    ) -> Result<bool, StorageError> {
+        let server = &self.shared.streams.server;
+        let partition = &self.partitions[position.partition as usize];
+
+        // If this process is the owner, the caller may know of a failure that is not committed.
+        partition.flush().await;
+
+        let request = || partition.request_action(action, position.offset);
+        let (is_requested, owner) = server.retry(request).await?;
+        if is_requested {
+            self.announce_requests(owner, position.partition).await?;
+        }
+        Ok(is_requested)
+    }
+
+    /// Makes the owner of a partition, if it has one, read the requests in its entry.
+    async fn announce_requests(
+        &self,
+        owner: Option<String>,
+        index: u32,
+    ) -> Result<(), StorageError> {
+        if let Some(owner) = owner {
+            let server = &self.shared.streams.server;
+            server.retry(|| self.announce_seek(&owner, index)).await?;
+        }
+
+        // If this process is the owner, it need not wait for its heartbeat.
+        self.partitions[index as usize].request_verification();
+        Ok(())
     }
 
     /// Makes the session that owns a partition read its entry after the next heartbeat.

@@ -14,21 +14,25 @@ use tokio::time::timeout;
 
 use super::buffer::{Buffer, Generation, SessionDeadline};
 use super::checkpoint::{self, MAX_OFFSET, Snapshot, StoredCheckpoint};
+use super::control::{Action, Control};
 use super::dead_letters::DeadLetterStream;
 use super::dependents::{GroupId, Publishes};
 use super::outbox::Outboxes;
-use super::redrive::{Candidate, Redrives, Request, add_requests};
+use super::redrive::{Candidate, Redrives, add_redrives};
+use super::requests::{MAX_REQUESTS, Request};
 use super::sessions::Sessions;
 use super::stream_reader::{Needed, StreamReader};
 use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unique_id};
 use crate::backend::Backlog;
 use crate::delivery::checkpoint::Unsettled;
+use crate::delivery::window::WaitingRecord;
 use crate::group::GroupState;
 use crate::log::Log;
 use crate::sync::Mutex;
+use crate::types::Position;
 use crate::types::policy::StartAt;
-use crate::types::stats::RedriveReport;
+use crate::types::stats::{RedriveReport, Retry};
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// An owner that has no reason to expect a change reads its entry once in this many heartbeats. That
@@ -46,9 +50,9 @@ pub(super) struct Entry {
     /// The records from that offset on, if some have failed or are settled. It may be invalid.
     #[serde(skip_serializing_if = "Option::is_none")]
     checkpoint: Option<StoredCheckpoint>,
-    /// The dead letters that the owner must [redrive](super::redrive).
+    /// What processes have [asked](super::requests) the owner to do.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) redrives: Vec<Request>,
+    requests: Vec<Request>,
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.
@@ -157,6 +161,7 @@ struct Ownership {
     /// How many publishes that the group depends on had failed before the first delivery.
     failed_publishes: u64,
     redrives: Redrives,
+    control: Control,
     generation: Generation,
     _reader: AbortOnDrop,
 }
@@ -301,7 +306,7 @@ impl Partition {
                 committed,
                 last_record: stream.record_before(committed).await?,
                 checkpoint: None,
-                redrives: Vec::new(),
+                requests: Vec::new(),
                 epoch: unique_id(),
                 log_id: stream.log_id().into(),
             };
@@ -341,12 +346,12 @@ impl Partition {
         Ok(entry.backlog(bounds))
     }
 
-    /// Returns `true` if the group has stored records below `end` to commit, or any to redrive.
+    /// Returns `true` if the group has stored records below `end` to commit, or any requests.
     pub(super) async fn has_work_below(&self, end: u64) -> Result<bool, StorageError> {
         let (_, entry) = self.read().await?;
         let backlog = entry.backlog(self.stream().bounds().await?);
 
-        Ok(backlog.offsets.start < end || !entry.redrives.is_empty())
+        Ok(backlog.offsets.start < end || !entry.requests.is_empty())
     }
 
     /// Sets the committed offset, whichever process owns the partition, and returns that owner.
@@ -362,7 +367,7 @@ impl Partition {
                 committed,
                 last_record,
                 checkpoint: None,
-                redrives: Vec::new(),
+                requests: Vec::new(),
                 epoch: unique_id(),
                 ..entry
             };
@@ -372,26 +377,93 @@ impl Partition {
         }
     }
 
+    /// Describes up to `limit` of the failed records that the entry lists, from an offset on.
+    pub(super) async fn retries(
+        &self,
+        from: u64,
+        limit: usize,
+    ) -> Result<Vec<Retry>, StorageError> {
+        let (_, entry) = self.read().await?;
+        let partition = self.index;
+
+        let failed = self.failed_records(&entry).into_iter();
+        let page = failed.filter(|&(offset, _)| offset >= from).take(limit);
+        let retries = page.map(|(offset, record)| Retry {
+            position: Position { partition, offset },
+            key: None,
+            failed_attempts: record.attempts,
+            retry_at: (!record.is_exhausted).then_some(record.due),
+            error_kind: None,
+            error: None,
+        });
+        Ok(retries.collect())
+    }
+
+    fn failed_records(&self, entry: &Entry) -> Vec<(u64, WaitingRecord)> {
+        match entry.checkpoint() {
+            Some(checkpoint) => checkpoint.restore(self.log().read_clock()).waiting,
+            None => Vec::new(),
+        }
+    }
+
+    /// Asks the partition's owner to end the wait of a record, and also returns that owner. The
+    /// result is `false` unless the entry has a retry for the record.
+    pub(super) async fn request_action(
+        &self,
+        action: Action,
+        offset: u64,
+    ) -> Result<(bool, Option<String>), StorageError> {
+        self.add_requests(|entry| {
+            let mut failed = self.failed_records(entry).into_iter();
+            let waiting = failed.find(|(at, record)| *at == offset && !record.is_exhausted);
+            let Some((_, record)) = waiting else {
+                return Ok(false);
+            };
+
+            let request = action.request(offset, &record);
+            if request.add_to(&mut entry.requests, MAX_REQUESTS) {
+                return Ok(true);
+            }
+
+            let details = format!("the key `{}` has no room for more requests", self.key);
+            Err(StorageError::new(StorageErrorKind::Rejected, details))
+        })
+        .await
+    }
+
     /// Asks the partition's owner to redrive dead letters, and also returns that owner.
     pub(super) async fn request_redrives(
         &self,
         candidates: &[Candidate],
     ) -> Result<(RedriveReport, Option<String>), StorageError> {
+        self.add_requests(|entry| {
+            let requests = &mut entry.requests;
+
+            Ok(add_redrives(
+                requests,
+                &entry.epoch,
+                entry.committed,
+                candidates,
+            ))
+        })
+        .await
+    }
+
+    /// Stores the requests that `add` appends to the entry. Returns its result and the owner.
+    async fn add_requests<R>(
+        &self,
+        add: impl Fn(&mut Entry) -> Result<R, StorageError>,
+    ) -> Result<(R, Option<String>), StorageError> {
         let streams = &self.shared.streams;
 
         loop {
             let (revision, mut entry) = self.read().await?;
-            let known = entry.redrives.len();
-            let report = add_requests(
-                &mut entry.redrives,
-                &entry.epoch,
-                entry.committed,
-                candidates,
-            );
+            let known = entry.requests.len();
+            let result = add(&mut entry)?;
 
-            let is_unchanged = entry.redrives.len() == known;
+            let is_unchanged = entry.requests.len() == known;
             if is_unchanged || streams.write(&self.key, revision, &entry).await?.is_some() {
-                return Ok((report, entry.owner));
+                return Ok((result, entry.owner));
             }
         }
     }
@@ -517,7 +589,9 @@ impl Partition {
             ..entry
         };
         if has_failed_owner {
-            entry.redrives.clear();
+            entry
+                .requests
+                .retain(|request| request.as_redrive().is_none());
         }
 
         if let Some(revision) = streams.write(&self.key, revision, &entry).await? {
@@ -588,6 +662,7 @@ impl Partition {
             trimmed: version.changes,
             failed_publishes,
             redrives: Redrives::new(group.clone(), dead_letters.clone(), self.index),
+            control: Control::new(group.clone(), self.index),
             generation,
             _reader: AbortOnDrop(self.shared.runtime.spawn(reader.run())),
         });
@@ -622,6 +697,7 @@ impl Partition {
         // A handover stops further deliveries, and then waits for those that are in flight.
         self.buffer
             .set_handing_over(self.log(), state.handover_start.is_some());
+        own.control.advance(&own.entry.requests);
         let local = self.progress();
 
         if mem::replace(&mut own.trimmed, local.changes) != local.changes {
@@ -643,7 +719,9 @@ impl Partition {
         new.committed = own.committable.offset;
         new.last_record = own.committable.last_record;
         new.checkpoint.clone_from(&own.committable.checkpoint);
-        own.redrives.remove_finished(&mut new.redrives);
+        own.redrives.remove_finished(&mut new.requests);
+        own.control
+            .remove_finished(&mut new.requests, own.committable.version.changes);
 
         if is_release || self.has_lost_publish(own) {
             new.owner = None;
@@ -701,7 +779,7 @@ impl Partition {
                 Ok(shared.failed_publishes() <= failed_before)
             }
         };
-        own.redrives.advance(&own.entry.redrives, outputs).await
+        own.redrives.advance(&own.entry.requests, outputs).await
     }
 
     /// Returns how often an owner reads its entry while it has nothing to write.

@@ -2,7 +2,7 @@
 //!
 //! # Protocol
 //!
-//! 1. The caller adds a [`Request`] to the partition's entry, and makes the owner read that.
+//! 1. The caller adds a [request](super::requests) to the partition's entry.
 //! 2. The owner reads the dead letter, and gives its record to the local group as soon as the
 //!    record is settled there. After a takeover, it may first have to be delivered again.
 //! 3. When a member has settled the record again, the owner waits until the server has confirmed
@@ -10,16 +10,16 @@
 //! 4. The owner removes the request from the entry. It also does so if it cannot redrive the
 //!    dead letter, for example because that is gone.
 //!
-//! An owner that releases the partition leaves the requests to the next one. A seek removes them,
-//! and so does a claim that replaces a failed owner, because a redriven record may have killed it.
+//! A claim that replaces a failed owner removes these requests, because a redriven record may have
+//! killed that owner.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::dead_letters::{DeadLetterStream, StoredRedrive};
+use super::requests::{MAX_REQUESTS, Request};
 use super::tasks::{AbortOnDrop, POLL_INTERVAL};
 use crate::group::{GroupState, PreparedRedrive};
 use crate::types::Position;
@@ -27,19 +27,13 @@ use crate::types::dead_letter::DeadLetterId;
 use crate::types::redrive::{RedriveRefusal, RedriveReport};
 use crate::types::storage::StorageError;
 
-/// The most requests in an entry, which each commit writes again.
-const MAX_REQUESTS: usize = 2048;
-
 /// The most dead letters that one task reads, and that it deletes. A task that fails starts again.
 const MAX_PER_TASK: usize = 128;
 
-/// The id of a dead letter, and the offset of its record.
-#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(super) struct Request(DeadLetterId, u64);
-
 /// What a caller knows about a dead letter before it has read the partition's entry.
 pub(super) struct Candidate {
-    request: Request,
+    id: DeadLetterId,
+    offset: u64,
     /// The epoch of the partition in which the record has failed.
     epoch: String,
 }
@@ -47,14 +41,15 @@ pub(super) struct Candidate {
 impl Candidate {
     pub(super) fn new(id: DeadLetterId, stored: StoredRedrive) -> Self {
         Self {
-            request: Request(id, stored.position.offset),
+            id,
+            offset: stored.position.offset,
             epoch: stored.epoch,
         }
     }
 }
 
 /// Adds `candidates` to the `requests` of an entry that has this epoch and committed offset.
-pub(super) fn add_requests(
+pub(super) fn add_redrives(
     requests: &mut Vec<Request>,
     epoch: &str,
     committed: u64,
@@ -63,19 +58,19 @@ pub(super) fn add_requests(
     let mut report = RedriveReport::default();
 
     for candidate in candidates {
-        let Request(id, offset) = candidate.request;
+        let Candidate { id, offset, .. } = *candidate;
 
         // Without a seek, a record that has a dead letter is settled even if it is not committed.
         let is_settled = offset < committed || candidate.epoch == epoch;
 
-        let result = match requests.iter().find(|other| other.1 == offset) {
-            Some(other) if other.0 == id => Ok(()),
+        let mut redrives = requests.iter().filter_map(Request::as_redrive);
+        let result = match redrives.find(|&(_, other)| other == offset) {
+            Some((other, _)) if other == id => Ok(()),
             Some(_) => Err(RedriveRefusal::NotSettled),
             None if !is_settled => Err(RedriveRefusal::NotSettled),
-            None if requests.len() >= MAX_REQUESTS => Err(RedriveRefusal::TooMany),
             None => {
-                requests.push(candidate.request);
-                Ok(())
+                let is_added = Request::Redrive(id, offset).add_to(requests, MAX_REQUESTS);
+                is_added.then_some(()).ok_or(RedriveRefusal::TooMany)
             }
         };
         report.add(id, result);
@@ -146,11 +141,12 @@ impl Redrives {
             .extend(self.group.take_settled_redrives(self.partition));
 
         // A request that has left the entry can be made again.
-        let requested = BTreeSet::from_iter(requests.iter().map(|request| request.0));
+        let requests = Vec::from_iter(requests.iter().filter_map(Request::as_redrive));
+        let requested = BTreeSet::from_iter(requests.iter().map(|&(id, _)| id));
         self.finished.retain(|id| requested.contains(id));
 
         if self.task.is_none() {
-            self.spawn_task(requests, outputs);
+            self.spawn_task(&requests, outputs);
         }
         let Some(AbortOnDrop(task)) = &mut self.task else {
             return Ok(());
@@ -169,14 +165,17 @@ impl Redrives {
 
     /// Takes step 4 in the next value of the entry.
     pub(super) fn remove_finished(&self, requests: &mut Vec<Request>) {
-        requests.retain(|request| !self.finished.contains(&request.0));
+        requests.retain(|request| match request {
+            Request::Redrive(id, _) => !self.finished.contains(id),
+            _ => true,
+        });
     }
 
-    fn spawn_task<F>(&mut self, requests: &[Request], outputs: impl FnOnce() -> F)
+    fn spawn_task<F>(&mut self, requests: &[(DeadLetterId, u64)], outputs: impl FnOnce() -> F)
     where
         F: Future<Output = Result<bool, StorageError>> + Send + 'static,
     {
-        let can_start = |&&Request(id, offset): &&Request| {
+        let can_start = |&&(id, offset): &&(DeadLetterId, u64)| {
             let is_new = !self.started.contains(&id) && !self.finished.contains(&id);
             is_new && self.group.can_redrive(self.partition, offset)
         };
@@ -205,7 +204,7 @@ impl Redrives {
             }
 
             let mut read = Vec::new();
-            for Request(id, offset) in new {
+            for (id, offset) in new {
                 // Any NATS client can write a request.
                 let stored = dead_letters.prepare_redrive(id).await?.ok();
                 let stored =
