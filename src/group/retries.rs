@@ -31,10 +31,15 @@ impl GroupState {
         let log = self.log(partition);
         let mut reader = Reader::new(log.ring().clone());
 
-        for retry in retries {
+        for retry in retries.iter_mut().filter(|retry| retry.key.is_none()) {
             let offset = retry.position.offset;
 
-            if retry.key.is_none() && self.borrow_from_memory(partition, offset, &mut reader) {
+            // In shared order, the new owner of a remote partition has not decoded what it inherits.
+            if !self.borrow_from_memory(partition, offset, &mut reader) {
+                self.source(partition).decode_fetched(offset, &mut reader);
+            }
+
+            if reader.fetch_with_copies(offset, 1) == Some(1) {
                 retry.key = describe_key(&reader, offset).map(|key| key.to_string());
             }
         }

@@ -70,6 +70,15 @@ impl Source {
         }
     }
 
+    /// Gives `reader` a copy of a record whose bytes a remote topic has fetched. This runs the codec,
+    /// and changes nothing.
+    pub(crate) fn decode_fetched(&self, offset: u64, reader: &mut Reader) {
+        match self {
+            Self::Storage(stored) if stored.external().is_remote => stored.peek(offset, reader),
+            _ => {}
+        }
+    }
+
     /// Returns the failure of storage that keeps the record at `offset` from being delivered.
     pub(crate) fn error_at(&self, offset: u64) -> Option<StorageError> {
         match self {

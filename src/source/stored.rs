@@ -88,6 +88,14 @@ impl StoredRecords {
         has_record.then(|| supply(read, reader))
     }
 
+    /// Gives `reader` a copy of the record at `offset`, if it can be read. Unlike
+    /// [`fetch`](Self::fetch), this keeps neither the copy nor a failure.
+    pub(super) fn peek(&self, offset: u64, reader: &mut Reader) {
+        if let Ok(read) = self.external().records.read(offset) {
+            supply(read, reader);
+        }
+    }
+
     /// Reads the record at `offset`, and keeps the result for all members. Returns `None` if the
     /// group cannot pass the record, or if it has been removed.
     pub(crate) fn load(&self, offset: u64) -> Option<Read> {
