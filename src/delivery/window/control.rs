@@ -118,7 +118,7 @@ impl Window {
         };
         let due = due.min(now);
 
-        if self.is_queued(offset) || self.is_redriven(offset) {
+        if self.entry(offset).is_some() || self.inherited_at(offset).is_some() {
             self.retries_mut().set_due(offset, due);
         } else {
             self.spans

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use super::Window;
 use super::outcome::Exhausted;
-use super::retries::{Entry, RetryState};
+use super::retries::Entry;
 use super::spans::{Class, Span, State};
 use super::waiting::WaitingRecord;
 
@@ -32,7 +32,8 @@ impl Window {
 
     /// Returns `true` if a record is among the [`queued_offsets`](Self::queued_offsets).
     pub(crate) fn is_queued(&self, offset: u64) -> bool {
-        let is_entry = self.entry(offset).is_some_and(|entry| !entry.is_redriven);
+        let retries = self.retries.as_deref();
+        let is_entry = retries.is_some_and(|retries| retries.has_unsettled(offset));
 
         is_entry || self.inherited_at(offset).is_some()
     }
@@ -154,15 +155,7 @@ impl Window {
         }
 
         debug_assert!(key.is_none_or(|key| !self.is_key_in_window(key)));
-        let entry = Entry {
-            state: RetryState::Scheduled,
-            attempts: record.attempts,
-            due: record.due,
-            key_name: record.key_name,
-            error: record.error,
-            ..Entry::new(key)
-        };
-        self.admit_to_queue(entry);
+        self.admit_to_queue(Entry::inherited(key, record));
         None
     }
 

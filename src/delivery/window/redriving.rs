@@ -38,12 +38,7 @@ impl Window {
 
     /// Adds a record to the queue. It must be settled, but the window need not have passed it yet.
     pub(in crate::delivery) fn redrive(&mut self, record: &RedrivenRecord) {
-        let entry = Entry {
-            key_name: record.key_name.clone(),
-            copy: Some(Box::new(record.copy.clone())),
-            is_redriven: true,
-            ..Entry::new(record.key)
-        };
+        let entry = Entry::redriven(record.key, record.key_name.clone(), record.copy.clone());
         self.retries_mut().insert(record.offset, entry);
 
         // An acquire looks at the queue only in a window that has had failures.
@@ -64,7 +59,7 @@ impl Window {
 
     /// Returns the copy of a record, if that is redriven.
     pub(crate) fn redriven_copy(&self, offset: u64) -> Option<&RecordCopy> {
-        let entry = self.retries.as_ref()?.redriven().get(&offset)?;
+        let entry = self.retries.as_ref()?.redriven().get(offset)?;
 
         entry.copy.as_deref()
     }
@@ -73,7 +68,7 @@ impl Window {
     pub(super) fn redriven_in_flight(&self) -> u64 {
         let retries = self.retries.as_deref();
 
-        retries.map_or(0, |retries| retries.redriven_in_flight())
+        retries.map_or(0, |retries| retries.redriven().in_flight())
     }
 
     /// Returns the lowest redriven record from `first` on that may be delivered now. If another one
@@ -82,14 +77,15 @@ impl Window {
         let retries = self.retries.as_deref()?;
 
         // At most one record of each key is Due, so this passes few records.
-        for &offset in retries.due_redriven().range(first..) {
+        for (offset, entry) in retries.redriven().due_from(first) {
+            // Invariant 2.
             if offset >= self.spans.cursor() {
                 self.awaiting_ack = true;
                 break;
             }
 
-            let key = retries.redriven()[&offset].key;
-            if !key.is_some_and(|key| self.is_key_in_window(key)) {
+            // Invariant 3.
+            if !entry.key.is_some_and(|key| self.is_key_in_window(key)) {
                 return Some(offset);
             }
             self.awaiting_ack = true;
@@ -128,7 +124,7 @@ impl Window {
     /// Removes all redriven records. The caller has removed all spans.
     pub(super) fn cancel_redrives(&mut self) {
         let retries = self.retries.iter();
-        let records = retries.flat_map(|retries| retries.redriven().keys().copied());
+        let records = retries.flat_map(|retries| retries.redriven().offsets());
 
         for offset in Vec::from_iter(records) {
             self.remove_from_queue(offset);

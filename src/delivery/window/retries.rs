@@ -17,9 +17,8 @@
 //! 1. Each key in the queue has exactly one *active* record. Its other records are Blocked.
 //! 2. A copy is never dropped here, because that runs user code. A removed record's copy waits in
 //!    `discarded` until the caller takes it.
-//! 3. A [redriven](super::redriving) record is already settled as far as the group's offsets are
-//!    concerned. It takes part in its key's order, but only the methods that name an offset or say
-//!    "redriven" return or count it.
+//! 3. A [redriven](super::redriving) record is in the indexes by due time and by key, and otherwise
+//!    only in [`RedrivenEntries`]. The queue's totals and its lists of offsets leave it out.
 
 use std::any::Any;
 use std::collections::hash_map::Entry as MapEntry;
@@ -72,7 +71,7 @@ pub(super) struct Entry {
     pub(super) key_name: Option<Arc<str>>,
     pub(super) error: Option<Arc<LastError>>,
     pub(super) copy: Option<Box<RecordCopy>>,
-    pub(super) is_redriven: bool,
+    is_redriven: bool,
 }
 
 impl Entry {
@@ -88,6 +87,28 @@ impl Entry {
             error: None,
             copy: None,
             is_redriven: false,
+        }
+    }
+
+    /// Returns a record that an earlier process has left waiting.
+    pub(super) fn inherited(key: Option<u64>, record: WaitingRecord) -> Self {
+        Self {
+            state: RetryState::Scheduled,
+            attempts: record.attempts,
+            due: record.due,
+            key_name: record.key_name,
+            error: record.error,
+            ..Self::new(key)
+        }
+    }
+
+    /// Returns the record of a dead letter, which has a copy from the start.
+    pub(super) fn redriven(key: Option<u64>, key_name: Option<Arc<str>>, copy: RecordCopy) -> Self {
+        Self {
+            key_name,
+            copy: Some(Box::new(copy)),
+            is_redriven: true,
+            ..Self::new(key)
         }
     }
 
@@ -108,11 +129,61 @@ impl Entry {
     }
 }
 
+/// The redriven records of the queue.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RedrivenEntries {
+    entries: BTreeMap<u64, Entry>,
+    due: BTreeSet<u64>,
+    in_flight: u64,
+}
+
+impl RedrivenEntries {
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn get(&self, offset: u64) -> Option<&Entry> {
+        self.entries.get(&offset)
+    }
+
+    pub(super) fn offsets(&self) -> impl Iterator<Item = u64> {
+        self.entries.keys().copied()
+    }
+
+    /// Returns the Due records from `offset` on, in order.
+    pub(super) fn due_from(&self, offset: u64) -> impl Iterator<Item = (u64, &Entry)> {
+        self.due.range(offset..).map(|&at| (at, &self.entries[&at]))
+    }
+
+    /// Returns the number of records that have spans in the window.
+    pub(super) fn in_flight(&self) -> u64 {
+        self.in_flight
+    }
+
+    fn put(&mut self, offset: u64, entry: Entry) {
+        if entry.state == RetryState::Due {
+            self.due.insert(offset);
+        }
+
+        self.in_flight += u64::from(entry.state == RetryState::InFlight);
+        self.entries.insert(offset, entry);
+    }
+
+    fn take(&mut self, offset: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&offset)?;
+
+        self.due.remove(&offset);
+        self.in_flight -= u64::from(entry.state == RetryState::InFlight);
+        Some(entry)
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Retries {
     payloads: RetryPayloads,
+    /// The unsettled records.
     entries: BTreeMap<u64, Entry>,
-    redriven: BTreeMap<u64, Entry>,
+    redriven: RedrivenEntries,
 
     /// The Scheduled records, by due time.
     scheduled: BTreeSet<(Timestamp, u64)>,
@@ -120,17 +191,16 @@ pub(super) struct Retries {
     due_retries: BTreeSet<u64>,
     /// The other Due records. The throttle applies only to these.
     due_first_attempts: BTreeSet<u64>,
-    /// The Due records that are redriven, which are in neither of those sets.
-    due_redriven: BTreeSet<u64>,
     /// The Blocked records, by key hash.
     blocked: BTreeSet<(u64, u64)>,
     /// The offset of each key's active record.
     active: FxHashMap<u64, u64>,
-    /// Present if the group makes copies. Otherwise it would repeat the keys of `entries`.
+    /// The records that have no copy, if the group makes copies. In other groups no record has one.
     without_copy: Option<BTreeSet<u64>>,
 
+    /// The number of InFlight records.
     in_flight: u64,
-    redriven_in_flight: u64,
+    /// The number of other records that count towards `max_in_flight`.
     occupying: u64,
     /// The weight of all copies.
     bytes: u64,
@@ -169,20 +239,18 @@ impl Retries {
         self.occupying
     }
 
+    /// Returns a record, redriven or not.
     pub(super) fn get(&self, offset: u64) -> Option<&Entry> {
-        self.entries.get(&offset).or(self.redriven.get(&offset))
+        self.entries.get(&offset).or(self.redriven.get(offset))
     }
 
-    pub(super) fn redriven(&self) -> &BTreeMap<u64, Entry> {
+    /// Returns `true` if a record is in the queue and is not settled.
+    pub(super) fn has_unsettled(&self, offset: u64) -> bool {
+        self.entries.contains_key(&offset)
+    }
+
+    pub(super) fn redriven(&self) -> &RedrivenEntries {
         &self.redriven
-    }
-
-    pub(super) fn due_redriven(&self) -> &BTreeSet<u64> {
-        &self.due_redriven
-    }
-
-    pub(super) fn redriven_in_flight(&self) -> u64 {
-        self.redriven_in_flight
     }
 
     /// Returns the records among `offsets` in order.
@@ -245,7 +313,7 @@ impl Retries {
     pub(super) fn has_due(&self) -> bool {
         !self.due_retries.is_empty()
             || !self.due_first_attempts.is_empty()
-            || !self.due_redriven.is_empty()
+            || !self.redriven.due.is_empty()
     }
 
     /// Returns the earliest due time of a Scheduled record, or `Timestamp::MAX`.
@@ -293,16 +361,14 @@ impl Retries {
         Self {
             payloads: config.retry_payloads,
             entries: BTreeMap::new(),
-            redriven: BTreeMap::new(),
+            redriven: RedrivenEntries::default(),
             scheduled: BTreeSet::new(),
             due_retries: BTreeSet::new(),
             due_first_attempts: BTreeSet::new(),
-            due_redriven: BTreeSet::new(),
             blocked: BTreeSet::new(),
             active: FxHashMap::default(),
             without_copy: (config.retry_payloads == RetryPayloads::Copies).then(BTreeSet::new),
             in_flight: 0,
-            redriven_in_flight: 0,
             occupying: 0,
             bytes: 0,
             is_backend_full: false,
@@ -454,23 +520,35 @@ impl Retries {
 
     /// Adds a record to every index other than `active`.
     fn put(&mut self, offset: u64, entry: Entry) {
-        match entry.state {
-            RetryState::Blocked => {
-                self.blocked.insert((blocked_key(&entry), offset));
-            }
-            RetryState::Scheduled => {
-                self.scheduled.insert((entry.due, offset));
-            }
-            RetryState::Due => {
-                self.due_set(&entry).insert(offset);
-            }
-            RetryState::InFlight if entry.is_redriven => self.redriven_in_flight += 1,
-            RetryState::InFlight => self.in_flight += 1,
+        if entry.state == RetryState::Blocked {
+            self.blocked.insert((blocked_key(&entry), offset));
+        } else if entry.state == RetryState::Scheduled {
+            self.scheduled.insert((entry.due, offset));
         }
 
         if entry.is_redriven {
-            self.redriven.insert(offset, entry);
-            return;
+            self.redriven.put(offset, entry);
+        } else {
+            self.put_unsettled(offset, entry);
+        }
+    }
+
+    /// Undoes [`put`](Self::put).
+    fn take(&mut self, offset: u64) -> Option<Entry> {
+        let entry = self.take_unsettled(offset);
+        let entry = entry.or_else(|| self.redriven.take(offset))?;
+
+        if entry.state == RetryState::Blocked {
+            self.blocked.remove(&(blocked_key(&entry), offset));
+        } else if entry.state == RetryState::Scheduled {
+            self.scheduled.remove(&(entry.due, offset));
+        }
+        Some(entry)
+    }
+
+    fn put_unsettled(&mut self, offset: u64, entry: Entry) {
+        if entry.state == RetryState::Due {
+            self.due_set(&entry).insert(offset);
         }
 
         if let Some(copy) = &entry.copy {
@@ -479,31 +557,16 @@ impl Retries {
             without_copy.insert(offset);
         }
 
+        self.in_flight += u64::from(entry.state == RetryState::InFlight);
         self.occupying += u64::from(entry.occupies_window(self.payloads));
         self.entries.insert(offset, entry);
     }
 
-    /// Undoes [`put`](Self::put).
-    fn take(&mut self, offset: u64) -> Option<Entry> {
-        let entry = self.entries.remove(&offset);
-        let entry = entry.or_else(|| self.redriven.remove(&offset))?;
+    fn take_unsettled(&mut self, offset: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&offset)?;
 
-        match entry.state {
-            RetryState::Blocked => {
-                self.blocked.remove(&(blocked_key(&entry), offset));
-            }
-            RetryState::Scheduled => {
-                self.scheduled.remove(&(entry.due, offset));
-            }
-            RetryState::Due => {
-                self.due_set(&entry).remove(&offset);
-            }
-            RetryState::InFlight if entry.is_redriven => self.redriven_in_flight -= 1,
-            RetryState::InFlight => self.in_flight -= 1,
-        }
-
-        if entry.is_redriven {
-            return Some(entry);
+        if entry.state == RetryState::Due {
+            self.due_set(&entry).remove(&offset);
         }
 
         if let Some(copy) = &entry.copy {
@@ -512,14 +575,13 @@ impl Retries {
             without_copy.remove(&offset);
         }
 
+        self.in_flight -= u64::from(entry.state == RetryState::InFlight);
         self.occupying -= u64::from(entry.occupies_window(self.payloads));
         Some(entry)
     }
 
     fn due_set(&mut self, entry: &Entry) -> &mut BTreeSet<u64> {
-        if entry.is_redriven {
-            &mut self.due_redriven
-        } else if entry.attempts > 0 {
+        if entry.attempts > 0 {
             &mut self.due_retries
         } else {
             &mut self.due_first_attempts
