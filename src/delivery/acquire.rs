@@ -32,12 +32,7 @@ pub(crate) trait Available {
 
     /// Does what [`fetch`](Self::fetch) does for one record that has a copy in the retry queue. The
     /// upstream groups passed it long ago, and may no longer remember that.
-    fn fetch_copy(&mut self, offset: u64) -> Option<u64> {
-        self.fetch(offset, 1)
-    }
-
-    /// Does the same for a redriven record, for which only `copy` will do.
-    fn fetch_redriven(&mut self, offset: u64, _copy: &RecordCopy) -> Option<u64> {
+    fn fetch_copy(&mut self, offset: u64, _copy: &RecordCopy) -> Option<u64> {
         self.fetch(offset, 1)
     }
 
@@ -247,11 +242,7 @@ impl Progress {
         let fetched = if wanted == 0 {
             Some(0)
         } else if let Some(copy) = self.window.copy_of(first) {
-            if self.window.is_redriven(first) {
-                available.fetch_redriven(first, copy)
-            } else {
-                available.fetch_copy(first)
-            }
+            available.fetch_copy(first, copy)
         } else {
             available.fetch(first, wanted.min(max.max(min_fetch)))
         };

@@ -697,11 +697,9 @@ impl Cursor {
         self.state.lock().progress.window.has_redriven()
     }
 
-    /// Returns the copy of a record, if that is redriven.
-    pub(crate) fn redriven_copy(&self, offset: u64) -> Option<RecordCopy> {
-        let state = self.state.lock();
-
-        state.progress.window.redriven_copy(offset).cloned()
+    /// Returns the copy that the retry queue has of a record. The fast path is off while it has any.
+    pub(crate) fn retry_copy(&self, offset: u64) -> Option<RecordCopy> {
+        self.state.lock().progress.window.copy_of(offset).cloned()
     }
 
     /// Returns the window's version, or `None` on the fast path, where only the word changes.

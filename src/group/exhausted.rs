@@ -190,10 +190,12 @@ impl GroupState {
         };
 
         let details = self.describe_failure(record, cause, reader);
-        let redriven = self.cursor(position.partition).redriven_copy(record.offset);
+        let copy = self.cursor(position.partition).retry_copy(record.offset);
+        let redriven = copy.as_ref().and_then(Redriven::of);
+
         let config = &self.settings.dead_letters;
-        let build = || match &redriven {
-            Some(copy) => config.rebuild(&Redriven::of(copy).dead_letter, details),
+        let build = || match redriven {
+            Some(redriven) => config.rebuild(&redriven.dead_letter, details),
             None => config.build(reader, details),
         };
         let dead_letter = deadlock::while_building(self, held, receiver, build);

@@ -13,7 +13,7 @@ use crate::delivery::intake::SkipReason;
 use crate::delivery::wake_on::WakeOn;
 use crate::log::expiry;
 use crate::ring::Reader;
-use crate::source::{Fetched, UpstreamState};
+use crate::source::{Fetched, Redriven, UpstreamState};
 use crate::time::Timestamp;
 use crate::types::dead_letter::Undecodable;
 use crate::types::{LogStart, Position};
@@ -65,7 +65,7 @@ impl GroupState {
         reader: &mut Reader,
         access: DiskAccess<'_>,
     ) -> bool {
-        if self.lend_retry_copy(Position { partition, offset }, reader) {
+        if self.lend_retry_copy(partition, offset, reader) {
             return true;
         }
 
@@ -74,26 +74,17 @@ impl GroupState {
     }
 
     /// Gives `reader` the copy that the retry queue has of a record. Returns `false` if it has none.
-    fn lend_retry_copy(
-        &self,
-        Position { partition, offset }: Position,
-        reader: &mut Reader,
-    ) -> bool {
-        if self.lend_redriven(Position { partition, offset }, reader) {
-            return true;
-        }
-        if !self.has_retry_copies() {
-            return false;
-        }
-
-        let cursor = self.cursor(partition);
-        let copy = cursor.inspect(|progress| progress.window.copy_of(offset).cloned());
-        let Some(copy) = copy else {
+    fn lend_retry_copy(&self, partition: u32, offset: u64, reader: &mut Reader) -> bool {
+        let Some(copy) = self.cursor(partition).retry_copy(offset) else {
             return false;
         };
 
-        let records = copy.payload.downcast().expect("a member has made the copy");
-        reader.set_copies(Some(records));
+        if let Some(redriven) = Redriven::of(&copy) {
+            reader.set_substitutes(redriven.records.clone());
+        } else {
+            let records = copy.payload.downcast().expect("a member has made the copy");
+            reader.set_copies(Some(records));
+        }
         true
     }
 
@@ -111,7 +102,7 @@ impl GroupState {
     ) -> AfterMiss {
         let (start, _) = self.log_bounds(partition);
 
-        if self.lend_retry_copy(Position { partition, offset }, reader) {
+        if self.lend_retry_copy(partition, offset, reader) {
             return AfterMiss::Continue(start);
         }
 

@@ -129,19 +129,6 @@ impl GroupState {
         })
     }
 
-    /// Gives `reader` the payload of a record. Returns `false` unless the record is redriven.
-    pub(super) fn lend_redriven(&self, position: Position, reader: &mut Reader) -> bool {
-        let Some(copy) = self
-            .cursor(position.partition)
-            .redriven_copy(position.offset)
-        else {
-            return false;
-        };
-
-        reader.set_substitutes(Redriven::of(&copy).records.clone());
-        true
-    }
-
     /// Runs an operation that can acknowledge records, as [`update`](Self::update) does, and takes
     /// step 3 for the redriven ones.
     #[inline]
@@ -240,7 +227,10 @@ impl GroupState {
 }
 
 fn id_of(copy: &RecordCopy) -> DeadLetterId {
-    let id = Redriven::of(copy).dead_letter.id;
+    let redriven = Redriven::of(copy).expect("the record is redriven");
 
-    id.expect("a stored dead letter has an id")
+    redriven
+        .dead_letter
+        .id
+        .expect("a stored dead letter has an id")
 }

@@ -14,7 +14,8 @@ pub(crate) struct Redriven {
 }
 
 impl Redriven {
-    pub(crate) fn of(copy: &RecordCopy) -> &Self {
-        copy.payload.downcast_ref().expect("the record is redriven")
+    /// Returns `None` if `copy` is an ordinary clone.
+    pub(crate) fn of(copy: &RecordCopy) -> Option<&Self> {
+        copy.payload.downcast_ref()
     }
 }

@@ -108,18 +108,18 @@ impl Available for Supply<'_> {
         }
     }
 
-    fn fetch_copy(&mut self, offset: u64) -> Option<u64> {
-        self.reader.fetch_with_copies(offset, 1)
-    }
+    fn fetch_copy(&mut self, offset: u64, copy: &RecordCopy) -> Option<u64> {
+        // An ordinary copy equals the log's record, so either will do. A dead letter's may not.
+        let Some(redriven) = Redriven::of(copy) else {
+            return self.reader.fetch_with_copies(offset, 1);
+        };
 
-    fn fetch_redriven(&mut self, offset: u64, copy: &RecordCopy) -> Option<u64> {
         // A process that is handing a remote partition over must deliver nothing.
         if self.upstream.is_unstored(offset) {
             return Some(0);
         }
 
-        self.reader
-            .fetch_substitute(offset, &Redriven::of(copy).records)
+        self.reader.fetch_substitute(offset, &redriven.records)
     }
 
     fn fills_batches(&self) -> bool {

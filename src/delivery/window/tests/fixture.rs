@@ -58,7 +58,7 @@ impl Available for FakeLog {
         count
     }
 
-    fn fetch_copy(&mut self, _offset: u64) -> Option<u64> {
+    fn fetch_copy(&mut self, _offset: u64, _copy: &RecordCopy) -> Option<u64> {
         Some(1)
     }
 
