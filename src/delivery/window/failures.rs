@@ -1,4 +1,4 @@
-//! What a window remembers of its failures: the last error, and the throttle.
+//! What a window remembers of its failures: their errors, and the throttle.
 //!
 //! # The throttle
 //!
@@ -54,8 +54,10 @@ impl LastError {
 pub(super) struct Failures {
     /// The number of times that records have been returned for a later retry, or rescheduled.
     pub(super) changes: u64,
-    /// In partition order, this belongs to the record that waits for its retry.
-    pub(super) last_error: Option<Arc<LastError>>,
+    /// In partition order, the error of the records that wait for their retry.
+    pub(super) error_in_window: Option<Arc<LastError>>,
+    /// The result of the last call of [`share`](Self::share).
+    shared_error: Option<Arc<LastError>>,
     /// The number of failures since the window had `acked` acks. A later ack ends the series, which
     /// costs that ack nothing.
     in_a_row: u64,
@@ -66,10 +68,11 @@ pub(super) struct Failures {
 }
 
 impl Failures {
-    /// Makes `error` the last one. Equal errors in a row share their memory.
-    pub(super) fn set_last_error(&mut self, error: &Arc<LastError>) {
-        if self.last_error.as_ref() != Some(error) {
-            self.last_error = Some(error.clone());
+    /// Returns an error that equals `error`. Equal errors in a row share their memory.
+    pub(super) fn share(&mut self, error: &Arc<LastError>) -> Arc<LastError> {
+        match &self.shared_error {
+            Some(shared) if shared == error => shared.clone(),
+            _ => self.shared_error.insert(error.clone()).clone(),
         }
     }
 

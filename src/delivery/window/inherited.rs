@@ -57,7 +57,8 @@ impl Window {
             record.key_name.clone_from(&entry.key_name);
             record.error.clone_from(&entry.error);
         } else if span.attempts > 0 && self.config.is_partition_order() {
-            record.error = self.last_error();
+            let failures = self.failures.as_ref();
+            record.error = failures.and_then(|failures| failures.error_in_window.clone());
         }
 
         if let State::Retry(due) = span.state {
@@ -149,7 +150,7 @@ impl Window {
 
         if self.config.is_partition_order() {
             let failures = self.failures.get_or_insert_default();
-            failures.last_error = record.error;
+            failures.error_in_window = record.error;
             self.admit_span(State::Retry(record.due), record.attempts);
             return None;
         }

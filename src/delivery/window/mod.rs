@@ -600,23 +600,15 @@ impl Window {
         moment: Moment,
         error: &Arc<LastError>,
     ) -> Result<Settled, SettleErrorKind> {
-        let is_retry = matches!(outcome, Outcome::Nack(_) | Outcome::Defer(_));
+        let failed = Vec::from_iter(self.in_flight_with(id, offsets.clone()));
+        let settled = self.settle(id, offsets, outcome, moment)?;
 
-        let failed = self.in_flight_with(id, offsets.clone()).next();
-        let Some(failed) = failed.filter(|_| is_retry) else {
-            return self.settle(id, offsets, outcome, moment);
-        };
-
-        // In partition order, the last error must stay that of the record which the others wait for.
-        let kept_error = self.is_redriven(failed.start).then(|| self.last_error());
-
-        self.failures.get_or_insert_default().set_last_error(error);
-        let settled = self.settle(id, offsets, outcome, moment);
-
-        if let Some(error) = kept_error {
-            self.failures.get_or_insert_default().last_error = error;
+        if matches!(outcome, Outcome::Nack(_) | Outcome::Defer(_)) {
+            for offsets in failed {
+                self.set_error(offsets, error);
+            }
         }
-        settled
+        Ok(settled)
     }
 
     /// Acknowledges the first record in `rest`, which is the remainder of a delivery.

@@ -461,6 +461,17 @@ impl Retries {
         self.note_unsaved(offset);
     }
 
+    /// Sets the error of a record that has just failed, if it waits in the queue.
+    pub(super) fn set_error(&mut self, offset: u64, error: &Arc<LastError>) {
+        // No index depends on the error, and the failure has already made the record unsaved.
+        let entry = self.entries.get_mut(&offset);
+        let entry = entry.or(self.redriven.entries.get_mut(&offset));
+
+        if let Some(entry) = entry.filter(|entry| entry.state != RetryState::InFlight) {
+            entry.error = Some(error.clone());
+        }
+    }
+
     /// Makes the Scheduled records Due whose time has come.
     pub(super) fn advance_time(&mut self, now: Timestamp) {
         while let Some(&(due, offset)) = self.scheduled.first() {

@@ -308,8 +308,7 @@ impl Window {
 
 /// Returning records.
 impl Window {
-    /// Puts back a span that has been taken out of its delivery, in the state that it now has. A
-    /// span in the state Retry gets the window's last error.
+    /// Puts back a span that has been taken out of its delivery, in the state that it now has.
     pub(super) fn put_back(&mut self, span: Span) {
         let is_retry = matches!(span.state, State::Retry(_));
         let is_in_queue = self.entry(span.offsets.start).is_some();
@@ -332,10 +331,9 @@ impl Window {
         debug_assert_eq!(span.len(), 1, "invariant 1");
 
         let offset = span.offsets.start;
-        let error = self.last_error();
         let retries = self.retries_mut();
 
-        retries.update(offset, |entry| apply_span(entry, span, error));
+        retries.update(offset, |entry| apply_span(entry, span));
         if span.state != State::Pending {
             retries.note_arrival(offset);
         }
@@ -349,7 +347,7 @@ impl Window {
             };
 
             let mut entry = Entry::new(key);
-            apply_span(&mut entry, span, self.last_error());
+            apply_span(&mut entry, span);
             self.retries_mut().insert(offset, entry);
 
             // Invariant 2.
@@ -360,8 +358,21 @@ impl Window {
         }
     }
 
-    pub(super) fn last_error(&self) -> Option<Arc<LastError>> {
-        self.failures.as_ref()?.last_error.clone()
+    /// Remembers the error of records that have just been returned for a retry.
+    pub(super) fn set_error(&mut self, offsets: Range<u64>, error: &Arc<LastError>) {
+        // Even in partition order, a redriven record is in the queue.
+        let is_in_window = self.config.is_partition_order() && self.entry(offsets.start).is_none();
+
+        let failures = self.failures.get_or_insert_default();
+        let error = failures.share(error);
+
+        if is_in_window {
+            failures.error_in_window = Some(error);
+        } else if let Some(retries) = &mut self.retries {
+            for offset in offsets {
+                retries.set_error(offset, &error);
+            }
+        }
     }
 }
 
@@ -555,8 +566,8 @@ fn span_of_inherited(offset: u64, record: &WaitingRecord) -> Span {
     }
 }
 
-/// Gives `entry` the state of a span that is Pending, or in Retry because of `error`.
-fn apply_span(entry: &mut Entry, span: &Span, error: Option<Arc<LastError>>) {
+/// Gives `entry` the state of a span that is Pending, or in Retry.
+fn apply_span(entry: &mut Entry, span: &Span) {
     entry.attempts = span.attempts;
     entry.was_deferred = span.was_deferred;
     entry.state = RetryState::Due;
@@ -564,6 +575,5 @@ fn apply_span(entry: &mut Entry, span: &Span, error: Option<Arc<LastError>>) {
     if let State::Retry(due) = span.state {
         entry.state = RetryState::Scheduled;
         entry.due = due;
-        entry.error = error;
     }
 }

@@ -4,8 +4,9 @@ use super::fixture::{A, B, Fixture, MEMBERS, ms};
 use crate::delivery::acquire::Acquired;
 use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::window::spans::State;
-use crate::delivery::window::{Exhausted, Outcome, SettleErrorKind};
+use crate::delivery::window::{Exhausted, LastError, Outcome, SettleErrorKind};
 use crate::types::MemberId;
+use crate::types::failure::Failure;
 use crate::types::policy::{Order, Overflow};
 use crate::types::retry::RetryPolicy;
 use crate::types::stats::Counters;
@@ -250,4 +251,23 @@ fn throttle_applies_to_records_that_have_followed_their_key() {
 
     fixture.advance(1000);
     fixture.receive(A, 1, 2..3);
+}
+
+#[test]
+fn deferred_record_does_not_get_the_error_of_another() {
+    let mut fixture = Fixture::new(config(Order::Shared), [0; 2]);
+    let failed = fixture.receive(A, 1, 0..1);
+    let deferred = fixture.receive(A, 1, 1..2);
+
+    let error = LastError::of(&Failure::from("connection refused"));
+    let nack = Outcome::Nack(None);
+    let window = &mut fixture.progress.window;
+    window
+        .fail(failed, 0..1, nack, fixture.moment, &error)
+        .unwrap();
+    fixture.settle(deferred, Outcome::Defer(ms(10))).unwrap();
+
+    let error_of = |offset| fixture.window().waiting_record(offset).unwrap().error;
+    assert_eq!(error_of(0), Some(error));
+    assert_eq!(error_of(1), None);
 }
