@@ -180,10 +180,12 @@ impl Progress {
             return false;
         }
 
-        // A replay may have processed a redriven record, and stages must not see that change.
-        if !self.window.is_redriven(record.offset) {
-            self.withhold(record.offset..record.offset + 1);
+        // A replay may have processed a redriven record, so the stages must not find it withheld.
+        if self.window.dead_letter_redriven(record.offset) {
+            return true;
         }
+
+        self.withhold(record.offset..record.offset + 1);
         self.window.dead_letter(record);
         true
     }

@@ -133,16 +133,20 @@ impl Window {
     /// Exhausts a record that waits for a retry or is in the retry queue, so that the caller can
     /// build its dead letter. This needs no room in the window.
     pub(crate) fn exhaust_now(&mut self, offset: u64) -> Option<Exhausted> {
-        // Such a record already has a dead letter.
-        if self.is_redriven(offset) {
+        // An inherited record has yet to pass the intake.
+        if offset >= self.next() {
             return None;
         }
 
-        let span = self.span_of(offset).filter(|_| offset < self.next())?;
-        let is_in_queue = self.entry(offset).is_some();
-
-        let is_retry = matches!(span.state, State::Retry(_));
-        if !(is_retry || (is_in_queue && span.state.is_waiting())) {
+        // Neither condition holds for a redriven record, which already has a dead letter.
+        let is_in_queue = self.is_queued(offset);
+        let span = self.span_of(offset)?;
+        let is_waiting = if is_in_queue {
+            span.state.is_waiting()
+        } else {
+            matches!(self.spans.state_of(offset), Some(State::Retry(_)))
+        };
+        if !is_waiting {
             return None;
         }
 

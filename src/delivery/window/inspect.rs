@@ -372,15 +372,6 @@ impl Window {
         in_queue.map_or(in_window, |(offset, _)| offset)
     }
 
-    /// Returns the number of records in flight that are not redriven.
-    pub(in crate::delivery) fn in_flight(&self) -> u64 {
-        self.spans
-            .in_flight()
-            .filter(|(offsets, _)| !self.is_redriven(offsets.start))
-            .map(|(offsets, _)| offsets.end - offsets.start)
-            .sum()
-    }
-
     /// Returns how long the oldest delivery has been in flight, if the group has a lease.
     pub(in crate::delivery) fn oldest_delivery_age(&self, now: Timestamp) -> Option<Duration> {
         // Without a lease, the fast path does not read the clock.

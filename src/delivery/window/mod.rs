@@ -569,9 +569,7 @@ impl Window {
 
         let mut exhausted = Vec::new();
         let has_changed = match outcome {
-            Outcome::Ack if self.is_redriven(all.start) && self.is_in_flight(id, all.start) => {
-                self.ack_redriven(offsets)
-            }
+            Outcome::Ack if self.is_redrive(id, all.start) => self.ack_redriven(offsets),
             Outcome::Ack => self.ack(id, offsets),
             Outcome::Extend(by) => self.extend(id, offsets, moment.now.saturating_add(by)),
             _ => self.give_back(id, offsets, outcome, moment, &mut exhausted),
@@ -938,18 +936,14 @@ impl Window {
         self.spans.state_of(record.offset) == Some(State::Exhausted(Some(record.id)))
     }
 
-    /// Marks an exhausted record as Done.
+    /// Marks an exhausted record as Done, and counts it.
     pub(super) fn dead_letter(&mut self, record: Exhausted) {
         debug_assert!(self.is_claimed(record), "invariant 2");
 
-        if self.is_redriven(record.offset) {
-            self.finish_redriven(record.offset);
-        } else {
-            self.spans
-                .set_state(Class::InFlight, record.offset, State::Done);
-            self.forget(record.offset..record.offset + 1);
-            self.counters.dead_lettered += 1;
-        }
+        self.spans
+            .set_state(Class::InFlight, record.offset, State::Done);
+        self.forget(record.offset..record.offset + 1);
+        self.counters.dead_lettered += 1;
         self.commit();
     }
 

@@ -3,6 +3,9 @@
 //! A redriven record is an entry of the [retry queue](super::retries), in every order. It has a copy
 //! from the start, and is delivered, retried and exhausted as any other entry is.
 //!
+//! It differs in two ways. Its ack and its dead letter are handled here, because they must not count
+//! the record again. Its delivery and its failure do not affect the throttle or partition order.
+//!
 //! # Invariants
 //!
 //! 1. The record was settled when it entered the queue, and the offsets, the counters of settled
@@ -19,7 +22,7 @@ use std::sync::Arc;
 
 use super::Window;
 use super::retries::{Entry, RecordCopy};
-use super::spans::{Class, State};
+use super::spans::{Class, DeliveryId, State};
 
 /// The record of a dead letter, ready to enter the retry queue.
 pub(crate) struct RedrivenRecord {
@@ -57,6 +60,13 @@ impl Window {
         self.has_retry_queue() && self.redriven_copy(offset).is_some()
     }
 
+    /// Returns `true` if the delivery `id`, which starts at `offset`, is that of a redriven record.
+    #[inline]
+    pub(super) fn is_redrive(&self, id: DeliveryId, offset: u64) -> bool {
+        // An older delivery can start at the same offset, if it has settled the record since.
+        self.is_redriven(offset) && self.is_in_flight(id, offset)
+    }
+
     /// Returns the copy of a record, if that is redriven.
     pub(crate) fn redriven_copy(&self, offset: u64) -> Option<&RecordCopy> {
         let entry = self.retries.as_ref()?.redriven().get(offset)?;
@@ -69,6 +79,15 @@ impl Window {
         let retries = self.retries.as_deref();
 
         retries.map_or(0, |retries| retries.redriven().in_flight())
+    }
+
+    /// Returns the number of records in flight that are not redriven.
+    pub(in crate::delivery) fn in_flight(&self) -> u64 {
+        self.spans
+            .in_flight()
+            .filter(|(offsets, _)| !self.is_redriven(offsets.start))
+            .map(|(offsets, _)| offsets.end - offsets.start)
+            .sum()
     }
 
     /// Returns the lowest redriven record from `first` on that may be delivered now. If another one
@@ -106,8 +125,20 @@ impl Window {
         true
     }
 
+    /// Removes a redriven record that has a new dead letter. Returns `false`, and changes nothing,
+    /// if the record is not redriven.
+    pub(in crate::delivery) fn dead_letter_redriven(&mut self, offset: u64) -> bool {
+        if !self.is_redriven(offset) {
+            return false;
+        }
+
+        self.finish_redriven(offset);
+        self.commit();
+        true
+    }
+
     /// Removes a redriven record that is in flight or exhausted.
-    pub(super) fn finish_redriven(&mut self, offset: u64) {
+    fn finish_redriven(&mut self, offset: u64) {
         debug_assert!(offset < self.cursor(), "invariant 2");
 
         self.spans.set_state(Class::InFlight, offset, State::Done);
