@@ -193,7 +193,8 @@ impl<T: ?Sized> DeadLetter<T> {
     ///
     /// This is `None` if the group was configured to omit it, if copying it panicked, if the
     /// topic had already dropped the record by its age or overflow rule, or if its
-    /// [bytes](Self::bytes) cannot be decoded.
+    /// [bytes](Self::bytes) cannot be decoded or have [crashed](crate::RetryPolicy#crashes) the
+    /// process.
     pub fn payload(&self) -> Option<&T> {
         self.payload.as_deref()
     }
@@ -233,8 +234,9 @@ impl<T: ?Sized> DeadLetter<T> {
     }
 
     /// Returns the short type name of the error, or `Error` for a string or a boxed error. Failures
-    /// that the broker detects have the kinds `Panic`, `LeaseExpired`, `Undecodable` and
-    /// `Unsettled`, the last for a dropped batch or receipt.
+    /// that the broker detects have the kinds `Panic`, `LeaseExpired`, `Undecodable`,
+    /// [`ProcessCrashed`](crate::RetryPolicy#crashes) and `Unsettled`, the last for a dropped batch
+    /// or receipt.
     pub fn kind(&self) -> &'static str {
         self.details.kind
     }
