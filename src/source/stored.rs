@@ -93,7 +93,12 @@ impl StoredRecords {
     /// Gives `reader` a copy of the record at `offset`, if it can be read. Unlike
     /// [`fetch`](Self::fetch), this keeps neither the copy nor a failure.
     pub(super) fn peek(&self, offset: u64, reader: &mut Reader) {
-        if let Ok(read) = self.external().records.read(offset) {
+        // During a search, only a member that has stored its attempt may decode a record.
+        if self.state.lock().decoding != Decoding::Ahead {
+            return;
+        }
+
+        if let Ok(read) = self.external().records.read(offset, Decode::One) {
             supply(read, reader);
         }
     }
