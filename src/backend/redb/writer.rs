@@ -271,7 +271,7 @@ impl Writer {
             topic.activate_for_round(begins_checkpoint, time);
 
             if topic.is_active() {
-                release_delayed(topic, &self.shares);
+                promote_delayed(topic, &self.shares);
                 topic.read_ends(begins_checkpoint);
             }
         }
@@ -429,7 +429,7 @@ impl Writer {
 }
 
 /// Pushes a topic's share of its due records into its rings (step 3).
-fn release_delayed(topic: &mut TopicWriter, shares: &Shares) {
+fn promote_delayed(topic: &mut TopicWriter, shares: &Shares) {
     let Some(payload_size) = topic.delayed.payload_size() else {
         return;
     };
@@ -438,7 +438,7 @@ fn release_delayed(topic: &mut TopicWriter, shares: &Shares) {
     with_stack_for(payload_size, || {
         // For a large payload type, this is another thread.
         let _writing = Writing::begin();
-        topic.delayed.release(share);
+        topic.delayed.promote(share);
     });
 }
 

@@ -185,7 +185,7 @@ impl Inbox {
         }
     }
 
-    /// Asks the writer to release the due records that fit, and returns the number of the request.
+    /// Asks the writer to promote the due records that fit, and returns the number of the request.
     fn request_due_records(&self) -> u64 {
         let mut state = self.state.lock();
         if state.len() == 0 {

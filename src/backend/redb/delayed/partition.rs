@@ -1,4 +1,4 @@
-//! Storing, releasing and removing the delayed records of one partition.
+//! Storing, promoting and removing the delayed records of one partition.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,13 +27,13 @@ const READ_BACKOFF: Duration = Duration::from_secs(1);
 /// The delay stops growing after this many failures, at about 17 minutes.
 const MAX_DOUBLINGS: u32 = 10;
 
-/// What all partitions of a topic need in order to release their records in one round.
-pub(super) struct Release<'a> {
+/// What all partitions of a topic need in order to promote their records in one round.
+pub(super) struct Promotion<'a> {
     pub(super) codec: &'a dyn AnyCodec,
     pub(super) weigher: Option<&'a Weigher>,
     /// Woken when a full partition may have room.
     pub(super) waker: &'a Waker,
-    /// The records up to this wall time are released.
+    /// The records up to this wall time are promoted.
     pub(super) horizon: Timestamp,
     /// The time on the broker's clock.
     pub(super) now: Timestamp,
@@ -41,16 +41,16 @@ pub(super) struct Release<'a> {
     pub(super) share: usize,
 }
 
-/// When a partition tries again to release a record, unless the waker is woken first.
+/// When a partition tries again to promote a record, unless the waker is woken first.
 #[derive(Clone, Copy)]
-pub(super) struct Retry {
+pub(super) struct NextAttempt {
     /// A time on the broker's clock, or `Timestamp::MAX`.
     until: Timestamp,
     /// The end of the interval of a recheck, which is in real time.
     recheck_at: Option<Instant>,
 }
 
-impl Retry {
+impl NextAttempt {
     pub(super) const NEVER: Self = Self {
         until: Timestamp::MAX,
         recheck_at: None,
@@ -84,8 +84,8 @@ impl Retry {
     }
 }
 
-/// A row that has been released, and that no transaction removes yet.
-struct Released {
+/// A row that has been promoted, and that no transaction removes yet.
+struct Promoted {
     key: DelayKey,
     row: DelayedRow,
     /// The record's offset, or `None` if it must be postponed.
@@ -98,15 +98,15 @@ pub(super) struct DelayedPartition {
     /// The state after the changes that have been prepared so far.
     pub(super) summary: DelaySummary,
     is_summary_saved: bool,
-    /// No row that has yet to be released is below this key. `None` if there is no such row.
+    /// No row that has yet to be promoted is below this key. `None` if there is no such row.
     first: Option<DelayKey>,
     /// The rows are in key order, and so are their offsets.
-    released: VecDeque<Released>,
+    promoted: VecDeque<Promoted>,
     /// What holds once all of those are removed.
-    release_end: RemovedRows,
+    removed_rows: RemovedRows,
     damaged: BTreeSet<DelayKey>,
     /// Present if the first row is due, and could not be read or has found the log full.
-    pub(super) retry: Option<Retry>,
+    pub(super) next_attempt: Option<NextAttempt>,
     /// What had no room in the last attempt to append a record, if that has failed.
     shortage: Option<Shortage>,
     commit_waiter: Option<Registration>,
@@ -121,10 +121,10 @@ impl DelayedPartition {
             first: (summary.len > 0).then(DelayKey::default),
             summary,
             is_summary_saved: true,
-            released: VecDeque::new(),
-            release_end: RemovedRows::default(),
+            promoted: VecDeque::new(),
+            removed_rows: RemovedRows::default(),
             damaged: BTreeSet::new(),
-            retry: None,
+            next_attempt: None,
             shortage: None,
             commit_waiter: None,
         }
@@ -132,23 +132,23 @@ impl DelayedPartition {
 
     /// Returns the wall time from which the partition needs a round, or `Timestamp::MAX`.
     pub(super) fn next_due(&self) -> Timestamp {
-        if self.has_released_rows() {
+        if self.has_promoted_rows() {
             return Timestamp::ZERO;
         }
 
-        match (self.first, self.retry) {
+        match (self.first, self.next_attempt) {
             (Some(first), None) => first.time(),
             _ => Timestamp::MAX,
         }
     }
 
-    pub(super) fn has_released_rows(&self) -> bool {
-        !self.released.is_empty()
+    pub(super) fn has_promoted_rows(&self) -> bool {
+        !self.promoted.is_empty()
     }
 
     /// Returns what keeps the first record out of the log, if it is due and the log is full.
     pub(super) fn shortage(&self) -> Option<Shortage> {
-        self.retry.and(self.shortage)
+        self.next_attempt.and(self.shortage)
     }
 
     /// Returns the number of rows that are postponed or damaged.
@@ -176,23 +176,23 @@ impl DelayedPartition {
         // The new record may fit although the one that was first does not.
         if self.first.is_none_or(|first| key < first) {
             self.first = Some(key);
-            self.retry = None;
+            self.next_attempt = None;
         }
     }
 
     /// Pushes the due records that fit into the ring (step 3). All rows so far must be committed.
     /// Returns the last failure of a record, if there was one.
-    pub(super) fn release(&mut self, release: &Release<'_>) -> Option<StorageError> {
+    pub(super) fn promote(&mut self, promotion: &Promotion<'_>) -> Option<StorageError> {
         // Invariant 2.
-        if self.has_released_rows() {
+        if self.has_promoted_rows() {
             return None;
         }
 
-        let end = DelayKey::first_after(release.horizon);
+        let end = DelayKey::first_after(promotion.horizon);
         let mut failure = None;
         let mut bytes = 0;
 
-        while bytes < release.share && self.retry.is_none() {
+        while bytes < promotion.share && self.next_attempt.is_none() {
             let Some(first) = self.first.filter(|&first| first < end) else {
                 break;
             };
@@ -201,8 +201,8 @@ impl DelayedPartition {
                 Ok(found) => found,
                 Err(error) => {
                     trace::storage_failed(&error);
-                    let until = release.now.saturating_add(READ_BACKOFF);
-                    self.retry = Some(Retry::after(Sleep::until(until)));
+                    let until = promotion.now.saturating_add(READ_BACKOFF);
+                    self.next_attempt = Some(NextAttempt::after(Sleep::until(until)));
                     break;
                 }
             };
@@ -213,44 +213,47 @@ impl DelayedPartition {
             };
 
             bytes += RECORD_OVERHEAD + row.as_ref().map_or(0, |row| row.payload.len());
-            failure = self.release_row(key, row, release).err().or(failure);
+            failure = self.promote_row(key, row, promotion).err().or(failure);
 
-            if self.retry.is_none() {
+            if self.next_attempt.is_none() {
                 self.first = Some(key.next());
             }
         }
 
-        self.release_end = RemovedRows {
+        self.removed_rows = RemovedRows {
             sequence_end: self.summary.next_sequence,
             key_end: self.first.map_or(end, |first| first.min(end)),
         };
         failure
     }
 
-    /// Releases one row, or sets `retry` if the log has no room for it.
-    fn release_row(
+    /// Promotes one row, or sets `next_attempt` if the log has no room for it.
+    fn promote_row(
         &mut self,
         key: DelayKey,
         row: Result<DelayedRow, StorageError>,
-        release: &Release<'_>,
+        promotion: &Promotion<'_>,
     ) -> Result<(), StorageError> {
         let row = row.inspect_err(|_| _ = self.damaged.insert(key))?;
         self.damaged.remove(&key);
 
-        let mut value = match release.codec.decode_for_ring(&row.payload, self.log.ring()) {
+        let mut value = match promotion
+            .codec
+            .decode_for_ring(&row.payload, self.log.ring())
+        {
             Ok(value) => value,
             Err(reason) => {
                 let offset = None;
-                self.released.push_back(Released { key, row, offset });
+                self.promoted.push_back(Promoted { key, row, offset });
 
                 let error = StorageError::new(StorageErrorKind::Decode, reason);
                 return Err(self.rows.locate(&error));
             }
         };
 
-        match self.append(&mut *value, release).map(Some) {
-            Ok(offset) => self.released.push_back(Released { key, row, offset }),
-            Err(sleep) => self.retry = Some(Retry::after(sleep)),
+        match self.append(&mut *value, promotion).map(Some) {
+            Ok(offset) => self.promoted.push_back(Promoted { key, row, offset }),
+            Err(sleep) => self.next_attempt = Some(NextAttempt::after(sleep)),
         }
 
         // After a successful push, this has the value that the new one has displaced.
@@ -259,12 +262,12 @@ impl DelayedPartition {
     }
 
     /// Appends a value to the log and returns its offset, or returns how to sleep.
-    fn append(&mut self, value: &mut dyn Pending, release: &Release<'_>) -> Result<u64, Sleep> {
+    fn append(&mut self, value: &mut dyn Pending, promotion: &Promotion<'_>) -> Result<u64, Sleep> {
         let log = &self.log;
 
         // The record has been accepted, so it is published even if a restart has lowered the limit.
         let mut weight = None;
-        if let Some((weigher, max_bytes)) = release.weigher.zip(log.config().max_bytes) {
+        if let Some((weigher, max_bytes)) = promotion.weigher.zip(log.config().max_bytes) {
             let value = value.value().expect("the value has not been pushed");
             weight = Some(weigh(weigher, value).min(max_bytes));
         }
@@ -273,7 +276,7 @@ impl DelayedPartition {
         let mut record = NewRecord::new(value, log.before_append(), weight);
         let appended = match log.poll_append(&mut record, &mut self.commit_waiter, None) {
             Ok(appended) => Ok(appended),
-            Err(_) => log.poll_append(&mut record, &mut self.commit_waiter, Some(release.waker)),
+            Err(_) => log.poll_append(&mut record, &mut self.commit_waiter, Some(promotion.waker)),
         };
 
         self.shortage = appended.is_err().then_some(Shortage::Log {
@@ -295,16 +298,16 @@ impl DelayedPartition {
         }
     }
 
-    /// Returns the offsets and the rows of the released records, in order.
+    /// Returns the offsets and the rows of the promoted records, in order.
     pub(super) fn appended(&self) -> impl Iterator<Item = (u64, &DelayedRow)> {
-        self.released
+        self.promoted
             .iter()
-            .filter_map(|released| Some((released.offset?, &released.row)))
+            .filter_map(|promoted| Some((promoted.offset?, &promoted.row)))
     }
 
-    /// Removes the released rows whose records are below `end`, up to which this round stores the
+    /// Removes the promoted rows whose records are below `end`, up to which this round stores the
     /// log (step 4).
-    pub(super) fn remove_released(
+    pub(super) fn remove_promoted(
         &mut self,
         end: u64,
         wall_time: Timestamp,
@@ -313,19 +316,19 @@ impl DelayedPartition {
         let prefix = self.rows.prefix();
 
         // The trace in the summary can describe only a removal in key order.
-        while let Some(released) = self.released.front() {
-            if released.offset.is_some_and(|offset| offset >= end) {
+        while let Some(promoted) = self.promoted.front() {
+            if promoted.offset.is_some_and(|offset| offset >= end) {
                 break;
             }
 
-            let Released {
+            let Promoted {
                 key,
                 mut row,
                 offset,
-            } = self.released.pop_front().expect("it was just found");
+            } = self.promoted.pop_front().expect("it was just found");
 
-            let mut removed = self.release_end;
-            if let Some(next) = self.released.front() {
+            let mut removed = self.removed_rows;
+            if let Some(next) = self.promoted.front() {
                 removed.key_end = next.key;
             }
 

@@ -6,7 +6,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::inbox::{Inbox, Report, Requests};
-use super::partition::{DelayedPartition, Release, Retry};
+use super::partition::{DelayedPartition, NextAttempt, Promotion};
 use super::rows::DelayedRows;
 use crate::backend::AnyCodec;
 use crate::backend::redb::format::{DelaySummary, DelayedRow, TopicRow};
@@ -48,14 +48,14 @@ pub(crate) struct DelayWriter {
     completed: Requests,
     /// The number of records that had been accepted when the current checkpoint began.
     checkpoint_records: u64,
-    /// The time up to which rows can be released once more records are stored (invariant 3).
+    /// The time up to which rows can be promoted once more records are stored (invariant 3).
     next_horizon: Option<Horizon>,
     /// The time of the current round, if the delayed records take part in it.
     round: Option<ClockReading>,
 
     /// The earliest values among the partitions. An idle topic need not visit those.
     next_due: Timestamp,
-    next_retry: Retry,
+    next_attempt: NextAttempt,
     error: Option<StorageError>,
 }
 
@@ -85,7 +85,7 @@ impl DelayWriter {
             next_horizon: None,
             round: None,
             next_due: Timestamp::MAX,
-            next_retry: Retry::NEVER,
+            next_attempt: NextAttempt::NEVER,
             error: None,
         };
 
@@ -114,7 +114,7 @@ impl DelayWriter {
             return None;
         }
 
-        let mut sleep = self.next_retry.sleep();
+        let mut sleep = self.next_attempt.sleep();
         if self.next_due < Timestamp::MAX {
             let mut remaining = self.next_due.saturating_duration_since(time.timestamp);
             if clock.can_step() {
@@ -130,7 +130,7 @@ impl DelayWriter {
         self.is_woken
             || self.completed != self.requested
             || self.next_due.is_due_at(time.timestamp)
-            || self.next_retry.is_due_at(time.now)
+            || self.next_attempt.is_due_at(time.now)
     }
 
     /// Counts the new records, and returns `true` if the round has anything to do. `time` must have
@@ -147,11 +147,11 @@ impl DelayWriter {
         }
 
         // The activity does not tell which partition may have room.
-        let retries_all = self.is_woken || self.completed.closes < self.requested.closes;
+        let tries_all = self.is_woken || self.completed.closes < self.requested.closes;
         for partition in self.partitions.values_mut() {
             partition
-                .retry
-                .take_if(|retry| retries_all || retry.is_due_at(time.now));
+                .next_attempt
+                .take_if(|next_attempt| tries_all || next_attempt.is_due_at(time.now));
         }
 
         self.is_woken = false;
@@ -159,13 +159,13 @@ impl DelayWriter {
         true
     }
 
-    /// Returns the size of the values that [`release`](Self::release) will move, if it has any work.
+    /// Returns the size of the values that [`promote`](Self::promote) will move, if it has any work.
     pub(crate) fn payload_size(&self) -> Option<usize> {
         self.round.map(|_| self.codec.payload_size())
     }
 
     /// Pushes about `share` bytes of due records into the rings (step 3). This runs user code.
-    pub(crate) fn release(&mut self, share: usize) {
+    pub(crate) fn promote(&mut self, share: usize) {
         let Some(time) = self.round else {
             return;
         };
@@ -176,7 +176,7 @@ impl DelayWriter {
         let mut due = Vec::from_iter(self.partitions.values_mut());
         due.retain(|partition| partition.next_due().is_due_at(horizon));
 
-        let release = Release {
+        let promotion = Promotion {
             codec: &*self.codec,
             weigher: self.weigher.as_deref(),
             waker: &Waker::from(self.inbox.activity.clone()),
@@ -186,14 +186,14 @@ impl DelayWriter {
         };
 
         for partition in due {
-            if let Some(error) = partition.release(&release) {
+            if let Some(error) = partition.promote(&promotion) {
                 trace::storage_failed(&error);
                 self.error = Some(error);
             }
         }
     }
 
-    /// Returns the wall time up to which this round may release rows, if any (invariant 3).
+    /// Returns the wall time up to which this round may promote rows, if any (invariant 3).
     fn advance_horizon(&mut self, wall_time: Timestamp) -> Option<Timestamp> {
         let stored = self.completed.records;
         if stored == self.requested.records {
@@ -213,7 +213,7 @@ impl DelayWriter {
         reached.map(|horizon| horizon.time.min(wall_time))
     }
 
-    /// Returns the offsets and the rows of a partition's released records, in order.
+    /// Returns the offsets and the rows of a partition's promoted records, in order.
     pub(crate) fn appended(&self, partition: u32) -> impl Iterator<Item = (u64, &DelayedRow)> {
         let partition = self.partitions.get(&partition);
 
@@ -245,7 +245,7 @@ impl DelayWriter {
         }
 
         for (&index, partition) in &mut self.partitions {
-            partition.remove_released(end_of(index), time.timestamp, changes);
+            partition.remove_promoted(end_of(index), time.timestamp, changes);
             partition.save_summary(changes);
         }
 
@@ -287,28 +287,28 @@ impl DelayWriter {
 
     fn find_next_round(&mut self) {
         self.next_due = Timestamp::MAX;
-        self.next_retry = Retry::NEVER;
+        self.next_attempt = NextAttempt::NEVER;
 
         for partition in self.partitions.values() {
-            let retry = partition.retry.unwrap_or(Retry::NEVER);
+            let next_attempt = partition.next_attempt.unwrap_or(NextAttempt::NEVER);
             self.next_due = self.next_due.min(partition.next_due());
-            self.next_retry = self.next_retry.earlier(retry);
+            self.next_attempt = self.next_attempt.earlier(next_attempt);
         }
     }
 
     fn report(&mut self) {
         let mut rows = 0_u64;
         let mut failed_rows = 0_u64;
-        let mut has_released_rows = false;
+        let mut has_promoted_rows = false;
 
         for partition in self.partitions.values() {
             rows = rows.saturating_add(partition.summary.len);
             failed_rows = failed_rows.saturating_add(partition.failed_rows());
-            has_released_rows |= partition.has_released_rows();
+            has_promoted_rows |= partition.has_promoted_rows();
         }
 
-        // A released row counts as failed only when it has been postponed.
-        if failed_rows == 0 && !has_released_rows {
+        // A promoted row counts as failed only when it has been postponed.
+        if failed_rows == 0 && !has_promoted_rows {
             self.error = None;
         }
 
