@@ -82,7 +82,7 @@ pub(crate) trait Backend: Send + Sync {
 
 /// The records of a partition from a group's oldest unsettled one to the end.
 pub(crate) struct Backlog {
-    /// A server that has lost its last records ends before the start.
+    /// This range is reversed if a server has lost its last records.
     pub(crate) offsets: Range<u64>,
     /// Records that a server knows to be settled.
     pub(crate) settled: RangeSet<u64>,

@@ -68,10 +68,8 @@ impl Broker {
 
             // A handler may have created a topic or a group meanwhile, or moved a group back.
             let has_grown = seen.add(&self.0.topics());
-            if let Some(error) = storage_errors(&seen.topics, &seen.groups)
-                .into_iter()
-                .next()
-            {
+            let errors = storage_errors(&seen.topics, &seen.groups);
+            if let Some(error) = errors.into_iter().next() {
                 return Err(error.into());
             }
             if let Err(error) = waited {

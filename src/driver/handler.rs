@@ -1,4 +1,4 @@
-//! Calling the user's handlers, for push members, `Consumer::run` and redrives.
+//! Calling the user's handlers, for push members and `Consumer::run`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 #[cfg(feature = "async")]

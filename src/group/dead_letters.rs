@@ -195,13 +195,15 @@ impl DeadLetterQueue {
     #[must_use]
     pub(crate) fn push(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
         let mut state = self.state.lock();
-        let replaces = dead_letter.details.replaces;
 
-        let Some(DeadLetterId(old)) = replaces.filter(|old| state.ids.present.contains(&old.0))
-        else {
+        // The old dead letter may have been deleted or evicted during its redrive.
+        let old = dead_letter.details.replaces.map(|id| id.0);
+        let Some(old) = old.filter(|old| state.ids.present.contains(old)) else {
             state.push(dead_letter, true);
             return state.evict(self.capacity);
         };
+
+        // A restart would bring the old one back, so the new one is discarded instead.
         if state.is_read_only {
             return Some(dead_letter);
         }

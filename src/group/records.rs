@@ -225,28 +225,33 @@ impl GroupState {
 
     /// Returns the end of the copies that are too old, and when the next copy will be.
     fn expired_copies(&self, partition: u32) -> Option<(u64, Timestamp)> {
-        let now = || self.runtime().clock.now();
-        if !self.has_retry_copies() {
-            let source = self.source(partition);
-            return source.expired_copies(self.log(partition), now);
+        if self.has_retry_copies() {
+            return self.expired_retry_copies(partition);
         }
 
-        // The lock is needed only if publishers have been let past a record.
+        let now = || self.runtime().clock.now();
+        self.source(partition)
+            .expired_copies(self.log(partition), now)
+    }
+
+    /// Does the same for the copies in the retry queue.
+    fn expired_retry_copies(&self, partition: u32) -> Option<(u64, Timestamp)> {
         let max_age = self.topic.max_age?;
+
+        // The lock is needed only if publishers have been let past a record.
         let cursor = self.cursor(partition);
         if cursor.committed() >= cursor.sequence().offset() {
             return None;
         }
 
-        let oldest = now().saturating_sub(max_age);
+        let oldest = self.runtime().clock.now().saturating_sub(max_age);
         let (end, next) = cursor.inspect(|progress| {
             let window = &progress.window;
             window.find_time_in_copies(oldest, window.gating_offset())
         });
-        Some((
-            end,
-            next.map_or(Timestamp::MAX, |time| expiry(time, max_age)),
-        ))
+
+        let next_expiry = next.map_or(Timestamp::MAX, |time| expiry(time, max_age));
+        Some((end, next_expiry))
     }
 
     /// Returns the earliest timestamp that a record may have if it is delivered now.

@@ -75,7 +75,7 @@ impl FetchedRecord {
 
 #[derive(Default)]
 struct State {
-    /// These are in order, but need not be consecutive.
+    /// The active records in offset order. They need not be consecutive.
     active: VecDeque<FetchedRecord>,
     active_bytes: usize,
     waiting: BTreeMap<u64, FetchedRecord>,
@@ -111,8 +111,8 @@ impl State {
         self.waiting_bytes >= MAX_WAITING_BYTES
     }
 
-    /// Moves the active records that are settled to `settled`, and those of the retry queue to the
-    /// waiting ones.
+    /// Moves the active records that are settled to `settled`, and those that are in the retry
+    /// queue to `self.waiting`.
     fn trim_active(&mut self, window: &Window, settled: &mut Vec<FetchedRecord>) {
         let admitted = self.active.partition_point(|r| r.offset < window.next());
         let mut kept = Vec::new();
@@ -325,12 +325,14 @@ impl Buffer {
         is_full.then(|| state.active[(state.active.len() - 1) / 2].offset + 1)
     }
 
-    /// Frees the active records that `group` has settled, and sets those aside that are waiting.
+    /// Frees the active records that `group` has settled, and marks those in its retry queue as
+    /// waiting.
     pub(super) fn trim_active(&self, group: &GroupState) {
         self.trim_with(group, State::trim_active);
     }
 
-    /// Also frees the waiting records that are settled. This visits all of them.
+    /// Does what [`trim_active`](Self::trim_active) does, and also frees the waiting records that
+    /// are settled. This visits all of them.
     pub(super) fn trim_all(&self, group: &GroupState) {
         self.trim_with(group, |state, window, settled| {
             state.trim_waiting(window, settled);

@@ -128,7 +128,7 @@ impl StoredCheckpoint {
                 continue;
             };
 
-            // If this process's wall clock is behind, the retry waits no longer than it had to.
+            // If this process's wall clock is behind, the retry still waits at most this long.
             let time_left = Duration::from_millis(wait.unwrap_or(0));
             let record = WaitingRecord {
                 attempts,
@@ -153,7 +153,7 @@ pub(super) struct Snapshot {
 
 /// The result of [`Snapshot::encode`].
 pub(super) struct Encoded {
-    /// This is `None` if the committed offset says as much.
+    /// This is `None` if the committed offset is enough.
     pub(super) checkpoint: Option<StoredCheckpoint>,
     /// Whether the end is lower than the group's, because the list was too long.
     pub(super) is_cut: bool,
@@ -187,7 +187,7 @@ impl Snapshot {
                 continue;
             }
 
-            // A record that only waits for its key will find that out again.
+            // The next owner finds out by itself that a record only waits for its key.
             match unsettled.pending.last_mut() {
                 Some(last) if last.end == offset => last.end += 1,
                 Some(last) if last.contains(&offset) => {}
@@ -222,7 +222,8 @@ impl Snapshot {
                 None => Item::Pending(distance, offsets.end - offsets.start),
             };
 
-            // Records that have not failed, and that no settled one follows, are as good as new.
+            // A last run of records that have not failed needs no item, because a lower end also
+            // makes the next owner deliver them.
             if failed.is_none() && offsets.end == end {
                 end = offsets.start;
                 break;

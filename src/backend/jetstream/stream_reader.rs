@@ -65,7 +65,7 @@ pub(super) struct Needed {
 }
 
 impl Needed {
-    /// The window is asked instead of the entry, because some groups repeat the settled records.
+    /// Asks the window and not the entry, because some groups repeat the settled records.
     pub(super) fn of(progress: &Progress) -> Self {
         let end = progress.accepted_end();
         let mut below_end = VecDeque::from(progress.needed_records(end));
@@ -481,7 +481,7 @@ impl StreamReader {
     async fn wait_for_window(&self, end: u64, version: Version) {
         let cursor = self.group.cursor(self.partition);
 
-        // In partition order the committed offset says as much, and the lock would slow the member.
+        // In partition order the committed offset is enough, and the lock would slow the member.
         let needs_lock = !self.group.settings.window.is_partition_order();
         let has_admitted = |window: &Window| window.next() >= end && window.version() != version;
 

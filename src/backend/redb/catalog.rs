@@ -135,7 +135,7 @@ pub(super) fn backlog(
         let first = committed.max(offsets.start);
         let mut count = offsets.end.saturating_sub(first);
 
-        // Retention may have removed any of the settled records, so those must not all be deducted.
+        // Any record that retention has removed may have been one of the settled ones.
         let key = group.field(GroupField::Unsettled).number(partition);
         if let Some(row) = read_row::<UnsettledRow>(store, &key)? {
             let retained = row.settled.saturating_sub(first - committed);

@@ -61,7 +61,8 @@ pub(super) struct PartitionSnapshot {
 }
 
 impl PartitionSnapshot {
-    /// Reads a partition. Unless `is_first` is set, the previous snapshot must be saved before.
+    /// Reads a partition. The first snapshot has the whole retry queue. A later one has only its
+    /// changes, so the caller must have saved the previous one.
     pub(super) fn take(group: &GroupState, partition: u32, is_first: bool) -> Self {
         let clock = group.log(partition).read_clock();
         let read = |progress: &Progress, mut offsets: Vec<u64>| {
@@ -143,7 +144,7 @@ impl PartitionSnapshot {
         });
     }
 
-    /// Returns what the row with the end is made from, or `None` if the offset says as much.
+    /// Returns what the row with the end is made from, or `None` if the offset is enough.
     fn contents(&self) -> Option<(&Unsettled, u64, u64)> {
         let Checkpoint {
             unsettled, settled, ..
@@ -210,8 +211,7 @@ impl Decoder {
             }
         });
 
-        // If the wall clock has stepped back since the save, the retry waits no longer than it had
-        // to.
+        // Storing the time left keeps a backward step of the wall clock from lengthening the wait.
         let saved_at = Timestamp::from_nanos(row.saved_at);
         let time_left = Duration::from_nanos(row.time_left);
 

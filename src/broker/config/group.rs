@@ -343,7 +343,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     }
 
     /// Returns the function that applies the filter and conflation, if the group has either.
-    /// `digest` is present if it conflates.
+    /// `keys` is present if it conflates.
     pub(in crate::broker) fn batch_filter(
         &self,
         keys: Option<ContainedArc<KeyFunctions<T>>>,

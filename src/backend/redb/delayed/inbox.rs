@@ -174,6 +174,7 @@ impl Inbox {
             let report = &state.report;
             let is_complete = match close {
                 Some(close) => report.completed.closes >= close,
+                // A drain stops waiting if only failed rows are left and it can report why.
                 None => report.error.is_some() && state.len() <= report.failed_rows,
             };
 

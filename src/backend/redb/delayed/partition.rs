@@ -102,7 +102,7 @@ pub(super) struct DelayedPartition {
     first: Option<DelayKey>,
     /// The rows are in key order, and so are their offsets.
     promoted: VecDeque<Promoted>,
-    /// What holds once all of those are removed.
+    /// The trace that the summary gets once all of those are removed.
     removed_rows: RemovedRows,
     damaged: BTreeSet<DelayKey>,
     /// Present if the first row is due, and could not be read or has found the log full.
@@ -213,8 +213,11 @@ impl DelayedPartition {
             };
 
             bytes += RECORD_OVERHEAD + row.as_ref().map_or(0, |row| row.payload.len());
-            failure = self.promote_row(key, row, promotion).err().or(failure);
+            if let Err(error) = self.promote_row(key, row, promotion) {
+                failure = Some(error);
+            }
 
+            // A row that has found the log full stays the first one.
             if self.next_attempt.is_none() {
                 self.first = Some(key.next());
             }
@@ -234,7 +237,12 @@ impl DelayedPartition {
         row: Result<DelayedRow, StorageError>,
         promotion: &Promotion<'_>,
     ) -> Result<(), StorageError> {
-        let row = row.inspect_err(|_| _ = self.damaged.insert(key))?;
+        if row.is_err() {
+            self.damaged.insert(key);
+        }
+        let row = row?;
+
+        // An earlier read may have failed only because of the disk.
         self.damaged.remove(&key);
 
         let mut value = match promotion
@@ -327,6 +335,7 @@ impl DelayedPartition {
                 offset,
             } = self.promoted.pop_front().expect("it was just found");
 
+            // The trace must not cover the rows that stay until a later round.
             let mut removed = self.removed_rows;
             if let Some(next) = self.promoted.front() {
                 removed.key_end = next.key;
@@ -336,6 +345,7 @@ impl DelayedPartition {
             self.is_summary_saved = false;
             changes.push(Change::Remove(key.within(&prefix).prefixed()));
 
+            // The record could not be decoded, so it is postponed.
             if offset.is_none() {
                 let delay = Duration::from_secs(1 << row.failures.min(MAX_DOUBLINGS));
                 row.failures = row.failures.saturating_add(1);

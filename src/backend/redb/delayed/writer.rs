@@ -53,9 +53,10 @@ pub(crate) struct DelayWriter {
     /// The time of the current round, if the delayed records take part in it.
     round: Option<ClockReading>,
 
-    /// The earliest values among the partitions. An idle topic need not visit those.
+    /// The earliest times among the partitions, so that an idle topic need not visit them.
     next_due: Timestamp,
     next_attempt: NextAttempt,
+    /// The latest failure of a row that is still postponed or damaged.
     error: Option<StorageError>,
 }
 
@@ -271,7 +272,8 @@ impl DelayWriter {
         };
         self.find_next_round();
 
-        // Storing the records of this round may make room in a partition that was full.
+        // A close's request is complete once no further round could promote a due record. Storing
+        // the records of this round may make room in a partition that was full.
         let may_have_room = has_stored_records && self.has_full_partition();
         let has_new_records = self.completed.records < self.requested.records;
         if !may_have_room && !has_new_records && !self.next_due.is_due_at(time.timestamp) {

@@ -11,7 +11,7 @@
 //! 0 topic 'g' group 0 'i'                 the ids of the dead letters, as ranges
 //! 0 topic 'g' group 0 'o' partition       the committed offset
 //! 0 topic 'g' group 0 'r' partition offset   WaitingRow: a record of the retry queue
-//! 0 topic 'g' group 0 'u' partition       UnsettledRow, unless the offset says as much
+//! 0 topic 'g' group 0 'u' partition       UnsettledRow, unless the offset is enough
 //! 0 topic 'g' group 0 'w' partition       the withheld records, as ranges
 //! 0 topic 'p' partition                   PartitionRow
 //! 1 topic partition end                   Chunk: the records before `end`
