@@ -40,7 +40,7 @@
 //! | What | Is certain to survive once |
 //! |---|---|
 //! | A record, and all earlier ones of its partition | it is [confirmed](crate::Topic::confirm), or any group has received it |
-//! | Acknowledgements, seeks, dead letters and new groups | the next transaction is complete; see [`StorageConfig::save_interval`] |
+//! | Acknowledgements, failed attempts, seeks, dead letters and new groups | the next transaction is complete; see [`StorageConfig::save_interval`] |
 //! | Everything so far | [`flush`](crate::Topic::flush) has succeeded, or a close has reported no error |
 //!
 //! A record that was not confirmed may be lost, and its offset is then used again. Records whose
@@ -51,16 +51,16 @@
 //! Some settings of [topics](crate::TopicConfig::replace_stored_settings) and of
 //! [groups](crate::GroupConfig::replace_stored_settings) are stored too.
 //!
-//! Members, pauses, counters and the attempts of unsettled records are not stored.
+//! Members, pauses, counters and redrives in progress are not stored.
 //! Neither are [ephemeral](crate::GroupConfig::ephemeral) groups and groups with generated names,
 //! such as that of [`Topic::subscribe`](crate::Topic::subscribe).
 //!
 //! # Groups
 //!
-//! A group that has been stored resumes at its committed offsets, with its dead letters, and
-//! ignores its configured start, unless that is `StartAt::Committed` with an offset store. The
-//! error of a restored dead letter is only a message. If its payload cannot be decoded, the
-//! dead letter has none and its message says so, but the bytes stay on disk.
+//! A group that has been stored resumes with its unsettled records, their backoffs and its
+//! dead letters. It ignores its configured start, unless that is `StartAt::Committed` with an offset
+//! store. The error of a restored dead letter is only a message. If its payload cannot be decoded,
+//! the dead letter has none and its message says so, but the bytes stay on disk.
 //!
 //! Until a stored group is declared again with [`Topic::group`](crate::Topic::group), it is only on
 //! disk. `find_group` does not find it, and the stats, a drain and a close do not count its

@@ -29,8 +29,10 @@ impl Broker {
     /// # Errors
     ///
     /// Returns [`Error::TimedOut`] if `timeout` passes first, and [`Error::Storage`] if a failure
-    /// of storage has stopped a group or a delayed record. Returns [`Error::Incomplete`] if records can no longer be
-    /// settled, because their group or topic is deleted during the call or the broker has closed.
+    /// of storage has stopped a group or a delayed record. Returns [`Error::Incomplete`] if records
+    /// can no longer be settled, because their group or topic is deleted during the call or the
+    /// broker has closed.
+    ///
     /// Returns [`Error::Closed`] if the broker has closed before it could check its remote topics,
     /// and [`Error::WouldDeadlock`] if this thread would have to run their tasks.
     ///

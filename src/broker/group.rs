@@ -416,8 +416,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// record that fails again gets a second dead letter. On a durable topic, a seek to a time
     /// blocks while it searches the disk.
     ///
-    /// A record in the [retry queue](crate::GroupConfig::max_waiting) that is at or after `to` keeps
-    /// waiting if the log no longer has it, although the returned offset is higher.
+    /// If `to` is before the start of the log, the records in between that are in the
+    /// [retry queue](crate::GroupConfig::max_waiting) keep waiting there.
     ///
     /// On a remote topic, the partition's owner can no longer commit earlier deliveries. If it is
     /// another process, it notices the seek within about a second. [`StartAt::Time`] refers to the
@@ -616,7 +616,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Returns all of the group's dead letters, oldest first. If there can be many, read them in
-    /// [pages](Self::dead_letter_page).
+    /// [pages](Self::dead_letter_page). On a durable topic, this can block to read from disk.
     ///
     /// On a remote topic, these are the dead letters of all processes, and each takes one request.
     /// An error keeps its kind and the first 1,024 characters of its message, but not its type. A
@@ -646,8 +646,10 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Returns up to `limit` of the [dead letters](Self::dead_letters) that follow the id `after`,
-    /// or the oldest ones if that is `None`. Only the last page has fewer than `limit`. The
-    /// dead letter with that id need not exist any more.
+    /// or the oldest ones if `after` is `None`.
+    ///
+    /// For the next page, pass the id of the last result, even if that has been deleted since. Only
+    /// the last page has fewer than `limit`. This blocks as `dead_letters` does.
     ///
     /// # Errors
     ///
@@ -738,8 +740,10 @@ impl<T: Send + Sync + 'static> Group<T> {
             .map_err(|error| self.topic.explain_closed(error))
     }
 
-    /// Delivers the records of the dead letters with these ids to the group's members again. This
-    /// does not wait for the deliveries, but [`Broker::drain`](crate::Broker::drain) does.
+    /// Delivers the records of the dead letters with these ids to the group's members again.
+    ///
+    /// This blocks while it reads them from a disk or a server. It does not wait for the
+    /// deliveries, but [`Broker::drain`](crate::Broker::drain) does.
     ///
     /// Each record has the payload of its dead letter, is delivered alone, and gets all attempts of
     /// the retry policy. Its dead letter stays until it is settled. An ack then removes the
@@ -760,7 +764,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// Returns [`Error::Closed`] if the group is deleted or the broker is closing, and
     /// [`Error::Storage`] if storage fails. Some of the dead letters may have been accepted by
-    /// then. A dead letter that cannot be redriven is no error: the report has the reason.
+    /// then. A dead letter that cannot be redriven is not an error: the report has the reason.
     ///
     /// # Examples
     ///

@@ -158,8 +158,9 @@ impl Broker {
     /// it with [`Consumer::until_settled`](crate::Consumer::until_settled).
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
-    /// records as unacknowledged. A publish that waits for such a group fails with `Closed`.
-    /// Nor does it wait for a retry that is due after the timeout, or for the records behind that.
+    /// records as unacknowledged. A publish that waits for such a group fails with `Closed`. The
+    /// call also does not wait for a retry that is due after the timeout, or for the records that
+    /// wait behind such a retry.
     ///
     /// A close publishes the [delayed](crate::Topic::publish_after) records that are due, and
     /// does not wait for the others. It reports those, unless a durable topic has stored them.

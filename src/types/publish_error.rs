@@ -159,10 +159,11 @@ pub enum PublishErrorKind {
     DelayQueueFull {
         /// The topic's name.
         topic: Arc<str>,
-        /// The topic's [`delay_capacity`](crate::TopicConfig::delay_capacity), or the limit in bytes.
+        /// The topic's [`delay_capacity`](crate::TopicConfig::delay_capacity), or a number of bytes
+        /// if `is_byte_limit` is set.
         capacity: u64,
-        /// Whether the disk of a durable topic is too far behind. The publish can succeed after a
-        /// `flush`.
+        /// Whether a durable topic has too many bytes of delayed records that are not on disk yet.
+        /// The publish can succeed after a `flush`.
         is_byte_limit: bool,
         #[doc(hidden)]
         source: Backpressure,

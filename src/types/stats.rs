@@ -31,11 +31,11 @@ use std::fmt;
 use std::ops::AddAssign;
 use std::time::Duration;
 
+pub use super::redrive::{RedriveRefusal, RedriveReport};
 pub use super::status::PartitionStatus;
 pub use super::waiting::{Limit, Retry, RetryBlocking};
 
 use super::error::Error;
-pub use super::redrive::{RedriveRefusal, RedriveReport};
 use super::storage::StorageError;
 use crate::time::Timestamp;
 
@@ -107,10 +107,10 @@ pub struct Diagnosis {
     pub retry_at: Option<Timestamp>,
     /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed).
     pub storage_error: Option<StorageError>,
-    /// On a remote topic, set if more records are waiting than the server can be told about. The
-    /// partition's next owner would repeat all records from this offset on, as first attempts.
+    /// Set if a remote partition has more waiting records than fit in its stored checkpoint. Its
+    /// next owner would repeat all records from this offset on, as first attempts.
     pub checkpoint_cut_at: Option<u64>,
-    /// The limit that keeps new records from being delivered, if there are any and one is reached.
+    /// Set if the partition has new records, and a limit keeps them from being delivered.
     pub limit: Option<Limit>,
     /// The number of records in the retry queue.
     pub waiting: u64,
@@ -395,9 +395,10 @@ pub struct GroupPartitionStats {
     /// `end - committed`.
     ///
     /// On an in-memory topic this is at most the capacity, with exceptions. A record in the retry
-    /// queue can be older, and so can one that publishers [clone](crate::Overflow::DropNewest). A record may stay in
-    /// flight or wait for its dead letter after the topic has dropped it. One publish call that
-    /// races with a join or a backward seek may still use the capacity that was free before.
+    /// queue can be older, and so can one that publishers [clone](crate::Overflow::DropNewest). A
+    /// record may stay in flight or wait for its dead letter after the topic has dropped it. One
+    /// publish call that races with a join or a backward seek may still use the capacity that was
+    /// free before.
     pub lag: u64,
     /// The records from `committed` to `end` that are not settled.
     pub unacked: u64,

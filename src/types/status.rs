@@ -19,8 +19,8 @@ pub enum PartitionStatus {
     /// The record has failed and is waiting for a retry.
     RetryScheduled,
     /// The record cannot be delivered until the retry queue has room; see
-    /// [`max_waiting`](crate::GroupConfig::max_waiting). Only a publisher's error has this status,
-    /// because a diagnosis describes the oldest record of that queue.
+    /// [`max_waiting`](crate::GroupConfig::max_waiting). Only a publisher's error has this status.
+    /// A diagnosis describes the oldest record in the queue, and names the limit separately.
     RetryQueueFull,
     /// The group is paused.
     Paused,

@@ -52,9 +52,8 @@ pub enum Limit {
     MaxInFlight(u64),
     /// The group's [`max_waiting`](crate::GroupConfig::max_waiting), which has this value.
     MaxWaiting(u64),
-    /// The waiting records weigh as much as the topic's
-    /// [`max_bytes`](crate::TopicConfig::max_bytes), or as the fixed limit of a remote topic.
-    /// That limit has this value.
+    /// The limit for the weight of the waiting records, which has this value. It is the topic's
+    /// [`max_bytes`](crate::TopicConfig::max_bytes), or the fixed limit of a remote topic.
     MaxBytes(u64),
     /// Every recent attempt has failed, so the group starts only this many records a second until
     /// one succeeds.

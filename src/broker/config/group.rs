@@ -454,9 +454,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// settled. Records that it has already received can still exceed the limit, so none is lost.
     /// On a remote topic, the limit for the queue's encoded records is 64 MiB.
     ///
-    /// On an in-memory topic, the queue has a clone of each record. The guide's section on retries
-    /// lists the [exceptions](crate::stats::RetryBlocking). Creating a group in partition order with
-    /// this setting fails.
+    /// On an in-memory topic, the queue has a clone of each record.
+    /// [`RetryBlocking`](crate::stats::RetryBlocking) lists the cases in which a waiting record
+    /// still delays others. A group in partition order rejects this setting.
     ///
     /// # Examples
     ///
