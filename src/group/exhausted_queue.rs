@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! 1. A queue has a job exactly while it is not empty. A record is removed only after its dead
-//!    letter is stored, and the thread that adds the first record starts the job.
+//! 1. A queue has a job exactly while it is not empty. A record is removed only after its
+//!    dead letter is stored, and the thread that adds the first record starts the job.
 //! 2. A record is added before the member that has failed it can leave. So a thread that finds no
 //!    member, and then an empty queue, knows that the group will commit nothing more.
 
