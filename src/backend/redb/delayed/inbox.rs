@@ -174,6 +174,7 @@ impl Inbox {
             let report = &state.report;
             let is_complete = match close {
                 Some(close) => report.completed.closes >= close,
+                // A drain stops waiting if only failed rows are left and it can report why.
                 None => report.error.is_some() && state.len() <= report.failed_rows,
             };
 
@@ -185,7 +186,7 @@ impl Inbox {
         }
     }
 
-    /// Asks the writer to release the due records that fit, and returns the number of the request.
+    /// Asks the writer to promote the due records that fit, and returns the number of the request.
     fn request_due_records(&self) -> u64 {
         let mut state = self.state.lock();
         if state.len() == 0 {
