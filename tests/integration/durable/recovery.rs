@@ -53,6 +53,9 @@ fn offsets_continue_for_each_capacity_and_producer() -> TestResult {
                 group.replay(StartAt::Earliest)?;
                 assert_eq!(consume(&mut consumer), Vec::from_iter(0..end));
             }
+
+            // Without stored progress, the second crash would start a search for a poison record.
+            topic.flush()?;
             broker = crash(broker, &mut disk);
         }
     }
