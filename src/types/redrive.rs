@@ -40,7 +40,8 @@ pub enum RedriveRefusal {
     /// The group is going to deliver the record anyway, because of a seek or because another
     /// dead letter of that record is being redriven.
     NotSettled,
-    /// The partition of a remote topic already has 2,048 redriven records. Try again later.
+    /// The partition of a remote topic already has 2,048 redriven records, or as many as a bucket
+    /// with a size limit has room for. Try again later.
     TooMany,
 }
 

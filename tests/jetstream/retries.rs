@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use async_nats::jetstream::stream::Config;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::stats::{Limit, PartitionStatus, Retry};
 use ringlog::time::{Clock, ManualClock};
@@ -22,6 +23,7 @@ use crate::support::*;
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 const STREAM: &str = "ringlog_t_0";
+const BUCKET: &str = "KV_ringlog_t";
 
 type Handler = fn(&Record<'_, Event>) -> Result<(), Failure>;
 
@@ -704,6 +706,60 @@ fn checkpoint_that_is_too_large_is_cut_and_loses_nothing() {
 
         assert_eq!(process.group.lag_async().await?, 0);
         assert_eq!(process.group.diagnose(0)?.checkpoint_cut_at, None);
+        Ok(())
+    });
+}
+
+#[test]
+fn checkpoints_and_requests_leave_room_in_a_bucket_that_has_a_limit() {
+    const COUNT: u64 = 800;
+    const LIMIT: u64 = 16 << 10;
+
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let process = service.open().await?;
+        let limit = |config: &mut Config| config.max_bytes = LIMIT as i64;
+        admin.update(BUCKET, limit).await?;
+        store(&admin, 0..COUNT, |id| id % 2).await?;
+
+        // Three whole checkpoints would fill the bucket.
+        let mut groups = Vec::new();
+        for name in ["a", "b", "c", "d", "e"] {
+            let group = process.topic.group_async(name, service.group.clone());
+            let group = group.await?;
+            group.subscribe("m", |record| zero_fails_once(&record))?;
+
+            let has_passed = async || group.stats().counters.acked == COUNT / 2;
+            wait_until("the healthy records", has_passed).await;
+            group.lag_async().await?;
+            assert_eq!(process.broker.storage_errors(), [], "{name}");
+            groups.push(group);
+        }
+
+        for group in &groups {
+            let cut = group.diagnose(0)?.checkpoint_cut_at;
+            assert!(cut.is_some_and(|cut| cut > 10), "{cut:?}");
+        }
+        assert!(admin.state(BUCKET).await?.bytes < LIMIT * 3 / 4);
+
+        // No process owns this group's partition, so its requests stay.
+        let mut entry = admin.entry("g.0").await?;
+        let unsettled = vec![[0, 1, 9]; 100];
+        entry["checkpoint"] = json!({"end": 100, "saved_at": 0, "unsettled": unsettled});
+        admin.write_entry("g.0", &entry).await?;
+
+        let mut results = (0..100).map(|offset| process.group.dead_letter_now(at(0, offset)));
+        assert!(results.next().unwrap()?);
+        let refused = results.find(Result::is_err).unwrap();
+        assert_eq!(storage_kind(refused), StorageErrorKind::Rejected);
+
+        service.clock.advance(HOUR);
+        for group in &groups {
+            let is_committed = async || group.lag_async().await.unwrap() == 0;
+            wait_until("the commit", is_committed).await;
+        }
         Ok(())
     });
 }

@@ -19,7 +19,7 @@ use super::dead_letters::DeadLetterStream;
 use super::dependents::{GroupId, Publishes};
 use super::outbox::Outboxes;
 use super::redrive::{Candidate, Redrives, add_redrives};
-use super::requests::{MAX_REQUESTS, Request};
+use super::requests::{Request, max_requests};
 use super::sessions::Sessions;
 use super::stream_reader::{Needed, StreamReader};
 use super::streams::{PartitionStream, RecordId, Streams};
@@ -413,7 +413,7 @@ impl Partition {
         action: Action,
         offset: u64,
     ) -> Result<(bool, Option<String>), StorageError> {
-        self.add_requests(|entry| {
+        self.add_requests(|entry, limit| {
             let mut failed = self.failed_records(entry).into_iter();
             let waiting = failed.find(|(at, record)| *at == offset && !record.is_exhausted);
             let Some((_, record)) = waiting else {
@@ -421,7 +421,7 @@ impl Partition {
             };
 
             let request = action.request(offset, &record);
-            if request.add_to(&mut entry.requests, MAX_REQUESTS) {
+            if request.add_to(&mut entry.requests, limit) {
                 return Ok(true);
             }
 
@@ -436,11 +436,12 @@ impl Partition {
         &self,
         candidates: &[Candidate],
     ) -> Result<(RedriveReport, Option<String>), StorageError> {
-        self.add_requests(|entry| {
+        self.add_requests(|entry, limit| {
             let requests = &mut entry.requests;
 
             Ok(add_redrives(
                 requests,
+                limit,
                 &entry.epoch,
                 entry.committed,
                 candidates,
@@ -449,17 +450,19 @@ impl Partition {
         .await
     }
 
-    /// Stores the requests that `add` appends to the entry. Returns its result and the owner.
+    /// Stores the requests that `add` appends to the entry, which may have the given number of them.
+    /// Returns its result and the owner.
     async fn add_requests<R>(
         &self,
-        add: impl Fn(&mut Entry) -> Result<R, StorageError>,
+        add: impl Fn(&mut Entry, usize) -> Result<R, StorageError>,
     ) -> Result<(R, Option<String>), StorageError> {
         let streams = &self.shared.streams;
+        let limit = max_requests(streams.max_list_bytes().await?);
 
         loop {
             let (revision, mut entry) = self.read().await?;
             let known = entry.requests.len();
-            let result = add(&mut entry)?;
+            let result = add(&mut entry, limit)?;
 
             let is_unchanged = entry.requests.len() == known;
             if is_unchanged || streams.write(&self.key, revision, &entry).await?.is_some() {
@@ -851,19 +854,24 @@ impl Partition {
     }
 
     /// Returns the group's current progress. `previous` is the last commit.
-    fn prepare_commit(&self, previous: &Commit) -> Commit {
+    async fn prepare_commit(&self, previous: &Commit) -> Result<Commit, StorageError> {
         let cursor = self.shared.group.cursor(self.index);
         let snapshot = cursor.inspect(Snapshot::take);
+        let clock = self.log().read_clock();
+        let mut encoded = snapshot.encode(clock, checkpoint::MAX_BYTES);
 
-        // The server's limit for a message can be lower, and must leave room for the other fields.
-        let max_payload = self.shared.streams.server.client.max_payload();
-        let max_bytes = checkpoint::MAX_BYTES.min(max_payload / 2);
-        let encoded = snapshot.encode(self.log().read_clock(), max_bytes);
+        // Finding the server's limit can take a request, which most commits do not need.
+        if encoded.checkpoint.is_some() {
+            let max_bytes = self.shared.streams.max_list_bytes().await?;
+            if max_bytes < checkpoint::MAX_BYTES {
+                encoded = snapshot.encode(clock, max_bytes);
+            }
+        }
 
         let checkpoint = encoded.checkpoint.as_ref();
         let end = checkpoint.map_or(snapshot.committed, StoredCheckpoint::end);
 
-        Commit {
+        Ok(Commit {
             offset: snapshot.committed,
             last_record: RecordId::later(self.buffer.last_record(end), previous.last_record),
             checkpoint: encoded.checkpoint,
@@ -871,7 +879,7 @@ impl Partition {
                 changes: snapshot.changes,
                 cut_at: encoded.is_cut.then_some(end),
             },
-        }
+        })
     }
 
     /// Tries to make `own.committable` include the window's `changes`. If the server needs longer to
@@ -884,7 +892,10 @@ impl Partition {
         let has_work = has_changed || shared.dead_letters.unsent() > 0;
 
         if has_work && own.checkpoint.is_none() {
-            let commit = has_changed.then(|| self.prepare_commit(&own.committable));
+            let mut commit = None;
+            if has_changed {
+                commit = Some(self.prepare_commit(&own.committable).await?);
+            }
 
             // The commit has been prepared already, so both waits cover its records (invariant 4).
             let publishes = shared.outboxes.finished(shared.needed_publishes());

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 use super::dead_letters::{DeadLetterStream, StoredRedrive};
-use super::requests::{MAX_REQUESTS, Request};
+use super::requests::Request;
 use super::tasks::{AbortOnDrop, POLL_INTERVAL};
 use crate::group::{GroupState, PreparedRedrive};
 use crate::types::Position;
@@ -48,9 +48,11 @@ impl Candidate {
     }
 }
 
-/// Adds `candidates` to the `requests` of an entry that has this epoch and committed offset.
+/// Adds `candidates` to the `requests` of an entry that has this epoch and committed offset, up to
+/// `limit` requests.
 pub(super) fn add_redrives(
     requests: &mut Vec<Request>,
+    limit: usize,
     epoch: &str,
     committed: u64,
     candidates: &[Candidate],
@@ -69,7 +71,7 @@ pub(super) fn add_redrives(
             Some(_) => Err(RedriveRefusal::NotSettled),
             None if !is_settled => Err(RedriveRefusal::NotSettled),
             None => {
-                let is_added = Request::Redrive(id, offset).add_to(requests, MAX_REQUESTS);
+                let is_added = Request::Redrive(id, offset).add_to(requests, limit);
                 is_added.then_some(()).ok_or(RedriveRefusal::TooMany)
             }
         };

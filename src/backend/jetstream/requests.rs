@@ -14,7 +14,15 @@ use serde::{Deserialize, Serialize};
 use crate::types::dead_letter::DeadLetterId;
 
 /// The most requests in an entry, which each commit writes again.
-pub(super) const MAX_REQUESTS: usize = 2048;
+const MAX_REQUESTS: usize = 2048;
+
+/// No request has more bytes as JSON.
+const MAX_JSON_LEN: usize = 64;
+
+/// Returns the most requests that an entry may have if it has `max_bytes` for them.
+pub(super) fn max_requests(max_bytes: usize) -> usize {
+    MAX_REQUESTS.min(max_bytes / MAX_JSON_LEN)
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
