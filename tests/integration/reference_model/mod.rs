@@ -6,6 +6,27 @@
 //! Most tests here also check that their scenarios reach certain events. Any number of random
 //! scenarios can miss an event by chance, so those tests always use the same scenarios. Only
 //! `random_scenarios_match_model` reads `PROPTEST_RNG_SEED` and `PROPTEST_CASES`.
+//!
+//! # Restrictions
+//!
+//! The model cannot predict all timing, so it has these restrictions:
+//!
+//! - No stage combines an overflow policy with a filter or conflation.
+//! - A group that conflates without a filter, and a drop-oldest stage, have only pull members.
+//! - A topic with delayed records has no age limit, and its groups do not both conflate and have a
+//!   lease. A group has only pull members there if an empty receive could change the next append.
+//! - A durable topic has no retention limit and no wildcard subscriptions. It does not crash with
+//!   unsaved changes, and its groups do not conflate in key order.
+//! - In partition order with a lease, only push and async members wait for records.
+//! - A publish is omitted if it would reach both a limit that makes it filter records and another
+//!   limit, because the broker may check either one first.
+//! - Under an age limit, a publisher that has been woken is cancelled if its record is already too
+//!   old, or is older than the last one in the log.
+//! - A push or async member of a stage may receive a shorter batch than the model would allow, and
+//!   so may any member that reads from the disk.
+//! - If a stage can lose records, the harness reads the stats after each step. That hides how late
+//!   an upstream group commits past a lost record.
+//! - The rule that keeps conflation from starving a key is the same formula as in the broker.
 
 mod harness;
 mod model;
