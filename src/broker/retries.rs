@@ -12,10 +12,10 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// For the next page, pass the offset after that of the last result. This changes nothing.
     ///
-    /// On a [remote topic](Self#remote-groups), only the partition's owner knows the keys, the errors
-    /// since it took over, and the records that wait for their key. Any other process asks the
-    /// server, and receives the failed records of the owner's last commit, without keys or errors.
-    /// That list ends where the commit's checkpoint is [cut](crate::stats::Diagnosis::checkpoint_cut_at).
+    /// On a [remote topic](Self#remote-groups), only the partition's owner knows the keys, the
+    /// errors since it took over, and the records that wait for their key. Any other process blocks
+    /// to ask the server, and receives only the failed records of the owner's last commit, up to
+    /// where that is [cut](crate::stats::Diagnosis::checkpoint_cut_at).
     ///
     /// # Errors
     ///
@@ -57,8 +57,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// On a [remote topic](Self#remote-groups), a process that cannot deliver the record itself
     /// stores a request on the server, and returns `true` if the owner's last commit has a retry
-    /// for the record. The owner follows the request within about a second, unless the record is
-    /// settled first. If there is no owner, the next one does. A seek cancels the request.
+    /// for the record. The owner carries out the request within about a second, unless the
+    /// record is settled first. If there is no owner, the next one does. A seek cancels it.
     ///
     /// # Errors
     ///
@@ -121,11 +121,15 @@ impl<T: Send + Sync + 'static> Group<T> {
 
 #[cfg(feature = "async")]
 impl<T: Send + Sync + 'static> Group<T> {
-    /// The async form of [`retries`](Self::retries).
+    /// Does what [`retries`](Self::retries) does without blocking the thread.
     ///
     /// # Errors
     ///
-    /// See that method.
+    /// See [`retries`](Self::retries).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect on the group.
     pub async fn retries_async(
         &self,
         partition: u32,
@@ -135,21 +139,28 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.retries_in(Mode::Suspend, partition, from, limit).await
     }
 
-    /// The async form of [`retry_now`](Self::retry_now).
+    /// Does what [`retry_now`](Self::retry_now) does without blocking the thread.
     ///
     /// # Errors
     ///
-    /// See that method.
+    /// See [`retry_now`](Self::retry_now).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the backoff may still end.
     pub async fn retry_now_async(&self, position: Position) -> Result<bool, Error> {
         self.retry_now_in(Mode::Suspend, position).await
     }
 
-    /// The async form of [`dead_letter_now`](Self::dead_letter_now). If the future is dropped, the
-    /// record may still become a dead letter.
+    /// Does what [`dead_letter_now`](Self::dead_letter_now) does without blocking the thread.
     ///
     /// # Errors
     ///
-    /// See that method.
+    /// See [`retry_now`](Self::retry_now).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the record may still become a dead letter.
     pub async fn dead_letter_now_async(&self, position: Position) -> Result<bool, Error> {
         self.dead_letter_now_in(Mode::Suspend, position).await
     }

@@ -5,8 +5,8 @@
 //! record is in flight or has not been fetched, and during a handover.
 //!
 //! A request leaves the entry with the first commit that has its result, so a takeover cannot lose
-//! it. Carrying it out twice is harmless: a retry names the attempt that it follows, and a dead
-//! letter has the same message id each time.
+//! it. Carrying it out twice is harmless: a retry names the attempt that it follows, and a
+//! dead letter has the same message id each time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +41,8 @@ impl Action {
 pub(super) struct Control {
     group: Arc<GroupState>,
     partition: u32,
-    /// The requests that need only a commit, with the window's number of changes that it must have.
+    /// The requests that have been carried out, each with the window's number of changes by then.
+    /// The first commit that has as many changes has the result.
     finished: BTreeMap<Request, u64>,
     /// The task that makes dead letters.
     task: Option<AbortOnDrop>,
@@ -86,7 +87,7 @@ impl Control {
         }
     }
 
-    /// Removes the requests whose results are in a commit with this number of the window's changes.
+    /// Removes the requests whose results are in a commit that has the window's first `changes`.
     pub(super) fn remove_finished(&self, requests: &mut Vec<Request>, changes: u64) {
         requests.retain(|request| {
             let needed = self.finished.get(request);
@@ -98,7 +99,8 @@ impl Control {
     fn retry(&mut self, offset: u64, attempts: u32) {
         let partition = self.partition;
 
-        // The call fails only if the broker is closing, and the next owner then has the request.
+        // A request for an earlier attempt is obsolete. The call fails only if the broker is
+        // closing, and the request then stays for the next owner.
         let is_current = self.failed_attempts(offset) == attempts;
         if !is_current || self.group.retry_now(Position { partition, offset }).is_ok() {
             self.finish(Request::Retry(offset, attempts));
@@ -126,7 +128,7 @@ impl Control {
         delivery.is_none() && !self.group.upstream(self.partition).is_unstored(offset)
     }
 
-    /// Makes dead letters of records. A later step finds out which of them are settled.
+    /// Makes dead letters of records. A later [`advance`](Self::advance) finds them settled.
     fn spawn_task(&mut self, offsets: Vec<u64>) {
         let group = self.group.clone();
         let partition = self.partition;
