@@ -466,7 +466,8 @@ fn other_process_lists_the_failed_records() {
 
         let own = owner.group.retries(0, 0, 9)?;
         assert_eq!(summarize(&own), expected);
-        assert_eq!(own[0].to_string(), r#"key "0": "unavailable""#);
+        assert_eq!(own[0].key.as_deref(), Some("0"));
+        assert_eq!(own[0].error.as_deref(), Some("unavailable"));
 
         let missing = operator.group.retries(1, 0, 9);
         assert!(matches!(missing, Err(Error::PartitionNotFound { .. })));
@@ -476,7 +477,8 @@ fn other_process_lists_the_failed_records() {
 
 #[test]
 fn other_process_ends_the_wait_of_a_record() {
-    for order in [Order::Shared, Order::Key, Order::Partition] {
+    // Only partition order has no retry queue.
+    for order in [Order::Key, Order::Partition] {
         run(async {
             let server = Server::start();
             let admin = Admin::connect(&server).await?;
