@@ -66,7 +66,7 @@ impl Progress {
         let committed = self.window.committed();
         let unreported = self.intake.gap_to_find_again(committed);
         let mut unsettled = Unsettled {
-            end: self.window.next().max(self.resumed_end),
+            end: self.checkpoint_end().max(self.resumed_end),
             ..Unsettled::default()
         };
 
@@ -103,6 +103,21 @@ impl Progress {
         }
     }
 
+    /// Returns the end of the window, unless its last records were dropped and no delivery has
+    /// reported that. A group that resumes before those drops them again, and reports them.
+    fn checkpoint_end(&self) -> u64 {
+        let next = self.window.next();
+        let unreported = self.intake.gap_to_find_again(next);
+        if unreported == 0 || !self.window.config().drops_records() {
+            return next;
+        }
+
+        // The records of a gap need not be consecutive.
+        let unsettled = self.window.unsettled_records();
+        let unsettled_end = unsettled.map(|offsets| offsets.end).max();
+        unsettled_end.map_or(next, |end| end.max(next.saturating_sub(unreported)))
+    }
+
     /// Continues from a checkpoint. The window must be empty, and at the checkpoint's offset. The
     /// log has lost the records below `log_start`, which the caller must then skip.
     pub(crate) fn resume(&mut self, resumed: Resumed, log_start: u64) {
@@ -120,7 +135,7 @@ impl Progress {
 
         let records = unsettled.records_from(first);
         let end = if self.can_pass_settled(&records, log_start) {
-            self.pass_settled(records, unsettled.end, log_start)
+            self.pass_settled(records, &unsettled, log_start)
         } else {
             first
         };
@@ -142,7 +157,7 @@ impl Progress {
         let config = self.window.config();
 
         // Such a group must see all records again to decide which ones to keep.
-        if config.drops_records() || config.conflates {
+        if config.conflates {
             return false;
         }
 
@@ -151,14 +166,24 @@ impl Progress {
         !config.has_filter || lens.sum::<u64>() <= MAX_RECHECKED
     }
 
-    /// Makes `records` the only ones below `end` that the group receives. Returns the offset from
-    /// which it receives every record.
-    fn pass_settled(&mut self, records: RangeSet<u64>, end: u64, log_start: u64) -> u64 {
+    /// Makes `records` the only ones below the end of `unsettled` that the group receives. Returns
+    /// the offset from which it receives every record.
+    fn pass_settled(
+        &mut self,
+        records: RangeSet<u64>,
+        unsettled: &Unsettled,
+        log_start: u64,
+    ) -> u64 {
+        let end = unsettled.end;
         let first = self.window.next();
         let count: u64 = records.iter().map(|run| run.end - run.start).sum();
 
         let settled = end.saturating_sub(first) - count;
-        if settled == 0 {
+
+        // The overflow policy must not take a waiting record for a new one.
+        let has_waiting = count > 0 && !unsettled.waiting.is_empty();
+        let could_drop_waiting = has_waiting && self.window.config().drops_records();
+        if settled == 0 && !could_drop_waiting {
             return first;
         }
 

@@ -185,7 +185,7 @@ impl Intake {
     pub(super) fn drops_on_acquire(&self, has_new_keys: bool) -> bool {
         // Drop-oldest was applied before the caller computed the keys. Applying it again would let
         // a fast publisher drop those records every time, so that none is ever delivered.
-        self.config.drops_records() && (self.queue.is_some() || !has_new_keys)
+        self.config.drops_records() && (self.config.chooses_records() || !has_new_keys)
     }
 
     /// Applies the overflow policy to the new records below `end`.
@@ -247,8 +247,16 @@ impl Intake {
             window.counters.dropped += dropped;
         }
 
-        if let Some(oldest) = self.config.oldest_to_keep(self.queue.as_deref(), end) {
-            self.discard(window, window.next()..oldest, SkipReason::Dropped);
+        let Some(oldest) = self.config.oldest_to_keep(self.queue.as_deref(), end) else {
+            return;
+        };
+
+        match &mut self.queue {
+            Some(queue) if queue.has_resumed() => {
+                window.forget_inherited(queue.resumed_end()..oldest);
+                window.counters.dropped += queue.drop_after_resumed(oldest);
+            }
+            _ => self.discard(window, window.next()..oldest, SkipReason::Dropped),
         }
     }
 
@@ -331,7 +339,8 @@ impl Intake {
         debug_assert_eq!(finished.count, 0, "invariant 2");
 
         // The group has passed the checkpoint from which it has resumed.
-        if self.queued() == 0 && !self.config.chooses_records() {
+        let has_resumed = self.queue.as_deref().is_some_and(Queue::has_resumed);
+        if !has_resumed && !self.config.chooses_records() {
             self.queue = None;
         }
     }

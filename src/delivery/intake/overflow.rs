@@ -76,7 +76,7 @@ impl WindowConfig {
         };
 
         // The holes in a queue use no capacity, so offsets alone do not give the answer.
-        let excess = queue.len().saturating_sub(capacity);
+        let excess = queue.used_capacity().saturating_sub(capacity);
         (excess > 0).then(|| queue.end_of_oldest(excess))
     }
 

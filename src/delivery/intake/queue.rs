@@ -4,6 +4,9 @@
 //! conflates. A publish does not update the queue. No record leaves it between two window
 //! operations, so the second operation offers it all new records at once. That has the same result
 //! as offering each record when it is published.
+//!
+//! The queue of a group that resumes from a checkpoint starts with the *resumed* records. They had
+//! entered the window of an earlier process, so they use no capacity and are never dropped.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -20,6 +23,10 @@ pub(super) struct Queue {
     len: u64,
     /// The first offset that has not been offered.
     end: u64,
+    /// The accepted records below this offset are resumed.
+    resumed_end: u64,
+    /// The number of those records.
+    resumed: u64,
     /// The records in each hole that were dropped because the queue was full, in offset order.
     gaps: VecDeque<Gap>,
 }
@@ -32,17 +39,34 @@ impl Queue {
         }
     }
 
-    /// Creates a queue that has accepted `records`, and has been offered everything below `end`.
+    /// Creates a queue that resumes `records`, and has been offered everything below `end`.
     pub(super) fn with_records(records: RangeSet<u64>, end: u64) -> Self {
+        let len = records.iter().map(|run| run.end - run.start).sum();
+
         Self {
-            len: records.iter().map(|run| run.end - run.start).sum(),
             accepted: records,
+            len,
+            resumed_end: end,
+            resumed: len,
             ..Self::new(end)
         }
     }
 
     pub(super) fn len(&self) -> u64 {
         self.len
+    }
+
+    /// Returns the number of records that count towards the group's capacity.
+    pub(super) fn used_capacity(&self) -> u64 {
+        self.len - self.resumed
+    }
+
+    pub(super) fn has_resumed(&self) -> bool {
+        self.resumed > 0
+    }
+
+    pub(super) fn resumed_end(&self) -> u64 {
+        self.resumed_end
     }
 
     /// Returns the first offset that has not been offered.
@@ -64,8 +88,11 @@ impl Queue {
         offset < self.end && !self.accepted.contains(&offset)
     }
 
-    /// Returns the offset after the oldest `count` records. There must be that many.
-    pub(super) fn end_of_oldest(&self, mut count: u64) -> u64 {
+    /// Returns the offset after the oldest `count` records that are not resumed. There must be that
+    /// many.
+    pub(super) fn end_of_oldest(&self, count: u64) -> u64 {
+        let mut count = self.resumed + count;
+
         for range in self.ranges() {
             let len = range.end - range.start;
             if count <= len {
@@ -80,9 +107,9 @@ impl Queue {
 
     /// Returns the new records below `end` that fit in `capacity`.
     pub(super) fn acceptable(&self, end: u64, capacity: u64) -> Range<u64> {
-        debug_assert!(self.len <= capacity);
+        debug_assert!(self.used_capacity() <= capacity);
 
-        let limit = self.end.saturating_add(capacity - self.len);
+        let limit = self.end.saturating_add(capacity - self.used_capacity());
         self.end..end.clamp(self.end, limit)
     }
 
@@ -119,6 +146,29 @@ impl Queue {
         }
     }
 
+    /// Drops the records between the resumed ones and `end`, and returns their number.
+    pub(super) fn drop_after_resumed(&mut self, end: u64) -> u64 {
+        let offsets = self.resumed_end..end;
+        let count = self.count(&offsets);
+        self.accepted.remove(offsets);
+        self.len -= count;
+
+        // This is the only hole with a gap, because such a group does not drop the newest records.
+        match self.gaps.back_mut() {
+            Some(gap) => gap.add(Gap { count, end }),
+            None => self.gaps.push_back(Gap { count, end }),
+        }
+        count
+    }
+
+    /// Returns the number of accepted records among `offsets`.
+    fn count(&self, offsets: &Range<u64>) -> u64 {
+        let runs = self.accepted.overlapping(offsets);
+
+        runs.map(|run| run.end.min(offsets.end) - run.start.max(offsets.start))
+            .sum()
+    }
+
     /// Passes over the next new record, which the caller has counted.
     pub(super) fn pass(&mut self) {
         self.end += 1;
@@ -132,6 +182,7 @@ impl Queue {
 
         self.accepted.remove(offset..offset + 1);
         self.len -= 1;
+        self.resumed -= u64::from(offset < self.resumed_end);
         true
     }
 
@@ -150,6 +201,7 @@ impl Queue {
             let len = removed.end - removed.start;
             self.accepted.remove(removed);
             self.len -= len;
+            self.resumed = self.resumed.saturating_sub(len);
             count += len;
         }
 
