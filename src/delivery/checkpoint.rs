@@ -13,6 +13,7 @@
 use std::ops::Range;
 
 use rangemap::RangeSet;
+use rustc_hash::FxHashMap;
 
 use super::progress::Progress;
 use super::window::{Version, WaitingRecord};
@@ -140,7 +141,14 @@ impl Progress {
             first
         };
 
-        for (offset, record) in unsettled.waiting {
+        let mut key_names = FxHashMap::default();
+        for (offset, mut record) in unsettled.waiting {
+            // Only the first record of a key is sure to be stored with the key's name.
+            if let Some(key) = record.key {
+                let name = key_names.entry(key).or_insert(record.key_name);
+                record.key_name = name.clone();
+            }
+
             if offset >= self.window.next() {
                 self.window.inherit(offset, record);
             }

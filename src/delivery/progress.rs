@@ -27,6 +27,7 @@ pub(crate) struct Progress {
     /// settled.
     pub(super) start: u64,
     /// If the group has resumed above settled records, the end of that checkpoint. Otherwise zero.
+    /// It also covers each inherited record that is settled before the window reaches it.
     pub(super) resumed_end: u64,
     pub(crate) window: Window,
     pub(super) intake: Intake,
@@ -59,6 +60,14 @@ impl Progress {
     /// Returns the number of accepted records that have not entered the window.
     pub(crate) fn queued(&self) -> u64 {
         self.intake.queued()
+    }
+
+    /// Returns `true` if the intake has yet to see an inherited record.
+    pub(crate) fn has_unfiltered_inherited(&self) -> bool {
+        self.window
+            .inherited_from(self.accepted_end())
+            .next()
+            .is_some()
     }
 
     /// Returns the records that the group still needs if the log ends at `end`, in order.
@@ -173,6 +182,18 @@ impl Progress {
         self.withhold(expired);
     }
 
+    /// Exhausts a waiting record on request, so that the caller can build its dead letter.
+    pub(crate) fn exhaust_now(&mut self, offset: u64) -> Option<Exhausted> {
+        if self.window.inherited_at(offset).is_none() {
+            return self.window.exhaust_now(offset);
+        }
+
+        if offset >= self.window.limit() || !self.intake.enqueue_inherited(&self.window, offset) {
+            return None;
+        }
+        self.window.claim_inherited(offset)
+    }
+
     /// Finishes an exhausted record. Returns `true` if the caller must store its dead letter, and
     /// `false` if a seek or the group's deletion has discarded the record in the meantime.
     pub(crate) fn dead_letter(&mut self, record: Exhausted) -> bool {
@@ -184,7 +205,14 @@ impl Progress {
         if !self.window.is_redriven(record.offset) {
             self.withhold(record.offset..record.offset + 1);
         }
-        self.window.dead_letter(record);
+
+        if self.window.inherited_at(record.offset).is_some() {
+            self.window.dead_letter_inherited(record);
+            self.intake.remove(&mut self.window, record.offset);
+            self.resumed_end = self.resumed_end.max(record.offset + 1);
+        } else {
+            self.window.dead_letter(record);
+        }
         true
     }
 

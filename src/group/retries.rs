@@ -1,6 +1,7 @@
 //! Listing the records that wait for a retry, and ending the wait of one of them.
 
 use super::exhausted::Payloads;
+use super::loading::DiskAccess;
 use super::state::GroupState;
 use crate::delivery::progress::Progress;
 use crate::ring::Reader;
@@ -57,31 +58,51 @@ impl GroupState {
     /// group's hook, and can read from the disk.
     pub(crate) fn dead_letter_now(&self, position: Position) -> Result<bool, Error> {
         let Position { partition, offset } = position;
+        self.check_partition(partition)?;
+        self.filter_inherited(position);
 
-        let (error, exhausted) = self.change_waiting(partition, |progress| {
+        let (record, exhausted) = self.change_waiting(partition, |progress| {
             // The new owner of a remote partition may not have fetched the payload yet.
             if self.upstream(partition).is_unstored(offset) {
                 return (None, None);
             }
 
             let record = progress.window.waiting_record(offset);
-            let error = record.and_then(|record| record.error);
-
-            (error, progress.window.exhaust_now(offset))
+            (record, progress.exhaust_now(offset))
         })?;
-        let Some(record) = exhausted else {
+        let (Some(record), Some(exhausted)) = (record, exhausted) else {
             return Ok(false);
         };
 
-        let message = match error {
+        let message = match record.error {
             Some(error) => format!("its last error was {}: {}", error.kind, error.message),
+            None if record.attempts > 0 => "its last error is not known".into(),
             None => "it was waiting for an earlier record of its key".into(),
         };
         let message = format!("the record was dead-lettered on request; {message}");
         let failure = Failure::internal("Requested", &message);
 
-        self.dead_letter(partition, &[record], failure, Payloads::Anywhere, None);
+        self.dead_letter(partition, &[exhausted], failure, Payloads::Anywhere, None);
         Ok(true)
+    }
+
+    /// Runs the group's filter as far as an inherited record, which no member may have done yet.
+    fn filter_inherited(&self, Position { partition, offset }: Position) {
+        let mut budget = self.cursor(partition).inspect(|progress| {
+            if progress.window.is_queued(offset) {
+                (offset + 1).saturating_sub(progress.accepted_end())
+            } else {
+                0
+            }
+        });
+
+        let log = self.log(partition);
+        let mut reader = Reader::new(log.ring().clone());
+        self.filter_new_records(partition, &mut reader, DiskAccess::Blocking, &mut budget);
+
+        if reader.release() {
+            log.reclaim();
+        }
     }
 
     /// Runs `operation` on a partition, unless the group could not keep its result.

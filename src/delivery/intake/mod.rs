@@ -124,6 +124,28 @@ impl Intake {
         self.pass_holes(window);
     }
 
+    /// Makes sure that an inherited record is in the queue, so that it can be [removed](Self::remove)
+    /// before the window reaches it. Returns `false` if the group has yet to choose that record.
+    pub(super) fn enqueue_inherited(&mut self, window: &Window, offset: u64) -> bool {
+        if self.config.chooses_records() {
+            return offset < self.end(window);
+        }
+
+        let new_queue = || Box::new(Queue::new(window.next()));
+        self.queue
+            .get_or_insert_with(new_queue)
+            .resume_to(offset + 1);
+        true
+    }
+
+    /// Removes a record from the queue, because the caller has settled and counted it.
+    pub(super) fn remove(&mut self, window: &mut Window, offset: u64) {
+        let was_queued = self.queue_mut().remove(offset);
+        debug_assert!(was_queued);
+
+        self.pass_holes(window);
+    }
+
     /// Returns the accepted records below `end` that have not entered the window, in order.
     pub(super) fn queued_below(&self, end: u64) -> impl Iterator<Item = Range<u64>> {
         let queued = self.queue.iter().flat_map(|queue| queue.ranges());
@@ -300,7 +322,7 @@ impl Intake {
 
     fn queue_mut(&mut self) -> &mut Queue {
         let queue = self.queue.as_mut();
-        queue.expect("a group that filters or conflates has a queue")
+        queue.expect("the group chooses records, or is resuming")
     }
 
     // Moving records to the window.

@@ -52,6 +52,15 @@ impl Queue {
         }
     }
 
+    /// Accepts the new records below `end`, and treats all accepted ones below it as resumed.
+    pub(super) fn resume_to(&mut self, end: u64) {
+        if end > self.resumed_end {
+            self.offer(end, u64::MAX);
+            self.resumed += self.count(&(self.resumed_end..end));
+            self.resumed_end = end;
+        }
+    }
+
     pub(super) fn len(&self) -> u64 {
         self.len
     }
@@ -153,7 +162,7 @@ impl Queue {
         self.accepted.remove(offsets);
         self.len -= count;
 
-        // This is the only hole with a gap, because such a group does not drop the newest records.
+        // One entry is enough, and keeps a queue that stays full from growing.
         match self.gaps.back_mut() {
             Some(gap) => gap.add(Gap { count, end }),
             None => self.gaps.push_back(Gap { count, end }),

@@ -57,7 +57,7 @@ impl Window {
             _ => None,
         };
 
-        // Of the records of one key, only the active one has the key's name.
+        // Of the records of one key, only the active one is sure to have the key's name.
         let active = record.key.and_then(|key| {
             let retries = self.retries.as_ref()?;
             retries.get(retries.active_record(key)?)
@@ -132,7 +132,7 @@ impl Window {
 
     /// Exhausts a record that waits for a retry or is in the retry queue, so that the caller can
     /// build its dead letter. This needs no room in the window.
-    pub(crate) fn exhaust_now(&mut self, offset: u64) -> Option<Exhausted> {
+    pub(in crate::delivery) fn exhaust_now(&mut self, offset: u64) -> Option<Exhausted> {
         // Such a record already has a dead letter.
         if self.is_redriven(offset) {
             return None;

@@ -3,6 +3,9 @@
 //! An inherited record must still pass the intake, and in key order it may need its key. The retry
 //! queue therefore keeps what is known about it aside until it is the next new record. It then
 //! enters the window or the queue without being delivered, and is an ordinary waiting record.
+//!
+//! An operator can *claim* an inherited record, to build its dead letter. If the window reaches the
+//! record meanwhile, it enters as an exhausted one with that claim. Otherwise it never enters.
 
 use std::ops::Range;
 
@@ -102,6 +105,33 @@ impl Window {
         }
     }
 
+    /// Gives the caller an inherited record to build its dead letter, unless it is exhausted.
+    pub(in crate::delivery) fn claim_inherited(&mut self, offset: u64) -> Option<Exhausted> {
+        let span = self
+            .span_of(offset)
+            .filter(|span| span.state.is_waiting())?;
+
+        let id = self.new_id();
+        self.retries_mut().claims.insert(offset, id);
+
+        Some(Exhausted {
+            id,
+            offset,
+            attempts: span.attempts,
+        })
+    }
+
+    /// Counts and forgets a claimed record that has not entered the window.
+    pub(in crate::delivery) fn dead_letter_inherited(&mut self, record: Exhausted) {
+        debug_assert!(self.is_claimed(record));
+
+        self.forget_inherited(record.offset..record.offset + 1);
+        self.counters.dead_lettered += 1;
+
+        // A member may be waiting to admit this record.
+        self.wake();
+    }
+
     /// Returns what a record has inherited, unless it has entered the window or has been skipped.
     #[inline]
     pub(in crate::delivery) fn inherited_at(&self, offset: u64) -> Option<&WaitingRecord> {
@@ -132,14 +162,15 @@ impl Window {
     pub(in crate::delivery) fn admit_inherited(&mut self, key: Option<u64>) -> Option<Exhausted> {
         let offset = self.next();
         let record = self.inherited_at(offset).expect("it is inherited").clone();
+        let claim = self.retries_mut().claims.remove(&offset);
 
-        if record.is_exhausted {
+        if record.is_exhausted || claim.is_some() {
             // The record reaches no handler, so it enters without its key if that is busy.
-            let id = self.new_id();
+            let id = claim.unwrap_or_else(|| self.new_id());
             self.reserve_free_keys(offset + 1, |_| key);
             self.admit_span(State::Exhausted(Some(id)), record.attempts);
 
-            return Some(Exhausted {
+            return claim.is_none().then_some(Exhausted {
                 id,
                 offset,
                 attempts: record.attempts,

@@ -47,7 +47,7 @@ impl Window {
 
     /// Returns the delivery that has a record in flight, or is building its dead letter.
     pub(crate) fn delivery_of(&self, offset: u64) -> Option<DeliveryId> {
-        match self.spans.state_of(offset)? {
+        match self.span_of(offset)?.state {
             State::InFlight(delivery) => Some(delivery.id),
             State::Exhausted(id) => id,
             _ => None,
@@ -56,13 +56,22 @@ impl Window {
 
     /// Returns `true` if a record is exhausted, and some thread has to build its dead letter.
     pub(crate) fn is_building_dead_letter(&self, offset: u64) -> bool {
-        matches!(self.spans.state_of(offset), Some(State::Exhausted(Some(_))))
+        let span = self.span_of(offset);
+
+        span.is_some_and(|span| matches!(span.state, State::Exhausted(Some(_))))
     }
 
     /// Returns `true` if no record is in flight, and no thread is building a dead letter.
     pub(crate) fn is_idle(&self) -> bool {
-        let mut spans = self.spans.below_cursor().chain(self.spans.iter());
+        if self
+            .retries
+            .iter()
+            .any(|retries| !retries.claims.is_empty())
+        {
+            return false;
+        }
 
+        let mut spans = self.spans.below_cursor().chain(self.spans.iter());
         !spans.any(|span| matches!(span.state, State::InFlight(_) | State::Exhausted(Some(_))))
     }
 

@@ -943,7 +943,9 @@ impl Window {
 
     /// Returns `true` unless the caller's claim on an exhausted record has been fenced.
     pub(super) fn is_claimed(&self, record: Exhausted) -> bool {
-        self.spans.state_of(record.offset) == Some(State::Exhausted(Some(record.id)))
+        let span = self.span_of(record.offset);
+
+        span.is_some_and(|span| span.state == State::Exhausted(Some(record.id)))
     }
 
     /// Marks an exhausted record as Done.
@@ -1250,6 +1252,9 @@ impl Window {
         }
         if let Some(leases) = &mut self.leases {
             leases.end_all();
+        }
+        if let Some(retries) = &mut self.retries {
+            retries.claims.clear();
         }
     }
 

@@ -31,6 +31,7 @@ use std::{iter, mem};
 use rustc_hash::FxHashMap;
 
 use super::failures::LastError;
+use super::spans::DeliveryId;
 use super::waiting::WaitingRecord;
 use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::time::Timestamp;
@@ -68,7 +69,7 @@ pub(super) struct Entry {
     pub(super) due: Timestamp,
     /// The key hash, in key order.
     pub(super) key: Option<u64>,
-    /// The key as text. In key order, only the active record has it.
+    /// The key as text. In key order, a Blocked record may lack it.
     pub(super) key_name: Option<Arc<str>>,
     pub(super) error: Option<Arc<LastError>>,
     pub(super) copy: Option<Box<RecordCopy>>,
@@ -145,6 +146,8 @@ pub(super) struct Retries {
 
     /// The [inherited](super::inherited) records. They are in no index, and count towards no limit.
     inherited: BTreeMap<u64, WaitingRecord>,
+    /// The inherited records whose dead letters are being built.
+    pub(super) claims: BTreeMap<u64, DeliveryId>,
     /// If the group tracks them, the records that have changed since a backend last looked.
     unsaved: Option<BTreeSet<u64>>,
 }
@@ -310,6 +313,7 @@ impl Retries {
             discarded: Vec::new(),
             acked_redriven: Vec::new(),
             inherited: BTreeMap::new(),
+            claims: BTreeMap::new(),
             unsaved: config.tracks_unsaved.then(BTreeSet::new),
         }
     }
@@ -436,6 +440,7 @@ impl Retries {
     pub(super) fn remove_inherited(&mut self, offsets: Range<u64>) {
         while let Some((&offset, _)) = self.inherited.range(offsets.clone()).next() {
             self.inherited.remove(&offset);
+            self.claims.remove(&offset);
             self.note_unsaved(offset);
         }
     }

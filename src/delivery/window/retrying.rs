@@ -30,7 +30,7 @@ use super::eligible::Eligible;
 use super::failures::LastError;
 use super::outcome::Skipped;
 use super::retries::{Entry, RecordCopy, Retries, RetryState};
-use super::spans::{Class, Span, State};
+use super::spans::{Class, DeliveryId, Span, State};
 use super::waiting::WaitingRecord;
 use crate::delivery::config::RetryPayloads;
 use crate::time::Timestamp;
@@ -89,7 +89,8 @@ impl Window {
         }
 
         if let Some(record) = self.inherited_at(offset) {
-            return Some(span_of_inherited(offset, record));
+            let claim = self.retries.as_ref()?.claims.get(&offset).copied();
+            return Some(span_of_inherited(offset, record, claim));
         }
 
         let entry = self.entry(offset)?;
@@ -538,9 +539,9 @@ fn span_of_entry(offset: u64, entry: &Entry, state: State) -> Span {
     }
 }
 
-fn span_of_inherited(offset: u64, record: &WaitingRecord) -> Span {
-    let state = if record.is_exhausted {
-        State::Exhausted(None)
+fn span_of_inherited(offset: u64, record: &WaitingRecord, claim: Option<DeliveryId>) -> Span {
+    let state = if record.is_exhausted || claim.is_some() {
+        State::Exhausted(claim)
     } else if record.attempts > 0 {
         State::Retry(record.due)
     } else {

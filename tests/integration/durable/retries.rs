@@ -6,7 +6,10 @@ use std::time::Duration;
 use ringlog::stats::{DeliveryState, PartitionStatus};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::Timestamp;
-use ringlog::{Error, Failure, Group, GroupConfig, Order, Record, RetryPolicy, StartAt, Topic};
+use ringlog::{
+    Consumer, Error, Failure, Group, GroupConfig, Order, Overflow, Record, RetryPolicy, StartAt,
+    Topic,
+};
 
 use super::{config, simulator_on, store};
 use crate::support::*;
@@ -454,4 +457,198 @@ fn exhausted_record_becomes_a_dead_letter_without_another_attempt() {
         assert_eq!(process.group.dead_letters()?[0].attempts(), 1);
         Ok(())
     });
+}
+
+/// Returns a restarted process in which `waiting` have failed once, and the other records below 200
+/// are acknowledged unless they must wait for those. It has no member.
+fn restarted_with_waiting(config: &GroupConfig<u64>, waiting: &[u64]) -> Result<Process, Error> {
+    let process = Process::new(config.clone())?;
+    let waiting = waiting.to_vec();
+
+    process.group.subscribe("m", move |record| {
+        if waiting.contains(&record) {
+            return Err("unavailable".into());
+        }
+        Ok(())
+    })?;
+
+    // A group that drops records must keep up. The first record goes alone, even in partition order.
+    process.process([0]);
+    for first in (1..200).step_by(4) {
+        process.process(first..200.min(first + 4));
+    }
+
+    process.restart(Stop::Close, config.clone())
+}
+
+#[test]
+fn restored_record_can_be_dead_lettered_before_a_member_reaches_it() -> TestResult {
+    let shared = || hourly(Order::Shared);
+    let all = Vec::from_iter(0..200);
+    let cases: [(_, &[u64], u64); 9] = [
+        (shared().overflow(Overflow::DropOldest(4)), &[0, 150], 150),
+        (shared(), &[0], 0),
+        (shared(), &[0, 5, 150], 5),
+        (shared(), &[0, 5, 150], 150),
+        (shared(), &all, 150),
+        (shared().filter(|_| true), &[0, 150], 150),
+        (shared().filter(|_| true), &all, 150),
+        (hourly(Order::Key), &[0, 5], 5),
+        (hourly(Order::Partition), &[0], 0),
+    ];
+
+    for (config, waiting, offset) in cases {
+        for restarts in [false, true] {
+            let mut process = restarted_with_waiting(&config, waiting)?;
+            let unacked = process.group.stats().unacked;
+
+            assert!(process.group.dead_letter_now(at(0, offset))?);
+            assert!(!process.group.dead_letter_now(at(0, offset))?);
+            assert!(!process.group.retry_now(at(0, offset))?);
+
+            if restarts {
+                process = process.restart(Stop::Crash, config.clone())?;
+            }
+            let stats = process.group.stats();
+            assert!(stats.is_consistent());
+            assert_eq!(stats.unacked, unacked - 1);
+
+            let dead_letters = process.group.dead_letters()?;
+            assert_eq!(dead_letters.len(), 1);
+            assert_eq!(dead_letters[0].payload(), Some(&offset));
+            assert_eq!(dead_letters[0].attempts(), 1);
+            assert!(dead_letters[0].error().to_string().contains("unavailable"));
+
+            process.subscribe(|_| Ok(()))?;
+            process.simulator.advance(HOUR);
+            let calls = process.calls();
+            assert_eq!(calls.len() as u64, unacked - 1);
+            assert!(calls.iter().all(|&(value, ..)| value != offset));
+            assert_eq!(process.group.lag()?, 0);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn restored_record_of_a_conflating_group_can_be_dead_lettered() -> TestResult {
+    let process = restarted_with_waiting(&hourly(Order::Shared).conflate(), &[190, 195])?;
+
+    assert!(process.group.dead_letter_now(at(0, 195))?);
+    process.subscribe(|_| Ok(()))?;
+    process.simulator.advance(HOUR);
+
+    assert!(process.calls().contains(&(190, 2, 3600)));
+    assert!(process.calls().iter().all(|&(value, ..)| value != 195));
+    assert_eq!(process.group.lag()?, 0);
+    Ok(())
+}
+
+#[test]
+fn paused_group_controls_its_restored_records() -> TestResult {
+    let config = hourly(Order::Key);
+    let process = restarted_with_waiting(&config, &[0, 5])?;
+    process.group.pause();
+    process.subscribe(|_| Ok(()))?;
+
+    // The first record of one key, and a record that waits behind that of another.
+    assert!(process.group.dead_letter_now(at(0, 0))?);
+    assert!(process.group.dead_letter_now(at(0, 15))?);
+    assert!(!process.group.retry_now(at(0, 25))?);
+    assert!(process.group.retry_now(at(0, 5))?);
+
+    let process = process.restart(Stop::Crash, config)?;
+    let retries = process.group.retries(0, 0, 3)?;
+    let listed = retries
+        .iter()
+        .map(|retry| (retry.position.offset, retry.key.as_deref()));
+    assert_eq!(
+        Vec::from_iter(listed),
+        [(5, Some("5")), (10, Some("0")), (20, Some("0"))]
+    );
+
+    process.subscribe(|_| Ok(()))?;
+    assert_eq!(process.calls().len(), 38);
+    assert_eq!(process.group.lag()?, 0);
+    Ok(())
+}
+
+#[test]
+fn member_passes_a_restored_record_whose_dead_letter_is_being_built() {
+    each_order(|order| {
+        let consumer = Arc::new(Mutex::new(None::<Consumer<u64>>));
+        let received = Arc::new(Mutex::new(Vec::new()));
+
+        let (in_hook, from_hook) = (consumer.clone(), received.clone());
+        let config = hourly(order).on_dead_letter(move |_| {
+            let mut consumer = in_hook.lock().unwrap().take().unwrap();
+            *from_hook.lock().unwrap() = consume(&mut consumer);
+        });
+
+        let process = Process::new(config.clone())?;
+        process.subscribe(zero_fails)?;
+        process.process([0]);
+
+        let process = process.restart_at(Stop::Close, 2 * HOUR, config)?;
+        process.process([2]);
+        *consumer.lock().unwrap() = Some(process.group.consumer("m")?);
+
+        assert!(process.group.dead_letter_now(at(0, 0))?);
+        assert_eq!(*received.lock().unwrap(), [2]);
+        assert_eq!(process.group.dead_letters()?.len(), 1);
+        assert_eq!(process.group.lag()?, 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn restart_drops_no_record_that_had_reached_a_member() -> TestResult {
+    let oldest = |order| hourly(order).overflow(Overflow::DropOldest(4));
+    let newest = |order| {
+        GroupConfig::latest()
+            .order(order)
+            .retry(RetryPolicy::fixed(5, HOUR))
+            .overflow(Overflow::DropNewest(4))
+    };
+    let whole_key = Vec::from_iter((0..200).step_by(10));
+
+    // The waiting records, the new records that the group keeps, and the number that it drops.
+    let cases = [
+        (oldest(Order::Shared), vec![0], 296..300, 96),
+        (
+            oldest(Order::Shared).filter(|_| true),
+            vec![0],
+            296..300,
+            96,
+        ),
+        (oldest(Order::Key), whole_key.clone(), 296..300, 96),
+        (oldest(Order::Partition), vec![0], 296..300, 295),
+        (newest(Order::Shared), vec![0], 200..204, 96),
+        (newest(Order::Key), whole_key, 200..204, 96),
+    ];
+
+    for (config, waiting, kept, dropped) in cases {
+        let process = restarted_with_waiting(&config, &[0])?;
+        process.process(200..300);
+
+        let process = process.restart_at(Stop::Crash, HOUR, config)?;
+        let mut consumer = process.group.consumer("m")?;
+        let mut values = Vec::new();
+        let mut gap = 0;
+        while let Ok(batch) = consumer.try_recv(10) {
+            values.extend(batch.iter().map(|record| *record));
+            gap += batch.gap();
+            batch.ack()?;
+        }
+
+        values.sort_unstable();
+        assert_eq!(values, [waiting, Vec::from_iter(kept)].concat());
+
+        process.process([300]);
+        gap += consumer.try_recv(1)?.gap();
+        let stats = process.group.stats();
+        assert!(stats.is_consistent());
+        assert_eq!((gap, stats.counters.dropped), (dropped, dropped));
+    }
+    Ok(())
 }
