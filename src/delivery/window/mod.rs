@@ -569,9 +569,7 @@ impl Window {
 
         let mut exhausted = Vec::new();
         let has_changed = match outcome {
-            Outcome::Ack if self.is_redriven(all.start) && self.is_in_flight(id, all.start) => {
-                self.ack_redriven(offsets)
-            }
+            Outcome::Ack if self.is_redrive(id, all.start) => self.ack_redriven(offsets),
             Outcome::Ack => self.ack(id, offsets),
             Outcome::Extend(by) => self.extend(id, offsets, moment.now.saturating_add(by)),
             _ => self.give_back(id, offsets, outcome, moment, &mut exhausted),
@@ -600,23 +598,15 @@ impl Window {
         moment: Moment,
         error: &Arc<LastError>,
     ) -> Result<Settled, SettleErrorKind> {
-        let is_retry = matches!(outcome, Outcome::Nack(_) | Outcome::Defer(_));
+        let failed = Vec::from_iter(self.in_flight_with(id, offsets.clone()));
+        let settled = self.settle(id, offsets, outcome, moment)?;
 
-        let failed = self.in_flight_with(id, offsets.clone()).next();
-        let Some(failed) = failed.filter(|_| is_retry) else {
-            return self.settle(id, offsets, outcome, moment);
-        };
-
-        // In partition order, the last error must stay that of the record which the others wait for.
-        let kept_error = self.is_redriven(failed.start).then(|| self.last_error());
-
-        self.failures.get_or_insert_default().set_last_error(error);
-        let settled = self.settle(id, offsets, outcome, moment);
-
-        if let Some(error) = kept_error {
-            self.failures.get_or_insert_default().last_error = error;
+        if matches!(outcome, Outcome::Nack(_) | Outcome::Defer(_)) {
+            for offsets in failed {
+                self.set_error(offsets, error);
+            }
         }
-        settled
+        Ok(settled)
     }
 
     /// Acknowledges the first record in `rest`, which is the remainder of a delivery.
@@ -948,18 +938,14 @@ impl Window {
         span.is_some_and(|span| span.state == State::Exhausted(Some(record.id)))
     }
 
-    /// Marks an exhausted record as Done.
+    /// Marks an exhausted record as Done, and counts it.
     pub(super) fn dead_letter(&mut self, record: Exhausted) {
         debug_assert!(self.is_claimed(record), "invariant 2");
 
-        if self.is_redriven(record.offset) {
-            self.finish_redriven(record.offset);
-        } else {
-            self.spans
-                .set_state(Class::InFlight, record.offset, State::Done);
-            self.forget(record.offset..record.offset + 1);
-            self.counters.dead_lettered += 1;
-        }
+        self.spans
+            .set_state(Class::InFlight, record.offset, State::Done);
+        self.forget(record.offset..record.offset + 1);
+        self.counters.dead_lettered += 1;
         self.commit();
     }
 
