@@ -320,7 +320,8 @@ impl Progress {
 
 /// [Recovering](super::recovery) from crashes.
 impl Progress {
-    /// Applies the `crashes` of a partition that has just resumed, and whose log ends at `log_end`.
+    /// Applies the `crashes` of a partition that has just resumed. Its log ended at `log_end` after
+    /// the last of them.
     pub(crate) fn begin_recovery(&mut self, crashes: Crashes, log_end: u64) {
         debug_assert!(self.recovery.is_none());
 

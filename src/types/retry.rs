@@ -16,7 +16,8 @@ use std::time::Duration;
 /// # Crashes
 ///
 /// A record can kill the process, for example with `panic = "abort"`, a stack overflow or a lack of
-/// memory. On a durable or remote topic, such a record becomes a dead letter too.
+/// memory. On a durable or remote topic, such a record becomes a dead letter too, unless its group
+/// is ephemeral.
 ///
 /// After two crashes in a row without progress, a partition searches for the cause. It delivers its
 /// backlog one record at a time, and stores each attempt before it decodes the record, so a crash

@@ -209,8 +209,13 @@ impl TopicBackend for StoredTopic {
 
         let save = self.storage.flush_on_wake();
         for (partition, crashes) in crashes {
-            let log_end = group.log(partition).ring().end();
-            group.begin_recovery(partition, crashes, log_end, &save);
+            let external = group.log(partition).external();
+            let epochs = &external
+                .expect("a durable topic has an external log")
+                .epochs;
+
+            // The records that this process has published cannot have caused earlier crashes.
+            group.begin_recovery(partition, crashes, epochs.current_start(), &save);
         }
         Ok(group)
     }

@@ -338,6 +338,7 @@ fn search_works_in_stages_batches_and_conflating_groups() {
         },
         |program| Program {
             member: program.member.clone().batch(4, secs(3600)),
+            poison: &[RECORDS - 2],
             ..program
         },
         |program| Program {
@@ -467,20 +468,57 @@ fn search_ends_with_the_records_that_existed_at_the_start() -> TestResult {
 }
 
 #[test]
-fn suspect_is_not_delivered_before_its_attempt_is_stored() -> TestResult {
-    let process = Restarted::after_crashes(2)?;
-    let mut consumer = process.groups[0].consumer("c")?;
+fn records_that_this_process_has_published_are_no_suspects() -> TestResult {
+    let mut disk = SimulatedDisk::new(0);
 
-    // The writer runs only when the simulator does.
-    assert!(consumer.try_recv(100).is_err());
-    assert!(consumer.try_recv(100).is_err());
-    process.simulator.run_until_idle();
-    let _in_flight = consumer.try_recv(100)?.detach();
+    for run in 0..3 {
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config())?;
+        store(&topic, [run]);
 
-    let process = process.crash()?;
-    let mut consumer = process.groups[0].consumer("c")?;
-    let batch = consumer.recv_timeout(100, secs(1))?;
-    assert_eq!(batch.iter().next().unwrap().attempt(), 2);
+        // The last run searches among the records of the two earlier ones.
+        let group = topic.group("g", GroupConfig::earliest())?;
+        let mut consumer = group.consumer("c")?;
+        if run == 2 {
+            for _ in 0..2 {
+                consumer.recv_timeout(1, secs(1))?.ack()?;
+            }
+
+            store(&topic, [3]);
+            assert_eq!(consumer.recv_timeout(100, secs(1))?.len(), 2);
+        }
+        disk = disk.restart();
+    }
+    Ok(())
+}
+
+#[test]
+fn each_attempt_is_stored_first_and_the_dead_letter_ends_the_search() -> TestResult {
+    let mut process = Restarted::after_crashes(2)?;
+
+    for attempt in 1..=5 {
+        let mut consumer = process.groups[0].consumer("c")?;
+
+        // The writer runs only when the simulator does.
+        assert!(consumer.try_recv(100).is_err());
+        assert!(consumer.try_recv(100).is_err());
+        process.simulator.run_until_idle();
+
+        let batch = consumer.try_recv(100)?;
+        assert_eq!(batch.iter().next().unwrap().attempt(), attempt);
+        process = process.crash()?;
+    }
+
+    let group = &process.groups[0];
+    let mut consumer = group.consumer("c")?;
+    let (values, _in_flight) = process.receive(&mut consumer).unwrap();
+    assert_eq!(values, Vec::from_iter(1..RECORDS));
+
+    // Once the cause has been removed, the record can be processed after all.
+    group.redrive(dead_letter_ids(group))?;
+    let batch = consumer.try_recv(100)?;
+    let record = batch.iter().next().unwrap();
+    assert_eq!((*record, record.attempt()), (0, 1));
     Ok(())
 }
 
