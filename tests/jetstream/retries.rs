@@ -606,6 +606,10 @@ fn dead_letter_of_a_record_that_the_owner_has_not_fetched_has_its_payload() {
         assert_eq!(process.group.lag_async().await?, 100);
         assert!(process.group.dead_letters_async().await?.is_empty());
 
+        // It has fetched the first record, although no member has reached that.
+        assert!(process.group.dead_letter_now(at(0, 0))?);
+        expect_requested_dead_letter(&process.group, 0).await?;
+
         process.group.resume();
         expect_requested_dead_letter(&process.group, 99).await
     });
