@@ -771,7 +771,7 @@ impl Window {
         id: DeliveryId,
         mut offsets: Range<u64>,
         outcome: Outcome,
-        Moment { now, jitter }: Moment,
+        moment: Moment,
         exhausted: &mut Vec<Exhausted>,
     ) -> bool {
         let mut records = self.in_flight_with(id, offsets.clone()).flatten();
@@ -784,6 +784,8 @@ impl Window {
         // A redriven record is outside the partition's order, and is no sign of an outage.
         let is_redriven = self.is_redriven(lowest);
 
+        let now = moment.now;
+        let jitter = moment.jitter();
         let retry = self.config.retry;
         while let Some(mut span) = self.take_in_flight(id, &mut offsets) {
             if matches!(outcome, Outcome::Nack(_) | Outcome::Reject) {

@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use super::spans::DeliveryId;
 use crate::time::Timestamp;
 use crate::trace;
@@ -24,11 +26,18 @@ pub(crate) enum Outcome {
     Extend(Duration),
 }
 
-/// The time and the random number for an operation that may schedule a retry.
+/// The time and the source of jitter for an operation that may schedule a retry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
     pub(crate) now: Timestamp,
-    pub(crate) jitter: u64,
+    pub(crate) seed: u64,
+}
+
+impl Moment {
+    /// Returns a random number that depends only on the time and the seed.
+    pub(super) fn jitter(self) -> u64 {
+        xxh3_64_with_seed(&self.now.as_nanos().to_le_bytes(), self.seed)
+    }
 }
 
 /// The new records that a member could start without reading the log again.

@@ -104,14 +104,11 @@ impl Membership {
         }
     }
 
-    /// Reads the clock for a window operation, and derives the jitter from the time.
+    /// Reads the clock for a window operation.
     pub(crate) fn moment(&self, partition: u32) -> Moment {
-        let now = self.runtime.clock.now();
-        let seed = self.jitter_seed.wrapping_add(partition.into());
-
         Moment {
-            now,
-            jitter: xxh3_64_with_seed(&now.as_nanos().to_le_bytes(), seed),
+            now: self.runtime.clock.now(),
+            seed: self.jitter_seed.wrapping_add(partition.into()),
         }
     }
 

@@ -562,7 +562,7 @@ impl Checker {
                 (Outcome::Release, ..) => assert_eq!(new, (State::Pending, old.1)),
                 (Outcome::Nack(delay), ..) if chosen.len() > 1 || retry.should_retry(attempts) => {
                     let delay =
-                        delay.unwrap_or(retry.jittered_delay(attempts, before.moment.jitter));
+                        delay.unwrap_or(retry.jittered_delay(attempts, before.moment.jitter()));
                     assert_eq!(new, (State::Retry(now.saturating_add(delay)), attempts));
                 }
                 _ => assert_eq!(new, (State::Exhausted(Some(id)), attempts)),

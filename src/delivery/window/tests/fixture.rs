@@ -98,7 +98,7 @@ impl Fixture {
             log,
             moment: Moment {
                 now: Timestamp::ZERO,
-                jitter: u64::MAX / 3,
+                seed: 1,
             },
         }
     }
