@@ -277,8 +277,9 @@ pub(crate) struct Effects {
     /// The timer must call [`Cursor::check_lease`] at this time.
     pub(crate) timer: Option<Timestamp>,
     /// The copies of the records that have left the retry queue. Dropping them runs user code.
+    // Unlike a `Box`, an `Arc` is dropped without a call if it is absent, as it usually is.
     #[expect(dead_code, reason = "the copies are only dropped")]
-    pub(crate) discarded: Option<Box<[RecordCopy]>>,
+    pub(crate) discarded: Option<Arc<[RecordCopy]>>,
 }
 
 impl Cursor {
@@ -767,17 +768,24 @@ impl Cursor {
     }
 
     /// Makes the window the state, and returns its cursor.
+    #[inline]
     fn revoke(&self, state: &mut State) -> u64 {
         if let Some(fast_path) = state.fast_path.take() {
             debug_assert!(state.permit_taken, "only the holder returns the permit");
-
-            // Acquire: a busy word makes the batch visible. Pairs with `try_acquire`.
-            let word = self.sequence.word.fetch_and(!(FAST | BUSY), Acquire);
-            debug_assert_ne!(word & FAST, 0, "only a revoke clears `fast`");
-
-            self.resume(&mut state.progress.window, fast_path, self.batch(word));
+            self.end_fast_path(&mut state.progress.window, fast_path);
         }
+
         state.progress.window.cursor()
+    }
+
+    /// Clears the word's flags, and brings the window up to date.
+    #[cold]
+    fn end_fast_path(&self, window: &mut Window, fast_path: (DeliveryId, MemberId)) {
+        // Acquire: a busy word makes the batch visible. Pairs with `try_acquire`.
+        let word = self.sequence.word.fetch_and(!(FAST | BUSY), Acquire);
+        debug_assert_ne!(word & FAST, 0, "only a revoke clears `fast`");
+
+        self.resume(window, fast_path, self.batch(word));
     }
 
     /// Returns the offsets in flight on the fast path, which start at the committed offset.
@@ -854,7 +862,7 @@ impl Cursor {
     /// Does the part of [`finish`](Self::finish) that only a window with retries needs. Returns
     /// `true` if the commit waiters must be woken, and the copies that the caller must drop.
     #[cold]
-    fn finish_with_retries(&self, state: &mut State) -> (bool, Option<Box<[RecordCopy]>>) {
+    fn finish_with_retries(&self, state: &mut State) -> (bool, Option<Arc<[RecordCopy]>>) {
         let window = &state.progress.window;
         let has_moved = window.gating_offset() != self.sequence.offset()
             || window.committed() != self.committed();

@@ -675,6 +675,7 @@ impl PartitionReader {
         }
     }
 
+    #[inline]
     fn filter_new_records(&mut self, call: &mut LockedAcquire) {
         let budget = &mut call.scan_budget;
         let access = disk_access(&self.worker, &self.group, self.partition);

@@ -57,6 +57,8 @@ impl PartitionFilter {
     ///
     /// Each record is subtracted from `budget`, and the call returns when that reaches zero. A record
     /// that is being loaded uses up the rest.
+    // Inlining this would add about 25 instructions to an acquire in a group without a filter.
+    #[inline(never)]
     pub(super) fn filter_as_member(
         &self,
         reader: &mut Reader,

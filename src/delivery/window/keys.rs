@@ -196,6 +196,8 @@ impl Keys {
     }
 
     /// Forgets records that have just become Done, and unblocks their successors.
+    // Inlining this would add about 20 instructions to an ack in shared order.
+    #[inline(never)]
     pub(super) fn remove_all(&mut self, offsets: Range<u64>, spans: &mut Spans) {
         for offset in offsets {
             self.remove(offset, spans);

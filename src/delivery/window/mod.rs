@@ -240,6 +240,7 @@ impl Window {
     }
 
     /// Frees the keys and the queue's entry of a span that has just become Done.
+    #[inline]
     fn forget(&mut self, offsets: Range<u64>) {
         if self.has_retry_queue() {
             self.remove_from_queue(offsets.start);

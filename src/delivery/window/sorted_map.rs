@@ -46,6 +46,13 @@ impl<K: Copy + Ord, V> Parts<K, V> {
         last.is_some_and(|(&last, _)| key <= last)
     }
 
+    // Inlining this would add about 12 instructions to each search of a small map.
+    #[inline(never)]
+    fn first_low_above(&self, key: K) -> Option<&V> {
+        let (_, value) = self.low.range((Excluded(key), Unbounded)).next()?;
+        Some(value)
+    }
+
     #[inline]
     fn position_in_high(&self, key: K) -> Option<usize> {
         self.high.iter().position(|&(other, _)| other == key)
@@ -102,7 +109,7 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
         let entries = self.entries.as_deref()?;
 
         if entries.is_low(key) {
-            if let Some((_, value)) = entries.low.range((Excluded(key), Unbounded)).next() {
+            if let Some(value) = entries.first_low_above(key) {
                 return Some(value);
             }
         }
