@@ -308,12 +308,17 @@ impl Intake {
     }
 
     /// Removes the records below `end` from the queue, after they have entered the window.
+    #[inline]
     pub(super) fn remove_admitted(&mut self, window: &mut Window, end: u64) {
-        let Some(queue) = &mut self.queue else {
-            return;
-        };
+        if self.queue.is_some() {
+            self.dequeue_below(window, end);
+        }
+    }
 
-        let admitted = queue.remove_below(end);
+    // Inlining this would add about 15 instructions to an acquire in a group without a queue.
+    #[inline(never)]
+    fn dequeue_below(&mut self, window: &mut Window, end: u64) {
+        let admitted = self.queue_mut().remove_below(end);
         if let Some(conflation) = &mut self.conflation {
             conflation.count_admitted(admitted);
         }
