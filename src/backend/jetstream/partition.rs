@@ -2,14 +2,18 @@
 
 use std::mem;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
+use std::task::{Wake, Waker};
 use std::time::{Duration, Instant};
 
 use async_nats::Subject;
+use futures_util::future::select;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::buffer::{Buffer, Generation, SessionDeadline};
@@ -19,13 +23,14 @@ use super::dead_letters::DeadLetterStream;
 use super::dependents::{GroupId, Publishes};
 use super::outbox::Outboxes;
 use super::redrive::{Candidate, Redrives, add_redrives};
-use super::requests::{MAX_REQUESTS, Request};
+use super::requests::{Request, max_requests};
 use super::sessions::Sessions;
 use super::stream_reader::{Needed, StreamReader};
 use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unique_id};
 use crate::backend::Backlog;
 use crate::delivery::checkpoint::Unsettled;
+use crate::delivery::recovery::Crashes;
 use crate::delivery::window::WaitingRecord;
 use crate::group::GroupState;
 use crate::log::Log;
@@ -53,6 +58,9 @@ pub(super) struct Entry {
     /// What processes have [asked](super::requests) the owner to do.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     requests: Vec<Request>,
+    /// The failures of earlier owners, for the search for a record that kills them.
+    #[serde(default, skip_serializing_if = "Crashes::is_empty")]
+    crashes: Crashes,
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.
@@ -83,7 +91,9 @@ impl Entry {
     }
 
     fn has(&self, commit: &Commit) -> bool {
-        self.committed == commit.offset && self.checkpoint == commit.checkpoint
+        self.committed == commit.offset
+            && self.checkpoint == commit.checkpoint
+            && self.crashes == commit.crashes.unwrap_or_default()
     }
 }
 
@@ -128,6 +138,8 @@ struct Commit {
     offset: u64,
     last_record: Option<RecordId>,
     checkpoint: Option<StoredCheckpoint>,
+    /// Present if the group is recovering.
+    crashes: Option<Crashes>,
     version: CommitVersion,
 }
 
@@ -138,6 +150,16 @@ struct CommitVersion {
     changes: u64,
     /// The checkpoint's end, if it has been cut.
     cut_at: Option<u64>,
+}
+
+/// The reason why an owner starts to deliver from its entry.
+#[derive(Clone, Copy, PartialEq)]
+enum Start {
+    Claim {
+        /// The end of the stream, if the entry has crashes.
+        suspects_end: u64,
+    },
+    Seek,
 }
 
 /// The state of the local group in a partition at one moment.
@@ -175,6 +197,16 @@ struct State {
     must_verify: bool,
 }
 
+/// Ends a partition's wait for its next step.
+#[derive(Default)]
+struct StepRequest(Notify);
+
+impl Wake for StepRequest {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
 pub(super) struct Partition {
     shared: Arc<Shared>,
     index: u32,
@@ -188,6 +220,7 @@ pub(super) struct Partition {
     stored: Mutex<Option<CommitVersion>>,
     /// Set when a heartbeat has reported a seek. Only the connection's thread uses it.
     has_seek: AtomicBool,
+    step_request: Arc<StepRequest>,
     commit_error: LastError,
     fetch_error: Arc<LastError>,
     /// Set when another process has moved the group to a new stream with the same name.
@@ -205,6 +238,7 @@ impl Partition {
             state: tokio::sync::Mutex::default(),
             stored: Mutex::default(),
             has_seek: AtomicBool::new(false),
+            step_request: Arc::default(),
             commit_error: LastError::default(),
             fetch_error: Arc::default(),
             obsolete: OnceLock::new(),
@@ -307,6 +341,7 @@ impl Partition {
                 last_record: stream.record_before(committed).await?,
                 checkpoint: None,
                 requests: Vec::new(),
+                crashes: Crashes::default(),
                 epoch: unique_id(),
                 log_id: stream.log_id().into(),
             };
@@ -368,6 +403,7 @@ impl Partition {
                 last_record,
                 checkpoint: None,
                 requests: Vec::new(),
+                crashes: Crashes::default(),
                 epoch: unique_id(),
                 ..entry
             };
@@ -413,7 +449,7 @@ impl Partition {
         action: Action,
         offset: u64,
     ) -> Result<(bool, Option<String>), StorageError> {
-        self.add_requests(|entry| {
+        self.add_requests(|entry, limit| {
             let mut failed = self.failed_records(entry).into_iter();
             let waiting = failed.find(|(at, record)| *at == offset && !record.is_exhausted);
             let Some((_, record)) = waiting else {
@@ -421,7 +457,7 @@ impl Partition {
             };
 
             let request = action.request(offset, &record);
-            if request.add_to(&mut entry.requests, MAX_REQUESTS) {
+            if request.add_to(&mut entry.requests, limit) {
                 return Ok(true);
             }
 
@@ -436,11 +472,12 @@ impl Partition {
         &self,
         candidates: &[Candidate],
     ) -> Result<(RedriveReport, Option<String>), StorageError> {
-        self.add_requests(|entry| {
+        self.add_requests(|entry, limit| {
             let requests = &mut entry.requests;
 
             Ok(add_redrives(
                 requests,
+                limit,
                 &entry.epoch,
                 entry.committed,
                 candidates,
@@ -449,17 +486,19 @@ impl Partition {
         .await
     }
 
-    /// Stores the requests that `add` appends to the entry. Returns its result and the owner.
+    /// Stores the requests that `add` appends to the entry, which may have the given number of them.
+    /// Returns its result and the owner.
     async fn add_requests<R>(
         &self,
-        add: impl Fn(&mut Entry) -> Result<R, StorageError>,
+        add: impl Fn(&mut Entry, usize) -> Result<R, StorageError>,
     ) -> Result<(R, Option<String>), StorageError> {
         let streams = &self.shared.streams;
+        let limit = max_requests(streams.max_list_bytes().await?);
 
         loop {
             let (revision, mut entry) = self.read().await?;
             let known = entry.requests.len();
-            let result = add(&mut entry)?;
+            let result = add(&mut entry, limit)?;
 
             let is_unchanged = entry.requests.len() == known;
             if is_unchanged || streams.write(&self.key, revision, &entry).await?.is_some() {
@@ -478,7 +517,9 @@ impl Partition {
             // A step that gives up the partition can fail, and only another one clears its error.
             let has_failed = self.reconcile(false).await.is_err();
             if is_assigned || has_failed || self.is_owned() {
-                let _ = timeout(POLL_INTERVAL, assignment.changed()).await;
+                let changed = pin!(assignment.changed());
+                let requested = pin!(self.step_request.0.notified());
+                let _ = timeout(POLL_INTERVAL, select(changed, requested)).await;
             } else {
                 let _ = assignment.changed().await;
             }
@@ -592,17 +633,29 @@ impl Partition {
             entry
                 .requests
                 .retain(|request| request.as_redrive().is_none());
+            entry.crashes = entry.crashes.after_crash();
+        } else {
+            entry.crashes = entry.crashes.after_clean_stop();
+        }
+
+        // Only the records that exist already can have caused the crashes.
+        let mut suspects_end = 0;
+        if !entry.crashes.is_empty() {
+            suspects_end = self.stream().bounds().await?.end;
+        }
+        if entry.committed >= suspects_end {
+            entry.crashes = Crashes::default();
         }
 
         if let Some(revision) = streams.write(&self.key, revision, &entry).await? {
-            self.start(state, revision, entry, false);
+            self.start(state, revision, entry, Start::Claim { suspects_end });
             state.handover_start = None;
         }
         Ok(())
     }
 
     /// Starts to deliver the records that the entry leaves unsettled, and fences earlier deliveries.
-    fn start(&self, state: &mut State, revision: u64, entry: Entry, is_seek: bool) {
+    fn start(&self, state: &mut State, revision: u64, entry: Entry, cause: Start) {
         let Shared {
             group,
             streams,
@@ -621,7 +674,14 @@ impl Partition {
             None => Unsettled::default(),
         };
         log.ring().extend(offset.max(unsettled.end));
-        group.restart(self.index, offset, unsettled, is_seek);
+        group.restart(self.index, offset, unsettled, cause == Start::Seek);
+
+        let mut crashes = None;
+        if let Start::Claim { suspects_end } = cause {
+            let save = Waker::from(self.step_request.clone());
+            group.begin_recovery(self.index, entry.crashes, suspects_end, &save);
+            crashes = Some(entry.crashes).filter(|crashes| !crashes.is_empty());
+        }
         dead_letters.set_epoch(self.index, entry.epoch.clone());
 
         // No record can be delivered until the buffer is open, so the entry is still up to date.
@@ -634,6 +694,7 @@ impl Partition {
             offset,
             last_record,
             checkpoint: entry.checkpoint().cloned(),
+            crashes,
             version,
         };
 
@@ -722,6 +783,7 @@ impl Partition {
         own.redrives.remove_finished(&mut new.requests);
         own.control
             .remove_finished(&mut new.requests, own.committable.version.changes);
+        new.crashes = own.committable.crashes.unwrap_or_default();
 
         if is_release || self.has_lost_publish(own) {
             new.owner = None;
@@ -820,8 +882,13 @@ impl Partition {
     }
 
     fn note_if_stored(&self, own: &Ownership) {
-        if own.entry.has(&own.committable) {
-            *self.stored.lock() = Some(own.committable.version);
+        if !own.entry.has(&own.committable) {
+            return;
+        }
+        *self.stored.lock() = Some(own.committable.version);
+
+        if let Some(crashes) = own.committable.crashes {
+            self.shared.group.note_crashes_stored(self.index, crashes);
         }
     }
 
@@ -841,7 +908,7 @@ impl Partition {
             self.revoke(state);
         } else if entry.epoch != own.entry.epoch {
             // Some process has moved the group with a seek.
-            self.start(state, revision, entry, true);
+            self.start(state, revision, entry, Start::Seek);
         } else {
             own.revision = revision;
             own.entry = entry;
@@ -851,27 +918,33 @@ impl Partition {
     }
 
     /// Returns the group's current progress. `previous` is the last commit.
-    fn prepare_commit(&self, previous: &Commit) -> Commit {
+    async fn prepare_commit(&self, previous: &Commit) -> Result<Commit, StorageError> {
         let cursor = self.shared.group.cursor(self.index);
         let snapshot = cursor.inspect(Snapshot::take);
+        let clock = self.log().read_clock();
+        let mut encoded = snapshot.encode(clock, checkpoint::MAX_BYTES);
 
-        // The server's limit for a message can be lower, and must leave room for the other fields.
-        let max_payload = self.shared.streams.server.client.max_payload();
-        let max_bytes = checkpoint::MAX_BYTES.min(max_payload / 2);
-        let encoded = snapshot.encode(self.log().read_clock(), max_bytes);
+        // Finding the server's limit can take a request, which most commits do not need.
+        if encoded.checkpoint.is_some() {
+            let max_bytes = self.shared.streams.max_list_bytes().await?;
+            if max_bytes < checkpoint::MAX_BYTES {
+                encoded = snapshot.encode(clock, max_bytes);
+            }
+        }
 
         let checkpoint = encoded.checkpoint.as_ref();
         let end = checkpoint.map_or(snapshot.committed, StoredCheckpoint::end);
 
-        Commit {
+        Ok(Commit {
             offset: snapshot.committed,
             last_record: RecordId::later(self.buffer.last_record(end), previous.last_record),
             checkpoint: encoded.checkpoint,
+            crashes: snapshot.crashes,
             version: CommitVersion {
                 changes: snapshot.changes,
                 cut_at: encoded.is_cut.then_some(end),
             },
-        }
+        })
     }
 
     /// Tries to make `own.committable` include the window's `changes`. If the server needs longer to
@@ -884,7 +957,10 @@ impl Partition {
         let has_work = has_changed || shared.dead_letters.unsent() > 0;
 
         if has_work && own.checkpoint.is_none() {
-            let commit = has_changed.then(|| self.prepare_commit(&own.committable));
+            let mut commit = None;
+            if has_changed {
+                commit = Some(self.prepare_commit(&own.committable).await?);
+            }
 
             // The commit has been prepared already, so both waits cover its records (invariant 4).
             let publishes = shared.outboxes.finished(shared.needed_publishes());
