@@ -124,6 +124,28 @@ impl Intake {
         self.pass_holes(window);
     }
 
+    /// Makes sure that an inherited record is in the queue, so that it can be [removed](Self::remove)
+    /// before the window reaches it. Returns `false` if the group has yet to choose that record.
+    pub(super) fn enqueue_inherited(&mut self, window: &Window, offset: u64) -> bool {
+        if self.config.chooses_records() {
+            return offset < self.end(window);
+        }
+
+        let new_queue = || Box::new(Queue::new(window.next()));
+        self.queue
+            .get_or_insert_with(new_queue)
+            .resume_to(offset + 1);
+        true
+    }
+
+    /// Removes a record from the queue, because the caller has settled and counted it.
+    pub(super) fn remove(&mut self, window: &mut Window, offset: u64) {
+        let was_queued = self.queue_mut().remove(offset);
+        debug_assert!(was_queued);
+
+        self.pass_holes(window);
+    }
+
     /// Returns the accepted records below `end` that have not entered the window, in order.
     pub(super) fn queued_below(&self, end: u64) -> impl Iterator<Item = Range<u64>> {
         let queued = self.queue.iter().flat_map(|queue| queue.ranges());
@@ -185,7 +207,7 @@ impl Intake {
     pub(super) fn drops_on_acquire(&self, has_new_keys: bool) -> bool {
         // Drop-oldest was applied before the caller computed the keys. Applying it again would let
         // a fast publisher drop those records every time, so that none is ever delivered.
-        self.config.drops_records() && (self.queue.is_some() || !has_new_keys)
+        self.config.drops_records() && (self.config.chooses_records() || !has_new_keys)
     }
 
     /// Applies the overflow policy to the new records below `end`.
@@ -247,8 +269,16 @@ impl Intake {
             window.counters.dropped += dropped;
         }
 
-        if let Some(oldest) = self.config.oldest_to_keep(self.queue.as_deref(), end) {
-            self.discard(window, window.next()..oldest, SkipReason::Dropped);
+        let Some(oldest) = self.config.oldest_to_keep(self.queue.as_deref(), end) else {
+            return;
+        };
+
+        match &mut self.queue {
+            Some(queue) if queue.has_resumed() => {
+                window.forget_inherited(queue.resumed_end()..oldest);
+                window.counters.dropped += queue.drop_after_resumed(oldest);
+            }
+            _ => self.discard(window, window.next()..oldest, SkipReason::Dropped),
         }
     }
 
@@ -292,7 +322,7 @@ impl Intake {
 
     fn queue_mut(&mut self) -> &mut Queue {
         let queue = self.queue.as_mut();
-        queue.expect("a group that filters or conflates has a queue")
+        queue.expect("the group chooses records, or is resuming")
     }
 
     // Moving records to the window.
@@ -336,7 +366,8 @@ impl Intake {
         debug_assert_eq!(finished.count, 0, "invariant 2");
 
         // The group has passed the checkpoint from which it has resumed.
-        if self.queued() == 0 && !self.config.chooses_records() {
+        let has_resumed = self.queue.as_deref().is_some_and(Queue::has_resumed);
+        if !has_resumed && !self.config.chooses_records() {
             self.queue = None;
         }
     }
