@@ -245,6 +245,7 @@ impl Window {
     }
 
     /// Frees the keys and the queue's entry of a span that has just become Done.
+    #[inline]
     fn forget(&mut self, offsets: Range<u64>) {
         if self.has_retry_queue() {
             self.remove_from_queue(offsets.start);
@@ -778,7 +779,7 @@ impl Window {
         id: DeliveryId,
         mut offsets: Range<u64>,
         outcome: Outcome,
-        Moment { now, jitter }: Moment,
+        moment: Moment,
         exhausted: &mut Vec<Exhausted>,
     ) -> bool {
         let mut records = self.in_flight_with(id, offsets.clone()).flatten();
@@ -791,6 +792,8 @@ impl Window {
         // A redriven record is outside the partition's order, and is no sign of an outage.
         let is_redriven = self.is_redriven(lowest);
 
+        let now = moment.now;
+        let jitter = moment.jitter();
         let retry = self.config.retry;
         while let Some(mut span) = self.take_in_flight(id, &mut offsets) {
             if matches!(outcome, Outcome::Nack(_) | Outcome::Reject) {
