@@ -19,7 +19,7 @@ use super::partition::{Partition, Placement, Shared};
 use super::redrive::Candidate;
 use super::sessions::{Observations, Sessions};
 use super::streams::Streams;
-use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unfinished, unique_id};
+use super::tasks::{AbortOnDrop, BackgroundError, POLL_INTERVAL, unfinished, unique_id};
 use crate::backend::{AnyCodec, Backlog};
 use crate::group::GroupState;
 use crate::sync::Mutex;
@@ -58,7 +58,7 @@ pub(crate) struct Coordinator {
     session: tokio::sync::Mutex<Session>,
     /// Asks for a heartbeat now.
     wake: Notify,
-    last_error: LastError,
+    last_error: BackgroundError,
     tasks: Mutex<Vec<AbortOnDrop>>,
 }
 
@@ -127,7 +127,7 @@ impl Coordinator {
             partitions,
             session: tokio::sync::Mutex::new(session),
             wake: Notify::new(),
-            last_error: LastError::default(),
+            last_error: BackgroundError::default(),
             tasks: Mutex::default(),
         })
     }

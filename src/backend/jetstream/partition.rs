@@ -27,7 +27,7 @@ use super::requests::{Request, max_requests};
 use super::sessions::Sessions;
 use super::stream_reader::{Needed, StreamReader};
 use super::streams::{PartitionStream, RecordId, Streams};
-use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unique_id};
+use super::tasks::{AbortOnDrop, BackgroundError, POLL_INTERVAL, unique_id};
 use crate::backend::Backlog;
 use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::recovery::Crashes;
@@ -175,7 +175,7 @@ struct Ownership {
     entry: Entry,
     verified: Instant,
     /// A task that returns a commit once invariant 4 allows it.
-    checkpoint: Option<AbortOnDrop<Result<Option<Commit>, StorageError>>>,
+    next_commit: Option<AbortOnDrop<Result<Option<Commit>, StorageError>>>,
     /// The last commit that such a task has returned.
     committable: Commit,
     /// The window's number of changes when the buffer was last trimmed.
@@ -221,8 +221,8 @@ pub(super) struct Partition {
     /// Set when a heartbeat has reported a seek. Only the connection's thread uses it.
     has_seek: AtomicBool,
     step_request: Arc<StepRequest>,
-    commit_error: LastError,
-    fetch_error: Arc<LastError>,
+    commit_error: BackgroundError,
+    fetch_error: Arc<BackgroundError>,
     /// Set when another process has moved the group to a new stream with the same name.
     pub(super) obsolete: OnceLock<StorageError>,
 }
@@ -239,7 +239,7 @@ impl Partition {
             stored: Mutex::default(),
             has_seek: AtomicBool::new(false),
             step_request: Arc::default(),
-            commit_error: LastError::default(),
+            commit_error: BackgroundError::default(),
             fetch_error: Arc::default(),
             obsolete: OnceLock::new(),
         }
@@ -486,8 +486,8 @@ impl Partition {
         .await
     }
 
-    /// Stores the requests that `add` appends to the entry, which may have the given number of them.
-    /// Returns its result and the owner.
+    /// Stores the requests that `add` appends to the entry, and returns its result and the owner.
+    /// The second argument of `add` is the most requests that the entry may have.
     async fn add_requests<R>(
         &self,
         add: impl Fn(&mut Entry, usize) -> Result<R, StorageError>,
@@ -630,6 +630,7 @@ impl Partition {
             ..entry
         };
         if has_failed_owner {
+            // A redriven record may be what has killed that owner.
             entry
                 .requests
                 .retain(|request| request.as_redrive().is_none());
@@ -718,7 +719,7 @@ impl Partition {
             revision,
             entry,
             verified: Instant::now(),
-            checkpoint: None,
+            next_commit: None,
             committable,
             trimmed: version.changes,
             failed_publishes,
@@ -766,8 +767,8 @@ impl Partition {
         }
 
         // A failure leaves `committable` as it is, which can still be written.
-        let checkpoint = self.checkpoint(own, local.changes).await;
-        let checkpoint = checkpoint.and(self.advance_redrives(own).await);
+        let advanced = self.advance_commit(own, local.changes).await;
+        let advanced = advanced.and(self.advance_redrives(own).await);
 
         let is_current = own.committable.version.changes == local.changes;
         let is_drained = local.is_idle && is_current && !own.redrives.has_settled();
@@ -802,7 +803,7 @@ impl Partition {
         } else if must_verify {
             Ok(None)
         } else {
-            return checkpoint;
+            return advanced;
         };
         let is_refused = has_changed && matches!(written, Ok(None));
 
@@ -826,9 +827,11 @@ impl Partition {
             self.follow_entry(state, revision, entry);
         }
 
-        written.and(checkpoint)
+        written.and(advanced)
     }
 
+    /// Continues the redrives, whose dead letters may be deleted once invariant 4 would allow a
+    /// commit of their records.
     async fn advance_redrives(&self, own: &mut Ownership) -> Result<(), StorageError> {
         let shared = self.shared.clone();
         let failed_before = own.failed_publishes;
@@ -881,6 +884,7 @@ impl Partition {
         })
     }
 
+    /// Notes that `own.committable` is stored, if the entry has it.
     fn note_if_stored(&self, own: &Ownership) {
         if !own.entry.has(&own.committable) {
             return;
@@ -949,14 +953,14 @@ impl Partition {
 
     /// Tries to make `own.committable` include the window's `changes`. If the server needs longer to
     /// confirm what the members have produced, a later call continues the wait.
-    async fn checkpoint(&self, own: &mut Ownership, changes: u64) -> Result<(), StorageError> {
+    async fn advance_commit(&self, own: &mut Ownership, changes: u64) -> Result<(), StorageError> {
         let shared = &*self.shared;
 
         // The dead letters are shared by all partitions, and must not make each of them write.
         let has_changed = changes > own.committable.version.changes;
         let has_work = has_changed || shared.dead_letters.unsent() > 0;
 
-        if has_work && own.checkpoint.is_none() {
+        if has_work && own.next_commit.is_none() {
             let mut commit = None;
             if has_changed {
                 commit = Some(self.prepare_commit(&own.committable).await?);
@@ -971,16 +975,16 @@ impl Partition {
                 publishes.await?;
                 Ok(commit)
             });
-            own.checkpoint = Some(AbortOnDrop(task));
+            own.next_commit = Some(AbortOnDrop(task));
         }
 
-        let Some(AbortOnDrop(task)) = &mut own.checkpoint else {
+        let Some(AbortOnDrop(task)) = &mut own.next_commit else {
             return Ok(());
         };
         let Ok(joined) = timeout(POLL_INTERVAL, task).await else {
             return Ok(());
         };
-        own.checkpoint = None;
+        own.next_commit = None;
 
         // The task is cancelled only if the runtime shuts down.
         let Ok(result) = joined else {

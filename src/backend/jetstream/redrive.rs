@@ -81,7 +81,7 @@ pub(super) fn add_redrives(
 }
 
 /// What the server has done for one task.
-struct Batch {
+struct TaskResult {
     deleted: Vec<DeadLetterId>,
     /// The dead letters that were read, with their records unless they cannot be redriven.
     read: Vec<(DeadLetterId, Option<PreparedRedrive>)>,
@@ -98,7 +98,7 @@ pub(super) struct Redrives {
     settled: BTreeSet<DeadLetterId>,
     /// The requests that wait for step 4.
     finished: BTreeSet<DeadLetterId>,
-    task: Option<AbortOnDrop<Result<Batch, StorageError>>>,
+    task: Option<AbortOnDrop<Result<TaskResult, StorageError>>>,
 }
 
 impl Redrives {
@@ -159,8 +159,8 @@ impl Redrives {
         self.task = None;
 
         // The task is cancelled only if the runtime shuts down.
-        if let Ok(batch) = joined {
-            self.apply(batch?);
+        if let Ok(result) = joined {
+            self.apply(result?);
         }
         Ok(())
     }
@@ -214,18 +214,18 @@ impl Redrives {
 
                 read.push((id, stored.map(|stored| stored.prepared)));
             }
-            Ok(Batch { deleted, read })
+            Ok(TaskResult { deleted, read })
         })));
     }
 
-    fn apply(&mut self, batch: Batch) {
-        for id in batch.deleted {
+    fn apply(&mut self, result: TaskResult) {
+        for id in result.deleted {
             self.started.remove(&id);
             self.settled.remove(&id);
             self.finished.insert(id);
         }
 
-        for (id, prepared) in batch.read {
+        for (id, prepared) in result.read {
             let Some(prepared) = prepared else {
                 self.finished.insert(id);
                 continue;

@@ -32,7 +32,7 @@ use super::headers::{Defect, Headers};
 use super::server::{request_failed, timestamp};
 use super::stored_message::StoredMessage;
 use super::streams::{PartitionStream, RecordId, Streams};
-use super::tasks::{LastError, POLL_INTERVAL};
+use super::tasks::{BackgroundError, POLL_INTERVAL};
 use crate::delivery::intake::SkipReason;
 use crate::delivery::progress::Progress;
 use crate::delivery::window::{Version, Window};
@@ -96,7 +96,7 @@ pub(super) struct StreamReader {
     pub(super) dead_letters: Arc<DeadLetterStream>,
     pub(super) buffer: Arc<Buffer>,
     pub(super) generation: Generation,
-    pub(super) last_error: Arc<LastError>,
+    pub(super) last_error: Arc<BackgroundError>,
     /// The offset of the next record to append.
     pub(super) next: u64,
     pub(super) needed: Needed,

@@ -127,9 +127,9 @@ impl<T> Drop for AbortOnDrop<T> {
 
 /// The failure of the last attempt of an operation that is repeated in the background.
 #[derive(Default)]
-pub(super) struct LastError(Mutex<Option<StorageError>>);
+pub(super) struct BackgroundError(Mutex<Option<StorageError>>);
 
-impl LastError {
+impl BackgroundError {
     /// Stores the result of an attempt, and reports the first failure of a series.
     pub(super) fn update<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
         let error = result.as_ref().err();
