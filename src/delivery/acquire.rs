@@ -18,6 +18,7 @@ use crate::types::MemberId;
 /// The fewest key hashes to ask for at once, because the caller must lock again for each request.
 const MIN_KEYS: u64 = 32;
 
+/// The most inherited records to admit at once, so that the lock is not held for a whole retry queue.
 const MAX_INHERITED_AT_ONCE: u64 = 256;
 
 /// The records that the log can supply.
@@ -224,6 +225,7 @@ impl Progress {
         let first = eligible.offsets.start;
         let mut new = eligible.room.min(self.intake.admissible(&self.window));
 
+        // The retry queue may have inherited some of the new records from an earlier process.
         if self.window.has_retry_queue() {
             if eligible.offsets.is_empty() && new > 0 {
                 if let Some(acquired) = self.admit_inherited(available) {
@@ -338,8 +340,8 @@ impl Progress {
         acquired
     }
 
-    /// Returns the result of an acquire during a search, unless it may fetch the first `eligible`
-    /// record.
+    /// Returns `None` if the search lets the acquire fetch the first `eligible` record. Otherwise it
+    /// returns the result of the acquire.
     #[cold]
     fn check_suspect(
         &mut self,
@@ -473,7 +475,6 @@ impl Progress {
     fn admit_inherited(&mut self, available: &mut impl Available) -> Option<Acquired> {
         let mut acquired = None;
 
-        // The limit keeps the lock from being held for a whole retry queue.
         for _ in 0..MAX_INHERITED_AT_ONCE {
             let offset = self.window.next();
             let Some(record) = self.window.inherited_at(offset) else {

@@ -412,7 +412,7 @@ impl Progress {
         }
     }
 
-    /// Returns a number above those of the suspects that need no place in the broker's queue.
+    /// Returns the number of the current or next suspect. The lower ones have finished.
     pub(crate) fn suspect_number(&self) -> u64 {
         self.search().map_or(u64::MAX, Recovery::suspect_number)
     }

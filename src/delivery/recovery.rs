@@ -24,8 +24,9 @@
 //!     +---------------------------- no attempt is stored ------------------------------+
 //! ```
 //!
-//! A search is slow, so it ends with such a dead letter. It also ends after a time, even if a suspect
-//! is still running. If the process then crashes again at once, the next search lasts twice as long.
+//! A search is slow, so it ends as soon as step 5 has been taken. It also ends after a time, even if
+//! a suspect is still running. If the process then crashes again at once, the next search lasts twice
+//! as long.
 //!
 //! # Invariants
 //!
@@ -85,7 +86,7 @@ impl Crashes {
         *self == Self::default()
     }
 
-    /// Returns the state for a start after the process that has stored this one has stopped cleanly.
+    /// Returns the state with which to start if the previous process has stopped cleanly.
     pub(crate) fn after_clean_stop(self) -> Self {
         Self {
             running: None,
@@ -93,7 +94,7 @@ impl Crashes {
         }
     }
 
-    /// Returns the state for a start after that process has crashed.
+    /// Returns the state with which to start if the previous process has crashed.
     pub(crate) fn after_crash(self) -> Self {
         let mut blamed = self.blamed;
 
@@ -130,16 +131,21 @@ pub(crate) enum Decoding {
     /// The one that a member asks for, and some that follow it.
     #[default]
     Ahead,
-    /// Only the one that a member asks for, and not if that is `poison`.
+    /// Only the one that a member asks for. The record at `poison` is not decoded at all.
     Singly { poison: Option<u64> },
 }
 
+/// The steps in the module's diagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
+    /// There is no suspect.
     Idle,
+    /// The suspect waits for those of other partitions.
     Queued(Attempt),
+    /// The backend must store the attempt.
     Storing(Attempt),
     Running(Attempt),
+    /// The backend must store that no attempt is running.
     Clearing,
 }
 
@@ -268,6 +274,7 @@ impl Recovery {
             Step::Storing(_) | Step::Clearing => Permission::Wait(Timestamp::MAX),
             Step::Running(_) if now >= deadline => self.begin_clearing(window),
             Step::Running(attempt) => {
+                // Invariant 1: no other record may start while the suspect is in flight.
                 if window.delivery_of(attempt.offset).is_some() {
                     window.wake_on_ack();
                     return Permission::Wait(deadline);
@@ -302,6 +309,7 @@ impl Recovery {
                 self.step = Some(Step::Queued(self.next_attempt(offset, window)));
                 Permission::AskGroup
             }
+            // The queued suspect can no longer be delivered, so it gives up its place.
             _ if self.is_queued() => {
                 self.finish_suspect();
                 Permission::AskGroup
@@ -366,7 +374,6 @@ impl Recovery {
             }
             (Some(Step::Running(_) | Step::Clearing), None) => {
                 self.finish_suspect();
-
                 self.forget_settled(window, intake);
             }
             _ => return,

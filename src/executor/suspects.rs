@@ -36,8 +36,8 @@ struct Place {
 }
 
 impl SuspectQueue {
-    /// Adds a suspect unless it has a place. If that is not the first one, this returns the time at
-    /// which the caller must poll again unless `waker` is woken before.
+    /// Gives a suspect a place if it has none, and succeeds if that place is the first. Otherwise
+    /// the caller must poll again when `waker` is woken, and at the latest at the returned time.
     pub(crate) fn poll(
         &self,
         id: SuspectId,
@@ -79,7 +79,8 @@ impl SuspectQueue {
             return;
         }
 
-        // The second one starts the time of the first, in case that has no member left to wake.
+        // The new first suspect may have no member left. Waking the second one too makes sure that
+        // some poll sets its deadline.
         let wakers = Vec::from_iter(places.iter().take(2).map(|place| place.waker.clone()));
         drop(places);
 

@@ -16,7 +16,8 @@ use crate::trace;
 /// Called by a backend.
 impl GroupState {
     /// Applies the `crashes` of a partition that has just resumed and has delivered nothing. Its log
-    /// ended at `log_end` after the last crash. Waking `save` must make the backend save the partition soon.
+    /// ended at `log_end` after the last crash. Waking `save` must make the backend save the
+    /// partition soon.
     pub(crate) fn begin_recovery(
         &self,
         partition: u32,

@@ -91,7 +91,7 @@ impl GroupState {
         Ok(true)
     }
 
-    /// Runs the group's filter as far as an inherited record, which no member may have done yet.
+    /// Runs the group's filter as far as an inherited record, in case no member has done so yet.
     fn filter_inherited(&self, Position { partition, offset }: Position) {
         let mut budget = self.cursor(partition).inspect(|progress| {
             if progress.window.is_queued(offset) {

@@ -273,8 +273,9 @@ impl Intake {
             return;
         };
 
+        // The resumed records are older than those to drop, and must stay.
         match &mut self.queue {
-            Some(queue) if queue.has_resumed() => {
+            Some(queue) if queue.has_resumed_records() => {
                 window.forget_inherited(queue.resumed_end()..oldest);
                 window.counters.dropped += queue.drop_after_resumed(oldest);
             }
@@ -366,8 +367,9 @@ impl Intake {
         debug_assert_eq!(finished.count, 0, "invariant 2");
 
         // The group has passed the checkpoint from which it has resumed.
-        let has_resumed = self.queue.as_deref().is_some_and(Queue::has_resumed);
-        if !has_resumed && !self.config.chooses_records() {
+        let queue = self.queue.as_deref();
+        let is_resuming = queue.is_some_and(Queue::has_resumed_records);
+        if !is_resuming && !self.config.chooses_records() {
             self.queue = None;
         }
     }

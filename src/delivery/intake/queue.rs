@@ -70,7 +70,7 @@ impl Queue {
         self.len - self.resumed
     }
 
-    pub(super) fn has_resumed(&self) -> bool {
+    pub(super) fn has_resumed_records(&self) -> bool {
         self.resumed > 0
     }
 
