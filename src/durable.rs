@@ -100,7 +100,8 @@
 //!
 //! A due record that cannot be decoded stays on disk, and later ones pass it. The broker tries
 //! again after a second, and doubles that interval up to 17 minutes. Meanwhile the error is reported
-//! as a failed read is, and [`Directory::delayed`] returns the bytes.
+//! as a failed read is. If no codec will decode it, [`Directory::delayed`] returns its bytes, and
+//! [`Directory::delete_undecodable_delayed`] removes it.
 //!
 //! # Failures
 //!

@@ -14,7 +14,8 @@ use ringlog::{Broker, Error, GroupConfig, Overflow, StorageErrorKind, Topic, Top
 
 use super::identity::{DAY, SteppingClock};
 use super::{
-    DATA_FILE, config, find_all, noise, open, simulator, simulator_on, storage_kind, take,
+    DATA_FILE, config, find_all, noise, open, salvage_with_stale_rows, simulator, simulator_on,
+    storage_kind, take,
 };
 use crate::support::{CAPACITIES, TestResult, WATCHDOG, consume, invalid_field, secs, wait_until};
 
@@ -413,6 +414,46 @@ fn undecodable_record_affects_only_itself_and_is_kept() -> TestResult {
     simulator.advance(secs(16));
     simulator.broker().drain(Duration::ZERO)?;
     assert_eq!(log_of(&topic), [6, 8, 9, 7]);
+    Ok(())
+}
+
+#[test]
+fn deleted_undecodable_record_stays_deleted_even_after_a_salvage() -> TestResult {
+    let directory = tempfile::tempdir().unwrap();
+    let open =
+        |path: &std::path::Path| Simulator::open(1, StorageConfig::new(path), BrokerConfig::new());
+    let codec = Fragile::default();
+    let config = || config().partitions(2).durable_with(codec.clone());
+
+    let simulator = open(directory.path())?;
+    let topic = simulator.broker().create_topic("t", config())?;
+    for (value, seconds) in [(7, 1), (7, 1), (8, 11), (9, DAY)] {
+        topic.publish_at(value, time(seconds))?;
+    }
+    codec.is_broken.store(true, SeqCst);
+    simulator.advance(secs(10));
+
+    let delete = |topic| Directory::delete_undecodable_delayed(&directory, topic);
+    assert_eq!(storage_kind(delete("t")), StorageErrorKind::Locked);
+    simulator.broker().close();
+
+    let earlier = std::fs::read(directory.path().join(DATA_FILE)).unwrap();
+    assert!(matches!(delete("other"), Err(Error::TopicNotFound(_))));
+    assert_eq!([delete("t")?, delete("t")?], [2, 0]);
+    Directory::open(&directory)?.verify(|_| {})?;
+    let (salvaged, report) = salvage_with_stale_rows(directory.path(), &earlier);
+    assert_eq!(report.lost_delayed, []);
+
+    for path in [directory.path(), salvaged.path()] {
+        let simulator = open(path)?;
+        let topic = simulator.broker().create_topic("t", config())?;
+        assert_eq!(topic.stats().delayed, 2);
+
+        simulator.broker().drain(secs(2 * DAY))?;
+        let mut values = log_of(&topic);
+        values.sort_unstable();
+        assert_eq!(values, [8, 9]);
+    }
     Ok(())
 }
 

@@ -21,9 +21,14 @@ mod retries;
 mod settings;
 mod tools;
 
+use std::fs;
+use std::path::Path;
+
 use ringlog::config::BrokerConfig;
+use ringlog::durable::{Directory, SalvageReport};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{Broker, Consumer, Error, StorageErrorKind, Topic, TopicConfig};
+use tempfile::TempDir;
 
 use crate::support::WATCHDOG;
 
@@ -91,6 +96,18 @@ fn find_all(bytes: &[u8], part: &[u8]) -> Vec<usize> {
 
     assert!(!found.is_empty(), "the file does not have these bytes");
     found
+}
+
+/// Salvages `directory` as if its free pages still had all rows of `earlier`, a former version of its
+/// data file. Returns the new directory.
+fn salvage_with_stale_rows(directory: &Path, earlier: &[u8]) -> (TempDir, SalvageReport) {
+    let damaged = tempfile::tempdir().unwrap();
+    let current = fs::read(directory.join(DATA_FILE)).unwrap();
+    fs::write(damaged.path().join(DATA_FILE), [&current, earlier].concat()).unwrap();
+
+    let salvaged = tempfile::tempdir().unwrap();
+    let report = Directory::salvage(&damaged, &salvaged, |_| {}).unwrap();
+    (salvaged, report)
 }
 
 fn storage_kind<T: std::fmt::Debug>(result: Result<T, Error>) -> StorageErrorKind {

@@ -9,7 +9,8 @@
 //! 4. The transaction that stores the record's offset removes the row.
 //!
 //! A record that cannot be decoded is *postponed*: step 4 replaces its row with one for a later
-//! time. A row whose checksum does not match stays where it is, and this broker passes over it.
+//! time, until it can be decoded or an operator removes it. A row whose checksum does not match
+//! stays where it is, and this broker passes over it.
 //!
 //! # Invariants
 //!

@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 use super::inbox::RECORD_OVERHEAD;
 use super::rows::DelayedRows;
 use crate::backend::AnyCodec;
-use crate::backend::redb::format::{
-    DelayKey, DelaySummary, DelayedRow, Key, RemovedRows, TopicField,
-};
+use crate::backend::redb::format::{DelayKey, DelaySummary, DelayedRow, RemovedRows};
 use crate::backend::redb::store::Change;
 use crate::log::{AppendError, Log, NewRecord, Pending, Weigher, weigh};
 use crate::sync::unwind;
@@ -357,8 +355,7 @@ impl DelayedPartition {
     /// Adds the summary if it has changed.
     pub(super) fn save_summary(&mut self, changes: &mut Vec<Change>) {
         if !self.is_summary_saved {
-            let prefix = Key::of_topic(self.rows.log_id, TopicField::DelaySummary);
-            changes.push(prefix.number(self.rows.partition).put(&self.summary));
+            changes.push(self.rows.put_summary(&self.summary));
             self.is_summary_saved = true;
         }
     }

@@ -1,17 +1,17 @@
-//! Reading the delayed records of one partition.
+//! Reading the delayed records of one partition, and removing those that cannot be decoded.
 
 use std::sync::Arc;
 
 use crate::backend::redb::format::{
     DelayKey, DelaySummary, DelayedRow, Key, TopicField, TopicRow, corrupt, parse,
 };
-use crate::backend::redb::store::Store;
+use crate::backend::redb::store::{Change, Store};
 use crate::types::storage::StorageError;
 
 /// The rows of the delayed records of one partition.
 pub(crate) struct DelayedRows {
     store: Arc<dyn Store>,
-    pub(super) log_id: u64,
+    log_id: u64,
     topic: Box<str>,
     pub(super) partition: u32,
 }
@@ -57,6 +57,33 @@ impl DelayedRows {
             let contents = contents.map_err(|error| self.locate(&error));
             Ok((DelayKey::parse(row.key)?, contents))
         })
+    }
+
+    /// Returns the change that stores `summary`.
+    pub(super) fn put_summary(&self, summary: &DelaySummary) -> Change {
+        let prefix = Key::of_topic(self.log_id, TopicField::DelaySummary);
+
+        prefix.number(self.partition).put(summary)
+    }
+
+    /// Adds the removal of all postponed rows to `changes`. No writer may be running.
+    pub(crate) fn remove_postponed(
+        &self,
+        mut summary: DelaySummary,
+        changes: &mut Vec<Change>,
+    ) -> Result<(), StorageError> {
+        let mut next = DelayKey::default();
+
+        while let Some((key, row)) = self.first_from(next)? {
+            if row?.failures > 0 {
+                changes.push(Change::Remove(key.within(&self.prefix()).prefixed()));
+            }
+            next = key.next();
+        }
+
+        summary.remove_postponed();
+        changes.push(self.put_summary(&summary));
+        Ok(())
     }
 
     /// Adds the topic and the partition to the error of one record.

@@ -101,6 +101,8 @@ pub(crate) struct DelaySummary {
     pub(crate) next_sequence: u64,
     /// The trace of the removed rows, for a salvage. No entry covers an earlier one.
     removed: Vec<RemovedRows>,
+    /// Another trace: no postponed row with a lower sequence is left.
+    postponed_start: u64,
 }
 
 /// States that no row is left whose sequence and key are both below these ends.
@@ -138,7 +140,18 @@ impl DelaySummary {
         self.removed.push(removed);
     }
 
-    pub(crate) fn has_removed(&self, key: DelayKey) -> bool {
+    /// Takes note of the removal of all postponed rows.
+    pub(crate) fn remove_postponed(&mut self) {
+        self.len = self.len.saturating_sub(self.postponed);
+        self.postponed = 0;
+        self.postponed_start = self.next_sequence;
+    }
+
+    pub(crate) fn has_removed(&self, key: DelayKey, row: &DelayedRow) -> bool {
+        if row.failures > 0 && key.sequence < self.postponed_start {
+            return true;
+        }
+
         self.removed
             .iter()
             .any(|removed| key.sequence < removed.sequence_end && key < removed.key_end)

@@ -1,4 +1,4 @@
-//! A directory that is open for reading only.
+//! Inspecting and repairing a directory that no broker has open.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -30,8 +30,8 @@ const CACHE_BYTES: usize = 16 << 20;
 
 /// The directory of a broker that is not running, for inspection and repair.
 ///
-/// It needs no payload types, and changes no byte, even after a crash. A broker cannot open the
-/// directory until this is dropped. All methods block.
+/// It needs no payload types. An open `Directory` changes no byte, even after a crash, and a broker
+/// cannot open the directory until it is dropped. All methods block.
 ///
 /// # Examples
 ///
@@ -114,7 +114,11 @@ impl Directory {
     /// Returns [`Error::Storage`] if the directory has no data file, if a broker has it open, or if
     /// it is damaged, in an unknown format or not accessible.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
-        let store = RedbStore::open(path.as_ref(), Access::Read, CACHE_BYTES)?;
+        Self::open_with(path.as_ref(), Access::Read)
+    }
+
+    fn open_with(path: &Path, access: Access) -> Result<Self, Error> {
+        let store = RedbStore::open(path, access, CACHE_BYTES)?;
 
         Ok(Self {
             catalog: Catalog::read(&store)?,
@@ -396,6 +400,52 @@ impl Directory {
         let path = path.as_ref();
 
         with_progress(progress, |reporter| compact(path, reporter))
+    }
+}
+
+/// Removing.
+impl Directory {
+    /// Deletes the delayed records of a topic that a broker has failed to decode, and returns their
+    /// number. These are the ones that [`delayed`](Self::delayed) lists with `failures` above zero,
+    /// so use that first if their bytes are needed. A crash leaves either all of them or none.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TopicNotFound`]. Returns [`Error::Storage`] in the same cases as
+    /// [`open`](Self::open), and also if a `Directory` has the path open or writing fails.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::durable::Directory;
+    ///
+    /// # let path = tempfile::tempdir().unwrap();
+    /// # let broker = ringlog::Broker::open(&path)?;
+    /// # broker.create_topic("reminders", ringlog::TopicConfig::<u32>::new().durable())?;
+    /// # broker.close();
+    /// let count = Directory::delete_undecodable_delayed(&path, "reminders")?;
+    /// println!("deleted {count} reminders");
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn delete_undecodable_delayed(path: impl AsRef<Path>, topic: &str) -> Result<u64, Error> {
+        let directory = Self::open_with(path.as_ref(), Access::Write)?;
+        let store = &directory.store;
+        let topic = directory.find_topic(topic)?;
+
+        let mut changes = Vec::new();
+        let mut count = 0_u64;
+        for (partition, summary) in DelayedRows::summaries(&**store, topic)? {
+            if summary.postponed > 0 {
+                count = count.saturating_add(summary.postponed);
+
+                let rows = DelayedRows::new(store.clone(), topic, partition);
+                rows.remove_postponed(summary, &mut changes)?;
+            }
+        }
+
+        store.commit(&changes)?;
+        store.close(None)?;
+        Ok(count)
     }
 }
 

@@ -43,12 +43,12 @@ impl<'a> FoundDelayed<'a> {
             let Ok(place) = DelayKey::parse(key) else {
                 continue;
             };
-            if summary.has_removed(place) {
-                continue;
-            }
             let Some(row) = found.row(key) else {
                 continue;
             };
+            if summary.has_removed(place, &row) {
+                continue;
+            }
 
             let is_first = found.waiting.insert(row.id, key).is_none();
             if is_first && row.id < summary.next_sequence {
