@@ -13,6 +13,8 @@
 
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
+use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 
 use rangemap::RangeSet;
@@ -89,12 +91,25 @@ impl DeadLetterConfig {
     }
 }
 
-/// The ids of a group's dead letters. Cloning them takes constant time, and so does comparing them
-/// with a clone.
-#[derive(Clone, Default, PartialEq)]
+/// The ids of a group's dead letters.
+#[derive(Default)]
 pub(crate) struct DeadLetterIds {
     pub(crate) next: u64,
-    pub(crate) present: Arc<RangeSet<u64>>,
+    pub(crate) present: RangeSet<u64>,
+}
+
+impl DeadLetterIds {
+    /// Returns the ids from the lowest present one up to the next one.
+    pub(crate) fn span(&self) -> Range<u64> {
+        self.present.first().map_or(self.next, |ids| ids.start)..self.next
+    }
+}
+
+/// What has happened to a queue since its store last looked.
+#[derive(Default)]
+pub(crate) struct DeadLetterChanges {
+    pub(crate) added: Vec<(u64, AnyDeadLetter)>,
+    pub(crate) removed: RangeSet<u64>,
 }
 
 /// The dead letters that a durable topic has stored for a group.
@@ -129,6 +144,8 @@ struct State {
     evictable: RangeSet<u64>,
     evictable_len: u64,
     evicted: u64,
+    /// If the queue has a store, the removed ids that it has not been told about.
+    removed: Option<RangeSet<u64>>,
     /// Whether removals are refused, because a restart would undo them.
     is_read_only: bool,
 }
@@ -137,7 +154,7 @@ impl State {
     fn push(&mut self, mut dead_letter: AnyDeadLetter, is_evictable: bool) {
         let id = self.ids.next;
         self.ids.next += 1;
-        Arc::make_mut(&mut self.ids.present).insert(id..id + 1);
+        self.ids.present.insert(id..id + 1);
         self.len += 1;
 
         dead_letter.id = Some(DeadLetterId(id));
@@ -152,9 +169,12 @@ impl State {
     /// Removes a present id, and returns its dead letter if that is in memory.
     fn remove(&mut self, id: u64) -> Option<AnyDeadLetter> {
         debug_assert!(self.ids.present.contains(&id));
-        Arc::make_mut(&mut self.ids.present).remove(id..id + 1);
+        self.ids.present.remove(id..id + 1);
         self.len -= 1;
 
+        if let Some(removed) = &mut self.removed {
+            removed.insert(id..id + 1);
+        }
         if self.evictable.contains(&id) {
             self.evictable.remove(id..id + 1);
             self.evictable_len -= 1;
@@ -171,6 +191,12 @@ impl State {
         self.evicted += 1;
         self.remove(self.evictable.first()?.start)
     }
+
+    fn since(&self, first_id: u64) -> Vec<(u64, AnyDeadLetter)> {
+        let found = self.in_memory.range(first_id..);
+
+        Vec::from_iter(found.map(|(&id, dead_letter)| (id, dead_letter.clone())))
+    }
 }
 
 /// Adding and removing.
@@ -180,6 +206,7 @@ impl DeadLetterQueue {
         let state = State {
             len: present.map(|ids| ids.end - ids.start).sum(),
             ids: restored.ids,
+            removed: restored.store.is_some().then(RangeSet::new),
             ..State::default()
         };
 
@@ -278,17 +305,28 @@ impl DeadLetterQueue {
 
     fn read_page(&self, start: u64, limit: usize) -> Result<Vec<AnyDeadLetter>, StorageError> {
         // The end is fixed, so that members which keep failing cannot prolong the call.
-        let present = self.state.lock().ids.present.clone();
-        let ranges = present.overlapping(start..u64::MAX);
-
+        let mut ids = start..self.state.lock().ids.next;
         let mut page = Vec::new();
-        for id in ranges.flat_map(|ids| ids.start.max(start)..ids.end) {
-            if page.len() == limit {
+
+        while page.len() < limit {
+            let Some(id) = self.first_among(&ids) else {
                 break;
-            }
+            };
+
             page.extend(self.get(DeadLetterId(id))?);
+            ids.start = id + 1;
         }
         Ok(page)
+    }
+
+    fn first_among(&self, ids: &Range<u64>) -> Option<u64> {
+        if ids.is_empty() {
+            return None;
+        }
+
+        let state = self.state.lock();
+        let first = state.ids.present.overlapping(ids).next()?;
+        Some(first.start.max(ids.start))
     }
 
     /// Returns the dead letter with an id, if there is one. This may read the disk.
@@ -330,21 +368,37 @@ impl DeadLetterQueue {
 
 /// Storing.
 impl DeadLetterQueue {
-    /// Returns the ids of all dead letters, and the dead letters in memory from `first_id` on.
-    pub(crate) fn since(&self, first_id: u64) -> (DeadLetterIds, Vec<(u64, AnyDeadLetter)>) {
-        let state = self.state.lock();
-
-        let mut new = Vec::new();
-        for (&id, dead_letter) in state.in_memory.range(first_id..) {
-            new.push((id, dead_letter.clone()));
-        }
-
-        (state.ids.clone(), new)
+    /// Returns the dead letters in memory from `first_id` on.
+    pub(crate) fn since(&self, first_id: u64) -> Vec<(u64, AnyDeadLetter)> {
+        self.state.lock().since(first_id)
     }
 
-    /// Returns `true` if no dead letter has been added or removed since the queue had these ids.
-    pub(crate) fn has_ids(&self, ids: &DeadLetterIds) -> bool {
-        self.state.lock().ids == *ids
+    pub(crate) fn id_span(&self) -> Range<u64> {
+        self.state.lock().ids.span()
+    }
+
+    /// Returns `true` if the queue has changed since [`take_changes`](Self::take_changes) found
+    /// `next_id` to be the next id.
+    pub(crate) fn has_changes(&self, next_id: u64) -> bool {
+        let state = self.state.lock();
+
+        state.ids.next != next_id || state.removed.iter().any(|removed| !removed.is_empty())
+    }
+
+    /// Calls `read` under the lock with the current ids, the dead letters from `first_id` on, and the
+    /// ids that have been removed since the last call. It must not drop those dead letters.
+    pub(crate) fn take_changes<R>(
+        &self,
+        first_id: u64,
+        read: impl FnOnce(&DeadLetterIds, DeadLetterChanges) -> R,
+    ) -> R {
+        let mut state = self.state.lock();
+        let changes = DeadLetterChanges {
+            added: state.since(first_id),
+            removed: state.removed.as_mut().map(mem::take).unwrap_or_default(),
+        };
+
+        read(&state.ids, changes)
     }
 
     /// Frees the memory of old dead letters, now that the store has all with an id below `end`.

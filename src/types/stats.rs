@@ -68,8 +68,7 @@ pub enum DeliveryState {
     RetryScheduled,
     /// A member has acknowledged the record, or [`commit`](crate::Group::commit) has.
     Acked,
-    /// The group has finished with the record and has no dead letter for it, but the record is not
-    /// known to have been acknowledged.
+    /// The group has finished with the record, but does not know whether it was acknowledged.
     ///
     /// This is the state of a record that the group started after, skipped, lost, dropped, filtered
     /// or conflated, or whose dead letter is no longer in memory. The group does not remember each

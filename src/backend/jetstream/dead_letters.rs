@@ -95,7 +95,7 @@ impl DeadLetterStream {
         // Two concurrent flushes would send the same dead letter, and each remove one.
         let _sending = self.sending.lock().await;
 
-        let (_, unsent) = queue.since(0);
+        let unsent = queue.since(0);
         for (id, dead_letter) in unsent {
             let message = self.encode(dead_letter);
             self.streams.server.publish(&self.subject, message).await?;

@@ -207,7 +207,7 @@ fn describe_group(
     };
 
     let committed = read_rows(store, &key.field(GroupField::Offset))?;
-    let ids = read_row::<Vec<Range<u64>>>(store, &key.field(GroupField::DeadLetterIds))?;
+    let ids = read_rows::<Vec<Range<u64>>>(store, &key.field(GroupField::DeadLetterIds))?;
 
     Ok(Some(GroupInfo {
         name,
@@ -215,6 +215,6 @@ fn describe_group(
         overflow: settings.overflow,
         backlog: backlog(store, &key, &committed, partitions)?,
         committed,
-        dead_letters: count_ids(&ids.unwrap_or_default()),
+        dead_letters: count_ids(&ids.concat()),
     }))
 }

@@ -1,16 +1,29 @@
 //! One group's dead letters in the store. Each is written once, and read only on request.
+//!
+//! A start must not read them, so their ids are stored too. Each *block* of consecutive ids has a row
+//! with those that are present, and a save writes only the blocks that have changed. One more row
+//! has the *span*, from the lowest present id to the next one.
+//!
+//! # Invariants
+//!
+//! 1. The dead letters, the blocks and the span are saved in one transaction.
+//! 2. The row of a block stays until the span has passed it, even if it is empty. A salvage can thus
+//!    tell a removed dead letter from a present one.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use rangemap::RangeSet;
 
-use super::catalog::read_row;
+use super::catalog::{read_row, read_rows};
 use super::format::{GroupField, Key, corrupt};
 use super::store::{Change, Store};
 use crate::backend::AnyCodec;
 use crate::backend::dead_letter::{decode_dead_letter, encode_dead_letter};
-use crate::group::dead_letters::{DeadLetterIds, DeadLetterQueue, DeadLetterStore};
+use crate::group::dead_letters::{
+    DeadLetterChanges, DeadLetterIds, DeadLetterQueue, DeadLetterStore,
+};
 use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::AnyDeadLetter;
 use crate::types::storage::StorageError;
@@ -26,26 +39,70 @@ const SKIPPED_IDS: Range<u64> = 1 << 24..1 << 32;
 /// Stored ids are below this, which leaves room for new ones.
 const MAX_ID: u64 = u64::MAX / 2;
 
+/// The number of ids in a block. Its row has at most about 2 KiB.
+const BLOCK_LEN: u64 = 256;
+
+/// Returns the key of the block that has an id.
+pub(super) fn block_key(group: &Key, id: u64) -> Key {
+    group
+        .field(GroupField::DeadLetterIds)
+        .number(id / BLOCK_LEN)
+}
+
+/// Returns the `present` ids of each block that has one of the `changed` ids.
+fn blocks_of(
+    present: &RangeSet<u64>,
+    changed: impl Iterator<Item = Range<u64>>,
+) -> BTreeMap<u64, Vec<Range<u64>>> {
+    let mut blocks = BTreeMap::new();
+
+    for block in changed.flat_map(|ids| ids.start / BLOCK_LEN..ids.end.div_ceil(BLOCK_LEN)) {
+        let start = block * BLOCK_LEN;
+        let end = start.saturating_add(BLOCK_LEN);
+
+        blocks.entry(block).or_insert_with(|| {
+            let ranges = present.overlapping(start..end);
+            Vec::from_iter(ranges.map(|ids| ids.start.max(start)..ids.end.min(end)))
+        });
+    }
+    blocks
+}
+
+/// Returns the rows with these ids, for a new file.
+pub(super) fn id_rows(group: &Key, ids: &DeadLetterIds) -> Vec<Change> {
+    let mut rows = vec![group.field(GroupField::DeadLetterSpan).put(&ids.span())];
+
+    for (block, ranges) in blocks_of(&ids.present, ids.present.iter().cloned()) {
+        rows.push(
+            group
+                .field(GroupField::DeadLetterIds)
+                .number(block)
+                .put(&ranges),
+        );
+    }
+    rows
+}
+
 /// Returns the ids of a group that has never been stored.
 pub(super) fn new_ids() -> DeadLetterIds {
     DeadLetterIds {
         next: fastrand::u64(FIRST_IDS),
-        present: Arc::default(),
+        present: RangeSet::new(),
     }
 }
 
 /// Reads the ids of the group with this key.
 pub(super) fn restore_ids(store: &dyn Store, group: &Key) -> Result<DeadLetterIds, StorageError> {
-    let ranges: Option<Vec<Range<u64>>> = read_row(store, &group.field(GroupField::DeadLetterIds))?;
-    let mut end: Option<u64> = read_row(store, &group.field(GroupField::DeadLetterEnd))?;
+    let blocks: Vec<Vec<Range<u64>>> = read_rows(store, &group.field(GroupField::DeadLetterIds))?;
+    let span: Option<Range<u64>> = read_row(store, &group.field(GroupField::DeadLetterSpan))?;
 
+    let mut end = span.map(|span| span.end);
     let mut present = RangeSet::new();
-    for ids in ranges.unwrap_or_default() {
+    for ids in blocks.into_iter().flatten() {
         if ids.is_empty() {
             return Err(corrupt("a range of dead letters is empty"));
         }
 
-        // After a salvage, the end can be missing or older than the ids.
         end = end.max(Some(ids.end));
         present.insert(ids);
     }
@@ -55,7 +112,7 @@ pub(super) fn restore_ids(store: &dyn Store, group: &Key) -> Result<DeadLetterId
         Some(MAX_ID..) => Err(corrupt("a dead letter has an impossible id")),
         Some(end) => Ok(DeadLetterIds {
             next: end + fastrand::u64(SKIPPED_IDS),
-            present: Arc::new(present),
+            present,
         }),
     }
 }
@@ -82,25 +139,23 @@ impl DeadLetterStore for DeadLetterReader {
     }
 }
 
-/// A group's dead letters at one time.
+/// The changes to a group's dead letters up to one time.
 pub(super) struct DeadLetterSnapshot {
-    ids: DeadLetterIds,
-    /// The dead letters that are not stored.
-    new: Vec<(u64, AnyDeadLetter)>,
+    span: Range<u64>,
+    changes: DeadLetterChanges,
+    /// The present ids of each block that has changed.
+    blocks: BTreeMap<u64, Vec<Range<u64>>>,
 }
 
 impl DeadLetterSnapshot {
     /// Returns the state with which a group that has never been stored was created.
-    pub(super) fn at_start(self) -> Self {
-        let oldest = self.ids.present.first().map(|ids| ids.start);
-        let ids = DeadLetterIds {
-            next: oldest.unwrap_or(self.ids.next),
-            present: Arc::default(),
-        };
+    pub(super) fn at_start(queue: &DeadLetterQueue) -> Self {
+        let oldest = queue.id_span().start;
 
         Self {
-            ids,
-            new: Vec::new(),
+            span: oldest..oldest,
+            changes: DeadLetterChanges::default(),
+            blocks: BTreeMap::new(),
         }
     }
 }
@@ -109,26 +164,33 @@ impl DeadLetterSnapshot {
 #[derive(Default)]
 pub(super) struct DeadLetterWriter {
     /// `None` until the group is first saved.
-    saved: Option<DeadLetterIds>,
+    span: Option<Range<u64>>,
 }
 
 impl DeadLetterWriter {
     /// Returns the id below which all dead letters have been saved.
     pub(super) fn end(&self) -> u64 {
-        self.saved.as_ref().map_or(0, |saved| saved.next)
+        self.span.as_ref().map_or(0, |span| span.end)
     }
 
     pub(super) fn has_changed(&self, queue: &DeadLetterQueue) -> bool {
-        self.saved.as_ref().is_none_or(|ids| !queue.has_ids(ids))
+        self.span.is_none() || queue.has_changes(self.end())
     }
 
+    /// Takes the changes since the last snapshot, which must have been saved.
     pub(super) fn snapshot(&self, queue: &DeadLetterQueue) -> DeadLetterSnapshot {
-        let (ids, new) = queue.since(self.end());
+        queue.take_changes(self.end(), |ids, changes| {
+            let added = changes.added.iter().map(|&(id, _)| id..id + 1);
+            let changed = added.chain(changes.removed.iter().cloned());
 
-        DeadLetterSnapshot { ids, new }
+            DeadLetterSnapshot {
+                span: ids.span(),
+                blocks: blocks_of(&ids.present, changed),
+                changes,
+            }
+        })
     }
 
-    /// Removes the stored dead letters that `snapshot` no longer has, and adds its new ones.
     pub(super) fn save(
         &mut self,
         group: &Key,
@@ -136,29 +198,30 @@ impl DeadLetterWriter {
         codec: &dyn AnyCodec,
         changes: &mut Vec<Change>,
     ) {
-        let DeadLetterSnapshot { ids, new } = snapshot;
-        let saved = self.saved.replace(ids.clone());
-        if saved.as_ref() == Some(ids) {
-            return;
+        let DeadLetterSnapshot { span, blocks, .. } = snapshot;
+        let DeadLetterChanges { added, removed } = &snapshot.changes;
+
+        if self.span.as_ref() != Some(span) {
+            changes.push(group.field(GroupField::DeadLetterSpan).put(span));
+            self.span = Some(span.clone());
         }
 
-        let ranges = Vec::from_iter(ids.present.iter());
-        changes.push(group.field(GroupField::DeadLetterIds).put(&ranges));
-        changes.push(group.field(GroupField::DeadLetterEnd).put(&ids.next));
+        let key = group.field(GroupField::DeadLetterIds);
+        let first_block = span.start / BLOCK_LEN;
+        for (&block, ranges) in blocks.range(first_block..) {
+            changes.push(key.number(block).put(ranges));
+        }
 
-        // At first the store can have any id, because an earlier group may have had this name.
-        let stored = match saved {
-            Some(saved) => saved.present,
-            None => Arc::new(RangeSet::from_iter(std::iter::once(0..u64::MAX))),
-        };
+        // Invariant 2.
+        if !removed.is_empty() {
+            changes.push(Change::Remove(key.numbered(0..first_block)));
+        }
+
         let key = group.field(GroupField::DeadLetter);
-        for range in stored.iter() {
-            for removed in ids.present.gaps(range) {
-                changes.push(Change::Remove(key.numbered(removed)));
-            }
+        for ids in removed.iter() {
+            changes.push(Change::Remove(key.numbered(ids.clone())));
         }
-
-        for (id, dead_letter) in new {
+        for (id, dead_letter) in added {
             let row = encode_dead_letter(dead_letter, codec);
             changes.push(key.number(*id).put(&row));
         }

@@ -73,6 +73,7 @@ pub(super) struct Snapshot {
 pub(super) struct GroupWriter {
     group: Weak<GroupState>,
     key: Key,
+    is_restored: bool,
     /// Empty until the group is first saved.
     partitions: Vec<PartitionSnapshot>,
     /// Whether the retry queues have been saved, so that only their changes need to be.
@@ -98,6 +99,7 @@ impl GroupWriter {
         Self {
             group: Arc::downgrade(group),
             key,
+            is_restored: group.is_restored,
             partitions: Vec::new(),
             has_saved_queues: false,
             dead_letters: DeadLetterWriter::default(),
@@ -182,7 +184,7 @@ impl GroupWriter {
 
         Snapshot {
             partitions: group.partitions().map(at_start).collect(),
-            dead_letters: self.dead_letters.snapshot(&group.dead_letters).at_start(),
+            dead_letters: DeadLetterSnapshot::at_start(&group.dead_letters),
             is_first: false,
         }
     }
@@ -216,11 +218,16 @@ impl GroupWriter {
         changes: &mut Vec<Change>,
     ) {
         if self.is_new() {
-            // The first save replaces all rows, apart from those of the dead letters.
+            // The first save replaces all rows, apart from the dead letters that were restored.
             let all = self.key.prefixed();
-            let kept = self.key.field(GroupField::DeadLetter).prefixed();
-            changes.push(Change::Remove(all.start..kept.start));
-            changes.push(Change::Remove(kept.end..all.end));
+
+            if self.is_restored {
+                let kept = self.key.dead_letter_rows();
+                changes.push(Change::Remove(all.start..kept.start));
+                changes.push(Change::Remove(kept.end..all.end));
+            } else {
+                changes.push(Change::Remove(all));
+            }
         }
 
         if self.saved_row != Some(self.row) {

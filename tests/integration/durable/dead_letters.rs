@@ -2,19 +2,22 @@
 
 use std::io::ErrorKind;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use futures::FutureExt;
-use ringlog::durable::{Codec, CodecError, Postcard};
+use ringlog::config::BrokerConfig;
+use ringlog::durable::{Codec, CodecError, Postcard, StorageConfig};
+use ringlog::stats::DeliveryState;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
     Error, Failure, Group, GroupConfig, Order, RetryPolicy, StartAt, StorageErrorKind, Topic,
     TopicConfig,
 };
 
-use super::{config, simulator_on, storage_kind, store, take};
-use crate::support::{TestResult, WATCHDOG, dead_letter_ids, secs};
+use super::{DATA_FILE, config, salvage_with_stale_rows, simulator_on, storage_kind, store, take};
+use crate::support::{TestResult, WATCHDOG, at, dead_letter_ids, secs};
 
 /// One run of a program that declares the topic and the group.
 struct Run {
@@ -25,12 +28,21 @@ struct Run {
 
 impl Run {
     fn start(disk: &SimulatedDisk, capacity: Option<usize>) -> Self {
+        Self::on(simulator_on(disk), capacity)
+    }
+
+    fn in_directory(path: &Path) -> Self {
+        let simulator = Simulator::open(1, StorageConfig::new(path), BrokerConfig::new());
+
+        Self::on(simulator.unwrap(), None)
+    }
+
+    fn on(simulator: Simulator, capacity: Option<usize>) -> Self {
         let mut group = GroupConfig::earliest();
         if let Some(capacity) = capacity {
             group = group.dead_letter_capacity(capacity);
         }
 
-        let simulator = simulator_on(disk);
         let topic = simulator.broker().create_topic("t", config()).unwrap();
         let group = topic.group("g", group).unwrap();
         Self {
@@ -525,5 +537,126 @@ fn failed_redrive_keeps_the_fields_that_its_payload_type_ignores() -> TestResult
         (&*dead_letter.error().to_string(), dead_letter.payload()),
         ("again", Some(&whole))
     );
+    Ok(())
+}
+
+#[test]
+fn cost_of_a_save_does_not_grow_with_the_deleted_dead_letters() -> TestResult {
+    let count = std::env::var("RINGLOG_DEAD_LETTERS").map_or(10_000, |n| n.parse().unwrap());
+    let disk = SimulatedDisk::new(1);
+    let run = Run::start(&disk, None);
+    run.reject(0..count);
+    let ids = dead_letter_ids(&run.group);
+
+    // Returns the bytes that the deletion of one dead letter writes.
+    let delete = |run: &Run, index: usize| -> Result<u64, Error> {
+        let written = || {
+            run.simulator
+                .broker()
+                .stats()
+                .storage
+                .unwrap()
+                .bytes_written
+        };
+        run.topic.flush()?;
+        let before = written();
+
+        assert_eq!(run.group.delete_dead_letters([ids[index]])?, 1);
+        run.topic.flush()?;
+        Ok(written() - before)
+    };
+    let unfragmented = delete(&run, 1001)?;
+
+    let even = ids.iter().copied().step_by(2);
+    run.group.delete_dead_letters(even)?;
+    let fragmented = delete(&run, 2001)?;
+    run.simulator.broker().close();
+
+    let run = Run::start(&disk, None);
+    let restored = delete(&run, 3001)?;
+    let costs = [unfragmented, fragmented, restored];
+    assert!(
+        fragmented.max(restored) <= unfragmented * 3 / 2,
+        "{costs:?}"
+    );
+    println!("{costs:?} bytes");
+
+    let run = Run::start(&disk.restart(), None);
+    let mut expected = Vec::from_iter((1..count).step_by(2));
+    expected.retain(|value| ![1001, 2001, 3001].contains(value));
+    assert!(run.payloads() == expected);
+    assert_eq!(run.group.stats().dead_letters, count / 2 - 3);
+    Ok(())
+}
+
+#[test]
+fn salvage_does_not_return_deleted_dead_letters() -> TestResult {
+    let directory = tempfile::tempdir().unwrap();
+    Run::in_directory(directory.path()).reject(0..1200);
+    let earlier = std::fs::read(directory.path().join(DATA_FILE)).unwrap();
+
+    // The ids are stored in blocks, of which some become empty before and between these.
+    let kept = [550, 551, 1100];
+    let run = Run::in_directory(directory.path());
+    let mut deleted = run.group.dead_letters()?;
+    deleted.retain(|dead| !kept.contains(&dead.position().offset));
+    run.group
+        .delete_dead_letters(deleted.iter().flat_map(|dead| dead.id()))?;
+    drop(run);
+
+    // A start rewrites most rows of the group.
+    Run::in_directory(directory.path()).topic.flush()?;
+
+    let (salvaged, report) = salvage_with_stale_rows(directory.path(), &earlier);
+    assert_eq!(report.lost_dead_letters, []);
+    assert_eq!(Run::in_directory(salvaged.path()).payloads(), kept);
+    Ok(())
+}
+
+#[test]
+fn dead_letter_that_is_only_on_disk_is_never_reported_as_acked() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+
+    // The first run has only the newest dead letters in memory, and the second one none.
+    for values in [0..1100, 1100..1100] {
+        let run = Run::start(&disk, None);
+        run.reject(values);
+
+        for is_closed in [false, true] {
+            if is_closed {
+                run.simulator.broker().close();
+                let result = run.group.dead_letters();
+                assert_eq!(storage_kind(result), StorageErrorKind::Closed);
+            }
+
+            for offset in 0..1100 {
+                let state = run.group.delivery_state(at(0, offset))?;
+                assert!(matches!(
+                    state,
+                    DeliveryState::DeadLettered | DeliveryState::Passed
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn late_erase_of_a_group_keeps_the_dead_letters_of_its_successor() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let mut run = Run::start(&disk, None);
+    run.reject(0..1);
+
+    // The call is cancelled, so the next one asks the writer to erase the group again.
+    let deleted = run.group.clone();
+    assert!(deleted.delete_async().now_or_never().is_none());
+
+    // Some of these dead letters leave memory.
+    run.group = run.topic.group("g", GroupConfig::earliest())?;
+    run.reject(1..1100);
+    deleted.delete()?;
+
+    let run = Run::start(&disk.restart(), None);
+    assert!(run.payloads() == Vec::from_iter(0..1100));
     Ok(())
 }

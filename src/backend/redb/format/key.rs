@@ -27,8 +27,8 @@ pub(crate) enum GroupField {
     Row = 0,
     Crashes = b'c',
     DeadLetter = b'd',
-    DeadLetterEnd = b'e',
-    DeadLetterIds = b'i',
+    DeadLetterSpan = b'e',
+    DeadLetterIds = b'f',
     Offset = b'o',
     Waiting = b'r',
     Unsettled = b'u',
@@ -77,6 +77,11 @@ impl Key {
     /// Returns the prefix of one kind of a group's rows.
     pub(crate) fn field(&self, field: GroupField) -> Self {
         self.with(&[&[field as u8]])
+    }
+
+    /// Returns the keys of a group's dead letters and of their ids.
+    pub(crate) fn dead_letter_rows(&self) -> Range<Vec<u8>> {
+        self.field(GroupField::DeadLetter).0..self.field(GroupField::DeadLetterIds).prefixed().end
     }
 
     /// Returns the prefix of a topic's chunks.

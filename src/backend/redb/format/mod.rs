@@ -8,8 +8,8 @@
 //! 0 topic 'g' group 0 0                   Option<GroupRow>; `None` once the group is deleted
 //! 0 topic 'g' group 0 'c' partition       Crashes, unless there have been none
 //! 0 topic 'g' group 0 'd' id              DeadLetterRow
-//! 0 topic 'g' group 0 'e'                 an id above those of all dead letters so far
-//! 0 topic 'g' group 0 'i'                 the ids of the dead letters, as ranges
+//! 0 topic 'g' group 0 'e'                 the lowest id of a dead letter, and the next id
+//! 0 topic 'g' group 0 'f' block           the ids of the dead letters in a block, as ranges
 //! 0 topic 'g' group 0 'o' partition       the committed offset
 //! 0 topic 'g' group 0 'r' partition offset   WaitingRow: a record of the retry queue
 //! 0 topic 'g' group 0 'u' partition       UnsettledRow, unless the offset is enough

@@ -8,16 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 
+use rangemap::RangeSet;
 use serde::de::DeserializeOwned;
 
 use super::progress::Reporter;
 use super::salvage_delayed::FoundDelayed;
 use crate::backend::redb::database::{CarvedRows, NewFile};
+use crate::backend::redb::dead_letters::{block_key, id_rows};
 use crate::backend::redb::format::{
     Chunk, GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, count_ids, parse,
 };
 use crate::backend::redb::store::Change;
 use crate::backend::topic_settings::TopicSettings;
+use crate::group::dead_letters::DeadLetterIds;
 use crate::types::MAX_PARTITIONS;
 use crate::types::storage::StorageError;
 
@@ -232,38 +235,57 @@ impl Salvage<'_> {
 
     /// Copies the dead letters that a group has not removed. Returns the number that are lost.
     fn copy_dead_letters(&mut self, group: &Key) -> Result<u64, StorageError> {
-        let ids_key = group.field(GroupField::DeadLetterIds);
-        let listed = self.row::<Vec<Range<u64>>>(&ids_key).unwrap_or_default();
-        let listed_in = self.rows.transaction(&ids_key.0);
-
         let rows = self.rows;
-        let mut kept = rangemap::RangeSet::new();
-        let mut found_listed = 0;
+        let span_key = group.field(GroupField::DeadLetterSpan);
+        let span = self.row::<Range<u64>>(&span_key).unwrap_or_default();
+        let span_saved_in = rows.transaction(&span_key.0);
+
+        // Other rows have been removed, or belong to an earlier group with this name. The span can be
+        // missing, or older than the row.
+        let is_current =
+            |key: &[u8], id: u64| span.contains(&id) || rows.transaction(key) > span_saved_in;
+
+        let mut listed = RangeSet::new();
+        for key in rows.keys(group.field(GroupField::DeadLetterIds).prefixed()) {
+            let ranges = self.row::<Vec<Range<u64>>>(&Key(key.to_vec()));
+
+            for ids in ranges.unwrap_or_default() {
+                if !ids.is_empty() && is_current(key, ids.start) {
+                    listed.insert(ids);
+                }
+            }
+        }
+
+        let mut kept = DeadLetterIds {
+            next: span.end,
+            present: RangeSet::new(),
+        };
+        let mut lost = count_ids(&Vec::from_iter(listed.iter().cloned()));
 
         for key in rows.keys(group.field(GroupField::DeadLetter).prefixed()) {
             let Some(id) = Key::last_number_in(key).filter(|&id| id < u64::MAX) else {
                 continue;
             };
 
-            // The list can be missing, or older than the dead letter.
-            let is_listed = listed.iter().any(|ids| ids.contains(&id));
-            let is_later = rows.transaction(key) > listed_in;
+            // The block can also be missing, or older than the dead letter.
+            let is_listed = listed.contains(&id);
+            let is_later = rows.transaction(key) > rows.transaction(&block_key(group, id).0);
+            let is_present = is_listed || (is_later && is_current(key, id));
 
-            if !is_listed && !is_later {
-                continue;
-            }
-
-            let is_copied = self.copy_row(key)?;
-            if is_copied {
-                kept.insert(id..id + 1);
-                found_listed += u64::from(is_listed);
+            if is_present && self.copy_row(key)? {
+                kept.present.insert(id..id + 1);
+                kept.next = kept.next.max(id + 1);
+                lost -= u64::from(is_listed);
             }
         }
 
-        self.target.apply(ids_key.put(&Vec::from_iter(kept)))?;
-        self.copy_row(&group.field(GroupField::DeadLetterEnd).0)?;
-
-        Ok(count_ids(&listed).saturating_sub(found_listed))
+        // Without any ids, the group starts at a random one.
+        if kept.next > 0 {
+            for row in id_rows(group, &kept) {
+                self.target.apply(row)?;
+            }
+        }
+        Ok(lost)
     }
 
     /// Copies a partition's chunks, epochs and delayed records, and fills the holes up to at least
