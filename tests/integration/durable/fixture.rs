@@ -70,11 +70,55 @@ fn write_fixture() -> TestResult {
     let mut consumer = topic.group("billing", config)?.consumer("m")?;
     consumer.try_recv(1)?.nack(Failure::from("declined"))?;
     take(&mut consumer, 9);
+
+    // These groups have a retry queue with acks above it, and a failed record in partition order.
+    for (name, order) in [("receipts", Order::Key), ("ledger", Order::Partition)] {
+        let config = GroupConfig::earliest().order(order);
+        let group = topic.group(name, config.retry(RetryPolicy::fixed(3, secs(60))))?;
+
+        group.subscribe("m", |payment| match payment.cents {
+            94 => Err("unavailable".into()),
+            _ => Ok(()),
+        })?;
+    }
+    topic.publish_after(payment(101), secs(120))?;
+    simulator.run_until_idle();
     simulator.broker().close_timeout(Duration::ZERO);
 
     Directory::compact(&directory, |_| {})?;
     fs::create_dir_all(fixture().parent().unwrap()).unwrap();
     fs::copy(directory.path().join(DATA_FILE), fixture()).unwrap();
+    Ok(())
+}
+
+#[test]
+fn retries_and_delayed_records_of_the_fixture_are_readable() -> TestResult {
+    let directory = tempfile::tempdir().unwrap();
+    fs::copy(fixture(), directory.path().join(DATA_FILE)).unwrap();
+    let (simulator, topic) = open(directory.path(), TopicConfig::new().must_exist())?;
+
+    let mut consumers = Vec::new();
+    for (name, step) in [("receipts", 3), ("ledger", 1)] {
+        let group = topic.group(name, GroupConfig::latest())?;
+        let retry = group.retries(0, 0, 1)?.remove(0);
+        assert_eq!((retry.position, retry.failed_attempts), (at(0, 94), 1));
+        assert_eq!(
+            retry.retry_at,
+            Some(simulator.now().saturating_add(secs(60)))
+        );
+        assert_eq!(retry.error.as_deref(), Some("unavailable"));
+
+        consumers.push((group.consumer("m")?, step));
+    }
+
+    simulator.advance(secs(119));
+    for (consumer, step) in &mut consumers {
+        let expected = (94..=100).step_by(*step).map(payment);
+        assert_eq!(consume(consumer), Vec::from_iter(expected));
+    }
+
+    simulator.advance(secs(1));
+    assert_eq!(consume(&mut consumers[0].0), [payment(101)]);
     Ok(())
 }
 
