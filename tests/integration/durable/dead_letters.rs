@@ -602,10 +602,12 @@ fn salvage_does_not_return_deleted_dead_letters() -> TestResult {
     deleted.retain(|dead| !kept.contains(&dead.position().offset));
     run.group
         .delete_dead_letters(deleted.iter().flat_map(|dead| dead.id()))?;
-    drop(run);
+    run.simulator.broker().close();
 
     // A start rewrites most rows of the group.
-    Run::in_directory(directory.path()).topic.flush()?;
+    let run = Run::in_directory(directory.path());
+    assert_eq!(run.payloads(), kept);
+    run.simulator.broker().close();
 
     let (salvaged, report) = salvage_with_stale_rows(directory.path(), &earlier);
     assert_eq!(report.lost_dead_letters, []);
