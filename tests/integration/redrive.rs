@@ -237,6 +237,73 @@ fn redriven_record_takes_turns_with_the_records_of_its_key() -> TestResult {
 }
 
 #[test]
+fn redriven_record_that_has_failed_is_listed_and_can_be_dead_lettered() {
+    each_driver_order_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let config = GroupConfig::earliest().retry(RetryPolicy::fixed(5, secs(3600)));
+        let group = f.group(&topic, "g", config)?;
+        let is_first = Arc::new(AtomicBool::new(true));
+        let member = f.join_with(&group, "m", move |record| match *record {
+            1 if is_first.swap(false, SeqCst) => Err(Failure::reject("no")),
+            1 => Err("still down".into()),
+            _ => Ok(()),
+        });
+        f.publish(&topic, [1, 2, 3, 4]);
+        f.run();
+        group.redrive(dead_letter_ids(&group))?;
+        f.run();
+
+        let retries = group.retries(0, 0, 9)?;
+        assert_eq!(retries.len(), 1);
+        assert_eq!(retries[0].error.as_deref(), Some("still down"));
+        assert_eq!(group.retries(0, 1, 9)?, []);
+
+        // In key order, this record waits for the redriven one.
+        f.publish(&topic, [11]);
+        f.run();
+        assert!(group.dead_letter_now(retries[0].position)?);
+        f.run();
+
+        let dead_letters = dead(&group);
+        assert_eq!((dead_letters.len(), dead_letters[0].0), (1, 1));
+        assert!(dead_letters[0].1.ends_with("still down"));
+        assert_eq!(member.calls().last(), Some(&(11, 1)));
+        assert_eq!(group.retries(0, 0, 9)?, []);
+
+        let stats = group.stats();
+        assert_eq!((stats.lag, stats.counters.dead_lettered), (0, 1));
+        Ok(())
+    });
+}
+
+#[test]
+fn dead_letter_now_of_a_redriven_record_keeps_the_order_of_its_key() -> TestResult {
+    let mut p = Pull::new(retrying().order(Order::Key))?;
+    p.reject(1);
+    p.reject(11);
+    let in_flight = p.publish_and_receive(21);
+    p.redrive_all();
+    p.topic.publish(31)?;
+    assert!(p.is_empty());
+
+    // The first redriven record is all that keeps 31 from overtaking 21.
+    let retries = p.group.retries(0, 0, 9)?;
+    let positions = Vec::from_iter(retries.iter().map(|retry| retry.position));
+    assert_eq!(positions, [at(0, 1), at(0, 3)]);
+    assert!(p.group.dead_letter_now(at(0, 1))?);
+    assert!(!p.group.dead_letter_now(at(0, 0))?);
+    assert!(p.is_empty());
+
+    in_flight.ack()?;
+    assert_eq!(consume(&mut p.consumer), [1, 31]);
+    assert_eq!(
+        Vec::from_iter(dead(&p.group).iter().map(|dead| dead.0)),
+        [11]
+    );
+    Ok(())
+}
+
+#[test]
 fn seek_cancels_a_redrive_and_leaves_the_dead_letter() {
     each_order(|order| {
         let mut p = Pull::new(retrying().order(order))?;

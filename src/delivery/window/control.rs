@@ -17,6 +17,7 @@ impl Window {
 
         let mut offsets = Vec::from_iter(failed.take(limit));
         offsets.extend(self.queued_offsets(from.offset).take(limit));
+        offsets.extend(self.waiting_redriven(from.offset).take(limit));
         offsets.sort_unstable();
         offsets.truncate(limit);
 
@@ -133,8 +134,7 @@ impl Window {
     /// Exhausts a record that waits for a retry or is in the retry queue, so that the caller can
     /// build its dead letter. This needs no room in the window.
     pub(crate) fn exhaust_now(&mut self, offset: u64) -> Option<Exhausted> {
-        // Such a record already has a dead letter.
-        if self.is_redriven(offset) {
+        if self.is_redriven(offset) && !self.can_exhaust_redriven(offset) {
             return None;
         }
 

@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::Window;
-use super::retries::{Entry, RecordCopy};
+use super::retries::{Entry, RecordCopy, RetryState};
 use super::spans::{Class, State};
 
 /// The record of a dead letter, ready to enter the retry queue.
@@ -67,6 +67,28 @@ impl Window {
         let entry = self.retries.as_ref()?.redriven().get(&offset)?;
 
         entry.copy.as_deref()
+    }
+
+    /// Returns the redriven records from `first` on that have failed or wait behind another record
+    /// of the queue, in order.
+    pub(super) fn waiting_redriven(&self, first: u64) -> impl Iterator<Item = u64> {
+        let retries = self.retries.iter();
+
+        retries
+            .flat_map(move |retries| retries.redriven().range(first..))
+            .filter(|(_, entry)| entry.attempts > 0 || entry.state == RetryState::Blocked)
+            .map(|(&offset, _)| offset)
+    }
+
+    /// Returns `true` if a redriven record may be exhausted without a delivery.
+    pub(super) fn can_exhaust_redriven(&self, offset: u64) -> bool {
+        // An active record that has not been delivered may be waiting as invariant 3 says. Removing
+        // it would let the later records of its key overtake those in the window.
+        let state = self.span_of(offset).map(|span| span.state);
+        let is_waiting = matches!(state, Some(State::Retry(_) | State::Blocked));
+
+        // Invariant 2 also applies to the span of an exhausted record.
+        is_waiting && offset < self.cursor()
     }
 
     /// Returns the number of redriven records that have spans.
