@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
-use std::fmt::{self, Write};
+use std::fmt::Write;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
@@ -11,13 +11,11 @@ use super::any_codec::AnyCodec;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
+use crate::types::causes::WithCauses;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId, Details, RestoredError};
 
 /// The most distinct kinds of error that restored dead letters can have.
 const MAX_KINDS: usize = 4096;
-
-/// The most causes of a dead letter's error that are stored. A chain of causes can be cyclic.
-const MAX_CAUSES: usize = 32;
 
 /// A dead letter as plain data. The fields and their order are part of the file format.
 #[derive(Serialize, Deserialize)]
@@ -130,14 +128,6 @@ fn intern(kind: String) -> &'static str {
 fn describe(error: &(dyn Error + 'static)) -> String {
     let mut message = String::new();
 
-    unwind::contain(|| -> fmt::Result {
-        write!(message, "{error}")?;
-
-        let causes = std::iter::successors(error.source(), |&cause| cause.source());
-        for cause in causes.take(MAX_CAUSES) {
-            write!(message, ": {cause}")?;
-        }
-        Ok(())
-    });
+    unwind::contain(|| write!(message, "{}", WithCauses(error)));
     message
 }

@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::Position;
+use super::causes::WithCauses;
 use super::storage::StorageError;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
@@ -284,13 +285,6 @@ impl<T: ?Sized> fmt::Display for DeadLetter<T> {
             f,
             "{topic}/{position} failed in {group} after {attempts} attempt{plural}: "
         )?;
-        write!(f, "{kind}: {}", &**error)?;
-
-        let mut next = error.source();
-        while let Some(cause) = next {
-            write!(f, ": {cause}")?;
-            next = cause.source();
-        }
-        Ok(())
+        write!(f, "{kind}: {}", WithCauses(&**error))
     }
 }

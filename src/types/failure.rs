@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::causes::WithCauses;
 use super::refusal::{KeyInProgress, Refusal};
 use crate::sync::unwind;
 
@@ -155,9 +156,9 @@ impl Failure {
         self.0.kind
     }
 
-    /// Formats the error, which runs user code.
+    /// Formats the error and its causes, which runs user code.
     pub(crate) fn message(&self) -> String {
-        let message = unwind::contain(|| self.0.error.to_string());
+        let message = unwind::contain(|| WithCauses(&*self.0.error).to_string());
 
         message.unwrap_or_else(|| "the error could not be formatted".into())
     }

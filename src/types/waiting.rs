@@ -23,7 +23,7 @@ pub struct Retry {
     pub retry_at: Option<Timestamp>,
     /// The [kind](crate::DeadLetter::kind) of its last error.
     pub error_kind: Option<String>,
-    /// The first 512 bytes of the message of that error.
+    /// The first 512 bytes of the messages of that error and its causes.
     pub error: Option<String>,
 }
 
