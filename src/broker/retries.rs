@@ -35,7 +35,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// consumer.recv(1)?.nack("connection refused")?;
     ///
     /// let retries = webhooks.retries(0, 0, 100)?;
-    /// assert_eq!(retries[0].to_string(), r#"key "acme": "connection refused""#);
+    /// let line = r#"0@0, key "acme", 1 failed attempt: "connection refused""#;
+    /// assert_eq!(retries[0].to_string(), line);
     ///
     /// assert!(webhooks.retry_now(position)?);
     /// consumer.try_recv(1)?.nack("connection refused")?;

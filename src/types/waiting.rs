@@ -29,11 +29,15 @@ pub struct Retry {
 
 impl fmt::Display for Retry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.position)?;
+
         // The key and the error are untrusted, and can have line breaks.
-        match &self.key {
-            Some(key) => write!(f, "key {key:?}")?,
-            None => write!(f, "offset {}", self.position.offset)?,
+        if let Some(key) = &self.key {
+            write!(f, ", key {key:?}")?;
         }
+
+        let plural = if self.failed_attempts == 1 { "" } else { "s" };
+        write!(f, ", {} failed attempt{plural}", self.failed_attempts)?;
 
         match &self.error {
             Some(error) => write!(f, ": {error:?}"),

@@ -1,5 +1,7 @@
 //! Listing the waiting records, ending their wait, and the diagnosis of what they delay.
 
+use std::{fmt, io};
+
 use ringlog::stats::{Limit, PartitionStatus, RetryBlocking};
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
@@ -193,10 +195,9 @@ fn diagnosis_names_the_limit_the_keys_and_their_errors() -> TestResult {
         assert_eq!((diagnosis.waiting, diagnosis.delayed_keys), (3, 2));
 
         let text = diagnosis.to_string();
-        assert!(
-            text.ends_with(r#"key "0": "no answer\nfor 100"; key "1": "no answer\nfor 101""#),
-            "{text}"
-        );
+        let first = r#"0@0, key "0", 1 failed attempt: "no answer\nfor 100""#;
+        let second = r#"0@1, key "1", 1 failed attempt: "no answer\nfor 101""#;
+        assert!(text.ends_with(&format!("{first}; {second}")), "{text}");
         assert_eq!(text.contains("(3) is reached"), limit.is_some(), "{text}");
     }
     Ok(())
@@ -229,5 +230,50 @@ fn diagnosis_names_partition_order_an_upstream_retry_and_the_throttle() -> TestR
         Some(RetryBlocking::Upstream)
     );
     assert_eq!(shared.diagnose(0)?.limit, Some(Limit::Throttle(2)));
+    Ok(())
+}
+
+#[test]
+fn retry_displays_its_position_and_attempts() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, group) = failing_group(&simulator, GroupConfig::earliest().order(Order::Key))?;
+    topic.publish_batch(&mut vec![100, 10])?;
+    simulator.advance(secs(3600));
+
+    let lines = Vec::from_iter(group.retries(0, 0, 9)?.iter().map(ToString::to_string));
+    let expected = [
+        r#"0@0, key "0", 2 failed attempts: "no answer\nfor 100""#,
+        r#"0@1, key "0", 0 failed attempts"#,
+    ];
+    assert_eq!(lines, expected);
+    Ok(())
+}
+
+#[test]
+fn last_error_includes_its_causes() -> TestResult {
+    #[derive(Debug)]
+    struct CannotSend(io::Error);
+
+    impl fmt::Display for CannotSend {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("cannot send")
+        }
+    }
+
+    impl std::error::Error for CannotSend {
+        fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+            Some(&self.0)
+        }
+    }
+
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let group = topic.group("g", hourly(GroupConfig::earliest()))?;
+    group.subscribe("m", |_| Err(CannotSend(io::Error::other("refused")).into()))?;
+    topic.publish(0)?;
+    simulator.run_until_idle();
+
+    let retry = group.retries(0, 0, 1)?.remove(0);
+    assert_eq!(retry.error.as_deref(), Some("cannot send: refused"));
     Ok(())
 }
