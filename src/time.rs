@@ -14,18 +14,22 @@ use portable_atomic::AtomicU64;
 
 /// A point in time, in nanoseconds since the Unix epoch.
 ///
-/// The range ends in the year 2554. All arithmetic saturates.
+/// The range ends in the year 2554. All arithmetic saturates. A timestamp converts to and from
+/// [`SystemTime`], and through that to the types of date libraries.
 ///
 /// # Examples
 ///
 /// ```
 /// use ringlog::time::Timestamp;
-/// use std::time::Duration;
+/// use std::time::{Duration, SystemTime};
 ///
 /// let start = Timestamp::from_nanos(500);
 /// let end = start.saturating_add(Duration::from_micros(1));
 /// assert_eq!(end.as_nanos(), 1_500);
 /// assert_eq!(start.saturating_duration_since(end), Duration::ZERO);
+///
+/// let now = SystemTime::now();
+/// assert_eq!(SystemTime::from(Timestamp::from(now)), now);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -73,6 +77,21 @@ impl Timestamp {
     /// Returns `true` if this deadline has been reached at `now`. `MAX` is never reached.
     pub(crate) fn is_due_at(self, now: Timestamp) -> bool {
         self != Self::MAX && self <= now
+    }
+}
+
+impl From<SystemTime> for Timestamp {
+    /// Converts a time of day. A time outside the range becomes `ZERO` or `MAX`.
+    fn from(time: SystemTime) -> Self {
+        let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH);
+
+        Self::ZERO.saturating_add(since_epoch.unwrap_or_default())
+    }
+}
+
+impl From<Timestamp> for SystemTime {
+    fn from(time: Timestamp) -> Self {
+        Self::UNIX_EPOCH + Duration::from_nanos(time.0)
     }
 }
 
@@ -190,8 +209,7 @@ fn system_time() -> Timestamp {
         return Timestamp(monotonic_nanos());
     }
 
-    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    Timestamp::ZERO.saturating_add(elapsed)
+    SystemTime::now().into()
 }
 
 impl Default for SystemClock {

@@ -100,8 +100,7 @@ fn is_conflict(error: &(dyn StdError + 'static)) -> bool {
 }
 
 pub(super) fn timestamp(time: impl Into<SystemTime>) -> Timestamp {
-    let since_epoch = time.into().duration_since(SystemTime::UNIX_EPOCH);
-    Timestamp::ZERO.saturating_add(since_epoch.unwrap_or_default())
+    Timestamp::from(time.into())
 }
 
 #[derive(Clone)]
