@@ -3,6 +3,9 @@
 //! A redriven record is an entry of the [retry queue](super::retries), in every order. It has a copy
 //! from the start, and is delivered, retried and exhausted as any other entry is.
 //!
+//! It differs in two ways. Its ack and its dead letter are handled here, because they must not count
+//! the record again. Its delivery and its failure do not affect the throttle or partition order.
+//!
 //! # Invariants
 //!
 //! 1. The record was settled when it entered the queue, and the offsets, the counters of settled
@@ -19,7 +22,7 @@ use std::sync::Arc;
 
 use super::Window;
 use super::retries::{Entry, RecordCopy, RetryState};
-use super::spans::{Class, State};
+use super::spans::{Class, DeliveryId, State};
 
 /// The record of a dead letter, ready to enter the retry queue.
 pub(crate) struct RedrivenRecord {
@@ -38,12 +41,7 @@ impl Window {
 
     /// Adds a record to the queue. It must be settled, but the window need not have passed it yet.
     pub(in crate::delivery) fn redrive(&mut self, record: &RedrivenRecord) {
-        let entry = Entry {
-            key_name: record.key_name.clone(),
-            copy: Some(Box::new(record.copy.clone())),
-            is_redriven: true,
-            ..Entry::new(record.key)
-        };
+        let entry = Entry::redriven(record.key, record.key_name.clone(), record.copy.clone());
         self.retries_mut().insert(record.offset, entry);
 
         // An acquire looks at the queue only in a window that has had failures.
@@ -62,9 +60,16 @@ impl Window {
         self.has_retry_queue() && self.redriven_copy(offset).is_some()
     }
 
+    /// Returns `true` if the delivery `id`, which starts at `offset`, is that of a redriven record.
+    #[inline]
+    pub(super) fn is_redrive(&self, id: DeliveryId, offset: u64) -> bool {
+        // An older delivery can start at the same offset, if it has settled the record since.
+        self.is_redriven(offset) && self.is_in_flight(id, offset)
+    }
+
     /// Returns the copy of a record, if that is redriven.
     pub(crate) fn redriven_copy(&self, offset: u64) -> Option<&RecordCopy> {
-        let entry = self.retries.as_ref()?.redriven().get(&offset)?;
+        let entry = self.retries.as_ref()?.redriven().get(offset)?;
 
         entry.copy.as_deref()
     }
@@ -75,9 +80,9 @@ impl Window {
         let retries = self.retries.iter();
 
         retries
-            .flat_map(move |retries| retries.redriven().range(first..))
+            .flat_map(move |retries| retries.redriven().iter_from(first))
             .filter(|(_, entry)| entry.attempts > 0 || entry.state == RetryState::Blocked)
-            .map(|(&offset, _)| offset)
+            .map(|(offset, _)| offset)
     }
 
     /// Returns `true` if a redriven record may be exhausted without a delivery.
@@ -95,7 +100,16 @@ impl Window {
     pub(super) fn redriven_in_flight(&self) -> u64 {
         let retries = self.retries.as_deref();
 
-        retries.map_or(0, |retries| retries.redriven_in_flight())
+        retries.map_or(0, |retries| retries.redriven().in_flight())
+    }
+
+    /// Returns the number of records in flight that are not redriven.
+    pub(in crate::delivery) fn in_flight(&self) -> u64 {
+        self.spans
+            .in_flight()
+            .filter(|(offsets, _)| !self.is_redriven(offsets.start))
+            .map(|(offsets, _)| offsets.end - offsets.start)
+            .sum()
     }
 
     /// Returns the lowest redriven record from `first` on that may be delivered now. If another one
@@ -104,14 +118,15 @@ impl Window {
         let retries = self.retries.as_deref()?;
 
         // At most one record of each key is Due, so this passes few records.
-        for &offset in retries.due_redriven().range(first..) {
+        for (offset, entry) in retries.redriven().due_from(first) {
+            // Invariant 2.
             if offset >= self.spans.cursor() {
                 self.awaiting_ack = true;
                 break;
             }
 
-            let key = retries.redriven()[&offset].key;
-            if !key.is_some_and(|key| self.is_key_in_window(key)) {
+            // Invariant 3.
+            if !entry.key.is_some_and(|key| self.is_key_in_window(key)) {
                 return Some(offset);
             }
             self.awaiting_ack = true;
@@ -132,8 +147,20 @@ impl Window {
         true
     }
 
+    /// Removes a redriven record that has a new dead letter. Returns `false`, and changes nothing,
+    /// if the record is not redriven.
+    pub(in crate::delivery) fn dead_letter_redriven(&mut self, offset: u64) -> bool {
+        if !self.is_redriven(offset) {
+            return false;
+        }
+
+        self.finish_redriven(offset);
+        self.commit();
+        true
+    }
+
     /// Removes a redriven record that is in flight or exhausted.
-    pub(super) fn finish_redriven(&mut self, offset: u64) {
+    fn finish_redriven(&mut self, offset: u64) {
         debug_assert!(offset < self.cursor(), "invariant 2");
 
         self.spans.set_state(Class::InFlight, offset, State::Done);
@@ -150,7 +177,7 @@ impl Window {
     /// Removes all redriven records. The caller has removed all spans.
     pub(super) fn cancel_redrives(&mut self) {
         let retries = self.retries.iter();
-        let records = retries.flat_map(|retries| retries.redriven().keys().copied());
+        let records = retries.flat_map(|retries| retries.redriven().offsets());
 
         for offset in Vec::from_iter(records) {
             self.remove_from_queue(offset);
