@@ -45,6 +45,16 @@
 //! | `ringlog_dead_letters_evicted_total` | Dead letters that a full queue discarded |
 //! | `ringlog_members` | The group's members |
 //!
+//! | Without labels, if the broker has a directory | Meaning |
+//! |---|---|
+//! | `ringlog_storage_syncs_total` | Syncs of the data file |
+//! | `ringlog_storage_sync_microseconds_total` | The time that those syncs have taken |
+//! | `ringlog_storage_written_bytes_total` | Bytes that were written to the data file |
+//! | `ringlog_storage_errors_total` | Operations on the data file that failed |
+//! | `ringlog_storage_rollbacks_total` | Transactions that opening has discarded |
+//! | `ringlog_storage_file_bytes` | The length of the data file |
+//! | `ringlog_storage_unconfirmed_records` | Published records that are not on disk yet |
+//!
 //! # The age of the oldest record
 //!
 //! The age is reported for every group, including one that is paused or has no members. It is exact

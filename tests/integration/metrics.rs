@@ -180,15 +180,19 @@ fn reports_delayed_records_until_the_topic_is_deleted() -> TestResult {
 
 #[test]
 fn every_metric_is_described_and_documented_with_its_labels() -> TestResult {
-    let (simulator, reporter, registry) = setup();
-    keyed_topic(simulator.broker()).group("g", GroupConfig::earliest())?;
-    registry.scrape(&reporter);
+    // Only a broker that has a directory reports the metrics of storage.
+    let directory = tempfile::tempdir()?;
+    let broker = Broker::open(&directory)?;
+    let registry = Registry::default();
+    keyed_topic(&broker).group("g", GroupConfig::earliest())?;
+    registry.scrape(&Reporter::new(&broker));
+
     let (mut documented, mut header) = (BTreeMap::new(), "");
     let rows = include_str!("../../src/metrics/mod.rs")
         .lines()
         .filter(|l| l.starts_with("//! | "));
     for row in rows {
-        header = if row.contains("With the label") {
+        header = if row.starts_with("//! | With") {
             row
         } else {
             header
