@@ -40,7 +40,7 @@
 //! | What | Is certain to survive once |
 //! |---|---|
 //! | A record, and all earlier ones of its partition | it is [confirmed](crate::Topic::confirm), or any group has received it |
-//! | Acknowledgements, seeks, dead letters and new groups | the next transaction is complete; see [`StorageConfig::save_interval`] |
+//! | Acknowledgements, failed attempts and their retry times, seeks, dead letters and new groups | the next transaction is complete; see [`StorageConfig::save_interval`] |
 //! | Everything so far | [`flush`](crate::Topic::flush) has succeeded, or a close has reported no error |
 //!
 //! A record that was not confirmed may be lost, and its offset is then used again. Records whose
@@ -51,7 +51,7 @@
 //! Some settings of [topics](crate::TopicConfig::replace_stored_settings) and of
 //! [groups](crate::GroupConfig::replace_stored_settings) are stored too.
 //!
-//! Members, pauses, counters and the attempts of unsettled records are not stored.
+//! Members, pauses, counters and [redrives](crate::Group::redrive) are not stored.
 //! Neither are [ephemeral](crate::GroupConfig::ephemeral) groups and groups with generated names,
 //! such as that of [`Topic::subscribe`](crate::Topic::subscribe).
 //!

@@ -204,7 +204,8 @@ impl<T: ?Sized> DeadLetter<T> {
         self.details.position
     }
 
-    /// Returns the number of deliveries that failed, which is at least 1.
+    /// Returns the number of deliveries that failed. It is 0 only if
+    /// [`dead_letter_now`](crate::Group::dead_letter_now) has taken a record that had not failed.
     pub fn attempts(&self) -> u32 {
         self.details.attempts
     }
@@ -218,7 +219,8 @@ impl<T: ?Sized> DeadLetter<T> {
 
     /// Returns the short type name of the error, or `Error` for a string or a boxed error. Failures
     /// that the broker detects have the kinds `Panic`, `LeaseExpired`, `Undecodable` and
-    /// `Unsettled`, the last for a dropped batch or receipt.
+    /// `Unsettled`, the last for a dropped batch or receipt. The kind is `Requested` after
+    /// [`dead_letter_now`](crate::Group::dead_letter_now).
     pub fn kind(&self) -> &'static str {
         self.details.kind
     }
