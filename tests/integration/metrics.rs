@@ -181,7 +181,7 @@ fn reports_delayed_records_until_the_topic_is_deleted() -> TestResult {
 #[test]
 fn every_metric_is_described_and_documented_with_its_labels() -> TestResult {
     // Only a broker that has a directory reports the metrics of storage.
-    let directory = tempfile::tempdir()?;
+    let directory = tempfile::tempdir().unwrap();
     let broker = Broker::open(&directory)?;
     let registry = Registry::default();
     keyed_topic(&broker).group("g", GroupConfig::earliest())?;
