@@ -464,7 +464,8 @@ fn other_process_lists_the_failed_records() {
 
         let own = owner.group.retries(0, 0, 9)?;
         assert_eq!(summarize(&own), expected);
-        assert_eq!(own[0].to_string(), r#"key "0": "unavailable""#);
+        let line = r#"0@1, key "0", 1 failed attempt: "unavailable""#;
+        assert_eq!(own[0].to_string(), line);
 
         let missing = operator.group.retries(1, 0, 9);
         assert!(matches!(missing, Err(Error::PartitionNotFound { .. })));
