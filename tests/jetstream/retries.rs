@@ -513,6 +513,37 @@ fn other_process_ends_the_wait_of_a_record() {
 }
 
 #[test]
+fn owner_ends_the_wait_of_a_redriven_record() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Key), |_| Err("unavailable".into()));
+        let owner = service.start().await?;
+        let group = &owner.group;
+
+        let dead_letter_when_waiting = async || -> TestResult {
+            assert_eq!(service.take_calls(&owner, 1).await, [(0, 1)]);
+            let is_waiting = async || group.retries_async(0, 0, 9).await.unwrap().len() == 1;
+            wait_until("the record waits", is_waiting).await;
+
+            assert!(group.dead_letter_now_async(at(0, 0)).await?);
+            Ok(owner.broker.drain_async(WATCHDOG).await?)
+        };
+
+        store(&admin, 0..1, |_| 0).await?;
+        dead_letter_when_waiting().await?;
+        let first = group.dead_letters_async().await?[0].id();
+
+        assert_eq!(group.redrive_async(first).await?.accepted, 1);
+        dead_letter_when_waiting().await?;
+        wait_until_no_requests(&admin).await;
+
+        assert!(group.dead_letters_async().await?[0].id() > first);
+        expect_requested_dead_letter(group, 0).await
+    });
+}
+
+#[test]
 fn requests_wait_for_the_successor_of_a_failed_owner() {
     run(async {
         let server = Server::start();
