@@ -13,8 +13,10 @@
 use std::ops::Range;
 
 use rangemap::RangeSet;
+use rustc_hash::FxHashMap;
 
 use super::progress::Progress;
+use super::recovery::Crashes;
 use super::window::{Version, WaitingRecord};
 use super::withheld::Withheld;
 
@@ -35,6 +37,8 @@ pub(crate) struct Checkpoint {
     /// The number of settled records between `committed` and the end of `unsettled`.
     pub(crate) settled: u64,
     pub(crate) version: Version,
+    /// Present while the partition is recovering. The backend must report when it has stored this.
+    pub(crate) crashes: Option<Crashes>,
 }
 
 /// Which records below an end are not settled. A record can be in both lists.
@@ -66,7 +70,7 @@ impl Progress {
         let committed = self.window.committed();
         let unreported = self.intake.gap_to_find_again(committed);
         let mut unsettled = Unsettled {
-            end: self.window.next().max(self.resumed_end),
+            end: self.checkpoint_end().max(self.resumed_end),
             ..Unsettled::default()
         };
 
@@ -100,7 +104,23 @@ impl Progress {
             settled: unsettled.end - committed - count,
             unsettled,
             version: self.window.version(),
+            crashes: self.crashes(),
         }
+    }
+
+    /// Returns the end of the window, unless its last records were dropped and no delivery has
+    /// reported that. A group that resumes before those drops them again, and reports them.
+    fn checkpoint_end(&self) -> u64 {
+        let next = self.window.next();
+        let unreported = self.intake.gap_to_find_again(next);
+        if unreported == 0 || !self.window.config().drops_records() {
+            return next;
+        }
+
+        // The records of a gap need not be consecutive.
+        let unsettled = self.window.unsettled_records();
+        let unsettled_end = unsettled.map(|offsets| offsets.end).max();
+        unsettled_end.map_or(next, |end| end.max(next.saturating_sub(unreported)))
     }
 
     /// Continues from a checkpoint. The window must be empty, and at the checkpoint's offset. The
@@ -120,12 +140,19 @@ impl Progress {
 
         let records = unsettled.records_from(first);
         let end = if self.can_pass_settled(&records, log_start) {
-            self.pass_settled(records, unsettled.end, log_start)
+            self.pass_settled(records, &unsettled, log_start)
         } else {
             first
         };
 
-        for (offset, record) in unsettled.waiting {
+        let mut key_names = FxHashMap::default();
+        for (offset, mut record) in unsettled.waiting {
+            // Only the first record of a key is sure to be stored with the key's name.
+            if let Some(key) = record.key {
+                let name = key_names.entry(key).or_insert(record.key_name);
+                record.key_name = name.clone();
+            }
+
             if offset >= self.window.next() {
                 self.window.inherit(offset, record);
             }
@@ -142,7 +169,7 @@ impl Progress {
         let config = self.window.config();
 
         // Such a group must see all records again to decide which ones to keep.
-        if config.drops_records() || config.conflates {
+        if config.conflates {
             return false;
         }
 
@@ -151,14 +178,24 @@ impl Progress {
         !config.has_filter || lens.sum::<u64>() <= MAX_RECHECKED
     }
 
-    /// Makes `records` the only ones below `end` that the group receives. Returns the offset from
-    /// which it receives every record.
-    fn pass_settled(&mut self, records: RangeSet<u64>, end: u64, log_start: u64) -> u64 {
+    /// Makes `records` the only ones below the end of `unsettled` that the group receives. Returns
+    /// the offset from which it receives every record.
+    fn pass_settled(
+        &mut self,
+        records: RangeSet<u64>,
+        unsettled: &Unsettled,
+        log_start: u64,
+    ) -> u64 {
+        let end = unsettled.end;
         let first = self.window.next();
         let count: u64 = records.iter().map(|run| run.end - run.start).sum();
 
         let settled = end.saturating_sub(first) - count;
-        if settled == 0 {
+
+        // The overflow policy must not take a waiting record for a new one.
+        let has_waiting = count > 0 && !unsettled.waiting.is_empty();
+        let could_drop_waiting = has_waiting && self.window.config().drops_records();
+        if settled == 0 && !could_drop_waiting {
             return first;
         }
 

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use super::config::WindowConfig;
 use super::intake::{FilterResult, Intake, SkipReason};
+use super::recovery::{Crashes, Decoding, Recovery};
 use super::window::{DeliveryId, Exhausted, Moment, RedrivenRecord, Window};
 use super::withheld::Withheld;
 use crate::types::LogStart;
@@ -27,6 +28,7 @@ pub(crate) struct Progress {
     /// settled.
     pub(super) start: u64,
     /// If the group has resumed above settled records, the end of that checkpoint. Otherwise zero.
+    /// It also covers each inherited record that is settled before the window reaches it.
     pub(super) resumed_end: u64,
     pub(crate) window: Window,
     pub(super) intake: Intake,
@@ -35,6 +37,8 @@ pub(crate) struct Progress {
     pub(super) due_end: u64,
     /// Whether a member has waited for a batch to fill since `due_end` was last raised.
     pub(super) has_batch_waiter: bool,
+    /// Present after a crash, until the backend has stored that the partition has made progress.
+    pub(super) recovery: Option<Box<Recovery>>,
 }
 
 impl Progress {
@@ -47,6 +51,7 @@ impl Progress {
             withheld: Withheld::new(start),
             due_end: 0,
             has_batch_waiter: false,
+            recovery: None,
         }
     }
 
@@ -59,6 +64,14 @@ impl Progress {
     /// Returns the number of accepted records that have not entered the window.
     pub(crate) fn queued(&self) -> u64 {
         self.intake.queued()
+    }
+
+    /// Returns `true` if the intake has yet to see an inherited record.
+    pub(crate) fn has_unfiltered_inherited(&self) -> bool {
+        self.window
+            .inherited_from(self.accepted_end())
+            .next()
+            .is_some()
     }
 
     /// Returns the records that the group still needs if the log ends at `end`, in order.
@@ -86,6 +99,11 @@ impl Progress {
     /// more. An empty range starts at the record that the filter is waiting for.
     pub(crate) fn unfiltered(&self, end: u64) -> Option<Range<u64>> {
         let first = self.first_unfiltered()?;
+
+        // Decoding a suspect, or filtering it, can be what kills the process.
+        if let Some(search) = self.search() {
+            return (search.running() == Some(first)).then_some(first..first + 1);
+        }
         Some(first..end.min(self.window.limit()))
     }
 
@@ -173,6 +191,18 @@ impl Progress {
         self.withhold(expired);
     }
 
+    /// Exhausts a waiting record on request, so that the caller can build its dead letter.
+    pub(crate) fn exhaust_now(&mut self, offset: u64) -> Option<Exhausted> {
+        if self.window.inherited_at(offset).is_none() {
+            return self.window.exhaust_now(offset);
+        }
+
+        if offset >= self.window.limit() || !self.intake.enqueue_inherited(&self.window, offset) {
+            return None;
+        }
+        self.window.claim_inherited(offset)
+    }
+
     /// Finishes an exhausted record. Returns `true` if the caller must store its dead letter, and
     /// `false` if a seek or the group's deletion has discarded the record in the meantime.
     pub(crate) fn dead_letter(&mut self, record: Exhausted) -> bool {
@@ -186,7 +216,14 @@ impl Progress {
         }
 
         self.withhold(record.offset..record.offset + 1);
-        self.window.dead_letter(record);
+
+        if self.window.inherited_at(record.offset).is_some() {
+            self.window.dead_letter_inherited(record);
+            self.intake.remove(&mut self.window, record.offset);
+            self.resumed_end = self.resumed_end.max(record.offset + 1);
+        } else {
+            self.window.dead_letter(record);
+        }
         true
     }
 
@@ -306,5 +343,95 @@ impl Progress {
             self.start + acked + dead_lettered + lost + excluded + unsettled,
             "invariant 2"
         );
+    }
+}
+
+/// [Recovering](super::recovery) from crashes.
+impl Progress {
+    /// Applies the `crashes` of a partition that has just resumed. Its log ended at `log_end` after
+    /// the last of them.
+    pub(crate) fn begin_recovery(&mut self, crashes: Crashes, log_end: u64) {
+        debug_assert!(self.recovery.is_none());
+
+        // No record can be to blame if the group had settled all of them.
+        if crashes.is_empty() || self.window.committed() >= log_end {
+            return;
+        }
+
+        let waiting_end = self.window.next() + self.window.waiting();
+        let recovery = Recovery::new(crashes, self.resumed_end.max(waiting_end), log_end);
+
+        // A suspect is delivered alone, so it could never fill a batch.
+        if recovery.is_searching() {
+            self.due_end = self.due_end.max(log_end);
+        }
+        self.recovery = Some(Box::new(recovery));
+    }
+
+    pub(crate) fn end_recovery(&mut self) {
+        self.recovery = None;
+    }
+
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.recovery.is_some()
+    }
+
+    #[inline]
+    pub(super) fn search(&self) -> Option<&Recovery> {
+        let recovery = self.recovery.as_deref();
+
+        recovery.filter(|recovery| recovery.is_searching())
+    }
+
+    #[inline]
+    pub(crate) fn is_searching(&self) -> bool {
+        self.search().is_some()
+    }
+
+    /// Returns what a checkpoint has about crashes, if the partition is recovering.
+    pub(super) fn crashes(&self) -> Option<Crashes> {
+        let recovery = self.recovery.as_deref()?;
+
+        Some(recovery.to_stored(&self.window, &self.intake))
+    }
+
+    pub(crate) fn note_crashes_stored(&mut self, crashes: Crashes) {
+        if crashes.is_empty() && !self.is_searching() {
+            self.recovery = None;
+        }
+
+        if let Some(recovery) = &mut self.recovery {
+            recovery.note_stored(crashes, &mut self.window, &self.intake);
+        }
+    }
+
+    pub(crate) fn decoding(&self) -> Decoding {
+        match &self.recovery {
+            Some(recovery) => recovery.decoding(&self.window.config().retry),
+            None => Decoding::Ahead,
+        }
+    }
+
+    /// Returns a number above those of the suspects that need no place in the broker's queue.
+    pub(crate) fn suspect_number(&self) -> u64 {
+        self.search().map_or(u64::MAX, Recovery::suspect_number)
+    }
+
+    /// Returns the number of the suspect that waits for those of other partitions, if one does.
+    pub(crate) fn queued_suspect(&self) -> Option<u64> {
+        let search = self.search()?;
+
+        search.is_queued().then(|| search.suspect_number())
+    }
+
+    /// Lets the suspect with this number continue, because it is first in the broker's queue.
+    pub(crate) fn begin_storing_suspect(&mut self, number: u64) {
+        if let Some(recovery) = &mut self.recovery {
+            recovery.begin_storing(number, &mut self.window);
+        }
+    }
+
+    pub(crate) fn search_waits_for_save(&self) -> bool {
+        self.search().is_some_and(Recovery::waits_for_save)
     }
 }

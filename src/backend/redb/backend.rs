@@ -199,13 +199,25 @@ impl TopicBackend for StoredTopic {
     }
 
     fn open_group(&self, group: NewGroup) -> Result<Arc<GroupState>, Error> {
-        let restored = if group.settings.is_stored() {
-            self.restore_group(&group)?
-        } else {
-            RestoredGroup::default()
-        };
+        if !group.settings.is_stored() {
+            return group.build(RestoredGroup::default());
+        }
 
-        group.build(restored)
+        let restored = self.restore_group(&group)?;
+        let crashes = self.restore_crashes(&group)?;
+        let group = group.build(restored)?;
+
+        let save = self.storage.flush_on_wake();
+        for (partition, crashes) in crashes {
+            let external = group.log(partition).external();
+            let epochs = &external
+                .expect("a durable topic has an external log")
+                .epochs;
+
+            // The records that this process has published cannot have caused earlier crashes.
+            group.begin_recovery(partition, crashes, epochs.current_start(), &save);
+        }
+        Ok(group)
     }
 
     fn redrive<'a>(
