@@ -17,6 +17,7 @@ impl Window {
 
         let mut offsets = Vec::from_iter(failed.take(limit));
         offsets.extend(self.queued_offsets(from.offset).take(limit));
+        offsets.extend(self.waiting_redriven(from.offset).take(limit));
         offsets.sort_unstable();
         offsets.truncate(limit);
 
@@ -138,10 +139,11 @@ impl Window {
             return None;
         }
 
-        // Neither condition holds for a redriven record, which already has a dead letter.
-        let is_in_queue = self.is_queued(offset);
+        let is_in_queue = self.entry(offset).is_some();
         let span = self.span_of(offset)?;
-        let is_waiting = if is_in_queue {
+        let is_waiting = if self.is_redriven(offset) {
+            self.can_exhaust_redriven(offset)
+        } else if is_in_queue {
             span.state.is_waiting()
         } else {
             matches!(self.spans.state_of(offset), Some(State::Retry(_)))

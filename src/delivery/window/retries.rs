@@ -151,6 +151,11 @@ impl RedrivenEntries {
         self.entries.keys().copied()
     }
 
+    /// Returns the records from `offset` on, in order.
+    pub(super) fn iter_from(&self, offset: u64) -> impl Iterator<Item = (u64, &Entry)> {
+        self.entries.range(offset..).map(|(&at, entry)| (at, entry))
+    }
+
     /// Returns the Due records from `offset` on, in order.
     pub(super) fn due_from(&self, offset: u64) -> impl Iterator<Item = (u64, &Entry)> {
         self.due.range(offset..).map(|&at| (at, &self.entries[&at]))
