@@ -746,12 +746,13 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// deliveries, but [`Broker::drain`](crate::Broker::drain) does.
     ///
     /// Each record has the payload of its dead letter, is delivered alone, and gets all attempts of
-    /// the retry policy. Its dead letter stays until it is settled. An ack then removes the
-    /// dead letter, and a final failure replaces it with one that has a new id. Repeating the call
-    /// meanwhile changes nothing. A seek, a close or a crash cancels the redrive, and leaves the
-    /// dead letter. Deleting the dead letter does not cancel it. If the record fails,
-    /// [`retries`](Self::retries) lists it, and [`dead_letter_now`](Self::dead_letter_now) ends the
-    /// redrive.
+    /// the retry policy. The dead letter stays until the record is settled. An ack then removes it,
+    /// and a final failure replaces it with one that has a new id. Meanwhile, repeating this call
+    /// changes nothing, and deleting the dead letter does not stop the deliveries.
+    ///
+    /// While a record waits for a retry, [`retries`](Self::retries) lists it, and
+    /// [`dead_letter_now`](Self::dead_letter_now) ends its redrive. A seek, a close or a crash
+    /// cancels the redrive, and leaves the dead letter.
     ///
     /// A redriven record waits for the earlier records that are in flight or, in partition order,
     /// that wait for a retry. In key order it also takes turns with the other records of its key,

@@ -99,8 +99,8 @@ pub(crate) struct DeadLetterIds {
 }
 
 impl DeadLetterIds {
-    /// Returns the ids from the lowest present one up to the next one.
-    pub(crate) fn span(&self) -> Range<u64> {
+    /// Returns the range from the lowest present id up to `next`.
+    pub(crate) fn bounds(&self) -> Range<u64> {
         self.present.first().map_or(self.next, |ids| ids.start)..self.next
     }
 }
@@ -373,8 +373,8 @@ impl DeadLetterQueue {
         self.state.lock().since(first_id)
     }
 
-    pub(crate) fn id_span(&self) -> Range<u64> {
-        self.state.lock().ids.span()
+    pub(crate) fn id_bounds(&self) -> Range<u64> {
+        self.state.lock().ids.bounds()
     }
 
     /// Returns `true` if the queue has changed since [`take_changes`](Self::take_changes) found
@@ -386,7 +386,7 @@ impl DeadLetterQueue {
     }
 
     /// Calls `read` under the lock with the current ids, the dead letters from `first_id` on, and the
-    /// ids that have been removed since the last call. It must not drop those dead letters.
+    /// ids that have been removed since the last call. `read` must not drop the dead letters.
     pub(crate) fn take_changes<R>(
         &self,
         first_id: u64,

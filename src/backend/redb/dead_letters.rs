@@ -2,13 +2,13 @@
 //!
 //! A start must not read them, so their ids are stored too. Each *block* of consecutive ids has a row
 //! with those that are present, and a save writes only the blocks that have changed. One more row
-//! has the *span*, from the lowest present id to the next one.
+//! has the *bounds*: the lowest present id, and the id that the next dead letter will get.
 //!
 //! # Invariants
 //!
-//! 1. The dead letters, the blocks and the span are saved in one transaction.
-//! 2. The row of a block stays until the span has passed it, even if it is empty. A salvage can thus
-//!    tell a removed dead letter from a present one.
+//! 1. The dead letters, the blocks and the bounds are saved in one transaction.
+//! 2. The row of a block stays until the bounds have passed it, even if it is empty. A salvage can
+//!    thus tell a removed dead letter from a present one.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -70,15 +70,11 @@ fn blocks_of(
 
 /// Returns the rows with these ids, for a new file.
 pub(super) fn id_rows(group: &Key, ids: &DeadLetterIds) -> Vec<Change> {
-    let mut rows = vec![group.field(GroupField::DeadLetterSpan).put(&ids.span())];
+    let mut rows = vec![group.field(GroupField::DeadLetterBounds).put(&ids.bounds())];
 
+    let key = group.field(GroupField::DeadLetterIds);
     for (block, ranges) in blocks_of(&ids.present, ids.present.iter().cloned()) {
-        rows.push(
-            group
-                .field(GroupField::DeadLetterIds)
-                .number(block)
-                .put(&ranges),
-        );
+        rows.push(key.number(block).put(&ranges));
     }
     rows
 }
@@ -94,9 +90,9 @@ pub(super) fn new_ids() -> DeadLetterIds {
 /// Reads the ids of the group with this key.
 pub(super) fn restore_ids(store: &dyn Store, group: &Key) -> Result<DeadLetterIds, StorageError> {
     let blocks: Vec<Vec<Range<u64>>> = read_rows(store, &group.field(GroupField::DeadLetterIds))?;
-    let span: Option<Range<u64>> = read_row(store, &group.field(GroupField::DeadLetterSpan))?;
+    let bounds: Option<Range<u64>> = read_row(store, &group.field(GroupField::DeadLetterBounds))?;
 
-    let mut end = span.map(|span| span.end);
+    let mut end = bounds.map(|bounds| bounds.end);
     let mut present = RangeSet::new();
     for ids in blocks.into_iter().flatten() {
         if ids.is_empty() {
@@ -141,7 +137,7 @@ impl DeadLetterStore for DeadLetterReader {
 
 /// The changes to a group's dead letters up to one time.
 pub(super) struct DeadLetterSnapshot {
-    span: Range<u64>,
+    bounds: Range<u64>,
     changes: DeadLetterChanges,
     /// The present ids of each block that has changed.
     blocks: BTreeMap<u64, Vec<Range<u64>>>,
@@ -150,10 +146,10 @@ pub(super) struct DeadLetterSnapshot {
 impl DeadLetterSnapshot {
     /// Returns the state with which a group that has never been stored was created.
     pub(super) fn at_start(queue: &DeadLetterQueue) -> Self {
-        let oldest = queue.id_span().start;
+        let oldest = queue.id_bounds().start;
 
         Self {
-            span: oldest..oldest,
+            bounds: oldest..oldest,
             changes: DeadLetterChanges::default(),
             blocks: BTreeMap::new(),
         }
@@ -164,17 +160,17 @@ impl DeadLetterSnapshot {
 #[derive(Default)]
 pub(super) struct DeadLetterWriter {
     /// `None` until the group is first saved.
-    span: Option<Range<u64>>,
+    bounds: Option<Range<u64>>,
 }
 
 impl DeadLetterWriter {
     /// Returns the id below which all dead letters have been saved.
     pub(super) fn end(&self) -> u64 {
-        self.span.as_ref().map_or(0, |span| span.end)
+        self.bounds.as_ref().map_or(0, |bounds| bounds.end)
     }
 
     pub(super) fn has_changed(&self, queue: &DeadLetterQueue) -> bool {
-        self.span.is_none() || queue.has_changes(self.end())
+        self.bounds.is_none() || queue.has_changes(self.end())
     }
 
     /// Takes the changes since the last snapshot, which must have been saved.
@@ -184,7 +180,7 @@ impl DeadLetterWriter {
             let changed = added.chain(changes.removed.iter().cloned());
 
             DeadLetterSnapshot {
-                span: ids.span(),
+                bounds: ids.bounds(),
                 blocks: blocks_of(&ids.present, changed),
                 changes,
             }
@@ -198,16 +194,16 @@ impl DeadLetterWriter {
         codec: &dyn AnyCodec,
         changes: &mut Vec<Change>,
     ) {
-        let DeadLetterSnapshot { span, blocks, .. } = snapshot;
+        let DeadLetterSnapshot { bounds, blocks, .. } = snapshot;
         let DeadLetterChanges { added, removed } = &snapshot.changes;
 
-        if self.span.as_ref() != Some(span) {
-            changes.push(group.field(GroupField::DeadLetterSpan).put(span));
-            self.span = Some(span.clone());
+        if self.bounds.as_ref() != Some(bounds) {
+            changes.push(group.field(GroupField::DeadLetterBounds).put(bounds));
+            self.bounds = Some(bounds.clone());
         }
 
         let key = group.field(GroupField::DeadLetterIds);
-        let first_block = span.start / BLOCK_LEN;
+        let first_block = bounds.start / BLOCK_LEN;
         for (&block, ranges) in blocks.range(first_block..) {
             changes.push(key.number(block).put(ranges));
         }

@@ -27,7 +27,7 @@ pub(crate) enum GroupField {
     Row = 0,
     Crashes = b'c',
     DeadLetter = b'd',
-    DeadLetterSpan = b'e',
+    DeadLetterBounds = b'e',
     DeadLetterIds = b'f',
     Offset = b'o',
     Waiting = b'r',

@@ -236,14 +236,14 @@ impl Salvage<'_> {
     /// Copies the dead letters that a group has not removed. Returns the number that are lost.
     fn copy_dead_letters(&mut self, group: &Key) -> Result<u64, StorageError> {
         let rows = self.rows;
-        let span_key = group.field(GroupField::DeadLetterSpan);
-        let span = self.row::<Range<u64>>(&span_key).unwrap_or_default();
-        let span_saved_in = rows.transaction(&span_key.0);
+        let bounds_key = group.field(GroupField::DeadLetterBounds);
+        let bounds = self.row::<Range<u64>>(&bounds_key).unwrap_or_default();
+        let bounds_saved_in = rows.transaction(&bounds_key.0);
 
-        // Other rows have been removed, or belong to an earlier group with this name. The span can be
-        // missing, or older than the row.
+        // Other rows have been removed, or belong to an earlier group with this name. The bounds can
+        // be missing, or older than the row.
         let is_current =
-            |key: &[u8], id: u64| span.contains(&id) || rows.transaction(key) > span_saved_in;
+            |key: &[u8], id: u64| bounds.contains(&id) || rows.transaction(key) > bounds_saved_in;
 
         let mut listed = RangeSet::new();
         for key in rows.keys(group.field(GroupField::DeadLetterIds).prefixed()) {
@@ -257,7 +257,7 @@ impl Salvage<'_> {
         }
 
         let mut kept = DeadLetterIds {
-            next: span.end,
+            next: bounds.end,
             present: RangeSet::new(),
         };
         let mut lost = count_ids(&Vec::from_iter(listed.iter().cloned()));
