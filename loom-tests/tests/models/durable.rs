@@ -3,13 +3,17 @@
 
 use std::sync::Arc;
 use std::task::{Wake, Waker};
+use std::time::Duration;
 
 use loom::sync::Notify;
 use ringlog::durable::MemoryStore;
 use ringlog::executor::{Step, Task};
-use ringlog::{Position, TopicConfig, preemption_point};
+use ringlog::time::Timestamp;
+use ringlog::{Overflow, Position, StartAt, TopicConfig, preemption_point};
 
-use crate::fixture::{Fixture, Producers, capacity, consume, consume_all, run_until_idle};
+use crate::fixture::{
+    Fixture, Producers, capacity, consume, consume_all, run_until_idle, start_at,
+};
 use crate::futures::{AsyncTask, Completion};
 use crate::harness::{check, race, uninterrupted};
 
@@ -196,5 +200,59 @@ fn output_and_ack_against_transaction() {
         };
         race(|| writer.poll(None), handle);
         (store.offset("topic", "group"), store.end("output"))
+    });
+}
+
+/// Publishes a delayed record that is already due.
+fn publish_due(fixture: &Fixture, id: u64) {
+    let payload = fixture.payload(id);
+
+    fixture.topic.publish_at(payload, Timestamp::ZERO).unwrap();
+}
+
+#[test]
+fn delayed_publish_against_sleeping_writer() {
+    check(2, [false, true], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(2));
+        let release = || write_until(&mut writer, || store.end("topic") == 1);
+
+        race(release, || publish_due(&fixture, 0)).0
+    });
+}
+
+/// The record is due, and the writer has found its partition full.
+#[test]
+fn ack_against_delayed_record_that_waits_for_room() {
+    check(2, [false, true], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(2));
+        let config = start_at(StartAt::Earliest).overflow(Overflow::Block(1));
+        let (_group, mut consumer) = fixture.consumer_with("group", config);
+        fixture.publish(0);
+        publish_due(&fixture, 1);
+        run_until_idle(&mut writer);
+        assert_eq!(store.end("topic"), 1);
+
+        let release = || write_until(&mut writer, || store.end("topic") == 2);
+        race(release, || consume(consumer.try_recv(1).unwrap())).0
+    });
+}
+
+/// The outcome is whether the drain has slept.
+#[test]
+fn drain_against_release_of_a_delayed_record() {
+    check(2, [false, true], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(2));
+        publish_due(&fixture, 0);
+
+        // This transaction stores the row, and the next one moves the record to the log.
+        writer.poll(None);
+        assert_eq!(store.end("topic"), 0);
+
+        let drain = || {
+            fixture.broker.drain(Duration::MAX).unwrap();
+            assert_eq!(stored_end(&store), 1);
+        };
+        race(|| writer.poll(None), drain);
+        fixture.sleeps() > 0
     });
 }
