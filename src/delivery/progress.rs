@@ -247,7 +247,7 @@ impl Progress {
         counters.replayed += end - offset - ahead;
 
         self.window.reset(offset, requested);
-        self.intake.reset(offset);
+        self.intake.reset(&self.window, offset);
         self.resumed_end = 0;
         self.debug_assert_invariants();
     }

@@ -475,3 +475,27 @@ fn handler_of_a_waiting_record_may_wait_for_its_own_topic() -> TestResult {
     }
     Ok(())
 }
+
+#[test]
+fn record_whose_filter_has_failed_is_filtered_again_after_a_seek() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = topic_with(&simulator, TopicConfig::new().capacity(1));
+
+    let has_failed = AtomicBool::new(false);
+    let config = hourly().filter(move |&value| {
+        assert!(has_failed.swap(true, SeqCst), "the first call fails");
+        value > 0
+    });
+    let group = topic.group("g", config)?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish(0)?;
+    assert!(consume(&mut consumer).is_empty());
+    deliver(&topic, &mut consumer, [1], |_| false)?;
+
+    assert_eq!(group.seek(0, StartAt::Earliest)?, 1);
+    simulator.advance(HOUR);
+    assert_eq!(consume(&mut consumer), [1]);
+    assert_eq!(group.stats().counters.filtered, 1);
+    Ok(())
+}

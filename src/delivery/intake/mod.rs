@@ -33,6 +33,7 @@ mod overflow;
 mod queue;
 mod unchecked;
 
+use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -97,9 +98,16 @@ impl Intake {
         }
     }
 
-    /// Forgets every record, and starts again at `offset`.
-    pub(super) fn reset(&mut self, offset: u64) {
-        *self = Self::new(self.config.clone(), offset);
+    /// Starts again at `offset`, after the window has been reset.
+    pub(super) fn reset(&mut self, window: &Window, offset: u64) {
+        // The records that the retry queue has kept are not offered again, so they keep their checks.
+        let mut unchecked = mem::take(&mut self.unchecked);
+        unchecked.retain(|offset| window.is_queued(offset));
+
+        *self = Self {
+            unchecked,
+            ..Self::new(self.config.clone(), offset)
+        };
     }
 
     /// Accepts `records`, and passes over the others below `end`, which are already settled. The

@@ -32,6 +32,10 @@ impl Unchecked {
         self.0.remove(&offset);
     }
 
+    pub(super) fn retain(&mut self, keep: impl Fn(u64) -> bool) {
+        self.0.retain(|&offset, _| keep(offset));
+    }
+
     /// Returns the end of the longest prefix of `offsets` that may be delivered together.
     #[inline]
     pub(super) fn end_of_delivery(&self, offsets: Range<u64>) -> u64 {
@@ -65,7 +69,7 @@ impl Unchecked {
     pub(super) fn prune(&mut self, unsettled: u64, is_settled: impl Fn(u64) -> bool) {
         // Each pass removes at least half of the entries, so the cost per record is constant.
         if self.0.len() as u64 > 2 * unsettled {
-            self.0.retain(|&offset, _| !is_settled(offset));
+            self.retain(|offset| !is_settled(offset));
         }
     }
 }
