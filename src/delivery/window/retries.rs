@@ -332,6 +332,20 @@ impl Retries {
         self.note_unsaved(offset);
     }
 
+    /// Blocks the active record of `key` if that is above `offset`, which the caller must then
+    /// insert. Such a record is redriven, and cannot be delivered until the window has passed it.
+    pub(super) fn make_way_for(&mut self, key: u64, offset: u64) {
+        let Some(later) = self.active_record(key).filter(|&active| active > offset) else {
+            return;
+        };
+
+        self.active.remove(&key);
+        self.update(later, |entry| {
+            debug_assert!(entry.is_redriven && entry.state == RetryState::Due);
+            entry.state = RetryState::Blocked;
+        });
+    }
+
     /// Changes a record, which must be in the queue. `change` must keep invariant 1.
     pub(super) fn update(&mut self, offset: u64, change: impl FnOnce(&mut Entry)) {
         let mut entry = self.take(offset).expect("the record is in the queue");

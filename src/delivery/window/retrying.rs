@@ -294,7 +294,13 @@ impl Window {
     /// Adds the next new record to the queue.
     pub(super) fn admit_to_queue(&mut self, entry: Entry) {
         let offset = self.next();
-        self.retries_mut().insert(offset, entry);
+        let retries = self.retries_mut();
+
+        // Records that waited for a later one could fill the queue, and that one would never come.
+        if let Some(key) = entry.key {
+            retries.make_way_for(key, offset);
+        }
+        retries.insert(offset, entry);
 
         self.spans.extend_to(offset + 1, State::Done);
         self.spans.commit();

@@ -455,3 +455,21 @@ fn exhausted_record_becomes_a_dead_letter_without_another_attempt() {
         Ok(())
     });
 }
+
+#[test]
+fn redrive_above_a_full_queue_of_its_key_does_not_stop_the_group() -> TestResult {
+    let process = Process::new(hourly(Order::Key))?;
+    process.subscribe(zero_fails)?;
+    process.process([0, 10, 20]);
+    assert!(process.group.dead_letter_now(at(0, 2))?);
+
+    let process = process.restart(Stop::Close, hourly(Order::Key).max_waiting(1))?;
+    let report = process.group.redrive(dead_letter_ids(&process.group))?;
+    assert_eq!(report.accepted, 1);
+
+    process.subscribe(|_| Ok(()))?;
+    process.simulator.advance(2 * HOUR);
+    let stats = process.group.stats();
+    assert_eq!((stats.unacked, stats.dead_letters), (0, 0));
+    Ok(())
+}
