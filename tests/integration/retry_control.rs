@@ -1,5 +1,7 @@
 //! Listing the waiting records, ending their wait, and the diagnosis of what they delay.
 
+use std::sync::{Arc, Mutex};
+
 use ringlog::stats::{Limit, PartitionStatus, RetryBlocking};
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
@@ -229,5 +231,38 @@ fn diagnosis_names_partition_order_an_upstream_retry_and_the_throttle() -> TestR
         Some(RetryBlocking::Upstream)
     );
     assert_eq!(shared.diagnose(0)?.limit, Some(Limit::Throttle(2)));
+    Ok(())
+}
+
+#[test]
+fn seek_during_dead_letter_now_leaves_the_record_in_the_order_of_its_key() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::new().capacity(1).key_with(|value| value % 10);
+    let topic = simulator.broker().create_topic("t", config)?;
+
+    let this = Arc::new(Mutex::new(None::<Group<u64>>));
+    let in_hook = this.clone();
+    let config = hourly(GroupConfig::earliest()).on_dead_letter(move |_| {
+        let group = in_hook.lock().unwrap().take().unwrap();
+        group.seek(0, StartAt::Earliest).unwrap();
+    });
+    let group = topic.group("g", config.order(Order::Key))?;
+    *this.lock().unwrap() = Some(group.clone());
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish(100)?;
+    consumer.try_recv(1)?.nack("unavailable")?;
+    for value in [10, 2] {
+        topic.publish(value)?;
+        consume(&mut consumer);
+    }
+
+    // The seek fences the dead letter, and keeps the two records that the log no longer has.
+    group.dead_letter_now(at(0, 1))?;
+    assert_eq!(consume(&mut consumer), [2]);
+    assert!(group.dead_letters()?.is_empty());
+
+    simulator.advance(secs(3600));
+    assert_eq!(consume(&mut consumer), [100, 10]);
     Ok(())
 }

@@ -152,11 +152,10 @@ impl Window {
 
         if is_in_queue {
             self.retries_mut().update(offset, |entry| {
-                // Only a key's active record may have a span, and this one will never be delivered.
-                if entry.state == RetryState::Blocked {
-                    entry.key = None;
-                }
-                entry.state = RetryState::InFlight;
+                entry.state = match entry.state {
+                    RetryState::Blocked => RetryState::BlockedExhausted,
+                    _ => RetryState::InFlight,
+                };
             });
             self.spans.put(Span { state, ..span });
         } else {

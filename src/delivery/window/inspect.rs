@@ -6,7 +6,6 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use super::Window;
-use super::retries::RetryState;
 use super::spans::{Class, DeliveryId, InFlight, Span, State};
 use crate::delivery::config::RetryPayloads;
 use crate::time::Timestamp;
@@ -368,7 +367,7 @@ impl Window {
         let in_window = first_of(Class::Pending).min(first_of(Class::Blocked));
 
         let mut queued = self.entries(0..in_window);
-        let in_queue = queued.find(|(_, entry)| entry.state != RetryState::InFlight);
+        let in_queue = queued.find(|(_, entry)| !entry.state.has_span());
         in_queue.map_or(in_window, |(offset, _)| offset)
     }
 

@@ -14,7 +14,7 @@
 //!
 //! # Invariants
 //!
-//! 1. Each key in the queue has exactly one *active* record. Its other records are Blocked.
+//! 1. Each key in the queue has exactly one *active* record. Its other records are blocked.
 //! 2. A copy is never dropped here, because that runs user code. A removed record's copy waits in
 //!    `discarded` until the caller takes it.
 //! 3. A [redriven](super::redriving) record is already settled as far as the group's offsets are
@@ -55,6 +55,28 @@ pub(super) enum RetryState {
     Due,
     /// Has a span in the window, which is in flight or exhausted.
     InFlight,
+    /// Is blocked, and has a span because an operator has exhausted it. It keeps its place in its
+    /// key's order, because a seek can still fence its dead letter.
+    BlockedExhausted,
+}
+
+impl RetryState {
+    pub(super) fn is_blocked(self) -> bool {
+        matches!(self, Self::Blocked | Self::BlockedExhausted)
+    }
+
+    pub(super) fn has_span(self) -> bool {
+        matches!(self, Self::InFlight | Self::BlockedExhausted)
+    }
+
+    /// Returns the state of the record once it has no span, unless it must wait for a time.
+    pub(super) fn without_span(self) -> Self {
+        match self {
+            Self::InFlight => Self::Due,
+            Self::BlockedExhausted => Self::Blocked,
+            state => state,
+        }
+    }
 }
 
 /// One record of the queue.
@@ -104,7 +126,7 @@ impl Entry {
             RetryPayloads::Storage => self.is_only_deferred(),
         };
 
-        needs_ring && self.state != RetryState::InFlight
+        needs_ring && !self.state.has_span()
     }
 }
 
@@ -368,9 +390,7 @@ impl Retries {
         self.note_unsaved(offset);
 
         match entry.key {
-            Some(key) if entry.state != RetryState::Blocked => {
-                self.activate_next(key, entry.key_name)
-            }
+            Some(key) if !entry.state.is_blocked() => self.activate_next(key, entry.key_name),
             _ => false,
         }
     }
@@ -389,7 +409,9 @@ impl Retries {
             // active record is redriven.
             let has_due_time = entry.attempts > 0 || entry.was_deferred;
 
-            entry.state = if has_due_time {
+            entry.state = if entry.state.has_span() {
+                RetryState::InFlight
+            } else if has_due_time {
                 RetryState::Scheduled
             } else {
                 RetryState::Due
@@ -480,6 +502,10 @@ impl Retries {
             }
             RetryState::InFlight if entry.is_redriven => self.redriven_in_flight += 1,
             RetryState::InFlight => self.in_flight += 1,
+            RetryState::BlockedExhausted => {
+                self.blocked.insert((blocked_key(&entry), offset));
+                self.in_flight += 1;
+            }
         }
 
         if entry.is_redriven {
@@ -514,6 +540,10 @@ impl Retries {
             }
             RetryState::InFlight if entry.is_redriven => self.redriven_in_flight -= 1,
             RetryState::InFlight => self.in_flight -= 1,
+            RetryState::BlockedExhausted => {
+                self.blocked.remove(&(blocked_key(&entry), offset));
+                self.in_flight -= 1;
+            }
         }
 
         if entry.is_redriven {
@@ -556,7 +586,8 @@ impl Retries {
         let is_due = |entry: &Entry| entry.state == RetryState::Due;
 
         let scheduled = in_state(RetryState::Scheduled).map(|(offset, entry)| (entry.due, offset));
-        let blocked = in_state(RetryState::Blocked).map(|(at, entry)| (blocked_key(entry), at));
+        let blocked = select(&|entry| entry.state.is_blocked()).into_iter();
+        let blocked = blocked.map(|(at, entry)| (blocked_key(entry), at));
         assert_eq!(self.scheduled, BTreeSet::from_iter(scheduled));
         assert_eq!(self.blocked, BTreeSet::from_iter(blocked));
         assert_eq!(self.due_retries, offsets(&|e| is_due(e) && e.attempts > 0));
@@ -571,7 +602,10 @@ impl Retries {
 
         let occupying = select(&|entry| entry.occupies_window(self.payloads));
         let copies = self.entries.values().flat_map(|entry| &entry.copy);
-        assert_eq!(self.in_flight, in_state(RetryState::InFlight).len() as u64);
+        assert_eq!(
+            self.in_flight,
+            select(&|entry| entry.state.has_span()).len() as u64
+        );
         assert_eq!(self.occupying, occupying.len() as u64);
         assert_eq!(self.bytes, copies.map(|copy| copy.weight).sum::<u64>());
 
@@ -581,7 +615,7 @@ impl Retries {
             let first = entry
                 .key
                 .map_or(offset, |key| *oldest.entry(key).or_insert(offset));
-            assert_eq!(entry.state == RetryState::Blocked, first != offset);
+            assert_eq!(entry.state.is_blocked(), first != offset);
         }
         assert_eq!(self.active, oldest);
     }

@@ -16,7 +16,7 @@
 //!
 //! # Invariants
 //!
-//! 1. A record of the queue has a span exactly while it is InFlight there, and that span is in
+//! 1. A record of the queue has a span exactly while its state there says so, and that span is in
 //!    flight or exhausted. No other span is below the cursor.
 //! 2. The unsettled records of a key are either all in the queue or all outside it.
 //! 3. A record enters the queue at or above the cursor, and never loses its copy. Only a seek
@@ -395,7 +395,7 @@ impl Window {
             arrivals.push(Arrival {
                 offset,
                 needs_copy: keeps_copies && entry.copy.is_none() && !entry.is_only_deferred(),
-                needs_key_name: entry.key_name.is_none() && entry.state != RetryState::Blocked,
+                needs_key_name: entry.key_name.is_none() && !entry.state.is_blocked(),
             });
         }
         arrivals
@@ -504,11 +504,8 @@ impl Window {
                 continue;
             }
 
-            self.retries_mut().update(offset, |entry| {
-                if entry.state == RetryState::InFlight {
-                    entry.state = RetryState::Due;
-                }
-            });
+            self.retries_mut()
+                .update(offset, |entry| entry.state = entry.state.without_span());
         }
     }
 
@@ -565,7 +562,7 @@ fn span_of_inherited(offset: u64, record: &WaitingRecord) -> Span {
 fn apply_span(entry: &mut Entry, span: &Span, error: Option<Arc<LastError>>) {
     entry.attempts = span.attempts;
     entry.was_deferred = span.was_deferred;
-    entry.state = RetryState::Due;
+    entry.state = entry.state.without_span();
 
     if let State::Retry(due) = span.state {
         entry.state = RetryState::Scheduled;

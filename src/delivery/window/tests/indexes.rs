@@ -8,7 +8,6 @@ use proptest::test_runner::RngSeed;
 
 use super::fixture::Fixture;
 use crate::delivery::window::Window;
-use crate::delivery::window::retries::RetryState;
 use crate::delivery::window::sorted_map::SortedMap;
 use crate::delivery::window::spans::{Class, Span, State};
 
@@ -50,7 +49,7 @@ fn check_spans(window: &Window, spans: &[&Span]) {
     // A waiting record of the retry queue is described by the span that it would have.
     let waiting_entries = window
         .entries(0..u64::MAX)
-        .filter(|(_, entry)| entry.state != RetryState::InFlight);
+        .filter(|(_, entry)| !entry.state.has_span());
     let mut all = Vec::from_iter(spans.iter().copied().cloned());
     all.extend(waiting_entries.map(|(offset, _)| window.span_of(offset).unwrap()));
     all.sort_by_key(|span| span.offsets.start);
@@ -120,7 +119,7 @@ fn check_retry_queue(fixture: &Fixture, spans: &[&Span]) {
         assert_eq!(entry.key, key_of(offset));
 
         let span = spans.iter().find(|span| span.offsets.contains(&offset));
-        assert_eq!(span.is_some(), entry.state == RetryState::InFlight);
+        assert_eq!(span.is_some(), entry.state.has_span());
         assert!(span.is_none_or(|span| span.len() == 1 && !span.state.is_waiting()));
     }
 
