@@ -184,8 +184,8 @@ struct State {
     is_closing: bool,
     /// Whether [`Cursor::share_state`] may have work to do. One flag is cheaper to test.
     shares_state: bool,
-    /// The window's version when [`Cursor::finish_with_retries`] last ran.
-    version: Version,
+    /// The window's version and the intake's end when [`Cursor::finish_with_retries`] last ran.
+    version: (Version, u64),
 }
 
 /// One member's state for a cursor. The member must pass it to [`Cursor::leave`] before dropping
@@ -330,7 +330,7 @@ impl Cursor {
             collected_end: None,
             is_closing: false,
             shares_state: can_block_on_expired,
-            version: Version::default(),
+            version: Default::default(),
         };
 
         Self {
@@ -865,7 +865,7 @@ impl Cursor {
 
         // Even if no offset has moved, a close may have nothing left to wait for, and a backend has
         // a new checkpoint to save.
-        let version = window.version();
+        let version = (window.version(), state.progress.accepted_end());
         let has_changed = mem::replace(&mut state.version, version) != version;
 
         let discarded = state.progress.window.take_discarded();

@@ -170,7 +170,7 @@ impl PartitionFilter {
 
     /// Returns the offsets below `end` that may be filtered now, or `None` if no new record would
     /// let filtering continue.
-    fn to_filter(&self, progress: &Progress, end: u64) -> Option<Range<u64>> {
+    pub(super) fn to_filter(&self, progress: &Progress, end: u64) -> Option<Range<u64>> {
         if self.limits_queue() && progress.queued() >= self.log.ring().capacity() {
             return None;
         }

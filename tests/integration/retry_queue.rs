@@ -499,3 +499,26 @@ fn record_whose_filter_has_failed_is_filtered_again_after_a_seek() -> TestResult
     assert_eq!(group.stats().counters.filtered, 1);
     Ok(())
 }
+
+#[test]
+fn close_waits_only_for_a_record_that_replaces_a_waiting_one() {
+    let close_after = |order, value| -> Result<_, Error> {
+        let simulator = Simulator::new(0);
+        let topic = topic_with(&simulator, TopicConfig::new().key_with(|value| value % 10));
+        let group = topic.group("g", hourly().order(order).conflate().max_in_flight(1))?;
+        group.subscribe("m", fail_once(|value| value == 0))?;
+
+        topic.publish(0)?;
+        simulator.run_until_idle();
+        topic.publish(value)?;
+
+        simulator.broker().close_timeout(secs(60));
+        assert_eq!(simulator.now().as_nanos(), 0);
+        Ok(group.stats().unacked)
+    };
+
+    each_order(|order| {
+        assert_eq!((close_after(order, 10)?, close_after(order, 1)?), (0, 2));
+        Ok(())
+    });
+}
