@@ -35,9 +35,11 @@ impl Progress {
         let end = self.end(log_end);
         let (mut diagnosis, member) = self.window.diagnose(end);
 
-        if self.window.next() < end {
-            diagnosis.limit = self.window.reached_limit(now);
-        }
+        diagnosis.limit = if self.window.next() < end {
+            self.window.reached_limit(now)
+        } else {
+            self.window.limit_on_own_records(now)
+        };
         (diagnosis, member)
     }
 

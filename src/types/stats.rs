@@ -110,7 +110,7 @@ pub struct Diagnosis {
     /// On a remote topic, set if more records are waiting than the server can be told about. The
     /// partition's next owner would repeat all records from this offset on, as first attempts.
     pub checkpoint_cut_at: Option<u64>,
-    /// The limit that keeps new records from being delivered, if there are any and one is reached.
+    /// The limit that keeps new or due records from being delivered, if there is one.
     pub limit: Option<Limit>,
     /// The number of records in the retry queue.
     pub waiting: u64,

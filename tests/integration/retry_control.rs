@@ -266,3 +266,42 @@ fn seek_during_dead_letter_now_leaves_the_record_in_the_order_of_its_key() -> Te
     assert_eq!(consume(&mut consumer), [100, 10]);
     Ok(())
 }
+
+#[test]
+fn diagnosis_names_max_in_flight_when_it_holds_back_a_due_retry() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    let config = GroupConfig::earliest().order(Order::Shared);
+    let group = topic.group("g", hourly(config.max_in_flight(1)))?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish_batch(&mut vec![0, 1])?;
+    consumer.try_recv(1)?.nack("unavailable")?;
+    let _in_flight = consumer.try_recv(1)?.detach();
+    assert_eq!(group.diagnose(0)?.limit, None);
+
+    simulator.advance(secs(3600));
+    assert_eq!(group.diagnose(0)?.limit, Some(Limit::MaxInFlight(1)));
+    Ok(())
+}
+
+#[test]
+fn diagnosis_names_the_throttle_when_all_records_are_in_the_queue() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().key_with(|_: &u64| 0_u8))?;
+    let config = GroupConfig::earliest().order(Order::Key).max_in_flight(1);
+    let group = topic.group("g", config.retry(RetryPolicy::fixed(2, millis(10))))?;
+    group.subscribe("m", two_keys_fail)?;
+
+    topic.publish_batch(&mut vec![100; 2])?;
+    simulator.run_until_idle();
+    topic.publish(100)?;
+    simulator.advance(millis(500));
+
+    let stats = group.stats().partitions.remove(0);
+    assert_eq!((stats.cursor, stats.waiting), (3, 1));
+    assert_eq!(group.diagnose(0)?.limit, Some(Limit::Throttle(1)));
+    Ok(())
+}

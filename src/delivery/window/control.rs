@@ -96,6 +96,25 @@ impl Window {
         }
     }
 
+    /// Returns the limit that holds back a record which has entered the window and is ready.
+    pub(in crate::delivery) fn limit_on_own_records(&self, now: Timestamp) -> Option<Limit> {
+        let max_in_flight = self.config.max_in_flight;
+        let retries = self.retries.as_deref();
+
+        let is_due = retries.is_some_and(|retries| retries.has_due() || retries.next_due() <= now);
+        if is_due && self.spans.unsettled() >= max_in_flight {
+            return Some(Limit::MaxInFlight(max_in_flight));
+        }
+
+        // The throttle applies only to first attempts.
+        let pending = self.spans.first_of(Class::Pending);
+        let in_window = pending.is_some_and(|span| span.attempts == 0);
+        let in_queue = retries.is_some_and(|retries| retries.due_first_attempt(0).is_some());
+
+        let is_throttled = (in_window || in_queue) && self.budget(now) == 0;
+        is_throttled.then_some(Limit::Throttle(max_in_flight))
+    }
+
     /// Returns `true` if a record that has failed counts towards `max_in_flight` while it waits.
     pub(crate) fn is_occupied_by_retry(&self) -> bool {
         let Some(retries) = &self.retries else {
