@@ -149,7 +149,7 @@ pub(super) fn storage_errors(
     let mut errors = Vec::new();
     for group in groups {
         for partition in group.partitions() {
-            add_distinct(&mut errors, group.storage_error(partition));
+            add_distinct(&mut errors, group.storage_error_to_report(partition));
         }
     }
 

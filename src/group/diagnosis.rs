@@ -56,8 +56,9 @@ impl GroupState {
         });
 
         // The window knows nothing about storage or upstream groups.
-        diagnosis.storage_error = self.storage_error(partition);
-        if diagnosis.storage_error.is_some() {
+        let has_stopped = self.storage_error(partition).is_some();
+        diagnosis.storage_error = self.storage_error_to_report(partition);
+        if has_stopped {
             diagnosis.status = PartitionStatus::StorageFailed;
         } else if diagnosis.status == PartitionStatus::Pending {
             diagnosis.status = self.upstream(partition).pending_status(diagnosis.offset);

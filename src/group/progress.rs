@@ -145,6 +145,26 @@ impl GroupState {
         Some(error)
     }
 
+    /// Returns the [`storage_error`](Self::storage_error), or else the failure of a later record at
+    /// which the group has stopped. The records before that one may wait for their retries for hours.
+    pub(crate) fn storage_error_to_report(&self, partition: u32) -> Option<StorageError> {
+        if let Some(error) = self.storage_error(partition) {
+            return Some(error);
+        }
+
+        for (offset, error) in self.source(partition).unreadable() {
+            let is_needed = self.cursor(partition).inspect(|progress| {
+                let window = &progress.window;
+                offset <= window.next() && !window.is_done(offset) && !window.is_deleted()
+            });
+
+            if is_needed {
+                return Some(error);
+            }
+        }
+        None
+    }
+
     /// Returns the failure that keeps the group, or an upstream group that it has caught up with,
     /// from advancing in a partition.
     pub(crate) fn blocking_storage_error(&self, partition: u32) -> Option<StorageError> {

@@ -1,5 +1,6 @@
 //! Where the payloads are that a group needs and the ring no longer has.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::copies::Copies;
@@ -75,6 +76,14 @@ impl Source {
         match self {
             Self::Storage(stored) => stored.error_at(offset),
             Self::Ring | Self::Copies(_) => None,
+        }
+    }
+
+    /// Returns the records that could not be read from storage, with their errors.
+    pub(crate) fn unreadable(&self) -> BTreeMap<u64, StorageError> {
+        match self {
+            Self::Storage(stored) => stored.unreadable(),
+            Self::Ring | Self::Copies(_) => BTreeMap::new(),
         }
     }
 

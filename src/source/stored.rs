@@ -160,6 +160,11 @@ impl StoredRecords {
         self.state.lock().unreadable.get(&offset).cloned()
     }
 
+    /// Returns the records that could not be read, with their errors.
+    pub(super) fn unreadable(&self) -> BTreeMap<u64, StorageError> {
+        self.state.lock().unreadable.clone()
+    }
+
     /// Returns the timestamp of a stored record, if it can be read.
     #[cfg(feature = "metrics")]
     pub(super) fn timestamp(&self, offset: u64) -> Option<crate::time::Timestamp> {

@@ -105,7 +105,8 @@ pub struct Diagnosis {
     pub was_deferred: bool,
     /// When the record's retry is due, if it is waiting for one.
     pub retry_at: Option<Timestamp>,
-    /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed).
+    /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed), or if the
+    /// group has stopped at a later record that it cannot read.
     pub storage_error: Option<StorageError>,
     /// On a remote topic, set if more records are waiting than the server can be told about. The
     /// partition's next owner would repeat all records from this offset on, as first attempts.

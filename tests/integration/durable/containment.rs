@@ -13,8 +13,8 @@ use ringlog::durable::{Codec, CodecError, MessagePack, RawBytes, StorageConfig};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, CancellationToken, Error, Failure, GroupConfig, Overflow, PublishErrorKind, RecvError,
-    RetryPolicy, StartAt, StorageErrorKind, Topic, TopicConfig,
+    Broker, CancellationToken, Error, Failure, GroupConfig, Order, Overflow, PublishErrorKind,
+    RecvError, RetryPolicy, StartAt, StorageErrorKind, Topic, TopicConfig,
 };
 
 use super::failures::{Checked, accept, panic_at_3, refuse_3};
@@ -742,4 +742,30 @@ fn async_publish_that_waits_checks_its_value_once() -> Result<(), Error> {
 
     simulator.advance(Duration::ZERO);
     topic.confirm_timeout(block_on(publish)?, WATCHDOG)
+}
+
+#[test]
+fn unreadable_record_is_reported_while_an_earlier_one_waits_for_a_retry() -> TestResult {
+    let simulator = simulator(1);
+    let config = config().capacity(1).durable_with(Checked(accept, refuse_3));
+    let topic = simulator.broker().create_topic("t", config)?;
+    store(&topic, 0..9);
+
+    let config = GroupConfig::earliest().order(Order::Shared);
+    let group = topic.group("g", config.retry(RetryPolicy::fixed(9, secs(3600))))?;
+    let mut consumer = group.consumer("m")?;
+    consumer.try_recv(1)?.nack("unavailable")?;
+    assert_eq!(consume(&mut consumer), [1, 2]);
+
+    let errors = simulator.broker().storage_errors();
+    assert_eq!(
+        Vec::from_iter(errors.iter().map(|error| error.kind())),
+        [StorageErrorKind::Decode]
+    );
+    assert_eq!(group.diagnose(0)?.storage_error.as_ref(), errors.first());
+
+    // The failure does not stop the earlier record.
+    simulator.advance(secs(3600));
+    assert_eq!(consume(&mut consumer), [0]);
+    Ok(())
 }
