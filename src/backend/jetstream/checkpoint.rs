@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::progress::Progress;
+use crate::delivery::recovery::Crashes;
 use crate::delivery::window::WaitingRecord;
 use crate::log::ClockReading;
 use crate::ring::UNLIMITED;
@@ -128,7 +129,7 @@ impl StoredCheckpoint {
                 continue;
             };
 
-            // If this process's wall clock is behind, the retry waits no longer than it had to.
+            // If this process's wall clock is behind, the retry still waits at most this long.
             let time_left = Duration::from_millis(wait.unwrap_or(0));
             let record = WaitingRecord {
                 attempts,
@@ -147,13 +148,14 @@ pub(super) struct Snapshot {
     pub(super) committed: u64,
     /// The window's [number of changes](crate::delivery::window::Version::changes).
     pub(super) changes: u64,
+    pub(super) crashes: Option<Crashes>,
     unsettled: Unsettled,
     is_cut: bool,
 }
 
 /// The result of [`Snapshot::encode`].
 pub(super) struct Encoded {
-    /// This is `None` if the committed offset says as much.
+    /// This is `None` if the committed offset is enough.
     pub(super) checkpoint: Option<StoredCheckpoint>,
     /// Whether the end is lower than the group's, because the list was too long.
     pub(super) is_cut: bool,
@@ -187,7 +189,7 @@ impl Snapshot {
                 continue;
             }
 
-            // A record that only waits for its key will find that out again.
+            // The next owner finds out by itself that a record only waits for its key.
             match unsettled.pending.last_mut() {
                 Some(last) if last.end == offset => last.end += 1,
                 Some(last) if last.contains(&offset) => {}
@@ -201,6 +203,7 @@ impl Snapshot {
         Self {
             committed: checkpoint.committed,
             changes: checkpoint.version.changes(),
+            crashes: checkpoint.crashes,
             unsettled,
             is_cut,
         }
@@ -222,7 +225,8 @@ impl Snapshot {
                 None => Item::Pending(distance, offsets.end - offsets.start),
             };
 
-            // Records that have not failed, and that no settled one follows, are as good as new.
+            // A last run of records that have not failed needs no item, because a lower end also
+            // makes the next owner deliver them.
             if failed.is_none() && offsets.end == end {
                 end = offsets.start;
                 break;
@@ -290,6 +294,7 @@ pub(super) fn check_round_trip(stored: &StoredCheckpoint, committed: u64) {
     let snapshot = Snapshot {
         committed,
         changes: 0,
+        crashes: None,
         unsettled: stored.restore(clock),
         is_cut: false,
     };
