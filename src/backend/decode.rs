@@ -19,8 +19,7 @@ pub(super) fn decode_records(
 ) -> Result<Read, StorageError> {
     let (timestamp, bytes) = records[0];
     let records = match decode {
-        Decode::Many => records,
-        Decode::One => &records[..1],
+        Decode::AtMost(max) => &records[..max.min(records.len() as u64) as usize],
         Decode::Nothing => return Ok(poison(topic, first, timestamp, bytes)),
     };
 

@@ -103,9 +103,13 @@ impl Borrow<'_> {
 
             // This bypasses the group's source, in which a failed read would stop delivery.
             let log = self.group.topic.logs[self.partition as usize].clone();
+            let decode = match self.group.source(self.partition).on_disk() {
+                Some(stored) => stored.decode_ahead_of(offset),
+                None => Decode::AtMost(u64::MAX),
+            };
             let read = move || {
                 let external = log.external().expect("the log is stored");
-                Ok(external.records.read(offset, Decode::Many)?)
+                Ok(external.records.read(offset, decode)?)
             };
             match offload(waits, size_of::<T>(), read).await? {
                 Read::Records(copies) => self.reader.set_copies(Some(copies)),

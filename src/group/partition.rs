@@ -69,6 +69,7 @@ impl GroupPartition {
             let (cursor, filter) =
                 new_cursor(name, settings, partition, log, &upstream, &source, start);
             skip_to(offset, &cursor, resumed, log);
+            avoid_withheld(&source, &cursor);
 
             // Storage has every record that the group may need, so only a ring needs copies.
             let needs_copies = settings.window.keeps_copies() && !source.is_storage();
@@ -99,6 +100,20 @@ impl GroupPartition {
     /// Removes the gating sequences from the partition's log. This runs no user code.
     pub(super) fn detach_from(&self, log: &Log) {
         log.remove_group(iter::once(self.committed_key).chain(self.overflow_key));
+    }
+}
+
+/// Keeps a group that has resumed from decoding ahead into its dead letters, because any of those
+/// may be a record that kills the codec.
+fn avoid_withheld(source: &Source, cursor: &Cursor) {
+    let Some(stored) = source.on_disk() else {
+        return;
+    };
+
+    let mut offset = cursor.committed();
+    while let (_, Some(withheld)) = cursor.next_withheld(offset) {
+        stored.stop_decoding_before(withheld.start);
+        offset = withheld.end;
     }
 }
 

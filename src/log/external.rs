@@ -46,9 +46,8 @@ pub(crate) enum Read {
 /// How many records [`ReadStored::read`] decodes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Decode {
-    /// As many as is efficient.
-    Many,
-    One,
+    /// As many as is efficient, but no more than this, which is not zero.
+    AtMost(u64),
     /// The record has killed the process, so the result has only its bytes.
     Nothing,
 }

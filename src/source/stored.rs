@@ -4,7 +4,7 @@
 //! gives that reader decoded copies of it and of the following records. The reader tries the ring
 //! first for each batch, so a group that catches up returns to the ring without any handover.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,6 +36,9 @@ struct State {
     /// Whether a job is reading in the background.
     is_loading: bool,
     decoding: Decoding,
+    /// The settled records that may have killed the process. The retry of an earlier record must not
+    /// decode ahead into one of them.
+    possible_poison: BTreeSet<u64>,
 }
 
 impl StoredRecords {
@@ -98,7 +101,7 @@ impl StoredRecords {
             return;
         }
 
-        if let Ok(read) = self.external().records.read(offset, Decode::One) {
+        if let Ok(read) = self.external().records.read(offset, Decode::AtMost(1)) {
             supply(read, reader);
         }
     }
@@ -106,10 +109,14 @@ impl StoredRecords {
     /// Reads the record at `offset`, and keeps the result for all members. Returns `None` if the
     /// group cannot pass the record, or if it has been removed.
     pub(crate) fn load(&self, offset: u64) -> Option<Read> {
-        let decode = match self.state.lock().decoding {
-            Decoding::Ahead => Decode::Many,
-            Decoding::Singly { poison } if poison == Some(offset) => Decode::Nothing,
-            Decoding::Singly { .. } => Decode::One,
+        let decoding = self.state.lock().decoding;
+        let decode = match decoding {
+            Decoding::Ahead => self.decode_ahead_of(offset),
+            Decoding::Singly { poison } if poison == Some(offset) => {
+                self.stop_decoding_before(offset);
+                Decode::Nothing
+            }
+            Decoding::Singly { .. } => Decode::AtMost(1),
         };
 
         let read = match self.external().records.read(offset, decode) {
@@ -137,6 +144,19 @@ impl StoredRecords {
         let old = self.state.lock().last.replace((offsets, read.clone()));
         drop(old);
         Some(read)
+    }
+
+    /// Keeps the read of an earlier record from decoding the one at `offset`.
+    pub(crate) fn stop_decoding_before(&self, offset: u64) {
+        self.state.lock().possible_poison.insert(offset);
+    }
+
+    /// Returns how many records a read at `offset` may decode.
+    pub(crate) fn decode_ahead_of(&self, offset: u64) -> Decode {
+        let state = self.state.lock();
+        let end = state.possible_poison.range(offset + 1..).next();
+
+        Decode::AtMost(end.map_or(u64::MAX, |end| end - offset))
     }
 
     pub(super) fn set_decoding(&self, decoding: Decoding) {
@@ -203,6 +223,14 @@ impl StoredRecords {
     pub(super) fn after_commit(&self, committed: u64) -> bool {
         let mut state = self.state.lock();
         let old = state.last.take_if(|(offsets, _)| offsets.end <= committed);
+
+        while state
+            .possible_poison
+            .first()
+            .is_some_and(|&offset| offset < committed)
+        {
+            state.possible_poison.pop_first();
+        }
 
         let first_unreadable = state.unreadable.keys().next();
         let is_reached = first_unreadable.is_some_and(|&offset| offset <= committed);

@@ -295,6 +295,41 @@ fn record_that_kills_other_user_code_is_dead_lettered() {
 }
 
 #[test]
+fn retry_of_an_earlier_record_does_not_decode_a_dead_poison_record() -> TestResult {
+    let program = Program::new(Place::Codec, Order::Shared);
+    let start = |disk: &SimulatedDisk| -> Result<_, Error> {
+        let process = program.process(disk.clone(), program.poison);
+        let simulator = simulator_on(disk);
+        let topic = simulator.broker().create_topic("t", process.topic(1))?;
+
+        let group = topic.group("g", program.group.clone())?;
+        group.subscribe("m", |record| match *record {
+            0 => Err("unavailable".into()),
+            _ => Ok(()),
+        })?;
+        simulator.run_until_idle();
+        Ok((process, group, simulator))
+    };
+
+    let (mut process, mut group, mut simulator) = start(&program.publish()?)?;
+    while process.has_crashed() {
+        (process, group, simulator) = start(&process.disk.restart())?;
+    }
+    assert_eq!(group.stats().dead_letters, 1);
+
+    simulator.advance(secs(3600));
+    assert!(!process.has_crashed());
+    simulator.broker().close();
+
+    let (process, group, simulator) = start(&process.disk.restart())?;
+    group.for_each_unacked(|_| ())?;
+    simulator.advance(secs(3600));
+    assert!(!process.has_crashed());
+    assert_eq!(group.stats().dead_letters, 2);
+    Ok(())
+}
+
+#[test]
 fn number_of_blamed_crashes_is_bounded_under_any_policy() {
     let cases = [
         (RetryPolicy::immediate(1), 2),
