@@ -479,6 +479,7 @@ impl Checker {
                 )
             }
             Acquired::Unchecked { .. } => unreachable!("no filter or key function fails"),
+            Acquired::Searching => unreachable!("no process crashes"),
         }
     }
 
