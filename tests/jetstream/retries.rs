@@ -466,7 +466,8 @@ fn other_process_lists_the_failed_records() {
 
         let own = owner.group.retries(0, 0, 9)?;
         assert_eq!(summarize(&own), expected);
-        assert_eq!(own[0].to_string(), r#"key "0": "unavailable""#);
+        assert_eq!(own[0].key.as_deref(), Some("0"));
+        assert_eq!(own[0].error.as_deref(), Some("unavailable"));
 
         let missing = operator.group.retries(1, 0, 9);
         assert!(matches!(missing, Err(Error::PartitionNotFound { .. })));
@@ -476,7 +477,8 @@ fn other_process_lists_the_failed_records() {
 
 #[test]
 fn other_process_ends_the_wait_of_a_record() {
-    for order in [Order::Shared, Order::Key, Order::Partition] {
+    // Only partition order has no retry queue.
+    for order in [Order::Key, Order::Partition] {
         run(async {
             let server = Server::start();
             let admin = Admin::connect(&server).await?;
@@ -603,6 +605,10 @@ fn dead_letter_of_a_record_that_the_owner_has_not_fetched_has_its_payload() {
         assert!(process.group.dead_letter_now(at(0, 99))?);
         assert_eq!(process.group.lag_async().await?, 100);
         assert!(process.group.dead_letters_async().await?.is_empty());
+
+        // It has fetched the first record, although no member has reached that.
+        assert!(process.group.dead_letter_now(at(0, 0))?);
+        expect_requested_dead_letter(&process.group, 0).await?;
 
         process.group.resume();
         expect_requested_dead_letter(&process.group, 99).await
