@@ -319,7 +319,10 @@ impl Recovery {
     fn next_attempt(&self, offset: u64, window: &Window) -> Attempt {
         let mut failed = window.failed_attempts(offset);
 
-        if let Some(blamed) = self.blamed.filter(|blamed| blamed.last.offset == offset) {
+        // A redrive starts without attempts, however the record has become a dead letter.
+        let blamed = self.blamed.filter(|_| !window.is_redriven(offset));
+
+        if let Some(blamed) = blamed.filter(|blamed| blamed.last.offset == offset) {
             // The rejection of a poison record counts as an attempt, but is not a further one.
             let is_poison = blamed.is_exhausted(&window.config().retry);
             failed = failed.max(blamed.last.number.saturating_sub(is_poison.into()));

@@ -558,6 +558,30 @@ fn each_attempt_is_stored_first_and_the_dead_letter_ends_the_search() -> TestRes
 }
 
 #[test]
+fn redriven_record_does_not_keep_the_attempts_that_have_crashed() -> TestResult {
+    let process = Restarted::after_crashes(2)?;
+    let mut consumer = process.groups[0].consumer("c")?;
+    process
+        .receive(&mut consumer)
+        .unwrap()
+        .1
+        .nack("unavailable")?;
+    assert!(process.groups[0].retry_now(at(0, 0))?);
+    let _in_flight = process.receive(&mut consumer).unwrap();
+
+    let process = process.crash()?;
+    let group = &process.groups[0];
+    assert!(group.dead_letter_now(at(0, 0))?);
+    assert_eq!(group.redrive(dead_letter_ids(group))?.accepted, 1);
+
+    let mut consumer = group.consumer("c")?;
+    let batch = consumer.recv_timeout(100, secs(1))?;
+    let record = batch.iter().next().unwrap();
+    assert_eq!((*record, record.attempt()), (0, 1));
+    Ok(())
+}
+
+#[test]
 fn suspects_of_other_partitions_wait_for_at_most_ten_seconds() -> TestResult {
     let process = Restarted::after_crashes(2)?;
     let mut first = process.groups[0].consumer("c")?;
