@@ -350,3 +350,17 @@ fn diagnosis_names_the_throttle_when_all_records_are_in_the_queue() -> TestResul
     assert_eq!(group.diagnose(0)?.limit, Some(Limit::Throttle(1)));
     Ok(())
 }
+
+#[test]
+fn long_error_is_cut_between_two_characters() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    let group = topic.group("g", hourly(GroupConfig::earliest()))?;
+    let mut consumer = group.consumer("m")?;
+
+    // Each character has three bytes, and the limit is 512.
+    topic.publish(0)?;
+    consumer.try_recv(1)?.nack("€".repeat(1000))?;
+    assert_eq!(group.retries(0, 0, 1)?[0].error, Some("€".repeat(170)));
+    Ok(())
+}

@@ -522,3 +522,42 @@ fn close_waits_only_for_a_record_that_replaces_a_waiting_one() {
         Ok(())
     });
 }
+
+#[test]
+fn ack_restarts_the_count_of_failures_that_begins_the_throttle() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = topic_with(&simulator, TopicConfig::new());
+    let group = topic.group("g", hourly().max_in_flight(5))?;
+    group.subscribe("m", fail_once(|value| value != 4))?;
+
+    topic.publish_batch(&mut Vec::from_iter(0..30))?;
+    simulator.run_until_idle();
+
+    // Four fail before the ack and five after it. The throttle then allows five in this second.
+    assert_eq!(group.stats().counters.retried, 14);
+    Ok(())
+}
+
+#[test]
+fn due_retry_does_not_wait_for_the_records_that_were_read_ahead() -> TestResult {
+    for order in SHARED_AND_KEY {
+        let simulator = Simulator::new(0);
+        let topic = keyed_topic(simulator.broker());
+        let group = topic.group("g", hourly().order(order))?;
+
+        let calls = Arc::new(Mutex::new(Vec::new()));
+        let (log, this) = (calls.clone(), group.clone());
+        group.subscribe("m", move |record| {
+            log.lock().unwrap().push(*record);
+            if *record == 2 {
+                this.retry_now(at(0, 0))?;
+            }
+            fail_once(|value| value == 0)(record)
+        })?;
+
+        topic.publish_batch(&mut Vec::from_iter(0..5))?;
+        simulator.run_until_idle();
+        assert_eq!(*calls.lock().unwrap(), [0, 1, 2, 0, 3, 4]);
+    }
+    Ok(())
+}

@@ -670,3 +670,20 @@ fn redrive_above_a_full_queue_of_its_key_does_not_stop_the_group() -> TestResult
     assert_eq!((stats.unacked, stats.dead_letters), (0, 0));
     Ok(())
 }
+
+#[test]
+fn retry_now_survives_a_crash() {
+    each_order(|order| {
+        let process = Process::new(hourly(order))?;
+        process.subscribe(zero_fails)?;
+        process.process([0]);
+        process.group.pause();
+        process.topic.flush()?;
+        assert!(process.group.retry_now(at(0, 0))?);
+
+        let process = process.restart(Stop::Crash, hourly(order))?;
+        process.subscribe(|_| Ok(()))?;
+        assert_eq!(process.calls(), [(0, 2, 0)]);
+        Ok(())
+    });
+}
