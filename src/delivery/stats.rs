@@ -35,12 +35,13 @@ impl Progress {
         let end = self.end(log_end);
         let (mut diagnosis, member) = self.window.diagnose(end);
 
-        if self.window.next() < end {
-            diagnosis.limit = self.window.reached_limit(now);
-        }
-        if self.is_searching() {
-            diagnosis.limit = Some(Limit::CrashRecovery);
-        }
+        diagnosis.limit = if self.is_searching() {
+            Some(Limit::CrashRecovery)
+        } else if self.window.next() < end {
+            self.window.reached_limit(now)
+        } else {
+            self.window.limit_on_own_records(now)
+        };
         (diagnosis, member)
     }
 
