@@ -94,7 +94,7 @@ impl GroupState {
     /// Runs the group's filter as far as an inherited record, in case no member has done so yet.
     fn filter_inherited(&self, Position { partition, offset }: Position) {
         let mut budget = self.cursor(partition).inspect(|progress| {
-            if progress.window.is_queued(offset) {
+            if progress.window.is_in_retry_queue(offset) {
                 (offset + 1).saturating_sub(progress.accepted_end())
             } else {
                 0

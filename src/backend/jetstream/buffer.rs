@@ -125,7 +125,7 @@ impl State {
                 self.active_bytes -= len;
                 self.last_settled = RecordId::later(self.last_settled, Some(record.id()));
                 settled.push(record);
-            } else if window.is_queued(record.offset) && !self.has_max_waiting_bytes() {
+            } else if window.is_in_retry_queue(record.offset) && !self.has_max_waiting_bytes() {
                 self.active_bytes -= len;
                 self.waiting_bytes += len;
                 self.waiting.insert(record.offset, record);
@@ -142,7 +142,7 @@ impl State {
     /// Moves the waiting records that have left the retry queue to `settled`.
     fn trim_waiting(&mut self, window: &Window, settled: &mut Vec<FetchedRecord>) {
         // Both lists are in order, so one pass compares them.
-        let mut queued = window.queued_offsets(0).peekable();
+        let mut queued = window.retry_queue_offsets(0).peekable();
         let mut removed = Vec::new();
 
         for &offset in self.waiting.keys() {

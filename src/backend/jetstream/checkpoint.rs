@@ -168,7 +168,7 @@ impl Snapshot {
         let mut is_cut = false;
 
         let mut items = 0;
-        for offset in progress.window.queued_offsets(0) {
+        for offset in progress.window.retry_queue_offsets(0) {
             // The caller holds the window's lock, so it reads no more than can be stored.
             if items > MAX_ITEMS {
                 unsettled.end = unsettled.end.min(offset);

@@ -68,12 +68,12 @@ impl PartitionSnapshot {
         let read = |progress: &Progress, mut offsets: Vec<u64>| {
             let window = &progress.window;
             if is_first {
-                offsets = window.queued_offsets(0).collect();
+                offsets = window.retry_queue_offsets(0).collect();
             }
 
             let describe = |offset| {
                 let record = window.waiting_record(offset);
-                (offset, record.filter(|_| window.is_queued(offset)))
+                (offset, record.filter(|_| window.is_in_retry_queue(offset)))
             };
             Self {
                 checkpoint: progress.checkpoint(),

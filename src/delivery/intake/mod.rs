@@ -102,7 +102,7 @@ impl Intake {
     pub(super) fn reset(&mut self, window: &Window, offset: u64) {
         // The records that the retry queue has kept are not offered again, so they keep their checks.
         let mut unchecked = mem::take(&mut self.unchecked);
-        unchecked.retain(|offset| window.is_queued(offset));
+        unchecked.retain(|offset| window.is_in_retry_queue(offset));
 
         *self = Self {
             unchecked,

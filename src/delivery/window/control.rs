@@ -16,7 +16,7 @@ impl Window {
         let failed = failed.flat_map(|(offsets, _)| offsets.start.max(from.offset)..offsets.end);
 
         let mut offsets = Vec::from_iter(failed.take(limit));
-        offsets.extend(self.queued_offsets(from.offset).take(limit));
+        offsets.extend(self.retry_queue_offsets(from.offset).take(limit));
         offsets.extend(self.waiting_redriven(from.offset).take(limit));
         offsets.sort_unstable();
         offsets.truncate(limit);

@@ -27,14 +27,14 @@ impl Window {
 
     /// Returns the offsets of the retry queue's records from `offset` on, including the inherited
     /// ones, in order.
-    pub(crate) fn queued_offsets(&self, offset: u64) -> impl Iterator<Item = u64> {
+    pub(crate) fn retry_queue_offsets(&self, offset: u64) -> impl Iterator<Item = u64> {
         let queued = self.entries(offset..u64::MAX).map(|(offset, _)| offset);
 
         queued.chain(self.inherited_from(offset))
     }
 
-    /// Returns `true` if a record is among the [`queued_offsets`](Self::queued_offsets).
-    pub(crate) fn is_queued(&self, offset: u64) -> bool {
+    /// Returns `true` if a record is among [these offsets](Self::retry_queue_offsets).
+    pub(crate) fn is_in_retry_queue(&self, offset: u64) -> bool {
         let retries = self.retries.as_deref();
         let is_entry = retries.is_some_and(|retries| retries.has_unsettled(offset));
 
