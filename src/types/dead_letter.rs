@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::Position;
+use super::causes::WithCauses;
 use super::failure::Failure;
 use super::storage::StorageError;
 use crate::sync::unwind::ContainedArc;
@@ -221,7 +222,8 @@ impl<T: ?Sized> DeadLetter<T> {
         self.details.position
     }
 
-    /// Returns the number of deliveries that failed, which is at least 1.
+    /// Returns the number of deliveries that failed. It is 0 only if
+    /// [`dead_letter_now`](crate::Group::dead_letter_now) has taken a record that had not failed.
     pub fn attempts(&self) -> u32 {
         self.details.attempts
     }
@@ -236,7 +238,7 @@ impl<T: ?Sized> DeadLetter<T> {
     /// Returns the short type name of the error, or `Error` for a string or a boxed error. Failures
     /// that the broker detects have the kinds `Panic`, `LeaseExpired`, `Undecodable`,
     /// [`ProcessCrashed`](crate::RetryPolicy#crashes) and `Unsettled`, the last for a dropped batch
-    /// or receipt.
+    /// or receipt. The kind is `Requested` after [`dead_letter_now`](crate::Group::dead_letter_now).
     pub fn kind(&self) -> &'static str {
         self.details.kind
     }
@@ -303,13 +305,6 @@ impl<T: ?Sized> fmt::Display for DeadLetter<T> {
             f,
             "{topic}/{position} failed in {group} after {attempts} attempt{plural}: "
         )?;
-        write!(f, "{kind}: {}", &**error)?;
-
-        let mut next = error.source();
-        while let Some(cause) = next {
-            write!(f, ": {cause}")?;
-            next = cause.source();
-        }
-        Ok(())
+        write!(f, "{kind}: {}", WithCauses(&**error))
     }
 }
