@@ -104,12 +104,13 @@ pub struct Diagnosis {
     pub was_deferred: bool,
     /// When the record's retry is due, if it is waiting for one.
     pub retry_at: Option<Timestamp>,
-    /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed).
+    /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed), or if the
+    /// group has stopped at a later record that it cannot read.
     pub storage_error: Option<StorageError>,
     /// Set if a remote partition has more waiting records than fit in its stored checkpoint. Its
     /// next owner would repeat all records from this offset on, as first attempts.
     pub checkpoint_cut_at: Option<u64>,
-    /// Set if the partition has new records, and a limit keeps them from being delivered.
+    /// Set if a limit keeps new records or due retries from being delivered.
     pub limit: Option<Limit>,
     /// The number of records in the retry queue.
     pub waiting: u64,

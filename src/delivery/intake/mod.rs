@@ -33,6 +33,7 @@ mod overflow;
 mod queue;
 mod unchecked;
 
+use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -97,9 +98,16 @@ impl Intake {
         }
     }
 
-    /// Forgets every record, and starts again at `offset`.
-    pub(super) fn reset(&mut self, offset: u64) {
-        *self = Self::new(self.config.clone(), offset);
+    /// Starts again at `offset`, after the window has been reset.
+    pub(super) fn reset(&mut self, window: &Window, offset: u64) {
+        // The records that the retry queue has kept are not offered again, so they keep their checks.
+        let mut unchecked = mem::take(&mut self.unchecked);
+        unchecked.retain(|offset| window.is_queued(offset));
+
+        *self = Self {
+            unchecked,
+            ..Self::new(self.config.clone(), offset)
+        };
     }
 
     /// Accepts `records`, and passes over the others below `end`, which are already settled. The
@@ -273,8 +281,9 @@ impl Intake {
             return;
         };
 
+        // The resumed records are older than those to drop, and must stay.
         match &mut self.queue {
-            Some(queue) if queue.has_resumed() => {
+            Some(queue) if queue.has_resumed_records() => {
                 window.forget_inherited(queue.resumed_end()..oldest);
                 window.counters.dropped += queue.drop_after_resumed(oldest);
             }
@@ -366,8 +375,9 @@ impl Intake {
         debug_assert_eq!(finished.count, 0, "invariant 2");
 
         // The group has passed the checkpoint from which it has resumed.
-        let has_resumed = self.queue.as_deref().is_some_and(Queue::has_resumed);
-        if !has_resumed && !self.config.chooses_records() {
+        let queue = self.queue.as_deref();
+        let is_resuming = queue.is_some_and(Queue::has_resumed_records);
+        if !is_resuming && !self.config.chooses_records() {
             self.queue = None;
         }
     }

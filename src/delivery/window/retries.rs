@@ -14,7 +14,7 @@
 //!
 //! # Invariants
 //!
-//! 1. Each key in the queue has exactly one *active* record. Its other records are Blocked.
+//! 1. Each key in the queue has exactly one *active* record. Its other records are blocked.
 //! 2. A copy is never dropped here, because that runs user code. A removed record's copy waits in
 //!    `discarded` until the caller takes it.
 //! 3. A [redriven](super::redriving) record is in the indexes by due time and by key, and otherwise
@@ -55,6 +55,28 @@ pub(super) enum RetryState {
     Due,
     /// Has a span in the window, which is in flight or exhausted.
     InFlight,
+    /// Is blocked, and has a span because an operator has exhausted it. It keeps its place in its
+    /// key's order, because a seek can still fence its dead letter.
+    BlockedExhausted,
+}
+
+impl RetryState {
+    pub(super) fn is_blocked(self) -> bool {
+        matches!(self, Self::Blocked | Self::BlockedExhausted)
+    }
+
+    pub(super) fn has_span(self) -> bool {
+        matches!(self, Self::InFlight | Self::BlockedExhausted)
+    }
+
+    /// Returns the state of the record once it has no span, unless it must wait for a time.
+    pub(super) fn without_span(self) -> Self {
+        match self {
+            Self::InFlight => Self::Due,
+            Self::BlockedExhausted => Self::Blocked,
+            state => state,
+        }
+    }
 }
 
 /// One record of the queue.
@@ -126,7 +148,7 @@ impl Entry {
             RetryPayloads::Storage => self.is_only_deferred(),
         };
 
-        needs_ring && self.state != RetryState::InFlight
+        needs_ring && !self.state.has_span()
     }
 }
 
@@ -407,6 +429,20 @@ impl Retries {
         self.note_unsaved(offset);
     }
 
+    /// Blocks the active record of `key` if that is above `offset`, which the caller must then
+    /// insert. Such a record is redriven, and cannot be delivered until the window has passed it.
+    pub(super) fn make_way_for(&mut self, key: u64, offset: u64) {
+        let Some(later) = self.active_record(key).filter(|&active| active > offset) else {
+            return;
+        };
+
+        self.active.remove(&key);
+        self.update(later, |entry| {
+            debug_assert!(entry.is_redriven && entry.state == RetryState::Due);
+            entry.state = RetryState::Blocked;
+        });
+    }
+
     /// Changes a record, which must be in the queue. `change` must keep invariant 1.
     pub(super) fn update(&mut self, offset: u64, change: impl FnOnce(&mut Entry)) {
         let mut entry = self.take(offset).expect("the record is in the queue");
@@ -429,9 +465,7 @@ impl Retries {
         self.note_unsaved(offset);
 
         match entry.key {
-            Some(key) if entry.state != RetryState::Blocked => {
-                self.activate_next(key, entry.key_name)
-            }
+            Some(key) if !entry.state.is_blocked() => self.activate_next(key, entry.key_name),
             _ => false,
         }
     }
@@ -450,7 +484,9 @@ impl Retries {
             // active record is redriven.
             let has_due_time = entry.attempts > 0 || entry.was_deferred;
 
-            entry.state = if has_due_time {
+            entry.state = if entry.state.has_span() {
+                RetryState::InFlight
+            } else if has_due_time {
                 RetryState::Scheduled
             } else {
                 RetryState::Due
@@ -476,7 +512,7 @@ impl Retries {
         let entry = self.entries.get_mut(&offset);
         let entry = entry.or(self.redriven.entries.get_mut(&offset));
 
-        if let Some(entry) = entry.filter(|entry| entry.state != RetryState::InFlight) {
+        if let Some(entry) = entry.filter(|entry| !entry.state.has_span()) {
             entry.error = Some(error.clone());
         }
     }
@@ -541,7 +577,7 @@ impl Retries {
 
     /// Adds a record to every index other than `active`.
     fn put(&mut self, offset: u64, entry: Entry) {
-        if entry.state == RetryState::Blocked {
+        if entry.state.is_blocked() {
             self.blocked.insert((blocked_key(&entry), offset));
         } else if entry.state == RetryState::Scheduled {
             self.scheduled.insert((entry.due, offset));
@@ -559,7 +595,7 @@ impl Retries {
         let entry = self.take_unsettled(offset);
         let entry = entry.or_else(|| self.redriven.take(offset))?;
 
-        if entry.state == RetryState::Blocked {
+        if entry.state.is_blocked() {
             self.blocked.remove(&(blocked_key(&entry), offset));
         } else if entry.state == RetryState::Scheduled {
             self.scheduled.remove(&(entry.due, offset));
@@ -578,7 +614,7 @@ impl Retries {
             without_copy.insert(offset);
         }
 
-        self.in_flight += u64::from(entry.state == RetryState::InFlight);
+        self.in_flight += u64::from(entry.state.has_span());
         self.occupying += u64::from(entry.occupies_window(self.payloads));
         self.entries.insert(offset, entry);
     }
@@ -596,7 +632,7 @@ impl Retries {
             without_copy.remove(&offset);
         }
 
-        self.in_flight -= u64::from(entry.state == RetryState::InFlight);
+        self.in_flight -= u64::from(entry.state.has_span());
         self.occupying -= u64::from(entry.occupies_window(self.payloads));
         Some(entry)
     }
@@ -625,7 +661,8 @@ impl Retries {
         let is_due = |entry: &Entry| entry.state == RetryState::Due;
 
         let scheduled = in_state(RetryState::Scheduled).map(|(offset, entry)| (entry.due, offset));
-        let blocked = in_state(RetryState::Blocked).map(|(at, entry)| (blocked_key(entry), at));
+        let blocked = select(&|entry| entry.state.is_blocked()).into_iter();
+        let blocked = blocked.map(|(at, entry)| (blocked_key(entry), at));
         assert_eq!(self.scheduled, BTreeSet::from_iter(scheduled));
         assert_eq!(self.blocked, BTreeSet::from_iter(blocked));
         assert_eq!(self.due_retries, offsets(&|e| is_due(e) && e.attempts > 0));
@@ -640,7 +677,10 @@ impl Retries {
 
         let occupying = select(&|entry| entry.occupies_window(self.payloads));
         let copies = self.entries.values().flat_map(|entry| &entry.copy);
-        assert_eq!(self.in_flight, in_state(RetryState::InFlight).len() as u64);
+        assert_eq!(
+            self.in_flight,
+            select(&|entry| entry.state.has_span()).len() as u64
+        );
         assert_eq!(self.occupying, occupying.len() as u64);
         assert_eq!(self.bytes, copies.map(|copy| copy.weight).sum::<u64>());
 
@@ -650,7 +690,7 @@ impl Retries {
             let first = entry
                 .key
                 .map_or(offset, |key| *oldest.entry(key).or_insert(offset));
-            assert_eq!(entry.state == RetryState::Blocked, first != offset);
+            assert_eq!(entry.state.is_blocked(), first != offset);
         }
         assert_eq!(self.active, oldest);
     }

@@ -16,7 +16,7 @@
 //!
 //! # Invariants
 //!
-//! 1. A record of the queue has a span exactly while it is InFlight there, and that span is in
+//! 1. A record of the queue has a span exactly while its state there says so, and that span is in
 //!    flight or exhausted. No other span is below the cursor.
 //! 2. The unsettled records of a key are either all in the queue or all outside it.
 //! 3. A record enters the queue at or above the cursor, and never loses its copy. Only a seek
@@ -295,7 +295,13 @@ impl Window {
     /// Adds the next new record to the queue.
     pub(super) fn admit_to_queue(&mut self, entry: Entry) {
         let offset = self.next();
-        self.retries_mut().insert(offset, entry);
+        let retries = self.retries_mut();
+
+        // Records that waited for a later one could fill the queue, and that one would never come.
+        if let Some(key) = entry.key {
+            retries.make_way_for(key, offset);
+        }
+        retries.insert(offset, entry);
 
         self.spans.extend_to(offset + 1, State::Done);
         self.spans.commit();
@@ -401,7 +407,7 @@ impl Window {
             arrivals.push(Arrival {
                 offset,
                 needs_copy: keeps_copies && entry.copy.is_none() && !entry.is_only_deferred(),
-                needs_key_name: entry.key_name.is_none() && entry.state != RetryState::Blocked,
+                needs_key_name: entry.key_name.is_none() && !entry.state.is_blocked(),
             });
         }
         arrivals
@@ -510,11 +516,8 @@ impl Window {
                 continue;
             }
 
-            self.retries_mut().update(offset, |entry| {
-                if entry.state == RetryState::InFlight {
-                    entry.state = RetryState::Due;
-                }
-            });
+            self.retries_mut()
+                .update(offset, |entry| entry.state = entry.state.without_span());
         }
     }
 
@@ -571,7 +574,7 @@ fn span_of_inherited(offset: u64, record: &WaitingRecord, claim: Option<Delivery
 fn apply_span(entry: &mut Entry, span: &Span) {
     entry.attempts = span.attempts;
     entry.was_deferred = span.was_deferred;
-    entry.state = RetryState::Due;
+    entry.state = entry.state.without_span();
 
     if let State::Retry(due) = span.state {
         entry.state = RetryState::Scheduled;
