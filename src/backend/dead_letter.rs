@@ -71,7 +71,7 @@ pub(super) fn decode_dead_letter(
     group: &Arc<str>,
 ) -> AnyDeadLetter {
     // Decoding may be what has killed the process.
-    let is_poison = row.kind == Undecodable::POISON_KIND;
+    let is_poison = Undecodable::describes_poison(&row.kind, &row.error);
     let bytes = row.payload.as_ref().filter(|_| !is_poison);
 
     let (payload, decode_error) = match bytes.map(|bytes| codec.decode(bytes)) {

@@ -35,7 +35,7 @@ pub(super) fn decode_records(
 }
 
 fn poison(topic: &str, position: Position, timestamp: Timestamp, bytes: &[u8]) -> Read {
-    let details = format!("{topic}/{position}: the process has crashed repeatedly on this record");
+    let details = format!("{topic}/{position}: {}", Undecodable::POISON_MESSAGE);
 
     Read::Undecodable(Arc::new(Undecodable {
         error: StorageError::new(StorageErrorKind::Decode, details),

@@ -82,7 +82,7 @@ impl GroupState {
         let message = match record.error {
             Some(error) => format!("its last error was {}: {}", error.kind, error.message),
             None if record.attempts > 0 => "its last error is not known".into(),
-            None => "it was waiting for an earlier record of its key".into(),
+            None => "it had not failed".into(),
         };
         let message = format!("the record was dead-lettered on request; {message}");
         let failure = Failure::internal("Requested", &message);

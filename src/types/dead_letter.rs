@@ -127,8 +127,15 @@ pub(crate) struct Undecodable {
 }
 
 impl Undecodable {
-    /// The kind of error that the dead letter of a poison record has.
-    pub(crate) const POISON_KIND: &str = "ProcessCrashed";
+    /// The kind of a poison record's error, and the end of its message.
+    const POISON_KIND: &str = "ProcessCrashed";
+    pub(crate) const POISON_MESSAGE: &str = "the process has crashed repeatedly on this record";
+
+    /// Returns `true` if a stored error is that of a poison record. The kind alone could also be the
+    /// name of one of the user's types.
+    pub(crate) fn describes_poison(kind: &str, message: &str) -> bool {
+        kind == Self::POISON_KIND && message.ends_with(Self::POISON_MESSAGE)
+    }
 
     /// Returns the failure that dead-letters the record.
     pub(crate) fn into_failure(self) -> Failure {

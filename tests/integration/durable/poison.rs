@@ -3,6 +3,7 @@
 //! Most tests cut the power of a simulated disk where a real record would abort the process.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use ringlog::config::MemberConfig;
@@ -10,7 +11,7 @@ use ringlog::durable::{Codec, CodecError};
 use ringlog::stats::Limit;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Consumer, Error, Group, GroupConfig, Order, Receipt, RetryPolicy, Topic, TopicConfig,
+    Consumer, Error, Failure, Group, GroupConfig, Order, Receipt, RetryPolicy, Topic, TopicConfig,
 };
 
 use super::{config, simulator_on, store};
@@ -394,6 +395,31 @@ fn search_works_in_stages_batches_and_conflating_groups() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn error_type_with_the_name_of_a_crash_keeps_its_payload() -> TestResult {
+    #[derive(Debug)]
+    struct ProcessCrashed;
+
+    impl fmt::Display for ProcessCrashed {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("the converter has crashed")
+        }
+    }
+
+    impl std::error::Error for ProcessCrashed {}
+
+    let process = Restarted::after_crashes(0)?;
+    process.groups[0].subscribe("m", |_| Err(Failure::reject(ProcessCrashed)))?;
+    process.simulator.run_until_idle();
+    process.topic.flush()?;
+
+    let process = process.crash()?;
+    let dead_letters = process.groups[0].dead_letters()?;
+    assert_eq!(dead_letters[0].kind(), "ProcessCrashed");
+    assert_eq!(dead_letters[0].payload(), Some(&0));
+    Ok(())
 }
 
 /// A process with two groups in shared order, whose consumers the test drives.
