@@ -1170,10 +1170,12 @@ impl Harness {
         self.check_idle_writer();
         self.check_waiters();
         if reads_stats {
-            assert_eq!(self.topic.stats().delayed, self.delayed.len() as u64);
             (0..self.groups.len()).for_each(|group| self.check_group(group));
             self.check_wildcards();
-            for (partition, stats) in self.topic.stats().partitions.iter().enumerate() {
+
+            let stats = self.topic.stats();
+            assert_eq!(stats.delayed, self.delayed.len() as u64);
+            for (partition, stats) in stats.partitions.iter().enumerate() {
                 self.check_log(partition, stats);
             }
         }

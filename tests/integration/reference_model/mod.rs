@@ -29,6 +29,10 @@ use scenario::{
 /// The number of scenarios after which a test gives up on reaching its events.
 const MAX_SCENARIOS: usize = 3000;
 
+/// The most steps of a scenario, and of one that only has to reach common events.
+const MAX_STEPS: usize = 200;
+const FEW_STEPS: usize = 60;
+
 /// Selects scenarios by their topic and their first groups.
 type Condition = fn(&Scenario) -> bool;
 
@@ -80,6 +84,7 @@ fn combinations(select: impl Fn(&Combination) -> bool) -> Vec<Combination> {
 fn scenarios(
     combinations: &[Combination],
     conditions: &[Condition],
+    max_steps: usize,
 ) -> impl Strategy<Value = Scenario> {
     let chunk = || any::<u128>().prop_map(u128::to_le_bytes).no_shrink();
     let combination = (0..combinations.len())
@@ -93,7 +98,7 @@ fn scenarios(
     let setup = [chunk(), chunk(), chunk(), chunk(), chunk()];
     let beginning = (combination, setup).prop_filter("a condition is not met", meets_conditions);
 
-    (beginning, vec(chunk(), 0..200)).prop_map(|((combination, setup), steps)| {
+    (beginning, vec(chunk(), 0..max_steps)).prop_map(|((combination, setup), steps)| {
         Scenario::decode(combination, &setup, steps.as_flattened())
     })
 }
@@ -102,6 +107,7 @@ fn scenarios(
 struct Runner {
     runner: TestRunner,
     count: usize,
+    max_steps: usize,
 }
 
 impl Runner {
@@ -120,6 +126,7 @@ impl Runner {
         Self {
             runner: TestRunner::new(Self::config(1)),
             count: 0,
+            max_steps: MAX_STEPS,
         }
     }
 
@@ -132,6 +139,7 @@ impl Runner {
         Self {
             runner: TestRunner::new(config),
             count: 0,
+            max_steps: MAX_STEPS,
         }
     }
 
@@ -141,7 +149,7 @@ impl Runner {
         self.count += 1;
 
         let events = RefCell::default();
-        let case = scenarios(combinations, conditions)
+        let case = scenarios(combinations, conditions, self.max_steps)
             .new_tree(&mut self.runner)
             .unwrap();
         let result = self.runner.run_one(case, |scenario| {
@@ -241,33 +249,37 @@ fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<
 
 /// Runs each valid combination with this order until it has reached its required events, and each
 /// overflow policy until it has reached the rare ones.
+///
+/// `RINGLOG_MODEL_ROUNDS` adds that many long scenarios for each combination and executor.
 fn check_combinations(order: Order) {
+    let rounds = std::env::var("RINGLOG_MODEL_ROUNDS").map_or(0, |n| n.parse().unwrap());
     let mut runner = Runner::fixed();
 
     for policy in scenario::POLICIES {
         let all = combinations(|other| other.order == order && other.policy == policy);
         let mut reached = HashSet::new();
 
+        // There are hundreds of combinations, so their scenarios are short.
+        runner.max_steps = FEW_STEPS;
         for &combination in &all {
-            let first = runner.count;
-            let mut events = runner.reach(&[combination], &[], required_events(combination));
-
-            while combination.driver.is_async() && runner.count - first < EXECUTORS.len() {
-                events.extend(runner.run(&[combination], &[]));
-            }
+            let events = runner.reach(&[combination], &[], required_events(combination));
 
             let expiry = Event::LeaseExpired(combination.driver);
             if combination.has_lease && !events.contains(&expiry) {
-                events.extend(runner.reach(&[combination], &[SHORT_LEASE], [expiry]));
+                reached.extend(runner.reach(&[combination], &[SHORT_LEASE], [expiry]));
             }
             reached.extend(events);
         }
 
-        runner.reach(
-            &all,
-            &[],
-            rare_events(all[0]).filter(|event| !reached.contains(event)),
-        );
+        runner.max_steps = MAX_STEPS;
+        let missing = rare_events(all[0]).filter(|event| !reached.contains(event));
+        runner.reach(&all, &[], missing);
+
+        for &combination in &all {
+            for _ in 0..rounds * EXECUTORS.len() {
+                runner.run(&[combination], &[]);
+            }
+        }
     }
 }
 
