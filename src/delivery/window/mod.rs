@@ -972,6 +972,9 @@ impl Window {
         let mut skipped = Skipped::default();
         if self.has_retry_queue() {
             skipped = self.skip_without_copy(offsets.clone());
+
+            // Only a skip moves the end of the window over a settled record, such as a redriven one.
+            self.retries_mut().apply_postponed_keys(offsets.end);
         }
 
         // The blocked records come first, so that no record in `offsets` is unblocked on the way.

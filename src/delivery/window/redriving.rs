@@ -11,7 +11,9 @@
 //! 3. In key order, it is delivered only while its key has no record outside the queue. The key's
 //!    new records follow it into the queue, so the older ones in the window cannot delay it forever.
 //!    This is the one exception to invariant 2 of [`retrying`](super::retrying).
-//! 4. It leaves the queue only by an ack, a dead letter or a seek.
+//! 4. It takes part in its key's order only once the window has passed it. Otherwise earlier records
+//!    of the key could fill the queue behind it, and the cursor would never reach it.
+//! 5. It leaves the queue only by an ack, a dead letter or a seek.
 
 use std::mem;
 use std::ops::Range;
@@ -42,9 +44,18 @@ impl Window {
             key_name: record.key_name.clone(),
             copy: Some(Box::new(record.copy.clone())),
             is_redriven: true,
-            ..Entry::new(record.key)
+            ..Entry::new(None)
         };
-        self.retries_mut().insert(record.offset, entry);
+
+        let next = self.next();
+        let retries = self.retries_mut();
+        retries.insert(record.offset, entry);
+
+        // Invariant 4.
+        if let Some(key) = record.key {
+            retries.postpone_key(record.offset, key);
+            retries.apply_postponed_keys(next);
+        }
 
         // An acquire looks at the queue only in a window that has had failures.
         self.failures.get_or_insert_default();

@@ -126,6 +126,8 @@ pub(super) struct Retries {
     blocked: BTreeSet<(u64, u64)>,
     /// The offset of each key's active record.
     active: FxHashMap<u64, u64>,
+    /// The key hashes of the redriven records that the window has not passed, by offset.
+    postponed_keys: BTreeMap<u64, u64>,
     /// Present if the group makes copies. Otherwise it would repeat the keys of `entries`.
     without_copy: Option<BTreeSet<u64>>,
 
@@ -300,6 +302,7 @@ impl Retries {
             due_redriven: BTreeSet::new(),
             blocked: BTreeSet::new(),
             active: FxHashMap::default(),
+            postponed_keys: BTreeMap::new(),
             without_copy: (config.retry_payloads == RetryPayloads::Copies).then(BTreeSet::new),
             in_flight: 0,
             redriven_in_flight: 0,
@@ -332,6 +335,21 @@ impl Retries {
         self.note_unsaved(offset);
     }
 
+    /// Notes the key of a record that has been added without it.
+    pub(super) fn postpone_key(&mut self, offset: u64, key: u64) {
+        self.postponed_keys.insert(offset, key);
+    }
+
+    /// Gives the records below `end` their postponed keys.
+    pub(super) fn apply_postponed_keys(&mut self, end: u64) {
+        while let Some((&offset, _)) = self.postponed_keys.range(..end).next() {
+            let key = self.postponed_keys.remove(&offset);
+            let entry = self.take(offset).expect("the record is in the queue");
+
+            self.insert(offset, Entry { key, ..entry });
+        }
+    }
+
     /// Changes a record, which must be in the queue. `change` must keep invariant 1.
     pub(super) fn update(&mut self, offset: u64, change: impl FnOnce(&mut Entry)) {
         let mut entry = self.take(offset).expect("the record is in the queue");
@@ -351,6 +369,7 @@ impl Retries {
             return false;
         };
         self.discarded.extend(entry.copy.map(|copy| *copy));
+        self.postponed_keys.remove(&offset);
         self.note_unsaved(offset);
 
         match entry.key {

@@ -112,6 +112,29 @@ fn zero_fails(record: Record<'_, u64>) -> Result<(), Failure> {
 }
 
 #[test]
+fn redrive_after_a_restart_lets_the_earlier_records_of_its_key_go_first() -> TestResult {
+    let config = || hourly(Order::Key).max_waiting(1);
+    let process = Process::new(config())?;
+    let mut consumer = process.group.consumer("m")?;
+    process.process([2, 12, 22]);
+
+    // The empty receive admits the other two records, so that all three move to the retry queue.
+    let first = consumer.try_recv(1)?.detach();
+    assert!(consumer.try_recv(1).is_err());
+    first.nack(Failure::retry_after(Duration::ZERO, "unavailable"))?;
+    let last = process.group.retries(0, 2, 1)?[0].position;
+    assert!(process.group.dead_letter_now(last)?);
+    drop(consumer);
+
+    // The full queue keeps the window from reaching the redriven record until 2 is settled.
+    let process = process.restart(Stop::Crash, config())?;
+    process.group.redrive(dead_letter_ids(&process.group))?;
+    process.subscribe(zero_fails)?;
+    assert_eq!(process.calls(), [(2, 2, 0), (12, 1, 0), (22, 1, 0)]);
+    Ok(())
+}
+
+#[test]
 fn restart_leaves_only_the_waiting_record() -> TestResult {
     for stop in STOPS {
         let process = Process::new(hourly(Order::Shared))?;
