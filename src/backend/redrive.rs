@@ -37,7 +37,7 @@ pub(super) fn redrive_local(
     codec: Option<&dyn AnyCodec>,
     ids: &[DeadLetterId],
 ) -> Result<RedriveReport, Error> {
-    if group.dead_letters.is_read_only() {
+    if group.dead_letters.is_read_only() || !group.accepts_redrives() {
         return Err(Error::Closed);
     }
 

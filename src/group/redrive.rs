@@ -94,6 +94,14 @@ impl GroupState {
         unwind::contain(|| copy(dead_letter)).flatten()
     }
 
+    /// Returns `false` if the group delivers no new records any more.
+    pub(crate) fn accepts_redrives(&self) -> bool {
+        let accepts = |progress: &Progress| progress.window.accepts_redrives();
+
+        self.partitions()
+            .any(|partition| self.cursor(partition).inspect(accepts))
+    }
+
     /// Returns `true` if step 2 would accept a record now.
     pub(crate) fn can_redrive(&self, partition: u32, offset: u64) -> bool {
         self.cursor(partition)
@@ -107,6 +115,9 @@ impl GroupState {
     ) -> Result<Result<(), RedriveRefusal>, Error> {
         let PreparedRedrive { partition, record } = redrive;
         let id = id_of(&record.copy);
+
+        // A record that the group has lost is settled, even if no member has noticed that yet.
+        self.trim(*partition);
 
         self.update(*partition, |progress| {
             if !progress.window.accepts_redrives() {

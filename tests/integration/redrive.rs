@@ -315,6 +315,31 @@ fn report_has_the_reason_for_each_refusal() -> TestResult {
 }
 
 #[test]
+fn redrive_after_a_close_fails_for_any_ids() -> TestResult {
+    let mut p = Pull::new(retrying())?;
+    p.reject(1);
+    let ids = dead_letter_ids(&p.group);
+    p.group.delete_dead_letters(ids.clone())?;
+
+    p.simulator.broker().close();
+    assert!(matches!(p.group.redrive(ids), Err(Error::Closed)));
+    Ok(())
+}
+
+#[test]
+fn redrive_accepts_a_record_that_the_log_has_lost_since_a_seek() -> TestResult {
+    let mut p = Pull::with(TopicConfig::new().capacity(1).drop_oldest(), retrying())?;
+    p.reject(1);
+    p.group.seek(0, StartAt::Earliest)?;
+    p.topic.publish(2)?;
+
+    p.redrive_all();
+    p.receive(1).ack()?;
+    assert_eq!(dead(&p.group), []);
+    Ok(())
+}
+
+#[test]
 fn ack_of_a_replayed_batch_does_not_settle_its_redriven_record() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
