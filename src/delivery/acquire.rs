@@ -356,7 +356,10 @@ impl Progress {
             count += 1;
 
             // Only its copy shows whether this record has brought the queue to the byte limit.
-            if self.window.has_arrivals() && self.window.config().weighs_copies() {
+            // The cursor may also have passed a redriven record, which then goes first.
+            let must_look_again =
+                self.window.config().weighs_copies() || self.window.has_redriven();
+            if self.window.has_arrivals() && must_look_again {
                 break;
             }
         }

@@ -340,6 +340,22 @@ fn redrive_accepts_a_record_that_the_log_has_lost_since_a_seek() -> TestResult {
 }
 
 #[test]
+fn redriven_record_goes_first_although_an_earlier_redrive_had_the_last_turn() -> TestResult {
+    let mut p = Pull::new(retrying())?;
+    p.reject(1);
+    p.redrive_all();
+    p.receive(1).nack(Failure::reject("no"))?;
+
+    // This record takes the fast path.
+    p.publish_and_receive(2).ack()?;
+    p.topic.publish(3)?;
+
+    p.redrive_all();
+    p.receive(1).ack()?;
+    Ok(())
+}
+
+#[test]
 fn ack_of_a_replayed_batch_does_not_settle_its_redriven_record() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;

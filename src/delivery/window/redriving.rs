@@ -57,6 +57,9 @@ impl Window {
             retries.apply_postponed_keys(next);
         }
 
+        // The record has had no turn yet, and the fast path does not reset this.
+        self.next_retry = 0;
+
         // An acquire looks at the queue only in a window that has had failures.
         self.failures.get_or_insert_default();
         self.wake();
