@@ -111,9 +111,10 @@ impl Model {
     }
 
     /// Returns whether all upstream groups have committed a record, and one has not processed it.
-    /// A record that has a copy in the retry queue no longer depends on them.
+    /// A record that is redriven or has a copy in the retry queue no longer depends on them.
     pub(super) fn is_withheld(&self, group: usize, partition: usize, offset: u64) -> bool {
-        let has_copy = self.groups[group].partitions[partition].has_copy(offset);
+        let progress = &self.groups[group].partitions[partition];
+        let has_copy = progress.has_copy(offset) || progress.is_redriven(offset);
 
         !has_copy && self.is_withheld_upstream(group, partition, offset)
     }

@@ -9,6 +9,8 @@
 mod async_members;
 #[path = "delays.rs"]
 mod delays;
+#[path = "operator.rs"]
+mod operator;
 #[path = "restarts.rs"]
 mod restarts;
 #[path = "routing.rs"]
@@ -30,9 +32,9 @@ use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::stats::{GroupStats, PartitionStats};
 use ringlog::testing::Simulator;
 use ringlog::{
-    Batch, Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Position, Producer,
-    PublishError, Receipt, Record, RecvError, RetryPolicy, SettleError, StartAt, Subscription,
-    Topic, TopicConfig,
+    Batch, Broker, Consumer, DeadLetter, Error, Failure, Group, GroupConfig, Order, Position,
+    Producer, PublishError, Receipt, Record, RecvError, RetryPolicy, SettleError, StartAt,
+    Subscription, Topic, TopicConfig,
 };
 use self_cell::{MutBorrow, self_cell};
 
@@ -42,6 +44,7 @@ use super::scenario::{
 };
 use crate::tasks::{self, Executor, Task, Tasks};
 use async_members::{AsyncCall, Report, Suspended};
+use operator::Selected;
 use restarts::Storage;
 use routing::{TOPIC, Wildcard};
 use waiters::{WaitingConsumer, WaitingPublisher};
@@ -297,6 +300,8 @@ struct Harness {
     groups: Vec<Group<Payload>>,
     /// The subscriptions that have created groups, by the index of the group.
     wildcards: BTreeMap<usize, Wildcard>,
+    /// A dead letter that the last call on each group's dead letters has named.
+    last_selected: BTreeMap<usize, Selected>,
     publishers: Vec<WaitingPublisher>,
     topic: Arc<Topic<Payload>>,
     producer: Option<Producer<Payload>>,
@@ -513,6 +518,7 @@ impl Harness {
             receipts: Vec::new(),
             groups: Vec::new(),
             wildcards: early.map(|wildcard| (0, wildcard)).into_iter().collect(),
+            last_selected: BTreeMap::new(),
             publishers: Vec::new(),
             topic,
             producer,
@@ -664,6 +670,9 @@ impl Harness {
                 }
                 self.model.groups[group].paused = paused;
             }
+            Operation::Redrive(selection) => self.redrive(selection)?,
+            Operation::DeleteDeadLetters(selection) => self.delete_dead_letters(selection)?,
+            Operation::Control { record, call } => self.control(record, call)?,
             Operation::Advance(millis) => self.advance(millis),
             Operation::AwaitThrottle => self.advance_to(self.model.next_throttle_period()?),
             Operation::Close => self.close(),
@@ -1223,9 +1232,7 @@ impl Harness {
         let (id, next) = self.take_running(member).unwrap_or_else(|| {
             self.model.groups[group].member(member).stalled = false;
             self.check_priority(group, member, partition);
-            let others = self.model.groups[group].partitions[partition]
-                .in_flight()
-                .len();
+            let others = self.model.groups[group].partitions[partition].in_flight_len();
             let actual = in_flight.map_or(records.len(), |all| all - others);
             let max = self.model.prefetch(group, member);
             let max = self.batch_limit(group, max, actual);
@@ -1308,22 +1315,26 @@ impl Harness {
             assert_eq!(actual.counters, progress.counters);
             assert_eq!((actual.start, actual.end), (progress.start, end));
             assert_eq!((actual.committed, actual.lag), (committed, end - committed));
+            assert!(
+                group.deleted || actual.cursor == progress.cursor,
+                "{actual:?}"
+            );
             assert_eq!(actual.waiting, progress.waiting_len() as u64);
             assert_eq!(actual.next, progress.waiting().next().unwrap_or(end));
             assert_eq!(
                 (actual.unacked, actual.in_flight),
-                (progress.unacked(), in_flight.len() as u64)
+                (progress.unacked(), progress.in_flight_len() as u64)
             );
             assert_eq!(
                 actual.oldest_unacked_age,
                 group.spec.lease.and(age.max()).map(ms)
             );
-            queued += progress.unacked() - in_flight.len() as u64;
+            queued += progress.unacked() - actual.in_flight;
         }
         assert_eq!(stats.queued, queued);
         for partition in 0..group.partitions.len() {
             let diagnosis = self.groups[index].diagnose(partition as u32).unwrap();
-            let expected = group.status(partition, self.model.upstream_limit(index, partition));
+            let expected = self.model.status(index, partition);
             assert_eq!((diagnosis.status, diagnosis.failed_attempts), expected);
         }
 
@@ -1338,18 +1349,7 @@ impl Harness {
         }
 
         assert_eq!(stats.dead_letters, group.dead_letters.len() as u64);
-
-        // The restored dead letters are only on disk, and a deletion erases them.
-        let mut actual = match self.groups[index].dead_letters() {
-            Err(Error::Storage(_)) if self.model.closed && group.restored > 0 => return,
-            result => result.unwrap(),
-        };
-        let erased = if group.deleted { group.restored } else { 0 };
-        let mut expected = Vec::from_iter(group.dead_letters.iter().skip(erased));
-        actual.sort_by_key(|dead_letter| dead_letter.position().partition);
-        expected.sort_by_key(|dead_letter| dead_letter.partition);
-        assert_eq!(actual.len(), expected.len());
-        for (actual, expected) in actual.iter().zip(expected) {
+        for (actual, expected) in self.dead_letters(index) {
             let Position { partition, offset } = actual.position();
             let described = model::DeadLetter {
                 partition: partition as usize,
@@ -1357,7 +1357,7 @@ impl Harness {
                 attempts: actual.attempts(),
                 kind: actual.kind(),
                 failed_at: actual.failed_at().as_nanos() / 1_000_000,
-                needs_payload: expected.needs_payload,
+                ..*expected
             };
             assert_eq!(&described, expected);
             if expected.needs_payload || actual.payload().is_some() {
@@ -1365,6 +1365,26 @@ impl Harness {
                 assert_eq!(actual.payload().map(Payload::id), Some(stored.payload));
             }
         }
+    }
+
+    /// Returns each of a group's dead letters that can be read, with the model's.
+    fn dead_letters(&self, index: usize) -> Vec<(DeadLetter<Payload>, &model::DeadLetter)> {
+        let mut expected = Vec::from_iter(&self.model.groups[index].dead_letters);
+
+        // The restored dead letters are only on disk, and a deletion erases them.
+        let has_restored = expected.iter().any(|dead_letter| dead_letter.is_restored);
+        let mut actual = match self.groups[index].dead_letters() {
+            Err(Error::Storage(_)) if self.model.closed && has_restored => return Vec::new(),
+            result => result.unwrap(),
+        };
+        if self.model.groups[index].deleted {
+            expected.retain(|dead_letter| !dead_letter.is_restored);
+        }
+
+        actual.sort_by_key(|dead_letter| dead_letter.position().partition);
+        expected.sort_by_key(|dead_letter| dead_letter.partition);
+        assert_eq!(actual.len(), expected.len());
+        actual.into_iter().zip(expected).collect()
     }
 
     fn check_log(&self, partition: usize, stats: &PartitionStats) {

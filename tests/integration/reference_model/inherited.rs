@@ -18,7 +18,8 @@ impl Progress {
     /// Returns the entry of an unsettled record, or the one that it will have once it is admitted.
     pub(super) fn describe(&self, offset: u64) -> Entry {
         let entry = self.window.get(&offset).or(self.inherited.get(&offset));
-        entry.copied().unwrap_or_default()
+        let redriven = self.redriven.get(&offset).map(|redriven| &redriven.entry);
+        entry.or(redriven).copied().unwrap_or_default()
     }
 
     /// Returns the records that the group inherits if the broker restarts now.
@@ -64,6 +65,7 @@ impl Model {
             }
 
             self.groups[group].partitions[partition].admit(offset);
+            self.update_positions(group, partition);
             has_admitted = true;
         }
         has_admitted
@@ -103,7 +105,12 @@ impl Model {
     }
 
     /// Returns whether an admitted record that is not in the retry queue has this record's key.
-    fn has_key_outside_retry_queue(&self, group: usize, partition: usize, offset: u64) -> bool {
+    pub(super) fn has_key_outside_retry_queue(
+        &self,
+        group: usize,
+        partition: usize,
+        offset: u64,
+    ) -> bool {
         let key = self.ordering_key(group, partition, offset);
         let mut admitted = self.groups[group].partitions[partition].window.iter();
 

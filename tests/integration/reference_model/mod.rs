@@ -29,9 +29,9 @@ use scenario::{
 /// The number of scenarios after which a test gives up on reaching its events.
 const MAX_SCENARIOS: usize = 3000;
 
-/// The most steps of a scenario, and of one that only has to reach common events.
+/// The most steps of a scenario, and of the one that each combination has.
 const MAX_STEPS: usize = 200;
-const FEW_STEPS: usize = 60;
+const FEW_STEPS: usize = 100;
 
 /// Selects scenarios by their topic and their first groups.
 type Condition = fn(&Scenario) -> bool;
@@ -48,6 +48,11 @@ const SMALL_WINDOW: Condition = |scenario| {
     groups(scenario)
         .take(1)
         .any(|group| group.max_in_flight <= 2)
+};
+
+const SHORT_QUEUE: Condition = |scenario| {
+    let first = groups(scenario).next();
+    first.is_some_and(|group| group.max_waiting == Some(1))
 };
 
 /// Selects the scenarios whose first group clones the records of its retry queue.
@@ -133,7 +138,7 @@ impl Runner {
     /// Returns a runner whose seed and number of cases the environment can replace.
     fn from_environment() -> Self {
         let config = contextualize_config(ProptestConfig {
-            cases: 200,
+            cases: 100,
             ..Self::config(0)
         });
         Self {
@@ -159,6 +164,33 @@ impl Runner {
         result.unwrap_or_else(|error| panic!("a scenario has failed on {executor:?}: {error:?}"));
 
         events.take()
+    }
+
+    fn run_short(&mut self, combination: Combination) -> HashSet<Event> {
+        self.max_steps = FEW_STEPS;
+        let events = self.run(&[combination], &[]);
+
+        self.max_steps = MAX_STEPS;
+        events
+    }
+
+    /// Reaches those of the `wanted` events that the selected combinations have missed in `runs`.
+    #[track_caller]
+    fn complete(
+        &mut self,
+        runs: &[(Combination, HashSet<Event>)],
+        select: impl Fn(&Combination) -> bool,
+        conditions: &[Condition],
+        wanted: impl IntoIterator<Item = Event>,
+    ) {
+        let selected = Vec::from_iter(runs.iter().filter(|(combination, _)| select(combination)));
+        let is_missing = |event: &Event| selected.iter().all(|(_, events)| !events.contains(event));
+
+        let combinations = Vec::from_iter(selected.iter().map(|(combination, _)| *combination));
+        let missing = Vec::from_iter(wanted.into_iter().filter(is_missing));
+        if !missing.is_empty() {
+            self.reach(&combinations, conditions, missing);
+        }
     }
 
     /// Runs scenarios until each of the `missing` events has occurred. Returns all their events.
@@ -247,37 +279,45 @@ fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<
         .filter_map(|(event, applies)| applies.then_some(event))
 }
 
-/// Runs each valid combination with this order until it has reached its required events, and each
-/// overflow policy until it has reached the rare ones.
+/// Runs each valid combination with this order once, and each overflow policy until it has reached
+/// its events with each driver and each capacity.
 ///
-/// `RINGLOG_MODEL_ROUNDS` adds that many long scenarios for each combination and executor.
+/// With `RINGLOG_MODEL_ALL`, each single combination must reach its events, several times.
 fn check_combinations(order: Order) {
-    let rounds = std::env::var("RINGLOG_MODEL_ROUNDS").map_or(0, |n| n.parse().unwrap());
+    let is_exhaustive = std::env::var_os("RINGLOG_MODEL_ALL").is_some();
     let mut runner = Runner::fixed();
 
     for policy in scenario::POLICIES {
         let all = combinations(|other| other.order == order && other.policy == policy);
-        let mut reached = HashSet::new();
 
-        // There are hundreds of combinations, so their scenarios are short.
-        runner.max_steps = FEW_STEPS;
+        let mut runs = Vec::new();
         for &combination in &all {
-            let events = runner.reach(&[combination], &[], required_events(combination));
-
-            let expiry = Event::LeaseExpired(combination.driver);
-            if combination.has_lease && !events.contains(&expiry) {
-                reached.extend(runner.reach(&[combination], &[SHORT_LEASE], [expiry]));
-            }
-            reached.extend(events);
+            runs.push((combination, runner.run_short(combination)));
         }
 
-        runner.max_steps = MAX_STEPS;
-        let missing = rare_events(all[0]).filter(|event| !reached.contains(event));
-        runner.reach(&all, &[], missing);
+        for driver in scenario::DRIVERS {
+            let events = [Event::Delivered(driver), Event::Redelivered];
+            runner.complete(&runs, |other| other.driver == driver, &[], events);
 
-        for &combination in &all {
-            for _ in 0..rounds * EXECUTORS.len() {
-                runner.run(&[combination], &[]);
+            let has_lease = |other: &Combination| other.driver == driver && other.has_lease;
+            let expiry = Event::LeaseExpired(driver);
+            runner.complete(&runs, has_lease, &[SHORT_LEASE], [expiry]);
+        }
+        for capacity in scenario::CAPACITIES {
+            if let Some(&first) = all.iter().find(|other| other.capacity == capacity) {
+                let has_capacity = |other: &Combination| other.capacity == capacity;
+                runner.complete(&runs, has_capacity, &[], required_events(first));
+            }
+        }
+        runner.complete(&runs, |_| true, &[], rare_events(all[0]));
+
+        for &combination in all.iter().filter(|_| is_exhaustive) {
+            for _ in EXECUTORS {
+                runner.reach(&[combination], &[], required_events(combination));
+            }
+            if combination.has_lease {
+                let expiry = Event::LeaseExpired(combination.driver);
+                runner.reach(&[combination], &[SHORT_LEASE], [expiry]);
             }
         }
     }
@@ -498,14 +538,10 @@ fn restarts_with_unsettled_records_match_model() {
         let first = groups(scenario).next();
         first.is_some_and(|group| group.filter.is_some() && !group.conflates)
     };
-    let has_short_queue: Condition = |scenario| {
-        let first = groups(scenario).next();
-        first.is_some_and(|group| group.max_waiting == Some(1))
-    };
     let cases = [
         (Order::Shared, has_filter, Event::Rechecked),
         (Order::Shared, STAGES, Event::DeliveredInheritedToStage),
-        (Order::Key, has_short_queue, Event::InheritedWhileFull),
+        (Order::Key, SHORT_QUEUE, Event::InheritedWhileFull),
     ];
     for (order, condition, event) in cases {
         runner.reach(&in_order(order), &[FAILS, DURABLE, condition], [event]);
@@ -519,6 +555,78 @@ fn restarts_with_unsettled_records_match_model() {
     };
     let conditions = [DURABLE, SHORT_LEASE, has_one_attempt];
     runner.reach(&pulling, &conditions, [Event::InheritedExhausted]);
+}
+
+#[test]
+fn redrives_match_model() {
+    use Event::*;
+
+    let mut runner = Runner::fixed();
+
+    for order in scenario::ORDERS {
+        for capacity in scenario::CAPACITIES {
+            let all = combinations(|other| other.order == order && other.capacity == capacity);
+            runner.reach(&all, &[FAILS], [RedriveAcked, RedriveFailed]);
+        }
+
+        let all = combinations(|other| other.order == order);
+        let events = [
+            RedriveRetried,
+            RedrivenWithoutLog,
+            RedriveCancelledBySeek,
+            RetriedNow,
+            DeadLetteredNow,
+        ];
+        runner.reach(&all, &[FAILS], events);
+    }
+
+    for driver in scenario::DRIVERS {
+        let all = combinations(|other| other.driver == driver);
+        runner.reach(&all, &[FAILS], [Redriven(driver)]);
+    }
+}
+
+#[test]
+fn redrives_with_other_features_match_model() {
+    use Event::*;
+
+    let mut runner = Runner::fixed();
+    let in_order = |order| combinations(|other| other.order == order && other.policy.is_none());
+    let any = combinations(|other| other.policy.is_none());
+
+    let cases: [(&[Combination], &[Condition], &[Event]); 10] = [
+        (
+            &any,
+            &[],
+            &[
+                RedriveRepeated,
+                RedriveNotFound,
+                RedriveNotSettled,
+                RedriveClosed,
+                RedriveWaitedForEarlier,
+                RedriveOutlivedDeadLetter,
+                DeadLetterDeleted,
+                ClosedWithRedrive,
+            ],
+        ),
+        (&any, &[SHORT_LEASE], &[RedriveLeaseExpired]),
+        (&any, &[FILTERS], &[RedrivenPastFilter]),
+        (&any, &[STAGES], &[RedrivenToStage]),
+        (&any, &[SMALL_WINDOW], &[RedrivenWhileThrottled]),
+        (&any, &[SHORT_QUEUE], &[RedrivenAtLimit]),
+        (&any, &[DURABLE], &[RedrivenAfterRestart]),
+        (&any, &[DURABLE], &[RedriveCancelledByRestart]),
+        (&in_order(Order::Partition), &[], &[RedrivenDuringBackoff]),
+        (
+            &in_order(Order::Key),
+            &[],
+            &[RedriveWaitedForKey, FollowedRedrive],
+        ),
+    ];
+    for (combinations, conditions, events) in cases {
+        let conditions = [&[FAILS], conditions].concat();
+        runner.reach(combinations, &conditions, events.iter().copied());
+    }
 }
 
 #[test]

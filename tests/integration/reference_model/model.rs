@@ -9,6 +9,8 @@
 mod exclusion;
 #[path = "inherited.rs"]
 mod inherited;
+#[path = "redrives.rs"]
+mod redrives;
 #[path = "retries.rs"]
 mod retries;
 #[path = "storage.rs"]
@@ -24,6 +26,7 @@ use ringlog::stats::{Counters, PartitionStatus};
 use ringlog::{Order, StartAt};
 
 use super::scenario::{Driver, Fault, GroupSpec, MemberSpec, Policy, TopicSpec};
+use redrives::Redriven;
 use throttle::Throttle;
 
 /// Something that has happened to a group. The tests check that their scenarios reach these.
@@ -135,6 +138,46 @@ pub(super) enum Event {
     ThrottleRenewed,
     /// An ack ended a throttle that had no budget left.
     ThrottleEnded,
+    /// A member received a redriven record.
+    Redriven(Driver),
+    RedriveAcked,
+    /// A redriven record became a dead letter again.
+    RedriveFailed,
+    RedriveRetried,
+    RedriveLeaseExpired,
+    /// A redriven record was delivered, although the ring no longer had it.
+    RedrivenWithoutLog,
+    /// The record of a dead letter from before a restart was delivered.
+    RedrivenAfterRestart,
+    /// A redriven record was delivered, although the retry queue had `max_waiting` records.
+    RedrivenAtLimit,
+    RedrivenWhileThrottled,
+    /// In partition order, a redriven record was delivered while a later one waited for a retry.
+    RedrivenDuringBackoff,
+    /// A group with a filter received a redriven record.
+    RedrivenPastFilter,
+    RedrivenToStage,
+    /// A redriven record had to wait for an earlier one that was not in the retry queue.
+    RedriveWaitedForEarlier,
+    RedriveWaitedForKey,
+    /// A new record followed a redriven record of its key to the retry queue.
+    FollowedRedrive,
+    /// A redriven record was settled after its dead letter had been deleted or evicted.
+    RedriveOutlivedDeadLetter,
+    RedriveCancelledBySeek,
+    RedriveCancelledByRestart,
+    /// The broker closed while a record was redriven.
+    ClosedWithRedrive,
+    /// A redrive named a dead letter that was being redriven.
+    RedriveRepeated,
+    RedriveNotFound,
+    RedriveNotSettled,
+    /// A redrive failed, because the broker was closed or the group was deleted.
+    RedriveClosed,
+    DeadLetterDeleted,
+    /// `retry_now` ended a backoff.
+    RetriedNow,
+    DeadLetteredNow,
 }
 
 /// The reason why an operation on the topic or a group fails.
@@ -222,8 +265,7 @@ pub(super) struct Group {
     pub(super) paused: bool,
     pub(super) deleted: bool,
     pub(super) dead_letters: VecDeque<DeadLetter>,
-    /// The number of dead letters from before a restart. They come first, and are never evicted.
-    pub(super) restored: usize,
+    next_dead_letter: u64,
     pub(super) evicted: u64,
     /// The payloads that have passed the group's full capacity, because its filter rejects them.
     /// Each is removed when the harness replays that call of the filter.
@@ -254,8 +296,10 @@ pub(super) struct Member {
     pub(super) has_unknown_levels: bool,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct DeadLetter {
+    /// This stands for the id. No other dead letter of the group ever has the same number.
+    pub(super) number: u64,
     pub(super) partition: usize,
     pub(super) offset: u64,
     pub(super) attempts: u32,
@@ -263,6 +307,10 @@ pub(super) struct DeadLetter {
     pub(super) failed_at: u64,
     /// Whether the record was still retained or borrowed, so that its payload must be present.
     pub(super) needs_payload: bool,
+    /// Whether it is from before a restart.
+    pub(super) is_restored: bool,
+    /// This is `false` for a restored dead letter, and for those that replace it.
+    pub(super) is_evictable: bool,
 }
 
 /// A group's unsettled records in one partition. Any other record is settled.
@@ -276,6 +324,11 @@ pub(super) struct Progress {
     window: BTreeMap<u64, Entry>,
     /// The highest gating offset since the last seek.
     passed: u64,
+    /// The records below this offset are settled, or have waited in the retry queue.
+    pub(super) cursor: u64,
+    redriven: BTreeMap<u64, Redriven>,
+    /// For each key that has a redriven record, the record whose turn it is.
+    key_turns: BTreeMap<u8, u64>,
     throttle: Throttle,
     pub(super) counters: Counters,
     /// The lost records that no delivery has reported as a gap.
@@ -391,19 +444,46 @@ impl Progress {
         self.unsettled().next().unwrap_or(self.end)
     }
 
-    /// Returns the offset and the delivery of each record in flight.
+    /// Returns the admitted records, and then the redriven ones.
+    fn entries(&self) -> impl Iterator<Item = (u64, &Entry)> {
+        let redriven = self.redriven.iter().map(|(at, record)| (at, &record.entry));
+        let entries = self.window.iter().chain(redriven);
+
+        entries.map(|(&offset, entry)| (offset, entry))
+    }
+
+    /// Returns the `in_flight` stat, which leaves out the redriven records.
+    pub(super) fn in_flight_len(&self) -> usize {
+        let in_flight = self.in_flight().into_iter();
+
+        in_flight.filter(|&(at, _)| !self.is_redriven(at)).count()
+    }
+
+    /// Returns the offset and the delivery of each record in flight, in order.
     pub(super) fn in_flight(&self) -> Vec<(u64, usize)> {
-        let describe = |(&offset, entry): (&u64, &Entry)| match entry.state {
+        let describe = |(offset, entry): (u64, &Entry)| match entry.state {
             State::InFlight { delivery } => Some((offset, delivery)),
             _ => None,
         };
-        self.window.iter().filter_map(describe).collect()
+        let mut in_flight = Vec::from_iter(self.entries().filter_map(describe));
+        in_flight.sort_unstable();
+        in_flight
     }
 
     fn entry(&mut self, offset: u64) -> &mut Entry {
-        self.window
-            .get_mut(&offset)
+        let redriven = self.redriven.get_mut(&offset);
+        let entry = redriven.map(|redriven| &mut redriven.entry);
+
+        entry
+            .or(self.window.get_mut(&offset))
             .expect("the record is in the window")
+    }
+
+    /// Notes that a record is about to be settled.
+    fn note_settled(&mut self, offset: u64) {
+        if offset > self.committed() || !self.unreported.is_empty() {
+            self.settled_early.insert(offset);
+        }
     }
 
     /// Moves a record to the window, if it is the first in the queue.
@@ -459,6 +539,7 @@ impl Progress {
             counters,
             queue,
             withheld,
+            cursor: target,
             checked_end: target,
             ..Self::default()
         };
@@ -501,26 +582,6 @@ impl Group {
         self.members
             .iter()
             .filter(move |m| m.spec.fixed_partition.is_none_or(|p| p == partition))
-    }
-
-    /// Returns what the oldest unsettled record is waiting for, and its failed attempts.
-    pub(super) fn status(&self, partition: usize, upstream_limit: u64) -> (PartitionStatus, u32) {
-        let progress = &self.partitions[partition];
-        let oldest = progress.describe(progress.committed());
-        let has_member = self
-            .members
-            .iter()
-            .any(|member| self.reads(member.id, partition));
-        let status = match oldest.state {
-            _ if progress.unacked() == 0 => PartitionStatus::CaughtUp,
-            State::InFlight { .. } => PartitionStatus::InFlight,
-            _ if self.paused => PartitionStatus::Paused,
-            _ if self.deleted || !has_member => PartitionStatus::NoMember,
-            State::Backoff { .. } => PartitionStatus::RetryScheduled,
-            _ if progress.committed() >= upstream_limit => PartitionStatus::WaitingForUpstream,
-            State::Ready | State::Exhausted => PartitionStatus::Pending,
-        };
-        (status, oldest.failures)
     }
 
     /// Returns whether a member may acquire records from a partition, if the group is not paused.
@@ -627,6 +688,31 @@ impl Model {
                 .rposition(|record| record.payload == payload)?;
             Some((partition, offset as u64))
         })
+    }
+
+    /// Returns what a group's oldest unsettled record is waiting for, and its failed attempts.
+    pub(super) fn status(&self, index: usize, partition: usize) -> (PartitionStatus, u32) {
+        let group = &self.groups[index];
+        let progress = &group.partitions[partition];
+        let offset = progress.committed();
+        let oldest = progress.describe(offset);
+        let has_member = group
+            .members
+            .iter()
+            .any(|member| group.reads(member.id, partition));
+
+        let status = match oldest.state {
+            _ if progress.unacked() == 0 => PartitionStatus::CaughtUp,
+            State::InFlight { .. } => PartitionStatus::InFlight,
+            _ if group.paused => PartitionStatus::Paused,
+            _ if group.deleted || !has_member => PartitionStatus::NoMember,
+            _ if self.waits_for_retry(index, partition, offset) => PartitionStatus::RetryScheduled,
+            _ if offset >= self.upstream_limit(index, partition) => {
+                PartitionStatus::WaitingForUpstream
+            }
+            _ => PartitionStatus::Pending,
+        };
+        (status, oldest.failures)
     }
 
     fn live_groups(&self) -> impl Iterator<Item = &Group> {
@@ -911,9 +997,10 @@ impl Model {
                 progress.passed = progress.gating_offset();
             }
             // An upstream group's commit can make the queue of a stage overflow.
-            self.live_indices()
-                .into_iter()
-                .for_each(|group| self.apply_overflow(group, partition));
+            for group in self.live_indices() {
+                self.apply_overflow(group, partition);
+                self.update_positions(group, partition);
+            }
             if self.spec.retention == RetentionPolicy::Unacked {
                 let committed = self
                     .min_committed(partition)
@@ -985,13 +1072,18 @@ impl Model {
             paused: false,
             deleted: false,
             dead_letters: VecDeque::new(),
-            restored: 0,
+            next_dead_letter: 0,
             evicted: 0,
             exempted: HashSet::new(),
             final_owners: None,
         };
         self.groups.push(group);
-        (0..self.spec.partitions).for_each(|p| self.apply_overflow(self.groups.len() - 1, p));
+
+        let index = self.groups.len() - 1;
+        for partition in 0..self.spec.partitions {
+            self.apply_overflow(index, partition);
+            self.update_positions(index, partition);
+        }
         Ok(())
     }
 
@@ -1017,6 +1109,9 @@ impl Model {
         let group = &mut self.groups[group];
         group.deleted = true;
         group.members.retain(|member| !member.spec.driver.is_push());
+        for progress in &mut group.partitions {
+            progress.redriven.clear();
+        }
         let entries = group
             .partitions
             .iter_mut()
@@ -1095,6 +1190,11 @@ impl Model {
     pub(super) fn close(&mut self) {
         self.closed = true;
         for group in &mut self.groups {
+            let has_redrive = group.partitions.iter().any(|p| !p.redriven.is_empty());
+            group
+                .events
+                .extend(has_redrive.then_some(Event::ClosedWithRedrive));
+
             group.final_owners = Some((0..self.spec.partitions).map(|p| group.owner(p)).collect());
             while let Some(push) = group.members.iter().find(|m| m.spec.driver.is_push()) {
                 group.remove_member(push.id);
@@ -1147,6 +1247,7 @@ impl Model {
         events.insert(Event::Sought);
         events.extend(skips_copy.then_some(Event::CopySkippedBySeek));
         events.extend((!kept.is_empty()).then_some(Event::CopyKeptBySeek));
+        events.extend((!progress.redriven.is_empty()).then_some(Event::RedriveCancelledBySeek));
 
         progress.withheld.extend(skipped);
         progress.counters.skipped += progress.restart(target);
@@ -1373,16 +1474,19 @@ impl Model {
         if is_handing_over || !self.may_deliver(group, member, partition) {
             return None;
         }
+
         let exhausted = progress
-            .window
-            .iter()
+            .entries()
             .filter(|(_, entry)| entry.state == State::Exhausted);
-        for offset in Vec::from_iter(exhausted.map(|(&offset, _)| offset)) {
+        for offset in BTreeSet::from_iter(exhausted.map(|(offset, _)| offset)) {
+            if self.has_ended(group, partition) {
+                break;
+            }
             self.dead_letter(group, partition, offset, "LeaseExpired", false);
         }
         self.apply_retention();
 
-        loop {
+        while !self.has_ended(group, partition) {
             let batch = [self.groups[group].partitions[partition].next_retry, 0]
                 .into_iter()
                 .map(|first_retry| self.choose_batch(group, partition, size, first_retry))
@@ -1402,6 +1506,13 @@ impl Model {
             }
             self.withhold_from(group, partition, batch[0]);
         }
+        None
+    }
+
+    /// Returns whether a group has settled all records of a closed partition. That cancels its
+    /// redrives.
+    fn has_ended(&self, group: usize, partition: usize) -> bool {
+        self.closed && self.groups[group].partitions[partition].unacked() == 0
     }
 
     /// Delivers as many records of one partition as the rules allow, if any.
@@ -1426,20 +1537,26 @@ impl Model {
         if spec.after != 0 {
             self.note(Event::DeliveredToStage(driver));
         }
+        let is_redriven = self.groups[group].partitions[partition].is_redriven(offsets.start);
+        if is_redriven {
+            self.groups[group].events.insert(Event::Redriven(driver));
+            self.note_redriven(group, partition, offsets.start);
+        }
+
         let Group {
             partitions, events, ..
         } = &mut self.groups[group];
         let progress = &mut partitions[partition];
         let first_queued = progress.queue.front().copied();
-        let first = progress.window.get(&offsets.start).copied();
-        let has_passed_retries = first.is_none() && progress.window.len() >= spec.max_in_flight;
+        let is_new = first_queued == Some(offsets.start);
+        let has_passed_retries = is_new && progress.window.len() >= spec.max_in_flight;
         events.extend(has_passed_retries.then_some(Event::PassedRetries));
 
         let is_rechecked = progress.to_recheck.remove(&offsets.start);
         events.extend(is_rechecked.then_some(Event::Rechecked));
 
-        let first = first.unwrap_or_default();
-        if first.failures == 0 {
+        let first = progress.describe(offsets.start);
+        if first.failures == 0 && !is_redriven {
             let throttle = &mut progress.throttle;
             let is_renewed = throttle.charge(batch.len(), spec.max_in_flight, self.now);
             events.extend(is_renewed.then_some(Event::ThrottleRenewed));
@@ -1465,7 +1582,7 @@ impl Model {
             (gap, progress.unreported) = (lost.len() as u64, later);
         }
         events.insert(Event::Delivered(driver));
-        let is_evicted = offsets.start < self.logs[partition].evicted_end;
+        let is_evicted = offsets.start < self.logs[partition].evicted_end && !is_redriven;
         events.extend(is_evicted.then_some(Event::ReadFromDisk));
         events.extend((attempts[0] > 1).then_some(Event::Redelivered));
         events.extend(is_shared.then_some(Event::SharedPartition));
@@ -1483,6 +1600,7 @@ impl Model {
                 self.note(Event::DeliveredInheritedToStage);
             }
         }
+        self.update_positions(group, partition);
         self.deliveries.push(Delivery {
             group,
             member,
@@ -1517,15 +1635,26 @@ impl Model {
         let end = self.visible_end(group, partition);
         let spec = self.groups[group].spec;
         let progress = &self.groups[group].partitions[partition];
-        let offsets = Vec::from_iter(progress.unsettled());
+        let mut offsets = Vec::from_iter(progress.unsettled());
         let budget = progress.throttle.budget(spec.max_in_flight, self.now);
         let has_room_for_retry = progress.window_len() < spec.max_in_flight;
+
+        // Only the due records of the retry queue can go before a redriven one.
+        let redriven = self.next_redriven(group, partition, first_retry);
+        if let Some(redriven) = redriven.filter(|_| has_room_for_retry) {
+            offsets.retain(|&offset| offset < redriven);
+            offsets.push(redriven);
+        }
 
         let (mut batch, mut busy_keys) = (Vec::new(), Vec::new());
         let mut max_len = size.max;
         let mut new_in_batch = 0;
         for offset in offsets {
             let progress = &self.groups[group].partitions[partition];
+            if progress.is_redriven(offset) {
+                return vec![offset];
+            }
+
             let is_new = !progress.window.contains_key(&offset);
             let entry = progress.describe(offset);
 
@@ -1545,16 +1674,16 @@ impl Model {
                 break;
             }
 
+            // A redriven record does not hold up the records that are already in the window.
             let key = self.ordering_key(group, partition, offset);
-            let is_key_busy = key.is_some_and(|key| busy_keys.contains(&key));
-            busy_keys.extend(key.filter(|_| !is_key_busy));
+            let is_held = self.groups[group].partitions[partition].is_held_by_redrive(key)
+                && (is_new || entry.is_in_retry_queue);
+            let is_key_busy = is_held || key.is_some_and(|key| busy_keys.contains(&key));
+            busy_keys.extend(key.filter(|key| !busy_keys.contains(key)));
             let events = &mut self.groups[group].events;
             events.extend(is_key_busy.then_some(Event::WaitedForKey));
 
-            let is_due = match entry.state {
-                State::Backoff { due } => due <= self.now,
-                state => state == State::Ready,
-            };
+            let is_due = entry.is_due(self.now);
             // Only the first record of a batch decides whether the throttle applies.
             let is_throttled = batch.is_empty() && budget == 0 && entry.failures == 0 && is_due;
             events.extend(is_throttled.then_some(Event::Throttled));
@@ -1587,6 +1716,11 @@ impl Model {
                 if is_new {
                     self.admit_behind_key(group, partition, offset);
                     self.clone_retries(group, partition);
+
+                    // That can have moved the cursor past a redriven record.
+                    if self.next_redriven(group, partition, first_retry).is_some() {
+                        return self.choose_batch(group, partition, size, first_retry);
+                    }
                 }
                 continue;
             }
@@ -1649,32 +1783,38 @@ impl Model {
         is_borrowed: bool,
     ) {
         let group = &mut self.groups[group];
-        let progress = &mut group.partitions[partition];
-        let entry = progress
-            .window
-            .remove(&offset)
-            .expect("the record is in the window");
+        let entry = *group.partitions[partition].entry(offset);
         let age = self.now - self.logs[partition].records[offset as usize].time;
         let has_copy = group.spec.keeps_copies() || entry.has_copy;
         let is_kept = has_copy && self.spec.max_age.is_none_or(|max| age <= max);
         if entry.has_copy && offset < self.logs[partition].start {
             group.events.insert(Event::CopyDeadLettered);
         }
-        group.events.insert(Event::DeadLettered);
-        progress.counters.dead_lettered += 1;
-        progress.withheld.insert(offset);
-        group.dead_letters.push_back(DeadLetter {
+
+        let replaced = group.end_redrive(partition, offset);
+        if replaced.is_some() {
+            group.events.insert(Event::RedriveFailed);
+        } else {
+            let progress = &mut group.partitions[partition];
+            progress.window.remove(&offset);
+            progress.counters.dead_lettered += 1;
+            progress.withheld.insert(offset);
+            group.events.insert(Event::DeadLettered);
+        }
+
+        let is_retained = offset >= self.logs[partition].start;
+        let dead_letter = DeadLetter {
+            number: group.next_dead_letter,
             partition,
             offset,
             attempts: entry.failures,
             kind,
             failed_at: self.now,
-            needs_payload: is_borrowed || is_kept || offset >= self.logs[partition].start,
-        });
-        if group.dead_letters.len() - group.restored > group.spec.dead_letter_capacity {
-            group.dead_letters.remove(group.restored);
-            group.evicted += 1;
-        }
+            needs_payload: is_borrowed || is_kept || is_retained || replaced.is_some(),
+            is_restored: false,
+            is_evictable: true,
+        };
+        group.add_dead_letter(dead_letter, replaced);
     }
 
     /// Returns the offsets that are still in flight with a delivery.
@@ -1700,20 +1840,26 @@ impl Model {
             ..
         } = self.deliveries[id];
         let spec = self.groups[group].spec;
+
+        // A redriven record is outside the partition's order, and does not concern the throttle.
+        let is_redriven = self.groups[group].partitions[partition].is_redriven(offsets[0]);
+
         for &offset in offsets {
             let Group {
                 partitions, events, ..
             } = &mut self.groups[group];
             let progress = &mut partitions[partition];
-            if offset > progress.committed() || !progress.unreported.is_empty() {
-                progress.settled_early.insert(offset);
-            }
+            progress.note_settled(offset);
+
             // A ring has up to twice as many slots as its capacity needs.
             let is_lapped = progress.end - offset > 3 * 2 * self.spec.capacity;
             events.extend(is_lapped.then_some(Event::Lapped));
-            progress.throttle.failures += usize::from(settlement.is_nack());
+            progress.throttle.failures += usize::from(settlement.is_nack() && !is_redriven);
             let entry = progress.entry(offset);
             match settlement {
+                Settlement::Ack if is_redriven => {
+                    self.groups[group].ack_redriven(partition, offset)
+                }
                 Settlement::Ack => {
                     let was_closed = progress.throttle.budget(spec.max_in_flight, self.now) == 0;
                     events.extend(was_closed.then_some(Event::ThrottleEnded));
@@ -1735,7 +1881,9 @@ impl Model {
                             due: self.now + delay,
                         };
                         progress.counters.retried += 1;
-                        self.move_to_retry_queue(group, partition, offset);
+                        if !is_redriven {
+                            self.move_to_retry_queue(group, partition, offset);
+                        }
                     } else if kind == "LeaseExpired" {
                         entry.state = State::Exhausted;
                     } else {
@@ -1745,6 +1893,7 @@ impl Model {
             }
         }
         if spec.order == Order::Partition
+            && !is_redriven
             && (settlement == Settlement::Release || settlement.is_nack())
         {
             self.groups[group].partitions[partition].release(|offset, _| offset > offsets[0]);
@@ -1876,7 +2025,7 @@ impl Model {
         let mut times = Vec::new();
 
         for progress in self.live_groups().flat_map(|group| &group.partitions) {
-            for entry in progress.window.values() {
+            for (_, entry) in progress.entries() {
                 match entry.state {
                     State::Backoff { due } => times.push(due),
                     State::InFlight { delivery } => times.push(self.deliveries[delivery].deadline),
@@ -1946,6 +2095,9 @@ impl Model {
                         let has_copy = group.partitions[partition].has_copy(live[0]);
                         if has_copy && live[0] < self.logs[partition].start {
                             group.events.insert(Event::CopyLeaseExpired);
+                        }
+                        if group.partitions[partition].is_redriven(live[0]) {
+                            group.events.insert(Event::RedriveLeaseExpired);
                         }
                         self.apply(id, &live, Settlement::Fail(Fault::Retry, "LeaseExpired"));
                     }

@@ -156,6 +156,7 @@ impl Harness {
             if group.deleted {
                 self.groups[index].delete().unwrap();
                 self.model.delete_group(index);
+                self.last_selected.remove(&index);
             }
         }
 

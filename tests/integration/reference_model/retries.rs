@@ -18,6 +18,14 @@ impl Entry {
         matches!(self.state, State::Ready | State::Backoff { .. })
     }
 
+    /// Returns whether the record waits for nothing of its own.
+    pub(super) fn is_due(&self, now: u64) -> bool {
+        match self.state {
+            State::Backoff { due } => due <= now,
+            state => state == State::Ready,
+        }
+    }
+
     /// Returns whether the record is in the window, to which each retry returns for its delivery.
     fn is_in_window(&self) -> bool {
         !self.is_in_retry_queue || !self.is_waiting()
@@ -34,7 +42,7 @@ impl Entry {
 }
 
 impl Progress {
-    fn retry_queue(&self) -> impl Iterator<Item = (u64, Entry)> {
+    pub(super) fn retry_queue(&self) -> impl Iterator<Item = (u64, Entry)> {
         let entries = self.window.iter().map(|(&offset, &entry)| (offset, entry));
         entries.filter(|(_, entry)| entry.is_in_retry_queue)
     }
@@ -48,7 +56,18 @@ impl Progress {
     }
 
     pub(super) fn window_len(&self) -> usize {
-        self.window.values().filter(|e| e.is_in_window()).count()
+        self.entries().filter(|(_, e)| e.is_in_window()).count()
+    }
+
+    /// Moves the cursor over the records that are settled or wait in the retry queue.
+    pub(super) fn advance_cursor(&mut self) {
+        let stops_cursor = |offset: &u64| {
+            let entry = self.window.get(offset);
+            *offset >= self.cursor && entry.is_none_or(Entry::is_in_window)
+        };
+
+        let cursor = self.unsettled().find(stops_cursor);
+        self.cursor = cursor.unwrap_or(self.end);
     }
 
     /// Returns the first record that the log must keep for the group.
@@ -94,9 +113,11 @@ impl Model {
     /// Admits a new record whose key is busy. It follows the key's records to the retry queue.
     pub(super) fn admit_behind_key(&mut self, group: usize, partition: usize, offset: u64) {
         let key = self.ordering_key(group, partition, offset);
-        let follows = self.groups[group].partitions[partition]
-            .retry_queue()
-            .any(|(other, _)| self.ordering_key(group, partition, other) == key);
+        let progress = &self.groups[group].partitions[partition];
+        let follows_redrive = progress.is_held_by_redrive(key);
+        let follows = follows_redrive
+            || (progress.retry_queue())
+                .any(|(other, _)| self.ordering_key(group, partition, other) == key);
 
         let Group {
             partitions, events, ..
@@ -104,6 +125,15 @@ impl Model {
         partitions[partition].admit(offset);
         partitions[partition].entry(offset).is_in_retry_queue = follows;
         events.extend(follows.then_some(Event::FollowedKey));
+        events.extend(follows_redrive.then_some(Event::FollowedRedrive));
+
+        self.update_positions(group, partition);
+    }
+
+    /// Updates what depends on how far a group has admitted and settled its records.
+    pub(super) fn update_positions(&mut self, group: usize, partition: usize) {
+        self.groups[group].partitions[partition].advance_cursor();
+        self.update_turns(group, partition);
     }
 
     /// Clones the records of the retry queue that have no copy. Returns whether there were any.
@@ -164,8 +194,8 @@ impl Model {
 
         // A record that can be read again from the disk needs no copy.
         let is_on_disk = self.spec.is_durable && !spec.drops() && !spec.conflates;
-        let uses_room = |entry: &&Entry| entry.is_in_window() || !(entry.has_copy || is_on_disk);
-        let used = progress.window.values().filter(uses_room).count();
+        let uses_room = |entry: &&Entry| !(entry.is_in_window() || entry.has_copy || is_on_disk);
+        let used = progress.window_len() + progress.window.values().filter(uses_room).count();
 
         spec.max_in_flight.saturating_sub(used)
     }

@@ -281,6 +281,23 @@ pub(super) enum Settle {
     Detach,
 }
 
+/// Up to `len` consecutive dead letters of a group.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Selection {
+    pub(super) group: usize,
+    pub(super) first: usize,
+    pub(super) len: usize,
+    /// Whether the call also names a dead letter of the group's last selection.
+    pub(super) repeats: bool,
+}
+
+/// An operator's call on one record.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Control {
+    RetryNow,
+    DeadLetterNow,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     pub(super) operation: Operation,
@@ -370,6 +387,12 @@ pub(super) enum Operation {
     SetPaused {
         group: usize,
         paused: bool,
+    },
+    Redrive(Selection),
+    DeleteDeadLetters(Selection),
+    Control {
+        record: usize,
+        call: Control,
     },
     Advance(u64),
     /// Advances the clock until a throttle that has no budget left gets a new one.
@@ -714,6 +737,15 @@ fn settle(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Settle> {
     })
 }
 
+fn selection(u: &mut Unstructured<'_>) -> Result<Selection> {
+    Ok(Selection {
+        group: index(u)?,
+        first: index(u)?,
+        len: *u.choose(&[1, 1, 2, 4])?,
+        repeats: chance(u, 3)?,
+    })
+}
+
 fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Result<Operation> {
     Ok(match u.arbitrary::<u8>()? {
         0 if topic.delay_capacity.is_some() => Operation::TakeDelayed,
@@ -758,8 +790,14 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
                 _ => Some(settle(u, topic)?),
             },
         },
-        130..=133 if topic.is_durable => Operation::Restart {
+        130..=137 if topic.is_durable => Operation::Restart {
             closes: !chance(u, 3)?,
+        },
+        176..=186 => Operation::Redrive(selection(u)?),
+        187 => Operation::DeleteDeadLetters(selection(u)?),
+        188..=193 => Operation::Control {
+            record: index(u)?,
+            call: *u.choose(&[Control::RetryNow, Control::DeadLetterNow])?,
         },
         194..=199 if topic.fails_often => Operation::AwaitThrottle,
         130..=199 => Operation::Settle {

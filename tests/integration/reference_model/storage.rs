@@ -138,8 +138,10 @@ impl Model {
     pub(in super::super) fn restore(&mut self, index: usize, old: &Group, starts: &[u64]) {
         let group = &mut self.groups[index];
         group.dead_letters = old.dead_letters.clone();
-        group.restored = old.dead_letters.len();
-        if group.restored > 0 {
+        group.next_dead_letter = old.next_dead_letter;
+        for dead_letter in &mut group.dead_letters {
+            dead_letter.is_restored = true;
+            dead_letter.is_evictable = false;
             group.events.insert(Event::DeadLetterRestored);
         }
 
@@ -148,6 +150,9 @@ impl Model {
 
             if old.partitions[partition].retry_queue_len() > 0 {
                 group.events.insert(Event::RestartedWithRetries);
+            }
+            if !old.partitions[partition].redriven.is_empty() {
+                group.events.insert(Event::RedriveCancelledByRestart);
             }
             if progress.describe(progress.committed()).failures > 0 && progress.resumed_end > 0 {
                 group.events.insert(Event::PassedSettled);
