@@ -1315,10 +1315,9 @@ impl Harness {
             assert_eq!(actual.counters, progress.counters);
             assert_eq!((actual.start, actual.end), (progress.start, end));
             assert_eq!((actual.committed, actual.lag), (committed, end - committed));
-            assert!(
-                group.deleted || actual.cursor == progress.cursor,
-                "{actual:?}"
-            );
+            if !group.deleted {
+                assert_eq!(actual.cursor, progress.cursor);
+            }
             assert_eq!(actual.waiting, progress.waiting_len() as u64);
             assert_eq!(actual.next, progress.waiting().next().unwrap_or(end));
             assert_eq!(

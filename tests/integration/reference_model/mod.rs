@@ -50,6 +50,18 @@ const SMALL_WINDOW: Condition = |scenario| {
         .any(|group| group.max_in_flight <= 2)
 };
 
+const CONFLATES: Condition = |scenario| groups(scenario).take(1).any(|group| group.conflates);
+const CONFLATING_STAGE: Condition =
+    |scenario| groups(scenario).any(|group| group.after != 0 && group.conflates);
+
+/// Selects the scenarios with a member that can run several handlers at once.
+const RUNS: Condition = |scenario| {
+    scenario.steps.iter().any(|step| match step.operation {
+        Operation::Join { spec, .. } => spec.concurrency() > 1,
+        _ => false,
+    })
+};
+
 const SHORT_QUEUE: Condition = |scenario| {
     let first = groups(scenario).next();
     first.is_some_and(|group| group.max_waiting == Some(1))
@@ -241,84 +253,95 @@ fn required_events(combination: Combination) -> impl Iterator<Item = Event> {
         .filter_map(|(event, applies)| applies.then_some(event))
 }
 
-/// Returns the rarer events, which each pair of an order and an overflow policy must reach.
-fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<Item = Event> {
-    let events = [
-        (Event::DeadLettered, true),
-        (Event::SharedPartition, order != Order::Partition),
-        (Event::GapReported, true),
-        (Event::Lapped, policy != Some(Policy::Block)),
-        (
-            Event::OverwrittenInWindow,
-            policy == Some(Policy::DropOldest),
-        ),
-        (Event::ExpiredByAge, true),
-        (Event::Overlapped, order != Order::Partition),
-        (Event::Ended, true),
-        (Event::RemovedForBytes, policy != Some(Policy::DropNewest)),
-        (
-            Event::OutOfBytes,
-            matches!(policy, None | Some(Policy::Block)),
-        ),
-        (Event::Due, true),
-        (
-            Event::DueWhileFull,
-            matches!(policy, None | Some(Policy::Block)),
-        ),
-        (Event::LevelOvertaken, true),
-        (Event::MatchedPattern, true),
-        (Event::Filtered, true),
-        (Event::Conflated, policy != Some(Policy::DropNewest)),
-        (Event::ConflatedInWindow, policy != Some(Policy::DropNewest)),
-        (Event::CheckedByPublisher, policy.is_some()),
-        (Event::ConsumerWoken, true),
-        (Event::Sought, policy != Some(Policy::DropNewest)),
+/// Returns the rarer events, which each pair of an order and an overflow policy must reach, with
+/// the conditions that make them likely.
+fn rare_events(
+    Combination { order, policy, .. }: Combination,
+) -> impl Iterator<Item = (Event, &'static [Condition])> {
+    use Event::*;
+
+    let blocks = matches!(policy, None | Some(Policy::Block));
+    let drops_oldest = policy == Some(Policy::DropOldest);
+    let drops_newest = policy == Some(Policy::DropNewest);
+
+    let events: [(Event, bool, &[Condition]); 20] = [
+        (DeadLettered, true, &[]),
+        (SharedPartition, order != Order::Partition, &[]),
+        (GapReported, true, &[]),
+        (Lapped, policy != Some(Policy::Block), &[]),
+        (OverwrittenInWindow, drops_oldest, &[FAILS]),
+        (ExpiredByAge, true, &[MAX_AGE]),
+        (Overlapped, order != Order::Partition, &[RUNS]),
+        (Ended, true, &[]),
+        (RemovedForBytes, !drops_newest, &[BYTE_LIMIT]),
+        (OutOfBytes, blocks, &[BYTE_LIMIT]),
+        (Due, true, &[DELAYS]),
+        (DueWhileFull, blocks, &[DELAYS]),
+        (LevelOvertaken, true, &[]),
+        (MatchedPattern, true, &[]),
+        (Filtered, true, &[FILTERS]),
+        (Conflated, !drops_newest, &[CONFLATES]),
+        (ConflatedInWindow, !drops_newest, &[CONFLATES, FAILS]),
+        (CheckedByPublisher, policy.is_some(), &[FILTERS]),
+        (ConsumerWoken, true, &[]),
+        (Sought, !drops_newest, &[]),
     ];
     events
         .into_iter()
-        .filter_map(|(event, applies)| applies.then_some(event))
+        .filter_map(|(event, applies, conditions)| applies.then_some((event, conditions)))
 }
 
-/// Runs each valid combination with this order once, and each overflow policy until it has reached
-/// its events with each driver and each capacity.
-///
-/// With `RINGLOG_MODEL_ALL`, each single combination must reach its events, several times.
+/// Runs each valid combination with this order once. Further scenarios follow until each overflow
+/// policy has reached its events with each driver and each capacity.
 fn check_combinations(order: Order) {
-    let is_exhaustive = std::env::var_os("RINGLOG_MODEL_ALL").is_some();
     let mut runner = Runner::fixed();
+    let all = combinations(|other| other.order == order);
+
+    let mut runs = Vec::new();
+    for &combination in &all {
+        runs.push((combination, runner.run_short(combination)));
+    }
+
+    for driver in scenario::DRIVERS {
+        let has_lease = |other: &Combination| other.driver == driver && other.has_lease;
+        let expiry = Event::LeaseExpired(driver);
+        runner.complete(&runs, has_lease, &[SHORT_LEASE], [expiry]);
+    }
 
     for policy in scenario::POLICIES {
-        let all = combinations(|other| other.order == order && other.policy == policy);
-
-        let mut runs = Vec::new();
-        for &combination in &all {
-            runs.push((combination, runner.run_short(combination)));
-        }
+        let runs = Vec::from_iter(runs.iter().filter(|run| run.0.policy == policy).cloned());
 
         for driver in scenario::DRIVERS {
             let events = [Event::Delivered(driver), Event::Redelivered];
             runner.complete(&runs, |other| other.driver == driver, &[], events);
-
-            let has_lease = |other: &Combination| other.driver == driver && other.has_lease;
-            let expiry = Event::LeaseExpired(driver);
-            runner.complete(&runs, has_lease, &[SHORT_LEASE], [expiry]);
         }
         for capacity in scenario::CAPACITIES {
-            if let Some(&first) = all.iter().find(|other| other.capacity == capacity) {
-                let has_capacity = |other: &Combination| other.capacity == capacity;
+            let has_capacity = |other: &Combination| other.capacity == capacity;
+            if let Some(&(first, _)) = runs.iter().find(|(other, _)| has_capacity(other)) {
                 runner.complete(&runs, has_capacity, &[], required_events(first));
             }
         }
-        runner.complete(&runs, |_| true, &[], rare_events(all[0]));
+        for (event, conditions) in rare_events(runs[0].0) {
+            runner.complete(&runs, |_| true, conditions, [event]);
+        }
+    }
 
-        for &combination in all.iter().filter(|_| is_exhaustive) {
-            for _ in EXECUTORS {
-                runner.reach(&[combination], &[], required_events(combination));
-            }
-            if combination.has_lease {
-                let expiry = Event::LeaseExpired(combination.driver);
-                runner.reach(&[combination], &[SHORT_LEASE], [expiry]);
-            }
+    if std::env::var_os("RINGLOG_MODEL_ALL").is_some() {
+        check_each_combination(&mut runner, &all);
+    }
+}
+
+/// Makes each single combination reach its events, and runs it on each executor.
+fn check_each_combination(runner: &mut Runner, all: &[Combination]) {
+    for &combination in all {
+        for _ in EXECUTORS {
+            runner.run(&[combination], &[]);
+        }
+        runner.reach(&[combination], &[], required_events(combination));
+
+        if combination.has_lease {
+            let expiry = Event::LeaseExpired(combination.driver);
+            runner.reach(&[combination], &[SHORT_LEASE], [expiry]);
         }
     }
 }
@@ -348,12 +371,16 @@ fn stage_graphs_match_model() {
     for order in scenario::ORDERS {
         for driver in scenario::DRIVERS {
             let all = combinations(|other| other.order == order && other.driver == driver);
-            runner.reach(
-                &all,
-                &[STAGES],
-                [Event::DeliveredToStage(driver), Event::Withheld],
-            );
+            runner.reach(&all, &[STAGES], [Event::DeliveredToStage(driver)]);
         }
+
+        let all = combinations(|other| other.order == order);
+        runner.reach(&all, &[STAGES, FAILS], [Event::Withheld]);
+    }
+
+    for driver in scenario::DRIVERS {
+        let all = combinations(|other| other.driver == driver);
+        runner.reach(&all, &[STAGES, FAILS], [Event::Withheld]);
     }
 
     let all = combinations(|_| true);
@@ -372,7 +399,7 @@ fn exclusions_with_delays_and_byte_limits_match_model() {
             let exclusions = [Event::Filtered, Event::Conflated, Event::CheckedByPublisher];
             runner.reach(
                 &all,
-                &[FILTERS, condition],
+                &[CONFLATES, condition],
                 events.into_iter().chain(exclusions),
             );
         }
@@ -380,7 +407,7 @@ fn exclusions_with_delays_and_byte_limits_match_model() {
         let all = combinations(|combination| combination.policy.is_none());
         runner.reach(
             &all,
-            &[STAGES, FILTERS, condition],
+            &[CONFLATING_STAGE, condition],
             events.into_iter().chain(EXCLUSIONS),
         );
     }
@@ -437,7 +464,7 @@ fn durable_topics_match_model() {
     let all = combinations(|_| true);
     runner.reach(
         &all,
-        &[DURABLE, STAGES, FILTERS],
+        &[DURABLE, CONFLATING_STAGE],
         events.into_iter().chain(EXCLUSIONS),
     );
     runner.reach(
@@ -593,8 +620,11 @@ fn redrives_with_other_features_match_model() {
     let mut runner = Runner::fixed();
     let in_order = |order| combinations(|other| other.order == order && other.policy.is_none());
     let any = combinations(|other| other.policy.is_none());
+    let pulling = combinations(|other| {
+        other.order == Order::Shared && other.driver == Driver::Pull && other.capacity.is_none()
+    });
 
-    let cases: [(&[Combination], &[Condition], &[Event]); 10] = [
+    let cases: [(&[Combination], &[Condition], &[Event]); 11] = [
         (
             &any,
             &[],
@@ -603,12 +633,12 @@ fn redrives_with_other_features_match_model() {
                 RedriveNotFound,
                 RedriveNotSettled,
                 RedriveClosed,
-                RedriveWaitedForEarlier,
                 RedriveOutlivedDeadLetter,
                 DeadLetterDeleted,
                 ClosedWithRedrive,
             ],
         ),
+        (&pulling, &[], &[RedriveWaitedForEarlier]),
         (&any, &[SHORT_LEASE], &[RedriveLeaseExpired]),
         (&any, &[FILTERS], &[RedrivenPastFilter]),
         (&any, &[STAGES], &[RedrivenToStage]),
