@@ -52,13 +52,15 @@ pub enum Limit {
     MaxInFlight(u64),
     /// The group's [`max_waiting`](crate::GroupConfig::max_waiting), which has this value.
     MaxWaiting(u64),
-    /// The waiting records weigh as much as the topic's
-    /// [`max_bytes`](crate::TopicConfig::max_bytes), or as the fixed limit of a remote topic.
-    /// That limit has this value.
+    /// The limit for the weight of the waiting records, which has this value. It is the topic's
+    /// [`max_bytes`](crate::TopicConfig::max_bytes), or the fixed limit of a remote topic.
     MaxBytes(u64),
     /// Every recent attempt has failed, so the group starts only this many records a second until
     /// one succeeds.
     Throttle(u64),
+    /// The process has crashed repeatedly, so the group delivers one record at a time, to find out
+    /// whether a record is the cause. See [`RetryPolicy`](crate::RetryPolicy#crashes).
+    CrashRecovery,
 }
 
 impl fmt::Display for Limit {
@@ -77,6 +79,9 @@ impl fmt::Display for Limit {
                     f,
                     "every attempt fails, so at most {rate} records start each second"
                 )
+            }
+            Self::CrashRecovery => {
+                f.write_str("records are delivered one at a time after repeated crashes")
             }
         }
     }
