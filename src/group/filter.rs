@@ -57,6 +57,8 @@ impl PartitionFilter {
     ///
     /// Each record is subtracted from `budget`, and the call returns when that reaches zero. A record
     /// that is being loaded uses up the rest.
+    // Inlining this would add about 25 instructions to an acquire in a group without a filter.
+    #[inline(never)]
     pub(super) fn filter_as_member(
         &self,
         reader: &mut Reader,
@@ -171,7 +173,10 @@ impl PartitionFilter {
     /// Returns the offsets below `end` that may be filtered now, or `None` if no new record would
     /// let filtering continue.
     fn to_filter(&self, progress: &Progress, end: u64) -> Option<Range<u64>> {
-        if self.limits_queue() && progress.queued() >= self.log.ring().capacity() {
+        let is_full = self.limits_queue() && progress.queued() >= self.log.ring().capacity();
+
+        // An inherited record cannot be dead-lettered on request until it is in the queue.
+        if is_full && !progress.has_unfiltered_inherited() {
             return None;
         }
 

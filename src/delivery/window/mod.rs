@@ -245,6 +245,7 @@ impl Window {
     }
 
     /// Frees the keys and the queue's entry of a span that has just become Done.
+    #[inline]
     fn forget(&mut self, offsets: Range<u64>) {
         if self.has_retry_queue() {
             self.remove_from_queue(offsets.start);
@@ -778,7 +779,7 @@ impl Window {
         id: DeliveryId,
         mut offsets: Range<u64>,
         outcome: Outcome,
-        Moment { now, jitter }: Moment,
+        moment: Moment,
         exhausted: &mut Vec<Exhausted>,
     ) -> bool {
         let mut records = self.in_flight_with(id, offsets.clone()).flatten();
@@ -791,6 +792,8 @@ impl Window {
         // A redriven record is outside the partition's order, and is no sign of an outage.
         let is_redriven = self.is_redriven(lowest);
 
+        let now = moment.now;
+        let jitter = moment.jitter();
         let retry = self.config.retry;
         while let Some(mut span) = self.take_in_flight(id, &mut offsets) {
             if matches!(outcome, Outcome::Nack(_) | Outcome::Reject) {
@@ -950,7 +953,9 @@ impl Window {
 
     /// Returns `true` unless the caller's claim on an exhausted record has been fenced.
     pub(super) fn is_claimed(&self, record: Exhausted) -> bool {
-        self.spans.state_of(record.offset) == Some(State::Exhausted(Some(record.id)))
+        let span = self.span_of(record.offset);
+
+        span.is_some_and(|span| span.state == State::Exhausted(Some(record.id)))
     }
 
     /// Marks an exhausted record as Done, and counts it.
@@ -1256,6 +1261,9 @@ impl Window {
         }
         if let Some(leases) = &mut self.leases {
             leases.end_all();
+        }
+        if let Some(retries) = &mut self.retries {
+            retries.claims.clear();
         }
     }
 
