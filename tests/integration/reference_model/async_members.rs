@@ -5,6 +5,7 @@
 //! records are in flight. Once all tasks are idle, the model must allow no further start. A lost
 //! wake-up or alarm fails that check.
 
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
 
 use futures::StreamExt;
@@ -26,6 +27,8 @@ pub(super) enum Report {
     Started(usize, Vec<Seen>),
     /// A handler has returned, or its future has been dropped.
     Finished(usize, Option<Settlement>),
+    /// A poll of the member's future has ended. Only members in key order report this.
+    Pending,
     /// The member's future has completed.
     Ended,
 }
@@ -161,10 +164,19 @@ impl Harness {
             calls: 0,
             suspended,
         };
-        Handle::Async(self.tasks.spawn(async move {
-            consume(consumer, spec, handler).await;
-            reporter.report(Report::Ended);
-        }))
+        let is_key_order = self.model.groups[group].spec.order == Order::Key;
+
+        let mut future = Box::pin(consume(consumer, spec, handler));
+        Handle::Async(self.tasks.spawn(poll_fn(move |cx| {
+            let poll = future.as_mut().poll(cx);
+
+            if poll.is_ready() {
+                reporter.report(Report::Ended);
+            } else if is_key_order {
+                reporter.report(Report::Pending);
+            }
+            poll
+        })))
     }
 
     /// Runs the tasks, and the push members that they wake, until all of them are idle.
@@ -260,11 +272,8 @@ impl Harness {
                 });
                 let _ = self.model.settle_rest(id, settlement);
                 self.model.deliveries[id].is_borrowed = false;
-
-                if !has_left {
-                    self.admit_blocked_records(group, member);
-                }
             }
+            Report::Pending => self.admit_blocked_records(group, member),
             Report::Ended => {
                 self.ask_in_model(group, member);
                 assert!(
@@ -278,17 +287,15 @@ impl Harness {
         }
     }
 
-    /// Repeats the receive that a member makes as soon as its only handler has finished. Even if
-    /// that returns nothing, it admits the records that wait for their keys, and another member's
-    /// failure then moves those to the retry queue.
+    /// Repeats the receives that a member has made before its task went to sleep. Although they have
+    /// returned nothing, they have admitted the records that wait for their keys, and a failure then
+    /// moves those to the retry queue.
     fn admit_blocked_records(&mut self, group: usize, member: usize) {
-        let spec = self.model.groups[group].spec;
-
-        // A filter reports its own calls, and other partitions may have come first.
-        let is_predictable = !spec.filters_or_conflates() && self.model.spec.partitions == 1;
-        if spec.order == Order::Key && is_predictable && self.deliveries_of(member).is_empty() {
-            let size = BatchSize { max: 1, actual: 0 };
-            self.model.prepare(group, member, 0, size, u64::MAX);
+        for partition in self.model.groups[group].partitions_of(member) {
+            if self.may_start(group, member, partition) {
+                let size = BatchSize { max: 1, actual: 0 };
+                self.model.prepare(group, member, partition, size, u64::MAX);
+            }
         }
     }
 

@@ -217,7 +217,12 @@ impl Model {
             .iter()
             .copied()
             .filter(|at| new.contains(at));
-        for offset in Vec::from_iter(offsets) {
+        let offsets = Vec::from_iter(offsets);
+        if offsets.is_empty() {
+            return;
+        }
+
+        for offset in offsets {
             let record = &self.logs[partition].records[offset as usize];
             let (payload, key) = (record.payload, record.key.filter(|_| spec.conflates));
             self.groups[group].partitions[partition].checked_end = offset + 1;

@@ -307,6 +307,8 @@ struct Harness {
     producer: Option<Producer<Payload>>,
     /// The disk, if the topic is durable.
     storage: Option<Storage>,
+    /// Whether the broker has ever restarted without a close.
+    has_crashed: bool,
     calls: Calls,
     /// The model's delayed records, in the order of their times and then of their calls.
     delayed: Vec<delays::Delayed>,
@@ -523,6 +525,7 @@ impl Harness {
             topic,
             producer,
             storage,
+            has_crashed: false,
             calls,
             delayed: Vec::new(),
             running: Vec::new(),
@@ -933,11 +936,13 @@ impl Harness {
             spec.driver = Driver::Pull;
         }
 
-        // A receive that waits for the disk reports nothing, although it can move records to the
-        // retry queue while another one is due. That decides whose turn is next.
+        // An async member does not report which partitions it has tried in vain before it starts a
+        // handler. After a restart, such an attempt often admits records in key order.
         let is_key_order = self.model.groups[group].spec.order == Order::Key;
-        if self.model.spec.is_durable && is_key_order && spec.driver.is_async() {
-            spec.driver = Driver::Pull;
+        let partitions = self.model.spec.partitions;
+        if self.model.spec.is_durable && is_key_order && spec.driver.is_async() && partitions > 1 {
+            let partition = self.next_member % partitions;
+            spec.fixed_partition.get_or_insert(partition);
         }
 
         let id = self.next_member;

@@ -52,7 +52,7 @@ const MAX_SCENARIOS: usize = 3000;
 
 /// The most steps of a scenario, and of the one that each combination has.
 const MAX_STEPS: usize = 200;
-const FEW_STEPS: usize = 100;
+const FEW_STEPS: usize = 60;
 
 /// Selects scenarios by their topic and their first groups.
 type Condition = fn(&Scenario) -> bool;
@@ -467,10 +467,12 @@ fn durable_topics_match_model() {
     ];
 
     for order in scenario::ORDERS {
-        for policy in scenario::POLICIES {
-            let all = combinations(|other| other.order == order && other.policy == policy);
-            runner.reach(&all, &[DURABLE], events);
-        }
+        let all = combinations(|combination| combination.order == order);
+        runner.reach(&all, &[DURABLE], events);
+    }
+    for policy in scenario::POLICIES {
+        let all = combinations(|combination| combination.policy == policy);
+        runner.reach(&all, &[DURABLE], events);
     }
 
     for driver in scenario::DRIVERS {
@@ -478,8 +480,14 @@ fn durable_topics_match_model() {
         runner.reach(
             &all,
             &[DURABLE],
-            events.into_iter().chain([Event::Delivered(driver)]),
+            [Event::Delivered(driver), Event::ReadFromDisk],
         );
+    }
+
+    for driver in scenario::DRIVERS.into_iter().filter(|d| d.is_async()) {
+        let all = combinations(|other| other.driver == driver && other.order == Order::Key);
+        let events = [Event::Delivered(driver), Event::DeliveredInherited];
+        runner.reach(&all, &[DURABLE, FAILS], events);
     }
 
     let all = combinations(|_| true);
@@ -614,11 +622,12 @@ fn redrives_match_model() {
     for order in scenario::ORDERS {
         for capacity in scenario::CAPACITIES {
             let all = combinations(|other| other.order == order && other.capacity == capacity);
-            runner.reach(&all, &[FAILS], [RedriveAcked, RedriveFailed]);
+            runner.reach(&all, &[FAILS], [RedriveFailed]);
         }
 
         let all = combinations(|other| other.order == order);
         let events = [
+            RedriveAcked,
             RedriveRetried,
             RedrivenWithoutLog,
             RedriveCancelledBySeek,

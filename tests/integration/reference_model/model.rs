@@ -1483,8 +1483,8 @@ impl Model {
                 break;
             }
             self.dead_letter(group, partition, offset, "LeaseExpired", false);
+            self.apply_retention();
         }
-        self.apply_retention();
 
         while !self.has_ended(group, partition) {
             let batch = [self.groups[group].partitions[partition].next_retry, 0]

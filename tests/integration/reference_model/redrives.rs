@@ -267,8 +267,13 @@ impl Model {
 
     /// Notes whose turn it is for each key that has a redriven record.
     pub(super) fn update_turns(&mut self, group: usize, partition: usize) {
-        let keys = self.groups[group].partitions[partition].redriven_keys();
-        let turns = keys
+        let progress = &self.groups[group].partitions[partition];
+        if progress.redriven.is_empty() && progress.key_turns.is_empty() {
+            return;
+        }
+
+        let turns = progress
+            .redriven_keys()
             .filter_map(|(_, key)| Some((key, self.turn_of_key(group, partition, Some(key))?)))
             .collect();
 

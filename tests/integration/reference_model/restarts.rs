@@ -101,7 +101,9 @@ impl Harness {
     /// Replaces the broker, and declares the same topic, groups and members again.
     pub(super) fn restart(&mut self, closes: bool) {
         let old = self.model.clone();
-        if closes {
+
+        // A second crash could start a search for a poison record, which the model does not have.
+        if closes || mem::replace(&mut self.has_crashed, true) {
             self.close();
             self.check_waiters();
         } else {

@@ -398,7 +398,8 @@ pub(super) enum Operation {
     /// Advances the clock until a throttle that has no budget left gets a new one.
     AwaitThrottle,
     Close,
-    /// Opens a new broker on the same disk, after a close or else after a flush.
+    /// Opens a new broker on the same disk, after a close or else after a flush. Only one restart
+    /// of a scenario does without the close.
     Restart {
         closes: bool,
     },
@@ -791,10 +792,10 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
             },
         },
         130..=137 if topic.is_durable => Operation::Restart {
-            closes: !chance(u, 3)?,
+            closes: chance(u, 2)?,
         },
-        176..=186 => Operation::Redrive(selection(u)?),
-        187 => Operation::DeleteDeadLetters(selection(u)?),
+        174..=184 => Operation::Redrive(selection(u)?),
+        185..=187 => Operation::DeleteDeadLetters(selection(u)?),
         188..=193 => Operation::Control {
             record: index(u)?,
             call: *u.choose(&[Control::RetryNow, Control::DeadLetterNow])?,
@@ -839,7 +840,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
         },
         251..=253 => Operation::CreateGroup(any_group(u, topic)?),
         // A closed broker cannot read from the disk, so a durable topic closes only to restart.
-        254..=255 if !topic.is_durable && chance(u, 4)? => Operation::Close,
+        254..=255 if !topic.is_durable && chance(u, 3)? => Operation::Close,
         254..=255 => Operation::DeleteGroup { group: index(u)? },
     })
 }
