@@ -466,7 +466,8 @@ fn other_process_lists_the_failed_records() {
 
         let own = owner.group.retries(0, 0, 9)?;
         assert_eq!(summarize(&own), expected);
-        assert_eq!(own[0].to_string(), r#"key "0": "unavailable""#);
+        assert_eq!(own[0].key.as_deref(), Some("0"));
+        assert_eq!(own[0].error.as_deref(), Some("unavailable"));
 
         let missing = operator.group.retries(1, 0, 9);
         assert!(matches!(missing, Err(Error::PartitionNotFound { .. })));
@@ -476,7 +477,8 @@ fn other_process_lists_the_failed_records() {
 
 #[test]
 fn other_process_ends_the_wait_of_a_record() {
-    for order in [Order::Shared, Order::Key, Order::Partition] {
+    // Only partition order has no retry queue.
+    for order in [Order::Key, Order::Partition] {
         run(async {
             let server = Server::start();
             let admin = Admin::connect(&server).await?;
@@ -509,6 +511,37 @@ fn other_process_ends_the_wait_of_a_record() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn owner_ends_the_wait_of_a_redriven_record() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let service = Service::new(&server, hourly(Order::Key), |_| Err("unavailable".into()));
+        let owner = service.start().await?;
+        let group = &owner.group;
+
+        let dead_letter_when_waiting = async || -> TestResult {
+            assert_eq!(service.take_calls(&owner, 1).await, [(0, 1)]);
+            let is_waiting = async || group.retries_async(0, 0, 9).await.unwrap().len() == 1;
+            wait_until("the record waits", is_waiting).await;
+
+            assert!(group.dead_letter_now_async(at(0, 0)).await?);
+            Ok(owner.broker.drain_async(WATCHDOG).await?)
+        };
+
+        store(&admin, 0..1, |_| 0).await?;
+        dead_letter_when_waiting().await?;
+        let first = group.dead_letters_async().await?[0].id();
+
+        assert_eq!(group.redrive_async(first).await?.accepted, 1);
+        dead_letter_when_waiting().await?;
+        wait_until_no_requests(&admin).await;
+
+        assert!(group.dead_letters_async().await?[0].id() > first);
+        expect_requested_dead_letter(group, 0).await
+    });
 }
 
 #[test]
@@ -603,6 +636,10 @@ fn dead_letter_of_a_record_that_the_owner_has_not_fetched_has_its_payload() {
         assert!(process.group.dead_letter_now(at(0, 99))?);
         assert_eq!(process.group.lag_async().await?, 100);
         assert!(process.group.dead_letters_async().await?.is_empty());
+
+        // It has fetched the first record, although no member has reached that.
+        assert!(process.group.dead_letter_now(at(0, 0))?);
+        expect_requested_dead_letter(&process.group, 0).await?;
 
         process.group.resume();
         expect_requested_dead_letter(&process.group, 99).await
