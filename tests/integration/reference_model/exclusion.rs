@@ -182,8 +182,9 @@ impl Model {
 
     /// Checks the records below `end` that a member or a publisher must check.
     ///
-    /// On a durable topic, that ends once the queue has as many records as the ring. The broker may
-    /// continue to the end of a page, which the calls of the filter show.
+    /// On a durable topic, that ends once the queue has as many records as the ring, and all
+    /// inherited ones. The broker may continue to the end of a page, which the calls of the filter
+    /// show.
     fn check_records_ahead(&mut self, group: usize, partition: usize, end: u64) {
         if !self.spec.is_durable || !self.groups[group].spec.filters_or_conflates() {
             return self.check_records(group, partition, end);
@@ -192,7 +193,8 @@ impl Model {
         let progress = &self.groups[group].partitions[partition];
         for offset in progress.checked_end.max(progress.committed())..end.min(progress.end) {
             let progress = &self.groups[group].partitions[partition];
-            if progress.queued_below(progress.checked_end) as u64 >= self.spec.capacity {
+            let is_full = progress.queued_below(progress.checked_end) as u64 >= self.spec.capacity;
+            if is_full && progress.inherited.range(offset..).next().is_none() {
                 break;
             }
             self.check_records(group, partition, offset + 1);

@@ -16,7 +16,8 @@
 //! - A topic with delayed records has no age limit, and its groups do not both conflate and have a
 //!   lease. A group has only pull members there if an empty receive could change the next append.
 //! - A durable topic has no retention limit and no wildcard subscriptions. It does not crash with
-//!   unsaved changes, and its groups do not conflate in key order.
+//!   unsaved changes, and crashes at most once, so it never searches for a poison record. In key
+//!   order, its groups do not conflate, and each async member reads only one partition.
 //! - In partition order with a lease, only push and async members wait for records.
 //! - A publish is omitted if it would reach both a limit that makes it filter records and another
 //!   limit, because the broker may check either one first.
@@ -654,7 +655,7 @@ fn redrives_with_other_features_match_model() {
         other.order == Order::Shared && other.driver == Driver::Pull && other.capacity.is_none()
     });
 
-    let cases: [(&[Combination], &[Condition], &[Event]); 11] = [
+    let cases: [(&[Combination], &[Condition], &[Event]); 10] = [
         (
             &any,
             &[],
@@ -664,6 +665,7 @@ fn redrives_with_other_features_match_model() {
                 RedriveNotSettled,
                 RedriveClosed,
                 RedriveOutlivedDeadLetter,
+                RedriveEndedNow,
                 DeadLetterDeleted,
                 ClosedWithRedrive,
             ],
@@ -674,8 +676,15 @@ fn redrives_with_other_features_match_model() {
         (&any, &[STAGES], &[RedrivenToStage]),
         (&any, &[SMALL_WINDOW], &[RedrivenWhileThrottled]),
         (&any, &[SHORT_QUEUE], &[RedrivenAtLimit]),
-        (&any, &[DURABLE], &[RedrivenAfterRestart]),
-        (&any, &[DURABLE], &[RedriveCancelledByRestart]),
+        (
+            &any,
+            &[DURABLE],
+            &[
+                RedrivenAfterRestart,
+                RedriveCancelledByRestart,
+                InheritedDeadLetteredNow,
+            ],
+        ),
         (&in_order(Order::Partition), &[], &[RedrivenDuringBackoff]),
         (
             &in_order(Order::Key),

@@ -178,6 +178,10 @@ pub(super) enum Event {
     /// `retry_now` ended a backoff.
     RetriedNow,
     DeadLetteredNow,
+    /// `dead_letter_now` gave a redriven record a new dead letter.
+    RedriveEndedNow,
+    /// `dead_letter_now` settled a record from before a restart that no member had admitted.
+    InheritedDeadLetteredNow,
 }
 
 /// The reason why an operation on the topic or a group fails.
@@ -349,6 +353,8 @@ pub(super) struct Progress {
     inherited: BTreeMap<u64, Entry>,
     /// If the group has resumed above settled records, the end of that checkpoint.
     resumed_end: u64,
+    /// The queued records below this offset were admitted before a restart, and are never dropped.
+    exempt_end: u64,
     /// The records from before a restart that the filter sees again just before their delivery.
     to_recheck: BTreeSet<u64>,
 }
@@ -438,6 +444,11 @@ impl Progress {
 
     pub(super) fn unacked(&self) -> u64 {
         (self.window.len() + self.queue.len()) as u64
+    }
+
+    /// Returns the next record to be admitted, published or not.
+    fn next_new(&self) -> u64 {
+        self.queue.front().copied().unwrap_or(self.end)
     }
 
     pub(super) fn committed(&self) -> u64 {
@@ -735,9 +746,14 @@ impl Model {
             ..
         } = &mut self.groups[group];
         let progress = &mut partitions[partition];
-        while spec.drops() && progress.queued_below(end) > spec.capacity {
+        if !spec.drops() {
+            return;
+        }
+
+        let exempt = progress.queued_below(progress.exempt_end);
+        while progress.queued_below(end) > exempt + spec.capacity {
             let is_oldest = spec.policy == Some(Policy::DropOldest);
-            progress.lose(progress.queue[if is_oldest { 0 } else { spec.capacity }]);
+            progress.lose(progress.queue[exempt + if is_oldest { 0 } else { spec.capacity }]);
             progress.counters.dropped += 1;
             events.insert(Event::Overflowed);
         }
@@ -1783,7 +1799,7 @@ impl Model {
         is_borrowed: bool,
     ) {
         let group = &mut self.groups[group];
-        let entry = *group.partitions[partition].entry(offset);
+        let entry = group.partitions[partition].describe(offset);
         let age = self.now - self.logs[partition].records[offset as usize].time;
         let has_copy = group.spec.keeps_copies() || entry.has_copy;
         let is_kept = has_copy && self.spec.max_age.is_none_or(|max| age <= max);
@@ -1796,7 +1812,7 @@ impl Model {
             group.events.insert(Event::RedriveFailed);
         } else {
             let progress = &mut group.partitions[partition];
-            progress.window.remove(&offset);
+            progress.remove(offset);
             progress.counters.dead_lettered += 1;
             progress.withheld.insert(offset);
             group.events.insert(Event::DeadLettered);

@@ -32,8 +32,7 @@ impl Progress {
     /// Returns the redriven records that take turns with their keys, and those keys. A record begins
     /// to do so once all earlier ones have been admitted.
     fn redriven_keys(&self) -> impl Iterator<Item = (u64, u8)> {
-        let next_new = self.queue.front().copied().unwrap_or(self.end);
-        let admitted = self.redriven.range(..next_new);
+        let admitted = self.redriven.range(..self.next_new());
 
         admitted.filter_map(|(&offset, redriven)| Some((offset, redriven.key?)))
     }
@@ -209,23 +208,56 @@ impl Model {
     ) -> Result<bool, Refusal> {
         self.check_changeable(group, partition)?;
 
-        let entry = self.groups[group].partitions[partition].window.get(&offset);
-        let is_waiting = entry.is_some_and(|entry| match entry.state {
-            State::Backoff { .. } => true,
-            State::Ready => entry.is_in_retry_queue,
-            State::InFlight { .. } | State::Exhausted => false,
-        });
-        if !is_waiting {
+        // An inherited record must first pass the filter.
+        let progress = &self.groups[group].partitions[partition];
+        if progress.inherited.contains_key(&offset) {
+            self.check_records(group, partition, offset + 1);
+        }
+        if !self.may_give_up(group, partition, offset) {
             return Ok(false);
         }
 
-        let progress = &mut self.groups[group].partitions[partition];
+        let Group {
+            partitions, events, ..
+        } = &mut self.groups[group];
+        let progress = &mut partitions[partition];
         progress.note_settled(offset);
+        events.extend(
+            progress
+                .is_redriven(offset)
+                .then_some(Event::RedriveEndedNow),
+        );
+
+        if progress.inherited.contains_key(&offset) {
+            progress.resumed_end = progress.resumed_end.max(offset + 1);
+            events.insert(Event::InheritedDeadLetteredNow);
+        }
 
         self.dead_letter(group, partition, offset, "Requested", false);
         self.groups[group].events.insert(Event::DeadLetteredNow);
         self.apply_retention();
         Ok(true)
+    }
+
+    /// Returns whether a record waits for a retry, or behind another record of the retry queue.
+    fn may_give_up(&self, group: usize, partition: usize, offset: u64) -> bool {
+        let Group {
+            spec, partitions, ..
+        } = &self.groups[group];
+        let progress = &partitions[partition];
+        let entry = progress.describe(offset);
+        let has_failed = matches!(entry.state, State::Backoff { .. });
+
+        if let Some(Redriven { key, .. }) = progress.redriven.get(&offset) {
+            let is_behind_other = |key| progress.key_turns[&key] != offset;
+            return offset < progress.cursor && (has_failed || key.is_some_and(is_behind_other));
+        }
+
+        let is_unchecked = spec.filters_or_conflates() && offset >= progress.checked_end;
+        if is_unchecked && progress.inherited.contains_key(&offset) {
+            return false;
+        }
+        has_failed || (entry.is_in_retry_queue && entry.is_waiting())
     }
 
     /// Returns whether a record has failed, and waits for nothing but its due time and a member.

@@ -102,6 +102,13 @@ impl Harness {
     pub(super) fn restart(&mut self, closes: bool) {
         let old = self.model.clone();
 
+        // The model drops a record at once, and the broker does when it next uses the group.
+        for (group, modeled) in self.groups.iter().zip(&old.groups) {
+            if modeled.spec.drops() {
+                group.stats();
+            }
+        }
+
         // A second crash could start a search for a poison record, which the model does not have.
         if closes || mem::replace(&mut self.has_crashed, true) {
             self.close();
@@ -147,9 +154,7 @@ impl Harness {
 
             // A deleted group must have left nothing on the disk, so it starts as a new one does.
             if !group.deleted {
-                let stats = self.groups[index].stats();
-                let starts = Vec::from_iter(stats.partitions.iter().map(|stats| stats.start));
-                self.model.restore(index, group, &starts);
+                self.model.restore(index, group);
             }
             self.check_group(index);
         }

@@ -4,83 +4,73 @@
 //! also in memory. A group receives a record once it is stored, and does not make publishers wait
 //! unless its overflow policy blocks.
 
-use std::ops::RangeInclusive;
-
 use super::super::scenario::Policy;
 use super::{Event, Group, Log, Model, Progress};
 
-impl Progress {
+impl Group {
+    /// Returns how far before `end` a restarted group must begin in order to find a gap again that
+    /// ends there, and that no delivery has reported. Only a drop-oldest group does that.
+    fn gap_before(&self, partition: usize, end: u64) -> u64 {
+        let progress = &self.partitions[partition];
+        let next_new = progress.next_new();
+        let lost = Vec::from_iter(progress.unreported.iter().filter(|&&at| at < next_new));
+
+        let ends_there = lost.iter().max().is_some_and(|&&last| last + 1 == end);
+        if ends_there && self.spec.policy == Some(Policy::DropOldest) {
+            lost.len() as u64
+        } else {
+            0
+        }
+    }
+
     /// Returns the end of the records of which a checkpoint knows whether they are settled. A later
     /// record can be settled only by the filter, conflation or the overflow policy.
-    fn checkpoint_end(&self) -> u64 {
-        let next_new = self.queue.front().copied().unwrap_or(self.end);
-        next_new.max(self.resumed_end)
-    }
-}
+    fn checkpoint_end(&self, partition: usize) -> u64 {
+        let progress = &self.partitions[partition];
+        let mut end = progress.next_new();
 
-impl Group {
-    /// Returns a partition as a restart leaves it. `start` is the value of its `start` stat.
-    fn resume(&self, partition: usize, start: u64) -> Progress {
+        if let Some(last_admitted) = progress.window.keys().next_back() {
+            end = (end - self.gap_before(partition, end)).max(last_admitted + 1);
+        }
+        end.max(progress.resumed_end)
+    }
+
+    /// Returns a partition as a restart leaves it.
+    fn resume(&self, partition: usize) -> Progress {
         let old = &self.partitions[partition];
-        let checkpoint_end = old.checkpoint_end();
-        let unsettled = Vec::from_iter(old.unsettled().filter(|&at| at < checkpoint_end));
-        let settled = checkpoint_end - old.committed() - unsettled.len() as u64;
+        let committed = old.committed();
+        let first = committed - self.gap_before(partition, committed);
+        let checkpoint_end = self.checkpoint_end(partition);
+
+        let unsettled = old.unsettled().filter(|&at| at < checkpoint_end);
+        let unsettled = Vec::from_iter((first..committed).chain(unsettled));
+        let settled = checkpoint_end - first - unsettled.len() as u64;
 
         let mut new = Progress {
-            start,
+            start: first,
             end: old.end,
             inherited: old.records_to_inherit(self.spec.order),
             ..Progress::default()
         };
 
-        // A group that drops or conflates must see all records again to decide which ones to keep.
-        let repeats_from = if settled == 0 || self.spec.drops() || self.spec.conflates {
-            let allowed = self.resume_offsets(partition);
-            assert!(
-                allowed.contains(&start),
-                "the group resumes at {start}, not {allowed:?}"
-            );
-            start
-        } else {
-            new.start = old.committed() + settled;
+        // A group that conflates must see all records again to decide which ones to keep.
+        let could_drop_retries = self.spec.drops() && !new.inherited.is_empty();
+        let mut repeats_from = first;
+        if (settled > 0 || could_drop_retries) && !self.spec.conflates {
+            new.start += settled;
             new.resumed_end = checkpoint_end;
+            new.exempt_end = checkpoint_end;
             new.checked_end = checkpoint_end;
             if self.spec.filter.is_some() {
                 new.to_recheck.extend(&unsettled);
             }
             new.queue.extend(unsettled);
-            checkpoint_end
-        };
+            repeats_from = checkpoint_end;
+        }
 
         new.queue.extend(repeats_from..old.end);
         new.withheld.extend(old.withheld.range(..repeats_from));
         new
-    }
-
-    /// Returns the offsets at which the group may resume after a restart.
-    fn resume_offsets(&self, partition: usize) -> RangeInclusive<u64> {
-        let progress = &self.partitions[partition];
-        let committed = progress.committed();
-
-        let drops_oldest = self.spec.policy == Some(Policy::DropOldest);
-        let first_lost = progress
-            .unreported
-            .iter()
-            .copied()
-            .min()
-            .unwrap_or(committed);
-        if !drops_oldest || first_lost >= committed {
-            return committed..=committed;
-        }
-
-        // A drop-oldest group resumes before a gap that it has not reported, so that it finds the
-        // gap again. The offset is exact only if the gap is directly before the committed offset.
-        let is_adjacent = progress
-            .unreported
-            .iter()
-            .copied()
-            .eq(first_lost..committed);
-        first_lost..=if is_adjacent { first_lost } else { committed }
     }
 }
 
@@ -133,9 +123,8 @@ impl Model {
         }
     }
 
-    /// Gives a group that has just been declared the stored state of `old`. `starts` are the values
-    /// of its `start` stat.
-    pub(in super::super) fn restore(&mut self, index: usize, old: &Group, starts: &[u64]) {
+    /// Gives a group that has just been declared the stored state of `old`.
+    pub(in super::super) fn restore(&mut self, index: usize, old: &Group) {
         let group = &mut self.groups[index];
         group.dead_letters = old.dead_letters.clone();
         group.next_dead_letter = old.next_dead_letter;
@@ -145,8 +134,8 @@ impl Model {
             group.events.insert(Event::DeadLetterRestored);
         }
 
-        for (partition, &start) in starts.iter().enumerate() {
-            let progress = old.resume(partition, start);
+        for partition in 0..self.spec.partitions {
+            let progress = old.resume(partition);
 
             if old.partitions[partition].retry_queue_len() > 0 {
                 group.events.insert(Event::RestartedWithRetries);
