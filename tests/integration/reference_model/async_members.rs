@@ -6,7 +6,9 @@
 //! wake-up or alarm fails that check.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
+use std::task::Context;
 
 use futures::StreamExt;
 use futures::channel::oneshot;
@@ -166,17 +168,19 @@ impl Harness {
         };
         let is_key_order = self.model.groups[group].spec.order == Order::Key;
 
-        let mut future = Box::pin(consume(consumer, spec, handler));
-        Handle::Async(self.tasks.spawn(poll_fn(move |cx| {
-            let poll = future.as_mut().poll(cx);
+        Handle::Async(self.tasks.spawn(async move {
+            let mut future = pin!(consume(consumer, spec, handler));
+            let poll_and_report = |cx: &mut Context<'_>| {
+                let poll = future.as_mut().poll(cx);
+                if poll.is_pending() && is_key_order {
+                    reporter.report(Report::Pending);
+                }
+                poll
+            };
 
-            if poll.is_ready() {
-                reporter.report(Report::Ended);
-            } else if is_key_order {
-                reporter.report(Report::Pending);
-            }
-            poll
-        })))
+            poll_fn(poll_and_report).await;
+            reporter.report(Report::Ended);
+        }))
     }
 
     /// Runs the tasks, and the push members that they wake, until all of them are idle.
