@@ -144,6 +144,12 @@ impl Harness {
         // The model does not follow the old broker after its power has failed.
         self.calls.list.lock().unwrap().clear();
         self.model = old.reopened();
+
+        // No group holds back the delayed records that are due until it is declared, and a
+        // declaration can run the writer.
+        self.simulator.run_until_idle();
+        self.replay_calls();
+
         self.declare_groups(old);
     }
 

@@ -631,8 +631,12 @@ fn with_filter_or_conflation(
     let races_with_job = spec.lease.is_some() && topic.delay_capacity.is_some();
 
     // On a disk, one receive can alternate between checking records and moving them to the window,
-    // and the filter's calls do not show where it has switched.
+    // and the filter's calls do not show where it has switched. That decides which records are
+    // dropped or replaced.
     let alternates = topic.is_durable && spec.order == Order::Key;
+    if alternates && spec.drops() {
+        return Ok(spec);
+    }
 
     let is_valid = topic.has_keys && spec.policy != Some(Policy::DropNewest);
     let may_conflate = is_valid && !races_with_job && !alternates;

@@ -35,8 +35,8 @@ impl Group {
         end.max(progress.resumed_end)
     }
 
-    /// Returns a partition as a restart leaves it.
-    fn resume(&self, partition: usize) -> Progress {
+    /// Returns a partition as a restart leaves it, if the log then ends at `end`.
+    fn resume(&self, partition: usize, end: u64) -> Progress {
         let old = &self.partitions[partition];
         let committed = old.committed();
         let first = committed - self.gap_before(partition, committed);
@@ -48,7 +48,7 @@ impl Group {
 
         let mut new = Progress {
             start: first,
-            end: old.end,
+            end,
             inherited: old.records_to_inherit(self.spec.order),
             ..Progress::default()
         };
@@ -68,7 +68,7 @@ impl Group {
             repeats_from = checkpoint_end;
         }
 
-        new.queue.extend(repeats_from..old.end);
+        new.queue.extend(repeats_from..end);
         new.withheld.extend(old.withheld.range(..repeats_from));
         new
     }
@@ -135,7 +135,7 @@ impl Model {
         }
 
         for partition in 0..self.spec.partitions {
-            let progress = old.resume(partition);
+            let progress = old.resume(partition, self.logs[partition].end());
 
             if old.partitions[partition].retry_queue_len() > 0 {
                 group.events.insert(Event::RestartedWithRetries);
