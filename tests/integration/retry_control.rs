@@ -1,5 +1,6 @@
 //! Listing the waiting records, ending their wait, and the diagnosis of what they delay.
 
+use std::sync::{Arc, Mutex};
 use std::{fmt, io};
 
 use ringlog::stats::{Limit, PartitionStatus, RetryBlocking};
@@ -275,5 +276,91 @@ fn last_error_includes_its_causes() -> TestResult {
 
     let retry = group.retries(0, 0, 1)?.remove(0);
     assert_eq!(retry.error.as_deref(), Some("cannot send: refused"));
+    Ok(())
+}
+
+#[test]
+fn seek_during_dead_letter_now_leaves_the_record_in_the_order_of_its_key() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::new().capacity(1).key_with(|value| value % 10);
+    let topic = simulator.broker().create_topic("t", config)?;
+
+    let this = Arc::new(Mutex::new(None::<Group<u64>>));
+    let in_hook = this.clone();
+    let config = hourly(GroupConfig::earliest()).on_dead_letter(move |_| {
+        let group = in_hook.lock().unwrap().take().unwrap();
+        group.seek(0, StartAt::Earliest).unwrap();
+    });
+    let group = topic.group("g", config.order(Order::Key))?;
+    *this.lock().unwrap() = Some(group.clone());
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish(100)?;
+    consumer.try_recv(1)?.nack("unavailable")?;
+    for value in [10, 2] {
+        topic.publish(value)?;
+        consume(&mut consumer);
+    }
+
+    // The seek fences the dead letter, and keeps the two records that the log no longer has.
+    group.dead_letter_now(at(0, 1))?;
+    assert_eq!(consume(&mut consumer), [2]);
+    assert!(group.dead_letters()?.is_empty());
+
+    simulator.advance(secs(3600));
+    assert_eq!(consume(&mut consumer), [100, 10]);
+    Ok(())
+}
+
+#[test]
+fn diagnosis_names_max_in_flight_when_it_holds_back_a_due_retry() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    let config = GroupConfig::earliest().order(Order::Shared);
+    let group = topic.group("g", hourly(config.max_in_flight(1)))?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish_batch(&mut vec![0, 1])?;
+    consumer.try_recv(1)?.nack("unavailable")?;
+    let _in_flight = consumer.try_recv(1)?.detach();
+    assert_eq!(group.diagnose(0)?.limit, None);
+
+    simulator.advance(secs(3600));
+    assert_eq!(group.diagnose(0)?.limit, Some(Limit::MaxInFlight(1)));
+    Ok(())
+}
+
+#[test]
+fn diagnosis_names_the_throttle_when_all_records_are_in_the_queue() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().key_with(|_: &u64| 0_u8))?;
+    let config = GroupConfig::earliest().order(Order::Key).max_in_flight(1);
+    let group = topic.group("g", config.retry(RetryPolicy::fixed(2, millis(10))))?;
+    group.subscribe("m", two_keys_fail)?;
+
+    topic.publish_batch(&mut vec![100; 2])?;
+    simulator.run_until_idle();
+    topic.publish(100)?;
+    simulator.advance(millis(500));
+
+    let stats = group.stats().partitions.remove(0);
+    assert_eq!((stats.cursor, stats.waiting), (3, 1));
+    assert_eq!(group.diagnose(0)?.limit, Some(Limit::Throttle(1)));
+    Ok(())
+}
+
+#[test]
+fn long_error_is_cut_between_two_characters() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    let group = topic.group("g", hourly(GroupConfig::earliest()))?;
+    let mut consumer = group.consumer("m")?;
+
+    // Each character has three bytes, and the limit is 512.
+    topic.publish(0)?;
+    consumer.try_recv(1)?.nack("€".repeat(1000))?;
+    assert_eq!(group.retries(0, 0, 1)?[0].error, Some("€".repeat(170)));
     Ok(())
 }

@@ -475,3 +475,89 @@ fn handler_of_a_waiting_record_may_wait_for_its_own_topic() -> TestResult {
     }
     Ok(())
 }
+
+#[test]
+fn record_whose_filter_has_failed_is_filtered_again_after_a_seek() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = topic_with(&simulator, TopicConfig::new().capacity(1));
+
+    let has_failed = AtomicBool::new(false);
+    let config = hourly().filter(move |&value| {
+        assert!(has_failed.swap(true, SeqCst), "the first call fails");
+        value > 0
+    });
+    let group = topic.group("g", config)?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish(0)?;
+    assert!(consume(&mut consumer).is_empty());
+    deliver(&topic, &mut consumer, [1], |_| false)?;
+
+    assert_eq!(group.seek(0, StartAt::Earliest)?, 1);
+    simulator.advance(HOUR);
+    assert_eq!(consume(&mut consumer), [1]);
+    assert_eq!(group.stats().counters.filtered, 1);
+    Ok(())
+}
+
+#[test]
+fn close_waits_only_for_a_record_that_replaces_a_waiting_one() {
+    let close_after = |order, value| -> Result<_, Error> {
+        let simulator = Simulator::new(0);
+        let topic = topic_with(&simulator, TopicConfig::new().key_with(|value| value % 10));
+        let group = topic.group("g", hourly().order(order).conflate().max_in_flight(1))?;
+        group.subscribe("m", fail_once(|value| value == 0))?;
+
+        topic.publish(0)?;
+        simulator.run_until_idle();
+        topic.publish(value)?;
+
+        simulator.broker().close_timeout(secs(60));
+        assert_eq!(simulator.now().as_nanos(), 0);
+        Ok(group.stats().unacked)
+    };
+
+    each_order(|order| {
+        assert_eq!((close_after(order, 10)?, close_after(order, 1)?), (0, 2));
+        Ok(())
+    });
+}
+
+#[test]
+fn ack_restarts_the_count_of_failures_that_begins_the_throttle() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = topic_with(&simulator, TopicConfig::new());
+    let group = topic.group("g", hourly().max_in_flight(5))?;
+    group.subscribe("m", fail_once(|value| value != 4))?;
+
+    topic.publish_batch(&mut Vec::from_iter(0..30))?;
+    simulator.run_until_idle();
+
+    // Four fail before the ack and five after it. The throttle then allows five in this second.
+    assert_eq!(group.stats().counters.retried, 14);
+    Ok(())
+}
+
+#[test]
+fn due_retry_does_not_wait_for_the_records_that_were_read_ahead() -> TestResult {
+    for order in SHARED_AND_KEY {
+        let simulator = Simulator::new(0);
+        let topic = keyed_topic(simulator.broker());
+        let group = topic.group("g", hourly().order(order))?;
+
+        let calls = Arc::new(Mutex::new(Vec::new()));
+        let (log, this) = (calls.clone(), group.clone());
+        group.subscribe("m", move |record| {
+            log.lock().unwrap().push(*record);
+            if *record == 2 {
+                this.retry_now(at(0, 0))?;
+            }
+            fail_once(|value| value == 0)(record)
+        })?;
+
+        topic.publish_batch(&mut Vec::from_iter(0..5))?;
+        simulator.run_until_idle();
+        assert_eq!(*calls.lock().unwrap(), [0, 1, 2, 0, 3, 4]);
+    }
+    Ok(())
+}

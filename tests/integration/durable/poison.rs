@@ -295,6 +295,41 @@ fn record_that_kills_other_user_code_is_dead_lettered() {
 }
 
 #[test]
+fn retry_of_an_earlier_record_does_not_decode_a_dead_poison_record() -> TestResult {
+    let program = Program::new(Place::Codec, Order::Shared);
+    let start = |disk: &SimulatedDisk| -> Result<_, Error> {
+        let process = program.process(disk.clone(), program.poison);
+        let simulator = simulator_on(disk);
+        let topic = simulator.broker().create_topic("t", process.topic(1))?;
+
+        let group = topic.group("g", program.group.clone())?;
+        group.subscribe("m", |record| match *record {
+            0 => Err("unavailable".into()),
+            _ => Ok(()),
+        })?;
+        simulator.run_until_idle();
+        Ok((process, group, simulator))
+    };
+
+    let (mut process, mut group, mut simulator) = start(&program.publish()?)?;
+    while process.has_crashed() {
+        (process, group, simulator) = start(&process.disk.restart())?;
+    }
+    assert_eq!(group.stats().dead_letters, 1);
+
+    simulator.advance(secs(3600));
+    assert!(!process.has_crashed());
+    simulator.broker().close();
+
+    let (process, group, simulator) = start(&process.disk.restart())?;
+    group.for_each_unacked(|_| ())?;
+    simulator.advance(secs(3600));
+    assert!(!process.has_crashed());
+    assert_eq!(group.stats().dead_letters, 2);
+    Ok(())
+}
+
+#[test]
 fn number_of_blamed_crashes_is_bounded_under_any_policy() {
     let cases = [
         (RetryPolicy::immediate(1), 2),
@@ -517,6 +552,30 @@ fn each_attempt_is_stored_first_and_the_dead_letter_ends_the_search() -> TestRes
     // Once the cause has been removed, the record can be processed after all.
     group.redrive(dead_letter_ids(group))?;
     let batch = consumer.try_recv(100)?;
+    let record = batch.iter().next().unwrap();
+    assert_eq!((*record, record.attempt()), (0, 1));
+    Ok(())
+}
+
+#[test]
+fn redriven_record_does_not_keep_the_attempts_that_have_crashed() -> TestResult {
+    let process = Restarted::after_crashes(2)?;
+    let mut consumer = process.groups[0].consumer("c")?;
+    process
+        .receive(&mut consumer)
+        .unwrap()
+        .1
+        .nack("unavailable")?;
+    assert!(process.groups[0].retry_now(at(0, 0))?);
+    let _in_flight = process.receive(&mut consumer).unwrap();
+
+    let process = process.crash()?;
+    let group = &process.groups[0];
+    assert!(group.dead_letter_now(at(0, 0))?);
+    assert_eq!(group.redrive(dead_letter_ids(group))?.accepted, 1);
+
+    let mut consumer = group.consumer("c")?;
+    let batch = consumer.recv_timeout(100, secs(1))?;
     let record = batch.iter().next().unwrap();
     assert_eq!((*record, record.attempt()), (0, 1));
     Ok(())
