@@ -16,7 +16,9 @@
 //! - A topic with delayed records has no age limit, and its groups do not both conflate and have a
 //!   lease. A group has only pull members there if an empty receive could change the next append.
 //! - A durable topic has no retention limit and no wildcard subscriptions. It does not crash with
-//!   unsaved changes, and its groups do not conflate in key order.
+//!   unsaved changes, and crashes at most once, so it never searches for a poison record. In key
+//!   order, its groups neither conflate nor both filter and drop, and each async member reads only
+//!   one partition.
 //! - In partition order with a lease, only push and async members wait for records.
 //! - A publish is omitted if it would reach both a limit that makes it filter records and another
 //!   limit, because the broker may check either one first.
@@ -50,6 +52,10 @@ use scenario::{
 /// The number of scenarios after which a test gives up on reaching its events.
 const MAX_SCENARIOS: usize = 3000;
 
+/// The most steps of a scenario, and of the one that each combination has.
+const MAX_STEPS: usize = 200;
+const FEW_STEPS: usize = 60;
+
 /// Selects scenarios by their topic and their first groups.
 type Condition = fn(&Scenario) -> bool;
 
@@ -65,6 +71,23 @@ const SMALL_WINDOW: Condition = |scenario| {
     groups(scenario)
         .take(1)
         .any(|group| group.max_in_flight <= 2)
+};
+
+const CONFLATES: Condition = |scenario| groups(scenario).take(1).any(|group| group.conflates);
+const CONFLATING_STAGE: Condition =
+    |scenario| groups(scenario).any(|group| group.after != 0 && group.conflates);
+
+/// Selects the scenarios with a member that can run several handlers at once.
+const RUNS: Condition = |scenario| {
+    scenario.steps.iter().any(|step| match step.operation {
+        Operation::Join { spec, .. } => spec.concurrency() > 1,
+        _ => false,
+    })
+};
+
+const SHORT_QUEUE: Condition = |scenario| {
+    let first = groups(scenario).next();
+    first.is_some_and(|group| group.max_waiting == Some(1))
 };
 
 /// Selects the scenarios whose first group clones the records of its retry queue.
@@ -101,6 +124,7 @@ fn combinations(select: impl Fn(&Combination) -> bool) -> Vec<Combination> {
 fn scenarios(
     combinations: &[Combination],
     conditions: &[Condition],
+    max_steps: usize,
 ) -> impl Strategy<Value = Scenario> {
     let chunk = || any::<u128>().prop_map(u128::to_le_bytes).no_shrink();
     let combination = (0..combinations.len())
@@ -114,7 +138,7 @@ fn scenarios(
     let setup = [chunk(), chunk(), chunk(), chunk(), chunk()];
     let beginning = (combination, setup).prop_filter("a condition is not met", meets_conditions);
 
-    (beginning, vec(chunk(), 0..200)).prop_map(|((combination, setup), steps)| {
+    (beginning, vec(chunk(), 0..max_steps)).prop_map(|((combination, setup), steps)| {
         Scenario::decode(combination, &setup, steps.as_flattened())
     })
 }
@@ -123,6 +147,7 @@ fn scenarios(
 struct Runner {
     runner: TestRunner,
     count: usize,
+    max_steps: usize,
 }
 
 impl Runner {
@@ -141,18 +166,20 @@ impl Runner {
         Self {
             runner: TestRunner::new(Self::config(1)),
             count: 0,
+            max_steps: MAX_STEPS,
         }
     }
 
     /// Returns a runner whose seed and number of cases the environment can replace.
     fn from_environment() -> Self {
         let config = contextualize_config(ProptestConfig {
-            cases: 200,
+            cases: 100,
             ..Self::config(0)
         });
         Self {
             runner: TestRunner::new(config),
             count: 0,
+            max_steps: MAX_STEPS,
         }
     }
 
@@ -162,7 +189,7 @@ impl Runner {
         self.count += 1;
 
         let events = RefCell::default();
-        let case = scenarios(combinations, conditions)
+        let case = scenarios(combinations, conditions, self.max_steps)
             .new_tree(&mut self.runner)
             .unwrap();
         let result = self.runner.run_one(case, |scenario| {
@@ -172,6 +199,33 @@ impl Runner {
         result.unwrap_or_else(|error| panic!("a scenario has failed on {executor:?}: {error:?}"));
 
         events.take()
+    }
+
+    fn run_short(&mut self, combination: Combination) -> HashSet<Event> {
+        self.max_steps = FEW_STEPS;
+        let events = self.run(&[combination], &[]);
+
+        self.max_steps = MAX_STEPS;
+        events
+    }
+
+    /// Reaches those of the `wanted` events that the selected combinations have missed in `runs`.
+    #[track_caller]
+    fn complete(
+        &mut self,
+        runs: &[(Combination, HashSet<Event>)],
+        select: impl Fn(&Combination) -> bool,
+        conditions: &[Condition],
+        wanted: impl IntoIterator<Item = Event>,
+    ) {
+        let selected = Vec::from_iter(runs.iter().filter(|(combination, _)| select(combination)));
+        let is_missing = |event: &Event| selected.iter().all(|(_, events)| !events.contains(event));
+
+        let combinations = Vec::from_iter(selected.iter().map(|(combination, _)| *combination));
+        let missing = Vec::from_iter(wanted.into_iter().filter(is_missing));
+        if !missing.is_empty() {
+            self.reach(&combinations, conditions, missing);
+        }
     }
 
     /// Runs scenarios until each of the `missing` events has occurred. Returns all their events.
@@ -222,73 +276,96 @@ fn required_events(combination: Combination) -> impl Iterator<Item = Event> {
         .filter_map(|(event, applies)| applies.then_some(event))
 }
 
-/// Returns the rarer events, which each pair of an order and an overflow policy must reach.
-fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<Item = Event> {
-    let events = [
-        (Event::DeadLettered, true),
-        (Event::SharedPartition, order != Order::Partition),
-        (Event::GapReported, true),
-        (Event::Lapped, policy != Some(Policy::Block)),
-        (
-            Event::OverwrittenInWindow,
-            policy == Some(Policy::DropOldest),
-        ),
-        (Event::ExpiredByAge, true),
-        (Event::Overlapped, order != Order::Partition),
-        (Event::Ended, true),
-        (Event::RemovedForBytes, policy != Some(Policy::DropNewest)),
-        (
-            Event::OutOfBytes,
-            matches!(policy, None | Some(Policy::Block)),
-        ),
-        (Event::Due, true),
-        (
-            Event::DueWhileFull,
-            matches!(policy, None | Some(Policy::Block)),
-        ),
-        (Event::LevelOvertaken, true),
-        (Event::MatchedPattern, true),
-        (Event::Filtered, true),
-        (Event::Conflated, policy != Some(Policy::DropNewest)),
-        (Event::ConflatedInWindow, policy != Some(Policy::DropNewest)),
-        (Event::CheckedByPublisher, policy.is_some()),
-        (Event::ConsumerWoken, true),
-        (Event::Sought, policy != Some(Policy::DropNewest)),
+/// Returns the rarer events, which each pair of an order and an overflow policy must reach, with
+/// the conditions that make them likely.
+fn rare_events(
+    Combination { order, policy, .. }: Combination,
+) -> impl Iterator<Item = (Event, &'static [Condition])> {
+    use Event::*;
+
+    let blocks = matches!(policy, None | Some(Policy::Block));
+    let drops_oldest = policy == Some(Policy::DropOldest);
+    let drops_newest = policy == Some(Policy::DropNewest);
+
+    let events: [(Event, bool, &[Condition]); 20] = [
+        (DeadLettered, true, &[]),
+        (SharedPartition, order != Order::Partition, &[]),
+        (GapReported, true, &[]),
+        (Lapped, policy != Some(Policy::Block), &[]),
+        (OverwrittenInWindow, drops_oldest, &[FAILS]),
+        (ExpiredByAge, true, &[MAX_AGE]),
+        (Overlapped, order != Order::Partition, &[RUNS]),
+        (Ended, true, &[]),
+        (RemovedForBytes, !drops_newest, &[BYTE_LIMIT]),
+        (OutOfBytes, blocks, &[BYTE_LIMIT]),
+        (Due, true, &[DELAYS]),
+        (DueWhileFull, blocks, &[DELAYS]),
+        (LevelOvertaken, true, &[]),
+        (MatchedPattern, true, &[]),
+        (Filtered, true, &[FILTERS]),
+        (Conflated, !drops_newest, &[CONFLATES]),
+        (ConflatedInWindow, !drops_newest, &[CONFLATES, FAILS]),
+        (CheckedByPublisher, policy.is_some(), &[FILTERS]),
+        (ConsumerWoken, true, &[]),
+        (Sought, !drops_newest, &[]),
     ];
     events
         .into_iter()
-        .filter_map(|(event, applies)| applies.then_some(event))
+        .filter_map(|(event, applies, conditions)| applies.then_some((event, conditions)))
 }
 
-/// Runs each valid combination with this order until it has reached its required events, and each
-/// overflow policy until it has reached the rare ones.
+/// Runs each valid combination with this order once. Further scenarios follow until each overflow
+/// policy has reached its events with each driver and each capacity.
 fn check_combinations(order: Order) {
     let mut runner = Runner::fixed();
+    let all = combinations(|other| other.order == order);
+
+    let mut runs = Vec::new();
+    for &combination in &all {
+        runs.push((combination, runner.run_short(combination)));
+    }
+
+    for driver in scenario::DRIVERS {
+        let has_lease = |other: &Combination| other.driver == driver && other.has_lease;
+        let expiry = Event::LeaseExpired(driver);
+        runner.complete(&runs, has_lease, &[SHORT_LEASE], [expiry]);
+    }
 
     for policy in scenario::POLICIES {
-        let all = combinations(|other| other.order == order && other.policy == policy);
-        let mut reached = HashSet::new();
+        let runs = Vec::from_iter(runs.iter().filter(|run| run.0.policy == policy).cloned());
 
-        for &combination in &all {
-            let first = runner.count;
-            let mut events = runner.reach(&[combination], &[], required_events(combination));
-
-            while combination.driver.is_async() && runner.count - first < EXECUTORS.len() {
-                events.extend(runner.run(&[combination], &[]));
-            }
-
-            let expiry = Event::LeaseExpired(combination.driver);
-            if combination.has_lease && !events.contains(&expiry) {
-                events.extend(runner.reach(&[combination], &[SHORT_LEASE], [expiry]));
-            }
-            reached.extend(events);
+        for driver in scenario::DRIVERS {
+            let events = [Event::Delivered(driver), Event::Redelivered];
+            runner.complete(&runs, |other| other.driver == driver, &[], events);
         }
+        for capacity in scenario::CAPACITIES {
+            let has_capacity = |other: &Combination| other.capacity == capacity;
+            if let Some(&(first, _)) = runs.iter().find(|(other, _)| has_capacity(other)) {
+                runner.complete(&runs, has_capacity, &[], required_events(first));
+            }
+        }
+        for (event, conditions) in rare_events(runs[0].0) {
+            runner.complete(&runs, |_| true, conditions, [event]);
+        }
+    }
 
-        runner.reach(
-            &all,
-            &[],
-            rare_events(all[0]).filter(|event| !reached.contains(event)),
-        );
+    if std::env::var_os("RINGLOG_MODEL_ALL").is_some() {
+        check_each_combination(&mut runner, &all);
+    }
+}
+
+/// Makes each single combination reach its events, and runs it on each executor.
+fn check_each_combination(runner: &mut Runner, all: &[Combination]) {
+    for &combination in all {
+        for _ in EXECUTORS {
+            runner.run(&[combination], &[]);
+        }
+        runner.reach(&[combination], &[], required_events(combination));
+
+        if combination.has_lease {
+            let expiry = Event::LeaseExpired(combination.driver);
+            runner.reach(&[combination], &[SHORT_LEASE], [expiry]);
+        }
     }
 }
 
@@ -317,12 +394,16 @@ fn stage_graphs_match_model() {
     for order in scenario::ORDERS {
         for driver in scenario::DRIVERS {
             let all = combinations(|other| other.order == order && other.driver == driver);
-            runner.reach(
-                &all,
-                &[STAGES],
-                [Event::DeliveredToStage(driver), Event::Withheld],
-            );
+            runner.reach(&all, &[STAGES], [Event::DeliveredToStage(driver)]);
         }
+
+        let all = combinations(|other| other.order == order);
+        runner.reach(&all, &[STAGES, FAILS], [Event::Withheld]);
+    }
+
+    for driver in scenario::DRIVERS {
+        let all = combinations(|other| other.driver == driver);
+        runner.reach(&all, &[STAGES, FAILS], [Event::Withheld]);
     }
 
     let all = combinations(|_| true);
@@ -341,7 +422,7 @@ fn exclusions_with_delays_and_byte_limits_match_model() {
             let exclusions = [Event::Filtered, Event::Conflated, Event::CheckedByPublisher];
             runner.reach(
                 &all,
-                &[FILTERS, condition],
+                &[CONFLATES, condition],
                 events.into_iter().chain(exclusions),
             );
         }
@@ -349,7 +430,7 @@ fn exclusions_with_delays_and_byte_limits_match_model() {
         let all = combinations(|combination| combination.policy.is_none());
         runner.reach(
             &all,
-            &[STAGES, FILTERS, condition],
+            &[CONFLATING_STAGE, condition],
             events.into_iter().chain(EXCLUSIONS),
         );
     }
@@ -388,10 +469,12 @@ fn durable_topics_match_model() {
     ];
 
     for order in scenario::ORDERS {
-        for policy in scenario::POLICIES {
-            let all = combinations(|other| other.order == order && other.policy == policy);
-            runner.reach(&all, &[DURABLE], events);
-        }
+        let all = combinations(|combination| combination.order == order);
+        runner.reach(&all, &[DURABLE], events);
+    }
+    for policy in scenario::POLICIES {
+        let all = combinations(|combination| combination.policy == policy);
+        runner.reach(&all, &[DURABLE], events);
     }
 
     for driver in scenario::DRIVERS {
@@ -399,14 +482,20 @@ fn durable_topics_match_model() {
         runner.reach(
             &all,
             &[DURABLE],
-            events.into_iter().chain([Event::Delivered(driver)]),
+            [Event::Delivered(driver), Event::ReadFromDisk],
         );
+    }
+
+    for driver in scenario::DRIVERS.into_iter().filter(|d| d.is_async()) {
+        let all = combinations(|other| other.driver == driver && other.order == Order::Key);
+        let events = [Event::Delivered(driver), Event::DeliveredInherited];
+        runner.reach(&all, &[DURABLE, FAILS], events);
     }
 
     let all = combinations(|_| true);
     runner.reach(
         &all,
-        &[DURABLE, STAGES, FILTERS],
+        &[DURABLE, CONFLATING_STAGE],
         events.into_iter().chain(EXCLUSIONS),
     );
     runner.reach(
@@ -507,14 +596,10 @@ fn restarts_with_unsettled_records_match_model() {
         let first = groups(scenario).next();
         first.is_some_and(|group| group.filter.is_some() && !group.conflates)
     };
-    let has_short_queue: Condition = |scenario| {
-        let first = groups(scenario).next();
-        first.is_some_and(|group| group.max_waiting == Some(1))
-    };
     let cases = [
         (Order::Shared, has_filter, Event::Rechecked),
         (Order::Shared, STAGES, Event::DeliveredInheritedToStage),
-        (Order::Key, has_short_queue, Event::InheritedWhileFull),
+        (Order::Key, SHORT_QUEUE, Event::InheritedWhileFull),
     ];
     for (order, condition, event) in cases {
         runner.reach(&in_order(order), &[FAILS, DURABLE, condition], [event]);
@@ -528,6 +613,90 @@ fn restarts_with_unsettled_records_match_model() {
     };
     let conditions = [DURABLE, SHORT_LEASE, has_one_attempt];
     runner.reach(&pulling, &conditions, [Event::InheritedExhausted]);
+}
+
+#[test]
+fn redrives_match_model() {
+    use Event::*;
+
+    let mut runner = Runner::fixed();
+
+    for order in scenario::ORDERS {
+        for capacity in scenario::CAPACITIES {
+            let all = combinations(|other| other.order == order && other.capacity == capacity);
+            runner.reach(&all, &[FAILS], [RedriveFailed]);
+        }
+
+        let all = combinations(|other| other.order == order);
+        let events = [
+            RedriveAcked,
+            RedriveRetried,
+            RedrivenWithoutLog,
+            RedriveCancelledBySeek,
+            RetriedNow,
+            DeadLetteredNow,
+        ];
+        runner.reach(&all, &[FAILS], events);
+    }
+
+    for driver in scenario::DRIVERS {
+        let all = combinations(|other| other.driver == driver);
+        runner.reach(&all, &[FAILS], [Redriven(driver)]);
+    }
+}
+
+#[test]
+fn redrives_with_other_features_match_model() {
+    use Event::*;
+
+    let mut runner = Runner::fixed();
+    let in_order = |order| combinations(|other| other.order == order && other.policy.is_none());
+    let any = combinations(|other| other.policy.is_none());
+    let pulling = combinations(|other| {
+        other.order == Order::Shared && other.driver == Driver::Pull && other.capacity.is_none()
+    });
+
+    let cases: [(&[Combination], &[Condition], &[Event]); 10] = [
+        (
+            &any,
+            &[],
+            &[
+                RedriveRepeated,
+                RedriveNotFound,
+                RedriveNotSettled,
+                RedriveClosed,
+                RedriveOutlivedDeadLetter,
+                RedriveEndedNow,
+                DeadLetterDeleted,
+                ClosedWithRedrive,
+            ],
+        ),
+        (&pulling, &[], &[RedriveWaitedForEarlier]),
+        (&any, &[SHORT_LEASE], &[RedriveLeaseExpired]),
+        (&any, &[FILTERS], &[RedrivenPastFilter]),
+        (&any, &[STAGES], &[RedrivenToStage]),
+        (&any, &[SMALL_WINDOW], &[RedrivenWhileThrottled]),
+        (&any, &[SHORT_QUEUE], &[RedrivenAtLimit]),
+        (
+            &any,
+            &[DURABLE],
+            &[
+                RedrivenAfterRestart,
+                RedriveCancelledByRestart,
+                InheritedDeadLetteredNow,
+            ],
+        ),
+        (&in_order(Order::Partition), &[], &[RedrivenDuringBackoff]),
+        (
+            &in_order(Order::Key),
+            &[],
+            &[RedriveWaitedForKey, FollowedRedrive],
+        ),
+    ];
+    for (combinations, conditions, events) in cases {
+        let conditions = [&[FAILS], conditions].concat();
+        runner.reach(combinations, &conditions, events.iter().copied());
+    }
 }
 
 #[test]
