@@ -16,7 +16,7 @@ use super::state::GroupState;
 use crate::delivery::window::{Exhausted, Window};
 use crate::executor::{Job, Step};
 use crate::ring::Reader;
-use crate::source::Redriven;
+use crate::source::{Fetched, Redriven};
 use crate::trace;
 use crate::types::dead_letter::{Details, Undecodable};
 use crate::types::failure::Failure;
@@ -118,12 +118,14 @@ impl GroupState {
 
         while let [record, rest @ ..] = records {
             let position = cause.position_of(*record);
-            let is_ready = self.borrow_if_retained(position, &mut reader, may_read_disk);
-            if !is_ready {
-                break;
-            }
 
-            self.store_dead_letter(*record, cause, &reader, receiver);
+            match self.borrow_if_retained(position, &mut reader, may_read_disk) {
+                Fetched::Loading => break,
+                // A remote partition has discarded its records, and is about to fence this one.
+                Fetched::NotYet => {}
+                // If the record is gone, its dead letter has no payload.
+                _ => self.store_dead_letter(*record, cause, &reader, receiver),
+            }
             records = rest;
         }
 
@@ -136,27 +138,28 @@ impl GroupState {
         records
     }
 
-    /// Makes `reader` borrow one record. If the record is gone, its dead letter has no payload.
-    /// Returns `false` if the record must be read from the disk, and that is not allowed.
+    /// Makes `reader` borrow one record, if it can. The result is [`Fetched::Loading`] if the record
+    /// must be read from the disk, and that is not allowed.
     fn borrow_if_retained(
         &self,
         position: Position,
         reader: &mut Reader,
         may_read_disk: bool,
-    ) -> bool {
+    ) -> Fetched {
         let Position { partition, offset } = position;
         if reader.fetch(offset, 1).is_some() {
-            return true;
+            return Fetched::Records;
         }
 
         if !may_read_disk && self.source(partition).on_disk().is_some() {
-            return false;
+            return Fetched::Loading;
         }
 
-        if self.load_copy(position, reader, DiskAccess::Blocking) {
+        let fetched = self.load_copy(position, reader, DiskAccess::Blocking);
+        if matches!(fetched, Fetched::Records) {
             reader.fetch_with_copies(offset, 1);
         }
-        true
+        fetched
     }
 
     fn store_in_background(&self, records: &[Exhausted], cause: Cause) {

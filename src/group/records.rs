@@ -58,19 +58,18 @@ impl GroupState {
             .is_some_and(|filter| filter.limits_queue())
     }
 
-    /// Gives `reader` a copy of a record that is not in the ring. Returns `false` if there is none.
+    /// Gives `reader` a copy of a record that is not in the ring, if there is one.
     pub(crate) fn load_copy(
         &self,
         Position { partition, offset }: Position,
         reader: &mut Reader,
         access: DiskAccess<'_>,
-    ) -> bool {
+    ) -> Fetched {
         if self.lend_retry_copy(partition, offset, reader) {
-            return true;
+            return Fetched::Records;
         }
 
-        let fetched = access.fetch(self.source(partition), offset, reader);
-        matches!(fetched, Fetched::Records)
+        access.fetch(self.source(partition), offset, reader)
     }
 
     /// Gives `reader` the copy that the retry queue has of a record. Returns `false` if it has none.

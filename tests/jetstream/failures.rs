@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 use std::net::TcpListener;
+use std::sync::Mutex;
 
 use async_nats::ConnectOptions;
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
@@ -12,7 +13,7 @@ use ringlog::durable::{Codec, CodecError, RawBytes};
 use ringlog::stats::PartitionStatus;
 use ringlog::store::MemoryOffsetStore;
 use ringlog::{Broker, Error, GroupConfig, Overflow, PublishError, RecvError, StartAt};
-use ringlog::{StorageErrorKind as Kind, TopicConfig};
+use ringlog::{Failure, Receipt, StorageErrorKind as Kind, TopicConfig};
 
 use crate::nats::{self, Server};
 use crate::support::{Admin, Event, Json, WATCHDOG, assert_clean, at, connect, consume};
@@ -420,6 +421,48 @@ fn unsupported_settings_are_rejected() {
             group.consumer(MemberConfig::new("m").partitions([0])),
             "partitions",
         );
+        Ok(())
+    });
+}
+
+/// A payload whose next destructor rejects the receipt in [`REJECT_ON_DROP`].
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+struct Rejecting(u64);
+
+static REJECT_ON_DROP: Mutex<Option<Receipt>> = Mutex::new(None);
+
+impl Drop for Rejecting {
+    fn drop(&mut self) {
+        let receipt = REJECT_ON_DROP.lock().unwrap().take();
+
+        if let Some(receipt) = receipt {
+            let _ = receipt.nack(Failure::reject("invalid"));
+        }
+    }
+}
+
+#[test]
+fn rejection_while_the_owner_restarts_leaves_no_dead_letter_without_a_payload() {
+    run(async {
+        let server = Server::start();
+        let broker = connect(&server.url(), settings("p")).await?;
+        let config = TopicConfig::<Rejecting>::new().durable();
+        let topic = broker.remote_topic_async("t", config).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
+
+        drop(topic.publish_async(Rejecting(0)).await.ok());
+        let mut consumer = group.consumer("m")?;
+        let receipt = consumer.recv_async(1).await?.detach();
+        assert!(consumer.try_recv(1).is_err());
+
+        // The owner drops its decoded copy after it has discarded the fetched records, and before
+        // it fences their deliveries.
+        *REJECT_ON_DROP.lock().unwrap() = Some(receipt);
+        group.replay_async(StartAt::Earliest).await?;
+        consumer.recv_async(1).await?.ack()?;
+
+        assert!(REJECT_ON_DROP.lock().unwrap().is_none());
+        assert_eq!(group.dead_letters_async().await?.len(), 0);
         Ok(())
     });
 }
