@@ -12,6 +12,7 @@ use ringlog::{Consumer, Error, Failure, GroupConfig, Order, PublishErrorKind, Re
 use ringlog::{RetryPolicy, StartAt, Topic, TopicConfig};
 
 use crate::support::*;
+use crate::tasks::{self, LOCAL_POOL};
 
 const HOUR: Duration = secs(3600);
 const SHARED_AND_KEY: [Order; 2] = [Order::Shared, Order::Key];
@@ -512,8 +513,13 @@ fn close_waits_only_for_a_record_that_replaces_a_waiting_one() {
         simulator.run_until_idle();
         topic.publish(value)?;
 
-        simulator.broker().close_timeout(secs(60));
-        assert_eq!(simulator.now().as_nanos(), 0);
+        // Unlike a blocking call in a simulator, a task continues only if it is woken.
+        let broker = simulator.broker().clone();
+        let close = async move { broker.close_timeout_async(secs(60)).await };
+        tasks::complete(LOCAL_POOL, close, |rounds| {
+            assert!(rounds < 100, "the close is not woken");
+            simulator.run_until_idle();
+        });
         Ok(group.stats().unacked)
     };
 
