@@ -423,5 +423,11 @@ fn has_ended(attempt: Attempt, window: &Window, intake: &Intake) -> bool {
         return false;
     }
 
-    intake.is_settled(window, offset) || window.failed_attempts(offset) >= number
+    // The record may have become a dead letter and been redriven since, with no attempts.
+    let failed = window.failed_attempts(offset);
+    if window.is_redriven(offset) {
+        return failed != number - 1;
+    }
+
+    intake.is_settled(window, offset) || failed >= number
 }

@@ -10,7 +10,7 @@ use ringlog::durable::{Codec, CodecError};
 use ringlog::stats::Limit;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Consumer, Error, Group, GroupConfig, Order, Receipt, RetryPolicy, Topic, TopicConfig,
+    Consumer, Error, Failure, Group, GroupConfig, Order, Receipt, RetryPolicy, Topic, TopicConfig,
 };
 
 use super::{config, simulator_on, store};
@@ -575,6 +575,25 @@ fn redriven_record_does_not_keep_the_attempts_that_have_crashed() -> TestResult 
     assert_eq!(group.redrive(dead_letter_ids(group))?.accepted, 1);
 
     let mut consumer = group.consumer("c")?;
+    let batch = consumer.recv_timeout(100, secs(1))?;
+    let record = batch.iter().next().unwrap();
+    assert_eq!((*record, record.attempt()), (0, 1));
+    Ok(())
+}
+
+#[test]
+fn redrive_does_not_continue_the_stored_attempt_of_a_suspect() -> TestResult {
+    let process = Restarted::after_crashes(2)?;
+    let mut consumer = process.groups[0].consumer("c")?;
+    let _in_flight = process.receive(&mut consumer).unwrap();
+
+    let process = process.crash()?;
+    let group = &process.groups[0];
+    let mut consumer = group.consumer("c")?;
+    let (_, receipt) = process.receive(&mut consumer).unwrap();
+    receipt.nack(Failure::reject("invalid"))?;
+    assert_eq!(group.redrive(dead_letter_ids(group))?.accepted, 1);
+
     let batch = consumer.recv_timeout(100, secs(1))?;
     let record = batch.iter().next().unwrap();
     assert_eq!((*record, record.attempt()), (0, 1));
