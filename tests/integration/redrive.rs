@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 
 use ringlog::config::MemberConfig;
 use ringlog::stats::RedriveRefusal::{Filtered, NoPayload, NotFound, NotSettled};
@@ -274,6 +274,28 @@ fn redriven_record_that_has_failed_is_listed_and_can_be_dead_lettered() {
         assert_eq!((stats.lag, stats.counters.dead_lettered), (0, 1));
         Ok(())
     });
+}
+
+#[test]
+fn blocked_redriven_record_stays_settled_while_its_dead_letter_is_built() -> TestResult {
+    let (group_sender, groups) = mpsc::channel::<Group<u64>>();
+    let (unacked_sender, unacked) = mpsc::channel();
+    let groups = Mutex::new(groups);
+    let config = retrying().order(Order::Key).on_dead_letter(move |_| {
+        if let Ok(group) = groups.lock().unwrap().try_recv() {
+            unacked_sender.send(group.stats().unacked).unwrap();
+        }
+    });
+
+    let mut p = Pull::new(config)?;
+    p.reject(1);
+    p.reject(11);
+    p.redrive_all();
+
+    group_sender.send(p.group.clone()).unwrap();
+    assert!(p.group.dead_letter_now(at(0, 1))?);
+    assert_eq!(unacked.try_recv(), Ok(0));
+    Ok(())
 }
 
 #[test]

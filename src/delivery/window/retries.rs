@@ -193,7 +193,7 @@ impl RedrivenEntries {
             self.due.insert(offset);
         }
 
-        self.in_flight += u64::from(entry.state == RetryState::InFlight);
+        self.in_flight += u64::from(entry.state.has_span());
         self.entries.insert(offset, entry);
     }
 
@@ -201,7 +201,7 @@ impl RedrivenEntries {
         let entry = self.entries.remove(&offset)?;
 
         self.due.remove(&offset);
-        self.in_flight -= u64::from(entry.state == RetryState::InFlight);
+        self.in_flight -= u64::from(entry.state.has_span());
         Some(entry)
     }
 }
