@@ -125,13 +125,13 @@ impl Entry {
         }
     }
 
-    /// Returns the record of a dead letter, which has a copy from the start.
-    pub(super) fn redriven(key: Option<u64>, key_name: Option<Arc<str>>, copy: RecordCopy) -> Self {
+    /// Returns the record of a dead letter, which has a copy from the start and gets its key later.
+    pub(super) fn redriven(key_name: Option<Arc<str>>, copy: RecordCopy) -> Self {
         Self {
             key_name,
             copy: Some(Box::new(copy)),
             is_redriven: true,
-            ..Self::new(key)
+            ..Self::new(None)
         }
     }
 
@@ -223,6 +223,8 @@ pub(super) struct Retries {
     blocked: BTreeSet<(u64, u64)>,
     /// The offset of each key's active record.
     active: FxHashMap<u64, u64>,
+    /// The key hashes of the redriven records that the window has not passed, by offset.
+    postponed_keys: BTreeMap<u64, u64>,
     /// The records that have no copy, if the group makes copies. In other groups no record has one.
     without_copy: Option<BTreeSet<u64>>,
 
@@ -397,6 +399,7 @@ impl Retries {
             due_first_attempts: BTreeSet::new(),
             blocked: BTreeSet::new(),
             active: FxHashMap::default(),
+            postponed_keys: BTreeMap::new(),
             without_copy: (config.retry_payloads == RetryPayloads::Copies).then(BTreeSet::new),
             in_flight: 0,
             occupying: 0,
@@ -429,18 +432,19 @@ impl Retries {
         self.note_unsaved(offset);
     }
 
-    /// Blocks the active record of `key` if that is above `offset`, which the caller must then
-    /// insert. Such a record is redriven, and cannot be delivered until the window has passed it.
-    pub(super) fn make_way_for(&mut self, key: u64, offset: u64) {
-        let Some(later) = self.active_record(key).filter(|&active| active > offset) else {
-            return;
-        };
+    /// Notes the key of a record that has been added without it.
+    pub(super) fn postpone_key(&mut self, offset: u64, key: u64) {
+        self.postponed_keys.insert(offset, key);
+    }
 
-        self.active.remove(&key);
-        self.update(later, |entry| {
-            debug_assert!(entry.is_redriven && entry.state == RetryState::Due);
-            entry.state = RetryState::Blocked;
-        });
+    /// Gives the records below `end` their postponed keys.
+    pub(super) fn apply_postponed_keys(&mut self, end: u64) {
+        while let Some((&offset, _)) = self.postponed_keys.range(..end).next() {
+            let key = self.postponed_keys.remove(&offset);
+            let entry = self.take(offset).expect("the record is in the queue");
+
+            self.insert(offset, Entry { key, ..entry });
+        }
     }
 
     /// Changes a record, which must be in the queue. `change` must keep invariant 1.
@@ -462,6 +466,7 @@ impl Retries {
             return false;
         };
         self.discarded.extend(entry.copy.map(|copy| *copy));
+        self.postponed_keys.remove(&offset);
         self.note_unsaved(offset);
 
         match entry.key {

@@ -111,9 +111,10 @@ impl Model {
     }
 
     /// Returns whether all upstream groups have committed a record, and one has not processed it.
-    /// A record that has a copy in the retry queue no longer depends on them.
+    /// A record that is redriven or has a copy in the retry queue no longer depends on them.
     pub(super) fn is_withheld(&self, group: usize, partition: usize, offset: u64) -> bool {
-        let has_copy = self.groups[group].partitions[partition].has_copy(offset);
+        let progress = &self.groups[group].partitions[partition];
+        let has_copy = progress.has_copy(offset) || progress.is_redriven(offset);
 
         !has_copy && self.is_withheld_upstream(group, partition, offset)
     }
@@ -181,8 +182,9 @@ impl Model {
 
     /// Checks the records below `end` that a member or a publisher must check.
     ///
-    /// On a durable topic, that ends once the queue has as many records as the ring. The broker may
-    /// continue to the end of a page, which the calls of the filter show.
+    /// On a durable topic, that ends once the queue has as many records as the ring, and all
+    /// inherited ones. The broker may continue to the end of a page, which the calls of the filter
+    /// show.
     fn check_records_ahead(&mut self, group: usize, partition: usize, end: u64) {
         if !self.spec.is_durable || !self.groups[group].spec.filters_or_conflates() {
             return self.check_records(group, partition, end);
@@ -191,7 +193,8 @@ impl Model {
         let progress = &self.groups[group].partitions[partition];
         for offset in progress.checked_end.max(progress.committed())..end.min(progress.end) {
             let progress = &self.groups[group].partitions[partition];
-            if progress.queued_below(progress.checked_end) as u64 >= self.spec.capacity {
+            let is_full = progress.queued_below(progress.checked_end) as u64 >= self.spec.capacity;
+            if is_full && progress.inherited.range(offset..).next().is_none() {
                 break;
             }
             self.check_records(group, partition, offset + 1);
@@ -216,7 +219,12 @@ impl Model {
             .iter()
             .copied()
             .filter(|at| new.contains(at));
-        for offset in Vec::from_iter(offsets) {
+        let offsets = Vec::from_iter(offsets);
+        if offsets.is_empty() {
+            return;
+        }
+
+        for offset in offsets {
             let record = &self.logs[partition].records[offset as usize];
             let (payload, key) = (record.payload, record.key.filter(|_| spec.conflates));
             self.groups[group].partitions[partition].checked_end = offset + 1;

@@ -101,7 +101,16 @@ impl Harness {
     /// Replaces the broker, and declares the same topic, groups and members again.
     pub(super) fn restart(&mut self, closes: bool) {
         let old = self.model.clone();
-        if closes {
+
+        // The model drops a record at once, and the broker does when it next uses the group.
+        for (group, modeled) in self.groups.iter().zip(&old.groups) {
+            if modeled.spec.drops() {
+                group.stats();
+            }
+        }
+
+        // A second crash could start a search for a poison record, which the model does not have.
+        if closes || mem::replace(&mut self.has_crashed, true) {
             self.close();
             self.check_waiters();
         } else {
@@ -135,6 +144,12 @@ impl Harness {
         // The model does not follow the old broker after its power has failed.
         self.calls.list.lock().unwrap().clear();
         self.model = old.reopened();
+
+        // No group holds back the delayed records that are due until it is declared, and a
+        // declaration can run the writer.
+        self.simulator.run_until_idle();
+        self.replay_calls();
+
         self.declare_groups(old);
     }
 
@@ -145,9 +160,7 @@ impl Harness {
 
             // A deleted group must have left nothing on the disk, so it starts as a new one does.
             if !group.deleted {
-                let stats = self.groups[index].stats();
-                let starts = Vec::from_iter(stats.partitions.iter().map(|stats| stats.start));
-                self.model.restore(index, group, &starts);
+                self.model.restore(index, group);
             }
             self.check_group(index);
         }
@@ -156,6 +169,7 @@ impl Harness {
             if group.deleted {
                 self.groups[index].delete().unwrap();
                 self.model.delete_group(index);
+                self.last_selected.remove(&index);
             }
         }
 

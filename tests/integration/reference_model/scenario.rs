@@ -281,6 +281,23 @@ pub(super) enum Settle {
     Detach,
 }
 
+/// Up to `len` consecutive dead letters of a group.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Selection {
+    pub(super) group: usize,
+    pub(super) first: usize,
+    pub(super) len: usize,
+    /// Whether the call also names a dead letter of the group's last selection.
+    pub(super) repeats: bool,
+}
+
+/// An operator's call on one record.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Control {
+    RetryNow,
+    DeadLetterNow,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     pub(super) operation: Operation,
@@ -371,11 +388,18 @@ pub(super) enum Operation {
         group: usize,
         paused: bool,
     },
+    Redrive(Selection),
+    DeleteDeadLetters(Selection),
+    Control {
+        record: usize,
+        call: Control,
+    },
     Advance(u64),
     /// Advances the clock until a throttle that has no budget left gets a new one.
     AwaitThrottle,
     Close,
-    /// Opens a new broker on the same disk, after a close or else after a flush.
+    /// Opens a new broker on the same disk, after a close or else after a flush. Only one restart
+    /// of a scenario does without the close.
     Restart {
         closes: bool,
     },
@@ -607,8 +631,12 @@ fn with_filter_or_conflation(
     let races_with_job = spec.lease.is_some() && topic.delay_capacity.is_some();
 
     // On a disk, one receive can alternate between checking records and moving them to the window,
-    // and the filter's calls do not show where it has switched.
+    // and the filter's calls do not show where it has switched. That decides which records are
+    // dropped or replaced.
     let alternates = topic.is_durable && spec.order == Order::Key;
+    if alternates && spec.drops() {
+        return Ok(spec);
+    }
 
     let is_valid = topic.has_keys && spec.policy != Some(Policy::DropNewest);
     let may_conflate = is_valid && !races_with_job && !alternates;
@@ -714,6 +742,15 @@ fn settle(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Settle> {
     })
 }
 
+fn selection(u: &mut Unstructured<'_>) -> Result<Selection> {
+    Ok(Selection {
+        group: index(u)?,
+        first: index(u)?,
+        len: *u.choose(&[1, 1, 2, 4])?,
+        repeats: chance(u, 3)?,
+    })
+}
+
 fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Result<Operation> {
     Ok(match u.arbitrary::<u8>()? {
         0 if topic.delay_capacity.is_some() => Operation::TakeDelayed,
@@ -758,8 +795,14 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
                 _ => Some(settle(u, topic)?),
             },
         },
-        130..=133 if topic.is_durable => Operation::Restart {
-            closes: !chance(u, 3)?,
+        130..=137 if topic.is_durable => Operation::Restart {
+            closes: chance(u, 2)?,
+        },
+        174..=184 => Operation::Redrive(selection(u)?),
+        185..=187 => Operation::DeleteDeadLetters(selection(u)?),
+        188..=193 => Operation::Control {
+            record: index(u)?,
+            call: *u.choose(&[Control::RetryNow, Control::DeadLetterNow])?,
         },
         194..=199 if topic.fails_often => Operation::AwaitThrottle,
         130..=199 => Operation::Settle {
@@ -801,7 +844,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
         },
         251..=253 => Operation::CreateGroup(any_group(u, topic)?),
         // A closed broker cannot read from the disk, so a durable topic closes only to restart.
-        254..=255 if !topic.is_durable && chance(u, 4)? => Operation::Close,
+        254..=255 if !topic.is_durable && chance(u, 3)? => Operation::Close,
         254..=255 => Operation::DeleteGroup { group: index(u)? },
     })
 }
