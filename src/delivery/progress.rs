@@ -15,9 +15,10 @@ use std::sync::Arc;
 
 use super::config::WindowConfig;
 use super::intake::{FilterResult, Intake, SkipReason};
-use super::recovery::{Crashes, Decoding, Recovery};
+use super::recovery::{Crashes, Decoding, Recovery, Restart};
 use super::window::{DeliveryId, Exhausted, Moment, RedrivenRecord, Window};
 use super::withheld::Withheld;
+use crate::time::Timestamp;
 use crate::types::LogStart;
 use crate::types::stats::Counters;
 
@@ -348,22 +349,21 @@ impl Progress {
 
 /// [Recovering](super::recovery) from crashes.
 impl Progress {
-    /// Applies the `crashes` of a partition that has just resumed. Its log ended at `log_end` after
-    /// the last of them.
-    pub(crate) fn begin_recovery(&mut self, crashes: Crashes, log_end: u64) {
+    /// Applies the crashes of a partition that has just resumed.
+    pub(crate) fn begin_recovery(&mut self, restart: Restart, now: Timestamp) {
         debug_assert!(self.recovery.is_none());
 
         // No record can be to blame if the group had settled all of them.
-        if crashes.is_empty() || self.window.committed() >= log_end {
+        if restart.crashes.is_empty() || self.window.committed() >= restart.log_end {
             return;
         }
 
         let waiting_end = self.window.next() + self.window.waiting();
-        let recovery = Recovery::new(crashes, self.resumed_end.max(waiting_end), log_end);
+        let recovery = Recovery::new(restart, self.resumed_end.max(waiting_end), now);
 
         // A suspect is delivered alone, so it could never fill a batch.
         if recovery.is_searching() {
-            self.due_end = self.due_end.max(log_end);
+            self.due_end = self.due_end.max(restart.log_end);
         }
         self.recovery = Some(Box::new(recovery));
     }

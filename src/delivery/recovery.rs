@@ -9,7 +9,8 @@
 //! 1. A start after an unclean stop raises the partition's [count](Crashes::count), and stores it
 //!    before the first delivery.
 //! 2. The count is cleared once the records at which the partition has resumed have had their turn.
-//!    A record that kills the process prevents that.
+//!    A record that kills the process prevents that. If the next start would repeat settled records,
+//!    passing those proves nothing, so all records that were in the log must have had their turn.
 //! 3. From a count of two, the partition *searches*: the records that were in the log at the start
 //!    are *suspects*. Each goes through the steps below, while no other record of the partition is
 //!    decoded, filtered or delivered.
@@ -171,6 +172,16 @@ pub(super) enum Permission {
     AskGroup,
 }
 
+/// What a backend knows about a partition that has just resumed.
+#[derive(Clone, Copy)]
+pub(crate) struct Restart {
+    pub(crate) crashes: Crashes,
+    /// The end of the log after the last of those crashes.
+    pub(crate) log_end: u64,
+    /// Whether the partition may deliver records again that the checkpoint could have passed.
+    pub(crate) repeats_settled: bool,
+}
+
 /// The state of a partition whose stored count is not zero.
 #[derive(Clone, Debug)]
 pub(super) struct Recovery {
@@ -180,6 +191,8 @@ pub(super) struct Recovery {
     suspects_end: u64,
     /// The count is cleared once the records below this offset have had their turn.
     progress_end: u64,
+    /// The retries that were due at this time must have had their turn too.
+    started: Timestamp,
     /// `None` unless the partition is searching.
     step: Option<Step>,
     /// When the search ends. Its time runs from the first suspect on.
@@ -190,15 +203,23 @@ pub(super) struct Recovery {
 
 impl Recovery {
     /// Returns the state of a partition that has just resumed. No record from `new_start` on was
-    /// known to be in flight or waiting, and the log ends at `log_end`.
-    pub(super) fn new(crashes: Crashes, new_start: u64, log_end: u64) -> Self {
+    /// known to be in flight or waiting.
+    pub(super) fn new(restart: Restart, new_start: u64, now: Timestamp) -> Self {
+        let crashes = restart.crashes;
         debug_assert!(crashes.running.is_none(), "the backend has noted the stop");
+
+        let progress_end = if restart.repeats_settled {
+            restart.log_end
+        } else {
+            restart.log_end.min(new_start + 1)
+        };
 
         Self {
             count: crashes.count,
             blamed: crashes.blamed,
-            suspects_end: log_end,
-            progress_end: log_end.min(new_start + 1),
+            suspects_end: restart.log_end,
+            progress_end,
+            started: now,
             step: (crashes.count >= CRASHES_BEFORE_SEARCH).then_some(Step::Idle),
             deadline: None,
             finished: 0,
@@ -244,7 +265,9 @@ impl Recovery {
     /// Returns what the backend must store.
     pub(super) fn to_stored(&self, window: &Window, intake: &Intake) -> Crashes {
         let running = match self.step {
-            None if window.has_tried_all_below(self.progress_end) => return Crashes::default(),
+            None if window.has_tried_all(self.progress_end, self.started) => {
+                return Crashes::default();
+            }
             Some(Step::Storing(attempt)) => Some(attempt),
             // The member that has ended the attempt might not acquire again.
             Some(Step::Running(attempt)) if !has_ended(attempt, window, intake) => Some(attempt),
@@ -408,7 +431,8 @@ impl Recovery {
         self.step = None;
 
         // If the next record kills the process, the search must resume at the next start.
-        self.progress_end = self.suspects_end.min(window.next() + 1);
+        let next_end = self.suspects_end.min(window.next() + 1);
+        self.progress_end = self.progress_end.max(next_end);
         window.note_change();
         window.wake();
 

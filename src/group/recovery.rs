@@ -8,28 +8,28 @@ use super::membership::Membership;
 use super::state::GroupState;
 use crate::delivery::cursor::Effects;
 use crate::delivery::progress::Progress;
-use crate::delivery::recovery::Crashes;
+use crate::delivery::recovery::{Crashes, Restart};
 use crate::executor::SuspectId;
 use crate::time::Timestamp;
 use crate::trace;
+use crate::types::policy::StartAt;
 
 /// Called by a backend.
 impl GroupState {
-    /// Applies the `crashes` of a partition that has just resumed and has delivered nothing. Its log
-    /// ended at `log_end` after the last crash. Waking `save` must make the backend save the
-    /// partition soon.
-    pub(crate) fn begin_recovery(
-        &self,
-        partition: u32,
-        crashes: Crashes,
-        log_end: u64,
-        save: &Waker,
-    ) {
+    /// Applies the crashes of a partition that has just resumed and has delivered nothing. Waking
+    /// `save` must make the backend save the partition soon.
+    pub(crate) fn begin_recovery(&self, partition: u32, mut restart: Restart, save: &Waker) {
         let state = &self.partitions[partition as usize];
         state.save.get_or_init(|| save.clone());
 
+        // These groups resume at a committed offset, which can be far behind their checkpoint's end.
+        let settings = &self.settings;
+        let uses_own_store = settings.start == StartAt::Committed && settings.store.is_some();
+        restart.repeats_settled |= uses_own_store || settings.window.conflates;
+
+        let now = self.runtime().clock.now();
         let is_searching = self.update_recovery(partition, |progress| {
-            progress.begin_recovery(crashes, log_end);
+            progress.begin_recovery(restart, now);
             progress.is_searching()
         });
 

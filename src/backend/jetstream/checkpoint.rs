@@ -4,7 +4,7 @@
 //! with its distance from the previous one, which keeps the numbers short. Errors and keys are left
 //! out. The usual state, in which nothing has failed or is settled out of order, needs no list.
 
-use std::ops::Range;
+use std::ops::{Not, Range};
 use std::time::Duration;
 
 use rangemap::RangeSet;
@@ -71,11 +71,18 @@ pub(super) struct StoredCheckpoint {
     /// The wall-clock time from which the waits count.
     saved_at: Timestamp,
     unsettled: Vec<Item>,
+    /// Whether the owner had gone beyond `end`, but the list would have been too long.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    is_cut: bool,
 }
 
 impl StoredCheckpoint {
     pub(super) fn end(&self) -> u64 {
         self.end
+    }
+
+    pub(super) fn is_cut(&self) -> bool {
+        self.is_cut
     }
 
     pub(super) fn has_failed_records(&self) -> bool {
@@ -247,6 +254,7 @@ impl Snapshot {
             end,
             saved_at: clock.timestamp,
             unsettled: items,
+            is_cut,
         });
         debug_assert!(checkpoint.iter().all(|new| new.is_valid(self.committed)));
 

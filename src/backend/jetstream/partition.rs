@@ -30,7 +30,7 @@ use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{AbortOnDrop, BackgroundError, POLL_INTERVAL, unique_id};
 use crate::backend::Backlog;
 use crate::delivery::checkpoint::Unsettled;
-use crate::delivery::recovery::Crashes;
+use crate::delivery::recovery::{Crashes, Restart};
 use crate::delivery::window::WaitingRecord;
 use crate::group::GroupState;
 use crate::log::Log;
@@ -679,8 +679,14 @@ impl Partition {
 
         let mut crashes = None;
         if let Start::Claim { suspects_end } = cause {
+            let restart = Restart {
+                crashes: entry.crashes,
+                log_end: suspects_end,
+                repeats_settled: entry.checkpoint().is_some_and(StoredCheckpoint::is_cut),
+            };
             let save = Waker::from(self.step_request.clone());
-            group.begin_recovery(self.index, entry.crashes, suspects_end, &save);
+
+            group.begin_recovery(self.index, restart, &save);
             crashes = Some(entry.crashes).filter(|crashes| !crashes.is_empty());
         }
         dead_letters.set_epoch(self.index, entry.epoch.clone());

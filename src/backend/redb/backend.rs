@@ -14,6 +14,7 @@ use crate::backend::{
     Backend, DelayRefusal, DelayStatus, DelayStore, Memory, NewGroup, NewTopic, TopicBackend,
     TopicHost,
 };
+use crate::delivery::recovery::Restart;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
 use crate::group::{GroupState, RestoredGroup, StoredSettings, TopicLogs};
@@ -215,7 +216,12 @@ impl TopicBackend for StoredTopic {
                 .epochs;
 
             // The records that this process has published cannot have caused earlier crashes.
-            group.begin_recovery(partition, crashes, epochs.current_start(), &save);
+            let restart = Restart {
+                crashes,
+                log_end: epochs.current_start(),
+                repeats_settled: false,
+            };
+            group.begin_recovery(partition, restart, &save);
         }
         Ok(group)
     }

@@ -9,9 +9,11 @@ use std::sync::{Arc, Mutex};
 use ringlog::config::MemberConfig;
 use ringlog::durable::{Codec, CodecError};
 use ringlog::stats::Limit;
+use ringlog::store::MemoryOffsetStore;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Consumer, Error, Failure, Group, GroupConfig, Order, Receipt, RetryPolicy, Topic, TopicConfig,
+    Consumer, Error, Failure, Group, GroupConfig, Order, Receipt, RetryPolicy, StartAt, Topic,
+    TopicConfig,
 };
 
 use super::{config, simulator_on, store};
@@ -495,6 +497,83 @@ fn only_repeated_crashes_without_progress_start_a_search() -> TestResult {
     assert!(!process.is_searching());
 
     assert!(process.crash()?.is_searching());
+    Ok(())
+}
+
+/// Starts a process with one group. Returns `true` if that searches, and otherwise runs `work` and
+/// crashes after a save.
+fn searches_or_crashes_after(
+    disk: &mut SimulatedDisk,
+    group: GroupConfig<u64>,
+    work: impl FnOnce(&mut Consumer<u64>) -> TestResult,
+) -> Result<bool, Error> {
+    let simulator = simulator_on(disk);
+    let topic = simulator
+        .broker()
+        .create_topic("t", config().key_with(|&value| value))?;
+    if topic.stats().partitions[0].end == 0 {
+        store(&topic, 0..RECORDS);
+    }
+
+    let group = topic.group("g", group)?;
+    if group.diagnose(0)?.limit == Some(Limit::CrashRecovery) {
+        return Ok(true);
+    }
+
+    let mut consumer = group.consumer("c")?;
+    work(&mut consumer)?;
+    topic.flush()?;
+
+    *disk = disk.restart();
+    Ok(false)
+}
+
+#[test]
+fn due_retry_that_has_not_been_delivered_is_no_progress() {
+    each_order(|order| {
+        let mut disk = SimulatedDisk::new(0);
+        let retry = RetryPolicy::immediate(5);
+        let config = || GroupConfig::earliest().order(order).retry(retry);
+
+        searches_or_crashes_after(&mut disk, config(), |consumer| {
+            let batch = consumer.try_recv(100)?;
+            if order != Order::Partition {
+                for offset in 1..RECORDS {
+                    batch.settle(offset, Ok(()))?;
+                }
+            }
+            Ok(batch.settle(0, Err("failed".into()))?)
+        })?;
+
+        // This is the state in which a codec is slow to kill the process.
+        let load_the_retry = |consumer: &mut Consumer<u64>| {
+            assert!(Arc::<CountingWaker>::default().poll(consumer).is_ready());
+            Ok(())
+        };
+        assert!(!searches_or_crashes_after(
+            &mut disk,
+            config(),
+            load_the_retry
+        )?);
+        assert!(searches_or_crashes_after(&mut disk, config(), |_| Ok(()))?);
+        Ok(())
+    });
+}
+
+#[test]
+fn progress_that_the_next_start_repeats_does_not_count() -> TestResult {
+    let mut disk = SimulatedDisk::new(0);
+    let mut searches = Vec::new();
+
+    for _ in 0..3 {
+        // The store has no offset, so each run starts at the first record.
+        let config = GroupConfig::new(StartAt::Committed).offset_store(MemoryOffsetStore::new());
+        let work = |consumer: &mut Consumer<u64>| Ok(consumer.try_recv(5)?.ack()?);
+
+        searches.push(searches_or_crashes_after(&mut disk, config, work)?);
+    }
+
+    assert_eq!(searches, [false, false, true]);
     Ok(())
 }
 
