@@ -876,16 +876,16 @@ fn dead_letters_inside_stopping_handler(
     outer.publish(0)?;
     simulator.advance(secs(1));
 
-    let letters = group.dead_letters()?;
+    let dead_letters = group.dead_letters()?;
     Ok(Vec::from_iter(
-        letters.iter().map(|letter| letter.position().offset),
+        dead_letters.iter().map(|dead| dead.position().offset),
     ))
 }
 
 #[test]
 fn stop_of_an_enclosing_handler_defers_exactly_the_calls_that_it_has_interrupted() -> TestResult {
     for (publishers, rejected) in [(&[0, 1][..], &[][..]), (&[0], &[1]), (&[1], &[0])] {
-        let letters = dead_letters_inside_stopping_handler(move |consumer, full| {
+        let dead_letters = dead_letters_inside_stopping_handler(move |consumer, full| {
             // Neither call fails before both have been polled.
             let (open, gate) = futures::channel::oneshot::channel::<()>();
             let gate = gate.shared();
@@ -906,7 +906,7 @@ fn stop_of_an_enclosing_handler_defers_exactly_the_calls_that_it_has_interrupted
             assert!(run.now_or_never().is_none());
         })?;
 
-        assert_eq!(letters, rejected);
+        assert_eq!(dead_letters, rejected);
     }
     Ok(())
 }
@@ -914,7 +914,7 @@ fn stop_of_an_enclosing_handler_defers_exactly_the_calls_that_it_has_interrupted
 #[test]
 fn interrupted_publish_that_a_call_ignores_does_not_defer_the_next_record() -> TestResult {
     for is_run in [false, true] {
-        let letters = dead_letters_inside_stopping_handler(move |mut consumer, full| {
+        let dead_letters = dead_letters_inside_stopping_handler(move |mut consumer, full| {
             let handle = |value: u64| {
                 if value == 1 {
                     return Err(Failure::reject("failed"));
@@ -932,7 +932,7 @@ fn interrupted_publish_that_a_call_ignores_does_not_defer_the_next_record() -> T
             }
         })?;
 
-        assert_eq!(letters, [1]);
+        assert_eq!(dead_letters, [1]);
     }
     Ok(())
 }

@@ -6,7 +6,6 @@ use std::io::{Read, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Instant;
 use std::{env, io, thread};
 
 use ringlog::{GroupConfig, Order, RetryPolicy};
@@ -61,6 +60,15 @@ impl Worker {
             .spawn()?;
         Ok(Self(child))
     }
+
+    fn has_aborted(&mut self) -> bool {
+        let Some(status) = self.0.try_wait().unwrap() else {
+            return false;
+        };
+
+        assert_eq!(status.signal(), Some(libc::SIGABRT));
+        true
+    }
 }
 
 impl Drop for Worker {
@@ -92,20 +100,25 @@ fn three_workers_finish_all_records_but_the_one_that_aborts_them() {
         let mut workers = [start_worker()?, start_worker()?, start_worker()?];
         let mut crashes = 0;
 
-        let start = Instant::now();
-        while group.lag_async().await? > 0 {
-            assert!(start.elapsed() < 2 * WATCHDOG, "{crashes} crashes so far");
+        loop {
+            let mut is_done = false;
+            wait_until("a worker aborts or the group is done", async || {
+                is_done = matches!(group.lag_async().await, Ok(0));
+                is_done || workers.iter_mut().any(Worker::has_aborted)
+            })
+            .await;
+
+            if is_done {
+                break;
+            }
 
             for worker in &mut workers {
-                if let Some(status) = worker.0.try_wait()? {
-                    assert_eq!(status.signal(), Some(libc::SIGABRT));
+                if worker.has_aborted() {
                     *worker = start_worker()?;
                     crashes += 1;
                 }
             }
-
             assert!(crashes <= 12, "the workers keep aborting");
-            tokio::time::sleep(millis(20)).await;
         }
         println!("{crashes} crashes");
 
