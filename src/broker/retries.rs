@@ -71,7 +71,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Makes a dead letter of a record that waits for a retry, or behind one for its key. Returns
-    /// `false` if the record is doing neither.
+    /// `false` if the record is doing neither, or if a concurrent seek takes it back.
     ///
     /// The dead letter has the kind `Requested`, and its message includes the record's last error.
     /// This call runs the group's [hook](crate::GroupConfig::on_dead_letter), and on a durable topic

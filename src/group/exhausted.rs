@@ -30,8 +30,16 @@ pub(crate) enum Payloads<'a> {
     Borrowed(&'a Reader),
     /// The records must be fetched again, for the worker that has received them.
     Released(&'a Worker),
-    /// The records must be fetched, and the caller may block to read them from the disk.
-    Anywhere,
+}
+
+/// The result of [`GroupState::fetch_and_store`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Built {
+    Stored,
+    /// A seek, a deletion or another owner has taken the record back.
+    Fenced,
+    /// The record is only on disk, and the caller may not read it.
+    NeedsDisk,
 }
 
 impl GroupState {
@@ -74,13 +82,7 @@ impl GroupState {
         payloads: Payloads<'_>,
         receiver: Option<MemberId>,
     ) {
-        let (kind, error) = failure.into_parts();
-        let cause = Cause {
-            partition,
-            kind,
-            error: error.into(),
-            failed_at: self.log(partition).read_clock().timestamp,
-        };
+        let cause = self.cause_of(partition, failure);
 
         match payloads {
             Payloads::Borrowed(reader) => {
@@ -89,45 +91,63 @@ impl GroupState {
                     self.store_dead_letter(record, &cause, reader, receiver);
                 }
             }
-            Payloads::Anywhere => {
-                let may_read_disk = true;
-                self.fetch_and_store(records, &cause, may_read_disk, receiver);
-            }
             Payloads::Released(worker) => {
                 let may_read_disk = !worker.polls.has_task();
-                let rest = self.fetch_and_store(records, &cause, may_read_disk, receiver);
 
-                if !rest.is_empty() {
-                    self.store_in_background(rest, cause);
+                for (index, &record) in records.iter().enumerate() {
+                    let built = self.fetch_and_store(record, &cause, may_read_disk, receiver);
+                    if built == Built::NeedsDisk {
+                        return self.store_in_background(&records[index..], cause);
+                    }
                 }
             }
         }
     }
 
-    /// Fetches each record and stores its dead letter. Unless `may_read_disk` is set, this stops at
-    /// the first record that is only on disk. Returns the records that are left.
-    fn fetch_and_store<'a>(
+    /// Does what [`dead_letter`](Self::dead_letter) does for one record that no member has, and can
+    /// block to read it. Returns `false` if the record has been fenced meanwhile.
+    pub(super) fn dead_letter_blocking(
         &self,
-        mut records: &'a [Exhausted],
+        partition: u32,
+        record: Exhausted,
+        failure: Failure,
+    ) -> bool {
+        let cause = self.cause_of(partition, failure);
+        let may_read_disk = true;
+
+        self.fetch_and_store(record, &cause, may_read_disk, None) == Built::Stored
+    }
+
+    fn cause_of(&self, partition: u32, failure: Failure) -> Cause {
+        let (kind, error) = failure.into_parts();
+
+        Cause {
+            partition,
+            kind,
+            error: error.into(),
+            failed_at: self.log(partition).read_clock().timestamp,
+        }
+    }
+
+    /// Fetches a record and stores its dead letter.
+    fn fetch_and_store(
+        &self,
+        record: Exhausted,
         cause: &Cause,
         may_read_disk: bool,
         receiver: Option<MemberId>,
-    ) -> &'a [Exhausted] {
+    ) -> Built {
         let log = self.log(cause.partition);
         let mut reader = Reader::new(log.ring().clone());
+        let position = cause.position_of(record);
 
-        while let [record, rest @ ..] = records {
-            let position = cause.position_of(*record);
-
-            match self.borrow_if_retained(position, &mut reader, may_read_disk) {
-                Fetched::Loading => break,
-                // A remote partition has discarded its records, and is about to fence this one.
-                Fetched::NotYet => {}
-                // If the record is gone, its dead letter has no payload.
-                _ => self.store_dead_letter(*record, cause, &reader, receiver),
-            }
-            records = rest;
-        }
+        let built = match self.borrow_if_retained(position, &mut reader, may_read_disk) {
+            Fetched::Loading => Built::NeedsDisk,
+            // A remote partition has discarded its records, and is about to fence this one.
+            Fetched::NotYet => Built::Fenced,
+            // If the record is gone, its dead letter has no payload.
+            _ => self.store_dead_letter(record, cause, &reader, receiver),
+        };
 
         let must_reclaim = reader.release();
         drop(reader);
@@ -135,7 +155,7 @@ impl GroupState {
         if must_reclaim {
             log.reclaim();
         }
-        records
+        built
     }
 
     /// Makes `reader` borrow one record, if it can. The result is [`Fetched::Loading`] if the record
@@ -185,7 +205,7 @@ impl GroupState {
         cause: &Cause,
         reader: &Reader,
         receiver: Option<MemberId>,
-    ) {
+    ) -> Built {
         let position = cause.position_of(record);
         let held = HeldRecord {
             position,
@@ -220,11 +240,14 @@ impl GroupState {
             self.after_redrive(position.partition);
         }
 
-        if is_stored {
-            let origin = self.membership.origin(position.partition);
-            let Cause { kind, error, .. } = cause;
-            trace::dead_letter(origin, record.offset, record.attempts, kind, &**error);
+        if !is_stored {
+            return Built::Fenced;
         }
+
+        let origin = self.membership.origin(position.partition);
+        let Cause { kind, error, .. } = cause;
+        trace::dead_letter(origin, record.offset, record.attempts, kind, &**error);
+        Built::Stored
     }
 
     fn describe_failure(&self, record: Exhausted, cause: &Cause, reader: &Reader) -> Details {
@@ -265,11 +288,10 @@ impl StoreDeadLetters {
 
         loop {
             let (record, cause) = queue.first();
-            let records = [record];
 
             // No member waits for this job, so there is no receiver.
-            let rest = group.fetch_and_store(&records, &cause, may_read_disk, None);
-            debug_assert!(rest.is_empty());
+            let built = group.fetch_and_store(record, &cause, may_read_disk, None);
+            debug_assert!(built != Built::NeedsDisk);
 
             if queue.finish_first() {
                 break;

@@ -1,6 +1,5 @@
 //! Listing the records that wait for a retry, and ending the wait of one of them.
 
-use super::exhausted::Payloads;
 use super::loading::DiskAccess;
 use super::state::GroupState;
 use crate::delivery::progress::Progress;
@@ -25,7 +24,7 @@ impl GroupState {
     }
 
     /// Looks up the keys that the window does not know, as in partition order.
-    fn add_missing_keys(&self, partition: u32, retries: &mut [Retry]) {
+    pub(crate) fn add_missing_keys(&self, partition: u32, retries: &mut [Retry]) {
         let Some(describe_key) = &self.settings.describe_key else {
             return;
         };
@@ -87,8 +86,7 @@ impl GroupState {
         let message = format!("the record was dead-lettered on request; {message}");
         let failure = Failure::internal("Requested", &message);
 
-        self.dead_letter(partition, &[exhausted], failure, Payloads::Anywhere, None);
-        Ok(true)
+        Ok(self.dead_letter_blocking(partition, exhausted, failure))
     }
 
     /// Runs the group's filter as far as an inherited record, in case no member has done so yet.

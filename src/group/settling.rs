@@ -86,7 +86,7 @@ impl GroupState {
             // A member cannot receive while its reader is in use, which a hook's publish must know.
             let receiver = match payloads {
                 Payloads::Borrowed(_) => progress.window.holder_of(id),
-                Payloads::Released(_) | Payloads::Anywhere => None,
+                Payloads::Released(_) => None,
             };
 
             let result = progress.window.fail(id, offsets, outcome, moment, &error);

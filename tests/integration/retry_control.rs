@@ -303,7 +303,7 @@ fn seek_during_dead_letter_now_leaves_the_record_in_the_order_of_its_key() -> Te
     }
 
     // The seek fences the dead letter, and keeps the two records that the log no longer has.
-    group.dead_letter_now(at(0, 1))?;
+    assert!(!group.dead_letter_now(at(0, 1))?);
     assert_eq!(consume(&mut consumer), [2]);
     assert!(group.dead_letters()?.is_empty());
 
