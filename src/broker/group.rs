@@ -902,7 +902,11 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn diagnose(&self, partition: u32) -> Result<Diagnosis, Error> {
-        self.topic.backend.diagnose(&self.inner, partition)
+        let mut diagnosis = self.topic.backend.diagnose(&self.inner, partition)?;
+
+        self.inner
+            .add_missing_keys(partition, &mut diagnosis.next_retries);
+        Ok(diagnosis)
     }
 
     /// Returns the number of records after the committed offsets, summed over all partitions.

@@ -711,6 +711,7 @@ fn new_owner_lists_the_keys_of_inherited_records() {
             let retries = process.group.retries(0, 0, 9)?;
             let keys = Vec::from_iter(retries.iter().map(|retry| retry.key.as_deref()));
             assert_eq!(keys, [Some("0"), Some("2"), Some("4")], "{order:?}");
+            assert_eq!(process.group.diagnose(0)?.next_retries, retries);
             Ok(())
         });
     }
