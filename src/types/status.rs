@@ -16,7 +16,7 @@ pub enum PartitionStatus {
     Pending,
     /// A member has the record and has not settled it.
     InFlight,
-    /// The record has failed and is waiting for a retry.
+    /// The record is waiting for its retry, or for that of a redriven record with its key.
     RetryScheduled,
     /// The record cannot be delivered until the retry queue has room; see
     /// [`max_waiting`](crate::GroupConfig::max_waiting). Only a publisher's error has this status.

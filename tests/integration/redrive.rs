@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 
 use ringlog::config::MemberConfig;
+use ringlog::stats::PartitionStatus;
 use ringlog::stats::RedriveRefusal::{Filtered, NoPayload, NotFound, NotSettled};
 use ringlog::testing::Simulator;
 use ringlog::{
@@ -261,6 +262,12 @@ fn redriven_record_that_has_failed_is_listed_and_can_be_dead_lettered() {
         // In key order, this record waits for the redriven one.
         f.publish(&topic, [11]);
         f.run();
+        if f.order == Order::Key {
+            let diagnosis = group.diagnose(0)?;
+            assert_eq!(diagnosis.status, PartitionStatus::RetryScheduled);
+            assert_eq!(diagnosis.retry_at, retries[0].retry_at);
+        }
+
         assert!(group.dead_letter_now(retries[0].position)?);
         f.run();
 

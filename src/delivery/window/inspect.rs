@@ -330,6 +330,18 @@ impl Window {
         }
     }
 
+    /// Returns when the retry is due that a blocked record of the queue waits for, if there is one.
+    /// For the oldest unsettled record, that is the retry of a redriven record.
+    fn retry_of_key(&self, offset: u64) -> Option<Timestamp> {
+        let key = self.entry(offset)?.key?;
+        let active = self.retries.as_ref()?.active_record(key)?;
+
+        match self.span_of(active)?.state {
+            State::Retry(due) => Some(due),
+            _ => None,
+        }
+    }
+
     /// Returns a diagnosis without the member's name, and the id of that member. The group's
     /// records end at `end`.
     pub(in crate::delivery) fn diagnose(&self, end: u64) -> (Diagnosis, Option<MemberId>) {
@@ -338,15 +350,16 @@ impl Window {
         let state = oldest.map(|span| span.state);
 
         let lag = end - self.committed();
-        let status = if lag == 0 {
-            PartitionStatus::CaughtUp
-        } else {
-            self.status_at(self.committed())
-        };
-
         let retry_at = match state {
             Some(State::Retry(due)) => Some(due),
+            Some(State::Blocked) => self.retry_of_key(self.committed()),
             _ => None,
+        };
+
+        let status = match self.status_at(self.committed()) {
+            _ if lag == 0 => PartitionStatus::CaughtUp,
+            PartitionStatus::Pending if retry_at.is_some() => PartitionStatus::RetryScheduled,
+            status => status,
         };
         let member = match state {
             Some(State::InFlight(InFlight { member, .. })) => Some(member),

@@ -936,7 +936,7 @@ impl Harness {
             spec.driver = Driver::Pull;
         }
 
-        // An async member does not report which partitions it has tried in vain before it starts a
+        // An async member does not report which partitions it has found empty before it starts a
         // handler. After a restart, such an attempt often admits records in key order.
         let is_key_order = self.model.groups[group].spec.order == Order::Key;
         let partitions = self.model.spec.partitions;

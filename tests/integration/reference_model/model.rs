@@ -718,6 +718,9 @@ impl Model {
             _ if group.paused => PartitionStatus::Paused,
             _ if group.deleted || !has_member => PartitionStatus::NoMember,
             _ if self.waits_for_retry(index, partition, offset) => PartitionStatus::RetryScheduled,
+            _ if self.waits_for_redriven_retry(index, partition, offset) => {
+                PartitionStatus::RetryScheduled
+            }
             _ if offset >= self.upstream_limit(index, partition) => {
                 PartitionStatus::WaitingForUpstream
             }

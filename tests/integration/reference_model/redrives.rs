@@ -297,6 +297,24 @@ impl Model {
             .or(records.into_iter().min())
     }
 
+    /// Returns whether a record of the retry queue is behind a redriven one that has failed.
+    pub(super) fn waits_for_redriven_retry(
+        &self,
+        group: usize,
+        partition: usize,
+        offset: u64,
+    ) -> bool {
+        let progress = &self.groups[group].partitions[partition];
+        if !progress.retry_queue().any(|(queued, _)| queued == offset) {
+            return false;
+        }
+
+        let key = self.ordering_key(group, partition, offset);
+        let turn = self.turn_of_key(group, partition, key);
+        let redriven = turn.and_then(|turn| progress.redriven.get(&turn));
+        redriven.is_some_and(|redriven| matches!(redriven.entry.state, State::Backoff { .. }))
+    }
+
     /// Notes whose turn it is for each key that has a redriven record.
     pub(super) fn update_turns(&mut self, group: usize, partition: usize) {
         let progress = &self.groups[group].partitions[partition];
