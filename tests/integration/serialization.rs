@@ -68,7 +68,7 @@ fn diagnosis_and_position_round_trip() -> TestResult {
         "checkpoint_cut_at": null,
         "delayed_keys": 0, "retry_blocking": "partition_order",
         "next_retries": [{
-            "position": { "partition": 0, "offset": 0 }, "key": null, "failed_attempts": 1,
+            "position": { "partition": 0, "offset": 0 }, "key": "1", "failed_attempts": 1,
             "retry_at": 2_000_000_000, "error_kind": "Error", "error": "later",
         }],
     });
