@@ -139,6 +139,8 @@
 // On docs.rs, this marks each item with the features and platforms that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg), doc(auto_cfg(hide(ringlog_loom))))]
 
+#[cfg(feature = "admin")]
+pub mod admin;
 mod backend;
 mod broker;
 pub mod dedup;

@@ -225,6 +225,8 @@ impl Broker {
             state,
             handle: Arc::new(topic.clone()),
             payload_type: type_name::<T>(),
+            #[cfg(feature = "admin")]
+            presenter: config.presenter(),
         });
         if registered.is_err() {
             backend.abandon(waits).await?;

@@ -1,5 +1,7 @@
 //! The broker, its registry of topics, and the public handles.
 
+#[cfg(feature = "admin")]
+pub(crate) mod admin;
 pub(crate) mod any_topic;
 mod catch_up;
 mod close;

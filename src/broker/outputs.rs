@@ -36,6 +36,11 @@ impl OutputGraph {
         Some(new)
     }
 
+    #[cfg(feature = "admin")]
+    pub(super) fn edges(&self) -> Vec<Arc<OutputEdge>> {
+        live(&self.0.lock()).collect()
+    }
+
     /// Returns the topics that a group feeds from one of the other `topics`.
     pub(super) fn fed_by(&self, topics: &HashSet<u64>) -> HashSet<u64> {
         let mut fed = HashSet::new();

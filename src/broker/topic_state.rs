@@ -30,6 +30,8 @@ pub(super) struct Entry {
     /// A `Topic<T>` or a `RemoteTopic<T>`.
     pub(super) handle: Arc<dyn Any + Send + Sync>,
     pub(super) payload_type: &'static str,
+    #[cfg(feature = "admin")]
+    pub(super) presenter: Arc<dyn super::admin::formatter::Presenter>,
 }
 
 pub(super) struct TopicState {

@@ -146,12 +146,17 @@ impl Broker {
         );
         complete(backend.start(&state.topic, state.clone(), waits))?;
 
+        #[cfg(feature = "admin")]
+        let presenter = config.presenter();
+
         let router = config.router();
         let topic = Topic::new(Publisher::new(state.clone(), config.weigher), router);
         self.register(Entry {
             state,
             handle: Arc::new(topic.clone()),
             payload_type: type_name::<T>(),
+            #[cfg(feature = "admin")]
+            presenter,
         })?;
 
         rollback.cancel();

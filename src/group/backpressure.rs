@@ -146,7 +146,7 @@ impl GroupState {
     }
 
     /// Returns the listed topics, and those in which the group's handlers or hooks are blocked.
-    fn listed_and_blocking_topics(&self) -> Vec<Backpressure> {
+    pub(crate) fn listed_and_blocking_topics(&self) -> Vec<Backpressure> {
         let mut topics = self.listed_topics();
         topics.extend(deadlock::full_topics_of(self));
 

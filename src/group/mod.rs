@@ -20,7 +20,7 @@
 //! - [`control`]: seeking, pausing and saving offsets.
 //! - [`retries`]: listing the waiting records, and ending the wait of one.
 //! - [`progress`] and [`deadlock`]: whether the group can still advance, for those who wait for it.
-//! - [`diagnosis`]: stats and explanations.
+//! - [`diagnosis`] and `inspection`: stats and explanations.
 
 mod arrivals;
 mod awaited_topics;
@@ -35,6 +35,8 @@ mod exhausted;
 mod exhausted_queue;
 mod filter;
 mod idle_members;
+#[cfg(feature = "admin")]
+mod inspection;
 mod lifecycle;
 mod loading;
 mod membership;

@@ -128,3 +128,33 @@ impl Log {
         is_slowest && offset < self.ring.end()
     }
 }
+
+/// Whether a log is full, for an operator.
+#[cfg(feature = "admin")]
+impl Log {
+    /// Returns `true` if a record of the average weight must wait until `sequence`, which is a
+    /// group's committed offset, advances.
+    pub(crate) fn is_full_for(&self, sequence: &GatingSequence) -> bool {
+        if self.is_limited_by(sequence) {
+            return true;
+        }
+        if !self.may_wait_for(sequence) {
+            return false;
+        }
+
+        let (start, end) = self.bounds();
+        let average_weight = self.ring.bytes().checked_div(end - start.offset);
+        self.lacks_bytes(sequence, average_weight)
+    }
+
+    /// Returns `true` if publishers must wait for the storage, or for the log's first group.
+    pub(crate) fn is_full_without_groups(&self) -> bool {
+        if let Some(external) = self.external() {
+            return self.is_limited_by(&external.high_watermark);
+        }
+
+        let stats = self.stats();
+        let is_at_limit = stats.backlog >= self.gating_capacity();
+        is_at_limit && self.keeps_backlog_without_groups()
+    }
+}

@@ -43,6 +43,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "ring", "wait", "log", "delivery", "source", "executor", "group", "driver", "backend",
         ],
     ),
+    ("admin", &["broker"]),
     ("durable", &["backend"]),
     ("select", &["wait", "driver"]),
     ("metrics", &["broker"]),

@@ -10,6 +10,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 use crate::backend::codec::{self, Codec, MessagePack};
 use crate::backend::{AnyCodec, Declaration};
+#[cfg(feature = "admin")]
+use crate::broker::admin::formatter::{self, Formatted, Formatter, Presenter};
 use crate::broker::partitioner::{KeyHash, Partitioner, RecordKey};
 use crate::broker::publish::{KeyFunctions, RouteByKey, Router, partition_of};
 use crate::log::{LogConfig, Weigher};
@@ -75,6 +77,8 @@ pub struct TopicConfig<T> {
     pub(in crate::broker) max_disk_bytes: Option<u64>,
     pub(in crate::broker) declaration: Declaration,
     pub(in crate::broker) commits_wait_only_for_outputs: bool,
+    #[cfg(feature = "admin")]
+    formatter: Option<ContainedArc<Formatter<T>>>,
 }
 
 impl<T> TopicConfig<T> {
@@ -106,6 +110,8 @@ impl<T> TopicConfig<T> {
             max_disk_bytes: None,
             declaration: Declaration::default(),
             commits_wait_only_for_outputs: false,
+            #[cfg(feature = "admin")]
+            formatter: None,
         }
     }
 
@@ -470,6 +476,8 @@ impl<T> TopicConfig<T> {
         Error::require(self.priorities.is_none(), "priorities", reason)?;
         Error::require(self.weigher.is_none(), "max_bytes", reason)?;
         Error::require(self.codec.is_none(), "durable", reason)?;
+        #[cfg(feature = "admin")]
+        Error::require(self.formatter.is_none(), "format_with", reason)?;
 
         Ok(TopicConfig {
             partitions: self.partitions,
@@ -477,6 +485,8 @@ impl<T> TopicConfig<T> {
             priorities: None,
             key: None,
             key_functions: None,
+            #[cfg(feature = "admin")]
+            formatter: None,
             weigher: None,
             partitioner: self.partitioner.clone(),
             membarrier: self.membarrier,
@@ -698,12 +708,48 @@ impl<T> Default for TopicConfig<T> {
     }
 }
 
+#[cfg(feature = "admin")]
+impl<T: 'static> TopicConfig<T> {
+    /// Sets the function through which the [admin API](crate::admin) shows a record or a dead
+    /// letter. Its result appears as JSON. A topic in memory shows no values without one.
+    ///
+    /// The function runs only when an operator reads a record, on the thread of that call. It
+    /// borrows the record as a handler does, so publishers cannot overwrite that part of the ring
+    /// until it returns. A panic is shown instead of the value.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::TopicConfig;
+    /// use std::time::Instant;
+    ///
+    /// // A type that implements `Serialize`, and one that only implements `Debug`.
+    /// let lines = TopicConfig::<Vec<String>>::new().format_with(Vec::clone);
+    /// let times = TopicConfig::<Instant>::new().format_with(|time| format!("{time:?}"));
+    /// ```
+    pub fn format_with<V: serde::Serialize + 'static>(
+        mut self,
+        format: impl Fn(&T) -> V + Send + Sync + 'static,
+    ) -> Self {
+        let formatter = move |value: &T| Formatted::new(format(value));
+
+        self.formatter = Some(ContainedArc::new(Arc::new(formatter)));
+        self
+    }
+
+    pub(in crate::broker) fn presenter(&self) -> Arc<dyn Presenter> {
+        formatter::presenter(self.formatter.clone(), self.key_functions.clone())
+    }
+}
+
 impl<T> Clone for TopicConfig<T> {
     fn clone(&self) -> Self {
         Self {
             priorities: self.priorities.clone(),
             key: self.key.clone(),
             key_functions: self.key_functions.clone(),
+            #[cfg(feature = "admin")]
+            formatter: self.formatter.clone(),
             weigher: self.weigher.clone(),
             partitioner: self.partitioner.clone(),
             codec: self.codec.clone(),

@@ -14,7 +14,7 @@ mod error_code;
 #[cfg(feature = "async")]
 pub(crate) mod future;
 mod publisher;
-mod router;
+pub(super) mod router;
 mod slow;
 mod writer;
 

@@ -109,16 +109,17 @@ impl<T: 'static> Router<T> {
 
         Some(Arc::new(move |reader: &Reader, offset| {
             let (value, _) = reader.records::<T>()?.get(offset)?;
-            let name = unwind::contain(|| (functions.describe)(value))??;
 
-            Some(
-                name.chars()
-                    .take(MAX_KEY_NAME_LEN)
-                    .collect::<String>()
-                    .into(),
-            )
+            key_name(&functions, value).map(Arc::from)
         }))
     }
+}
+
+/// Returns the start of a value's key as text, unless it has none or the key function panics.
+pub(in crate::broker) fn key_name<T>(functions: &KeyFunctions<T>, value: &T) -> Option<String> {
+    let name = unwind::contain(|| (functions.describe)(value))??;
+
+    Some(name.chars().take(MAX_KEY_NAME_LEN).collect())
 }
 
 /// Hashes the keys of the records that `reader` has borrowed, up to the first one that panics.

@@ -45,6 +45,26 @@ impl Window {
         retries
     }
 
+    /// Returns the offset of each delayed key's oldest record, and the number of the key's records.
+    /// This takes time in proportion to the length of the retry queue.
+    #[cfg(feature = "admin")]
+    pub(crate) fn records_by_key(&self) -> Vec<(u64, u64)> {
+        let retries = self.retries.as_deref();
+
+        retries.map_or_else(Vec::new, |retries| retries.records_by_key())
+    }
+
+    /// Describes those results of [`records_by_key`](Self::records_by_key) that are still waiting.
+    #[cfg(feature = "admin")]
+    pub(crate) fn describe_keys(&self, partition: u32, keys: &[(u64, u64)]) -> Vec<(Retry, u64)> {
+        let describe = |&(offset, count)| {
+            let oldest = self.describe(Position { partition, offset })?;
+            Some((oldest, count))
+        };
+
+        keys.iter().filter_map(describe).collect()
+    }
+
     fn describe_all(&self, partition: u32, offsets: Vec<u64>) -> Vec<Retry> {
         let describe = |offset| self.describe(Position { partition, offset });
 

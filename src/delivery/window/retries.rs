@@ -330,6 +330,16 @@ impl Retries {
         self.active.len() as u64
     }
 
+    /// Returns the offset of each key's active record, and the number of the key's records.
+    #[cfg(feature = "admin")]
+    pub(super) fn records_by_key(&self) -> Vec<(u64, u64)> {
+        let blocked = |key| self.blocked.range((key, 0)..=(key, u64::MAX)).count() as u64;
+
+        let keys = self.active.iter();
+        keys.map(|(&key, &offset)| (offset, blocked(key) + 1))
+            .collect()
+    }
+
     /// Returns the Due records that have failed, and then the Scheduled ones by due time.
     pub(super) fn by_due_time(&self) -> impl Iterator<Item = u64> {
         let scheduled = self.scheduled.iter().map(|&(_, offset)| offset);

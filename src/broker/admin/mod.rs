@@ -1,0 +1,15 @@
+//! The implementation of the [admin API](crate::admin).
+//!
+//! [`Admin`](handle::Admin) validates a call and passes it to a [`Target`](target::Target), which
+//! is a running broker or the directory of a stopped one.
+
+pub(super) mod formatter;
+pub(crate) mod handle;
+mod health;
+pub(crate) mod payload;
+mod records;
+mod running;
+mod stalls;
+mod survey;
+mod target;
+pub(crate) mod views;

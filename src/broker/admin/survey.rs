@@ -1,0 +1,242 @@
+//! Describing the topics and groups of a running broker, for one call of the admin API.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::health::{Symptoms, describe_waiting};
+use super::records::retained_offsets;
+use super::stalls::Stalls;
+use super::views::{
+    BackendKind, GroupDescription, GroupSummary, Health, PartitionDescription, TopicDescription,
+    TopicSummary,
+};
+use crate::broker::context::Context;
+use crate::broker::registry::Registry;
+use crate::broker::topic_state::{Entry, TopicState};
+use crate::group::GroupState;
+use crate::time::Timestamp;
+use crate::types::error::Error;
+use crate::types::stats::{GroupStats, PartitionStatus};
+
+pub(super) struct Survey<'a> {
+    stalls: &'a Stalls,
+    stall_threshold: Duration,
+    pub(super) now: Timestamp,
+    /// The topics of each group's outputs, by the group's address.
+    outputs: HashMap<usize, BTreeSet<String>>,
+    /// Whether the topics that have been looked at are full, by log id.
+    is_full: HashMap<u64, bool>,
+}
+
+impl<'a> Survey<'a> {
+    pub(super) fn new(
+        context: &Context,
+        registry: &Registry,
+        stalls: &'a Stalls,
+        stall_threshold: Duration,
+    ) -> Self {
+        Self {
+            stalls,
+            stall_threshold,
+            now: context.runtime.clock.now(),
+            outputs: outputs_by_group(context, registry),
+            is_full: HashMap::new(),
+        }
+    }
+
+    pub(super) fn topic(&mut self, entry: &Entry) -> Result<TopicDescription, Error> {
+        let topic = &entry.state;
+        let partitions = retained_offsets(entry)?;
+
+        let backend = if topic.backend.is_remote() {
+            BackendKind::JetStream
+        } else if topic.backend.is_durable() {
+            BackendKind::Disk
+        } else {
+            BackendKind::Memory
+        };
+
+        let summary = TopicSummary {
+            name: topic.topic.name.to_string(),
+            backend,
+            partitions: partitions.len() as u32,
+            groups: topic.groups().len() as u64,
+            published: partitions.iter().map(|offsets| offsets.end).sum(),
+            retained: partitions.iter().map(|at| at.end - at.start).sum(),
+            delayed: topic.delayed(),
+            is_full: self.is_full(topic),
+        };
+        Ok(TopicDescription {
+            summary,
+            partitions,
+        })
+    }
+
+    fn is_full(&mut self, topic: &TopicState) -> bool {
+        let check = || {
+            let mut logs = topic.topic.logs.iter();
+
+            logs.any(|log| log.is_full_without_groups())
+                || topic.groups().iter().any(|group| group.is_keeping_full())
+        };
+
+        *self.is_full.entry(topic.topic.log_id).or_insert_with(check)
+    }
+
+    pub(super) fn group(
+        &mut self,
+        topic: &TopicState,
+        group: &Arc<GroupState>,
+    ) -> Result<GroupDescription, Error> {
+        let stats = group.stats();
+        let upstream = group.settings.upstream.iter();
+        let after: Vec<_> = upstream.map(|group| group.name.to_string()).collect();
+        let full_topic = self.full_topic_of(group);
+
+        let members = stats.members.iter();
+        let with_member: HashSet<_> = members.flat_map(|member| &member.partitions).collect();
+
+        // A lease is the user's own statement of how long a delivery may take.
+        let lease = group.settings.window.lease.unwrap_or_default();
+        let stall_threshold = self.stall_threshold.max(lease);
+
+        let mut partitions = Vec::new();
+        let mut longest_unchanged = None;
+        let mut starts_backpressure = false;
+
+        for (partition, progress) in (0..).zip(&stats.partitions) {
+            let diagnosis = topic.backend.diagnose(group, partition)?;
+            let has_member = with_member.contains(&partition);
+
+            let is_owned = diagnosis.status != PartitionStatus::NotOwned;
+            let mut unchanged_for = None;
+            if has_member && is_owned && !stats.paused {
+                unchanged_for = self
+                    .stalls
+                    .observe(group, partition, progress, &diagnosis, self.now);
+            } else {
+                self.stalls.forget(group, partition);
+            }
+            longest_unchanged = longest_unchanged.max(unchanged_for);
+
+            let waits_for_upstream = diagnosis.status == PartitionStatus::WaitingForUpstream;
+            if !waits_for_upstream && full_topic.is_none() {
+                starts_backpressure |= group.is_keeping_partition_full(partition);
+            }
+
+            let symptoms = Symptoms {
+                partition,
+                stats: progress,
+                diagnosis: &diagnosis,
+                is_paused: stats.paused,
+                has_member,
+                stalled_for: unchanged_for.filter(|&time| time >= stall_threshold),
+                upstream: &after,
+                full_topic: full_topic.as_deref(),
+            };
+            let (health, reason) = symptoms.assess();
+
+            partitions.push(PartitionDescription {
+                partition,
+                health,
+                reason,
+                committed: progress.committed,
+                end: progress.end,
+                unacked: progress.unacked,
+                in_flight: progress.in_flight,
+                waiting: progress.waiting,
+            });
+        }
+
+        let outputs = self.outputs.remove(&Arc::as_ptr(group).addr());
+        let summary = GroupSummary {
+            unchanged_for: longest_unchanged,
+            after,
+            outputs: outputs.into_iter().flatten().collect(),
+            starts_backpressure,
+            ..summarize(&stats, &partitions)
+        };
+
+        Ok(GroupDescription {
+            time: self.now,
+            summary,
+            order: group.settings.window.order,
+            members: stats.members,
+            partitions,
+        })
+    }
+
+    /// Returns the name of a full topic to which a group publishes.
+    fn full_topic_of(&mut self, group: &GroupState) -> Option<Arc<str>> {
+        for awaited in group.listed_and_blocking_topics() {
+            let Some(topic) = awaited.topic::<TopicState>() else {
+                continue;
+            };
+
+            if self.is_full(&topic) {
+                return Some(topic.topic.name.clone());
+            }
+        }
+        None
+    }
+}
+
+/// Returns the totals of a group, without its relations to other groups and topics.
+fn summarize(stats: &GroupStats, partitions: &[PartitionDescription]) -> GroupSummary {
+    let worst = partitions.iter().min_by_key(|partition| partition.health);
+    let worst = worst.expect("a topic has a partition");
+
+    let waiting = partitions.iter().map(|partition| partition.waiting).sum();
+    let delayed_keys = stats.partitions.iter().map(|p| p.delayed_keys).sum();
+
+    // A count for one partition would contradict the totals beside it.
+    let reason = if worst.health == Health::Retrying && worst.waiting < waiting {
+        describe_waiting(waiting, delayed_keys) + "."
+    } else {
+        worst.reason.clone()
+    };
+
+    GroupSummary {
+        topic: stats.topic.clone(),
+        name: stats.name.clone(),
+        health: worst.health,
+        reason,
+        unchanged_for: None,
+        lag: stats.lag,
+        unacked: stats.unacked,
+        in_flight: partitions.iter().map(|partition| partition.in_flight).sum(),
+        waiting,
+        delayed_keys,
+        dead_letters: stats.dead_letters,
+        counters: stats.counters,
+        members: stats.members.len() as u64,
+        paused: stats.paused,
+        after: Vec::new(),
+        outputs: Vec::new(),
+        starts_backpressure: false,
+    }
+}
+
+fn outputs_by_group(context: &Context, registry: &Registry) -> HashMap<usize, BTreeSet<String>> {
+    let mut outputs = HashMap::<_, BTreeSet<_>>::new();
+
+    let edges = context.outputs.edges();
+    if edges.is_empty() {
+        return outputs;
+    }
+
+    let topics = registry.by_name.iter();
+    let names: HashMap<_, _> = topics
+        .map(|(name, entry)| (entry.state.topic.log_id, name))
+        .collect();
+
+    for edge in edges {
+        // The output's topic may have been deleted.
+        if let Some(name) = names.get(&edge.to) {
+            let group = edge.group.as_ptr().addr();
+            outputs.entry(group).or_default().insert(name.to_string());
+        }
+    }
+    outputs
+}

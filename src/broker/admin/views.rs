@@ -1,0 +1,252 @@
+//! The results of the admin API.
+
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::payload::Payload;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::dead_letter::DeadLetterId;
+use crate::types::policy::Order;
+use crate::types::stats::{BrokerState, Counters, MemberStats, Retry, StorageStats};
+
+/// All topics and groups of a broker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Overview {
+    /// The time on the broker's clock. Two overviews give rates.
+    pub time: Timestamp,
+    /// The broker's lifecycle state. That of a directory is `Stopped`.
+    pub state: BrokerState,
+    /// The stats of the directory, if the broker has one.
+    pub storage: Option<StorageStats>,
+    /// The current [failures of the storage](crate::Broker::storage_errors), as sentences.
+    pub problems: Vec<String>,
+    /// The topics in name order.
+    pub topics: Vec<TopicSummary>,
+    /// The groups, ordered by [health](Health), then by topic and then by name.
+    pub groups: Vec<GroupSummary>,
+}
+
+/// Where a topic keeps its records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum BackendKind {
+    /// In its rings only.
+    Memory,
+    /// In the broker's directory.
+    Disk,
+    /// On a NATS server.
+    JetStream,
+}
+
+impl fmt::Display for BackendKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Memory => "memory",
+            Self::Disk => "disk",
+            Self::JetStream => "JetStream",
+        })
+    }
+}
+
+/// The totals of a topic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TopicSummary {
+    /// The topic's name.
+    pub name: String,
+    /// Where it keeps its records.
+    pub backend: BackendKind,
+    /// The number of its partitions.
+    pub partitions: u32,
+    /// The number of its groups.
+    pub groups: u64,
+    /// The number of records that have ever been published to it.
+    pub published: u64,
+    /// The number of those that it still has.
+    pub retained: u64,
+    /// The [delayed](crate::Topic::publish_after) records that are not in a partition yet.
+    pub delayed: u64,
+    /// Whether a partition is full, so that a publish to it waits or fails.
+    pub is_full: bool,
+}
+
+/// A topic and its partitions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TopicDescription {
+    /// The totals.
+    pub summary: TopicSummary,
+    /// The offsets of each partition's retained records.
+    pub partitions: Vec<Range<u64>>,
+}
+
+/// How a group is doing. The states that need attention sort first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Health {
+    /// A partition has records to deliver and makes no progress.
+    Stalled,
+    /// Some records have failed and wait for a retry, while others are delivered.
+    Retrying,
+    /// The group is paused.
+    Paused,
+    /// The group has unsettled records, and is not known to be stalled.
+    Working,
+    /// Every record is settled.
+    Idle,
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Stalled => "stalled",
+            Self::Retrying => "retrying",
+            Self::Paused => "paused",
+            Self::Working => "working",
+            Self::Idle => "idle",
+        })
+    }
+}
+
+/// The totals of a group, and its place among the topics and groups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GroupSummary {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub name: String,
+    /// The health of the partition that needs attention most.
+    pub health: Health,
+    /// The reason for that health, as one or two sentences.
+    pub reason: String,
+    /// Set while a partition has records to deliver or in flight and has not been seen to make
+    /// progress. It is the time since this [`Admin`](crate::admin::Admin) first saw that state.
+    pub unchanged_for: Option<Duration>,
+    /// The group's [lag](crate::stats::GroupStats::lag).
+    pub lag: u64,
+    /// The records that are not settled.
+    pub unacked: u64,
+    /// The records that members have received and not settled.
+    pub in_flight: u64,
+    /// The records in the retry queue.
+    pub waiting: u64,
+    /// In key order, the number of keys that those records have.
+    pub delayed_keys: u64,
+    /// The number of its dead letters.
+    pub dead_letters: u64,
+    /// What the group has done with its records, in this process.
+    pub counters: Counters,
+    /// The number of its members in this process.
+    pub members: u64,
+    /// Whether it is paused.
+    pub paused: bool,
+    /// The groups of the same topic that it runs [after](crate::GroupConfig::after).
+    pub after: Vec<String>,
+    /// The topics for which it has an [output](crate::Group::output).
+    pub outputs: Vec<String>,
+    /// Whether backpressure starts here: the group keeps its topic full, and is not itself waiting
+    /// for another group or for a full topic.
+    pub starts_backpressure: bool,
+}
+
+/// A group with its members and partitions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GroupDescription {
+    /// The time on the broker's clock.
+    pub time: Timestamp,
+    /// The totals.
+    pub summary: GroupSummary,
+    /// How its members share the records.
+    pub order: Order,
+    /// Its members in this process, in the order they joined.
+    pub members: Vec<MemberStats>,
+    /// Its partitions in index order.
+    pub partitions: Vec<PartitionDescription>,
+}
+
+/// A group's progress in one partition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PartitionDescription {
+    /// The partition's index.
+    pub partition: u32,
+    /// How the group is doing in it.
+    pub health: Health,
+    /// The reason for that health, as one or two sentences.
+    pub reason: String,
+    /// The offset below which every record is settled.
+    pub committed: u64,
+    /// The end of the log.
+    pub end: u64,
+    /// The records that are not settled.
+    pub unacked: u64,
+    /// The records that members have received and not settled.
+    pub in_flight: u64,
+    /// The records in the retry queue.
+    pub waiting: u64,
+}
+
+/// Some consecutive records of a partition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RecordPage {
+    /// The offsets of all records that the partition retains.
+    pub retained: Range<u64>,
+    /// The records in offset order.
+    pub records: Vec<RecordView>,
+    /// The offset at which the next page starts.
+    pub next: u64,
+}
+
+/// A record of any type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RecordView {
+    /// Its partition and offset.
+    pub position: Position,
+    /// The time of its publish, if the topic has timestamps.
+    pub timestamp: Option<Timestamp>,
+    /// Its value.
+    pub payload: Payload,
+}
+
+/// A key whose records wait for the retry of the oldest one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DelayedKey {
+    /// That record, with the key and its last error.
+    pub oldest: Retry,
+    /// The number of the key's records in the retry queue, including that one.
+    pub waiting: u64,
+}
+
+/// A [`DeadLetter`](crate::DeadLetter) of any type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DeadLetterView {
+    /// Its id in its group.
+    pub id: DeadLetterId,
+    /// The record's partition and offset.
+    pub position: Position,
+    /// The first 128 characters of the record's key, if it has one and its value is available.
+    pub key: Option<String>,
+    /// The number of deliveries that failed.
+    pub attempts: u32,
+    /// The [kind](crate::DeadLetter::kind) of the last error.
+    pub error_kind: String,
+    /// The first 4,096 bytes of the messages of that error and its causes.
+    pub error: String,
+    /// The time of the last failure.
+    pub failed_at: Timestamp,
+    /// The record's value.
+    pub payload: Payload,
+}

@@ -1,0 +1,36 @@
+//! The questions about a group that only the admin API asks.
+
+use std::cmp::Reverse;
+
+use super::state::GroupState;
+use crate::types::stats::Retry;
+
+impl GroupState {
+    /// Returns `true` if a publish to some partition must wait until this group advances.
+    pub(crate) fn is_keeping_full(&self) -> bool {
+        self.partitions()
+            .any(|partition| self.is_keeping_partition_full(partition))
+    }
+
+    pub(crate) fn is_keeping_partition_full(&self, partition: u32) -> bool {
+        let log = self.log(partition);
+        let cursor = self.cursor(partition);
+
+        let queue = cursor.queue_sequence();
+        queue.is_some_and(|queue| log.is_limited_by(queue)) || log.is_full_for(cursor.sequence())
+    }
+
+    /// Returns up to `limit` of a partition's delayed keys, starting with the one that has the most
+    /// records. Each is given as its oldest record and the number of its records.
+    pub(crate) fn delayed_keys(&self, partition: u32, limit: usize) -> Vec<(Retry, u64)> {
+        self.trim(partition);
+        let cursor = self.cursor(partition);
+
+        // Members need the lock, so the sort happens outside it.
+        let mut keys = cursor.inspect(|progress| progress.window.records_by_key());
+        keys.sort_unstable_by_key(|&(offset, count)| (Reverse(count), offset));
+        keys.truncate(limit);
+
+        cursor.inspect(|progress| progress.window.describe_keys(partition, &keys))
+    }
+}
