@@ -1,0 +1,492 @@
+//! The JSON API that the page and the `ringlog` command use.
+//!
+//! Each type that implements [`Call`] is one route below the console's URL:
+//!
+//! | Permission | Request | Parameters |
+//! |---|---|---|
+//! | `View` or `ReadData` | `GET api/NAME` | the type's fields, in the query string |
+//! | `Change` | `POST api/NAME` | the type as a JSON body |
+//!
+//! A `POST` needs the headers `Content-Type: application/json` and `Idempotency-Key`, whose value
+//! is up to 64 characters that the client has chosen at random. If the request is repeated with the
+//! same key, it gets the first response again, and changes nothing.
+//!
+//! A response with status 200 has the call's [output](Call::Output). Any other has a [`Problem`].
+
+use ringlog::admin::{
+    Admin, DeadLetterView, DelayedKey, GroupDescription, Overview, RecordPage, TopicDescription,
+};
+use ringlog::stats::{Diagnosis, RedriveReport, Retry};
+use ringlog::{DeadLetterId, Error, Position, StartAt};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// What a request does. No permission implies another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Permission {
+    /// Seeing names, counts, offsets and health.
+    View,
+    /// Reading payloads, keys and the error messages of handlers.
+    ReadData,
+    /// Pausing, resuming, seeking, retrying, redriving, deleting and backing up.
+    Change,
+}
+
+/// The body of a response that reports a failure.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    /// What has gone wrong, for people.
+    pub error: String,
+}
+
+/// A request to the admin API.
+pub trait Call: Serialize + DeserializeOwned + Send + 'static {
+    /// The last segment of its path.
+    const NAME: &str;
+    /// The permission that it needs.
+    const PERMISSION: Permission;
+    /// The body of its response.
+    type Output: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Carries it out. This blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the [`Admin`] method that it calls.
+    fn run(&self, admin: &Admin) -> Result<Self::Output, Error>;
+}
+
+fn default_limit() -> usize {
+    100
+}
+
+/// Fails if a page that this module cuts out would exceed the limit of the admin API's own pages.
+fn check_limit(limit: usize) -> Result<(), Error> {
+    if limit <= Admin::MAX_PAGE {
+        return Ok(());
+    }
+
+    Err(Error::InvalidConfig {
+        field: "limit",
+        reason: format!("{limit} exceeds the maximum of {}", Admin::MAX_PAGE),
+    })
+}
+
+/// Keeps `limit` items after the first `skip`, and returns how many there were.
+fn keep_page<T>(items: &mut Vec<T>, skip: usize, limit: usize) -> usize {
+    let total = items.len();
+
+    items.drain(..skip.min(total));
+    items.truncate(limit);
+    total
+}
+
+/// Gets one page of the groups, and the same page of the topics.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetOverview {
+    /// Selects the topics and groups for which `topic` or `topic/group` contains this text,
+    /// ignoring case.
+    #[serde(default)]
+    pub search: String,
+    /// The number of groups, and of topics, before the page.
+    #[serde(default)]
+    pub skip: usize,
+    /// The most groups, and the most topics, in the page: 100 by default, and at most 1,000.
+    #[serde(default = "default_limit")]
+    pub limit: usize,
+}
+
+/// The output of [`GetOverview`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OverviewPage {
+    /// The overview with the groups and the topics of the page. The topics are in the order of
+    /// their first groups, so the first page has the topics of all of its groups.
+    pub overview: Overview,
+    /// The number of topics that match the search.
+    pub total_topics: usize,
+    /// The number of groups that match the search.
+    pub total_groups: usize,
+    /// The number of those that are stalled.
+    pub stalled_groups: usize,
+}
+
+impl Call for GetOverview {
+    const NAME: &str = "overview";
+    const PERMISSION: Permission = Permission::View;
+    type Output = OverviewPage;
+
+    fn run(&self, admin: &Admin) -> Result<OverviewPage, Error> {
+        check_limit(self.limit)?;
+        let mut overview = admin.overview()?;
+
+        let search = self.search.to_lowercase();
+        let matches = |name: &str| name.to_lowercase().contains(&search);
+        let groups = &mut overview.groups;
+        groups.retain(|group| matches(&format!("{}/{}", group.topic, group.name)));
+
+        let mut ranks = std::collections::HashMap::new();
+        for (rank, group) in groups.iter().enumerate() {
+            ranks.entry(group.topic.as_str()).or_insert(rank);
+        }
+        let topics = &mut overview.topics;
+        topics.retain(|topic| ranks.contains_key(&*topic.name) || matches(&topic.name));
+        topics.sort_by_cached_key(|topic| ranks.get(&*topic.name).copied().unwrap_or(usize::MAX));
+
+        let is_stalled = |health| health == ringlog::admin::Health::Stalled;
+        Ok(OverviewPage {
+            stalled_groups: groups.partition_point(|group| is_stalled(group.health)),
+            total_groups: keep_page(groups, self.skip, self.limit),
+            total_topics: keep_page(topics, self.skip, self.limit),
+            overview,
+        })
+    }
+}
+
+/// Calls [`Admin::topic`]. The output has only one page of the partitions.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetTopic {
+    /// The topic's name.
+    pub topic: String,
+    /// The first partition of the page.
+    #[serde(default)]
+    pub skip: usize,
+    /// The most partitions in the page: 100 by default, and at most 1,000.
+    #[serde(default = "default_limit")]
+    pub limit: usize,
+}
+
+impl Call for GetTopic {
+    const NAME: &str = "topic";
+    const PERMISSION: Permission = Permission::View;
+    type Output = TopicDescription;
+
+    fn run(&self, admin: &Admin) -> Result<TopicDescription, Error> {
+        check_limit(self.limit)?;
+
+        let mut topic = admin.topic(&self.topic)?;
+        keep_page(&mut topic.partitions, self.skip, self.limit);
+        Ok(topic)
+    }
+}
+
+/// Gets a group with one page of its partitions, and the same page of its members.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetGroup {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The number of partitions, and of members, before the page.
+    #[serde(default)]
+    pub skip: usize,
+    /// The most partitions, and the most members, in the page: 100 by default, and at most 1,000.
+    #[serde(default = "default_limit")]
+    pub limit: usize,
+}
+
+/// The output of [`GetGroup`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct GroupPage {
+    /// The group with the members and the partitions of the page. Stalled partitions come first.
+    /// Each member lists at most `limit` of its partitions.
+    pub group: GroupDescription,
+    /// The number of all partitions.
+    pub total_partitions: usize,
+}
+
+impl Call for GetGroup {
+    const NAME: &str = "group";
+    const PERMISSION: Permission = Permission::View;
+    type Output = GroupPage;
+
+    fn run(&self, admin: &Admin) -> Result<GroupPage, Error> {
+        check_limit(self.limit)?;
+        let mut group = admin.group(&self.topic, &self.group)?;
+
+        keep_page(&mut group.members, self.skip, self.limit);
+        for member in &mut group.members {
+            member.partitions.truncate(self.limit);
+        }
+
+        // The other states change too often to sort by them.
+        let partitions = &mut group.partitions;
+        partitions.sort_by_key(|partition| partition.health != ringlog::admin::Health::Stalled);
+
+        Ok(GroupPage {
+            total_partitions: keep_page(partitions, self.skip, self.limit),
+            group,
+        })
+    }
+}
+
+/// Calls [`Admin::diagnose`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetDiagnosis {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The partition.
+    pub partition: u32,
+}
+
+impl Call for GetDiagnosis {
+    const NAME: &str = "diagnosis";
+    const PERMISSION: Permission = Permission::ReadData;
+    type Output = Diagnosis;
+
+    fn run(&self, admin: &Admin) -> Result<Diagnosis, Error> {
+        admin.diagnose(&self.topic, &self.group, self.partition)
+    }
+}
+
+/// Calls [`Admin::records`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetRecords {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition.
+    pub partition: u32,
+    /// The first offset. Without it, the page has the last records.
+    pub from: Option<u64>,
+    /// The most records: 100 by default, and at most 1,000.
+    #[serde(default = "default_limit")]
+    pub limit: usize,
+}
+
+impl Call for GetRecords {
+    const NAME: &str = "records";
+    const PERMISSION: Permission = Permission::ReadData;
+    type Output = RecordPage;
+
+    fn run(&self, admin: &Admin) -> Result<RecordPage, Error> {
+        admin.records(&self.topic, self.partition, self.from, self.limit)
+    }
+}
+
+/// Calls [`Admin::retries`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetRetries {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The partition at which the page starts.
+    #[serde(default)]
+    pub partition: u32,
+    /// The offset in that partition at which the page starts.
+    #[serde(default)]
+    pub offset: u64,
+    /// The most records: 100 by default, and at most 1,000.
+    #[serde(default = "default_limit")]
+    pub limit: usize,
+}
+
+impl Call for GetRetries {
+    const NAME: &str = "retries";
+    const PERMISSION: Permission = Permission::ReadData;
+    type Output = Vec<Retry>;
+
+    fn run(&self, admin: &Admin) -> Result<Vec<Retry>, Error> {
+        let from = Position {
+            partition: self.partition,
+            offset: self.offset,
+        };
+
+        admin.retries(&self.topic, &self.group, from, self.limit)
+    }
+}
+
+/// Calls [`Admin::delayed_keys`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetDelayedKeys {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The most keys: 100 by default, and at most 1,000.
+    #[serde(default = "default_limit")]
+    pub limit: usize,
+}
+
+impl Call for GetDelayedKeys {
+    const NAME: &str = "delayed-keys";
+    const PERMISSION: Permission = Permission::ReadData;
+    type Output = Vec<DelayedKey>;
+
+    fn run(&self, admin: &Admin) -> Result<Vec<DelayedKey>, Error> {
+        admin.delayed_keys(&self.topic, &self.group, self.limit)
+    }
+}
+
+/// Calls [`Admin::dead_letters`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetDeadLetters {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The last id of the previous page.
+    pub after: Option<DeadLetterId>,
+    /// The most dead letters: 100 by default, and at most 1,000.
+    #[serde(default = "default_limit")]
+    pub limit: usize,
+}
+
+impl Call for GetDeadLetters {
+    const NAME: &str = "dead-letters";
+    const PERMISSION: Permission = Permission::ReadData;
+    type Output = Vec<DeadLetterView>;
+
+    fn run(&self, admin: &Admin) -> Result<Vec<DeadLetterView>, Error> {
+        admin.dead_letters(&self.topic, &self.group, self.after, self.limit)
+    }
+}
+
+/// Calls [`Admin::pause`] or [`Admin::resume`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetPaused {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// Whether the group is paused afterwards.
+    pub paused: bool,
+}
+
+impl Call for SetPaused {
+    const NAME: &str = "set-paused";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = ();
+
+    fn run(&self, admin: &Admin) -> Result<(), Error> {
+        if self.paused {
+            admin.pause(&self.topic, &self.group)
+        } else {
+            admin.resume(&self.topic, &self.group)
+        }
+    }
+}
+
+/// Calls [`Admin::seek`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Seek {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The partition, or `None` for all of them.
+    pub partition: Option<u32>,
+    /// The target: `"earliest"`, `"latest"`, `{"offset": 7}`, `{"last_n": 7}`, or `{"time": T}` with
+    /// the nanoseconds since the Unix epoch.
+    pub to: StartAt,
+}
+
+impl Call for Seek {
+    const NAME: &str = "seek";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = Vec<Position>;
+
+    fn run(&self, admin: &Admin) -> Result<Vec<Position>, Error> {
+        admin.seek(&self.topic, &self.group, self.partition, self.to)
+    }
+}
+
+/// Calls [`Admin::retry_now`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RetryNow {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The waiting record.
+    pub position: Position,
+}
+
+impl Call for RetryNow {
+    const NAME: &str = "retry-now";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = bool;
+
+    fn run(&self, admin: &Admin) -> Result<bool, Error> {
+        admin.retry_now(&self.topic, &self.group, self.position)
+    }
+}
+
+/// Calls [`Admin::dead_letter_now`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeadLetterNow {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The waiting record.
+    pub position: Position,
+}
+
+impl Call for DeadLetterNow {
+    const NAME: &str = "dead-letter-now";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = bool;
+
+    fn run(&self, admin: &Admin) -> Result<bool, Error> {
+        admin.dead_letter_now(&self.topic, &self.group, self.position)
+    }
+}
+
+/// Calls [`Admin::redrive`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Redrive {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// Up to 1,000 dead letters.
+    pub ids: Vec<DeadLetterId>,
+}
+
+impl Call for Redrive {
+    const NAME: &str = "redrive";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = RedriveReport;
+
+    fn run(&self, admin: &Admin) -> Result<RedriveReport, Error> {
+        admin.redrive(&self.topic, &self.group, &self.ids)
+    }
+}
+
+/// Calls [`Admin::delete_dead_letters`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeleteDeadLetters {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// Up to 1,000 dead letters.
+    pub ids: Vec<DeadLetterId>,
+}
+
+impl Call for DeleteDeadLetters {
+    const NAME: &str = "delete-dead-letters";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = usize;
+
+    fn run(&self, admin: &Admin) -> Result<usize, Error> {
+        admin.delete_dead_letters(&self.topic, &self.group, &self.ids)
+    }
+}
