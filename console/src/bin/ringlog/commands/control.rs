@@ -1,0 +1,42 @@
+//! `pause` and `resume`.
+
+use ringlog_console::protocol::SetPaused;
+use serde_json::json;
+
+use super::group_name::GroupName;
+use crate::failure::{Result, Status};
+use crate::output::Output;
+use crate::target::Target;
+use crate::text::count;
+
+pub(crate) fn pause(name: &GroupName, target: &Target, out: &Output) -> Result<Status> {
+    name.look_up(target)?;
+    out.confirm(&[
+        format!("This stops delivering records to group {name} until it is resumed."),
+        "If its topic becomes full in the meantime, publishers can wait or fail.".into(),
+    ])?;
+
+    set_paused(name, true, target, out)
+}
+
+pub(crate) fn resume(name: &GroupName, target: &Target, out: &Output) -> Result<Status> {
+    let unacked = count(name.look_up(target)?.summary.unacked, "unsettled record");
+    out.confirm(&[format!("This resumes group {name}, which has {unacked}.")])?;
+
+    set_paused(name, false, target, out)
+}
+
+fn set_paused(name: &GroupName, paused: bool, target: &Target, out: &Output) -> Result<Status> {
+    target.call(&SetPaused {
+        topic: name.topic.clone(),
+        group: name.group.clone(),
+        paused,
+    })?;
+
+    let verb = if paused { "Paused" } else { "Resumed" };
+    out.result(
+        &json!({ "paused": paused }),
+        &format!("{verb} group {name}."),
+    );
+    Ok(Status::Success)
+}

@@ -1,0 +1,434 @@
+//! `diagnose`.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ringlog::admin::{Admin, GroupSummary, Health, Overview};
+use ringlog::stats::{BrokerState, Retry};
+use ringlog::time::Timestamp;
+use ringlog_console::protocol::{GetDeadLetters, GetDelayedKeys, GetRetries};
+use serde::Serialize;
+use serde_json::json;
+
+use super::group_name::GroupName;
+use super::pages;
+use crate::failure::{Result, Status};
+use crate::output::Output;
+use crate::target::Target;
+use crate::text::{self, count};
+
+const DEFAULT_WAIT: Duration = Admin::STALL_THRESHOLD.saturating_add(Duration::from_secs(1));
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
+
+/// The most groups that get details, which take further calls, and that people are shown.
+const MAX_GROUPS: usize = 20;
+/// The most failing keys or records that are quoted for a group.
+const MAX_EXAMPLES: usize = 3;
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Examine only this topic
+    topic: Option<String>,
+
+    /// Examine only this group
+    group: Option<String>,
+
+    /// The longest time to watch groups that make no progress
+    #[arg(long, value_name = "DURATION", default_value_t = DEFAULT_WAIT.into())]
+    wait: humantime::Duration,
+}
+
+/// What a finding is about, in the order of the report.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Kind {
+    StorageFailed,
+    NotRunning,
+    Stalled,
+    Backpressure,
+    /// A group has made no progress, but the program does not count that as a stall yet.
+    NoProgress,
+    Paused,
+    Retrying,
+    DeadLetters,
+    RolledBack,
+    Topic,
+}
+
+#[derive(Serialize)]
+struct Finding {
+    kind: Kind,
+    topic: Option<String>,
+    group: Option<String>,
+    message: String,
+    details: Vec<String>,
+    /// The commands to try next.
+    next: Vec<String>,
+}
+
+impl Finding {
+    fn new(kind: Kind, message: &str) -> Self {
+        Self {
+            kind,
+            topic: None,
+            group: None,
+            message: text::name_commands(message),
+            details: Vec::new(),
+            next: Vec::new(),
+        }
+    }
+}
+
+pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> {
+    // An unknown name is an error, and not a sign of health.
+    match (&args.topic, &args.group) {
+        (Some(topic), Some(group)) => _ = GroupName::new(topic, group).look_up(target)?,
+        (Some(topic), None) => _ = pages::topic(target, topic)?,
+        _ => {}
+    }
+
+    let watched = watch(args, target, out)?;
+
+    let mut findings = examine_broker(&watched.overview);
+    findings.extend(examine_groups(&watched, target)?);
+    findings.extend(examine_topics(args, &watched.overview, target));
+    findings.sort_by_key(|finding| finding.kind);
+
+    let is_healthy = findings.iter().all(|finding| finding.kind > Kind::Stalled);
+    if out.is_json() {
+        out.json(&json!({ "healthy": is_healthy, "findings": findings }));
+    } else {
+        print(&findings, out);
+        out.line(&summarize(&watched.overview));
+    }
+
+    if is_healthy {
+        return Ok(Status::Success);
+    }
+    Ok(Status::Unhealthy)
+}
+
+/// The latest of a series of overviews.
+struct Watched {
+    overview: Overview,
+    /// The time of the first one.
+    since: Timestamp,
+}
+
+impl Watched {
+    /// If a partition of the group should have made progress during the whole series and has not,
+    /// and the group is not yet stalled, returns for how long it has been unchanged.
+    fn suspect(&self, group: &GroupSummary) -> Option<Duration> {
+        let elapsed = self.overview.time.saturating_duration_since(self.since);
+
+        // A concurrent call of another client can have noted the state slightly after our first.
+        let unchanged_for = group.unchanged_for?;
+        let has_progressed = unchanged_for < elapsed.saturating_sub(SAMPLE_INTERVAL / 4);
+
+        (!has_progressed && group.health != Health::Stalled).then_some(unchanged_for)
+    }
+}
+
+/// Repeats the overview until each group has either made progress or is stalled.
+fn watch(args: &Args, target: &Target, out: &Output) -> Result<Watched> {
+    let sample = || -> Result<Overview> {
+        let mut overview = pages::overview(target, args.topic.as_deref())?;
+
+        if let Some(name) = &args.group {
+            overview.groups.retain(|group| &group.name == name);
+        }
+        Ok(overview)
+    };
+
+    let _spinner = out.spinner("Watching whether the groups make progress");
+    let overview = sample()?;
+    let started = Instant::now();
+    let since = overview.time;
+    let mut watched = Watched { overview, since };
+
+    while started.elapsed() < *args.wait {
+        let mut groups = watched.overview.groups.iter();
+        if !groups.any(|group| watched.suspect(group).is_some()) {
+            break;
+        }
+
+        thread::sleep(SAMPLE_INTERVAL);
+        watched.overview = sample()?;
+    }
+    Ok(watched)
+}
+
+fn examine_broker(overview: &Overview) -> Vec<Finding> {
+    let mut findings = Vec::new();
+
+    for problem in &overview.problems {
+        let message = format!("The storage has a problem. {problem}");
+        let mut finding = Finding::new(Kind::StorageFailed, &message);
+
+        if problem.contains("disk is full") {
+            let advice = "Make room on that disk. If the problem stays, restart the program.";
+            finding.details.push(advice.into());
+        } else if finding.message.contains("`ringlog salvage`") {
+            let advice = "Stop the program first. These commands work on its directory.";
+            finding.details.push(advice.into());
+            finding.next = vec![
+                "ringlog --dir DIRECTORY verify".into(),
+                "ringlog --dir DIRECTORY salvage NEW_DIRECTORY".into(),
+            ];
+        }
+        findings.push(finding);
+    }
+
+    let state = match overview.state {
+        BrokerState::Running => None,
+        BrokerState::Draining => Some("The broker is closing, and accepts no new records."),
+        BrokerState::Stopped => Some("The broker is closed, although its program still runs."),
+    };
+    findings.extend(state.map(|message| Finding::new(Kind::NotRunning, message)));
+
+    if overview.storage.as_ref().is_some_and(|it| it.rolled_back) {
+        findings.push(Finding::new(Kind::RolledBack, text::ROLLED_BACK));
+    }
+    findings
+}
+
+/// Reports the topics that explain a lack of deliveries, although no group does.
+fn examine_topics(args: &Args, overview: &Overview, target: &Target) -> Vec<Finding> {
+    let mut findings = Vec::new();
+
+    for topic in &overview.topics {
+        let name = &topic.name;
+        let is_selected = args.topic.is_some();
+        let is_cause = |group: &GroupSummary| group.starts_backpressure && &group.topic == name;
+
+        let (kind, message) = if topic.is_full && !overview.groups.iter().any(is_cause) {
+            let message = "is full, so its publishers wait or fail".into();
+            (Kind::Backpressure, message)
+        } else if topic.groups == 0 && (is_selected || topic.published > 0) {
+            (Kind::Topic, "has no group to deliver to".into())
+        } else if is_selected && topic.delayed > 0 {
+            let delayed = count(topic.delayed, "delayed record");
+            (Kind::Topic, format!("has {delayed} for later delivery"))
+        } else if is_selected && topic.published == 0 {
+            (Kind::Topic, "has never had a record".into())
+        } else {
+            continue;
+        };
+
+        let mut finding = Finding::new(kind, &format!("Topic `{name}` {message}."));
+        finding.topic = Some(name.clone());
+
+        // The cause is then a group or a topic that was not examined.
+        if kind == Kind::Backpressure && is_selected {
+            finding.next.push(target.suggest("diagnose", &[]));
+        }
+        findings.push(finding);
+    }
+    findings
+}
+
+fn examine_groups(watched: &Watched, target: &Target) -> Result<Vec<Finding>> {
+    let groups = watched.overview.groups.iter();
+    let mut notable: Vec<_> = groups
+        .filter_map(|group| Some((group, describe_group(watched, group)?)))
+        .collect();
+
+    // Other groups are often stalled only because of the one at which backpressure starts.
+    notable.sort_by_key(|(group, finding)| (finding.kind, !group.starts_backpressure));
+
+    for (group, finding) in notable.iter_mut().take(MAX_GROUPS) {
+        if let Err(failure) = quote_errors(group, finding, target) {
+            finding.details.push(match failure.status {
+                Status::NotAuthorized => "This token may not read the keys and the errors.".into(),
+                _ => format!("The errors cannot be read: {}", failure.message),
+            });
+        }
+        finding.next = next_commands(group, finding.kind, target)?;
+    }
+
+    Ok(notable.into_iter().map(|(_, finding)| finding).collect())
+}
+
+/// Returns what the overview says about a group, unless that is only that it works.
+fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
+    let reason = &group.reason;
+    let unacked = count(group.unacked, "unsettled record");
+    let dead_letters = count(group.dead_letters, "dead letter");
+
+    let (kind, message) = if group.health == Health::Stalled {
+        let message = format!("is stalled with {unacked}. {reason}");
+        (Kind::Stalled, message)
+    } else if group.paused {
+        (Kind::Paused, format!("is paused with {unacked}."))
+    } else if group.health == Health::Retrying {
+        (Kind::Retrying, format!("has failures. {reason}"))
+    } else if let Some(time) = watched.suspect(group) {
+        let time = text::duration(time);
+        let message = format!(
+            "has a partition without progress for at least {time}, which its program does not \
+             count as a stall yet. A longer --wait shows whether it continues."
+        );
+        (Kind::NoProgress, message)
+    } else if group.starts_backpressure {
+        let message = "makes progress, but is slower than its publishers.".into();
+        (Kind::Backpressure, message)
+    } else if group.dead_letters > 0 {
+        (Kind::DeadLetters, format!("has {dead_letters}."))
+    } else {
+        return None;
+    };
+
+    let name = GroupName::new(&group.topic, &group.name);
+    let mut finding = Finding::new(kind, &format!("Group {name} {message}"));
+
+    if group.starts_backpressure {
+        finding.details.push(format!(
+            "Backpressure starts here: this group keeps topic `{}` full, so publishers wait or fail.",
+            group.topic
+        ));
+    }
+    if group.dead_letters > 0 && kind != Kind::DeadLetters {
+        finding.details.push(format!("It has {dead_letters}."));
+    }
+
+    finding.topic = Some(name.topic);
+    finding.group = Some(name.group);
+    Some(finding)
+}
+
+/// Adds the failing keys, or else the failing records, and the oldest dead letter.
+fn quote_errors(group: &GroupSummary, finding: &mut Finding, target: &Target) -> Result<()> {
+    if group.dead_letters > 0 {
+        let page = target.call(&GetDeadLetters {
+            topic: group.topic.clone(),
+            group: group.name.clone(),
+            after: None,
+            limit: 1,
+        })?;
+
+        for oldest in page {
+            let detail = format!("The oldest dead letter failed with: {}", oldest.error);
+            finding.details.push(detail);
+        }
+    }
+
+    if group.delayed_keys > 0 {
+        let keys = target.call(&GetDelayedKeys {
+            topic: group.topic.clone(),
+            group: group.name.clone(),
+            limit: MAX_EXAMPLES,
+        })?;
+
+        for key in keys {
+            let waiting = count(key.waiting, "waiting record");
+            let detail = match &key.oldest.key {
+                Some(name) => format!("Key {name} has {waiting}."),
+                None => format!("A key has {waiting}."),
+            };
+            let failure = describe_failure(&key.oldest);
+            finding.details.push(format!("{detail} {failure}"));
+        }
+    } else if has_failures(group) {
+        let retries = target.call(&GetRetries {
+            topic: group.topic.clone(),
+            group: group.name.clone(),
+            partition: 0,
+            offset: 0,
+            limit: MAX_EXAMPLES,
+        })?;
+
+        finding.details.extend(retries.iter().map(describe_failure));
+    }
+    Ok(())
+}
+
+/// In partition order, a record that has failed is not counted as waiting.
+fn has_failures(group: &GroupSummary) -> bool {
+    group.waiting > 0 || group.health == Health::Retrying || group.counters.retried > 0
+}
+
+fn describe_failure(retry: &Retry) -> String {
+    let times = count(retry.failed_attempts.into(), "time");
+    let failure = format!("Record {} has failed {times}", retry.position);
+
+    match &retry.error {
+        Some(error) => format!("{failure}: {error}"),
+        None => failure + ".",
+    }
+}
+
+fn next_commands(group: &GroupSummary, kind: Kind, target: &Target) -> Result<Vec<String>> {
+    let name = GroupName::new(&group.topic, &group.name);
+    let mut commands = Vec::new();
+
+    if kind == Kind::Paused {
+        commands.push(name.suggest(target, "resume"));
+    }
+    if group.waiting > 0 || kind == Kind::Retrying {
+        commands.push(name.suggest(target, "retries"));
+    }
+
+    // This prints the record on which a handler hangs or keeps failing.
+    if kind == Kind::Stalled
+        && let Some(stalled) = name.look_up(target)?.partitions.first()
+        && group.members > 0
+        && stalled.waiting == 0
+    {
+        let tail = format!("tail --partition {} --from {} -n 1", stalled.partition, stalled.committed);
+        commands.push(target.suggest(&tail, &[&group.topic]));
+    }
+
+    if kind <= Kind::NoProgress {
+        commands.push(name.suggest(target, "groups"));
+    }
+    if group.dead_letters > 0 {
+        commands.push(name.suggest(target, "dead-letters"));
+    }
+    Ok(commands)
+}
+
+fn print(findings: &[Finding], out: &Output) {
+    let mut groups = 0;
+
+    for finding in findings {
+        groups += usize::from(finding.group.is_some());
+        if finding.group.is_some() && groups > MAX_GROUPS {
+            continue;
+        }
+
+        out.line(&finding.message);
+        for detail in &finding.details {
+            out.line(&format!("  {detail}"));
+        }
+        for command in &finding.next {
+            out.line(&format!("  Try: {command}"));
+        }
+        out.line("");
+    }
+
+    if groups > MAX_GROUPS {
+        let omitted = count((groups - MAX_GROUPS) as u64, "more group");
+        out.line(&format!(
+            "This leaves out {omitted}. Name a topic, or pass --json for all."
+        ));
+    }
+}
+
+/// Returns a sentence such as "Examined 3 groups: 1 stalled, 2 idle."
+fn summarize(overview: &Overview) -> String {
+    let groups = &overview.groups;
+    if groups.is_empty() {
+        return "There are no groups.".into();
+    }
+
+    let examined = format!("Examined {}", count(groups.len() as u64, "group"));
+    if groups.iter().all(|group| group.health == Health::Idle) {
+        return format!("{examined}. Every record is settled, so there is nothing to deliver.");
+    }
+
+    let by_health = groups.chunk_by(|a, b| a.health == b.health);
+    let counts: Vec<_> = by_health
+        .map(|same| format!("{} {}", same.len(), same[0].health))
+        .collect();
+    format!("{examined}: {}.", counts.join(", "))
+}

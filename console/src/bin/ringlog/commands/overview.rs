@@ -1,0 +1,223 @@
+//! `topics` and `groups`.
+
+use ringlog::admin::{GroupDescription, GroupSummary, Health, TopicDescription, TopicSummary};
+use serde_json::json;
+
+use super::group_name::GroupName;
+use super::pages::{self, Limit};
+use crate::failure::{Result, Status};
+use crate::output::Column::{Number, Text, Word};
+use crate::output::Output;
+use crate::target::Target;
+use crate::text::{self, count};
+
+#[derive(clap::Args)]
+pub(crate) struct TopicsArgs {
+    /// Show the partitions of this topic
+    topic: Option<String>,
+
+    /// The most topics to list, or `all`
+    #[arg(long, default_value = "all", conflicts_with = "topic")]
+    limit: Limit,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct GroupsArgs {
+    /// List only the groups of this topic
+    topic: Option<String>,
+
+    /// Show the partitions and members of this group
+    group: Option<String>,
+
+    /// The most groups to list, or `all`. Those that need attention come first
+    #[arg(long, default_value = "all", conflicts_with = "group")]
+    limit: Limit,
+}
+
+pub(crate) fn topics(args: &TopicsArgs, target: &Target, out: &Output) -> Result<Status> {
+    if let Some(name) = &args.topic {
+        print_topic(&pages::topic(target, name)?, out);
+        return Ok(Status::Success);
+    }
+
+    let all = pages::overview(target, None)?.topics;
+    args.limit.show(&all, out, |topics| {
+        if out.is_json() {
+            out.json(&json!({ "topics": topics, "total": all.len() }));
+        } else if topics.is_empty() {
+            out.note("There are no topics.");
+        } else {
+            print_topics(topics, out);
+        }
+    });
+    Ok(Status::Success)
+}
+
+fn print_topics(topics: &[TopicSummary], out: &Output) {
+    let columns = [
+        Text("TOPIC"),
+        Word("BACKEND"),
+        Number("PARTITIONS"),
+        Number("GROUPS"),
+        Number("PUBLISHED"),
+        Number("RETAINED"),
+        Number("DELAYED"),
+        Word("FULL"),
+    ];
+    let rows = topics.iter().map(|topic| {
+        [
+            topic.name.clone(),
+            topic.backend.to_string(),
+            topic.partitions.to_string(),
+            topic.groups.to_string(),
+            topic.published.to_string(),
+            topic.retained.to_string(),
+            topic.delayed.to_string(),
+            if topic.is_full { "yes" } else { "no" }.into(),
+        ]
+    });
+
+    out.table(columns, rows);
+}
+
+fn print_topic(topic: &TopicDescription, out: &Output) {
+    if out.is_json() {
+        return out.json(topic);
+    }
+
+    print_topics(std::slice::from_ref(&topic.summary), out);
+    out.line("");
+
+    let columns = ["PARTITION", "FIRST OFFSET", "NEXT OFFSET", "RETAINED"].map(Number);
+    let rows = (0..).zip(&topic.partitions).map(|(partition, offsets)| {
+        let retained = offsets.end.saturating_sub(offsets.start);
+
+        [partition, offsets.start, offsets.end, retained].map(|number| number.to_string())
+    });
+    out.table(columns, rows);
+}
+
+pub(crate) fn groups(args: &GroupsArgs, target: &Target, out: &Output) -> Result<Status> {
+    if let (Some(topic), Some(group)) = (&args.topic, &args.group) {
+        print_group(&pages::group(target, &GroupName::new(topic, group))?, out);
+        return Ok(Status::Success);
+    }
+
+    // An unknown topic is an error, and not an empty list.
+    if let Some(topic) = &args.topic {
+        pages::topic(target, topic)?;
+    }
+
+    let overview = pages::overview(target, args.topic.as_deref())?;
+    args.limit.show(&overview.groups, out, |groups| {
+        if out.is_json() {
+            out.json(&json!({ "groups": groups, "total": overview.groups.len() }));
+        } else if groups.is_empty() {
+            out.note("There are no groups.");
+        } else {
+            print_groups(groups, out);
+        }
+    });
+
+    let has_stalled = overview.groups.iter().any(|it| it.health == Health::Stalled);
+    if !out.is_json() && (has_stalled || !overview.problems.is_empty()) {
+        let command = target.suggest("diagnose", &[]);
+        out.note(&format!("To see what is wrong: {command}"));
+    }
+    Ok(Status::Success)
+}
+
+fn print_groups(groups: &[GroupSummary], out: &Output) {
+    let columns = [
+        Text("TOPIC"),
+        Text("GROUP"),
+        Word("HEALTH"),
+        Number("MEMBERS"),
+        Number("UNACKED"),
+        Number("RETRIES"),
+        Number("DEAD LETTERS"),
+    ];
+    let rows = groups.iter().map(|group| {
+        [
+            group.topic.clone(),
+            group.name.clone(),
+            group.health.to_string(),
+            group.members.to_string(),
+            group.unacked.to_string(),
+            group.waiting.to_string(),
+            group.dead_letters.to_string(),
+        ]
+    });
+
+    out.table(columns, rows);
+}
+
+fn print_group(group: &GroupDescription, out: &Output) {
+    if out.is_json() {
+        return out.json(group);
+    }
+
+    let summary = &group.summary;
+    print_groups(std::slice::from_ref(summary), out);
+    out.line("");
+    out.line(&text::name_commands(&summary.reason));
+
+    for upstream in &summary.after {
+        out.line(&format!("It runs after group `{upstream}`."));
+    }
+    for topic in &summary.outputs {
+        out.line(&format!("It publishes to topic `{topic}`."));
+    }
+
+    out.line("");
+    print_partitions(group, out);
+
+    if !group.members.is_empty() {
+        out.line("");
+        print_members(group, out);
+    }
+}
+
+fn print_partitions(group: &GroupDescription, out: &Output) {
+    let columns = [
+        Number("PARTITION"),
+        Word("HEALTH"),
+        Number("COMMITTED"),
+        Number("END"),
+        Number("UNACKED"),
+        Number("IN FLIGHT"),
+        Number("RETRIES"),
+    ];
+    let rows = group.partitions.iter().map(|partition| {
+        [
+            partition.partition.to_string(),
+            partition.health.to_string(),
+            partition.committed.to_string(),
+            partition.end.to_string(),
+            partition.unacked.to_string(),
+            partition.in_flight.to_string(),
+            partition.waiting.to_string(),
+        ]
+    });
+
+    out.table(columns, rows);
+}
+
+fn print_members(group: &GroupDescription, out: &Output) {
+    let rows = group.members.iter().map(|member| {
+        let indexes: Vec<_> = member.partitions.iter().map(u32::to_string).collect();
+        let partitions = match indexes.len() {
+            0 => text::NONE.into(),
+            pages::PAGE => format!("at least {}", count(pages::PAGE as u64, "partition")),
+            _ => indexes.join(", "),
+        };
+        let is_expired = if member.stalled { "yes" } else { "no" };
+
+        [member.name.clone(), is_expired.into(), partitions]
+    });
+
+    out.table(
+        [Text("MEMBER"), Word("LEASE EXPIRED"), Text("PARTITIONS")],
+        rows,
+    );
+}

@@ -1,0 +1,259 @@
+//! `tail`.
+
+use std::cmp::Reverse;
+use std::ops::Range;
+use std::thread;
+use std::time::Duration;
+
+use ringlog::Error;
+use ringlog::admin::RecordView;
+use ringlog_console::protocol::GetRecords;
+use serde_json::json;
+
+use super::pages::{self, PAGE};
+use crate::failure::{Failure, Result, Status};
+use crate::output::Output;
+use crate::target::Target;
+use crate::text::{self, count};
+
+const DEFAULT_LIMIT: u64 = 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The topic's name
+    topic: String,
+
+    /// Read only this partition. Otherwise, the last records of all are merged by their timestamps
+    #[arg(short, long)]
+    partition: Option<u32>,
+
+    /// The most records to print [default: 10, or all with --from]
+    #[arg(short = 'n', long)]
+    limit: Option<u64>,
+
+    /// Start at this offset, or at `earliest`, and print one partition after another
+    #[arg(long, value_name = "OFFSET", value_parser = parse_start)]
+    from: Option<Start>,
+
+    /// Keep printing new records (running program)
+    #[arg(short, long)]
+    pub(crate) follow: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Start {
+    Earliest,
+    Offset(u64),
+}
+
+fn parse_start(text: &str) -> std::result::Result<Start, &'static str> {
+    match text.parse() {
+        Ok(offset) => Ok(Start::Offset(offset)),
+        Err(_) if text == "earliest" => Ok(Start::Earliest),
+        Err(_) => Err("expected an offset, or `earliest`"),
+    }
+}
+
+/// A partition that is being read.
+struct Cursor {
+    partition: u32,
+    /// The offsets that it is known to have, and that have not been read.
+    unread: Range<u64>,
+}
+
+struct Tail<'a> {
+    topic: &'a str,
+    target: &'a Target,
+    out: &'a Output,
+}
+
+pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> {
+    if args.follow && args.from.is_some() && args.limit.is_some() {
+        let message = "--limit cannot be used with both --from and --follow";
+        return Err(Failure::usage(message));
+    }
+
+    let topic = &args.topic;
+    let tail = Tail { topic, target, out };
+    let mut cursors = tail.select(args.partition)?;
+
+    if cursors.iter().all(|it| it.unread.is_empty()) && !out.is_json() {
+        out.note("There are no retained records.");
+    }
+
+    match args.from {
+        None => tail.print_last(&mut cursors, args.limit.unwrap_or(DEFAULT_LIMIT))?,
+        Some(start) => {
+            if let Start::Offset(offset) = start {
+                move_to(&mut cursors, offset)?;
+            }
+            tail.print_unread(&mut cursors, args.limit.unwrap_or(u64::MAX))?;
+        }
+    }
+
+    while args.follow && !out.is_closed() {
+        thread::sleep(POLL_INTERVAL);
+
+        tail.refresh(&mut cursors, args.partition)?;
+        tail.print_unread(&mut cursors, u64::MAX)?;
+    }
+    Ok(Status::Success)
+}
+
+fn move_to(cursors: &mut [Cursor], offset: u64) -> Result<()> {
+    let [Cursor { unread, .. }] = cursors else {
+        return Err(Failure::usage("--from with an offset needs --partition"));
+    };
+
+    if offset > unread.end {
+        let valid = unread.start..=unread.end;
+        return Err(Error::OffsetOutOfRange { offset, valid }.into());
+    }
+
+    // An offset before the start of the log shows as a gap.
+    unread.start = offset;
+    Ok(())
+}
+
+impl Tail<'_> {
+    /// Returns cursors for the retained records of one partition, or of all.
+    fn select(&self, only: Option<u32>) -> Result<Vec<Cursor>> {
+        let partitions = pages::topic(self.target, self.topic)?.partitions;
+
+        let cursors: Vec<_> = (0..)
+            .zip(partitions)
+            .filter(|&(partition, _)| only.is_none_or(|only| only == partition))
+            .map(|(partition, unread)| Cursor { partition, unread })
+            .collect();
+
+        match only {
+            Some(index) if cursors.is_empty() => Err(Error::PartitionNotFound(index).into()),
+            _ => Ok(cursors),
+        }
+    }
+
+    /// Extends the cursors to the records that have been published since they were made.
+    fn refresh(&self, cursors: &mut Vec<Cursor>, only: Option<u32>) -> Result<()> {
+        let current = self.select(only)?;
+
+        let mut pairs = cursors.iter().zip(&current);
+        let has_shrunk = pairs.any(|(old, new)| new.unread.end < old.unread.start);
+        if has_shrunk || current.len() != cursors.len() {
+            self.out
+                .note("The topic has been replaced. Continuing at its oldest records.");
+            *cursors = current;
+            return Ok(());
+        }
+
+        for (old, new) in cursors.iter_mut().zip(current) {
+            old.unread.end = new.unread.end;
+        }
+        Ok(())
+    }
+
+    fn print_last(&self, cursors: &mut [Cursor], limit: u64) -> Result<()> {
+        let mut last = Vec::new();
+
+        for cursor in cursors {
+            let end = cursor.unread.end;
+            cursor.unread.start = cursor.unread.start.max(end.saturating_sub(limit));
+
+            self.read(cursor, limit, |record| {
+                let distance = end.saturating_sub(record.position.offset);
+                last.push((distance, record));
+            })?;
+
+            // Without timestamps, this takes the same number from the end of each partition.
+            last.sort_by_key(|(distance, record)| (record.timestamp, Reverse(*distance)));
+            let excess = (last.len() as u64).saturating_sub(limit);
+            last.drain(..excess as usize);
+        }
+
+        for (_, record) in &last {
+            self.print(record);
+        }
+        Ok(())
+    }
+
+    fn print_unread(&self, cursors: &mut [Cursor], limit: u64) -> Result<()> {
+        let mut left = limit;
+        for cursor in cursors.iter_mut() {
+            left -= self.read(cursor, left, |record| self.print(&record))?;
+        }
+
+        if left == 0 && cursors.iter().any(|cursor| !cursor.unread.is_empty()) {
+            let note = format!("The list is cut after {limit}. Omit --limit for the rest.");
+            self.out.note(&note);
+        }
+        Ok(())
+    }
+
+    /// Passes up to `limit` unread records to `accept`, and returns their number.
+    fn read(
+        &self,
+        cursor: &mut Cursor,
+        limit: u64,
+        mut accept: impl FnMut(RecordView),
+    ) -> Result<u64> {
+        let Cursor { partition, unread } = cursor;
+        let mut left = limit;
+
+        while left > 0 && !unread.is_empty() && !self.out.is_closed() {
+            let from = unread.start;
+            let wanted = left.min(unread.end - from).min(PAGE as u64);
+
+            let page = self.target.call(&GetRecords {
+                topic: self.topic.into(),
+                partition: *partition,
+                from: Some(from),
+                limit: wanted as usize,
+            })?;
+
+            for record in page.records {
+                let offset = record.position.offset;
+                self.print_gap(*partition, unread.start..offset);
+
+                unread.start = offset.saturating_add(1);
+                left = left.saturating_sub(1);
+                accept(record);
+            }
+            self.print_gap(*partition, unread.start..page.next);
+            unread.start = unread.start.max(page.next);
+
+            // The next record is still being published.
+            if unread.start <= from {
+                break;
+            }
+        }
+        Ok(limit - left)
+    }
+
+    fn print(&self, record: &RecordView) {
+        if self.out.is_json() {
+            return self.out.json(record);
+        }
+
+        let position = record.position.to_string();
+        let payload = text::payload(&record.payload);
+
+        self.out.line(&match record.timestamp {
+            Some(time) => format!("{}  {position:8}  {payload}", text::precise_time(time)),
+            None => format!("{position:8}  {payload}"),
+        });
+    }
+
+    fn print_gap(&self, partition: u32, offsets: Range<u64>) {
+        if offsets.is_empty() {
+            return;
+        }
+
+        let Range { start, end } = offsets;
+        let gap = json!({ "gap": { "partition": partition, "start": start, "end": end } });
+        let sentence = format!(
+            "(gap: the topic no longer has {} from {partition}@{start} on)",
+            count(end - start, "record")
+        );
+        self.out.result(&gap, &sentence);
+    }
+}

@@ -1,0 +1,99 @@
+//! The `ringlog` command, which inspects and repairs a running program through its console, or a
+//! stopped one through its directory.
+//!
+//! A command sends its calls to a [`Target`](target::Target), which hides that difference, and
+//! prints only through [`Output`], which escapes all text.
+
+mod args;
+mod commands;
+mod failure;
+mod http;
+mod output;
+mod target;
+mod text;
+
+use std::process::ExitCode;
+
+use clap::{CommandFactory, Parser};
+use clap_complete::Shell;
+
+use crate::args::{Cli, Command};
+use crate::commands::{control, dead_letters, diagnose, overview, retries, seek, storage, tail};
+use crate::failure::{Failure, Result, Status};
+use crate::output::Output;
+
+fn main() -> ExitCode {
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => return report_usage(&error).into(),
+    };
+
+    let out = Output::new(cli.output);
+    let result = run(cli, &out).and_then(|status| out.finish().map(|()| status));
+
+    match result {
+        Ok(status) => status.into(),
+        Err(failure) => {
+            out.report(&failure);
+            failure.status.into()
+        }
+    }
+}
+
+fn run(cli: Cli, out: &Output) -> Result<Status> {
+    let target = cli.target;
+
+    match cli.command {
+        Command::Topics(args) => overview::topics(&args, &target.open(out)?, out),
+        Command::Groups(args) => overview::groups(&args, &target.open(out)?, out),
+        Command::Diagnose(args) => diagnose::run(&args, &target.running("diagnose")?, out),
+        Command::Tail(args) if args.follow => {
+            tail::run(&args, &target.running("tail --follow")?, out)
+        }
+        Command::Tail(args) => tail::run(&args, &target.open(out)?, out),
+        Command::Retries(args) => retries::list(&args, &target.open(out)?, out),
+        Command::DeadLetters(args) => dead_letters::list(&args, &target.open(out)?, out),
+
+        Command::Redrive(args) => dead_letters::redrive(&args, &target.running("redrive")?, out),
+        Command::DeleteDeadLetters(args) => {
+            dead_letters::delete(&args, &target.running("delete-dead-letters")?, out)
+        }
+        Command::RetryNow(args) => retries::retry_now(&args, &target.running("retry-now")?, out),
+        Command::Pause(group) => control::pause(&group, &target.running("pause")?, out),
+        Command::Resume(group) => control::resume(&group, &target.running("resume")?, out),
+        Command::Seek(args) => seek::run(&args, &target.open(out)?, out),
+
+        Command::Verify => storage::verify(&target.stopped("verify")?, out),
+        Command::Backup(args) => storage::backup(&args, &target.open(out)?, out),
+        Command::Salvage(args) => storage::salvage(&args, &target.stopped("salvage")?, out),
+        Command::Compact => storage::compact(&target.stopped("compact")?, out),
+
+        Command::Completions { shell } => print_completions(shell, out),
+    }
+}
+
+fn print_completions(shell: Shell, out: &Output) -> Result<Status> {
+    if out.is_json() {
+        return Err(Failure::usage("`completions` has no JSON form"));
+    }
+
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "ringlog", &mut script);
+
+    out.own_text(&String::from_utf8_lossy(&script));
+    Ok(Status::Success)
+}
+
+/// Prints the help, the version or a mistake in the arguments.
+fn report_usage(error: &clap::Error) -> Status {
+    if !error.use_stderr() {
+        _ = error.print();
+        return Status::Success;
+    }
+
+    // The message quotes the argument, which can be a link that was pasted in the wrong place.
+    for line in error.to_string().lines() {
+        output::note(&text::hide_token(line));
+    }
+    Status::Usage
+}
