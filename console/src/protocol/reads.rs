@@ -1,61 +1,16 @@
-//! The JSON API that the page and the `ringlog` command use.
-//!
-//! Each type that implements [`Call`] is one route below the console's URL:
-//!
-//! | Permission | Request | Parameters |
-//! |---|---|---|
-//! | `View` or `ReadData` | `GET api/NAME` | the type's fields, in the query string |
-//! | `Change` | `POST api/NAME` | the type as a JSON body |
-//!
-//! A `POST` needs the headers `Content-Type: application/json` and `Idempotency-Key`, whose value
-//! is up to 64 characters that the client has chosen at random. If the request is repeated with the
-//! same key, it gets the first response again, and changes nothing.
-//!
-//! A response with status 200 has the call's [output](Call::Output). Any other has a [`Problem`].
+//! The calls that change nothing.
+
+use std::collections::HashMap;
 
 use ringlog::admin::{
-    Admin, DeadLetterView, DelayedKey, GroupDescription, Overview, RecordPage, TopicDescription,
+    Admin, DeadLetterView, DelayedKey, GroupDescription, Health, Overview, RecordPage,
+    TopicDescription,
 };
-use ringlog::stats::{Diagnosis, RedriveReport, Retry};
-use ringlog::{DeadLetterId, Error, Position, StartAt};
-use serde::de::DeserializeOwned;
+use ringlog::stats::{Diagnosis, Retry};
+use ringlog::{DeadLetterId, Error, Position};
 use serde::{Deserialize, Serialize};
 
-/// What a request does. No permission implies another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Permission {
-    /// Seeing names, counts, offsets and health.
-    View,
-    /// Reading payloads, keys and the error messages of handlers.
-    ReadData,
-    /// Pausing, resuming, seeking, retrying, redriving, deleting and backing up.
-    Change,
-}
-
-/// The body of a response that reports a failure.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Problem {
-    /// What has gone wrong, for people.
-    pub error: String,
-}
-
-/// A request to the admin API.
-pub trait Call: Serialize + DeserializeOwned + Send + 'static {
-    /// The last segment of its path.
-    const NAME: &str;
-    /// The permission that it needs.
-    const PERMISSION: Permission;
-    /// The body of its response.
-    type Output: Serialize + DeserializeOwned + Send + 'static;
-
-    /// Carries it out. This blocks.
-    ///
-    /// # Errors
-    ///
-    /// Returns the error of the [`Admin`] method that it calls.
-    fn run(&self, admin: &Admin) -> Result<Self::Output, Error>;
-}
+use super::call::{Call, Permission};
 
 fn default_limit() -> usize {
     100
@@ -126,7 +81,7 @@ impl Call for GetOverview {
         let groups = &mut overview.groups;
         groups.retain(|group| matches(&format!("{}/{}", group.topic, group.name)));
 
-        let mut ranks = std::collections::HashMap::new();
+        let mut ranks = HashMap::new();
         for (rank, group) in groups.iter().enumerate() {
             ranks.entry(group.topic.as_str()).or_insert(rank);
         }
@@ -134,7 +89,7 @@ impl Call for GetOverview {
         topics.retain(|topic| ranks.contains_key(&*topic.name) || matches(&topic.name));
         topics.sort_by_cached_key(|topic| ranks.get(&*topic.name).copied().unwrap_or(usize::MAX));
 
-        let is_stalled = |health| health == ringlog::admin::Health::Stalled;
+        let is_stalled = |health| health == Health::Stalled;
         Ok(OverviewPage {
             stalled_groups: groups.partition_point(|group| is_stalled(group.health)),
             total_groups: keep_page(groups, self.skip, self.limit),
@@ -214,7 +169,7 @@ impl Call for GetGroup {
 
         // The other states change too often to sort by them.
         let partitions = &mut group.partitions;
-        partitions.sort_by_key(|partition| partition.health != ringlog::admin::Health::Stalled);
+        partitions.sort_by_key(|partition| partition.health != Health::Stalled);
 
         Ok(GroupPage {
             total_partitions: keep_page(partitions, self.skip, self.limit),
@@ -349,144 +304,5 @@ impl Call for GetDeadLetters {
 
     fn run(&self, admin: &Admin) -> Result<Vec<DeadLetterView>, Error> {
         admin.dead_letters(&self.topic, &self.group, self.after, self.limit)
-    }
-}
-
-/// Calls [`Admin::pause`] or [`Admin::resume`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SetPaused {
-    /// The topic's name.
-    pub topic: String,
-    /// The group's name.
-    pub group: String,
-    /// Whether the group is paused afterwards.
-    pub paused: bool,
-}
-
-impl Call for SetPaused {
-    const NAME: &str = "set-paused";
-    const PERMISSION: Permission = Permission::Change;
-    type Output = ();
-
-    fn run(&self, admin: &Admin) -> Result<(), Error> {
-        if self.paused {
-            admin.pause(&self.topic, &self.group)
-        } else {
-            admin.resume(&self.topic, &self.group)
-        }
-    }
-}
-
-/// Calls [`Admin::seek`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Seek {
-    /// The topic's name.
-    pub topic: String,
-    /// The group's name.
-    pub group: String,
-    /// The partition, or `None` for all of them.
-    pub partition: Option<u32>,
-    /// The target: `"earliest"`, `"latest"`, `{"offset": 7}`, `{"last_n": 7}`, or `{"time": T}` with
-    /// the nanoseconds since the Unix epoch.
-    pub to: StartAt,
-}
-
-impl Call for Seek {
-    const NAME: &str = "seek";
-    const PERMISSION: Permission = Permission::Change;
-    type Output = Vec<Position>;
-
-    fn run(&self, admin: &Admin) -> Result<Vec<Position>, Error> {
-        admin.seek(&self.topic, &self.group, self.partition, self.to)
-    }
-}
-
-/// Calls [`Admin::retry_now`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RetryNow {
-    /// The topic's name.
-    pub topic: String,
-    /// The group's name.
-    pub group: String,
-    /// The waiting record.
-    pub position: Position,
-}
-
-impl Call for RetryNow {
-    const NAME: &str = "retry-now";
-    const PERMISSION: Permission = Permission::Change;
-    type Output = bool;
-
-    fn run(&self, admin: &Admin) -> Result<bool, Error> {
-        admin.retry_now(&self.topic, &self.group, self.position)
-    }
-}
-
-/// Calls [`Admin::dead_letter_now`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DeadLetterNow {
-    /// The topic's name.
-    pub topic: String,
-    /// The group's name.
-    pub group: String,
-    /// The waiting record.
-    pub position: Position,
-}
-
-impl Call for DeadLetterNow {
-    const NAME: &str = "dead-letter-now";
-    const PERMISSION: Permission = Permission::Change;
-    type Output = bool;
-
-    fn run(&self, admin: &Admin) -> Result<bool, Error> {
-        admin.dead_letter_now(&self.topic, &self.group, self.position)
-    }
-}
-
-/// Calls [`Admin::redrive`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Redrive {
-    /// The topic's name.
-    pub topic: String,
-    /// The group's name.
-    pub group: String,
-    /// Up to 1,000 dead letters.
-    pub ids: Vec<DeadLetterId>,
-}
-
-impl Call for Redrive {
-    const NAME: &str = "redrive";
-    const PERMISSION: Permission = Permission::Change;
-    type Output = RedriveReport;
-
-    fn run(&self, admin: &Admin) -> Result<RedriveReport, Error> {
-        admin.redrive(&self.topic, &self.group, &self.ids)
-    }
-}
-
-/// Calls [`Admin::delete_dead_letters`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DeleteDeadLetters {
-    /// The topic's name.
-    pub topic: String,
-    /// The group's name.
-    pub group: String,
-    /// Up to 1,000 dead letters.
-    pub ids: Vec<DeadLetterId>,
-}
-
-impl Call for DeleteDeadLetters {
-    const NAME: &str = "delete-dead-letters";
-    const PERMISSION: Permission = Permission::Change;
-    type Output = usize;
-
-    fn run(&self, admin: &Admin) -> Result<usize, Error> {
-        admin.delete_dead_letters(&self.topic, &self.group, &self.ids)
     }
 }

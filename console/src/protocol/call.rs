@@ -1,0 +1,56 @@
+//! What all calls have in common.
+
+use ringlog::Error;
+use ringlog::admin::Admin;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// What a request does. No permission implies another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Permission {
+    /// Seeing names, counts, offsets and health.
+    View,
+    /// Reading payloads, keys and the error messages of handlers.
+    ReadData,
+    /// Pausing, resuming, seeking, retrying, redriving, deleting and backing up.
+    Change,
+}
+
+impl Permission {
+    /// Every permission.
+    pub const ALL: [Self; 3] = [Self::View, Self::ReadData, Self::Change];
+}
+
+/// What the sender of a request can do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Session {
+    /// The permissions that the access policy gives it.
+    pub permissions: Vec<Permission>,
+    /// Whether the console has a directory for [backups](crate::protocol::Backup).
+    pub backups: bool,
+}
+
+/// The body of a response that reports a failure.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    /// What has gone wrong, for people.
+    pub error: String,
+}
+
+/// A request to the admin API.
+pub trait Call: Serialize + DeserializeOwned + Send + 'static {
+    /// The last segment of its path.
+    const NAME: &str;
+    /// The permission that it needs.
+    const PERMISSION: Permission;
+    /// The body of its response.
+    type Output: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Carries it out. This blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the [`Admin`] method that it calls.
+    fn run(&self, admin: &Admin) -> Result<Self::Output, Error>;
+}

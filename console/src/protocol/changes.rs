@@ -1,0 +1,220 @@
+//! The calls that need [`Permission::Change`].
+
+use std::path::{Path, PathBuf};
+
+use ringlog::admin::Admin;
+use ringlog::stats::RedriveReport;
+use ringlog::{DeadLetterId, Error, Position, StartAt};
+use serde::{Deserialize, Serialize};
+
+use super::call::{Call, Permission};
+
+/// Calls [`Admin::pause`] or [`Admin::resume`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetPaused {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// Whether the group is paused afterwards.
+    pub paused: bool,
+}
+
+impl Call for SetPaused {
+    const NAME: &str = "set-paused";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = ();
+
+    fn run(&self, admin: &Admin) -> Result<(), Error> {
+        if self.paused {
+            admin.pause(&self.topic, &self.group)
+        } else {
+            admin.resume(&self.topic, &self.group)
+        }
+    }
+}
+
+/// Calls [`Admin::seek`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Seek {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The partition, or `None` for all of them.
+    pub partition: Option<u32>,
+    /// The target: `"earliest"`, `"latest"`, `{"offset": 7}`, `{"last_n": 7}`, or `{"time": T}` with
+    /// the nanoseconds since the Unix epoch.
+    pub to: StartAt,
+}
+
+impl Call for Seek {
+    const NAME: &str = "seek";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = Vec<Position>;
+
+    fn run(&self, admin: &Admin) -> Result<Vec<Position>, Error> {
+        admin.seek(&self.topic, &self.group, self.partition, self.to)
+    }
+}
+
+/// Calls [`Admin::retry_now`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RetryNow {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The waiting record.
+    pub position: Position,
+}
+
+impl Call for RetryNow {
+    const NAME: &str = "retry-now";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = bool;
+
+    fn run(&self, admin: &Admin) -> Result<bool, Error> {
+        admin.retry_now(&self.topic, &self.group, self.position)
+    }
+}
+
+/// Calls [`Admin::dead_letter_now`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeadLetterNow {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The waiting record.
+    pub position: Position,
+}
+
+impl Call for DeadLetterNow {
+    const NAME: &str = "dead-letter-now";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = bool;
+
+    fn run(&self, admin: &Admin) -> Result<bool, Error> {
+        admin.dead_letter_now(&self.topic, &self.group, self.position)
+    }
+}
+
+/// Calls [`Admin::redrive`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Redrive {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// Up to 1,000 dead letters.
+    pub ids: Vec<DeadLetterId>,
+}
+
+impl Call for Redrive {
+    const NAME: &str = "redrive";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = RedriveReport;
+
+    fn run(&self, admin: &Admin) -> Result<RedriveReport, Error> {
+        admin.redrive(&self.topic, &self.group, &self.ids)
+    }
+}
+
+/// Calls [`Admin::delete_dead_letters`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeleteDeadLetters {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// Up to 1,000 dead letters.
+    pub ids: Vec<DeadLetterId>,
+}
+
+impl Call for DeleteDeadLetters {
+    const NAME: &str = "delete-dead-letters";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = usize;
+
+    fn run(&self, admin: &Admin) -> Result<usize, Error> {
+        admin.delete_dead_letters(&self.topic, &self.group, &self.ids)
+    }
+}
+
+/// Copies the broker's directory to a new directory, as `Admin::backup` does.
+///
+/// A console creates it in its backup directory, and refuses the call if it has none.
+/// [`run`](Call::run) creates it in the current directory. Both need the `durable` feature.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Backup {
+    /// The name of the new directory: 1 to 100 ASCII letters, digits, `-`, `_` and `.`, of which
+    /// the first is not a `.`.
+    pub name: String,
+}
+
+/// The output of [`Backup`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BackupReport {
+    /// The new directory, on the machine that has the broker.
+    pub path: PathBuf,
+}
+
+impl Backup {
+    pub(crate) fn run_in(&self, admin: &Admin, parent: &Path) -> Result<BackupReport, Error> {
+        let name = &self.name;
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if !(1..=100).contains(&name.len()) || name.starts_with('.') || !name.bytes().all(is_plain)
+        {
+            let reason =
+                "use 1 to 100 letters, digits, `-`, `_` and `.`, and do not start with `.`";
+            return Err(invalid_name(reason));
+        }
+
+        // An existing entry could be a symbolic link that leads out of `parent`.
+        let path = parent.join(name);
+        if path.symlink_metadata().is_ok() {
+            return Err(invalid_name("a backup or a file with this name exists"));
+        }
+
+        back_up(admin, &path)?;
+        Ok(BackupReport { path })
+    }
+}
+
+impl Call for Backup {
+    const NAME: &str = "backup";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = BackupReport;
+
+    fn run(&self, admin: &Admin) -> Result<BackupReport, Error> {
+        self.run_in(admin, Path::new("."))
+    }
+}
+
+fn invalid_name(reason: &str) -> Error {
+    Error::InvalidConfig {
+        field: "name",
+        reason: reason.into(),
+    }
+}
+
+#[cfg(feature = "durable")]
+fn back_up(admin: &Admin, path: &Path) -> Result<(), Error> {
+    admin.backup(path, |_| {})
+}
+
+#[cfg(not(feature = "durable"))]
+fn back_up(_: &Admin, _: &Path) -> Result<(), Error> {
+    Err(Error::InvalidConfig {
+        field: "backup",
+        reason: "it needs the `durable` feature of ringlog-console".into(),
+    })
+}

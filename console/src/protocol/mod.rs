@@ -1,0 +1,42 @@
+//! The JSON API that the page and the `ringlog` command use.
+//!
+//! Each type that implements [`Call`] is one route below the console's URL:
+//!
+//! | Permission | Request | Parameters |
+//! |---|---|---|
+//! | `View` or `ReadData` | `GET api/NAME` | the type's fields, in the query string |
+//! | `Change` | `POST api/NAME` | the type as a JSON body |
+//!
+//! A `POST` needs the headers `Content-Type: application/json` and `Idempotency-Key`, whose value
+//! is up to 64 characters that the client has chosen at random. If the request is repeated with the
+//! same key, it gets the first response again, and changes nothing.
+//!
+//! `GET api/session` returns a [`Session`] to a request that has any permission.
+//!
+//! A response with status 200 has the call's [output](Call::Output). Any other has a [`Problem`]:
+//!
+//! | Status | Cause |
+//! |---|---|
+//! | 400, 422 | The parameters are malformed, or not valid for this broker. |
+//! | 401 | The access policy gives the request no permission. |
+//! | 403 | The request lacks the route's permission, or comes from another site. |
+//! | 404 | The route, topic, group or partition is unknown. |
+//! | 405, 415 | The method or the content type is wrong. |
+//! | 409 | The `Idempotency-Key` belongs to another request. |
+//! | 413 | The body exceeds 64 KiB. |
+//! | 421 | The `Host` is not [allowed](crate::Console::allow_host). |
+//! | 500 | The call or the access policy has panicked. |
+//! | 503 | The broker is closed, its storage has failed, or too many calls are running. |
+
+mod call;
+mod changes;
+mod reads;
+
+pub use self::call::{Call, Permission, Problem, Session};
+pub use self::changes::{
+    Backup, BackupReport, DeadLetterNow, DeleteDeadLetters, Redrive, RetryNow, Seek, SetPaused,
+};
+pub use self::reads::{
+    GetDeadLetters, GetDelayedKeys, GetDiagnosis, GetGroup, GetOverview, GetRecords, GetRetries,
+    GetTopic, GroupPage, OverviewPage,
+};

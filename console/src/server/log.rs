@@ -1,0 +1,51 @@
+//! The log of changes.
+
+use std::io::{self, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::reply::Reply;
+
+/// Where the lines go.
+pub(super) struct ChangeLog(Box<dyn Fn(&str) + Send + Sync>);
+
+impl ChangeLog {
+    pub(super) fn new(write: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        Self(Box::new(write))
+    }
+
+    pub(super) fn stderr() -> Self {
+        Self::new(write_to_stderr)
+    }
+
+    pub(super) fn record(&self, caller: &str, call: &str, parameters: &[u8], reply: &Reply) {
+        let parameters = String::from_utf8_lossy(parameters);
+        let status = reply.status.as_u16();
+        let result = String::from_utf8_lossy(&reply.body);
+        let line = escape(&format!(
+            "caller={caller:?} call={call} parameters={parameters} status={status} result={result}"
+        ));
+
+        if catch_unwind(AssertUnwindSafe(|| self.0(&line))).is_err() {
+            write_to_stderr(&line);
+        }
+    }
+}
+
+fn write_to_stderr(line: &str) {
+    // Unlike `eprintln!`, this does not panic if the stream is closed.
+    _ = writeln!(io::stderr(), "ringlog-console: {line}");
+}
+
+/// Escapes the characters that could start a line, control a terminal or reorder the text.
+fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+
+    for character in text.chars() {
+        if character.is_ascii_graphic() {
+            escaped.push(character);
+        } else {
+            escaped.extend(character.escape_debug());
+        }
+    }
+    escaped
+}

@@ -1,0 +1,97 @@
+//! Replies and their headers.
+
+use axum::body::Bytes;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use ringlog::Error;
+use serde::Serialize;
+
+use crate::protocol::Problem;
+
+/// Text cannot become markup or script: nothing inline runs, and without a Trusted Types policy the
+/// browser refuses `innerHTML` and its relatives.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+
+const SECURITY_HEADERS: [(&str, &str); 7] = [
+    ("cache-control", "no-store"),
+    ("content-security-policy", CONTENT_SECURITY_POLICY),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "no-referrer"),
+    ("x-content-type-options", "nosniff"),
+    ("x-frame-options", "DENY"),
+];
+
+/// Adds the headers that every response has.
+pub(super) fn secure(response: impl IntoResponse) -> Response {
+    (SECURITY_HEADERS, response).into_response()
+}
+
+/// A status with a JSON body.
+#[derive(Clone, Debug)]
+pub(super) struct Reply {
+    pub(super) status: StatusCode,
+    pub(super) body: Bytes,
+}
+
+impl Reply {
+    pub(super) fn output(output: &impl Serialize) -> Self {
+        Self::json(StatusCode::OK, output)
+    }
+
+    pub(super) fn problem(status: StatusCode, error: impl ToString) -> Self {
+        let error = error.to_string();
+
+        Self::json(status, &Problem { error })
+    }
+
+    /// Leaves out the panic's message, which can contain data that the caller may not read.
+    pub(super) fn panicked(what: &str) -> Self {
+        let error = format!("{what} has panicked; see the program's output");
+
+        Self::problem(StatusCode::INTERNAL_SERVER_ERROR, error)
+    }
+
+    fn json(status: StatusCode, body: &impl Serialize) -> Self {
+        match serde_json::to_vec(body) {
+            Ok(body) => Self {
+                status,
+                body: body.into(),
+            },
+            Err(error) => Self::problem(StatusCode::INTERNAL_SERVER_ERROR, error),
+        }
+    }
+}
+
+impl From<Error> for Reply {
+    fn from(error: Error) -> Self {
+        let status = match error {
+            Error::TopicNotFound(_) | Error::GroupNotFound(_) | Error::PartitionNotFound(_) => {
+                StatusCode::NOT_FOUND
+            }
+            Error::InvalidConfig { .. } | Error::OffsetOutOfRange { .. } => {
+                StatusCode::UNPROCESSABLE_ENTITY
+            }
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+
+        Self::problem(status, error)
+    }
+}
+
+impl IntoResponse for Reply {
+    fn into_response(self) -> Response {
+        let content_type = [(header::CONTENT_TYPE, "application/json")];
+        let mut response = (self.status, content_type, self.body).into_response();
+
+        if self.status == StatusCode::UNAUTHORIZED {
+            let challenge = HeaderValue::from_static("Bearer");
+            response
+                .headers_mut()
+                .insert(header::WWW_AUTHENTICATE, challenge);
+        }
+        response
+    }
+}

@@ -1,0 +1,125 @@
+//! The table of the API's routes.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+
+use axum::http::StatusCode;
+use ringlog::Error;
+use ringlog::admin::Admin;
+
+use super::reply::Reply;
+use super::threads::Threads;
+use crate::protocol::{self, Backup, Call, Permission};
+
+/// Returns all routes.
+pub(super) fn all() -> Vec<Route> {
+    vec![
+        Route::new::<protocol::GetOverview>(),
+        Route::new::<protocol::GetTopic>(),
+        Route::new::<protocol::GetGroup>(),
+        Route::new::<protocol::GetDiagnosis>(),
+        Route::new::<protocol::GetRecords>(),
+        Route::new::<protocol::GetRetries>(),
+        Route::new::<protocol::GetDelayedKeys>(),
+        Route::new::<protocol::GetDeadLetters>(),
+        Route::new::<protocol::SetPaused>(),
+        Route::new::<protocol::Seek>(),
+        Route::new::<protocol::RetryNow>(),
+        Route::new::<protocol::DeadLetterNow>(),
+        Route::new::<protocol::Redrive>(),
+        Route::new::<protocol::DeleteDeadLetters>(),
+        Route::with(back_up),
+    ]
+}
+
+/// What calls operate on.
+pub(super) struct Context {
+    pub(super) admin: Admin,
+    pub(super) backup_directory: Option<PathBuf>,
+}
+
+fn back_up(backup: &Backup, context: &Context) -> Result<protocol::BackupReport, Error> {
+    let Some(directory) = &context.backup_directory else {
+        return Err(Error::InvalidConfig {
+            field: "backup",
+            reason: "the console has no backup directory; see `Console::backup_directory`".into(),
+        });
+    };
+
+    backup.run_in(&context.admin, directory)
+}
+
+/// The route of one [`Call`].
+pub(super) struct Route {
+    pub(super) name: &'static str,
+    pub(super) permission: Permission,
+    pub(super) threads: Threads,
+    parse: Box<Parse>,
+}
+
+type Parse = dyn Fn(&[u8]) -> Result<ParsedCall, Reply> + Send + Sync;
+
+impl Route {
+    fn new<C: Call>() -> Self {
+        Self::with(|call: &C, context| call.run(&context.admin))
+    }
+
+    /// Creates the route of a call that needs more than the [`Admin`].
+    fn with<C: Call>(run: fn(&C, &Context) -> Result<C::Output, Error>) -> Self {
+        let parse = move |parameters: &[u8]| {
+            let call: C = deserialize(parameters)?;
+
+            Ok(ParsedCall {
+                parameters: serde_json::to_vec(&call).unwrap_or_else(|_| parameters.to_vec()),
+                run: Box::new(move |context| Ok(Reply::output(&run(&call, context)?))),
+            })
+        };
+
+        Self {
+            name: C::NAME,
+            permission: C::PERMISSION,
+            threads: Threads::new(),
+            parse: Box::new(parse),
+        }
+    }
+
+    /// Parses the query string of a read, or the body of a change.
+    pub(super) fn parse(&self, parameters: &[u8]) -> Result<ParsedCall, Reply> {
+        (self.parse)(parameters)
+    }
+}
+
+fn deserialize<C: Call>(parameters: &[u8]) -> Result<C, Reply> {
+    let call = if C::PERMISSION == Permission::Change {
+        serde_json::from_slice(parameters).map_err(|error| error.to_string())
+    } else {
+        serde_urlencoded::from_bytes(parameters).map_err(|error| error.to_string())
+    };
+
+    call.map_err(|error| {
+        Reply::problem(
+            StatusCode::BAD_REQUEST,
+            format!("invalid parameters: {error}"),
+        )
+    })
+}
+
+/// A call of any type.
+pub(super) struct ParsedCall {
+    /// Its parameters as compact JSON.
+    pub(super) parameters: Vec<u8>,
+    run: Box<Run>,
+}
+
+type Run = dyn Fn(&Context) -> Result<Reply, Error> + Send;
+
+impl ParsedCall {
+    /// Carries the call out. This blocks.
+    pub(super) fn run(&self, context: &Context) -> Reply {
+        match catch_unwind(AssertUnwindSafe(|| (self.run)(context))) {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(error)) => error.into(),
+            Err(_) => Reply::panicked("the call"),
+        }
+    }
+}
