@@ -5,7 +5,40 @@ use std::cmp::Reverse;
 use super::state::GroupState;
 use crate::types::stats::Retry;
 
+/// One attempt at a record.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct InFlightRecord {
+    pub(crate) offset: u64,
+    pub(crate) failed_attempts: u32,
+    pub(crate) member: String,
+}
+
 impl GroupState {
+    /// Returns the oldest record of a partition that a member has received and not settled.
+    pub(crate) fn oldest_in_flight(&self, partition: u32) -> Option<InFlightRecord> {
+        let (offset, failed_attempts, holder) = self.cursor(partition).inspect(|progress| {
+            let window = &progress.window;
+            let offset = *window.in_flight_bounds()?.start();
+
+            Some((
+                offset,
+                window.failed_attempts(offset),
+                window.holders().next()?,
+            ))
+        })?;
+
+        Some(InFlightRecord {
+            offset,
+            failed_attempts,
+            member: self.membership.find_member(holder)?.name.clone(),
+        })
+    }
+
+    pub(crate) fn first_due_redriven(&self, partition: u32) -> Option<u64> {
+        self.cursor(partition)
+            .inspect(|progress| progress.window.first_due_redriven())
+    }
+
     /// Returns `true` if a publish to some partition must wait until this group advances.
     pub(crate) fn is_keeping_full(&self) -> bool {
         self.partitions()

@@ -60,6 +60,8 @@ pub(crate) use dead_letters::{CopyPayload, CopyToRecord, DeadLetterConfig};
 pub(crate) use exhausted::Payloads;
 pub(crate) use filter::{AnyFilter, BatchFilter};
 pub(crate) use idle_members::IdleMembers;
+#[cfg(feature = "admin")]
+pub(crate) use inspection::InFlightRecord;
 pub(crate) use loading::DiskAccess;
 pub(crate) use membership::{Member, MemberKind, Worker};
 pub(crate) use progress::Collected;

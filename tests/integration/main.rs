@@ -5,6 +5,7 @@
     reason = "a failed publish returns its value"
 )]
 
+mod admin;
 mod affinity;
 mod asynchronous;
 mod backpressure;

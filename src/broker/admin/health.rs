@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use super::stalls::{Pending, Unchanged};
 use super::views::Health;
 use crate::types::Position;
 use crate::types::stats::{Diagnosis, GroupPartitionStats, Limit, PartitionStatus};
@@ -16,8 +17,9 @@ pub(super) struct Symptoms<'a> {
     pub(super) diagnosis: &'a Diagnosis,
     pub(super) is_paused: bool,
     pub(super) has_member: bool,
-    /// The time without progress, once that is long enough to count as a stall.
-    pub(super) stalled_for: Option<Duration>,
+    pub(super) pending: &'a Pending,
+    pub(super) unchanged: Unchanged,
+    pub(super) stall_threshold: Duration,
     /// The groups that this one runs after.
     pub(super) upstream: &'a [String],
     /// A full topic to which the group's handlers publish.
@@ -39,7 +41,7 @@ impl Symptoms<'_> {
         if diagnosis.status == PartitionStatus::StorageFailed {
             return (Health::Stalled, self.describe_storage_failure());
         }
-        if stats.unacked == 0 {
+        if stats.unacked == 0 && self.pending.is_empty() {
             return (Health::Idle, "Every record is settled.".into());
         }
         if diagnosis.status == PartitionStatus::NotOwned {
@@ -51,8 +53,8 @@ impl Symptoms<'_> {
             return (Health::Stalled, reason);
         }
 
-        if let Some(time) = self.stalled_for {
-            return (Health::Stalled, self.describe_stall(time));
+        if let Some(reason) = self.describe_stall() {
+            return (Health::Stalled, reason);
         }
         if stats.waiting > 0 || diagnosis.failed_attempts > 0 {
             return (Health::Retrying, self.describe_retries());
@@ -60,11 +62,15 @@ impl Symptoms<'_> {
         (Health::Working, "Records are being delivered.".into())
     }
 
-    fn oldest(&self) -> Position {
+    fn position(&self, offset: u64) -> Position {
         Position {
             partition: self.partition,
-            offset: self.diagnosis.offset,
+            offset,
         }
+    }
+
+    fn oldest(&self) -> Position {
+        self.position(self.diagnosis.offset)
     }
 
     fn describe_storage_failure(&self) -> String {
@@ -76,59 +82,68 @@ impl Symptoms<'_> {
         format!("Delivery has stopped at record {}. {cause}", self.oldest())
     }
 
-    fn describe_stall(&self, time: Duration) -> String {
+    /// Returns the reason for a stall, if there is one.
+    fn describe_stall(&self) -> Option<String> {
         let Self {
-            stats, diagnosis, ..
+            pending, unchanged, ..
         } = self;
-        let time = describe_duration(time);
-        let oldest = self.oldest();
+
+        let longest = unchanged.longest();
+        if pending.is_empty() || longest < self.stall_threshold {
+            return None;
+        }
 
         if let Some(topic) = self.full_topic {
-            return format!(
+            let time = describe_duration(longest);
+            return Some(format!(
                 "Its handlers have waited at least {time} for room in topic `{topic}`, which is full."
-            );
+            ));
         }
 
-        if diagnosis.status == PartitionStatus::InFlight {
-            let member = match &diagnosis.member {
-                Some(name) => format!("Member `{name}`"),
-                None => "A member".into(),
-            };
-            return format!(
-                "{member} has had record {oldest} in flight for at least {time}. \
-                 Its handler is slow or hung."
-            );
+        match &pending.in_flight {
+            Some(record) if unchanged.in_flight >= self.stall_threshold => Some(format!(
+                "Member `{}` has had record {} in flight for at least {}. \
+                 Its handler is slow or hung.",
+                record.member,
+                self.position(record.offset),
+                describe_duration(unchanged.in_flight),
+            )),
+            _ => Some(self.describe_wait_of(self.position(pending.next?))),
         }
+    }
+
+    /// Explains why the next record is not settled, although no member has had it for long.
+    fn describe_wait_of(&self, next: Position) -> String {
+        let diagnosis = self.diagnosis;
+        let time = describe_duration(self.unchanged.next);
 
         if let Some(limit @ (Limit::MaxWaiting(_) | Limit::MaxBytes(_))) = diagnosis.limit {
             return format!("Too many records wait for a retry: {limit}.");
         }
-        if diagnosis.failed_attempts > 0 && stats.cursor == oldest.offset {
+
+        let is_blocking = next == self.oldest() && next.offset == self.stats.cursor;
+        if is_blocking && diagnosis.failed_attempts > 0 {
             let attempts = count(diagnosis.failed_attempts.into(), "attempt");
             return format!(
-                "Record {oldest} has failed {attempts}, and later records wait for its retry."
+                "Record {next} has failed {attempts}, and later records wait for its retry."
             );
         }
 
-        // The oldest record may be in the retry queue. The stall is then at the cursor.
-        let next = Position {
-            offset: stats.cursor,
-            ..oldest
-        };
         match diagnosis.status {
             PartitionStatus::WaitingForUpstream => {
-                let groups = self.upstream.join("` and `");
+                let groups = self.upstream.join("` or `");
                 format!("Record {next} has waited at least {time} for upstream group `{groups}`.")
             }
             PartitionStatus::WaitingForStorage => {
                 format!("Record {next} has waited at least {time} for the storage.")
             }
-            _ if stats.in_flight > 0 => format!(
-                "Record {next} has not been settled for at least {time}. A handler is slow or hung."
+            _ if diagnosis.was_deferred => format!(
+                "Record {next} has been deferred for at least {time}, \
+                 because its handler cannot publish or its key is in progress."
             ),
             _ => format!(
-                "No member has received record {next} for at least {time}. \
-                 The members are busy elsewhere, or do not ask for records."
+                "No member has received record {next} for at least {time}. The members are busy \
+                 elsewhere, wait for a batch to fill, or do not ask for records."
             ),
         }
     }

@@ -39,7 +39,9 @@ impl Payload {
         let result = serde_json::to_writer(&mut text, value);
 
         if text.is_exceeded {
-            return Self::Truncated(String::from_utf8_lossy(&text.bytes).into_owned());
+            // The limit can be in the middle of a character.
+            let whole = text.bytes.utf8_chunks().map(|chunk| chunk.valid());
+            return Self::Truncated(whole.collect());
         }
 
         // Parsing also limits the depth, so that no later use of the value can overflow a stack.

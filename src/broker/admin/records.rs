@@ -51,7 +51,7 @@ pub(super) fn read_page(
     let mut records = Vec::new();
     let mut next = offsets.start;
     while next < offsets.end {
-        // A reader keeps publishers from overwriting its page, so each one borrows a single record,
+        // A reader keeps its page and the values on it alive, so each one borrows a single record,
         // and only until the formatter returns.
         let mut reader = Reader::new(log.ring().clone());
         let record = match reader.fetch(next, 1) {

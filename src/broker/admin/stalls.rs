@@ -8,12 +8,41 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::group::GroupState;
+use crate::group::{GroupState, InFlightRecord};
 use crate::sync::Mutex;
 use crate::time::Timestamp;
-use crate::types::stats::{Diagnosis, GroupPartitionStats, PartitionStatus};
 
-/// The partitions that had unsettled records when they were last seen.
+/// The records on which a partition's progress depends.
+#[derive(Clone)]
+pub(super) struct Pending {
+    /// The oldest record that a member has.
+    pub(super) in_flight: Option<InFlightRecord>,
+    /// The offset of the record that must be settled or delivered next.
+    pub(super) next: Option<u64>,
+    /// The group's count of replayed records. A seek can bring back the records that were seen.
+    pub(super) replayed: u64,
+}
+
+impl Pending {
+    pub(super) fn is_empty(&self) -> bool {
+        self.in_flight.is_none() && self.next.is_none()
+    }
+}
+
+/// For how long each of those records has been the same. A time is zero if there is no record.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Unchanged {
+    pub(super) in_flight: Duration,
+    pub(super) next: Duration,
+}
+
+impl Unchanged {
+    pub(super) fn longest(self) -> Duration {
+        self.in_flight.max(self.next)
+    }
+}
+
+/// The partitions that had pending records when they were last seen.
 #[derive(Default)]
 pub(super) struct Stalls(Mutex<HashMap<PartitionId, Observed>>);
 
@@ -23,71 +52,54 @@ type PartitionId = (usize, u32);
 struct Observed {
     /// This keeps another group from getting the same address.
     group: Weak<GroupState>,
-    /// A backward seek can bring a partition back to the state that was seen.
-    replayed: u64,
-    /// The cursor, while records wait at it.
-    cursor: Option<Seen<u64>>,
-    /// The offset and the failed attempts of the oldest record, while it is in flight. If it is a
-    /// retry, the cursor has passed it.
-    delivery: Option<Seen<(u64, u32)>>,
-}
-
-#[derive(Clone, Copy)]
-struct Seen<T> {
-    value: T,
-    since: Timestamp,
-}
-
-impl<T: PartialEq> Seen<T> {
-    fn update(old: Option<Self>, value: Option<T>, now: Timestamp) -> Option<Self> {
-        let value = value?;
-
-        match old {
-            Some(old) if old.value == value => Some(old),
-            _ => Some(Self { value, since: now }),
-        }
-    }
+    pending: Pending,
+    in_flight_since: Timestamp,
+    next_since: Timestamp,
 }
 
 impl Stalls {
-    /// Notes the state of a partition. If it should be making progress, returns for how long it has
-    /// not.
+    /// Compares a partition's pending records with those of the previous call.
     pub(super) fn observe(
         &self,
         group: &Arc<GroupState>,
         partition: u32,
-        stats: &GroupPartitionStats,
-        diagnosis: &Diagnosis,
+        pending: &Pending,
         now: Timestamp,
-    ) -> Option<Duration> {
-        let is_in_flight = diagnosis.status == PartitionStatus::InFlight;
-        let delivery = is_in_flight.then_some((diagnosis.offset, diagnosis.failed_attempts));
-        let cursor = (stats.cursor < stats.end).then_some(stats.cursor);
-
+    ) -> Unchanged {
         let id = partition_id(group, partition);
         let mut partitions = self.0.lock();
         let old = partitions.remove(&id);
-        let old = old.filter(|old| old.replayed == stats.counters.replayed);
 
-        let new = Observed {
+        let mut new = Observed {
             group: Arc::downgrade(group),
-            replayed: stats.counters.replayed,
-            cursor: Seen::update(old.as_ref().and_then(|old| old.cursor), cursor, now),
-            delivery: Seen::update(old.as_ref().and_then(|old| old.delivery), delivery, now),
+            pending: pending.clone(),
+            in_flight_since: now,
+            next_since: now,
         };
-        let times = [
-            new.cursor.map(|seen| seen.since),
-            new.delivery.map(|seen| seen.since),
-        ];
-        let since = times.into_iter().flatten().min()?;
+        if let Some(old) = old.filter(|old| old.pending.replayed == pending.replayed) {
+            if pending.in_flight.is_some() && pending.in_flight == old.pending.in_flight {
+                new.in_flight_since = old.in_flight_since;
+            }
+            if pending.next.is_some() && pending.next == old.pending.next {
+                new.next_since = old.next_since;
+            }
+        }
 
-        // Removing the deleted groups only before the table grows takes constant time per call.
+        let unchanged = Unchanged {
+            in_flight: now.saturating_duration_since(new.in_flight_since),
+            next: now.saturating_duration_since(new.next_since),
+        };
+
+        // Deleted groups are removed only when the table is full, which amortizes the scan.
         if partitions.len() == partitions.capacity() {
             partitions.retain(|_, observed| observed.group.strong_count() > 0);
+
+            let len = partitions.len();
+            partitions.reserve(len);
         }
         partitions.insert(id, new);
 
-        Some(now.saturating_duration_since(since))
+        unchanged
     }
 
     /// Notes that a partition is not expected to make progress.

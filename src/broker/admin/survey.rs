@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::health::{Symptoms, describe_waiting};
 use super::records::retained_offsets;
-use super::stalls::Stalls;
+use super::stalls::{Pending, Stalls, Unchanged};
 use super::views::{
     BackendKind, GroupDescription, GroupSummary, Health, PartitionDescription, TopicDescription,
     TopicSummary,
@@ -17,7 +17,7 @@ use crate::broker::topic_state::{Entry, TopicState};
 use crate::group::GroupState;
 use crate::time::Timestamp;
 use crate::types::error::Error;
-use crate::types::stats::{GroupStats, PartitionStatus};
+use crate::types::stats::{Diagnosis, GroupPartitionStats, GroupStats, PartitionStatus};
 
 pub(super) struct Survey<'a> {
     stalls: &'a Stalls,
@@ -109,16 +109,17 @@ impl<'a> Survey<'a> {
             let diagnosis = topic.backend.diagnose(group, partition)?;
             let has_member = with_member.contains(&partition);
 
+            let pending = self.pending(group, partition, progress, &diagnosis);
+
+            // The time without progress counts only while a member could make some.
             let is_owned = diagnosis.status != PartitionStatus::NotOwned;
-            let mut unchanged_for = None;
-            if has_member && is_owned && !stats.paused {
-                unchanged_for = self
-                    .stalls
-                    .observe(group, partition, progress, &diagnosis, self.now);
+            let mut unchanged = Unchanged::default();
+            if has_member && is_owned && !stats.paused && !pending.is_empty() {
+                unchanged = self.stalls.observe(group, partition, &pending, self.now);
+                longest_unchanged = longest_unchanged.max(Some(unchanged.longest()));
             } else {
                 self.stalls.forget(group, partition);
             }
-            longest_unchanged = longest_unchanged.max(unchanged_for);
 
             let waits_for_upstream = diagnosis.status == PartitionStatus::WaitingForUpstream;
             if !waits_for_upstream && full_topic.is_none() {
@@ -131,7 +132,9 @@ impl<'a> Survey<'a> {
                 diagnosis: &diagnosis,
                 is_paused: stats.paused,
                 has_member,
-                stalled_for: unchanged_for.filter(|&time| time >= stall_threshold),
+                pending: &pending,
+                unchanged,
+                stall_threshold,
                 upstream: &after,
                 full_topic: full_topic.as_deref(),
             };
@@ -165,6 +168,33 @@ impl<'a> Survey<'a> {
             members: stats.members,
             partitions,
         })
+    }
+
+    /// Returns the records on which the progress of a partition depends.
+    fn pending(
+        &self,
+        group: &GroupState,
+        partition: u32,
+        stats: &GroupPartitionStats,
+        diagnosis: &Diagnosis,
+    ) -> Pending {
+        // The cursor passes the records of the retry queue, which are pending once they are due.
+        let next = if stats.cursor < stats.end {
+            Some(stats.cursor)
+        } else {
+            let is_due = |at| at <= self.now;
+            let retry = diagnosis.next_retries.first();
+            let due = retry.filter(|retry| retry.retry_at.is_some_and(is_due));
+
+            let due = due.map(|retry| retry.position.offset);
+            due.or_else(|| group.first_due_redriven(partition))
+        };
+
+        Pending {
+            in_flight: group.oldest_in_flight(partition),
+            next,
+            replayed: stats.counters.replayed,
+        }
     }
 
     /// Returns the name of a full topic to which a group publishes.

@@ -714,8 +714,7 @@ impl<T: 'static> TopicConfig<T> {
     /// letter. Its result appears as JSON. A topic in memory shows no values without one.
     ///
     /// The function runs only when an operator reads a record, on the thread of that call. It
-    /// borrows the record as a handler does, so publishers cannot overwrite that part of the ring
-    /// until it returns. A panic is shown instead of the value.
+    /// delays neither publishers nor members, and a panic is shown instead of the value.
     ///
     /// # Examples
     ///

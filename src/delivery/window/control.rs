@@ -54,6 +54,14 @@ impl Window {
         retries.map_or_else(Vec::new, |retries| retries.records_by_key())
     }
 
+    /// Returns the lowest redriven record that a member could receive now.
+    #[cfg(feature = "admin")]
+    pub(crate) fn first_due_redriven(&self) -> Option<u64> {
+        let (offset, _) = self.retries.as_ref()?.redriven().due_from(0).next()?;
+
+        Some(offset)
+    }
+
     /// Describes those results of [`records_by_key`](Self::records_by_key) that are still waiting.
     #[cfg(feature = "admin")]
     pub(crate) fn describe_keys(&self, partition: u32, keys: &[(u64, u64)]) -> Vec<(Retry, u64)> {
