@@ -132,8 +132,10 @@ fn hung_delivery_is_stalled_after_the_threshold_until_it_is_settled() {
         assert_health(&admin, "g", Health::Stalled, reason);
 
         batch.ack()?;
+        let batch = consumer.try_recv(1)?;
         assert_health(&admin, "g", Health::Working, "Records are being delivered.");
-        consumer.try_recv(1)?.ack()?;
+
+        batch.ack()?;
         assert_health(&admin, "g", Health::Idle, "Every record is settled.");
         assert_eq!(summary(&admin, "g").unchanged_for, None);
         Ok(())
