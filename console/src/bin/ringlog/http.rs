@@ -109,19 +109,9 @@ impl Client {
             self.get(C::NAME, call)?
         };
 
-        self.send(request, Some(self.timeout))
-    }
-
-    /// Returns the path of the backup on the program's machine. This takes as long as it needs.
-    pub(crate) fn backup(&self, name: &str) -> Result<String> {
-        #[derive(serde::Deserialize)]
-        struct Created {
-            path: String,
-        }
-
-        let request = self.post("backup", &Backup { name: name.into() })?;
-        let created: Created = self.send(request, None)?;
-        Ok(created.path)
+        // A backup takes as long as its data needs.
+        let timeout = (C::NAME != Backup::NAME).then_some(self.timeout);
+        self.send(request, timeout)
     }
 
     fn get(&self, name: &str, parameters: &impl Serialize) -> Result<Request<Vec<u8>>> {
@@ -133,9 +123,12 @@ impl Client {
     }
 
     fn post(&self, name: &str, body: &impl Serialize) -> Result<Request<Vec<u8>>> {
+        let random = || getrandom::u64().expect("the system has random numbers");
+        let key = format!("{:016x}{:016x}", random(), random());
+
         Request::post(format!("{}api/{name}", self.base))
             .header(header::CONTENT_TYPE, "application/json")
-            .header("Idempotency-Key", format!("{:032x}", fastrand::u128(..)))
+            .header("Idempotency-Key", key)
             .body(serde_json::to_vec(body).expect("all keys are strings"))
             .map_err(invalid_request)
     }
@@ -218,8 +211,10 @@ impl Client {
             (401 | 403, _) => Status::NotAuthorized,
             // The response is from a proxy, or from another part of the program.
             (_, None) => Status::Unreachable,
+            // The console does not answer to this host name.
+            (421, _) => Status::Unreachable,
             (404, _) => Status::NotFound,
-            (400 | 409 | 422, _) => Status::Usage,
+            (400 | 422, _) => Status::Usage,
             (503, _) => Status::Unhealthy,
             _ => Status::Failed,
         };

@@ -166,7 +166,7 @@ fn examine_broker(overview: &Overview) -> Vec<Finding> {
         let mut finding = Finding::new(Kind::StorageFailed, &message);
 
         if problem.contains("disk is full") {
-            let advice = "Make room on that disk. If the problem stays, restart the program.";
+            let advice = "Make room on that disk, and restart the program. What was stored is intact.";
             finding.details.push(advice.into());
         } else if finding.message.contains("`ringlog salvage`") {
             let advice = "Stop the program first. These commands work on its directory.";

@@ -6,6 +6,7 @@ use std::{fs, io};
 use indicatif::HumanBytes;
 use ringlog::Error;
 use ringlog::durable::{Directory, Progress, SalvageReport};
+use ringlog_console::protocol::Backup;
 use serde_json::json;
 
 use crate::failure::{Failure, Result, Status};
@@ -77,13 +78,13 @@ pub(crate) fn backup(args: &BackupArgs, target: &Target, out: &Output) -> Result
     let name = &args.destination;
 
     let created = match &target.kind {
-        Kind::Console(client) => {
+        Kind::Console(_) => {
             out.confirm(&[format!(
                 "This makes the program copy its stored data to `{name}` in its backup directory."
             )])?;
 
             let _spinner = out.spinner("Backing up");
-            client.backup(name)?
+            target.call(&Backup { name: name.clone() })?.path
         }
         Kind::Directory { admin, path } => {
             let destination = Destination::check(name.as_ref())?;
@@ -92,13 +93,13 @@ pub(crate) fn backup(args: &BackupArgs, target: &Target, out: &Output) -> Result
             destination
                 .fill(|| with_bar("Backing up", out, |progress| admin.backup(name, progress)))
                 .map_err(|failure| suggest_salvage(failure, path))?;
-            name.clone()
+            name.into()
         }
     };
 
     out.result(
         &json!({ "path": created }),
-        &format!("Wrote the backup to {created}."),
+        &format!("Wrote the backup to {}.", created.display()),
     );
     Ok(Status::Success)
 }

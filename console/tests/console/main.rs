@@ -1,0 +1,5 @@
+//! The tests of the console and the `ringlog` command.
+
+#[cfg(feature = "cli")]
+mod command;
+mod serving;
