@@ -27,6 +27,8 @@ mod dead_letter;
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 mod decode;
 mod delay_store;
+#[cfg(feature = "admin")]
+pub(crate) mod encoded;
 #[cfg(feature = "jetstream")]
 pub(crate) mod jetstream;
 mod memory;

@@ -87,6 +87,15 @@ impl Crashes {
         *self == Self::default()
     }
 
+    /// Returns the state with which to start.
+    pub(crate) fn after_stop(self, has_crashed: bool) -> Self {
+        if has_crashed {
+            self.after_crash()
+        } else {
+            self.after_clean_stop()
+        }
+    }
+
     /// Returns the state with which to start if the previous process has stopped cleanly.
     pub(crate) fn after_clean_stop(self) -> Self {
         Self {

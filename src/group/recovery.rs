@@ -12,7 +12,6 @@ use crate::delivery::recovery::{Crashes, Restart};
 use crate::executor::SuspectId;
 use crate::time::Timestamp;
 use crate::trace;
-use crate::types::policy::StartAt;
 
 /// Called by a backend.
 impl GroupState {
@@ -24,8 +23,7 @@ impl GroupState {
 
         // These groups resume at a committed offset, which can be far behind their checkpoint's end.
         let settings = &self.settings;
-        let uses_own_store = settings.start == StartAt::Committed && settings.store.is_some();
-        restart.repeats_settled |= uses_own_store || settings.window.conflates;
+        restart.repeats_settled |= settings.resumes_from_store() || settings.window.conflates;
 
         let now = self.runtime().clock.now();
         let is_searching = self.update_recovery(partition, |progress| {

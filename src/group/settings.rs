@@ -74,6 +74,11 @@ impl<G> Settings<G> {
         !self.ephemeral && !self.has_generated_name
     }
 
+    /// Returns `true` if the group resumes from the user's offset store, whatever its topic stores.
+    pub(crate) fn resumes_from_store(&self) -> bool {
+        self.start == StartAt::Committed && self.store.is_some()
+    }
+
     /// Returns how far publishers may get ahead of the group's committed offset in `log`.
     pub(super) fn gating_capacity(&self, log: &Log) -> u64 {
         if self.window.drops_records() {

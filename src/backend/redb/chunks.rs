@@ -7,6 +7,8 @@ use super::format::{Chunk, Key, TopicRow, corrupt};
 use super::store::{Row, Store};
 use crate::backend::AnyCodec;
 use crate::backend::decode::{decode_records, undecodable};
+#[cfg(feature = "admin")]
+use crate::backend::encoded::{EncodedRecord, EncodedRecords};
 use crate::log::{Decode, Read, ReadStored};
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
@@ -19,6 +21,9 @@ const MIN_READ_BYTES: usize = 8 * 1024;
 const MAX_SLOT_BYTES: usize = 256 * 1024;
 /// An estimate of the memory that a slot needs besides its payload.
 const SLOT_OVERHEAD: usize = 16;
+
+/// Why a record has no payload.
+const UNENCODABLE: &str = "the value could not be encoded when it was stored";
 
 /// The chunks of one partition.
 #[derive(Clone)]
@@ -114,6 +119,36 @@ impl Chunks {
         }
     }
 
+    /// Does what [`ReadStored::find_time`] does. This is a binary search over the offsets.
+    pub(super) fn find_time(&self, time: Timestamp, end: u64) -> Result<Option<u64>, StorageError> {
+        let mut candidates = 0..end;
+        let mut first = None;
+
+        while !candidates.is_empty() {
+            let middle = candidates.start.midpoint(candidates.end);
+            let chunk = self.first_after(middle, |row| {
+                let chunk = Chunk::parse(row.value?)?;
+                let found = chunk.find_time(time)?;
+                Ok((chunk.offsets, chunk.max_time, found))
+            })?;
+
+            let Some((offsets, max_time, found)) = chunk else {
+                candidates.end = middle;
+                continue;
+            };
+
+            if max_time < time {
+                candidates.start = offsets.end;
+            } else {
+                // The record that has the maximum is in an earlier chunk if none is found.
+                first = Some(found.unwrap_or(offsets.end));
+                candidates.end = offsets.start.min(middle);
+            }
+        }
+
+        Ok(first)
+    }
+
     pub(super) fn missing(&self, offset: u64) -> StorageError {
         self.locate(offset, &corrupt("the record is missing"))
     }
@@ -129,6 +164,71 @@ impl Chunks {
 
         StorageError::new(error.kind(), details)
     }
+}
+
+/// Reading for an operator.
+#[cfg(feature = "admin")]
+impl Chunks {
+    /// Returns the end of the first chunks below `end` whose records are all older than `time`.
+    #[cfg(not(ringlog_loom))]
+    pub(super) fn expired_end(&self, time: Timestamp, end: u64) -> Result<u64, StorageError> {
+        let Some(first_kept) = self.find_time(time, end)? else {
+            return Ok(end);
+        };
+
+        let start = self.first_after(first_kept, |row| {
+            Ok(Chunk::parse(row.value?)?.offsets.start)
+        })?;
+        Ok(start.unwrap_or(end).min(end))
+    }
+
+    /// Reads the first of `offsets`, and those that follow it in the same chunk. A chunk that is
+    /// damaged or lost is not an error, because the records after it can still be read.
+    pub(super) fn read_encoded(&self, offsets: Range<u64>) -> Result<EncodedRecords, StorageError> {
+        let read = self.first_after(offsets.start, |row| {
+            let end = Key::last_number_in(row.key).ok_or_else(|| corrupt("a key is malformed"))?;
+
+            let read = row.value.and_then(|value| records_of(value, end, &offsets));
+            Ok(read.unwrap_or_else(|error| {
+                EncodedRecords::unavailable(offsets.start..end, error.details())
+            }))
+        })?;
+
+        // Retention has removed every chunk since the caller chose the offsets.
+        Ok(read.unwrap_or(EncodedRecords {
+            records: Vec::new(),
+            next: offsets.end,
+        }))
+    }
+}
+
+/// Returns the records among `offsets` of a chunk whose key has this `end`.
+#[cfg(feature = "admin")]
+fn records_of(
+    value: &[u8],
+    end: u64,
+    offsets: &Range<u64>,
+) -> Result<EncodedRecords, StorageError> {
+    let chunk = Chunk::parse(value)?;
+    if chunk.is_lost() {
+        return Err(corrupt("a salvage has not found them"));
+    }
+
+    let mut records = Vec::new();
+    for record in chunk.records()?.parse()? {
+        if offsets.contains(&record.offset) {
+            let bytes = record.payload.map(<[u8]>::to_vec);
+
+            records.push(EncodedRecord {
+                offset: record.offset,
+                timestamp: Some(record.timestamp),
+                bytes: bytes.ok_or_else(|| UNENCODABLE.into()),
+            });
+        }
+    }
+
+    let next = end.min(offsets.end);
+    Ok(EncodedRecords { records, next })
 }
 
 /// The chunks of one partition, as groups read them.
@@ -183,13 +283,12 @@ impl ReadStored for DecodedChunks {
         }
 
         if payloads.is_empty() {
-            let reason = "the value could not be encoded when it was stored";
             return Ok(undecodable(
                 topic,
                 position,
                 records[first].timestamp,
                 None,
-                reason,
+                UNENCODABLE,
             ));
         }
         decode_records(&*self.codec, topic, position, &payloads, decode)
@@ -211,33 +310,7 @@ impl ReadStored for DecodedChunks {
         timestamp.ok().flatten().flatten()
     }
 
-    /// This is a binary search over the offsets.
     fn find_time(&self, time: Timestamp, end: u64) -> Result<Option<u64>, StorageError> {
-        let mut candidates = 0..end;
-        let mut first = None;
-
-        while !candidates.is_empty() {
-            let middle = candidates.start.midpoint(candidates.end);
-            let chunk = self.chunks.first_after(middle, |row| {
-                let chunk = Chunk::parse(row.value?)?;
-                let found = chunk.find_time(time)?;
-                Ok((chunk.offsets, chunk.max_time, found))
-            })?;
-
-            let Some((offsets, max_time, found)) = chunk else {
-                candidates.end = middle;
-                continue;
-            };
-
-            if max_time < time {
-                candidates.start = offsets.end;
-            } else {
-                // The record that has the maximum is in an earlier chunk if none is found.
-                first = Some(found.unwrap_or(offsets.end));
-                candidates.end = offsets.start.min(middle);
-            }
-        }
-
-        Ok(first)
+        self.chunks.find_time(time, end)
     }
 }

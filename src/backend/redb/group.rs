@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use super::catalog::{read_group, read_rows};
+use super::catalog::{read_group, read_row};
 use super::dead_letters::{DeadLetterSnapshot, DeadLetterWriter, restore_ids};
 use super::format::{GroupField, GroupRow, Key, corrupt};
 use super::retries::{self, PartitionSnapshot};
@@ -13,6 +13,7 @@ use crate::delivery::checkpoint::{Checkpoint, Resumed};
 use crate::delivery::progress::Progress;
 use crate::delivery::withheld::Withheld;
 use crate::group::{GroupState, RestoredGroup, TopicLogs};
+use crate::log::ClockReading;
 use crate::ring::GatingSequence;
 use crate::types::storage::StorageError;
 
@@ -27,38 +28,53 @@ pub(super) fn restore(
     name: &Arc<str>,
 ) -> Result<RestoredGroup, StorageError> {
     let key = Key::group(topic.log_id, name);
-    let offsets: Vec<u64> = read_rows(store, &key.field(GroupField::Offset))?;
-    let withheld: Vec<Vec<Range<u64>>> = read_rows(store, &key.field(GroupField::Withheld))?;
-
-    // The first save of a group writes both rows of every partition in one transaction.
-    let has_all_or_none = offsets.is_empty() || offsets.len() == topic.logs.len();
-    if !has_all_or_none || withheld.len() != offsets.len() {
-        let details = format!("some offsets of {}/{name} are missing", topic.name);
-        return Err(corrupt(details));
-    }
-
     let mut restored = RestoredGroup::default();
-    for (partition, (offset, ranges)) in (0..).zip(offsets.into_iter().zip(withheld)) {
-        let mut withheld = Withheld::new(0);
-        for range in ranges {
-            withheld.insert(range, 0);
+
+    // The first save of a group writes the rows of every partition in one transaction.
+    let has_rows = |field| store.first(key.field(field).prefixed(), |_| Ok(()));
+    let is_stored = has_rows(GroupField::Offset)?.or(has_rows(GroupField::Withheld)?);
+
+    if is_stored.is_some() {
+        for (partition, log) in (0..).zip(topic.logs.iter()) {
+            let end = log.ring().end();
+            let state = restore_partition(store, &key, partition, end, log.read_clock())?;
+            restored.partitions.push(state);
         }
-
-        let log = &topic.logs[partition as usize];
-        let unsettled =
-            retries::restore(store, &key, partition, log.ring().end(), log.read_clock())?;
-
-        restored.partitions.push((
-            offset,
-            Resumed {
-                withheld,
-                unsettled,
-            },
-        ));
     }
 
     restored.dead_letters.ids = restore_ids(store, &key)?;
     Ok(restored)
+}
+
+/// Reads the offset and the other state of a stored group in a partition that ends at `log_end`.
+pub(super) fn restore_partition(
+    store: &dyn Store,
+    group: &Key,
+    partition: u32,
+    log_end: u64,
+    clock: ClockReading,
+) -> Result<(u64, Resumed), StorageError> {
+    let key = |field| group.field(field).number(partition);
+    let offset: Option<u64> = read_row(store, &key(GroupField::Offset))?;
+    let ranges: Option<Vec<Range<u64>>> = read_row(store, &key(GroupField::Withheld))?;
+
+    let Some((offset, ranges)) = offset.zip(ranges) else {
+        let name = Key::group_name_in(&group.0).unwrap_or_default();
+        return Err(corrupt(format!(
+            "some offsets of group `{name}` are missing"
+        )));
+    };
+
+    let mut withheld = Withheld::new(0);
+    for range in ranges {
+        withheld.insert(range, 0);
+    }
+
+    let resumed = Resumed {
+        withheld,
+        unsettled: retries::restore(store, group, partition, log_end, clock)?,
+    };
+    Ok((offset, resumed))
 }
 
 /// The state of a group at one time.
@@ -74,6 +90,7 @@ pub(super) struct GroupWriter {
     group: Weak<GroupState>,
     key: Key,
     is_restored: bool,
+    has_own_offsets: bool,
     /// Empty until the group is first saved.
     partitions: Vec<PartitionSnapshot>,
     /// Whether the retry queues have been saved, so that only their changes need to be.
@@ -100,6 +117,7 @@ impl GroupWriter {
             group: Arc::downgrade(group),
             key,
             is_restored: group.is_restored,
+            has_own_offsets: group.settings.resumes_from_store(),
             partitions: Vec::new(),
             has_saved_queues: false,
             dead_letters: DeadLetterWriter::default(),
@@ -228,6 +246,10 @@ impl GroupWriter {
             } else {
                 changes.push(Change::Remove(all));
             }
+
+            if self.has_own_offsets {
+                changes.push(self.key.field(GroupField::HasOwnOffsets).put(&()));
+            }
         }
 
         if self.saved_row != Some(self.row) {
@@ -271,25 +293,35 @@ impl GroupWriter {
         new.save(old, &self.key, partition, changes);
 
         let old = old.map(|old| &old.checkpoint);
-        let new = &new.checkpoint;
-        let key = |field| self.key.field(field).number(partition);
+        save_checkpoint(&self.key, partition, old, &new.checkpoint, changes);
+    }
+}
 
-        if old.is_none_or(|old| old.offset() != new.offset()) {
-            changes.push(key(GroupField::Offset).put(&new.offset()));
-        }
+/// Adds the offset, the crashes and the withheld records of `new` where they differ from `old`.
+pub(super) fn save_checkpoint(
+    group: &Key,
+    partition: u32,
+    old: Option<&Checkpoint>,
+    new: &Checkpoint,
+    changes: &mut Vec<Change>,
+) {
+    let key = |field| group.field(field).number(partition);
 
-        let crashes = new.crashes.unwrap_or_default();
-        if old.and_then(|old| old.crashes).unwrap_or_default() != crashes {
-            changes.push(if crashes.is_empty() {
-                Change::Remove(key(GroupField::Crashes).prefixed())
-            } else {
-                key(GroupField::Crashes).put(&crashes)
-            });
-        }
+    if old.is_none_or(|old| old.offset() != new.offset()) {
+        changes.push(key(GroupField::Offset).put(&new.offset()));
+    }
 
-        if old.is_none_or(|old| old.withheld != new.withheld) {
-            let ranges = Vec::from_iter(new.withheld.ranges());
-            changes.push(key(GroupField::Withheld).put(&ranges));
-        }
+    let crashes = new.crashes.unwrap_or_default();
+    if old.and_then(|old| old.crashes).unwrap_or_default() != crashes {
+        changes.push(if crashes.is_empty() {
+            Change::Remove(key(GroupField::Crashes).prefixed())
+        } else {
+            key(GroupField::Crashes).put(&crashes)
+        });
+    }
+
+    if old.is_none_or(|old| old.withheld != new.withheld) {
+        let ranges = Vec::from_iter(new.withheld.ranges());
+        changes.push(key(GroupField::Withheld).put(&ranges));
     }
 }

@@ -261,11 +261,7 @@ impl StoredTopic {
 
         for partition in 0..self.row.settings.partitions {
             let stored: Crashes = read_row(store, &prefix.number(partition))?.unwrap_or_default();
-            let crashes = if has_crashed {
-                stored.after_crash()
-            } else {
-                stored.after_clean_stop()
-            };
+            let crashes = stored.after_stop(has_crashed);
 
             if !crashes.is_empty() {
                 partitions.push((partition, crashes));

@@ -54,6 +54,49 @@ impl Admin {
         Self(Arc::new(Running::new(broker, threshold)))
     }
 
+    /// Opens the directory of a program that is not running.
+    ///
+    /// The results are what a broker would find if it started now, so they leave out the records
+    /// that are older than their topic's [`max_age`](crate::TopicConfig::max_age). They lack what
+    /// only the program knows: formatters, the keys of dead letters, counters, stages and outputs.
+    /// Reading changes no byte. As with a [`Directory`](crate::durable::Directory), a broker cannot
+    /// open the directory while a handle is reading it.
+    ///
+    /// [`seek`](Self::seek) has the effect that it has in a running broker, and changes all
+    /// partitions in one transaction. It refuses [`StartAt::Committed`], a group that
+    /// [drops records](crate::Overflow), and one that resumes from its own offset store. The other
+    /// changes and [`diagnose`](Self::diagnose) return [`Error::InvalidConfig`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Directory::open`](crate::durable::Directory::open).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::admin::Admin;
+    /// use ringlog::{Broker, GroupConfig, StartAt, TopicConfig};
+    ///
+    /// # let path = tempfile::tempdir().unwrap();
+    /// let broker = Broker::open(&path)?;
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new().durable())?;
+    /// jobs.group("workers", GroupConfig::earliest())?;
+    /// jobs.publish(7)?;
+    /// broker.close();
+    ///
+    /// let admin = Admin::open(&path)?;
+    /// assert_eq!(admin.group("jobs", "workers")?.summary.lag, 1);
+    /// admin.seek("jobs", "workers", None, StartAt::Latest)?;
+    /// assert_eq!(admin.group("jobs", "workers")?.summary.lag, 0);
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[cfg(all(feature = "durable", not(ringlog_loom)))]
+    pub fn open(directory: impl AsRef<std::path::Path>) -> Result<Self, Error> {
+        let stopped = super::stopped::Stopped::open(directory.as_ref())?;
+
+        Ok(Self(Arc::new(stopped)))
+    }
+
     /// Returns the totals of all topics and groups, with the stalled groups first.
     ///
     /// Deliveries do not read the clock, so a handler that hangs is recognized by comparing calls.

@@ -6,10 +6,14 @@
 pub(super) mod formatter;
 pub(crate) mod handle;
 mod health;
+mod message_pack;
 pub(crate) mod payload;
 mod records;
 mod running;
 mod stalls;
+#[cfg(all(feature = "durable", not(ringlog_loom)))]
+mod stopped;
 mod survey;
 mod target;
+mod text;
 pub(crate) mod views;

@@ -1,14 +1,25 @@
 //! A payload in a form that does not depend on its type.
 
-use std::io;
-
 use serde::{Deserialize, Serialize};
+
+use super::message_pack;
+use super::text::{self, LimitedText, hex, valid_prefix};
 
 /// A record's value, for display.
 ///
 /// It is JSON if the topic has a [formatter](crate::TopicConfig::format_with), or else if its codec
 /// is self-describing, as MessagePack and JSON are. It is serialized as an object with the fields
 /// `format` and `value`.
+///
+/// # Codecs
+///
+/// | Name | Shown as |
+/// |---|---|
+/// | `json` | JSON. An integer beyond 64 bits is rounded. |
+/// | `msgpack` | JSON. Binary data and 128-bit integers are strings such as `"0x00ff"`. NaN, infinities and all keys are strings too. |
+/// | `raw` | A JSON string if the bytes are UTF-8 |
+///
+/// The values of other codecs, and malformed ones, are shown as [`Bytes`](Self::Bytes).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "format", content = "value", rename_all = "snake_case")]
 #[non_exhaustive]
@@ -31,57 +42,84 @@ pub enum Payload {
 
 impl Payload {
     /// The most bytes of text that a payload has.
-    pub const MAX_LEN: usize = 16 * 1024;
+    pub const MAX_LEN: usize = text::MAX_LEN;
+
+    /// Converts what the codec with this [name](crate::admin::Payload#codecs) has written.
+    ///
+    /// This runs no user code and accepts any bytes. Its memory is limited by
+    /// [`MAX_LEN`](Self::MAX_LEN), and its time by the number of bytes.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::admin::Payload;
+    ///
+    /// let payload = Payload::from_stored("msgpack", &[0x92, 7, 8]);
+    /// assert_eq!(payload, Payload::Json([7, 8].into()));
+    /// ```
+    pub fn from_stored(codec: &str, bytes: &[u8]) -> Self {
+        let converted = match codec {
+            "msgpack" => Self::from_message_pack(bytes),
+            "json" => Self::from_json(bytes),
+            "raw" => std::str::from_utf8(bytes).ok().map(Self::from_value),
+            _ => None,
+        };
+
+        converted.unwrap_or_else(|| Self::Bytes {
+            hex: hex(&bytes[..bytes.len().min(Self::MAX_LEN / 2)]),
+            len: bytes.len() as u64,
+        })
+    }
+
+    fn from_message_pack(bytes: &[u8]) -> Option<Self> {
+        let mut text = LimitedText::default();
+        let is_valid = message_pack::write_as_json(bytes, &mut text);
+
+        (is_valid || text.is_exceeded()).then(|| Self::from_text(text))
+    }
+
+    fn from_json(bytes: &[u8]) -> Option<Self> {
+        if bytes.len() <= Self::MAX_LEN {
+            // Writing the value can take more bytes than it had, as with `1e9`.
+            let json: serde_json::Value = serde_json::from_slice(bytes).ok()?;
+            return Some(Self::from_value(json));
+        }
+
+        // A parser reaches the end of the start of a valid value without finding another error.
+        let start = &bytes[..Self::MAX_LEN];
+        let parsed = serde_json::from_slice::<serde_json::Value>(start);
+        let may_be_valid = parsed.err().is_none_or(|error| error.is_eof());
+
+        may_be_valid.then(|| Self::Truncated(valid_prefix(start).into()))
+    }
 
     /// Converts a value to JSON. This stops at the limit, so a huge value costs no more than that.
-    pub(super) fn from_value(value: &impl Serialize) -> Self {
-        let mut text = LimitedBuffer::default();
-        let result = serde_json::to_writer(&mut text, value);
+    pub(super) fn from_value(value: impl Serialize) -> Self {
+        let mut text = LimitedText::default();
 
-        if text.is_exceeded {
-            // The limit can be in the middle of a character.
-            let whole = text.bytes.utf8_chunks().map(|chunk| chunk.valid());
-            return Self::Truncated(whole.collect());
+        match serde_json::to_writer(&mut text, &value) {
+            Err(error) if !text.is_exceeded() => Self::not_json(&error),
+            _ => Self::from_text(text),
+        }
+    }
+
+    fn from_text(text: LimitedText) -> Self {
+        if text.is_exceeded() {
+            return Self::Truncated(text.into_string());
         }
 
         // Parsing also limits the depth, so that no later use of the value can overflow a stack.
-        match result.and_then(|()| serde_json::from_slice(&text.bytes)) {
+        match serde_json::from_str(&text.into_string()) {
             Ok(json) => Self::Json(json),
-            Err(error) => Self::Unavailable(format!("the value cannot be shown as JSON: {error}")),
+            Err(error) => Self::not_json(&error),
         }
     }
 
-    /// Converts what the codec with this name has written. This runs no user code.
-    pub(super) fn from_stored(_codec: &str, bytes: &[u8]) -> Self {
-        let shown = bytes.iter().take(Self::MAX_LEN / 2);
-
-        Self::Bytes {
-            hex: shown.map(|byte| format!("{byte:02x}")).collect(),
-            len: bytes.len() as u64,
-        }
-    }
-}
-
-/// A buffer that fails when it is asked to hold more than [`Payload::MAX_LEN`] bytes.
-#[derive(Default)]
-struct LimitedBuffer {
-    bytes: Vec<u8>,
-    is_exceeded: bool,
-}
-
-impl io::Write for LimitedBuffer {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = Payload::MAX_LEN - self.bytes.len();
-        self.bytes.extend(&bytes[..bytes.len().min(room)]);
-
-        if bytes.len() > room {
-            self.is_exceeded = true;
-            return Err(io::ErrorKind::FileTooLarge.into());
-        }
-        Ok(bytes.len())
+    fn not_json(error: &serde_json::Error) -> Self {
+        Self::Unavailable(format!("the value cannot be shown as JSON: {error}"))
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+    pub(super) fn of_empty_dead_letter() -> Self {
+        Self::Unavailable("the dead letter has no payload".into())
     }
 }

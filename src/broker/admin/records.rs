@@ -5,9 +5,11 @@ use std::ops::Range;
 
 use super::payload::Payload;
 use super::views::{DeadLetterView, RecordPage, RecordView};
+use crate::backend::encoded::EncodedRecords;
 use crate::broker::topic_state::Entry;
 use crate::ring::Reader;
 use crate::sync::unwind;
+use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::causes::WithCauses;
 use crate::types::dead_letter::AnyDeadLetter;
@@ -16,13 +18,79 @@ use crate::types::error::Error;
 /// The most bytes of a dead letter's error that its view has.
 const MAX_ERROR_LEN: usize = 4096;
 
-/// Returns the offsets of a page: `limit` of them from `from` on, or else the last ones.
-pub(super) fn page_offsets(retained: &Range<u64>, from: Option<u64>, limit: usize) -> Range<u64> {
-    let limit = limit as u64;
-    let start = from.unwrap_or(retained.end.saturating_sub(limit));
-    let start = start.clamp(retained.start, retained.end);
+/// Collects the records of a page, from as many reads as that takes.
+pub(super) struct PageBuilder {
+    partition: u32,
+    page: RecordPage,
+    end: u64,
+    /// An earlier record has expired. Storage can still have it, because it removes whole chunks.
+    oldest_time: Timestamp,
+}
 
-    start..start.saturating_add(limit).min(retained.end)
+impl PageBuilder {
+    /// Begins a page of `limit` offsets from `from` on, or else of the last ones.
+    pub(super) fn new(
+        partition: u32,
+        retained: Range<u64>,
+        from: Option<u64>,
+        limit: usize,
+        oldest_time: Timestamp,
+    ) -> Self {
+        let limit = limit as u64;
+        let start = from.unwrap_or(retained.end.saturating_sub(limit));
+        let start = start.clamp(retained.start, retained.end);
+
+        Self {
+            partition,
+            end: start.saturating_add(limit).min(retained.end),
+            oldest_time,
+            page: RecordPage {
+                retained,
+                records: Vec::new(),
+                next: start,
+            },
+        }
+    }
+
+    /// Returns the offsets that have yet to be read, if there are any.
+    pub(super) fn missing(&self) -> Option<Range<u64>> {
+        (self.page.next < self.end).then_some(self.page.next..self.end)
+    }
+
+    /// Adds the result of a read. `convert` receives the offset and the bytes of each record.
+    pub(super) fn extend(&mut self, read: EncodedRecords, convert: impl Fn(u64, &[u8]) -> Payload) {
+        debug_assert!(read.next > self.page.next, "a read makes progress");
+
+        for record in read.records {
+            self.push(record.offset, record.timestamp, || match record.bytes {
+                Ok(bytes) => convert(record.offset, &bytes),
+                Err(reason) => Payload::Unavailable(reason),
+            });
+        }
+        self.page.next = read.next;
+    }
+
+    fn push(
+        &mut self,
+        offset: u64,
+        timestamp: Option<Timestamp>,
+        payload: impl FnOnce() -> Payload,
+    ) {
+        if timestamp.is_some_and(|time| time < self.oldest_time) {
+            return;
+        }
+
+        let partition = self.partition;
+        self.page.records.push(RecordView {
+            position: Position { partition, offset },
+            timestamp,
+            payload: payload(),
+        });
+    }
+
+    pub(super) fn finish(self) -> RecordPage {
+        self.page
+    }
 }
 
 /// Returns the offsets of the records that each partition retains.
@@ -45,12 +113,9 @@ pub(super) fn read_page(
     let log = log.ok_or(Error::PartitionNotFound(partition))?;
 
     let (start, end) = log.bounds();
-    let retained = start.offset..end;
-    let offsets = page_offsets(&retained, from, limit);
+    let mut page = PageBuilder::new(partition, start.offset..end, from, limit, Timestamp::ZERO);
 
-    let mut records = Vec::new();
-    let mut next = offsets.start;
-    while next < offsets.end {
+    while let Some(Range { start: next, .. }) = page.missing() {
         // A reader keeps its page and the values on it alive, so each one borrows a single record,
         // and only until the formatter returns.
         let mut reader = Reader::new(log.ring().clone());
@@ -71,21 +136,12 @@ pub(super) fn read_page(
         drop(reader);
 
         if let Some((timestamp, formatted)) = record {
-            let offset = next;
-            records.push(RecordView {
-                position: Position { partition, offset },
-                timestamp,
-                payload: formatted.into_payload(),
-            });
+            page.push(next, timestamp, || formatted.into_payload());
         }
-        next += 1;
+        page.page.next += 1;
     }
 
-    Ok(RecordPage {
-        retained,
-        records,
-        next,
-    })
+    Ok(page.finish())
 }
 
 pub(super) fn view_dead_letter(topic: &Entry, dead_letter: &AnyDeadLetter) -> DeadLetterView {
@@ -95,7 +151,7 @@ pub(super) fn view_dead_letter(topic: &Entry, dead_letter: &AnyDeadLetter) -> De
         (Some(value), _) if presenter.has_formatter() => presenter.format(value).into_payload(),
         (_, Some(bytes)) => Payload::from_stored("", bytes),
         (Some(value), None) => presenter.format(value).into_payload(),
-        (None, None) => Payload::Unavailable("the dead letter has no payload".into()),
+        (None, None) => Payload::of_empty_dead_letter(),
     };
 
     DeadLetterView {

@@ -1,5 +1,6 @@
 //! Durable topics.
 
+mod admin;
 mod background;
 mod codecs;
 mod containment;

@@ -33,6 +33,7 @@ pub(crate) enum GroupField {
     Waiting = b'r',
     Unsettled = b'u',
     Withheld = b'w',
+    HasOwnOffsets = b'x',
 }
 
 impl Key {

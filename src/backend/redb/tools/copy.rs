@@ -35,9 +35,19 @@ pub(crate) fn backup(
         Ok(())
     };
 
+    copy_to(&*storage.store, target, progress, check_open)
+}
+
+/// Copies a store to the directory `target`. Stops if `check` fails.
+pub(super) fn copy_to(
+    source: &dyn Store,
+    target: &Path,
+    progress: impl FnMut(Progress),
+    check: impl Fn() -> Result<(), StorageError> + Send,
+) -> Result<(), Error> {
     with_progress(progress, |reporter| {
         let mut file = NewFile::create(target)?;
-        copy_rows(&*storage.store, &mut file, reporter, check_open)?;
+        copy_rows(source, &mut file, reporter, check)?;
         file.finish().map(drop)
     })
 }

@@ -11,7 +11,7 @@ use super::progress::{Progress, Reporter, with_progress};
 use super::salvage::{SalvageReport, salvage};
 use crate::backend::dead_letter::DeadLetterRow;
 use crate::backend::redb::catalog::{
-    Catalog, TopicInfo, describe_topic, read_group, read_partition,
+    Catalog, TopicInfo, describe_topic, group_names, read_group, read_partition, read_row,
 };
 use crate::backend::redb::chunks::Chunks;
 use crate::backend::redb::database::{Access, RedbStore};
@@ -19,7 +19,8 @@ use crate::backend::redb::delayed::DelayedRows;
 use crate::backend::redb::format::{
     Chunk, DelayKey, DelayedRow, GroupField, Key, TopicRow, corrupt, parse,
 };
-use crate::backend::redb::store::Store;
+use crate::backend::redb::store::{Change, Store};
+use crate::delivery::recovery::Crashes;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetterId;
@@ -54,8 +55,8 @@ const CACHE_BYTES: usize = 16 << 20;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub struct Directory {
-    store: Arc<dyn Store>,
-    catalog: Catalog,
+    pub(super) store: Arc<dyn Store>,
+    pub(super) catalog: Catalog,
 }
 
 /// A stored record whose payload has not been decoded.
@@ -246,7 +247,7 @@ impl Directory {
         }))
     }
 
-    fn find_topic(&self, name: &str) -> Result<&TopicRow, Error> {
+    pub(super) fn find_topic(&self, name: &str) -> Result<&TopicRow, Error> {
         let row = self.catalog.topics.iter().find(|row| row.name == name);
 
         row.ok_or_else(|| Error::TopicNotFound(name.into()))
@@ -428,24 +429,67 @@ impl Directory {
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn delete_undecodable_delayed(path: impl AsRef<Path>, topic: &str) -> Result<u64, Error> {
-        let directory = Self::open_with(path.as_ref(), Access::Write)?;
-        let store = &directory.store;
-        let topic = directory.find_topic(topic)?;
+        Self::change(path.as_ref(), |directory, changes| {
+            let store = &directory.store;
+            let topic = directory.find_topic(topic)?;
+
+            let mut count = 0_u64;
+            for (partition, summary) in DelayedRows::summaries(&**store, topic)? {
+                if summary.postponed > 0 {
+                    count = count.saturating_add(summary.postponed);
+
+                    let rows = DelayedRows::new(store.clone(), topic, partition);
+                    rows.remove_postponed(summary, changes)?;
+                }
+            }
+            Ok(count)
+        })
+    }
+
+    /// Locks a directory for writing, and commits the changes that `plan` adds unless it fails.
+    ///
+    /// Closing the file marks it as stopped cleanly. If the last broker has crashed, the same
+    /// transaction therefore counts that crash for every group, as the next broker would have.
+    pub(super) fn change<R>(
+        path: &Path,
+        plan: impl FnOnce(&Self, &mut Vec<Change>) -> Result<R, Error>,
+    ) -> Result<R, Error> {
+        let directory = Self::open_with(path, Access::Write)?;
 
         let mut changes = Vec::new();
-        let mut count = 0_u64;
-        for (partition, summary) in DelayedRows::summaries(&**store, topic)? {
-            if summary.postponed > 0 {
-                count = count.saturating_add(summary.postponed);
-
-                let rows = DelayedRows::new(store.clone(), topic, partition);
-                rows.remove_postponed(summary, &mut changes)?;
-            }
+        if directory.store.was_left_open() {
+            directory.count_crash(&mut changes)?;
         }
 
-        store.commit(&changes)?;
-        store.close(None)?;
-        Ok(count)
+        let counted = changes.len();
+        let result = plan(&directory, &mut changes);
+        if result.is_err() {
+            changes.truncate(counted);
+        }
+
+        directory.store.commit(&changes)?;
+        directory.store.close(None)?;
+        result
+    }
+
+    fn count_crash(&self, changes: &mut Vec<Change>) -> Result<(), StorageError> {
+        let store = &*self.store;
+
+        for topic in &self.catalog.topics {
+            for name in group_names(store, topic.log_id)? {
+                let group = Key::group(topic.log_id, &name);
+                if read_group(store, &group)?.is_none() {
+                    continue;
+                }
+
+                for partition in 0..topic.settings.partitions {
+                    let key = group.field(GroupField::Crashes).number(partition);
+                    let stored: Crashes = read_row(store, &key)?.unwrap_or_default();
+                    changes.push(key.put(&stored.after_crash()));
+                }
+            }
+        }
+        Ok(())
     }
 }
 
@@ -456,7 +500,7 @@ impl fmt::Debug for Directory {
 }
 
 impl RawDeadLetter {
-    fn from_row(id: DeadLetterId, row: DeadLetterRow) -> Self {
+    pub(super) fn from_row(id: DeadLetterId, row: DeadLetterRow) -> Self {
         Self {
             id,
             position: Position {

@@ -7,6 +7,10 @@ mod fuzzing;
 mod progress;
 mod salvage;
 mod salvage_delayed;
+#[cfg(feature = "admin")]
+mod seek;
+#[cfg(feature = "admin")]
+mod stopped;
 
 pub use copy::CompactReport;
 pub(crate) use copy::backup;
@@ -15,3 +19,7 @@ pub use directory::{Directory, RawDeadLetter, RawDelayed, RawRecord};
 pub use fuzzing::decode_for_fuzzing;
 pub use progress::Progress;
 pub use salvage::{LostRecords, SalvageReport};
+#[cfg(feature = "admin")]
+pub(crate) use seek::Seek;
+#[cfg(feature = "admin")]
+pub(crate) use stopped::{StoppedGroup, StoppedTopic};

@@ -1,0 +1,176 @@
+//! Writing any MessagePack value as JSON text.
+//!
+//! The text is written while the value is read, so the work ends when the text reaches its limit,
+//! whatever lengths the bytes claim. What JSON lacks becomes a string:
+//!
+//! | MessagePack | JSON |
+//! |---|---|
+//! | Binary data, which includes serde's 128-bit integers | `"0x00ff"` |
+//! | An extension | `[5, "0x00ff"]`, with its type first |
+//! | A float that is not finite | `"NaN"`, `"inf"` or `"-inf"` |
+//! | A key that is not a string | a string with the key's JSON text |
+
+use std::fmt;
+use std::io::Write;
+
+use serde::Serialize;
+use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
+
+use super::text::{LimitedText, MAX_LEN, hex};
+
+/// This is above what the codec writes, and below what the JSON parser accepts.
+const MAX_DEPTH: usize = 100;
+
+/// Returns `false` if the bytes do not start with a value, or the text has reached its limit.
+pub(super) fn write_as_json(bytes: &[u8], text: &mut LimitedText) -> bool {
+    let writer = ValueWriter {
+        text,
+        prefix: "",
+        depth: 0,
+    };
+
+    // This deserializer borrows strings, and so allocates nothing.
+    let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
+    if writer.deserialize(&mut deserializer).is_err() {
+        return false;
+    }
+
+    // It cannot tell its position, but only the end of the bytes makes reading a marker fail.
+    let rest = deserializer.deserialize_unit(de::IgnoredAny);
+    matches!(rest, Err(rmp_serde::decode::Error::InvalidMarkerRead(_)))
+}
+
+/// Writes one value.
+struct ValueWriter<'a> {
+    text: &'a mut LimitedText,
+    /// The separator that precedes the value.
+    prefix: &'static str,
+    depth: usize,
+}
+
+impl ValueWriter<'_> {
+    fn write<E: de::Error>(&mut self, text: &str) -> Result<(), E> {
+        self.text.write_all(text.as_bytes()).map_err(E::custom)
+    }
+
+    fn write_json<E: de::Error>(&mut self, value: impl Serialize) -> Result<(), E> {
+        serde_json::to_writer(&mut *self.text, &value).map_err(E::custom)
+    }
+
+    fn child(&mut self, prefix: &'static str) -> ValueWriter<'_> {
+        ValueWriter {
+            text: self.text,
+            prefix,
+            depth: self.depth + 1,
+        }
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for ValueWriter<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(mut self, deserializer: D) -> Result<(), D::Error> {
+        if self.depth > MAX_DEPTH {
+            return Err(de::Error::custom("the value is nested too deeply"));
+        }
+
+        self.write(self.prefix)?;
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for ValueWriter<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("any value")
+    }
+
+    fn visit_unit<E: de::Error>(mut self) -> Result<(), E> {
+        self.write("null")
+    }
+
+    fn visit_bool<E: de::Error>(mut self, value: bool) -> Result<(), E> {
+        self.write_json(value)
+    }
+
+    fn visit_i64<E: de::Error>(mut self, value: i64) -> Result<(), E> {
+        self.write_json(value)
+    }
+
+    fn visit_u64<E: de::Error>(mut self, value: u64) -> Result<(), E> {
+        self.write_json(value)
+    }
+
+    fn visit_f32<E: de::Error>(mut self, value: f32) -> Result<(), E> {
+        // As an `f64`, 0.1 would have many more digits.
+        if value.is_finite() {
+            return self.write_json(value);
+        }
+        self.visit_f64(value.into())
+    }
+
+    fn visit_f64<E: de::Error>(mut self, value: f64) -> Result<(), E> {
+        if value.is_finite() {
+            return self.write_json(value);
+        }
+        self.write_json(value.to_string())
+    }
+
+    fn visit_str<E: de::Error>(mut self, value: &str) -> Result<(), E> {
+        self.write_json(value)
+    }
+
+    fn visit_bytes<E: de::Error>(mut self, bytes: &[u8]) -> Result<(), E> {
+        let shown = &bytes[..bytes.len().min(MAX_LEN)];
+
+        self.write_json(format!("0x{}", hex(shown)))
+    }
+
+    /// An extension is a sequence of its type and its data.
+    fn visit_newtype_struct<D: Deserializer<'de>>(self, extension: D) -> Result<(), D::Error> {
+        extension.deserialize_any(self)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut elements: A) -> Result<(), A::Error> {
+        self.write("[")?;
+
+        let mut separator = "";
+        while elements.next_element_seed(self.child(separator))?.is_some() {
+            separator = ",";
+        }
+        self.write("]")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<(), A::Error> {
+        self.write("{")?;
+
+        let mut separator = "";
+        loop {
+            let mut key = LimitedText::default();
+            let key_writer = ValueWriter {
+                text: &mut key,
+                prefix: "",
+                depth: self.depth + 1,
+            };
+
+            match entries.next_key_seed(key_writer) {
+                Ok(None) => return self.write("}"),
+                Err(error) if !key.is_exceeded() => return Err(error),
+                // A key that exceeds the limit makes the whole text exceed it.
+                Ok(Some(())) | Err(_) => {}
+            }
+
+            let key = key.into_string();
+            self.write(separator)?;
+            if key.starts_with('"') {
+                self.write(&key)?;
+            } else {
+                self.write_json(&key)?;
+            }
+
+            entries.next_value_seed(self.child(":"))?;
+            separator = ",";
+        }
+    }
+}
