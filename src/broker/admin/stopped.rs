@@ -1,7 +1,6 @@
 //! The admin API of a directory that no broker has open.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
@@ -17,7 +16,6 @@ use crate::backend::redb::tools::{
     self, Directory, RawDeadLetter, Seek, StoppedGroup, StoppedTopic,
 };
 use crate::backend::redb::{GroupInfo, TopicInfo};
-use crate::delivery::window::Window;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetterId;
@@ -157,8 +155,8 @@ impl Target for Stopped {
             let mut retries = Vec::new();
 
             loop {
-                let window = group.resume(from.partition)?.window;
-                retries.extend(window.retries(from, limit - retries.len()));
+                let state = group.partition(from.partition)?;
+                retries.extend(state.retries(from.offset, limit - retries.len()));
 
                 from.partition += 1;
                 from.offset = 0;
@@ -174,9 +172,7 @@ impl Target for Stopped {
             let mut keys = Vec::new();
 
             for partition in group.topic.partitions() {
-                let window = group.resume(partition)?.window;
-
-                for (oldest, waiting) in window.describe_keys(partition, &records_by_key(&window)) {
+                for (oldest, waiting) in group.partition(partition)?.delayed_keys() {
                     keys.push(DelayedKey { oldest, waiting });
                 }
 
@@ -295,26 +291,21 @@ fn describe_group(
     let mut partitions = Vec::new();
     let mut delayed_keys = 0;
     for (partition, retained) in (0..).zip(&topic_info.partitions) {
-        let progress = group.resume(partition)?;
-        let window = &progress.window;
-        delayed_keys += records_by_key(window).len() as u64;
+        let state = group.partition(partition)?;
+        delayed_keys += state.delayed_keys().len() as u64;
 
-        let unsettled = progress.needed_records(retained.end);
-        let unacked = total(&unsettled, |offsets| offsets.end - offsets.start);
+        let unacked = state.unsettled_below(retained.end);
         let (health, reason) = assess(unacked);
-
-        // In partition order, a failed record waits in the window and not in the retry queue.
-        let has_queue = !group.config.is_partition_order();
 
         partitions.push(PartitionDescription {
             partition,
             health,
             reason,
-            committed: window.committed(),
+            committed: state.committed(),
             end: retained.end,
             unacked,
             in_flight: 0,
-            waiting: if has_queue { window.waiting() } else { 0 },
+            waiting: state.waiting(),
         });
     }
 
@@ -362,19 +353,6 @@ fn assess(unacked: u64) -> (Health, String) {
     }
 
     (Health::Stalled, "The program is not running.".into())
-}
-
-/// Returns the offset of each delayed key's oldest record, and the number of the key's records.
-fn records_by_key(window: &Window) -> Vec<(u64, u64)> {
-    let mut keys = HashMap::new();
-
-    for offset in window.retry_queue_offsets(0) {
-        if let Some(key) = window.waiting_record(offset).and_then(|record| record.key) {
-            let (_, count) = keys.entry(key).or_insert((offset, 0));
-            *count += 1;
-        }
-    }
-    keys.into_values().collect()
 }
 
 fn view_dead_letter(codec: &str, dead_letter: RawDeadLetter) -> DeadLetterView {

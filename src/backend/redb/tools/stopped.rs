@@ -3,6 +3,7 @@
 //! A group's state is not interpreted here a second time. Its rows are given to a [`Progress`], as
 //! they are when a broker declares the group, and that answers the questions.
 
+use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::Arc;
@@ -18,11 +19,11 @@ use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::progress::Progress;
 use crate::log::ClockReading;
 use crate::time::Timestamp;
-use crate::types::LogStart;
 use crate::types::dead_letter::DeadLetterId;
 use crate::types::error::Error;
-use crate::types::stats::StorageStats;
+use crate::types::stats::{Retry, StorageStats};
 use crate::types::storage::StorageError;
+use crate::types::{LogStart, Position};
 
 /// A topic of a directory at one wall time.
 #[derive(Clone, Copy)]
@@ -36,7 +37,15 @@ pub(crate) struct StoppedTopic<'a> {
 pub(crate) struct StoppedGroup<'a> {
     pub(crate) topic: StoppedTopic<'a>,
     pub(super) key: Key,
-    pub(crate) config: Arc<WindowConfig>,
+    pub(super) config: Arc<WindowConfig>,
+}
+
+/// The state of such a group in one partition.
+pub(crate) struct StoppedPartition {
+    index: u32,
+    /// In partition order, a failed record waits in the window instead.
+    has_retry_queue: bool,
+    progress: Progress,
 }
 
 impl Directory {
@@ -183,8 +192,16 @@ impl<'a> StoppedTopic<'a> {
 }
 
 impl StoppedGroup<'_> {
+    pub(crate) fn partition(&self, index: u32) -> Result<StoppedPartition, Error> {
+        Ok(StoppedPartition {
+            index,
+            has_retry_queue: !self.config.is_partition_order(),
+            progress: self.resume(index)?,
+        })
+    }
+
     /// Returns the state in which the group would resume a partition. This reads its retry queue.
-    pub(crate) fn resume(&self, partition: u32) -> Result<Progress, Error> {
+    pub(super) fn resume(&self, partition: u32) -> Result<Progress, Error> {
         let (start, end) = self.topic.bounds(partition)?;
 
         // The due times are then wall times.
@@ -225,5 +242,49 @@ impl StoppedGroup<'_> {
         })?;
 
         Ok(page)
+    }
+}
+
+impl StoppedPartition {
+    pub(crate) fn committed(&self) -> u64 {
+        self.progress.window.committed()
+    }
+
+    pub(crate) fn unsettled_below(&self, end: u64) -> u64 {
+        let unsettled = self.progress.needed_records(end);
+
+        unsettled.iter().map(|run| run.end - run.start).sum()
+    }
+
+    /// Returns the number of records in the retry queue.
+    pub(crate) fn waiting(&self) -> u64 {
+        if !self.has_retry_queue {
+            return 0;
+        }
+        self.progress.window.waiting()
+    }
+
+    pub(crate) fn retries(&self, offset: u64, limit: usize) -> Vec<Retry> {
+        let partition = self.index;
+
+        self.progress
+            .window
+            .retries(Position { partition, offset }, limit)
+    }
+
+    /// Returns the oldest record of each delayed key, and the number of the key's records.
+    pub(crate) fn delayed_keys(&self) -> Vec<(Retry, u64)> {
+        let window = &self.progress.window;
+
+        // The records are inherited, so the retry queue has not sorted them by key.
+        let mut keys = HashMap::new();
+        for offset in window.retry_queue_offsets(0) {
+            if let Some(key) = window.waiting_record(offset).and_then(|record| record.key) {
+                let (_, count) = keys.entry(key).or_insert((offset, 0));
+                *count += 1;
+            }
+        }
+
+        window.describe_keys(self.index, &Vec::from_iter(keys.into_values()))
     }
 }
