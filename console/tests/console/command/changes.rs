@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use ringlog::admin::GroupDescription;
 use serde_json::json;
@@ -34,7 +35,10 @@ fn without_a_terminal_or_yes_a_change_is_described_and_refused() {
         ("redrive orders billing --all", "delivers 2 dead letters"),
         ("delete-dead-letters orders billing --all", "deletes 2"),
         ("seek orders billing --to latest", "skips about 1 unsettled"),
-        ("seek orders billing --to 0", "about 2 settled records again"),
+        (
+            "seek orders billing --to 0",
+            "about 2 settled records again",
+        ),
         ("backup copy", "to `copy`"),
     ] {
         let printed = shop.command(line).exits(DECLINED);
@@ -144,6 +148,6 @@ fn redrive_of_all_delivers_each_once_even_if_it_fails_again() {
     let printed = program.command("redrive t g --all --yes").succeeds();
     printed.prints("Redrove 1,001 dead letters.");
 
-    program.broker.drain().unwrap();
+    program.broker.drain(Duration::from_secs(60)).unwrap();
     assert_eq!(calls.load(Ordering::Relaxed), LEN);
 }

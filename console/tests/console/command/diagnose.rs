@@ -101,7 +101,9 @@ fn failure_of_the_storage_comes_first() {
 
     let broker = ringlog::Broker::open(program.directory()).unwrap();
     let numbers = ringlog::TopicConfig::<u32>::new().durable();
-    let topic = broker.create_topic("t", numbers.replace_stored_settings()).unwrap();
+    let topic = broker
+        .create_topic("t", numbers.replace_stored_settings())
+        .unwrap();
     let group = topic.group("g", GroupConfig::earliest()).unwrap();
     let mut consumer = group.consumer("worker").unwrap();
     assert!(consumer.recv(1).is_err());

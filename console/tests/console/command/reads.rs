@@ -4,7 +4,6 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 use ringlog::GroupConfig;
-use ringlog::config::RetentionPolicy;
 use serde_json::{Value, json};
 
 use super::support::*;
@@ -109,7 +108,7 @@ fn tail_takes_the_last_records_from_all_partitions() {
 #[test]
 fn tail_reports_a_gap_follows_new_records_and_ends_when_its_pipe_closes() {
     let program = Program::in_memory();
-    let config = config().capacity(2).retention(RetentionPolicy::Limits);
+    let config = config().capacity(2);
     let topic = program.topic("t", config);
     publish(&topic, 0..5);
 
@@ -209,6 +208,27 @@ fn help_has_the_exit_statuses_and_completions_need_no_target() {
     let help = ringlog("--help").succeeds();
     help.prints("7 The change was not confirmed");
 
-    ringlog("completions bash").succeeds().prints("dead-letters");
+    ringlog("completions bash")
+        .succeeds()
+        .prints("dead-letters");
     ringlog("topics").exits(USAGE).notes("RINGLOG_URL");
+}
+
+/// A parser has a limit on the depth, and a response is a few levels deeper than its payloads.
+#[test]
+fn deeply_nested_payload_does_not_make_its_page_unreadable() {
+    let program = Program::in_memory();
+    let nest = |&depth: &usize| (0..depth).fold(json!(0), |inner, _| json!([inner]));
+    let config = ringlog::TopicConfig::new().format_with(nest);
+    let topic = program.broker.create_topic("t", config).unwrap();
+
+    for depth in [100, 101, 127] {
+        topic.publish(depth).unwrap();
+    }
+
+    let formats = program
+        .command("tail t --json")
+        .succeeds()
+        .each("/payload/format");
+    assert_eq!(formats, ["json", "unavailable", "unavailable"]);
 }

@@ -29,7 +29,9 @@ pub(super) const ONCE: RetryPolicy = RetryPolicy::fixed(1, Duration::ZERO);
 pub(super) fn ringlog(line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ringlog"));
 
-    command.env_remove("RINGLOG_URL").env_remove("RINGLOG_TOKEN");
+    command
+        .env_remove("RINGLOG_URL")
+        .env_remove("RINGLOG_TOKEN");
     command.args(line.split_whitespace()).stdin(Stdio::null());
     command
 }
@@ -220,7 +222,9 @@ impl Program {
             command.args(["--dir", "data"]);
         }
 
-        command.args(line.split_whitespace()).current_dir(&self.root);
+        command
+            .args(line.split_whitespace())
+            .current_dir(&self.root);
         command
     }
 

@@ -59,7 +59,12 @@ pub(crate) struct RedriveArgs {
 
     /// With --all, dead letters are redriven 1,000 at a time. Stop if none of a batch is settled
     /// for this long
-    #[arg(long, default_value = "30s", value_name = "DURATION", conflicts_with = "ids")]
+    #[arg(
+        long,
+        default_value = "30s",
+        value_name = "DURATION",
+        conflicts_with = "ids"
+    )]
     wait: humantime::Duration,
 }
 
@@ -207,7 +212,9 @@ pub(crate) fn redrive(args: &RedriveArgs, target: &Target, out: &Output) -> Resu
     let mut report = RedriveReport::default();
     redrive_in_batches(args, &ids, &mut report, target, out)
         .map_err(|failure| mention_progress(failure, "redriven", report.accepted))?;
-    let remaining = ids.len().saturating_sub(report.accepted + report.refused.len());
+    let remaining = ids
+        .len()
+        .saturating_sub(report.accepted + report.refused.len());
 
     print_redrive(&report, remaining, out);
     if report.accepted > 0 && (group.summary.paused || group.summary.members == 0) {

@@ -166,7 +166,8 @@ fn examine_broker(overview: &Overview) -> Vec<Finding> {
         let mut finding = Finding::new(Kind::StorageFailed, &message);
 
         if problem.contains("disk is full") {
-            let advice = "Make room on that disk, and restart the program. What was stored is intact.";
+            let advice =
+                "Make room on that disk, and restart the program. What was stored is intact.";
             finding.details.push(advice.into());
         } else if finding.message.contains("`ringlog salvage`") {
             let advice = "Stop the program first. These commands work on its directory.";
@@ -374,7 +375,10 @@ fn next_commands(group: &GroupSummary, kind: Kind, target: &Target) -> Result<Ve
         && group.members > 0
         && stalled.waiting == 0
     {
-        let tail = format!("tail --partition {} --from {} -n 1", stalled.partition, stalled.committed);
+        let tail = format!(
+            "tail --partition {} --from {} -n 1",
+            stalled.partition, stalled.committed
+        );
         commands.push(target.suggest(&tail, &[&group.topic]));
     }
 

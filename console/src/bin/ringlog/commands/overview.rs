@@ -119,7 +119,10 @@ pub(crate) fn groups(args: &GroupsArgs, target: &Target, out: &Output) -> Result
         }
     });
 
-    let has_stalled = overview.groups.iter().any(|it| it.health == Health::Stalled);
+    let has_stalled = overview
+        .groups
+        .iter()
+        .any(|it| it.health == Health::Stalled);
     if !out.is_json() && (has_stalled || !overview.problems.is_empty()) {
         let command = target.suggest("diagnose", &[]);
         out.note(&format!("To see what is wrong: {command}"));

@@ -112,7 +112,10 @@ pub(crate) fn retry_now(args: &RetryNowArgs, target: &Target, out: &Output) -> R
 
     let result = json!({ "retried": is_retried });
     if is_retried {
-        out.result(&result, &format!("The retry of record {record} is due now."));
+        out.result(
+            &result,
+            &format!("The retry of record {record} is due now."),
+        );
         return Ok(Status::Success);
     }
 

@@ -225,8 +225,11 @@ impl<'a> Destination<'a> {
     /// Fails unless `path` is an empty directory, or a new name in an existing one.
     fn check(path: &'a Path) -> Result<Self> {
         let refuse = |reason: &str| {
-            Failure::usage(format!("cannot copy to {}: {reason}", text::quote_path(path)))
-                .hint("Name a new or empty directory whose parent exists.")
+            Failure::usage(format!(
+                "cannot copy to {}: {reason}",
+                text::quote_path(path)
+            ))
+            .hint("Name a new or empty directory whose parent exists.")
         };
 
         let exists = match fs::read_dir(path).map(|mut entries| entries.next()) {
