@@ -245,6 +245,8 @@ fn invalid_request(error: ureq::http::Error) -> Failure {
 
 #[cfg(feature = "tls")]
 fn tls_config() -> ureq::tls::TlsConfig {
+    // rustls prefers aws-lc for its post-quantum algorithms, but that is a large C library.
+    #[allow(deprecated)]
     let provider = rustls::crypto::ring::default_provider();
 
     ureq::tls::TlsConfig::builder()

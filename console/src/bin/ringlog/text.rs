@@ -37,12 +37,24 @@ pub(crate) fn duration(duration: Duration) -> String {
     }
 }
 
+/// Returns the time since `time` in its largest unit, such as "3h".
+pub(crate) fn age(time: Timestamp) -> String {
+    let age = Timestamp::from(SystemTime::now()).saturating_duration_since(time);
+
+    match age.as_secs() {
+        seconds @ 0..120 => format!("{seconds}s"),
+        seconds @ 120..7200 => format!("{}m", seconds / 60),
+        seconds @ 7200..172_800 => format!("{}h", seconds / 3600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
 pub(crate) fn payload(payload: &Payload) -> String {
     match payload {
         Payload::Json(value) => value.to_string(),
         Payload::Truncated(start) => format!("{start}... (truncated)"),
         Payload::Bytes { hex, len, .. } => format!("({}) {hex}", count(*len, "byte")),
-        Payload::Unavailable(reason) => format!("({reason})"),
+        Payload::Unavailable(reason) => format!("({})", name_commands(reason)),
         _ => "(a payload in an unknown format)".into(),
     }
 }

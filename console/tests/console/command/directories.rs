@@ -163,7 +163,7 @@ fn damage_is_found_by_verify_and_salvage_reports_the_loss() {
     let run = |line| in_directory(&program.root.path().join("new"), line).succeeds();
     run("verify").prints("no damage");
     run("tail intact").prints("kept");
-    run("tail t --from 0").prints("gap");
+    run("tail t").prints("a salvage has not found them)");
 }
 
 #[test]

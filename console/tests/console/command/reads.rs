@@ -175,30 +175,32 @@ fn lists_follow_the_pages() {
 fn control_characters_are_escaped_and_json_keeps_their_values() {
     const HOSTILE: &str = "\u{9b}2J\u{1b}]0;title\u{7}\r\n\u{7f}\u{202e}";
     const ESCAPED: &str = r"\u009b2J\u001b]0;title\u0007\u000d\n\u007f\u202e";
+    // The library rejects the other characters in a name.
+    const NAME: &str = "g\u{202e}";
 
     let program = Program::durable();
     let topic = program.topic("t", config().durable());
     publish(&topic, [HOSTILE]);
     fail_with(&topic, "dead", ONCE, 1, HOSTILE);
-    fail_with(&topic, HOSTILE, HOURLY, 1, HOSTILE);
+    fail_with(&topic, NAME, HOURLY, 1, HOSTILE);
 
     let diagnosis = program.command("diagnose").exits(UNHEALTHY);
     diagnosis.prints(&format!("1 time: {ESCAPED}"));
-    diagnosis.prints(&format!("ringlog retries t '{ESCAPED}'"));
+    diagnosis.prints(r"ringlog retries t 'g\u202e'");
 
     program.running_and_stopped(|program| {
         let run = |line| program.command(line).succeeds();
-        let with_name = |line, status| program.command(line).arg(HOSTILE).exits(status);
+        let with_name = |line, status| program.command(line).arg(NAME).exits(status);
 
-        run("groups").prints(ESCAPED);
+        run("groups").prints(r"g\u202e");
         run("dead-letters t dead").prints(ESCAPED);
         run("dead-letters t dead --long").prints(ESCAPED);
         run("tail t").prints(r"\u009b2J");
         assert_eq!(run("tail t --json").each("/payload/value"), [HOSTILE]);
 
         with_name("retries t", 0).prints(ESCAPED);
-        with_name("seek --to latest t", DECLINED).notes(ESCAPED);
-        with_name("topics", NOT_FOUND).notes(ESCAPED);
+        with_name("seek --to latest t", DECLINED).notes(r"g\u202e");
+        with_name("topics", NOT_FOUND).notes(r"g\u202e");
         with_name("topics t", USAGE);
     });
 }

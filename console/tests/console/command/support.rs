@@ -185,7 +185,9 @@ impl Program {
         let tokens = BearerTokens::new()
             .grant(TOKEN, Permission::ALL)
             .grant(VIEW_TOKEN, [Permission::View]);
-        let console = Console::new(admin.clone(), tokens).backup_directory(root.path());
+        let console = Console::new(admin.clone(), tokens)
+            .backup_directory(root.path())
+            .log_changes_with(|_| {});
 
         Self {
             server: Some(console.serve(0).unwrap()),

@@ -101,7 +101,7 @@ pub(crate) fn list(args: &ListArgs, target: &Target, out: &Output) -> Result<Sta
         let later = if args.after.is_some() { "later " } else { "" };
         out.note(&format!("Group {name} has no {later}dead letters."));
     } else if !args.long {
-        out.note("Pass --long to see the payloads.");
+        out.note("Pass --long to see the payloads and the details.");
     }
     Ok(Status::Success)
 }
@@ -111,8 +111,7 @@ fn print_table(dead_letters: &[DeadLetterView], out: &Output) {
         Number("ID"),
         Word("RECORD"),
         Text("KEY"),
-        Number("ATTEMPTS"),
-        Word("FAILED AT"),
+        Number("AGE"),
         Text("ERROR"),
     ];
     let rows = dead_letters.iter().map(|dead_letter| {
@@ -120,8 +119,7 @@ fn print_table(dead_letters: &[DeadLetterView], out: &Output) {
             dead_letter.id.to_string(),
             dead_letter.position.to_string(),
             dead_letter.key.as_deref().unwrap_or(text::NONE).into(),
-            dead_letter.attempts.to_string(),
-            text::time(dead_letter.failed_at),
+            text::age(dead_letter.failed_at),
             dead_letter.error.clone(),
         ]
     });
