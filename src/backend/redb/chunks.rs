@@ -211,7 +211,8 @@ fn records_of(
 ) -> Result<EncodedRecords, StorageError> {
     let chunk = Chunk::parse(value)?;
     if chunk.is_lost() {
-        return Err(corrupt("a salvage has not found them"));
+        let reason = "a salvage has not found them";
+        return Ok(EncodedRecords::unavailable(offsets.start..end, reason));
     }
 
     let mut records = Vec::new();
