@@ -46,10 +46,13 @@ impl NewFile {
 
     fn begin(directory: Arc<LockedDirectory>) -> Result<Self, StorageError> {
         let file = directory.create_file(PARTIAL_FILE)?;
-        initialize(&file)?;
+        let store = initialize(&file)
+            .and_then(|()| RedbStore::load(file, Access::Write, BATCH_BYTES))
+            // There is no `Self` yet whose destructor would do this.
+            .inspect_err(|_| _ = fs::remove_file(directory.path.join(PARTIAL_FILE)))?;
 
         Ok(Self {
-            store: RedbStore::load(file, Access::Write, BATCH_BYTES)?,
+            store,
             batch: Vec::new(),
             batch_bytes: 0,
             directory,
