@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::message_pack;
 use super::text::{self, LimitedText, hex, valid_prefix};
 
+/// A JSON parser accepts about 128 levels. A client needs some for the page around a payload.
+const MAX_DEPTH: usize = 100;
+
 /// A record's value, for display.
 ///
 /// It is JSON if the topic has a [formatter](crate::TopicConfig::format_with), or else if its codec
@@ -110,6 +113,9 @@ impl Payload {
 
         // Parsing also limits the depth, so that no later use of the value can overflow a stack.
         match serde_json::from_str(&text.into_string()) {
+            Ok(json) if depth(&json) > MAX_DEPTH => {
+                Self::Unavailable(format!("the value has more than {MAX_DEPTH} levels"))
+            }
             Ok(json) => Self::Json(json),
             Err(error) => Self::not_json(&error),
         }
@@ -122,4 +128,15 @@ impl Payload {
     pub(super) fn of_empty_dead_letter() -> Self {
         Self::Unavailable("the dead letter has no payload".into())
     }
+}
+
+/// Returns the number of arrays and objects that are nested in each other.
+fn depth(json: &serde_json::Value) -> usize {
+    let deepest_child = match json {
+        serde_json::Value::Array(items) => items.iter().map(depth).max(),
+        serde_json::Value::Object(fields) => fields.values().map(depth).max(),
+        _ => return 0,
+    };
+
+    1 + deepest_child.unwrap_or(0)
 }
