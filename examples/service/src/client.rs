@@ -2,13 +2,18 @@
 
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::http::{Request, StatusCode, Uri, header};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use ringlog::Failure;
 use ringlog::future::OwnedRecord;
+use tokio::time::{Instant, timeout_at};
 
 use crate::webhooks::Event;
+
+/// The longest response body that is quoted in an error.
+const MAX_EXPLANATION_BYTES: usize = 512;
 
 /// Returns `true` for a plain HTTP address on this machine. The example calls no other, so that
 /// its users cannot make it send requests into a network.
@@ -52,7 +57,8 @@ impl Client {
             .body(event.data.to_string())
             .map_err(Failure::reject)?;
 
-        let response = tokio::time::timeout(self.timeout, self.http.request(request)).await?;
+        let deadline = Instant::now() + self.timeout;
+        let response = timeout_at(deadline, self.http.request(request)).await?;
 
         // The client's own message does not include the cause, such as a refused connection.
         let response = response.map_err(|error| format!("{:#}", anyhow::Error::new(error)))?;
@@ -62,7 +68,15 @@ impl Client {
             return Ok(());
         }
 
-        let message = format!("the endpoint answered {status}");
+        // An operator reads this message in the console, and the body often has the cause.
+        let mut message = format!("the endpoint answered {status}");
+        let body = axum::body::to_bytes(Body::new(response.into_body()), MAX_EXPLANATION_BYTES);
+        if let Ok(Ok(body)) = timeout_at(deadline, body).await
+            && !body.is_empty()
+        {
+            message = format!("{message}: {}", String::from_utf8_lossy(&body).trim());
+        }
+
         let is_temporary = matches!(
             status,
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS

@@ -1,66 +1,134 @@
-//! Runs the webhook service: `cargo run -p service [PORT [DIRECTORY [SECONDS]]]`.
+//! Runs the webhook service. `cargo run -p service -- --demo` adds customers and their traffic.
 //!
-//! `SECONDS` is the time in which an endpoint must answer, and is 10 by default.
-//!
-//! The service prints `curl` commands to try when it starts. It exits with status 0 if its shutdown
+//! The service prints the link to its console when it starts. It exits with status 0 if its shutdown
 //! has stored everything, including the events that are not delivered yet.
 
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use std::{env, io};
 
 use anyhow::{Context, Result};
-use axum::extract::Path;
-use axum::http::StatusCode;
-use axum::routing::post;
+use clap::Parser;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use ringlog::Broker;
+use ringlog::admin::Admin;
+use ringlog_console::{BearerTokens, Console, Permission, Token};
 use service::client::Client;
 use service::webhooks::Webhooks;
+use service::{api, audit, demo};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tracing_subscriber::filter::LevelFilter;
 
-const USAGE: &str = "usage: service [PORT [DIRECTORY [SECONDS]]]";
-const DEFAULT_DIRECTORY: &str = "target/webhooks";
+/// The environment variable with the console's token, which the `ringlog` command reads too.
+const TOKEN_VARIABLE: &str = "RINGLOG_TOKEN";
+
+/// A durable webhook service with a console.
+///
+/// The console's token is that in RINGLOG_TOKEN, or else a new one.
+#[derive(Parser)]
+struct Options {
+    /// Adds customers and their traffic. The endpoints of two of them fail until they are repaired.
+    #[arg(long)]
+    demo: bool,
+
+    /// The port on 127.0.0.1, or 0 for any free port.
+    #[arg(long, default_value_t = 3000)]
+    port: u16,
+
+    /// The broker's directory [default: target/webhooks, or a temporary one with --demo]
+    #[arg(long)]
+    directory: Option<PathBuf>,
+
+    /// The directory in which the console creates backups.
+    #[arg(long, default_value = "target/webhook-backups")]
+    backups: PathBuf,
+
+    /// The seconds in which an endpoint must answer.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
+    timeout: u16,
+}
 
 #[tokio::main]
 async fn main() -> Result<ExitCode> {
-    let port = env::args().nth(1).map_or(Ok(3000), |port| port.parse());
-    let port: u16 = port.context(USAGE)?;
-    let directory = env::args().nth(2).unwrap_or(DEFAULT_DIRECTORY.into());
-    let seconds = env::args()
-        .nth(3)
-        .map_or(Ok(10), |seconds| seconds.parse::<u16>());
-    let timeout = Duration::from_secs(seconds.context(USAGE)?.into());
+    let options = Options::parse();
+    let timeout = Duration::from_secs(options.timeout.into());
+    let configured_token = token_from_environment()?;
+    let token = configured_token.clone().unwrap_or_else(Token::generate);
 
+    let port = options.port;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .await
-        .with_context(|| format!("cannot listen on port {port}; pass 0 to use any free port"))?;
+        .with_context(|| format!("cannot listen on port {port}; `--port 0` uses any free port"))?;
+    let url = format!("http://{}", listener.local_addr()?);
     let mut stop_signal = stop_signals()?;
 
+    // The demonstration's failures would soon scroll the console's link off the screen.
+    let level = if options.demo {
+        LevelFilter::ERROR
+    } else {
+        LevelFilter::INFO
+    };
     tracing_subscriber::fmt()
-        .with_max_level(LevelFilter::INFO)
+        .with_max_level(level)
         .with_writer(io::stderr)
         .init();
     let prometheus = PrometheusBuilder::new().install_recorder()?;
 
+    // Each demonstration starts without the events of the previous one.
+    let temporary;
+    let directory = match options.directory {
+        Some(directory) => directory,
+        None if options.demo => {
+            temporary = tempfile::tempdir()?;
+            temporary.path().into()
+        }
+        None => "target/webhooks".into(),
+    };
+
     let broker = Broker::open(&directory)?;
     let webhooks = Webhooks::open(&broker)?;
+    audit::start(&broker, &webhooks.events)?;
     let client = Client::new(timeout);
     let worker = webhooks.spawn_worker(move |event| client.clone().deliver(event))?;
 
-    print_usage(&format!("http://{}", listener.local_addr()?));
-    let router = service::api::router(broker.clone(), webhooks, prometheus)
-        .route("/demo/{status}", post(demo_endpoint));
+    // A call that is slow but within its time limit is not a stall.
+    let admin = Admin::with_stall_threshold(&broker, timeout + Duration::from_secs(1));
+    let policy = BearerTokens::new().grant_to("operator", &token, Permission::ALL);
+    let console = Console::new(admin, policy).backup_directory(options.backups);
+    let mut router =
+        api::router(&broker, webhooks.clone(), prometheus).merge(console.router("/console"));
+
+    println!("Listening on {url}");
+    match configured_token {
+        // Whoever has configured a token does not expect it in the service's output.
+        Some(_) => {
+            println!("The console is at {url}/console/ and takes the token in {TOKEN_VARIABLE}.")
+        }
+        None => println!(
+            "The console is at {}",
+            token.link(&format!("{url}/console/"))
+        ),
+    }
+
+    if options.demo {
+        router = router.merge(demo::endpoints());
+        tokio::spawn(demo::publish(webhooks.events, url.clone()));
+        println!("\n{}\n", demo::instructions(&url));
+    } else {
+        print_usage(&url);
+    }
+    println!("Press Ctrl-C to shut down.");
+
     let (stop_server, server_stopped) = oneshot::channel::<()>();
     let server =
         axum::serve(listener, router).with_graceful_shutdown(async { _ = server_stopped.await });
     let server = tokio::spawn(server.into_future());
 
-    // The server keeps running while the broker drains. New events get 503, and the metrics remain
-    // available.
+    // The server keeps running while the broker drains. New events get 503, and the metrics and
+    // the console remain available.
     stop_signal().await;
     println!("Finishing the current calls. Press Ctrl-C again to stop at once.");
     let report = tokio::select! {
@@ -90,11 +158,15 @@ async fn main() -> Result<ExitCode> {
     })
 }
 
-/// Stands in for a customer's endpoint, and answers with the status in its path.
-async fn demo_endpoint(Path(status): Path<u16>, body: String) -> StatusCode {
-    println!("/demo/{status} has received {body:?}");
+fn token_from_environment() -> Result<Option<Token>> {
+    let Some(text) = env::var_os(TOKEN_VARIABLE) else {
+        return Ok(None);
+    };
 
-    StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST)
+    let token = text.to_string_lossy().parse();
+    Ok(Some(
+        token.with_context(|| format!("invalid {TOKEN_VARIABLE}"))?,
+    ))
 }
 
 /// Installs the signal handlers, and returns a function that waits for the next SIGINT or SIGTERM.
@@ -118,28 +190,14 @@ fn stop_signals() -> io::Result<impl AsyncFnMut()> {
 }
 
 fn print_usage(url: &str) {
-    let curl = "curl -w '\\n'";
-    let send = format!("{curl} {url}/events -H content-type:application/json -d");
+    let event = r#"{"customer":"ada","url":"http://127.0.0.1:8080/hook","data":1}"#;
 
     println!(
-        r#"Listening on {url}
+        "
+Send an event and read the metrics, or start the service with --demo for some traffic:
 
-# Ada's endpoint is down, which delays her next event and not Bob's.
-{send} '{{"customer":"ada","url":"{url}/demo/503","data":1}}'
-{send} '{{"customer":"ada","url":"{url}/demo/200","data":2}}'
-{send} '{{"customer":"bob","url":"{url}/demo/200","data":3}}'
-{curl} {url}/retries
-curl -X POST {url}/retries/0/now
-
-# Eve's endpoint refuses her event, which becomes a dead letter.
-{send} '{{"customer":"eve","url":"{url}/demo/410","data":4}}'
-{curl} {url}/dead-letters
-curl -X POST {url}/dead-letters/ID/redrive
-
-# Monitor the broker.
-curl {url}/metrics
-curl {url}/stats
-
-Press Ctrl-C to shut down. After a restart, the backoff continues."#
+  curl {url}/events -H content-type:application/json -d '{event}'
+  curl {url}/metrics
+"
     );
 }

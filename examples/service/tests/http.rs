@@ -6,6 +6,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,6 +15,13 @@ use serde_json::{Value, json};
 
 /// Ends a test that would otherwise hang. No passing test waits for it.
 const WATCHDOG: Duration = Duration::from_secs(60);
+
+const TOKEN: &str = "the-token-of-the-tests";
+
+/// The console's routes for the group that delivers the events.
+const GROUP: &str = "/console/api/group?topic=events&group=webhooks";
+const RETRIES: &str = "/console/api/retries?topic=events&group=webhooks";
+const DEAD_LETTERS: &str = "/console/api/dead-letters?topic=events&group=webhooks";
 
 /// Kills the process when it is dropped, so that a failed test does not leave it running.
 struct KillOnDrop(Child);
@@ -28,6 +36,7 @@ impl Drop for KillOnDrop {
 struct Service {
     process: KillOnDrop,
     address: String,
+    token: String,
     stdout: Receiver<String>,
     stderr: Receiver<String>,
 }
@@ -47,10 +56,29 @@ struct Exit {
 impl Service {
     fn start(directory: &Path) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_service"));
+        command.arg("--directory").arg(directory);
+
+        Self::spawn(command.env("RINGLOG_TOKEN", TOKEN))
+    }
+
+    /// Starts the demonstration, with all of its files in `directory`, and follows its link.
+    fn start_demo(directory: &Path) -> Self {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_service"));
+        command.arg("--demo").env_remove("RINGLOG_TOKEN");
+        let mut service = Self::spawn(command.current_dir(directory).env("TMPDIR", directory));
+
+        let line = service.stdout.recv_timeout(WATCHDOG).unwrap();
+        let link = format!(
+            "The console is at http://{}/console/#token=",
+            service.address
+        );
+        service.token = line.strip_prefix(&link).expect(&line).to_owned();
+        service
+    }
+
+    fn spawn(command: &mut Command) -> Self {
         command
-            .arg("0")
-            .arg(directory)
-            .arg(WATCHDOG.as_secs().to_string())
+            .args(["--port", "0", "--timeout", &WATCHDOG.as_secs().to_string()])
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut process = KillOnDrop(command.spawn().unwrap());
@@ -66,6 +94,7 @@ impl Service {
         Self {
             process,
             address,
+            token: TOKEN.into(),
             stdout,
             stderr,
         }
@@ -73,12 +102,17 @@ impl Service {
 
     /// Sends a request on a plain socket, so that proxy settings have no effect.
     fn send(&self, method: &str, path: &str, body: &str) -> io::Result<String> {
+        static REQUESTS: AtomicU64 = AtomicU64::new(0);
+
         let mut socket = TcpStream::connect(&self.address)?;
         socket.set_read_timeout(Some(WATCHDOG))?;
         let request = format!(
             "{method} {path} HTTP/1.1\r\nhost: {}\r\nconnection: close\r\n\
+             authorization: Bearer {}\r\nidempotency-key: {}\r\n\
              content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
             self.address,
+            self.token,
+            REQUESTS.fetch_add(1, Ordering::Relaxed),
             body.len()
         );
         socket.write_all(request.as_bytes())?;
@@ -101,8 +135,25 @@ impl Service {
         response
     }
 
-    fn post(&self, path: &str) -> u16 {
-        self.request("POST", path, "").status
+    /// Changes the group that delivers the events, and returns the result.
+    fn change(&self, call: &str, mut parameters: Value) -> Value {
+        parameters["topic"] = "events".into();
+        parameters["group"] = "webhooks".into();
+
+        let path = format!("/console/api/{call}");
+        let response = self.request("POST", &path, &parameters.to_string());
+        assert_eq!(response.status, 200, "{response:?}");
+        response.json()
+    }
+
+    fn retry_now(&self, offset: u64) -> bool {
+        let position = json!({ "partition": 0, "offset": offset });
+
+        self.change("retry-now", json!({ "position": position })) == true
+    }
+
+    fn redrive(&self, dead_letter: &Value) -> bool {
+        self.change("redrive", json!({ "ids": [dead_letter["id"]] }))["accepted"] == 1
     }
 
     /// Sends an event whose data is `number`.
@@ -256,12 +307,12 @@ fn outage_of_one_customer_delays_no_other_and_survives_a_restart() {
 
     // After these attempts, the next one is due long after any close has timed out.
     for attempt in 1..8 {
-        let retries = service.get("/retries").json();
+        let retries = service.get(RETRIES).json();
         if retries[0]["failed_attempts"].as_u64() < Some(attempt) {
-            service.post("/retries/0/now");
+            service.retry_now(0);
             endpoint.next_besides(0, 0).answer(503);
         }
-        service.wait_for("/retries", |retries| {
+        service.wait_for(RETRIES, |retries| {
             let has_failed = retries[0]["failed_attempts"].as_u64() >= Some(attempt);
             has_failed && !retries[0]["retry_at"].is_null()
         });
@@ -284,7 +335,7 @@ fn outage_of_one_customer_delays_no_other_and_survives_a_restart() {
     );
 
     let service = Service::start(directory.path());
-    let retries = service.get("/retries").json();
+    let retries = service.get(RETRIES).json();
     assert_eq!(
         (&retries[0]["key"], &retries[0]["failed_attempts"]),
         (&json!("ada"), &json!(7))
@@ -294,8 +345,8 @@ fn outage_of_one_customer_delays_no_other_and_survives_a_restart() {
         "the endpoint answered 503 Service Unavailable"
     );
 
-    assert_eq!(service.post("/retries/1/now"), 409);
-    assert_eq!(service.post("/retries/0/now"), 202);
+    assert!(!service.retry_now(1));
+    assert!(service.retry_now(0));
     for expected in [(0, 8), (1, 1)] {
         let call = endpoint.next();
         assert_eq!((call.data, call.attempt), expected);
@@ -315,8 +366,10 @@ fn accepted_events_survive_a_kill_and_fifty_are_delivered_at_once() {
 
     // No call is answered, so the other ten events must wait.
     let unanswered = Vec::from_iter((0..50).map(|_| endpoint.next()));
-    let in_flight = &service.get("/stats").json()["topics"][0]["groups"][0]["partitions"][0];
-    assert_eq!(in_flight["in_flight"], 50);
+    assert_eq!(
+        service.get(GROUP).json()["group"]["summary"]["in_flight"],
+        50
+    );
     drop(service);
     drop(unanswered);
 
@@ -342,21 +395,20 @@ fn refused_event_is_listed_and_can_be_redriven() {
         service.accept(&endpoint, "eve", number);
         endpoint.next().answer(410);
     }
-    let listed = service.wait_for("/dead-letters", |listed| !listed[1].is_null());
+    let listed = service.wait_for(DEAD_LETTERS, |listed| !listed[1].is_null());
     assert_eq!(listed[0]["error"], "the endpoint answered 410 Gone");
 
     let id = listed[0]["id"].as_str().unwrap();
-    let rest = service.get(&format!("/dead-letters?after={id}")).json();
+    let rest = service.get(&format!("{DEAD_LETTERS}&after={id}")).json();
     assert_eq!(rest, json!([listed[1]]));
 
-    let redrive = format!("/dead-letters/{id}/redrive");
-    assert_eq!(service.post(&redrive), 202);
+    assert!(service.redrive(&listed[0]));
     let call = endpoint.next();
     assert_eq!(call.data, 0);
     call.answer(200);
 
-    service.wait_for("/dead-letters", |listed| *listed == rest);
-    assert_eq!(service.post(&redrive), 409);
+    service.wait_for(DEAD_LETTERS, |listed| *listed == rest);
+    assert!(!service.redrive(&listed[0]));
 }
 
 #[test]
@@ -379,8 +431,8 @@ fn invalid_events_are_not_published() {
         );
     }
 
-    let stats = service.get("/stats").json();
-    assert_eq!(stats["topics"][0]["partitions"][0]["end"], 0);
+    let topic = service.get("/console/api/topic?topic=events").json();
+    assert_eq!(topic["summary"]["published"], 0);
 }
 
 #[test]
@@ -392,7 +444,9 @@ fn shutdown_refuses_new_events_and_finishes_the_current_call() {
     service.accept(&endpoint, "ada", 0);
     let call = endpoint.next();
     service.signal("INT");
-    service.wait_for("/stats", |stats| stats["state"] == "draining");
+    service.wait_for("/console/api/overview", |page| {
+        page["overview"]["state"] == "draining"
+    });
 
     let event = json!({ "customer": "bob", "url": endpoint.url, "data": 1 });
     assert_eq!(
@@ -410,4 +464,69 @@ fn shutdown_refuses_new_events_and_finishes_the_current_call() {
         "{}",
         exit.stdout
     );
+}
+
+#[test]
+fn console_needs_the_configured_token_and_logs_changes_without_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut service = Service::start(directory.path());
+    service.change("set-paused", json!({ "paused": true }));
+
+    service.token = "another-token-of-the-tests".into();
+    assert_eq!(service.request("GET", DEAD_LETTERS, "").status, 401);
+
+    service.signal("TERM");
+    let exit = service.wait_for_exit();
+    let change = r#"ringlog-console: caller="operator" call=set-paused"#;
+    assert_eq!(exit.stderr.matches(change).count(), 1, "{}", exit.stderr);
+    assert!(!exit.stdout.contains(TOKEN) && !exit.stderr.contains(TOKEN));
+}
+
+#[test]
+fn audit_log_has_each_event_without_its_data() {
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::start();
+    let service = Service::start(directory.path());
+    service.accept(&endpoint, "ada", 7);
+
+    let path = "/console/api/records?topic=audit-log&partition=0";
+    let page = service.wait_for(path, |page| !page["records"][0].is_null());
+    let entry = json!({ "event": 0, "customer": "ada", "url": endpoint.url });
+    assert_eq!(page["records"][0]["payload"], json!({ "json": entry }));
+}
+
+#[test]
+fn demonstration_has_two_failures_that_can_be_repaired_each_time() {
+    let directory = tempfile::tempdir().unwrap();
+
+    for _ in 0..2 {
+        let service = Service::start_demo(directory.path());
+
+        let retries = service.wait_for(RETRIES, |retries| !retries[0]["error"].is_null());
+        assert_eq!(retries[0]["key"], "globex");
+        let error = retries[0]["error"].as_str().unwrap();
+        assert!(
+            error.contains("503 Service Unavailable: the database"),
+            "{error}"
+        );
+
+        let dead_letters = service.wait_for(DEAD_LETTERS, |listed| !listed[0].is_null());
+        let first = &dead_letters[0];
+        assert_eq!(first["key"], "initech");
+
+        for customer in ["globex", "initech"] {
+            let response = service.request("POST", &format!("/demo/{customer}/repair"), "");
+            assert_eq!(response.status, 200);
+        }
+
+        service.retry_now(retries[0]["position"]["offset"].as_u64().unwrap());
+        service.wait_for(RETRIES, |retries| retries[0].is_null());
+        assert!(service.redrive(first));
+        service.wait_for(DEAD_LETTERS, |listed| listed[0]["id"] != first["id"]);
+
+        // Each run has a new token, so the two backups have different names.
+        let backup = json!({ "name": service.token }).to_string();
+        let response = service.request("POST", "/console/api/backup", &backup);
+        assert_eq!(response.status, 200, "{response:?}");
+    }
 }
