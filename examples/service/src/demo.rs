@@ -8,7 +8,7 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::post;
-use ringlog::Topic;
+use ringlog::{PublishErrorKind, Topic};
 use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
@@ -83,7 +83,7 @@ pub async fn publish(events: Topic<Event>, url: String) {
 
         // The topic fills up if an operator pauses a group. The traffic continues after a resume.
         if let Err(error) = events.publish_async(event).await
-            && error.kind() == ringlog::PublishErrorKind::Closed
+            && matches!(error.kind, PublishErrorKind::Closed { .. })
         {
             return;
         }

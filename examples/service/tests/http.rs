@@ -492,7 +492,10 @@ fn audit_log_has_each_event_without_its_data() {
     let path = "/console/api/records?topic=audit-log&partition=0";
     let page = service.wait_for(path, |page| !page["records"][0].is_null());
     let entry = json!({ "event": 0, "customer": "ada", "url": endpoint.url });
-    assert_eq!(page["records"][0]["payload"], json!({ "json": entry }));
+    assert_eq!(
+        page["records"][0]["payload"],
+        json!({ "format": "json", "value": entry })
+    );
 }
 
 #[test]
