@@ -9,7 +9,8 @@
 //!
 //! A `POST` needs the headers `Content-Type: application/json` and `Idempotency-Key`, whose value
 //! is up to 64 characters that the client has chosen at random. If the request is repeated with the
-//! same key, it gets the first response again, and changes nothing.
+//! same key, it gets the first response again, and changes nothing. A console remembers the keys of
+//! its last 1,024 changes, until the program exits.
 //!
 //! `GET api/session` returns a [`Session`] to a request that has any permission.
 //!

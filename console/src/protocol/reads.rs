@@ -38,6 +38,9 @@ fn keep_page<T>(items: &mut Vec<T>, skip: usize, limit: usize) -> usize {
 }
 
 /// Gets one page of the groups, and the same page of the topics.
+///
+/// A console with 500 groups or more can answer with an overview that is up to a second old, unless
+/// it has made a change since.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetOverview {
@@ -73,8 +76,14 @@ impl Call for GetOverview {
     type Output = OverviewPage;
 
     fn run(&self, admin: &Admin) -> Result<OverviewPage, Error> {
+        self.select(admin.overview()?)
+    }
+}
+
+impl GetOverview {
+    /// Cuts the page out of a whole overview.
+    pub(crate) fn select(&self, mut overview: Overview) -> Result<OverviewPage, Error> {
         check_limit(self.limit)?;
-        let mut overview = admin.overview()?;
 
         let search = self.search.to_lowercase();
         let matches = |name: &str| name.to_lowercase().contains(&search);

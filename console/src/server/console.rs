@@ -11,6 +11,7 @@ use ringlog::admin::Admin;
 use super::handler::Handler;
 use super::hosts::Hosts;
 use super::log::ChangeLog;
+use super::overviews::Overviews;
 use super::repeats::Repeats;
 use super::routes::{self, Context};
 use super::standalone::Server;
@@ -33,6 +34,7 @@ impl Console {
         Self(Handler {
             context: Context {
                 admin,
+                overviews: Overviews::default(),
                 backup_directory: None,
             },
             policy: Box::new(policy),

@@ -113,6 +113,7 @@ impl Handler {
         let name = route.name;
         let run = move || {
             let reply = call.run(&handler.context);
+            handler.context.overviews.invalidate();
             handler.log.record(&caller, name, &call.parameters, &reply);
             reply
         };

@@ -13,6 +13,7 @@ pub(crate) mod console;
 mod handler;
 mod hosts;
 mod log;
+mod overviews;
 mod repeats;
 mod reply;
 mod request;

@@ -2,19 +2,22 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
 
 use axum::http::StatusCode;
 use ringlog::Error;
 use ringlog::admin::Admin;
 
+use super::overviews::Overviews;
 use super::reply::Reply;
 use super::threads::Threads;
-use crate::protocol::{self, Backup, Call, Permission};
+use crate::protocol::{self, Backup, Call, GetOverview, OverviewPage, Permission};
 
 /// Returns all routes.
 pub(super) fn all() -> Vec<Route> {
     vec![
-        Route::new::<protocol::GetOverview>(),
+        Route::with(overview),
         Route::new::<protocol::GetTopic>(),
         Route::new::<protocol::GetGroup>(),
         Route::new::<protocol::GetDiagnosis>(),
@@ -35,7 +38,16 @@ pub(super) fn all() -> Vec<Route> {
 /// What calls operate on.
 pub(super) struct Context {
     pub(super) admin: Admin,
+    pub(super) overviews: Overviews,
     pub(super) backup_directory: Option<PathBuf>,
+}
+
+fn overview(call: &GetOverview, context: &Context) -> Result<OverviewPage, Error> {
+    let overview = context
+        .overviews
+        .get(Instant::now(), || context.admin.overview())?;
+
+    call.select(Arc::unwrap_or_clone(overview))
 }
 
 fn back_up(backup: &Backup, context: &Context) -> Result<protocol::BackupReport, Error> {
@@ -121,5 +133,25 @@ impl ParsedCall {
             Ok(Err(error)) => error.into(),
             Err(_) => Reply::panicked("the call"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The library contains the panics of user code, so no real call can show this.
+    #[test]
+    fn call_that_panics_has_status_500_without_the_message() {
+        let context = Context {
+            admin: Admin::new(&ringlog::Broker::new()),
+            overviews: Overviews::default(),
+            backup_directory: None,
+        };
+        let route = Route::with::<GetOverview>(|_, _| panic!("a payload"));
+
+        let reply = route.parse(b"").unwrap().run(&context);
+        assert_eq!(reply.status, StatusCode::INTERNAL_SERVER_ERROR);
+        assert!(!String::from_utf8_lossy(&reply.body).contains("payload"));
     }
 }
