@@ -1,3 +1,3 @@
 //! The tests of the console and the `ringlog` command.
 
-mod serving;
+mod server;

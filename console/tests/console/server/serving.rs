@@ -1,41 +1,124 @@
-//! Serving a console on its own.
+//! Mounting a console in a router, and serving it on its own.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::TcpStream;
 
-use ringlog::Broker;
-use ringlog::admin::Admin;
-use ringlog_console::{BearerTokens, Console, Permission, Server};
+use axum::Router;
+use axum::extract::State;
+use axum::routing::get;
+use ringlog::TopicConfig;
+use ringlog_console::Server;
+use tower::ServiceExt;
 
-const TOKEN: &str = "0123456789abcdef";
+use super::fixture::{Call, Fixture, Gate, WATCHDOG};
 
-fn serve(broker: &Broker) -> Server {
-    let policy = BearerTokens::new().grant(TOKEN, Permission::ALL);
+#[tokio::test]
+async fn mounted_console_works_with_and_without_a_trailing_slash() {
+    let fixture = Fixture::new();
+    let app = |path| {
+        let app = Router::new().route("/hello", get(async |State(name): State<&'static str>| name));
+        app.merge(fixture.console().router(path)).with_state("app")
+    };
 
-    Console::new(Admin::new(broker), policy).serve(0).unwrap()
+    for (router, path) in [
+        (app("/console"), "/console"),
+        (app("/console/"), "/console"),
+        (
+            Router::new().nest("/{tenant}", app("/console")),
+            "/acme/console",
+        ),
+        (Router::new().nest_service("/console", app("/")), "/console"),
+    ] {
+        let redirect = Call::get(path).send(&router).await;
+        assert_eq!(redirect.status, 307);
+        assert_eq!(redirect.headers["location"], "./console/");
+
+        let page = Call::get(&format!("{path}/")).send(&router).await;
+        assert_eq!(page.headers["content-type"], "text/html; charset=utf-8");
+
+        let topic = Call::get(&format!("{path}/api/topic?topic=jobs"));
+        assert_eq!(topic.send(&router).await.json()["summary"]["published"], 2);
+        assert_eq!(
+            Call::get(&format!("{path}/nothing"))
+                .send(&router)
+                .await
+                .status,
+            404
+        );
+    }
+
+    // The console's checks and headers do not apply to the program's own routes.
+    let request = axum::http::Request::get("/hello")
+        .body(String::new())
+        .unwrap();
+    let response = app("/console").oneshot(request).await.unwrap();
+    assert_eq!(response.status(), 200);
+    assert!(!response.headers().contains_key("content-security-policy"));
 }
 
-fn get(server: &Server, path: &str) -> String {
-    let address = server
+fn address(server: &Server) -> &str {
+    server
         .url()
-        .trim_start_matches("http://")
-        .trim_end_matches('/');
-    let mut stream = TcpStream::connect(address).unwrap();
-    let head = format!("Host: {address}\r\nAuthorization: Bearer {TOKEN}\r\nConnection: close");
-    write!(stream, "GET {path} HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+        .strip_prefix("http://")
+        .unwrap()
+        .strip_suffix('/')
+        .unwrap()
+}
 
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    response
+pub(super) fn start_request(server: &Server, path: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(address(server)).unwrap();
+    stream.set_read_timeout(Some(WATCHDOG)).unwrap();
+
+    let head = format!(
+        "GET {path} HTTP/1.1\r\nhost: {}\r\nconnection: close\r\n\
+         user: ada\r\npermissions: [\"view\", \"read_data\"]\r\n\r\n",
+        address(server)
+    );
+    stream.write_all(head.as_bytes()).unwrap();
+    stream
+}
+
+fn status(server: &Server, path: &str) -> String {
+    let response = io::read_to_string(start_request(server, path)).unwrap();
+
+    response.split(' ').nth(1).unwrap().into()
 }
 
 #[test]
-fn a_program_without_a_runtime_serves_the_page_and_the_api() {
-    let broker = Broker::new();
-    let server = serve(&broker);
+fn program_without_a_runtime_serves_a_console_that_does_not_keep_its_broker() {
+    let fixture = Fixture::new();
+    let server = fixture.console().serve(0).unwrap();
+    assert!(server.url().starts_with("http://127.0.0.1:"));
 
-    for path in ["/", "/api/session", "/api/overview?limit=1"] {
-        let response = get(&server, path);
-        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-    }
+    assert_eq!(status(&server, "/"), "200");
+    assert_eq!(status(&server, "/api/overview"), "200");
+
+    drop(fixture);
+    assert_eq!(status(&server, "/api/overview"), "503");
+}
+
+#[tokio::test]
+async fn async_code_can_start_a_server_and_drop_it_during_a_hung_call() {
+    let fixture = Fixture::new();
+    let gate = Gate::default();
+    let formatter = gate.clone();
+    let config = TopicConfig::<u8>::new().format_with(move |_| formatter.pass());
+    fixture
+        .broker
+        .create_topic("hung", config)
+        .unwrap()
+        .publish(0)
+        .unwrap();
+
+    let server = fixture.console().serve(0).unwrap();
+    let (_, port) = address(&server).split_once(':').unwrap();
+    let error = fixture.console().serve(port.parse().unwrap()).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+
+    let mut stream = start_request(&server, "/api/records?topic=hung&partition=0");
+    gate.wait_for_arrivals(1).await;
+
+    drop(server);
+    assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+    gate.open();
 }

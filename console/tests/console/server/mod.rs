@@ -1,0 +1,11 @@
+//! The HTTP server and its API.
+
+mod changes;
+#[cfg(all(target_os = "linux", feature = "durable"))]
+mod cost;
+mod cross_site;
+mod fixture;
+mod limits;
+mod permissions;
+mod serving;
+mod tokens;
