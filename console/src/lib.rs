@@ -70,3 +70,7 @@ pub use crate::protocol::Permission;
 pub use crate::server::console::Console;
 pub use crate::server::standalone::Server;
 pub use crate::tokens::{BearerTokens, InvalidToken, Token};
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
