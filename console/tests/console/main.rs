@@ -2,4 +2,4 @@
 
 #[cfg(feature = "cli")]
 mod command;
-mod serving;
+mod server;
