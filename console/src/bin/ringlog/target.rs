@@ -19,11 +19,11 @@ pub(crate) struct TargetArgs {
     #[arg(long, global = true)]
     url: Option<String>,
 
-    /// A file with the console's token [default: the URL's #token=, or $RINGLOG_TOKEN]
+    /// A file with the token [default: #token=... in the URL, or $RINGLOG_TOKEN]
     #[arg(long, global = true, value_name = "FILE")]
     token_file: Option<PathBuf>,
 
-    /// How long to wait for each response of the console, except for a backup [default: 30s]
+    /// The time limit of each request other than a backup [default: 30s]
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
 

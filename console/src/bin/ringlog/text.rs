@@ -79,10 +79,15 @@ pub(crate) fn name_commands(message: &str) -> String {
     message.replace("`Directory::salvage`", "`ringlog salvage`")
 }
 
-/// Removes the token of a console's link, and everything after it.
+/// Removes the token from any link to a console.
 pub(crate) fn hide_token(line: &str) -> String {
-    match line.split_once("token=") {
-        Some((before, _)) => format!("{before}token=..."),
-        None => line.into(),
+    let is_in_token = |c: char| c.is_ascii_alphanumeric() || "-._~+/=%".contains(c);
+    let mut parts = line.split("token=");
+    let mut hidden = String::from(parts.next().unwrap_or_default());
+
+    for part in parts {
+        hidden += "token=...";
+        hidden += part.trim_start_matches(is_in_token);
     }
+    hidden
 }

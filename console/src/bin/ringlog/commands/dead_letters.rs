@@ -39,16 +39,17 @@ pub(crate) struct ListArgs {
 }
 
 #[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("which").required(true))]
 pub(crate) struct Selection {
     #[command(flatten)]
     name: GroupName,
 
-    /// The ids, as `dead-letters` lists them
-    #[arg(value_name = "ID", required_unless_present = "all")]
+    /// The ids that `dead-letters` lists. Pass either these or --all
+    #[arg(value_name = "ID", group = "which")]
     ids: Vec<DeadLetterId>,
 
     /// Select all dead letters that the group has now. The token must be allowed to read them
-    #[arg(long, conflicts_with = "ids")]
+    #[arg(long, group = "which")]
     all: bool,
 }
 
