@@ -1,0 +1,152 @@
+// Asking before a change, sending it, and reporting its result.
+
+import { ApiError, post, randomKey } from "./api.js";
+import { h, render } from "./dom.js";
+import { sentence } from "./format.js";
+import { button, callout, prose } from "./widgets.js";
+
+const NOTICE_MS = 15_000;
+
+const dialog = document.getElementById("dialog");
+const notice = document.getElementById("notice");
+let noticeTimer;
+
+/** Shows a result in the live region. A warning stays until it is dismissed or replaced. */
+export function notify({ text, isWarning = false }) {
+  const props = { class: isWarning ? "notice warning" : "notice" };
+
+  render(
+    notice,
+    h("div", props, h("p", {}, text), button("Dismiss", dismissNotice, { style: "quiet" })),
+  );
+
+  clearTimeout(noticeTimer);
+  if (!isWarning) {
+    noticeTimer = setTimeout(dismissNotice, NOTICE_MS);
+  }
+}
+
+export function dismissNotice() {
+  render(notice, null);
+}
+
+export function closeDialog() {
+  dialog.close();
+}
+
+/**
+ * Opens the dialog for a change, which has these fields:
+ *
+ * - `title`, and the label of the confirming button as `action`
+ * - `isDestructive`: whether that button warns
+ * - `content()`: what the dialog says. It is called again after each input.
+ * - `route` and `body()`: the request
+ * - `report(output)`: returns the argument of `notify`
+ */
+export function confirmChange(app, change) {
+  new Confirmation(app, change).open();
+}
+
+class Confirmation {
+  /** The confirmation that the dialog has shown last. */
+  static #latest = null;
+
+  #app;
+  #change;
+  #id = randomKey();
+  #idempotencyKey = randomKey();
+  #isSending = false;
+  #failure = null;
+
+  constructor(app, change) {
+    this.#app = app;
+    this.#change = change;
+  }
+
+  open() {
+    Confirmation.#latest = this;
+    this.#draw();
+    dialog.showModal();
+  }
+
+  get #isOpen() {
+    return dialog.open && Confirmation.#latest === this;
+  }
+
+  #draw() {
+    const { title, action, isDestructive, content } = this.#change;
+    const submit = {
+      type: "submit",
+      class: isDestructive ? "danger" : "primary",
+      "aria-disabled": this.#isSending && "true",
+    };
+
+    // The first control gets the focus. That is never the confirming button.
+    const form = h(
+      "form",
+      { key: this.#id, onsubmit: (event) => this.#submit(event), oninput: () => this.#edit() },
+      h("h2", { id: "dialog-title" }, title),
+      content(),
+      h("div", { role: "alert" }, this.#failure),
+      h(
+        "div",
+        { class: "buttons" },
+        button(this.#isSending ? "Close" : "Cancel", closeDialog),
+        h("button", submit, this.#isSending ? "Working…" : action),
+      ),
+    );
+    render(dialog, form);
+  }
+
+  #edit() {
+    // The request is now a different one.
+    this.#idempotencyKey = randomKey();
+    this.#draw();
+  }
+
+  async #submit(event) {
+    event.preventDefault();
+    if (this.#isSending) {
+      return;
+    }
+
+    const { route, body, report } = this.#change;
+    this.#isSending = true;
+    this.#failure = null;
+    this.#draw();
+
+    try {
+      const output = await post(route, body(), this.#idempotencyKey);
+      if (this.#isOpen) {
+        closeDialog();
+      }
+      notify(report(output));
+    } catch (error) {
+      this.#isSending = false;
+      this.#fail(error);
+    }
+    this.#app.refresh();
+  }
+
+  #fail(error) {
+    let title = "There was no answer";
+    let text = "The change may have been made.";
+
+    if (error instanceof ApiError) {
+      title = "The request has failed";
+      text = prose(sentence(error.message));
+
+      // With the same key, another attempt would only get this answer again.
+      this.#idempotencyKey = randomKey();
+    } else if (this.#isOpen) {
+      text += " It is safe to try again here.";
+    }
+
+    if (this.#isOpen) {
+      this.#failure = callout("stalled", title, text);
+      this.#draw();
+    } else {
+      notify({ text: [`${title}. `, text], isWarning: true });
+    }
+  }
+}

@@ -1,0 +1,294 @@
+// The view of one group.
+
+import { get, isRefusal } from "./api.js";
+import { chart } from "./chart.js";
+import { DeadLettersTab } from "./dead-letters.js";
+import { confirmChange } from "./dialog.js";
+import { h } from "./dom.js";
+import * as format from "./format.js";
+import { DelayedKeysTab, RetriesTab, describeRecord } from "./retries.js";
+import { groupUrl, numberParameter, parameter } from "./router.js";
+import { ackRate, addSamples, groupSamples, rateAt, recentHealth } from "./samples.js";
+import { confirmSeek } from "./seek.js";
+import { can } from "./session.js";
+import * as ui from "./widgets.js";
+
+export class GroupView {
+  #app;
+  #names;
+  #page;
+  #skip;
+  #diagnosis;
+  #defaultTab;
+
+  /** The tabs that need requests of their own, by id. */
+  #lists;
+
+  constructor(app, topic, group) {
+    this.title = `${topic} / ${group}`;
+    this.#app = app;
+    this.#names = { topic, group };
+    this.#lists = new Map([
+      ["delayed-keys", new DelayedKeysTab(app, this.#names)],
+      ["retries", new RetriesTab(app, this.#names)],
+      ["dead-letters", new DeadLettersTab(app, this.#names)],
+    ]);
+  }
+
+  get #tab() {
+    const ids = ["partitions", "members", ...this.#lists.keys()];
+
+    return ids.find((id) => id === parameter("tab")) ?? this.#defaultTab;
+  }
+
+  async load(signal) {
+    const skip = numberParameter("skip") ?? 0;
+    const page = await get("group", { ...this.#names, skip, limit: ui.PAGE_SIZE }, signal);
+    const { time, summary } = page.group;
+    addSamples({ time, groups: [summary] });
+
+    // It is chosen once, so that the tab does not change while someone reads it.
+    this.#defaultTab ??= mostRelevantTab(summary);
+    await this.#lists.get(this.#tab)?.load(signal);
+
+    this.#diagnosis = await diagnose(page.group, signal);
+    this.#page = page;
+    this.#skip = skip;
+  }
+
+  render() {
+    const { summary, time } = this.#page.group;
+    const health = recentHealth(summary);
+
+    return [
+      this.#heading(),
+      ui.callout(
+        health,
+        [format.capitalize(health), ui.backpressureTag(summary)],
+        h("p", {}, ui.prose(summary.reason)),
+        this.#diagnosis && describeCause(this.#diagnosis),
+      ),
+      ui.figures([
+        ["Lag", format.number(summary.lag)],
+        ["Unacked", format.number(summary.unacked)],
+        ["In flight", format.number(summary.in_flight)],
+        ["Retries", format.number(summary.waiting)],
+        ["Dead letters", format.number(summary.dead_letters)],
+        ["Acked", format.number(summary.counters.acked)],
+      ]),
+      h("div", { class: "charts" }, charts(summary, format.toSeconds(time))),
+      this.#details(),
+    ];
+  }
+
+  #heading() {
+    const { summary, order } = this.#page.group;
+    const { topic, group } = this.#names;
+
+    const sibling = (other) => h("a", { href: groupUrl(topic, other) }, ui.name(other));
+    const relation = (label, links) =>
+      links.length > 0 && [` · ${label} `, links.map((link, index) => [index > 0 && ", ", link])];
+
+    return h(
+      "div",
+      { class: "heading" },
+      h(
+        "div",
+        {},
+        h("h1", {}, ui.name(group)),
+        h(
+          "p",
+          {},
+          ["Group of ", ui.topicLink(topic), ` in ${order.toLowerCase()} order`],
+          relation("runs after", summary.after.map(sibling)),
+          relation("publishes to", summary.outputs.map(ui.topicLink)),
+        ),
+      ),
+      h(
+        "div",
+        { class: "buttons" },
+        ui.changeButton(summary.paused ? "Resume…" : "Pause…", () =>
+          this.#setPaused(!summary.paused),
+        ),
+        ui.changeButton("Seek…", () => confirmSeek(this.#app, this.#names)),
+      ),
+    );
+  }
+
+  #setPaused(paused) {
+    const action = paused ? "Pause" : "Resume";
+    const group = ui.name(this.#names.group);
+    const effect = paused
+      ? "Its members finish what they have, and receive nothing more. Its lag grows, and " +
+        "publishers may have to wait once the topic is full."
+      : "Its members receive records again, starting where the group has stopped.";
+
+    confirmChange(this.#app, {
+      title: [`${action} `, group, "?"],
+      action,
+      content: () => h("p", {}, effect),
+      route: "set-paused",
+      body: () => ({ ...this.#names, paused }),
+      report: () => ({ text: [paused ? "Paused " : "Resumed ", group, "."] }),
+    });
+  }
+
+  #details() {
+    const { topic, group } = this.#names;
+    const { summary } = this.#page.group;
+    const tabs = [
+      { id: "partitions", label: "Partitions", count: this.#page.total_partitions },
+      { id: "members", label: "Members", count: summary.members },
+      { id: "delayed-keys", label: "Delayed keys", count: summary.delayed_keys },
+      { id: "retries", label: "Retries", count: summary.waiting },
+      { id: "dead-letters", label: "Dead letters", count: summary.dead_letters },
+    ];
+
+    return h(
+      "section",
+      { class: "card", tabindex: -1 },
+      ui.tabs("Details", tabs, this.#tab, (tab) => groupUrl(topic, group, { tab })),
+      h("div", { key: this.#tab }, this.#tabContent()),
+    );
+  }
+
+  #tabContent() {
+    const { group, total_partitions: totalPartitions } = this.#page;
+
+    switch (this.#tab) {
+      case "partitions":
+        return [partitionTable(group), ui.skipPager(this.#skip, totalPartitions)];
+      case "members":
+        return [memberTable(group), ui.skipPager(this.#skip, group.summary.members)];
+      default:
+        return this.#lists.get(this.#tab).render(group);
+    }
+  }
+}
+
+/** Gets the errors that a group's reason leaves out, because they can quote application data. */
+async function diagnose({ summary, partitions }, signal) {
+  const failing = partitions.find(({ health }) => health === "stalled" || health === "retrying");
+  if (!failing || !can("read_data")) {
+    return null;
+  }
+
+  const request = { topic: summary.topic, group: summary.name, partition: failing.partition };
+  try {
+    return await get("diagnosis", request, signal);
+  } catch (error) {
+    if (isRefusal(error)) {
+      return null;
+    }
+    throw error;
+  }
+}
+
+function describeCause({ storage_error: storageError, next_retries: retries }) {
+  if (storageError) {
+    return h("p", { class: "cause" }, "Details: ", ui.name(storageError.details));
+  }
+
+  const retry = retries.find(({ error }) => error !== null);
+  return (
+    retry &&
+    h(
+      "p",
+      { class: "cause" },
+      "The last error of ",
+      describeRecord(retry),
+      ": ",
+      ui.name(retry.error),
+    )
+  );
+}
+
+function mostRelevantTab(summary) {
+  if (!can("read_data")) {
+    return "partitions";
+  }
+  if (summary.delayed_keys > 0) {
+    return "delayed-keys";
+  }
+  if (summary.waiting > 0 || summary.health === "retrying") {
+    return "retries";
+  }
+  return summary.dead_letters > 0 && summary.health !== "stalled" ? "dead-letters" : "partitions";
+}
+
+function charts(summary, now) {
+  const samples = groupSamples(summary);
+  const rates = (counter) =>
+    samples.map(({ time }, index) => ({ time, value: rateAt(samples, index, counter) })).slice(1);
+
+  const lag = samples.map(({ time, lag }) => ({ time, value: lag }));
+  const failed = rates("failed");
+
+  return [
+    chart({
+      title: "Lag",
+      unit: "records",
+      now,
+      lines: [{ label: "Lag", style: "first", points: lag, current: format.number(summary.lag) }],
+    }),
+    chart({
+      title: "Throughput",
+      unit: "records per second",
+      now,
+      lines: [
+        {
+          label: "Acked",
+          style: "first",
+          points: rates("acked"),
+          current: format.rate(ackRate(summary)),
+        },
+        {
+          label: "Failed",
+          style: "second",
+          points: failed,
+          current: format.rate(failed.at(-1)?.value),
+        },
+      ],
+    }),
+  ];
+}
+
+function partitionTable({ summary, partitions }) {
+  const committed = ({ partition, committed: offset, end }) =>
+    offset < end ? ui.recordLink(summary.topic, { partition, offset }, offset) : offset;
+
+  const columns = [
+    { label: "Partition", cell: (row) => row.partition },
+    { label: "Health", cell: (row) => ui.healthBadge(row.health) },
+    { label: "Reason", style: "wide", cell: (row) => ui.prose(row.reason) },
+    { label: "Committed", style: "number", cell: committed },
+    { label: "End", style: "number", cell: (row) => row.end },
+    ui.numberColumn("Unacked", (row) => row.unacked),
+    ui.numberColumn("In flight", (row) => row.in_flight),
+    ui.numberColumn("Retries", (row) => row.waiting),
+  ];
+  return ui.table("Partitions", columns, partitions, (row) => row.partition);
+}
+
+function memberTable({ summary, members }) {
+  if (summary.members === 0) {
+    return ui.emptyState("No members", "Nothing in this process receives the group's records.");
+  }
+
+  // The server cuts each member's list at the size of a page.
+  const partitions = ({ partitions: list }) =>
+    (list.join(", ") || "none") + (list.length === ui.PAGE_SIZE ? ", …" : "");
+  const state = (member) => {
+    if (member.stalled) {
+      return [ui.healthBadge("stalled"), " It has exceeded its lease."];
+    }
+    return member.partitions.length > 0 ? "Assigned" : "On standby";
+  };
+
+  const columns = [
+    { label: "Member", style: "title", cell: (member) => ui.name(member.name) },
+    { label: "State", cell: state },
+    { label: "Partitions", cell: partitions },
+  ];
+  return ui.table("Members", columns, members, (member) => member.name);
+}

@@ -1,0 +1,61 @@
+// The routes, which have the form `#/VIEW?PARAMETERS`.
+//
+// Names are parameters and not segments of a path, so every name has a URL.
+
+export function currentRoute() {
+  const [, view, query] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/s);
+
+  return { view, parameters: new URLSearchParams(query) };
+}
+
+/** Returns a parameter of the current route, or `undefined`. */
+export function parameter(name) {
+  return currentRoute().parameters.get(name) ?? undefined;
+}
+
+/** Returns a parameter if it is a whole number, and otherwise `undefined`. */
+export function numberParameter(name) {
+  const text = parameter(name) ?? "";
+
+  return /^\d{1,15}$/.test(text) ? Number(text) : undefined;
+}
+
+function url(view, parameters) {
+  const present = Object.entries(parameters).filter(([, value]) => (value ?? "") !== "");
+
+  return present.length > 0 ? `#/${view}?${new URLSearchParams(present)}` : `#/${view}`;
+}
+
+export function overviewUrl(parameters = {}) {
+  return url("", parameters);
+}
+
+export function topicUrl(topic, parameters = {}) {
+  return url("topic", { topic, ...parameters });
+}
+
+export function groupUrl(topic, group, parameters = {}) {
+  return url("group", { topic, group, ...parameters });
+}
+
+/** Changes parameters of the current route, without adding an entry to the history. */
+export function setParameters(changes) {
+  const { view, parameters } = currentRoute();
+
+  location.replace(url(view, { ...Object.fromEntries(parameters), ...changes }));
+}
+
+/** Returns the token of a URL that ends with `#token=...`, and removes it from the history. */
+export function takeToken() {
+  const token = location.hash.match(/^#token=(.*)$/s)?.[1];
+  if (token === undefined) {
+    return undefined;
+  }
+
+  history.replaceState(null, "", overviewUrl());
+  try {
+    return decodeURIComponent(token);
+  } catch {
+    return token;
+  }
+}
