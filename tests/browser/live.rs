@@ -1,0 +1,82 @@
+//! Updates while the page is in use, and failures of the connection.
+
+use crate::brokers::{DELIVERIES, Event, Webhooks};
+use crate::site::{Network, OPERATOR, Site};
+
+#[tokio::test]
+async fn an_update_keeps_the_focus_the_selections_and_what_is_open() {
+    let webhooks = Webhooks::with_dead_letters(2).await;
+    let site = Site::new(&webhooks.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+
+    browser.click("tbody a", "2 dead letters").await;
+    browser.click("tbody tr:last-child input", "").await;
+    browser.click("tbody tr:last-child summary", "").await;
+    let select = "getSelection().selectAllChildren(document.querySelector('details[open] pre'))";
+    browser.evaluate(select).await;
+
+    // The row above the one in use disappears.
+    let first = webhooks.deliveries.dead_letters().unwrap()[0].id();
+    webhooks.deliveries.delete_dead_letters(first).unwrap();
+    webhooks.events.publish(Event::new("globex", 200)).unwrap();
+    browser.wait_for_figure("Lag", 4).await;
+    browser.wait_for_count("tbody tr", 1).await;
+
+    assert_eq!(browser.count("tbody input:checked").await, 1);
+    assert_eq!(browser.count("details[open] > summary:focus").await, 1);
+    let selection = browser.evaluate("getSelection().toString()").await;
+    assert!(selection.as_str().unwrap().contains(r#""invoice": 1"#));
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn a_lost_connection_is_reported_and_recovers() {
+    let webhooks = Webhooks::with_dead_letters(1).await;
+    let site = Site::new(&webhooks.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.go_to(&site.route(DELIVERIES)).await;
+    browser.wait_for_figure("Lag", 3).await;
+
+    for (network, lag) in [(Network::Breaking, 3), (Network::Hanging, 4)] {
+        site.set_network(network);
+        browser.wait_for("[role=alert]", "connection is lost").await;
+        browser.wait_for(".banner", "This is the state at").await;
+        assert_eq!(browser.count(".live").await, 0);
+        assert!(site.open_requests() <= 1, "polls overlap");
+
+        webhooks.events.publish(Event::new("globex", 200)).unwrap();
+        browser.wait_for_figure("Lag", lag).await;
+
+        site.set_network(Network::Working);
+        browser.wait_for_figure("Lag", lag + 1).await;
+        browser.wait_for_count(".banner", 0).await;
+    }
+
+    webhooks.deliveries.delete().unwrap();
+    browser.wait_for(".empty", "may have been deleted").await;
+    browser.click(".empty a", "overview").await;
+    browser.wait_for("h1", "Overview").await;
+
+    webhooks.broker.close();
+    browser.wait_for(".callout", "The broker is closed").await;
+}
+
+#[tokio::test]
+async fn a_change_whose_answer_was_lost_is_not_made_twice() {
+    let webhooks = Webhooks::with_dead_letters(1).await;
+    let site = Site::new(&webhooks.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.go_to(&site.route(DELIVERIES)).await;
+    browser.click("button", "Pause").await;
+
+    site.set_network(Network::Breaking);
+    browser.click("dialog[open] button", "Pause").await;
+    browser.wait_for("dialog", "There was no answer").await;
+    assert!(webhooks.is_paused());
+
+    // A second pause would undo this.
+    webhooks.deliveries.resume();
+    site.set_network(Network::Working);
+    browser.confirm("Paused deliveries").await;
+    assert!(!webhooks.is_paused());
+}

@@ -1,0 +1,18 @@
+//! Drives the web console in headless Chromium.
+//!
+//! ```text
+//! cargo test --package ringlog-tests --features browser --test browser
+//! ```
+//!
+//! The tests run `chromedriver` from the `PATH`, which finds the browser itself. The environment
+//! variables `CHROMEDRIVER` and `CHROMIUM` name other programs.
+
+mod access;
+mod brokers;
+mod browser;
+mod live;
+mod operating;
+mod overview;
+mod screenshots;
+mod security;
+mod site;

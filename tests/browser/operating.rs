@@ -1,0 +1,210 @@
+//! What an operator does with the page.
+
+use axum::http::Method;
+use fantoccini::key::Key;
+use ringlog::admin::Admin;
+use ringlog::{Broker, TopicConfig};
+use ringlog_console::Console;
+use serde_json::json;
+
+use crate::brokers::{DELIVERIES, Webhooks};
+use crate::browser::Browser;
+use crate::site::{OPERATOR, Site, tokens};
+
+#[tokio::test]
+async fn an_operator_finds_the_failing_customer_and_repairs_its_deliveries() {
+    let webhooks = Webhooks::with_dead_letters(2).await;
+    let site = Site::new(&webhooks.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+
+    browser.wait_for(".attention", "3 records of 1 key").await;
+    browser.click(".attention a", "deliveries").await;
+    let row = browser.wait_for("tbody tr", "globex").await;
+    assert!(row.text().await.unwrap().contains("connection refused"));
+    browser
+        .wait_for(".cause", "of key globex: connection")
+        .await;
+    browser.wait_for_figure("Lag", 3).await;
+
+    webhooks.repair();
+    browser.click(".tabs a", "Dead letters").await;
+    browser.wait_for("tbody tr", "410 Gone").await;
+    browser.click("tbody tr:last-child input", "").await;
+    browser.click("button", "Redrive").await;
+    browser.wait_for("dialog", "Redrive 1 dead letter?").await;
+    assert_eq!(site.statuses(&Method::POST), [0; 0]);
+    browser.confirm("Accepted 1 dead letter").await;
+
+    browser.click(".tabs a", "Delayed keys").await;
+    browser.click("button", "Retry now").await;
+    browser.confirm("is due now").await;
+
+    browser.wait_for_figure("Lag", 0).await;
+    browser.wait_for_figure("Dead letters", 1).await;
+    browser
+        .wait_for(".callout", "Every record is settled")
+        .await;
+    assert_eq!(webhooks.dead_invoices(), [0]);
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn the_keyboard_alone_signs_in_and_deletes_a_dead_letter() {
+    let webhooks = Webhooks::with_dead_letters(2).await;
+    let site = Site::new(&webhooks.broker).await;
+    let browser = Browser::open(&site.url).await;
+
+    browser.wait_for("[name=token]:focus", "").await;
+    browser.press(&(OPERATOR.to_owned() + &Key::Enter)).await;
+    browser.tab_to(".graph a", "deliveries").await;
+    browser.press(&Key::Enter).await;
+    browser.tab_to(".tabs a", "Dead letters").await;
+    browser.press(&Key::Enter).await;
+    browser.tab_to("tbody input", "Select dead letter").await;
+    browser.press(" ").await;
+
+    // The dialog starts at its harmless button, and gives the focus back.
+    browser.tab_to("button", "Delete").await;
+    browser.press(&Key::Enter).await;
+    browser.wait_for("dialog :focus", "Cancel").await;
+    browser.press(&Key::Escape).await;
+    browser.wait_for("main :focus-visible", "Delete").await;
+    assert_eq!(webhooks.dead_invoices(), [0, 1]);
+
+    browser.press(&Key::Enter).await;
+    browser.tab_to("dialog[open] button", "Delete").await;
+    browser.press(&Key::Enter).await;
+    browser.wait_for("[role=status]", "Deleted 1 dead").await;
+    assert_eq!(webhooks.dead_invoices(), [1]);
+}
+
+#[tokio::test]
+async fn dead_letters_are_paged_and_a_refused_redrive_is_reported() {
+    let webhooks = Webhooks::with_dead_letters(27).await;
+    let site = Site::new(&webhooks.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+
+    browser.click("tbody a", "27 dead letters").await;
+    browser.wait_for_count("tbody input", 25).await;
+    browser.click("tbody input", "").await;
+    browser.click("button", "Next").await;
+    browser.wait_for_count("tbody input", 2).await;
+
+    // The selection on the first page is not part of this change.
+    browser.click("label", "Select page").await;
+    browser.click("button", "Redrive").await;
+    browser.wait_for("dialog", "Redrive 2 dead letters?").await;
+
+    let last_page = &webhooks.deliveries.dead_letters().unwrap()[25..];
+    let ids: Vec<_> = last_page.iter().flat_map(|entry| entry.id()).collect();
+    let admin = Admin::new(&webhooks.broker);
+    let deleted = admin.delete_dead_letters("events", "deliveries", &ids);
+    assert_eq!(deleted.unwrap(), 2);
+
+    let refusal = format!("ids {}, {}: it no longer exists", ids[0], ids[1]);
+    browser.confirm(&refusal).await;
+    browser.wait_for_count("tbody input", 25).await;
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn an_operator_pauses_dead_letters_a_retry_and_seeks() {
+    let webhooks = Webhooks::with_dead_letters(2).await;
+    let site = Site::new(&webhooks.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.go_to(&site.route(DELIVERIES)).await;
+
+    browser.click("button", "Pause").await;
+    browser.confirm("Paused deliveries").await;
+    assert!(webhooks.is_paused());
+
+    browser.click(".tabs a", "Retries").await;
+    browser.click("button", "Dead-letter record 0@3").await;
+    browser.confirm("Made a dead letter of record 0@3").await;
+    assert_eq!(webhooks.dead_invoices(), [0, 1, 101]);
+
+    browser.click("button", "Seek").await;
+    browser.wait_for(".effect", "repeats about 4 records").await;
+    browser.press(&Key::Down).await;
+    browser.wait_for(".effect", "skips about 2 records").await;
+    browser.press(&Key::Down).await;
+    browser.click("[name=offset]", "").await;
+    browser.press("1").await;
+    browser.wait_for(".effect", "repeats 3 records").await;
+    browser.confirm("continues at 0@1").await;
+    browser.wait_for_figure("Lag", 5).await;
+
+    browser.click("button", "Seek").await;
+    browser.wait_for("select:focus", "").await;
+    browser.press(&Key::End).await;
+    let input = "document.querySelector('[name=time]')";
+    let event = "new Event('input', { bubbles: true })";
+    let enter_time = format!("{input}.value = '2200-01-01T00:00', {input}.dispatchEvent({event})");
+    browser.evaluate(&enter_time).await;
+    browser.confirm("continues at 0@6").await;
+
+    browser.click("button", "Resume").await;
+    browser.confirm("Resumed deliveries").await;
+    assert!(!webhooks.is_paused());
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn records_are_paged_and_keep_all_digits() {
+    let broker = Broker::new();
+    let config = TopicConfig::new().format_with(serde_json::Value::clone);
+    let values = broker.create_topic("values", config).unwrap();
+    for index in 0..30 {
+        values.publish(json!({ "index": index })).unwrap();
+    }
+    let numbers = json!({ "__proto__": [u64::MAX, i64::MIN + 1, 0.5], "s": "\"9007199254740993" });
+    values.publish(numbers).unwrap();
+    values.publish(json!("x".repeat(20_000))).unwrap();
+
+    let site = Site::new(&broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.click(".graph a", "values").await;
+    browser.wait_for(".pager", "Offsets 7–31").await;
+
+    browser.click("summary", "__proto__").await;
+    let expected = r#"{
+  "__proto__": [
+    18446744073709551615,
+    -9223372036854775807,
+    0.5
+  ],
+  "s": "\"9007199254740993"
+}"#;
+    browser.wait_for("pre", expected).await;
+    browser.click("summary", "xxx").await;
+    browser.wait_for("details", "This is only its start").await;
+
+    browser.click("button", "Previous").await;
+    browser.wait_for("summary", r#"{"index": 0}"#).await;
+    browser.click("button", "Next").await;
+    browser.wait_for(".pager", "Offsets 25–31").await;
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn a_refused_backup_is_explained_and_can_be_corrected() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = Broker::open(directory.path().join("data")).unwrap();
+    let console = Console::new(Admin::new(&broker), tokens()).backup_directory(directory.path());
+    let site = Site::with_console(console).await;
+    let browser = site.open_as(OPERATOR).await;
+
+    browser.wait_for(".empty", "No topics yet").await;
+    browser.click("button", "Back up").await;
+    let name = browser.wait_for("dialog[open] input", "").await;
+    name.clear().await.unwrap();
+    name.send_keys(&("../".to_owned() + &Key::Enter))
+        .await
+        .unwrap();
+    browser.wait_for("dialog", "The request has failed").await;
+
+    name.clear().await.unwrap();
+    name.send_keys("copy").await.unwrap();
+    browser.confirm("The backup is in").await;
+    assert!(directory.path().join("copy").is_dir());
+}
