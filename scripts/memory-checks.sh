@@ -2,6 +2,9 @@
 # The tools that check the unsafe code. .ci/run runs each briefly, and scripts/extended at length.
 # Source scripts/steps.sh first.
 
+# The tests of traces use no unsafe code, and their dependencies would slow down each build.
+local_tests=(--package ringlog-tests --no-default-features --features local)
+
 require_miri() {
     require_toolchain nightly miri rust-src
     install_or_skip "Miri's standard library" cargo +nightly miri setup
@@ -13,7 +16,7 @@ miri() {
     # The timer thread and arc-swap's thread-local state outlive a test, which Miri would report as
     # leaks. AddressSanitizer checks for leaks instead.
     MIRIFLAGS="-Zmiri-ignore-leaks -Zmiri-disable-isolation" RINGLOG_STRESS=2 RUST_BACKTRACE=0 \
-        with_timeout 1800 cargo +nightly miri test --locked --package ringlog-tests "$@"
+        with_timeout 1800 cargo +nightly miri test --locked "${local_tests[@]}" "$@"
 }
 
 # Usage: sanitize address|thread CARGO_ARGUMENT...
@@ -31,7 +34,7 @@ sanitize() {
     fi
 
     RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Zsanitizer=$sanitizer TSAN_OPTIONS=halt_on_error=1 \
-        with_timeout 1800 cargo test --locked --package ringlog-tests "${options[@]}" \
+        with_timeout 1800 cargo test --locked "${local_tests[@]}" "${options[@]}" \
         --target-dir target/sanitizers "$@"
 }
 

@@ -119,10 +119,11 @@
 //! | `ringlog::close` | `INFO` | The broker begins to close, and when it has closed cleanly. | |
 //! | `ringlog::close` | `WARN` | The broker has closed with unfinished work. | the counts `unacked`, `delayed`, `running_members` and `store_errors` |
 //!
-//! To run each call of a push handler, or of a handler of `Consumer::run`, in a span named
-//! `delivery`, enable the target `ringlog::delivery` at the level `TRACE`. The span has the fields
-//! `topic`, `group`, `partition`, `member`, `count`, and the `offset` and `attempt` of the first
-//! record. While no subscriber wants that level, each batch only checks the level.
+//! To run each call of a handler in a span named `delivery`, enable the target `ringlog::delivery`
+//! at the level `TRACE`. The span has the fields `topic`, `group`, `partition`, `member`, `count`,
+//! and the `offset` and `attempt` of the first record. While no subscriber wants that level, each
+//! batch only checks the level. `TopicConfig::propagator` replaces this span with one that
+//! continues the trace of the publisher.
 //!
 //! The subscriber is called with no lock held, and its panics are caught. It may use the broker;
 //! any events that this causes are discarded. A subscriber that publishes while it holds a lock of
@@ -205,6 +206,8 @@ pub mod config {
         Crc32, JavaString, KeyHash, Partitioner, RecordKey, RoundRobin, Sticky,
     };
     pub use crate::broker::presets::{handbook, lease, mailbox};
+    #[cfg(feature = "tracing")]
+    pub use crate::trace::Propagator;
     pub use crate::types::policy::{Assignor, RetentionPolicy};
     pub use crate::wait::WaitStrategy;
 }

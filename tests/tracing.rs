@@ -4,6 +4,8 @@
 //! other threads. These tests therefore share one global subscriber, and run one at a time.
 #![cfg(not(ringlog_loom))]
 
+mod traces;
+
 use std::fmt::{Debug, Write};
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};

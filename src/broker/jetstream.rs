@@ -208,6 +208,7 @@ impl Broker {
             priority_weights: Box::default(),
             max_age: backend.max_age(),
             blocked_calls: Default::default(),
+            tracer: config.tracer.clone(),
         };
         let state = TopicState::new(context.clone(), logs, false, 0, backend.clone());
         let inner = Arc::new(TopicInner {
@@ -843,7 +844,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
 }
 
 impl<P: Send + Sync + 'static> RemoteTopic<Message<P>> {
-    /// Creates a message for this topic, with the broker's next id and the current time.
+    /// Creates a message for this topic, as [`Topic::message`](crate::Topic::message) does.
     ///
     /// The message's payload becomes the body of a NATS message, and its other fields become
     /// headers. A publish therefore fails with [`StorageErrorKind::Encode`] unless:

@@ -566,7 +566,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
 }
 
 impl<P: Send + Sync + 'static> Topic<Message<P>> {
-    /// Creates a message for this topic, with the broker's next id and the current time.
+    /// Creates a message for this topic, with the broker's next id and the current time. If the
+    /// topic has a propagator, the headers have the context of the current span.
     pub fn message(&self, payload: P) -> Message<P> {
         self.state().message(payload)
     }

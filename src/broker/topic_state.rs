@@ -383,7 +383,8 @@ impl TopicState {
         let id = self.context.ids.next_id(MESSAGE_PREFIX);
         let now = self.context.runtime.clock.now();
 
-        Message::new(id, self.topic.name.clone(), payload, now)
+        let message = Message::new(id, self.topic.name.clone(), payload, now);
+        self.topic.tracer.inject(message)
     }
 
     /// Waits until the backend has stored everything so far.

@@ -136,6 +136,7 @@ impl Broker {
             },
             max_age: backend.max_age().or(config.log.max_age),
             blocked_calls: Default::default(),
+            tracer: config.tracer.clone(),
         };
         let state = TopicState::new(
             context.clone(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use super::handler::{
-    action_for, call, defers_failure, describe, poll_call, watch_for_interruption,
+    action_for, call, defers_failure, poll_call, record_span, watch_for_interruption,
 };
 use super::owned_record::OwnedRecord;
 use super::partition_reader::PartitionReader;
@@ -54,7 +54,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
     /// Passes a clone of a record of the `reader`'s batch to `handler`, and keeps the future that
     /// it returns. The call ends here if either of those steps panics.
     #[inline]
-    pub(super) fn begin<T: Clone>(
+    pub(super) fn begin<T: Clone + 'static>(
         &mut self,
         reader: &PartitionReader,
         record: Record<'_, T>,
@@ -69,7 +69,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
         if group.settings.window.lease.is_some() {
             self.deadline = deadline_of(reader.held_record(record.offset()), group);
         }
-        self.span = trace::Span::new(|| describe(member, record, 1));
+        self.span = record_span(group, member, record);
 
         let create_future = || {
             let record = OwnedRecord::new(record, topic.clone());
@@ -77,7 +77,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
             Ok(())
         };
         let (result, is_interrupted) =
-            watch_for_interruption(member, || self.span.in_scope(|| call(create_future)));
+            watch_for_interruption(member, || self.span.call(|| call(create_future)));
         self.is_interrupted = is_interrupted;
 
         if result.is_err() {
@@ -97,6 +97,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
         cx: &mut Context<'_>,
     ) -> Poll<CallEnd> {
         if self.deadline != NO_DEADLINE && self.has_expired(record, group) {
+            self.span.expire();
             self.clear();
             return Poll::Ready(CallEnd::LeaseExpired);
         }
@@ -118,7 +119,12 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
                 .set_alarm(&mut self.alarm, sleep, cx.waker());
         }
 
-        let end = CallEnd::returned(ready!(progress), member, self.is_interrupted);
+        let result = ready!(progress);
+        if let Err(failure) = &result {
+            self.span.fail(failure);
+        }
+
+        let end = CallEnd::returned(result, member, self.is_interrupted);
         self.clear();
         Poll::Ready(end)
     }

@@ -1,5 +1,6 @@
 //! Received records, and the calls that settle them.
 
+use std::any::Any;
 use std::marker::PhantomData;
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use crate::log::Log;
 use crate::ring::Records;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
+use crate::trace;
 use crate::types::Position;
 use crate::types::error::SettleError;
 use crate::types::failure::Failure;
@@ -286,7 +288,10 @@ impl<'a, T: 'static> Batch<'a, T> {
             let (result, is_interrupted) =
                 deadlock::while_handling(held, deadlock::BLOCKING, || {
                     let _scope = Scope::enter(&mut worker);
-                    handler::watch_for_interruption(member, || handler::call(|| handler(record)))
+                    let span = handler::record_span(&self.partition_reader.group, member, record);
+                    let call = || span.call(|| handler::call(|| handler(record)));
+
+                    handler::watch_for_interruption(member, call)
                 });
 
             match result {
@@ -556,6 +561,70 @@ impl<T: 'static> Batch<'_, T> {
 }
 
 /// What `Consumer::run` needs in order to call its handler for borrowed records.
+/// Spans.
+impl<T: 'static> Batch<'_, T> {
+    /// Creates a span in which to process the whole batch. A batch handler already runs in one.
+    ///
+    /// If the topic has a [propagator](crate::TopicConfig::propagator), the span is linked to those
+    /// in which the messages were created. Otherwise it is the plain [`delivery`](crate#tracing)
+    /// span.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let mut consumer = jobs.consumer(GroupConfig::earliest())?;
+    /// # jobs.publish(7)?;
+    /// let batch = consumer.recv(100)?;
+    /// batch.span().in_scope(|| tracing::info!("storing {} jobs", batch.len()));
+    /// batch.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[cfg(feature = "tracing")]
+    pub fn span(&self) -> tracing::Span {
+        self.new_span().into_inner()
+    }
+
+    /// Creates the span in which [`process`](Self::process) would pass `record` to its handler. The
+    /// span can outlive the batch, for example together with a [`Receipt`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let mut consumer = jobs.consumer(GroupConfig::earliest())?;
+    /// # jobs.publish(7)?;
+    /// let batch = consumer.recv(100)?;
+    /// for job in &batch {
+    ///     let _span = batch.span_of(job).entered();
+    ///     tracing::info!("running job {job}");
+    /// }
+    /// batch.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[cfg(feature = "tracing")]
+    pub fn span_of(&self, record: Record<'_, T>) -> tracing::Span {
+        let PartitionReader { group, worker, .. } = &*self.partition_reader;
+        handler::record_span(group, &worker.member, record).into_inner()
+    }
+
+    #[inline]
+    pub(super) fn new_span(&self) -> trace::Span {
+        let PartitionReader { group, worker, .. } = &*self.partition_reader;
+
+        group.topic.tracer.batch_span(|| {
+            let first = self.iter().next().expect("a batch is never empty");
+            let values = self.iter().map(|record| record.value() as &dyn Any);
+
+            (handler::describe(&worker.member, first, self.len()), values)
+        })
+    }
+}
+
 #[cfg(feature = "async")]
 impl<T: 'static> Batch<'_, T> {
     #[inline]

@@ -8,13 +8,12 @@ use std::task::Waker;
 use super::batch::Batch;
 use super::current::{Current, Scope};
 use super::fetch::Fetcher;
-use super::handler::{action_for, call, describe};
+use super::handler::{action_for, call, record_span};
 use super::no_records::NoRecords;
 use super::record::Record;
 use crate::executor::{Alarm, Job, Scheduler, Step, Turn};
 use crate::group::{Action, GroupState, Member};
 use crate::sync::unwind;
-use crate::trace;
 use crate::types::failure::Failure;
 use crate::wait::Sleep;
 
@@ -67,7 +66,7 @@ where
         let handler = &mut self.0;
 
         // Even a disabled span in the loop would nearly double the cost of each record.
-        if turn.is_some() || trace::Span::may_be_enabled() {
+        if turn.is_some() || context.group.topic.tracer.may_have_spans() {
             return handle_with_checks(handler, batch, context, turn);
         }
 
@@ -89,7 +88,7 @@ fn handle_with_checks<T: 'static>(
 ) {
     let member = &*context.member;
     let first = batch.offsets().start;
-    let has_spans = trace::Span::may_be_enabled();
+    let has_spans = context.group.topic.tracer.may_have_spans();
 
     batch.settle_each(|record| {
         if let Some(turn) = &mut turn {
@@ -100,8 +99,7 @@ fn handle_with_checks<T: 'static>(
         }
 
         let result = if has_spans {
-            let span = trace::Span::new(|| describe(member, record, 1));
-            span.in_scope(|| call(|| handler(record)))
+            record_span(&context.group, member, record).call(|| call(|| handler(record)))
         } else {
             call(|| handler(record))
         };
@@ -134,9 +132,8 @@ where
         // A pool limits each turn by time, so it must know how long the call takes.
         let timed_turn = turn.map(|turn| (turn, member.runtime.clock.now()));
 
-        let first = || batch.iter().next().expect("a batch has a record");
-        let span = trace::Span::new(|| describe(member, first(), batch.len()));
-        let result = span.in_scope(|| call(|| (self.0)(&batch)));
+        let span = batch.new_span();
+        let result = span.call(|| call(|| (self.0)(&batch)));
 
         // If the batch is fenced, the group has already decided what happens to its records.
         let _ = match result {

@@ -358,6 +358,29 @@ impl<T> Delivery<T> {
     }
 }
 
+#[cfg(feature = "tracing")]
+impl<T: 'static> Delivery<T> {
+    /// Creates a span in which to process the record; see
+    /// [`Batch::span_of`](crate::Batch::span_of).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn send(_: u32) {}
+    /// # async fn example(delivery: ringlog::Delivery<u32>) -> Result<(), ringlog::Error> {
+    /// use tracing::Instrument;
+    ///
+    /// send(*delivery.value()).instrument(delivery.span()).await;
+    /// delivery.ack()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn span(&self) -> tracing::Span {
+        let member = &self.receipt.worker().member;
+        handler::record_span(self.receipt.group(), member, self.record.as_record()).into_inner()
+    }
+}
+
 impl<T> Deref for Delivery<T> {
     type Target = OwnedRecord<T>;
 

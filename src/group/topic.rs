@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::blocked_calls::BlockedCalls;
 use crate::log::Log;
+use crate::trace::Tracer;
 use crate::types::Position;
 
 /// The name and the logs of a topic.
@@ -17,6 +18,7 @@ pub(crate) struct TopicLogs {
     /// The age above which no record is delivered, even if its log has not removed it yet.
     pub(crate) max_age: Option<Duration>,
     pub(crate) blocked_calls: BlockedCalls,
+    pub(crate) tracer: Tracer,
 }
 
 impl TopicLogs {

@@ -13,6 +13,8 @@
 mod events;
 mod list;
 mod origin;
+#[cfg(feature = "tracing")]
+mod propagator;
 mod span;
 #[cfg(feature = "tracing")]
 mod subscriber;
@@ -25,4 +27,6 @@ pub(crate) use events::{
 };
 pub(crate) use list::List;
 pub(crate) use origin::{DELAY_THREAD, Origin, TIMER_THREAD};
-pub(crate) use span::{Call, Span};
+#[cfg(feature = "tracing")]
+pub use propagator::Propagator;
+pub(crate) use span::{Call, Span, Tracer};

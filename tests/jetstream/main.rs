@@ -8,6 +8,8 @@
 mod administration;
 mod chaos;
 mod conformance;
+#[path = "../traces/exporter.rs"]
+mod exporter;
 mod failover;
 mod failures;
 mod groups;

@@ -6,6 +6,7 @@ use ringlog::jetstream::RemoteTopic;
 use ringlog::message::Message;
 use ringlog::{Broker, Failure, GroupConfig, PublishErrorKind, StorageErrorKind, TopicConfig};
 
+use crate::exporter::{Exporter, assert_continues, traced};
 use crate::nats::Server;
 use crate::support::redrive_all;
 use crate::support::{Admin, TestResult, WATCHDOG, connect, run, settings};
@@ -122,6 +123,30 @@ fn headers_of_another_client_arrive_in_the_message() {
         assert_eq!(first.headers().len(), 1);
         assert!(first.created().as_nanos() > 0);
         assert_ne!(second.id(), third.id());
+        Ok(())
+    });
+}
+
+#[test]
+fn delivery_in_another_process_continues_the_trace() {
+    run(async {
+        let server = Server::start();
+        let exporter = Exporter::install();
+
+        let publisher = connect(&server.url(), settings("a")).await?;
+        let topic = publisher
+            .remote_topic_async("t", traced().durable())
+            .await?;
+        let message = tracing::info_span!("request").in_scope(|| topic.message(7));
+        topic.publish(message)?.await?;
+
+        let worker = connect(&server.url(), settings("b")).await?;
+        let topic = worker.remote_topic_async("t", traced().durable()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
+        let mut consumer = group.consumer("m")?;
+        consumer.recv_async(1).await?.process(|_| Ok(()))?;
+
+        assert_continues(&exporter.span("process t"), &exporter.span("request"));
         Ok(())
     });
 }

@@ -308,6 +308,7 @@ impl TopicBackend for ServerTopic {
             priority_weights: Box::default(),
             max_age: group.topic.max_age,
             blocked_calls: Default::default(),
+            tracer: group.topic.tracer.clone(),
         });
         let group = group.build(RestoredGroup::default())?;
 

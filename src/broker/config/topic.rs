@@ -14,6 +14,9 @@ use crate::broker::partitioner::{KeyHash, Partitioner, RecordKey};
 use crate::broker::publish::{KeyFunctions, RouteByKey, Router, partition_of};
 use crate::log::{LogConfig, Weigher};
 use crate::sync::unwind::ContainedArc;
+#[cfg(feature = "tracing")]
+use crate::trace::Propagator;
+use crate::trace::Tracer;
 use crate::types::MAX_PARTITIONS;
 use crate::types::error::Error;
 use crate::types::message::Message;
@@ -75,6 +78,7 @@ pub struct TopicConfig<T> {
     pub(in crate::broker) max_disk_bytes: Option<u64>,
     pub(in crate::broker) declaration: Declaration,
     pub(in crate::broker) commits_wait_only_for_outputs: bool,
+    pub(in crate::broker) tracer: Tracer,
 }
 
 impl<T> TopicConfig<T> {
@@ -106,6 +110,7 @@ impl<T> TopicConfig<T> {
             max_disk_bytes: None,
             declaration: Declaration::default(),
             commits_wait_only_for_outputs: false,
+            tracer: Tracer::default(),
         }
     }
 
@@ -485,6 +490,7 @@ impl<T> TopicConfig<T> {
             max_disk_bytes: self.max_disk_bytes,
             declaration: self.declaration.clone(),
             commits_wait_only_for_outputs: self.commits_wait_only_for_outputs,
+            tracer: Tracer::default(),
         })
     }
 
@@ -690,6 +696,64 @@ impl<P: 'static> TopicConfig<Message<P>> {
     pub fn message_key(self) -> Self {
         self.key(Message::key_field)
     }
+
+    /// Connects the span in which a message is created to the spans in which it is processed, across
+    /// retries, redrives, delays, restarts and processes. [`Propagator`] has an implementation for
+    /// OpenTelemetry. The setting is not stored, so each process that declares the topic needs it.
+    ///
+    /// [`Topic::message`](crate::Topic::message) then writes the context of the current span to the
+    /// headers. A publish does not change them, so a message that is forwarded keeps its context,
+    /// and so does one whose `traceparent` you have set.
+    ///
+    /// Each attempt has a span of its own. A message that is created in it continues its trace.
+    ///
+    /// | Code | Span |
+    /// |---|---|
+    /// | A handler for one record: push, `Consumer::run` or [`Batch::process`](crate::Batch::process) | It runs in a child of the message's span, which is also linked to that span. |
+    /// | A batch handler | It runs in a span that is linked to those of the first 128 messages. |
+    /// | Other code that receives records | It enters [`Batch::span`](crate::Batch::span), [`Batch::span_of`](crate::Batch::span_of) or `Delivery::span`. |
+    ///
+    /// The spans have the target `ringlog::delivery` and the level `INFO`, and a filter that disables
+    /// them ends the trace. In OpenTelemetry they are consumer spans named `process <topic>`, with
+    /// its `messaging` attributes, and with `messaging.ringlog.offset` and
+    /// `messaging.ringlog.attempt` for the first record. The span of a handler that fails has the
+    /// status `Error` and an `error.type`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::collections::HashMap;
+    /// # use ringlog::{message::Message, *};
+    /// # struct OpenTelemetry;
+    /// # impl config::Propagator for OpenTelemetry {
+    /// #     fn inject(&self, headers: &mut HashMap<String, String>) {
+    /// #         headers.insert("traceparent".into(), "00-1-2-01".into());
+    /// #     }
+    /// #     fn set_parent(&self, _: &tracing::Span, _: &HashMap<String, String>) {}
+    /// #     fn add_link(&self, _: &tracing::Span, _: &HashMap<String, String>) {}
+    /// # }
+    /// # let broker = Broker::new();
+    /// let config = TopicConfig::<Message<u32>>::new().propagator(OpenTelemetry);
+    /// let orders = broker.create_topic("orders", config)?;
+    /// orders.subscribe(|order| {
+    ///     tracing::info!("this event is part of the trace of request {order}");
+    ///     Ok(())
+    /// })?;
+    ///
+    /// let _request = tracing::info_span!("request").entered();
+    /// let order = orders.message(7);
+    /// assert!(order.header("traceparent").is_some());
+    /// orders.publish(order)?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[cfg(feature = "tracing")]
+    #[doc(alias = "opentelemetry", alias = "traceparent")]
+    pub fn propagator(self, propagator: impl Propagator) -> Self {
+        Self {
+            tracer: Tracer::with_propagator::<P>(propagator),
+            ..self
+        }
+    }
 }
 
 impl<T> Default for TopicConfig<T> {
@@ -708,6 +772,7 @@ impl<T> Clone for TopicConfig<T> {
             partitioner: self.partitioner.clone(),
             codec: self.codec.clone(),
             declaration: self.declaration.clone(),
+            tracer: self.tracer.clone(),
             ..*self
         }
     }
