@@ -202,6 +202,8 @@ pub(crate) struct MemberState {
     pub(crate) has_retries: bool,
     /// Whether that batch is one of them.
     pub(crate) is_from_retry_queue: bool,
+    /// Whether the member's driver measures each settle, which the fast path would hide from it.
+    pub(crate) is_measured: bool,
 }
 
 impl MemberState {
@@ -213,6 +215,7 @@ impl MemberState {
             gap: 0,
             has_retries: false,
             is_from_retry_queue: false,
+            is_measured: false,
         }
     }
 
@@ -548,7 +551,8 @@ impl Cursor {
         // A member that has just been forced off the fast path acquires under the lock once. This
         // guarantees progress when it is forced off every time.
         let wants_fast_path = !had_permit && max > 0 && !available.fills_batches();
-        if wants_fast_path && !state.permit_taken {
+        let is_measured = cfg!(feature = "metrics") && caller.is_measured;
+        if wants_fast_path && !is_measured && !state.permit_taken {
             caller.permit = state.progress.reserve_fast_path(caller.member);
         }
 

@@ -746,8 +746,9 @@ impl<T: 'static> Batch<'_, T> {
         let is_remote = partition_reader.log.is_remote();
 
         // The shortcut applies to the offsets below this one.
-        let shortcut_end = if partition_reader.group.settings.window.keeps_copies() {
-            // Each ack must also advance the gating sequence of the copies.
+        let settings = &partition_reader.group.settings;
+        let shortcut_end = if settings.window.keeps_copies() || settings.histograms.are_enabled() {
+            // Each ack must also advance the gating sequence of the copies, or be measured.
             0
         } else {
             // The last ack must also end the delivery.

@@ -459,8 +459,11 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     pub fn ack_through(&self, position: Position) -> Result<(), SettleError> {
         attribution::note_use(&self.fetcher.group);
 
-        let member = self.fetcher.member().id;
-        self.fetcher.group.ack_through(member, position)
+        let group = &self.fetcher.group;
+        let ack = || group.ack_through(self.fetcher.member().id, position);
+
+        let stopwatches = &self.fetcher.presence.stopwatches;
+        stopwatches.measure_ack_through(group, position, ack)
     }
 }
 

@@ -64,7 +64,7 @@ pub(crate) struct Fetcher {
     may_collect: bool,
     /// Whether the worker stays in the group, after this is dropped, until its receipts are gone.
     pub(super) keeps_receipts: bool,
-    presence: Arc<Presence>,
+    pub(super) presence: Arc<Presence>,
     /// Whether the worker ends at a failure of storage, and must therefore not be told of one while
     /// it may get records from another partition.
     pub(super) ends_at_failure: bool,

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 // them.
 use portable_atomic::{AtomicBool, AtomicU64};
 
+use super::stopwatch::Stopwatch;
 use super::{attribution, caller};
 use crate::delivery::window::{DeliveryId, SettleErrorKind};
 use crate::group::{Action, GroupState, Payloads};
@@ -34,6 +35,7 @@ pub(super) struct InFlightBatch {
     /// The end of the records that the member still has. In partition order a nack releases all
     /// later records, which lowers this.
     kept_end: AtomicU64,
+    pub(super) stopwatch: Stopwatch,
 }
 
 impl InFlightBatch {
@@ -45,6 +47,7 @@ impl InFlightBatch {
             offsets: 0..0,
             is_open: AtomicBool::new(false),
             kept_end: AtomicU64::new(0),
+            stopwatch: Stopwatch::default(),
         }
     }
 
@@ -90,7 +93,9 @@ impl InFlightBatch {
         };
 
         attribution::note_use(group);
-        let settled = match group.settle(self.partition, self.id, offsets, action, payloads) {
+        let settle =
+            |offsets, action| group.settle(self.partition, self.id, offsets, action, payloads);
+        let settled = match self.stopwatch.measure(group, offsets, action, settle) {
             Ok(settled) => settled,
             Err(kind) => return Err(self.settle_error(group, kind, end - 1)),
         };

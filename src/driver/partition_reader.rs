@@ -129,10 +129,13 @@ impl PartitionReader {
         let has_max_age = group.topic.max_age.is_some();
         let lease = group.settings.window.lease;
 
+        let mut member = MemberState::new(worker.member.id);
+        member.is_measured = group.settings.histograms.are_enabled();
+
         Self {
             needs_checked_loop: has_max_age || reader.has_hazard(),
             reader,
-            member: MemberState::new(worker.member.id),
+            member,
             cursor: group.cursor(partition).clone(),
             log: log.clone(),
             group: group.clone(),
@@ -555,6 +558,20 @@ impl PartitionReader {
         if self.batcher.is_some() {
             self.borrow_later_pages();
         }
+
+        if self.group.settings.histograms.are_enabled() {
+            self.start_stopwatch();
+        }
+    }
+
+    #[cold]
+    fn start_stopwatch(&mut self) {
+        let id = self.delivery.id;
+        let offsets = self.delivery.offsets.clone();
+        let stopwatches = &self.presence.stopwatches;
+
+        self.delivery.stopwatch =
+            stopwatches.start(&self.group, self.partition, id, offsets, &self.reader);
     }
 
     /// Borrows the rest of a batch that spans pages. It ends before a record that has been removed

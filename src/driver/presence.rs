@@ -7,6 +7,7 @@ use std::time::Duration;
 // This atomic only chooses which caller leaves. It synchronizes nothing, so loom need not see it.
 use portable_atomic::AtomicBool;
 
+use super::stopwatch::Stopwatches;
 use crate::group::{GroupState, Worker};
 
 /// Makes a worker leave its group when it is dropped.
@@ -16,6 +17,7 @@ use crate::group::{GroupState, Worker};
 pub(super) struct Presence {
     pub(super) group: Arc<GroupState>,
     pub(super) worker: Arc<Worker>,
+    pub(super) stopwatches: Stopwatches,
     has_left: AtomicBool,
 }
 
@@ -24,6 +26,7 @@ impl Presence {
         Arc::new(Self {
             group,
             worker,
+            stopwatches: Stopwatches::default(),
             has_left: AtomicBool::new(false),
         })
     }

@@ -200,6 +200,11 @@ fn can_read_ahead(group: &GroupState) -> bool {
         return false;
     }
 
+    // The histograms measure a record from its own acquire.
+    if group.settings.histograms.are_enabled() {
+        return false;
+    }
+
     // Priorities are charged at each acquire, and under a byte limit a reader protects only the
     // records that it has acquired.
     let has_priorities = !group.topic.priority_weights.is_empty();

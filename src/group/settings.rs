@@ -10,6 +10,7 @@ use crate::log::Log;
 use crate::ring::{Reader, UNLIMITED};
 use crate::source::{CopyRecords, KeyHashes};
 use crate::sync::unwind::ContainedArc;
+use crate::trace::Histograms;
 use crate::types::error::Error;
 use crate::types::policy::{Assignor, StartAt};
 use crate::types::store::OffsetStore;
@@ -46,6 +47,7 @@ pub(crate) struct Settings<G> {
     pub(crate) batch_filter: Option<Arc<BatchFilter>>,
     /// Present if a durable topic stores the group.
     pub(crate) stored: Option<Arc<SettingsOrigin>>,
+    pub(crate) histograms: Histograms,
     /// The groups that must commit a record before this group receives it.
     pub(crate) upstream: Box<[Arc<G>]>,
 }
@@ -62,6 +64,7 @@ impl<G> Clone for Settings<G> {
             filter: self.filter.clone(),
             batch_filter: self.batch_filter.clone(),
             stored: self.stored.clone(),
+            histograms: self.histograms.clone(),
             upstream: self.upstream.clone(),
             ..*self
         }
@@ -159,7 +162,7 @@ impl<G> Settings<G> {
         } else if self.dead_letters.copy_type.is_none() {
             Some("with_payload_copy")
         } else {
-            None
+            self.histograms.setting()
         }
     }
 }

@@ -1,4 +1,5 @@
 //! Events and spans for the `tracing` feature. The crate's documentation lists them.
+//! [`Histograms`] follow the same rules for the `metrics` feature and its recorder.
 //!
 //! Without the feature, every function here is empty and every type has no size, so callers need no
 //! `cfg`.
@@ -11,6 +12,7 @@
 )]
 
 mod events;
+mod histograms;
 mod list;
 mod origin;
 #[cfg(feature = "tracing")]
@@ -25,6 +27,9 @@ pub(crate) use events::{
     Gaps, closed, closing, dead_letter, lease_expired, offset_lowered, partition_assigned,
     publisher_blocked, retry, search_started, storage_failed,
 };
+#[cfg(feature = "metrics")]
+pub(crate) use histograms::Histogram;
+pub(crate) use histograms::Histograms;
 pub(crate) use list::List;
 pub(crate) use origin::{DELAY_THREAD, Origin, TIMER_THREAD};
 #[cfg(feature = "tracing")]

@@ -27,6 +27,7 @@ mod filter_failures;
 mod filters;
 mod fixtures;
 mod full_cycles;
+mod histograms;
 mod idle_members;
 mod lapping;
 mod layering;

@@ -1,5 +1,8 @@
 //! `Message` on a remote topic, whose headers are NATS headers.
 
+use std::sync::{Arc, mpsc};
+use std::time::SystemTime;
+
 use async_nats::HeaderMap;
 use ringlog::durable::{Codec, Json, MessagePack, Postcard};
 use ringlog::jetstream::RemoteTopic;
@@ -147,6 +150,38 @@ fn delivery_in_another_process_continues_the_trace() {
         consumer.recv_async(1).await?.process(|_| Ok(()))?;
 
         assert_continues(&exporter.span("process t"), &exporter.span("request"));
+        Ok(())
+    });
+}
+
+#[test]
+fn time_to_ack_counts_from_the_timestamp_of_the_server() {
+    struct Samples(mpsc::Sender<f64>);
+
+    impl metrics::HistogramFn for Samples {
+        fn record(&self, seconds: f64) {
+            self.0.send(seconds).unwrap();
+        }
+    }
+
+    run(async {
+        let server = Server::start();
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open::<Text>(&broker, "t", Json).await?;
+        topic.publish(text(&topic))?.await?;
+
+        let (sender, samples) = mpsc::channel();
+        let histogram = metrics::Histogram::from_arc(Arc::new(Samples(sender)));
+        let config = GroupConfig::earliest().publish_to_ack_histogram(histogram);
+        let mut consumer = topic.group_async("g", config).await?.consumer("m")?;
+
+        let batch = consumer.recv_async(1).await?;
+        let stored = SystemTime::from(batch.iter().next().unwrap().timestamp().unwrap());
+        let age = || stored.elapsed().unwrap_or_default().as_secs_f64();
+
+        let before = age();
+        batch.ack()?;
+        assert!((before..=age()).contains(&samples.try_recv()?));
         Ok(())
     });
 }

@@ -730,7 +730,7 @@ impl Window {
     }
 
     /// Returns those of `offsets` that are in flight with `id`, in order.
-    fn in_flight_with(
+    pub(crate) fn in_flight_with(
         &self,
         id: DeliveryId,
         mut offsets: Range<u64>,

@@ -1,0 +1,238 @@
+//! Measuring deliveries for a group's histograms.
+//!
+//! Every driver is measured in the same way. A delivery starts a stopwatch when it is acquired, and
+//! each settle reads and restarts it. The stopwatch has copies of the timestamps, because a receipt
+//! outlives the borrow of its records.
+//!
+//! A group with histograms uses neither the cursor's fast path nor the window's shortcuts for acks,
+//! so these need no checks. Its records are settled only by `InFlightBatch::settle` and
+//! `Consumer::ack_through`.
+//!
+//! # Invariants
+//!
+//! 1. A record is measured at most once in each delivery, because that removes it from `unsettled`.
+//! 2. It counts as acknowledged only if the window had it in flight with that delivery just before
+//!    an ack that succeeded.
+//! 3. The clock and the histograms are user code, and are called with no lock held.
+//!
+//! Without the `metrics` feature, the types that callers use have no size and do nothing.
+#![cfg_attr(
+    not(feature = "metrics"),
+    allow(unused, reason = "nothing starts a stopwatch")
+)]
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use crate::delivery::window::DeliveryId;
+use crate::group::{Action, GroupState};
+use crate::ring::Reader;
+use crate::sync::Mutex;
+use crate::time::Timestamp;
+use crate::types::Position;
+
+/// The stopwatch of a delivery. It runs only if the group has histograms.
+#[derive(Default)]
+pub(super) struct Stopwatch {
+    #[cfg(feature = "metrics")]
+    running: Option<Arc<Running>>,
+}
+
+impl Stopwatch {
+    /// Calls `settle` to apply `action` to `offsets`, and measures those records.
+    #[inline]
+    pub(super) fn measure<R, E>(
+        &self,
+        group: &GroupState,
+        offsets: Range<u64>,
+        action: Action,
+        settle: impl FnOnce(Range<u64>, Action) -> Result<R, E>,
+    ) -> Result<R, E> {
+        #[cfg(feature = "metrics")]
+        if let Some(running) = &self.running {
+            let is_ack = match action {
+                Action::Ack => true,
+                Action::Fail(_) | Action::Defer => false,
+                // The member has not processed these records, or has not finished.
+                Action::Release | Action::Extend(_) => return settle(offsets, action),
+            };
+
+            // A fenced settle also has a handler time, or the slowest calls would be missing.
+            let reading = running.read(group, offsets.clone());
+            let result = settle(offsets, action);
+            running.record(group, reading, is_ack && result.is_ok());
+
+            return result;
+        }
+
+        settle(offsets, action)
+    }
+}
+
+/// The stopwatches of a worker. A cumulative ack settles records without their receipts, and finds
+/// their stopwatches here.
+#[derive(Default)]
+pub(super) struct Stopwatches {
+    #[cfg(feature = "metrics")]
+    started: Mutex<Vec<Weak<Running>>>,
+}
+
+impl Stopwatches {
+    /// Starts the stopwatch of the delivery `id`, whose records `reader` borrows.
+    pub(super) fn start(
+        &self,
+        group: &GroupState,
+        partition: u32,
+        id: DeliveryId,
+        offsets: Range<u64>,
+        reader: &Reader,
+    ) -> Stopwatch {
+        let timestamps = offsets.map(|offset| (offset, reader.timestamp(offset)));
+        let state = State {
+            unsettled: timestamps.collect(),
+            since: group.runtime().clock.now(),
+        };
+        let running = Arc::new(Running {
+            partition,
+            id,
+            state: Mutex::new(state),
+        });
+
+        #[cfg(feature = "metrics")]
+        self.add(&running);
+
+        Stopwatch {
+            #[cfg(feature = "metrics")]
+            running: Some(running),
+        }
+    }
+
+    #[cfg(feature = "metrics")]
+    fn add(&self, running: &Arc<Running>) {
+        let mut started = self.started.lock();
+
+        // A stopwatch does not remove itself. Leaving half of the list free spreads the cost of
+        // this search over as many calls as it visits entries.
+        if started.len() == started.capacity() {
+            started.retain(|running| running.strong_count() > 0);
+
+            let alive = started.len();
+            started.reserve(alive);
+        }
+        started.push(Arc::downgrade(running));
+    }
+
+    /// Calls `ack` to acknowledge the worker's records up to `last`, and measures those records.
+    #[inline]
+    pub(super) fn measure_ack_through<E>(
+        &self,
+        group: &GroupState,
+        last: Position,
+        ack: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
+        #[cfg(feature = "metrics")]
+        if group.settings.histograms.are_enabled() {
+            let started = Vec::from_iter(self.started.lock().iter().filter_map(Weak::upgrade));
+            let offsets = 0..last.offset.saturating_add(1);
+
+            let mut readings = Vec::new();
+            for running in started.iter().filter(|r| r.partition == last.partition) {
+                let reading = running.read(group, offsets.clone());
+
+                // The ack does not concern a receipt that is fenced.
+                if !reading.in_flight.is_empty() {
+                    readings.push((running, reading));
+                }
+            }
+
+            ack()?;
+            for (running, reading) in readings {
+                running.record(group, reading, true);
+            }
+            return Ok(());
+        }
+
+        ack()
+    }
+}
+
+struct Running {
+    partition: u32,
+    id: DeliveryId,
+    /// Several threads can settle the records of one receipt.
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The records that no settle has covered, with their timestamps.
+    unsettled: BTreeMap<u64, Option<Timestamp>>,
+    /// When the delivery was acquired, or its previous settle has ended.
+    since: Timestamp,
+}
+
+/// What is known just before a settle, which can run a dead-letter hook for any length of time.
+#[cfg(feature = "metrics")]
+struct Reading {
+    offsets: Range<u64>,
+    /// Those of `offsets` that the group has not taken back.
+    in_flight: Vec<Range<u64>>,
+    now: Timestamp,
+    /// The same moment on the clock of the timestamps. That is the wall clock for a stored topic.
+    timestamp: Timestamp,
+}
+
+#[cfg(feature = "metrics")]
+impl Running {
+    fn read(&self, group: &GroupState, offsets: Range<u64>) -> Reading {
+        let clock = group.log(self.partition).read_clock();
+        let in_flight = group.cursor(self.partition).inspect(|progress| {
+            Vec::from_iter(progress.window.in_flight_with(self.id, offsets.clone()))
+        });
+
+        Reading {
+            offsets,
+            in_flight,
+            now: clock.now,
+            timestamp: clock.timestamp,
+        }
+    }
+
+    /// Adds the samples of a settle to the histograms, and restarts the stopwatch.
+    fn record(&self, group: &GroupState, reading: Reading, is_acked: bool) {
+        let histograms = &group.settings.histograms;
+
+        let (settled, since) = self.state.lock().take(reading.offsets);
+        if settled.is_empty() {
+            return;
+        }
+
+        if let Some(histogram) = &histograms.handler_time {
+            histogram.record(reading.now.saturating_duration_since(since));
+        }
+
+        if let Some(histogram) = histograms.publish_to_ack.as_ref().filter(|_| is_acked) {
+            let acked = reading.in_flight.into_iter().flatten();
+
+            for published in acked.filter_map(|offset| *settled.get(&offset)?) {
+                histogram.record(reading.timestamp.saturating_duration_since(published));
+            }
+        }
+
+        let now = group.runtime().clock.now();
+        self.state.lock().since = now;
+    }
+}
+
+impl State {
+    /// Removes the unsettled records among `offsets`. Returns them with the start of their time.
+    fn take(&mut self, offsets: Range<u64>) -> (BTreeMap<u64, Option<Timestamp>>, Timestamp) {
+        let mut taken = BTreeMap::new();
+
+        while let Some((&offset, &timestamp)) = self.unsettled.range(offsets.clone()).next() {
+            self.unsettled.remove(&offset);
+            taken.insert(offset, timestamp);
+        }
+        (taken, self.since)
+    }
+}
