@@ -8,8 +8,6 @@
 mod administration;
 mod chaos;
 mod conformance;
-#[path = "../traces/exporter.rs"]
-mod exporter;
 mod failover;
 mod failures;
 mod groups;
@@ -18,6 +16,7 @@ mod interop;
 mod lifecycle;
 mod malformed;
 mod messages;
+mod monitoring;
 #[path = "../../examples/cluster/nats.rs"]
 mod nats;
 mod outputs;
