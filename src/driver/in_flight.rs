@@ -93,9 +93,12 @@ impl InFlightBatch {
         };
 
         attribution::note_use(group);
-        let settle =
-            |offsets, action| group.settle(self.partition, self.id, offsets, action, payloads);
-        let settled = match self.stopwatch.measure(group, offsets, action, settle) {
+        let result = if self.stopwatch.is_running() {
+            self.stopwatch.settle(group, offsets, action, payloads)
+        } else {
+            group.settle(self.partition, self.id, offsets, action, payloads)
+        };
+        let settled = match result {
             Ok(settled) => settled,
             Err(kind) => return Err(self.settle_error(group, kind, end - 1)),
         };

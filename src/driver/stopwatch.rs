@@ -25,8 +25,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use crate::delivery::window::DeliveryId;
-use crate::group::{Action, GroupState};
+use crate::delivery::window::{DeliveryId, SettleErrorKind, Settled};
+use crate::group::{Action, GroupState, Payloads};
 use crate::ring::Reader;
 use crate::sync::Mutex;
 use crate::time::Timestamp;
@@ -40,33 +40,42 @@ pub(super) struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// Calls `settle` to apply `action` to `offsets`, and measures those records.
     #[inline]
-    pub(super) fn measure<R, E>(
+    fn running(&self) -> Option<&Running> {
+        #[cfg(feature = "metrics")]
+        return self.running.as_deref();
+        #[cfg(not(feature = "metrics"))]
+        None
+    }
+
+    #[inline]
+    pub(super) fn is_running(&self) -> bool {
+        self.running().is_some()
+    }
+
+    /// Calls [`GroupState::settle`] for the stopwatch's delivery, and measures the records.
+    #[cold]
+    pub(super) fn settle(
         &self,
         group: &GroupState,
         offsets: Range<u64>,
         action: Action,
-        settle: impl FnOnce(Range<u64>, Action) -> Result<R, E>,
-    ) -> Result<R, E> {
-        #[cfg(feature = "metrics")]
-        if let Some(running) = &self.running {
-            let is_ack = match action {
-                Action::Ack => true,
-                Action::Fail(_) | Action::Defer => false,
-                // The member has not processed these records, or has not finished.
-                Action::Release | Action::Extend(_) => return settle(offsets, action),
-            };
+        payloads: Payloads<'_>,
+    ) -> Result<Settled, SettleErrorKind> {
+        let running = self.running().expect("the stopwatch is running");
 
-            // A fenced settle also has a handler time, or the slowest calls would be missing.
-            let reading = running.read(group, offsets.clone());
-            let result = settle(offsets, action);
+        // With the other actions, the member has not processed the records or has not finished.
+        let is_ack = matches!(action, Action::Ack);
+        let is_processed = is_ack || matches!(action, Action::Fail(_) | Action::Defer);
+
+        let reading = is_processed.then(|| running.read(group, offsets.clone()));
+        let result = group.settle(running.partition, running.id, offsets, action, payloads);
+
+        // A fenced settle also has a handler time, or the slowest calls would be missing.
+        if let Some(reading) = reading {
             running.record(group, reading, is_ack && result.is_ok());
-
-            return result;
         }
-
-        settle(offsets, action)
+        result
     }
 }
 
@@ -172,7 +181,6 @@ struct State {
 }
 
 /// What is known just before a settle, which can run a dead-letter hook for any length of time.
-#[cfg(feature = "metrics")]
 struct Reading {
     offsets: Range<u64>,
     /// Those of `offsets` that the group has not taken back.
@@ -182,7 +190,6 @@ struct Reading {
     timestamp: Timestamp,
 }
 
-#[cfg(feature = "metrics")]
 impl Running {
     fn read(&self, group: &GroupState, offsets: Range<u64>) -> Reading {
         let clock = group.log(self.partition).read_clock();
@@ -207,15 +214,14 @@ impl Running {
             return;
         }
 
-        if let Some(histogram) = &histograms.handler_time {
-            histogram.record(reading.now.saturating_duration_since(since));
-        }
+        histograms.record_handler_time(reading.now.saturating_duration_since(since));
 
-        if let Some(histogram) = histograms.publish_to_ack.as_ref().filter(|_| is_acked) {
+        if is_acked {
             let acked = reading.in_flight.into_iter().flatten();
 
             for published in acked.filter_map(|offset| *settled.get(&offset)?) {
-                histogram.record(reading.timestamp.saturating_duration_since(published));
+                let age = reading.timestamp.saturating_duration_since(published);
+                histograms.record_publish_to_ack(age);
             }
         }
 

@@ -2,7 +2,6 @@
 
 #[cfg(feature = "metrics")]
 use std::sync::Arc;
-#[cfg(feature = "metrics")]
 use std::time::Duration;
 
 #[cfg(feature = "metrics")]
@@ -42,6 +41,20 @@ impl Histograms {
         #[cfg(not(feature = "metrics"))]
         false
     }
+
+    pub(crate) fn record_handler_time(&self, duration: Duration) {
+        #[cfg(feature = "metrics")]
+        if let Some(histogram) = &self.handler_time {
+            histogram.record(duration);
+        }
+    }
+
+    pub(crate) fn record_publish_to_ack(&self, duration: Duration) {
+        #[cfg(feature = "metrics")]
+        if let Some(histogram) = &self.publish_to_ack {
+            histogram.record(duration);
+        }
+    }
 }
 
 /// A histogram of the user's recorder, whose panics are contained.
@@ -56,7 +69,7 @@ impl Histogram {
     }
 
     /// Adds a sample, in seconds.
-    pub(crate) fn record(&self, duration: Duration) {
+    fn record(&self, duration: Duration) {
         unwind::contain(|| self.0.record(duration));
     }
 }
