@@ -13,7 +13,8 @@ use crate::types::message::Message;
 /// The longest value of a header that is exchanged with a propagator. W3C's baggage has this limit.
 const MAX_VALUE_LEN: usize = 8192;
 
-/// The most records of a batch that its span is linked to. OpenTelemetry keeps this many by default.
+/// The most records of a batch that its span is linked to. OpenTelemetry keeps this many by
+/// default.
 const MAX_LINKS: usize = 128;
 
 /// Converts between spans and the headers of a [`Message`]; see
@@ -41,7 +42,8 @@ pub trait Propagator: Send + Sync + 'static {
     /// entered yet.
     fn set_parent(&self, span: &Span, headers: &HashMap<String, String>);
 
-    /// Links `span` to the context in `headers`, if there is one. The span has not been entered yet.
+    /// Links `span` to the context in `headers`, if there is one. The span has not been entered
+    /// yet.
     fn add_link(&self, span: &Span, headers: &HashMap<String, String>);
 }
 

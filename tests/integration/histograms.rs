@@ -300,7 +300,7 @@ fn histogram_may_use_the_broker_and_panic() {
 
         samples.expect(&[0; 6]);
         assert_eq!(group.stats().counters.acked, 3);
-        group.delete();
+        group.delete()?;
         Ok(())
     });
 }

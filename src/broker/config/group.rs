@@ -734,15 +734,15 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 /// These methods need the `metrics` feature.
 ///
 /// A group that has a histogram takes its lock and reads the broker's clock for each settle, so it
-/// is slower than others. The histogram is called on the thread that settles, with no lock held, and
-/// its panics are caught. Install the recorder before you create the histogram.
+/// is slower than others. The histogram is called on the thread that settles, with no lock held,
+/// and its panics are caught. Install the recorder before you create the histogram.
 #[cfg(feature = "metrics")]
 impl<T> GroupConfig<T> {
     /// Records how long the group's members take to process records, in seconds.
     ///
-    /// Each ack, nack or rejection adds one sample: the time since the member received the batch, or
-    /// since it last settled a part of that batch. For a handler, that is the duration of each call.
-    /// A settle that is fenced counts too, and a release does not.
+    /// Each ack, nack or rejection adds one sample: the time since the member received the batch,
+    /// or since it last settled a part of that batch. For a handler, that is the duration of each
+    /// call. A settle that is fenced counts too, and a release does not.
     ///
     /// # Examples
     ///
@@ -759,12 +759,13 @@ impl<T> GroupConfig<T> {
         self
     }
 
-    /// Records the time from the [timestamp](crate::Record::timestamp) of each record to its ack, in
-    /// seconds. The topic must have [timestamps](crate::TopicConfig::timestamps).
+    /// Records the time from the [timestamp](crate::Record::timestamp) of each record to its ack,
+    /// in seconds. The topic must have [timestamps](crate::TopicConfig::timestamps).
     ///
     /// The time includes retries and restarts, and for a redriven record its time as a dead letter.
-    /// For a [delayed](crate::Topic::publish_after) record, it starts when that enters its partition.
-    /// Durable and remote topics use the wall clock, and a time that would be negative counts as 0.
+    /// For a [delayed](crate::Topic::publish_after) record, it starts when that enters its
+    /// partition. Durable and remote topics use the wall clock, and a time that would be negative
+    /// counts as 0.
     ///
     /// # Examples
     ///
@@ -772,7 +773,7 @@ impl<T> GroupConfig<T> {
     /// # use ringlog::*;
     /// # let broker = Broker::new();
     /// let orders = broker.create_topic("orders", TopicConfig::<u32>::new().timestamps())?;
-    /// let histogram = ::metrics::histogram!("ringlog_publish_to_ack_seconds", "group" => "billing");
+    /// let histogram = ::metrics::histogram!("ringlog_time_to_ack_seconds", "group" => "billing");
     /// orders.group("billing", GroupConfig::earliest().publish_to_ack_histogram(histogram))?;
     /// # Ok::<(), Error>(())
     /// ```

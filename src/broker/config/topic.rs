@@ -707,9 +707,10 @@ impl<P: 'static> TopicConfig<Message<P>> {
         self.key(Message::key_field)
     }
 
-    /// Connects the span in which a message is created to the spans in which it is processed, across
-    /// retries, redrives, delays, restarts and processes. [`Propagator`] has an implementation for
-    /// OpenTelemetry. The setting is not stored, so each process that declares the topic needs it.
+    /// Connects the span in which a message is created to the spans in which it is processed,
+    /// across retries, redrives, delays, restarts and processes. [`Propagator`] has an
+    /// implementation for OpenTelemetry. The setting is not stored, so each process that declares
+    /// the topic needs it.
     ///
     /// [`Topic::message`](crate::Topic::message) then writes the context of the current span to the
     /// headers. A publish does not change them, so a message that is forwarded keeps its context,
@@ -723,9 +724,9 @@ impl<P: 'static> TopicConfig<Message<P>> {
     /// | A batch handler | It runs in a span that is linked to those of the first 128 messages. |
     /// | Other code that receives records | It enters [`Batch::span`](crate::Batch::span), [`Batch::span_of`](crate::Batch::span_of) or `Delivery::span`. |
     ///
-    /// The spans have the target `ringlog::delivery` and the level `INFO`, and a filter that disables
-    /// them ends the trace. In OpenTelemetry they are consumer spans named `process <topic>`, with
-    /// its `messaging` attributes, and with `messaging.ringlog.offset` and
+    /// The spans have the target `ringlog::delivery` and the level `INFO`, and a filter that
+    /// disables them ends the trace. In OpenTelemetry they are consumer spans named `process
+    /// <topic>`, with its `messaging` attributes, and with `messaging.ringlog.offset` and
     /// `messaging.ringlog.attempt` for the first record. The span of a handler that fails has the
     /// status `Error` and an `error.type`.
     ///
