@@ -4,9 +4,9 @@
 //! [`Reporter::report`] before each scrape or on an interval. Publishing and delivery do no work
 //! for a reporter. `docs/monitoring.md` in the source distribution suggests alerts.
 //!
-//! A group can also fill histograms of its [handler
-//! time](crate::GroupConfig::handler_time_histogram) and of the time [from publish to
-//! ack](crate::GroupConfig::publish_to_ack_histogram). Those need no reporter.
+//! A group can also fill histograms of its
+//! [handler time](crate::GroupConfig::handler_time_histogram) and of the time
+//! [from publish to ack](crate::GroupConfig::publish_to_ack_histogram). Those need no reporter.
 //!
 //! # Metrics
 //!

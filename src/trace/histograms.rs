@@ -1,4 +1,8 @@
 //! The histograms of a group, for the `metrics` feature.
+#![cfg_attr(
+    not(feature = "metrics"),
+    allow(unused, reason = "the function bodies are absent")
+)]
 
 #[cfg(feature = "metrics")]
 use std::sync::Arc;

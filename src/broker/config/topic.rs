@@ -725,8 +725,8 @@ impl<P: 'static> TopicConfig<Message<P>> {
     /// | Other code that receives records | It enters [`Batch::span`](crate::Batch::span), [`Batch::span_of`](crate::Batch::span_of) or `Delivery::span`. |
     ///
     /// The spans have the target `ringlog::delivery` and the level `INFO`, and a filter that
-    /// disables them ends the trace. In OpenTelemetry they are consumer spans named `process
-    /// <topic>`, with its `messaging` attributes, and with `messaging.ringlog.offset` and
+    /// disables them ends the trace. In OpenTelemetry they are consumer spans named
+    /// `process <topic>`, with its `messaging` attributes, and with `messaging.ringlog.offset` and
     /// `messaging.ringlog.attempt` for the first record. The span of a handler that fails has the
     /// status `Error` and an `error.type`.
     ///
