@@ -16,6 +16,7 @@ mod interop;
 mod lifecycle;
 mod malformed;
 mod messages;
+mod monitoring;
 #[path = "../../examples/cluster/nats.rs"]
 mod nats;
 mod outputs;
