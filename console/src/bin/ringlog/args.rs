@@ -76,13 +76,20 @@ pub(crate) enum Command {
     /// A dead letter stays in the list until its record is acknowledged. If the record fails
     /// again, it gets a new id, and the same command does not redrive it a second time.
     #[command(verbatim_doc_comment)]
+    #[command(override_usage = "ringlog redrive [OPTIONS] <TOPIC> <GROUP> <ID...|--all>")]
     Redrive(dead_letters::RedriveArgs),
 
     /// Delete dead letters permanently (running program)
+    #[command(
+        override_usage = "ringlog delete-dead-letters [OPTIONS] <TOPIC> <GROUP> <ID...|--all>"
+    )]
     DeleteDeadLetters(dead_letters::Selection),
 
     /// Retry a waiting record without its backoff (running program)
-    RetryNow(retries::RetryNowArgs),
+    RetryNow(retries::RecordArgs),
+
+    /// Make a dead letter of a waiting record (running program)
+    DeadLetterNow(retries::RecordArgs),
 
     /// Stop delivering records to a group (running program)
     Pause(GroupName),

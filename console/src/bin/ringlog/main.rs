@@ -59,6 +59,9 @@ fn run(cli: Cli, out: &Output) -> Result<Status> {
             dead_letters::delete(&args, &target.running("delete-dead-letters")?, out)
         }
         Command::RetryNow(args) => retries::retry_now(&args, &target.running("retry-now")?, out),
+        Command::DeadLetterNow(args) => {
+            retries::dead_letter_now(&args, &target.running("dead-letter-now")?, out)
+        }
         Command::Pause(group) => control::pause(&group, &target.running("pause")?, out),
         Command::Resume(group) => control::resume(&group, &target.running("resume")?, out),
         Command::Seek(args) => seek::run(&args, &target.open(out)?, out),

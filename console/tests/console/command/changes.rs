@@ -32,6 +32,7 @@ fn without_a_terminal_or_yes_a_change_is_described_and_refused() {
         ("pause orders mail", "stops delivering"),
         ("resume orders mail", "has 3 unsettled records"),
         ("retry-now orders mail 0@0", "retries record 0@0"),
+        ("dead-letter-now orders mail 0@0", "ends the retries"),
         ("redrive orders billing --all", "delivers 2 dead letters"),
         ("delete-dead-letters orders billing --all", "deletes 2"),
         ("seek orders billing --to latest", "skips about 1 unsettled"),
@@ -72,6 +73,17 @@ fn retry_now_ends_a_backoff_and_reports_a_record_that_has_none() {
     let mail = orders.find_group("mail").unwrap();
     let mut consumer = mail.consumer("worker").unwrap();
     assert_eq!(*consumer.recv(1).unwrap().iter().next().unwrap(), "apple");
+}
+
+#[test]
+fn dead_letter_now_ends_the_retries_of_a_waiting_record_only() {
+    let shop = Program::shop();
+    let line = "dead-letter-now orders mail 0@0 --yes";
+
+    shop.command(line).succeeds();
+    assert_eq!(group(&shop, "mail").summary.dead_letters, 1);
+
+    shop.command(line).exits(PARTIAL).prints("is not waiting");
 }
 
 #[test]

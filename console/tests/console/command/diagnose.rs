@@ -19,6 +19,7 @@ fn hung_handler_is_found_by_watching_and_named_as_the_start_of_backpressure() {
     printed
         .prints("Member `worker` has had record 0@0 in flight")
         .prints("Backpressure starts here")
+        .prints("restart the program")
         .prints("Try: ringlog tail --partition 0 --from 0 -n 1 t");
 }
 
@@ -46,7 +47,7 @@ fn failing_key_is_quoted_only_for_a_token_that_may_read_it() {
 
     let printed = program.command("diagnose t g").succeeds();
     printed
-        .prints("Key x has 1 waiting record. Record 0@0 has failed 1 time: it is down")
+        .prints("Key `x` has 1 waiting record. Record 0@0 has failed 1 time: it is down")
         .prints("Try: ringlog retries t g");
 
     let mut viewer = program.command("diagnose t g");

@@ -194,6 +194,7 @@ fn wrong_kind_of_target_says_what_to_do() {
         "redrive orders billing --all",
         "delete-dead-letters orders billing --all",
         "retry-now orders mail 0@0",
+        "dead-letter-now orders mail 0@0",
         "pause orders mail",
         "resume orders mail",
     ] {

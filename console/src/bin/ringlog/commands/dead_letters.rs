@@ -39,17 +39,16 @@ pub(crate) struct ListArgs {
 }
 
 #[derive(clap::Args)]
-#[command(group = clap::ArgGroup::new("which").required(true))]
 pub(crate) struct Selection {
     #[command(flatten)]
     name: GroupName,
 
     /// The ids that `dead-letters` lists. Pass either these or --all
-    #[arg(value_name = "ID", group = "which")]
+    #[arg(value_name = "ID", required_unless_present = "all")]
     ids: Vec<DeadLetterId>,
 
     /// Select all dead letters that the group has now. The token must be allowed to read them
-    #[arg(long, group = "which")]
+    #[arg(long, conflicts_with = "ids")]
     all: bool,
 }
 

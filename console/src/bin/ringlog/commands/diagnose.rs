@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringlog::admin::{Admin, GroupSummary, Health, Overview};
+use ringlog::admin::{Admin, DelayedKey, GroupSummary, Health, Overview};
 use ringlog::stats::{BrokerState, Retry};
 use ringlog::time::Timestamp;
 use ringlog_console::protocol::{GetDeadLetters, GetDelayedKeys, GetRetries};
@@ -240,11 +240,13 @@ fn examine_groups(watched: &Watched, target: &Target) -> Result<Vec<Finding>> {
     for (group, finding) in notable.iter_mut().take(MAX_GROUPS) {
         if let Err(failure) = quote_errors(group, finding, target) {
             finding.details.push(match failure.status {
-                Status::NotAuthorized => "This token may not read the keys and the errors.".into(),
+                Status::NotAuthorized => {
+                    "This token may not read keys and errors, if there are any.".into()
+                }
                 _ => format!("The errors cannot be read: {}", failure.message),
             });
         }
-        finding.next = next_commands(group, finding.kind, target)?;
+        suggest_commands(group, finding, target)?;
     }
 
     Ok(notable.into_iter().map(|(_, finding)| finding).collect())
@@ -288,6 +290,10 @@ fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
             group.topic
         ));
     }
+    if kind == Kind::Stalled && reason.contains("slow or hung") {
+        let advice = "Nothing can interrupt a handler. If it stays hung, restart the program.";
+        finding.details.push(advice.into());
+    }
     if group.dead_letters > 0 && kind != Kind::DeadLetters {
         finding.details.push(format!("It has {dead_letters}."));
     }
@@ -297,8 +303,16 @@ fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
     Some(finding)
 }
 
-/// Adds the failing keys, or else the failing records, and the oldest dead letter.
+/// Adds the failing keys or records, and the oldest dead letter.
 fn quote_errors(group: &GroupSummary, finding: &mut Finding, target: &Target) -> Result<()> {
+    let failures = describe_failures(group, target)?;
+
+    if !failures.is_empty() {
+        let name = GroupName::new(&group.topic, &group.name);
+        finding.next.push(name.suggest(target, "retries"));
+        finding.details.extend(failures);
+    }
+
     if group.dead_letters > 0 {
         let page = target.call(&GetDeadLetters {
             topic: group.topic.clone(),
@@ -312,7 +326,11 @@ fn quote_errors(group: &GroupSummary, finding: &mut Finding, target: &Target) ->
             finding.details.push(detail);
         }
     }
+    Ok(())
+}
 
+/// Describes the keys that have the most waiting records, or else the first such records.
+fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<String>> {
     if group.delayed_keys > 0 {
         let keys = target.call(&GetDelayedKeys {
             topic: group.topic.clone(),
@@ -320,32 +338,29 @@ fn quote_errors(group: &GroupSummary, finding: &mut Finding, target: &Target) ->
             limit: MAX_EXAMPLES,
         })?;
 
-        for key in keys {
-            let waiting = count(key.waiting, "waiting record");
-            let detail = match &key.oldest.key {
-                Some(name) => format!("Key {name} has {waiting}."),
-                None => format!("A key has {waiting}."),
-            };
-            let failure = describe_failure(&key.oldest);
-            finding.details.push(format!("{detail} {failure}"));
-        }
-    } else if has_failures(group) {
-        let retries = target.call(&GetRetries {
-            topic: group.topic.clone(),
-            group: group.name.clone(),
-            partition: 0,
-            offset: 0,
-            limit: MAX_EXAMPLES,
-        })?;
-
-        finding.details.extend(retries.iter().map(describe_failure));
+        return Ok(keys.iter().map(describe_key).collect());
     }
-    Ok(())
+
+    // In partition order, a record that has failed is not counted as waiting.
+    let retries = target.call(&GetRetries {
+        topic: group.topic.clone(),
+        group: group.name.clone(),
+        partition: 0,
+        offset: 0,
+        limit: MAX_EXAMPLES,
+    })?;
+
+    Ok(retries.iter().map(describe_failure).collect())
 }
 
-/// In partition order, a record that has failed is not counted as waiting.
-fn has_failures(group: &GroupSummary) -> bool {
-    group.waiting > 0 || group.health == Health::Retrying || group.counters.retried > 0
+fn describe_key(key: &DelayedKey) -> String {
+    let waiting = count(key.waiting, "waiting record");
+    let failure = describe_failure(&key.oldest);
+
+    match &key.oldest.key {
+        Some(name) => format!("Key `{name}` has {waiting}. {failure}"),
+        None => format!("A key has {waiting}. {failure}"),
+    }
 }
 
 fn describe_failure(retry: &Retry) -> String {
@@ -358,37 +373,34 @@ fn describe_failure(retry: &Retry) -> String {
     }
 }
 
-fn next_commands(group: &GroupSummary, kind: Kind, target: &Target) -> Result<Vec<String>> {
+fn suggest_commands(group: &GroupSummary, finding: &mut Finding, target: &Target) -> Result<()> {
     let name = GroupName::new(&group.topic, &group.name);
-    let mut commands = Vec::new();
+    let commands = &mut finding.next;
 
-    if kind == Kind::Paused {
+    if finding.kind == Kind::Paused {
         commands.push(name.suggest(target, "resume"));
-    }
-    if group.waiting > 0 || kind == Kind::Retrying {
-        commands.push(name.suggest(target, "retries"));
     }
 
     // This prints the record on which a handler hangs or keeps failing.
-    if kind == Kind::Stalled
-        && let Some(stalled) = name.look_up(target)?.partitions.first()
+    if finding.kind == Kind::Stalled
         && group.members > 0
+        && let Some(stalled) = name.look_up(target)?.partitions.first()
         && stalled.waiting == 0
     {
-        let tail = format!(
-            "tail --partition {} --from {} -n 1",
-            stalled.partition, stalled.committed
-        );
+        let partition = stalled.partition;
+        let offset = stalled.committed;
+
+        let tail = format!("tail --partition {partition} --from {offset} -n 1");
         commands.push(target.suggest(&tail, &[&group.topic]));
     }
 
-    if kind <= Kind::NoProgress {
-        commands.push(name.suggest(target, "groups"));
-    }
     if group.dead_letters > 0 {
         commands.push(name.suggest(target, "dead-letters"));
     }
-    Ok(commands)
+    if finding.kind <= Kind::NoProgress || commands.is_empty() {
+        commands.push(name.suggest(target, "groups"));
+    }
+    Ok(())
 }
 
 fn print(findings: &[Finding], out: &Output) {

@@ -1,8 +1,8 @@
-//! `retries` and `retry-now`.
+//! `retries`, `retry-now` and `dead-letter-now`.
 
 use ringlog::Position;
 use ringlog::stats::Retry;
-use ringlog_console::protocol::{GetRetries, RetryNow};
+use ringlog_console::protocol::{DeadLetterNow, GetRetries, RetryNow};
 use serde_json::json;
 
 use super::group_name::GroupName;
@@ -24,7 +24,7 @@ pub(crate) struct ListArgs {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct RetryNowArgs {
+pub(crate) struct RecordArgs {
     #[command(flatten)]
     name: GroupName,
 
@@ -59,8 +59,11 @@ pub(crate) fn list(args: &ListArgs, target: &Target, out: &Output) -> Result<Sta
     };
 
     let shown = args.limit.show_pages(out, read, |page| print(page, out))?;
-    if shown == 0 && !out.is_json() {
-        out.note(&format!("No record of group {name} waits for a retry."));
+
+    match shown {
+        _ if out.is_json() => {}
+        0 => out.note(&format!("No record of group {name} waits for a retry.")),
+        _ => out.note("In a running program, `retry-now` or `dead-letter-now` ends a wait."),
     }
     Ok(Status::Success)
 }
@@ -96,8 +99,8 @@ fn print(retries: &[Retry], out: &Output) {
     out.table(columns, rows);
 }
 
-pub(crate) fn retry_now(args: &RetryNowArgs, target: &Target, out: &Output) -> Result<Status> {
-    let RetryNowArgs { name, record } = args;
+pub(crate) fn retry_now(args: &RecordArgs, target: &Target, out: &Output) -> Result<Status> {
+    let RecordArgs { name, record } = args;
 
     name.look_up(target)?;
     out.confirm(&[format!(
@@ -123,6 +126,31 @@ pub(crate) fn retry_now(args: &RetryNowArgs, target: &Target, out: &Output) -> R
         "Record {record} is not waiting for a retry. \
          It may be in flight, settled, or behind another record of its key."
     );
+    out.result(&result, &sentence);
+    Ok(Status::Partial)
+}
+
+pub(crate) fn dead_letter_now(args: &RecordArgs, target: &Target, out: &Output) -> Result<Status> {
+    let RecordArgs { name, record } = args;
+
+    name.look_up(target)?;
+    out.confirm(&[format!(
+        "This ends the retries of record {record} in group {name}, and makes it a dead letter."
+    )])?;
+
+    let is_dead_lettered = target.call(&DeadLetterNow {
+        topic: name.topic.clone(),
+        group: name.group.clone(),
+        position: *record,
+    })?;
+
+    let result = json!({ "dead_lettered": is_dead_lettered });
+    if is_dead_lettered {
+        out.result(&result, &format!("Record {record} becomes a dead letter."));
+        return Ok(Status::Success);
+    }
+
+    let sentence = format!("Record {record} is not waiting. It may be in flight or settled.");
     out.result(&result, &sentence);
     Ok(Status::Partial)
 }
