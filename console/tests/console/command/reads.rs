@@ -30,6 +30,15 @@ fn topics_and_groups_are_listed_and_described() {
 }
 
 #[test]
+fn groups_suggests_diagnose_only_for_a_running_program() {
+    let mut shop = Program::shop();
+    shop.command("groups").succeeds().notes("ringlog diagnose");
+
+    shop.stop();
+    shop.command("groups").succeeds().notes("is not running");
+}
+
+#[test]
 fn retries_and_dead_letters_are_listed_with_their_errors() {
     Program::shop().running_and_stopped(|shop| {
         let run = |line| shop.command(line).succeeds();

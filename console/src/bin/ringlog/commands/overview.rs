@@ -8,7 +8,7 @@ use super::pages::{self, Limit};
 use crate::failure::{Result, Status};
 use crate::output::Column::{Number, Text, Word};
 use crate::output::Output;
-use crate::target::Target;
+use crate::target::{Kind, Target};
 use crate::text::{self, count};
 
 #[derive(clap::Args)]
@@ -124,8 +124,10 @@ pub(crate) fn groups(args: &GroupsArgs, target: &Target, out: &Output) -> Result
         .iter()
         .any(|it| it.health == Health::Stalled);
     if !out.is_json() && (has_stalled || !overview.problems.is_empty()) {
-        let command = target.suggest("diagnose", &[]);
-        out.note(&format!("To see what is wrong: {command}"));
+        out.note(&match target.kind {
+            Kind::Console(_) => format!("To see why: {}", target.suggest("diagnose", &[])),
+            Kind::Directory { .. } => "The program is not running, so nothing is delivered.".into(),
+        });
     }
     Ok(Status::Success)
 }

@@ -88,7 +88,10 @@ pub(crate) fn backup(args: &BackupArgs, target: &Target, out: &Output) -> Result
         }
         Kind::Directory { admin, path } => {
             let destination = Destination::check(name.as_ref())?;
-            out.confirm(&[format!("This copies {} to {name}.", path.display())])?;
+            out.confirm(&[format!(
+                "This copies the directory {} to {name}.",
+                path.display()
+            )])?;
 
             destination
                 .fill(|| with_bar("Backing up", out, |progress| admin.backup(name, progress)))
