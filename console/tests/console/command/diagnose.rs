@@ -1,5 +1,6 @@
 //! `diagnose`.
 
+use std::thread;
 use std::time::Duration;
 
 use ringlog::{GroupConfig, Order};
@@ -34,6 +35,27 @@ fn lack_of_progress_below_the_threshold_is_reported_without_failing() {
     let report = program.command("diagnose --wait 1ms --json").succeeds();
     assert_eq!(report.json()["healthy"], true);
     assert_eq!(report.json()["findings"][0]["kind"], "no_progress");
+}
+
+#[test]
+fn watching_ends_once_a_group_with_a_backlog_has_made_progress() {
+    let program = Program::in_memory();
+    let topic = program.topic("t", config());
+    let group = topic.group("g", GroupConfig::earliest()).unwrap();
+    let mut consumer = group.consumer("worker").unwrap();
+    publish(&topic, ["backlog"]);
+
+    let mut command = program.command("diagnose --wait 1h");
+    let diagnosis = thread::spawn(move || command.succeeds());
+
+    while !diagnosis.is_finished() {
+        publish(&topic, ["next"]);
+        consumer.recv(1).unwrap().ack().unwrap();
+        thread::yield_now();
+    }
+
+    let printed = diagnosis.join().unwrap();
+    assert_eq!(printed.stdout, "Examined 1 group: 1 working.\n");
 }
 
 #[test]
