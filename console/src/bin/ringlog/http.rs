@@ -172,13 +172,16 @@ impl Client {
     }
 
     fn no_response(&self, error: &ureq::Error, method: &Method) -> Failure {
-        let (reason, may_have_arrived) = match error {
-            ureq::Error::Io(error) => (
-                error.to_string(),
-                error.kind() != io::ErrorKind::ConnectionRefused,
-            ),
-            ureq::Error::Timeout(_) => ("the request has timed out".into(), true),
-            error => (error.to_string(), true),
+        let reason = match error {
+            ureq::Error::Io(error) => error.to_string(),
+            ureq::Error::Timeout(_) => "the request has timed out".into(),
+            error => error.to_string(),
+        };
+        let may_have_arrived = match error {
+            ureq::Error::Io(error) => {
+                error.kind() != io::ErrorKind::ConnectionRefused && !reason.contains("certificate")
+            }
+            error => !matches!(error, ureq::Error::HostNotFound),
         };
 
         let message = format!("no response from {}: {reason}", self.base);

@@ -3,6 +3,8 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use indicatif::HumanCount;
+use ringlog::StorageErrorKind;
 use ringlog::admin::{Admin, DelayedKey, GroupSummary, Health, Overview};
 use ringlog::stats::{BrokerState, Retry};
 use ringlog::time::Timestamp;
@@ -158,6 +160,12 @@ fn watch(args: &Args, target: &Target, out: &Output) -> Result<Watched> {
     Ok(watched)
 }
 
+fn is_about_full_disk(sentence: &str) -> bool {
+    let cause = StorageErrorKind::DiskFull.to_string();
+
+    sentence.to_lowercase().contains(&cause)
+}
+
 fn examine_broker(overview: &Overview) -> Vec<Finding> {
     let mut findings = Vec::new();
 
@@ -165,7 +173,7 @@ fn examine_broker(overview: &Overview) -> Vec<Finding> {
         let message = format!("The storage has a problem. {problem}");
         let mut finding = Finding::new(Kind::StorageFailed, &message);
 
-        if problem.contains("disk is full") {
+        if is_about_full_disk(problem) {
             let advice =
                 "Make room on that disk, and restart the program. What was stored is intact.";
             finding.details.push(advice.into());
@@ -238,6 +246,11 @@ fn examine_groups(watched: &Watched, target: &Target) -> Result<Vec<Finding>> {
     notable.sort_by_key(|(group, finding)| (finding.kind, !group.starts_backpressure));
 
     for (group, finding) in notable.iter_mut().take(MAX_GROUPS) {
+        // The remedy is in the finding about the storage, and nothing in the group would help.
+        if is_about_full_disk(&group.reason) {
+            continue;
+        }
+
         if let Err(failure) = quote_errors(group, finding, target) {
             finding.details.push(match failure.status {
                 Status::NotAuthorized => {
@@ -444,7 +457,7 @@ fn summarize(overview: &Overview) -> String {
 
     let by_health = groups.chunk_by(|a, b| a.health == b.health);
     let counts: Vec<_> = by_health
-        .map(|same| format!("{} {}", same.len(), same[0].health))
+        .map(|same| format!("{} {}", HumanCount(same.len() as u64), same[0].health))
         .collect();
     format!("{examined}: {}.", counts.join(", "))
 }
