@@ -1,10 +1,11 @@
-//! Gives arbitrary bytes to the decoders of the file format and to the codecs.
+//! Gives arbitrary bytes to the decoders of the file format, the codecs and the admin API.
 //!
 //! Run it with `cargo fuzz run -s none decoders -- -max_total_time=60`.
 #![no_main]
 
 use std::collections::BTreeMap;
 
+use ringlog::admin::Payload;
 use ringlog::durable::{Codec, Json, MessagePack, Postcard, decode_for_fuzzing};
 use ringlog::message::Message;
 use serde::de::DeserializeOwned;
@@ -34,10 +35,24 @@ fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
     _ = Codec::<T>::decode(&Postcard, bytes);
 }
 
+fn show(codec: &str, bytes: &[u8]) {
+    match Payload::from_stored(codec, bytes) {
+        Payload::Truncated(text) | Payload::Bytes { hex: text, .. } => {
+            assert!(text.len() <= Payload::MAX_LEN);
+        }
+        Payload::Json(_) => {}
+        other => panic!("stored bytes can always be shown: {other:?}"),
+    }
+}
+
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     decode_for_fuzzing(bytes);
 
     decode::<Tree>(bytes);
     decode::<Untagged>(bytes);
     decode::<Message<String>>(bytes);
+
+    for codec in ["msgpack", "json", "raw"] {
+        show(codec, bytes);
+    }
 });

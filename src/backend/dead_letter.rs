@@ -31,6 +31,20 @@ pub(super) struct DeadLetterRow {
     pub(super) payload: Option<Vec<u8>>,
 }
 
+#[cfg(feature = "admin")]
+impl DeadLetterRow {
+    /// Returns the position of the record if it has killed a process.
+    pub(super) fn poison(&self) -> Option<Position> {
+        // No record has the last offset, but any NATS client can write a dead letter.
+        let is_poison = Undecodable::describes_poison(&self.kind, &self.error);
+
+        (is_poison && self.offset < u64::MAX).then_some(Position {
+            partition: self.partition,
+            offset: self.offset,
+        })
+    }
+}
+
 /// Returns the row of a dead letter. If its payload cannot be encoded, the row's error says so.
 pub(super) fn encode_dead_letter(
     dead_letter: &AnyDeadLetter,

@@ -29,6 +29,8 @@ mod decode;
 mod delay_store;
 #[cfg(feature = "admin")]
 pub(crate) mod encoded;
+#[cfg(feature = "admin")]
+pub(crate) mod inspection;
 #[cfg(feature = "jetstream")]
 pub(crate) mod jetstream;
 mod memory;

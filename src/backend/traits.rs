@@ -9,6 +9,8 @@ use rangemap::RangeSet;
 
 use super::any_codec::AnyCodec;
 use super::delay_store::DelayStore;
+#[cfg(feature = "admin")]
+use super::inspection::Inspect;
 use super::operation::{BoxFuture, Operation, ready};
 use super::redrive::redrive_local;
 use crate::executor::mode::Waits;
@@ -144,6 +146,12 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
 
     /// Returns the topic's delayed records, unless the broker must keep those in memory.
     fn delay_store(&self) -> Option<&dyn DelayStore> {
+        None
+    }
+
+    /// Returns the admin API's access to the stored records, if the topic has any.
+    #[cfg(feature = "admin")]
+    fn inspect(&self) -> Option<&dyn Inspect> {
         None
     }
 

@@ -87,6 +87,21 @@ impl Crashes {
         *self == Self::default()
     }
 
+    /// Returns the records that may have caused the crashes, given the committed offset.
+    #[cfg(feature = "admin")]
+    pub(crate) fn suspects(&self, committed: u64) -> impl Iterator<Item = std::ops::Range<u64>> {
+        let attempts = [self.running, self.blamed.map(|blamed| blamed.last)];
+        let offsets = attempts.into_iter().flatten().map(|attempt| attempt.offset);
+
+        // Invariant 1.
+        let unsettled = (self.count >= CRASHES_BEFORE_SEARCH).then_some(committed..u64::MAX);
+
+        let records = offsets.map(|offset| offset..offset.saturating_add(1));
+        records
+            .chain(unsettled)
+            .filter(|records| !records.is_empty())
+    }
+
     /// Returns the state with which to start.
     pub(crate) fn after_stop(self, has_crashed: bool) -> Self {
         if has_crashed {

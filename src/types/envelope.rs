@@ -19,6 +19,20 @@ use crate::time::Timestamp;
 
 pub(crate) type Envelope = Message<()>;
 
+#[cfg(feature = "admin")]
+impl Envelope {
+    pub(crate) fn with_payload<P>(&self, payload: P) -> Message<P> {
+        Message {
+            id: self.id.clone(),
+            topic: self.topic.clone(),
+            payload,
+            key: self.key.clone(),
+            headers: self.headers.clone(),
+            created: self.created,
+        }
+    }
+}
+
 /// The form of a whole message. The fields and their order are part of the file format.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Message", rename = "Message")]

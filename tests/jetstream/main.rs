@@ -5,6 +5,7 @@
 //!
 //! Each test starts its own server, and each broker in a test represents one process.
 
+mod admin;
 mod administration;
 mod chaos;
 mod conformance;

@@ -10,6 +10,8 @@ use super::connection::Connection;
 use super::control::Action;
 use super::dependents::{Dependents, GroupId, Publishes};
 use super::group::{Coordinator, PartitionOwner};
+#[cfg(feature = "admin")]
+use super::inspection::Inspector;
 use super::layout::Layout;
 use super::outbox::Outbox;
 use super::streams::{Streams, delete_topic};
@@ -57,9 +59,13 @@ impl Backend for Arc<Connection> {
 
         Box::pin(async move {
             let streams = self.tasks.run(waits, open).await?;
+            let outbox = self.add_outbox(streams, topic.log.capacity)?;
+
             let backend = ServerTopic {
                 connection: self.clone(),
-                outbox: self.add_outbox(streams, topic.log.capacity)?,
+                #[cfg(feature = "admin")]
+                inspector: Inspector::new(self.clone(), outbox.streams.clone(), codec.clone()),
+                outbox,
                 codec,
                 // The server removes the old records.
                 log: LogConfig {
@@ -133,6 +139,8 @@ pub(crate) struct ServerTopic {
     /// The settings of the groups' logs.
     pub(crate) log: LogConfig,
     layout: SlotLayout,
+    #[cfg(feature = "admin")]
+    inspector: Inspector,
     coordinators: Mutex<HashMap<Arc<str>, Arc<Coordinator>>>,
 }
 
@@ -265,6 +273,11 @@ impl TopicBackend for ServerTopic {
 
     fn max_age(&self) -> Option<Duration> {
         self.outbox.streams.settings.max_age
+    }
+
+    #[cfg(feature = "admin")]
+    fn inspect(&self) -> Option<&dyn crate::backend::inspection::Inspect> {
+        Some(&self.inspector)
     }
 
     fn abandon<'a>(&'a self, _: Waits<'a>) -> Operation<'a, ()> {

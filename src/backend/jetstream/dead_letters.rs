@@ -65,7 +65,7 @@ impl DeadLetterStream {
         streams: Arc<Streams>,
         codec: ContainedArc<dyn AnyCodec>,
     ) -> Self {
-        let subject = format!("ringlog.{}.dead.{}", streams.topic, group.name).into();
+        let subject = subject(&streams.topic, &group.name).into();
         let epochs = Mutex::new(vec![String::new(); streams.partitions.len()]);
 
         Self {
@@ -255,6 +255,11 @@ impl DeadLetterStream {
 
         server.retry(remove).await
     }
+}
+
+/// Returns the subject of a group's dead letters.
+pub(super) fn subject(topic: &str, group: &str) -> String {
+    format!("ringlog.{topic}.dead.{group}")
 }
 
 /// Any NATS client can write to the subject, so a header may be missing or malformed.

@@ -150,6 +150,11 @@ impl Coordinator {
         &self.shared.dead_letters
     }
 
+    #[cfg(feature = "admin")]
+    pub(super) fn group(&self) -> &GroupState {
+        &self.shared.group
+    }
+
     pub(super) fn id(&self) -> GroupId {
         self.shared.group_id()
     }
@@ -632,7 +637,7 @@ fn session_id(streams: &Streams) -> Arc<str> {
 }
 
 /// Returns the name of the process that has created a session id.
-fn process_name(session_id: &str) -> String {
+pub(super) fn process_name(session_id: &str) -> String {
     match session_id.rsplit_once('/') {
         Some((name, _)) => name.to_owned(),
         None => session_id.to_owned(),

@@ -228,7 +228,7 @@ fn to_headers(envelope: &Envelope) -> Result<Headers, String> {
 }
 
 /// Returns the envelope and the body of an encoded `Message`.
-fn split_envelope(bytes: &[u8]) -> Result<(Envelope, &[u8]), String> {
+pub(super) fn split_envelope(bytes: &[u8]) -> Result<(Envelope, &[u8]), String> {
     let (block, body) = bytes.split_at(headers::block_len(bytes));
     let (headers, _defect) = headers::parse(block);
 

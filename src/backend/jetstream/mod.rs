@@ -51,6 +51,8 @@ mod failover;
 mod fuzzing;
 mod group;
 mod headers;
+#[cfg(feature = "admin")]
+mod inspection;
 mod layout;
 mod outbox;
 mod partition;

@@ -60,7 +60,7 @@ pub(super) struct Entry {
     requests: Vec<Request>,
     /// The failures of earlier owners, for the search for a record that kills them.
     #[serde(default, skip_serializing_if = "Crashes::is_empty")]
-    crashes: Crashes,
+    pub(super) crashes: Crashes,
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.

@@ -24,7 +24,6 @@ use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::buffer::{Buffer, FetchedRecord, Generation};
 use super::dead_letters::DeadLetterStream;
@@ -286,7 +285,7 @@ impl StreamReader {
     fn accept(
         &mut self,
         timestamp: Timestamp,
-        mut headers: Headers,
+        headers: Headers,
         defect: Option<Defect>,
         body: &[u8],
     ) -> FetchedRecord {
@@ -294,20 +293,12 @@ impl StreamReader {
         self.last_record = RecordId::later(self.last_record, Some(RecordId { offset, timestamp }));
         self.next += 1;
 
-        let Streams { topic, layout, .. } = &*self.streams;
-
-        // Any client can change the stream's id to text that is invalid in a header, so it is
-        // hashed.
-        let record_id = || {
-            let stream_id = xxh3_64(self.stream().log_id().as_bytes());
-            format!("{stream_id:016x}-{offset}")
-        };
-        layout.add_missing_fields(&mut headers, topic, timestamp, record_id);
-
         FetchedRecord {
             offset,
             timestamp,
-            payload: layout.to_payload(headers, body),
+            payload: self
+                .streams
+                .to_payload(self.stream(), offset, timestamp, headers, body),
             defect,
         }
     }

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::headers::Headers;
 use super::layout::Layout;
 use super::server::{Server, request_failed};
 use super::stored_message::{Lookup, StoredMessage};
@@ -279,7 +280,7 @@ impl PartitionStream {
         Err(StorageError::new(Kind::Corrupt, details))
     }
 
-    async fn get(&self, offset: u64) -> Result<Option<StoredMessage>, StorageError> {
+    pub(super) async fn get(&self, offset: u64) -> Result<Option<StoredMessage>, StorageError> {
         let lookup = Lookup::Sequence(offset.saturating_add(1));
         StoredMessage::get(&self.server, &self.stream, lookup).await
     }
@@ -337,7 +338,7 @@ pub(crate) struct Streams {
     pub(super) dead_letters: Stream,
     /// The stream of the key-value bucket. Reading through it reaches the leader, whereas a
     /// key-value client may read an old value from any replica.
-    bucket: Stream,
+    pub(super) bucket: Stream,
     /// The bucket's free bytes for each key, and when that result expires. This lock is held during
     /// the query, so that other partitions wait for its result.
     free_per_key: tokio::sync::Mutex<Option<(u64, Instant)>>,
@@ -395,6 +396,27 @@ impl Streams {
             .map(PartitionStream::log_id)
             .collect();
         xxh3_64(ids.as_bytes())
+    }
+
+    /// Returns the encoded payload of the message that `stream` has stored at an offset and a time.
+    pub(super) fn to_payload(
+        &self,
+        stream: &PartitionStream,
+        offset: u64,
+        timestamp: Timestamp,
+        mut headers: Headers,
+        body: &[u8],
+    ) -> Arc<[u8]> {
+        // Any client can change the stream's id to text that is invalid in a header, so it is
+        // hashed.
+        let record_id = || {
+            let stream_id = xxh3_64(stream.log_id().as_bytes());
+            format!("{stream_id:016x}-{offset}")
+        };
+
+        let layout = self.layout;
+        layout.add_missing_fields(&mut headers, &self.topic, timestamp, record_id);
+        layout.to_payload(headers, body)
     }
 
     /// Returns the subject of a key in the bucket.

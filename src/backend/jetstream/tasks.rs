@@ -79,6 +79,15 @@ impl Tasks {
     ) -> Result<T, Error> {
         let mut task = AbortOnDrop(self.runtime.spawn(operation));
 
+        self.join(waits, &mut task).await
+    }
+
+    /// Waits for the result of a task.
+    pub(super) async fn join<T>(
+        &self,
+        waits: Waits<'_>,
+        task: &mut AbortOnDrop<Result<T, Error>>,
+    ) -> Result<T, Error> {
         match self.wait(waits, &mut task.0).await? {
             Ok(result) => result,
             // The task has panicked.

@@ -128,6 +128,11 @@ impl TopicBackend for StoredTopic {
         Some(self)
     }
 
+    #[cfg(feature = "admin")]
+    fn inspect(&self) -> Option<&dyn crate::backend::inspection::Inspect> {
+        Some(&self.inspector)
+    }
+
     fn external_log(
         &self,
         partition: u32,

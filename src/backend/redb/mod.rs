@@ -8,7 +8,7 @@
 //! | What the rows mean | `format`, `catalog`, `chunks` |
 //! | The writer | `writer`, `topic`, `partition`, `group`, `activity`, `share`, `deletion`, `delayed` |
 //! | The broker's side | `backend`, `storage`, `stored_topic`, `config` |
-//! | Inspection and repair | `tools` |
+//! | Inspection and repair | `inspection`, `tools` |
 
 mod activity;
 mod backend;
@@ -22,6 +22,8 @@ mod delayed;
 mod deletion;
 mod format;
 mod group;
+#[cfg(feature = "admin")]
+mod inspection;
 #[cfg(any(ringlog_loom, miri))]
 mod memory;
 mod partition;

@@ -12,6 +12,8 @@ use super::dead_letters::{DeadLetterReader, new_ids};
 use super::delayed::{DelayWriter, Inbox};
 use super::format::{GroupField, Key, TopicRow, corrupt, parse};
 use super::group::restore;
+#[cfg(feature = "admin")]
+use super::inspection::Inspector;
 use super::partition::PartitionWriter;
 use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::topic::TopicWriter;
@@ -40,6 +42,8 @@ pub(crate) struct StoredTopic {
     pub(super) codec: ContainedArc<dyn AnyCodec>,
     weigher: Option<ContainedArc<Weigher>>,
     pub(super) inbox: Arc<Inbox>,
+    #[cfg(feature = "admin")]
+    pub(super) inspector: Inspector,
     /// The id of the epoch in which this broker appends.
     epoch: u64,
     /// The settings that were stored before this declaration.
@@ -65,6 +69,8 @@ impl StoredTopic {
             storage: storage.clone(),
             // Even a seeded broker must not repeat an epoch after a backup has been restored.
             epoch: RandomState::new().hash_one(row.log_id),
+            #[cfg(feature = "admin")]
+            inspector: Inspector::new(storage.store.clone(), row.clone(), codec.clone()),
             row,
             codec,
             weigher: topic.weigher.clone(),

@@ -103,6 +103,11 @@ impl Admin {
     /// Its group is stalled once this handle has seen no progress for the
     /// [stall threshold](Self::STALL_THRESHOLD). A missing member and a failure of the storage show
     /// in the first call.
+    ///
+    /// For a remote topic, this sends one request for the dead letters, one for each partition, and
+    /// one for each partition of a group that this process does not own. All are sent at once. If
+    /// the server does not answer within one request timeout, the result has this process's own
+    /// figures, and says so among its [problems](Overview::problems).
     pub fn overview(&self) -> Result<Overview, Error> {
         let mut overview = self.0.overview()?;
 
@@ -130,7 +135,12 @@ impl Admin {
     /// if `from` is `None`. An offset outside the log stands for its start or its end.
     ///
     /// This moves no group and retains no record. A record that is removed during the call is left
-    /// out.
+    /// out, and so is one that is older than the topic's `max_age`. Consecutive records that the
+    /// storage has lost or cannot read appear as one [unavailable](crate::admin::Payload) record.
+    /// A page can thus have fewer records than `limit`, although more follow it.
+    ///
+    /// A stored record is decoded only for a formatter, and not if it is suspected of
+    /// [killing the process](crate::RetryPolicy#crashes).
     pub fn records(
         &self,
         topic: &str,

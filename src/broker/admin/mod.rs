@@ -6,9 +6,10 @@
 pub(super) mod formatter;
 pub(crate) mod handle;
 mod health;
-mod message_pack;
+mod page;
 pub(crate) mod payload;
 mod records;
+mod remote;
 mod running;
 mod stalls;
 #[cfg(all(feature = "durable", not(ringlog_loom)))]
@@ -16,4 +17,5 @@ mod stopped;
 mod survey;
 mod target;
 mod text;
+mod transcode;
 pub(crate) mod views;

@@ -1,9 +1,16 @@
 //! A payload in a form that does not depend on its type.
 
+use std::io::Write;
+
 use serde::{Deserialize, Serialize};
 
-use super::message_pack;
-use super::text::{self, LimitedText, hex, valid_prefix};
+use super::text::{self, LimitedText, hex};
+use super::transcode;
+use crate::types::envelope::Envelope;
+
+/// If any crate enables serde_json's feature `raw_value`, the string after this key is parsed as JSON
+/// again, which evades the limit on the depth. Such a value therefore stays text.
+const RAW_VALUE_KEY: &str = r#""$serde_json::private::RawValue":"#;
 
 /// A record's value, for display.
 ///
@@ -44,10 +51,10 @@ impl Payload {
     /// The most bytes of text that a payload has.
     pub const MAX_LEN: usize = text::MAX_LEN;
 
-    /// Converts what the codec with this [name](crate::admin::Payload#codecs) has written.
+    /// Converts what the codec with this [name](Self#codecs) has written.
     ///
-    /// This runs no user code and accepts any bytes. Its memory is limited by
-    /// [`MAX_LEN`](Self::MAX_LEN), and its time by the number of bytes.
+    /// This runs no user code and accepts any bytes. It stops reading once the text has
+    /// [`MAX_LEN`](Self::MAX_LEN) bytes, and shows a value with more than 100 levels as bytes.
     ///
     /// # Examples
     ///
@@ -59,8 +66,8 @@ impl Payload {
     /// ```
     pub fn from_stored(codec: &str, bytes: &[u8]) -> Self {
         let converted = match codec {
-            "msgpack" => Self::from_message_pack(bytes),
-            "json" => Self::from_json(bytes),
+            "msgpack" => Self::transcode(bytes, transcode::message_pack),
+            "json" => Self::transcode(bytes, transcode::json),
             "raw" => std::str::from_utf8(bytes).ok().map(Self::from_value),
             _ => None,
         };
@@ -71,26 +78,11 @@ impl Payload {
         })
     }
 
-    fn from_message_pack(bytes: &[u8]) -> Option<Self> {
+    fn transcode(bytes: &[u8], write: fn(&[u8], &mut LimitedText) -> bool) -> Option<Self> {
         let mut text = LimitedText::default();
-        let is_valid = message_pack::write_as_json(bytes, &mut text);
+        let is_valid = write(bytes, &mut text);
 
         (is_valid || text.is_exceeded()).then(|| Self::from_text(text))
-    }
-
-    fn from_json(bytes: &[u8]) -> Option<Self> {
-        if bytes.len() <= Self::MAX_LEN {
-            // Writing the value can take more bytes than it had, as with `1e9`.
-            let json: serde_json::Value = serde_json::from_slice(bytes).ok()?;
-            return Some(Self::from_value(json));
-        }
-
-        // A parser reaches the end of the start of a valid value without finding another error.
-        let start = &bytes[..Self::MAX_LEN];
-        let parsed = serde_json::from_slice::<serde_json::Value>(start);
-        let may_be_valid = parsed.err().is_none_or(|error| error.is_eof());
-
-        may_be_valid.then(|| Self::Truncated(valid_prefix(start).into()))
     }
 
     /// Converts a value to JSON. This stops at the limit, so a huge value costs no more than that.
@@ -104,14 +96,34 @@ impl Payload {
     }
 
     fn from_text(text: LimitedText) -> Self {
-        if text.is_exceeded() {
-            return Self::Truncated(text.into_string());
+        let is_exceeded = text.is_exceeded();
+        let text = text.into_string();
+
+        if is_exceeded || text.contains(RAW_VALUE_KEY) {
+            return Self::Truncated(text);
         }
 
         // Parsing also limits the depth, so that no later use of the value can overflow a stack.
-        match serde_json::from_str(&text.into_string()) {
+        match serde_json::from_str(&text) {
             Ok(json) => Self::Json(json),
             Err(error) => Self::not_json(&error),
+        }
+    }
+
+    /// Returns what the whole message would show, given that this is its payload. Returns `None` if
+    /// that is not JSON.
+    pub(super) fn with_envelope(self, envelope: &Envelope) -> Option<Self> {
+        match self {
+            Self::Json(payload) => Some(Self::from_value(envelope.with_payload(payload))),
+            Self::Truncated(payload) => {
+                // The fields that follow the payload are beyond the limit.
+                let [id, topic] = [envelope.id(), envelope.topic()].map(serde_json::Value::from);
+
+                let mut text = LimitedText::default();
+                _ = write!(text, r#"{{"id":{id},"topic":{topic},"payload":{payload}"#);
+                Some(Self::Truncated(text.into_string()))
+            }
+            Self::Bytes { .. } | Self::Unavailable(_) => None,
         }
     }
 

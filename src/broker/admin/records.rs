@@ -1,16 +1,25 @@
 //! Reading the records and the dead letters of a running broker.
 
+use std::cell::OnceCell;
 use std::fmt::{self, Write};
 use std::ops::Range;
+use std::time::Duration;
 
+use rangemap::RangeSet;
+
+use super::formatter::Formatted;
+use super::page::PageBuilder;
 use super::payload::Payload;
-use super::views::{DeadLetterView, RecordPage, RecordView};
+use super::views::{DeadLetterView, RecordPage};
 use crate::backend::encoded::EncodedRecords;
+use crate::backend::inspection::{Inspect, InspectServer};
 use crate::broker::topic_state::Entry;
+use crate::executor::mode::{Mode, complete};
+use crate::executor::with_stack_for;
+use crate::log::Log;
 use crate::ring::Reader;
 use crate::sync::unwind;
 use crate::time::Timestamp;
-use crate::types::Position;
 use crate::types::causes::WithCauses;
 use crate::types::dead_letter::AnyDeadLetter;
 use crate::types::error::Error;
@@ -18,89 +27,21 @@ use crate::types::error::Error;
 /// The most bytes of a dead letter's error that its view has.
 const MAX_ERROR_LEN: usize = 4096;
 
-/// Collects the records of a page, from as many reads as that takes.
-pub(super) struct PageBuilder {
-    partition: u32,
-    page: RecordPage,
-    end: u64,
-    /// An earlier record has expired. Storage can still have it, because it removes whole chunks.
-    oldest_time: Timestamp,
+/// Returns the offsets of the records that each partition of a local topic retains.
+pub(super) fn retained_offsets(topic: &Entry) -> Vec<Range<u64>> {
+    topic
+        .state
+        .topic
+        .logs
+        .iter()
+        .map(|log| retained(log))
+        .collect()
 }
 
-impl PageBuilder {
-    /// Begins a page of `limit` offsets from `from` on, or else of the last ones.
-    pub(super) fn new(
-        partition: u32,
-        retained: Range<u64>,
-        from: Option<u64>,
-        limit: usize,
-        oldest_time: Timestamp,
-    ) -> Self {
-        let limit = limit as u64;
-        let start = from.unwrap_or(retained.end.saturating_sub(limit));
-        let start = start.clamp(retained.start, retained.end);
+fn retained(log: &Log) -> Range<u64> {
+    let (start, end) = log.bounds();
 
-        Self {
-            partition,
-            end: start.saturating_add(limit).min(retained.end),
-            oldest_time,
-            page: RecordPage {
-                retained,
-                records: Vec::new(),
-                next: start,
-            },
-        }
-    }
-
-    /// Returns the offsets that have yet to be read, if there are any.
-    pub(super) fn missing(&self) -> Option<Range<u64>> {
-        (self.page.next < self.end).then_some(self.page.next..self.end)
-    }
-
-    /// Adds the result of a read. `convert` receives the offset and the bytes of each record.
-    pub(super) fn extend(&mut self, read: EncodedRecords, convert: impl Fn(u64, &[u8]) -> Payload) {
-        debug_assert!(read.next > self.page.next, "a read makes progress");
-
-        for record in read.records {
-            self.push(record.offset, record.timestamp, || match record.bytes {
-                Ok(bytes) => convert(record.offset, &bytes),
-                Err(reason) => Payload::Unavailable(reason),
-            });
-        }
-        self.page.next = read.next;
-    }
-
-    fn push(
-        &mut self,
-        offset: u64,
-        timestamp: Option<Timestamp>,
-        payload: impl FnOnce() -> Payload,
-    ) {
-        if timestamp.is_some_and(|time| time < self.oldest_time) {
-            return;
-        }
-
-        let partition = self.partition;
-        self.page.records.push(RecordView {
-            position: Position { partition, offset },
-            timestamp,
-            payload: payload(),
-        });
-    }
-
-    pub(super) fn finish(self) -> RecordPage {
-        self.page
-    }
-}
-
-/// Returns the offsets of the records that each partition retains.
-pub(super) fn retained_offsets(topic: &Entry) -> Result<Vec<Range<u64>>, Error> {
-    let mut partitions = Vec::new();
-    for log in topic.state.topic.logs.iter() {
-        let (start, end) = log.bounds();
-        partitions.push(start.offset..end);
-    }
-    Ok(partitions)
+    start.offset..end
 }
 
 pub(super) fn read_page(
@@ -109,24 +50,108 @@ pub(super) fn read_page(
     from: Option<u64>,
     limit: usize,
 ) -> Result<RecordPage, Error> {
-    let log = topic.state.topic.logs.get(partition as usize);
-    let log = log.ok_or(Error::PartitionNotFound(partition))?;
+    let reader = PageReader {
+        topic,
+        partition,
+        stored: topic.state.backend.inspect(),
+        suspects: OnceCell::new(),
+    };
 
-    let (start, end) = log.bounds();
-    let mut page = PageBuilder::new(partition, start.offset..end, from, limit, Timestamp::ZERO);
+    match reader.stored.and_then(Inspect::server) {
+        Some(server) => reader.read_remote(server, from, limit),
+        None => reader.read_local(from, limit),
+    }
+}
 
-    while let Some(Range { start: next, .. }) = page.missing() {
-        // A reader keeps its page and the values on it alive, so each one borrows a single record,
-        // and only until the formatter returns.
-        let mut reader = Reader::new(log.ring().clone());
-        let record = match reader.fetch(next, 1) {
-            // The record is still being published, so the next page must start with it.
-            Some(0) => break,
-            Some(_) => {
-                let formatted = topic.presenter.format_record(&reader, next);
-                Some((reader.timestamp(next), formatted))
+/// Reads one page of a partition.
+struct PageReader<'a> {
+    topic: &'a Entry,
+    partition: u32,
+    stored: Option<&'a dyn Inspect>,
+    /// The records that must not be decoded. Only a topic with a formatter needs them.
+    suspects: OnceCell<RangeSet<u64>>,
+}
+
+impl PageReader<'_> {
+    fn read_remote(
+        &self,
+        server: &dyn InspectServer,
+        from: Option<u64>,
+        limit: usize,
+    ) -> Result<RecordPage, Error> {
+        let context = &self.topic.state.context;
+        let retained = complete(server.retained(self.partition, context.waits(Mode::Block)))?;
+
+        let oldest_time = self.oldest_time(|_| context.runtime.clock.wall_time());
+        let mut page = PageBuilder::new(self.partition, retained, from, limit, oldest_time);
+
+        while let Some(offsets) = page.missing() {
+            self.read_stored(offsets, &mut page)?;
+        }
+        Ok(page.finish())
+    }
+
+    fn read_local(&self, from: Option<u64>, limit: usize) -> Result<RecordPage, Error> {
+        let log = self.topic.state.topic.logs.get(self.partition as usize);
+        let log = log.ok_or(Error::PartitionNotFound(self.partition))?;
+
+        let oldest_time = self.oldest_time(|max_age| log.retention_time(max_age).time);
+        let mut page = PageBuilder::new(self.partition, retained(log), from, limit, oldest_time);
+
+        // The storage comes first, because a reader of the ring can keep publishers waiting.
+        let mut storage = log.external();
+
+        while let Some(Range { start, end }) = page.missing() {
+            let stored_end = || storage.map_or(0, |storage| storage.high_watermark.offset());
+
+            if start < stored_end() {
+                let Err(error) = self.read_stored(start..end.min(stored_end()), &mut page) else {
+                    continue;
+                };
+
+                // After a failed write, no read will succeed again, but the ring still has the
+                // latest records. Another failure may pass, so the reader must not skip records.
+                let failure = log.storage_failure().ok_or(error)?;
+                let ring_start = log.ring().start(log.ring().end());
+                if start < ring_start {
+                    let lost = EncodedRecords::unavailable(start..ring_start, failure.details());
+                    page.extend(lost, |_, _| unreachable!("it has no bytes"));
+                }
+                storage = None;
+                continue;
             }
-            None => None,
+
+            match self.read_ring(log, start, &mut page) {
+                InRing::Read => page.advance(),
+                // The next page must start with this record.
+                InRing::BeingPublished => break,
+                // The ring overwrites only records that are stored, if the topic stores any.
+                InRing::Gone if start < stored_end() => {}
+                InRing::Gone => page.advance(),
+            }
+        }
+        Ok(page.finish())
+    }
+
+    /// Returns the timestamp below which a record has expired. `now` receives the maximum age.
+    fn oldest_time(&self, now: impl FnOnce(Duration) -> Timestamp) -> Timestamp {
+        match self.topic.state.topic.max_age {
+            Some(max_age) => now(max_age).saturating_sub(max_age),
+            None => Timestamp::ZERO,
+        }
+    }
+
+    fn read_ring(&self, log: &Log, offset: u64, page: &mut PageBuilder) -> InRing {
+        // A reader keeps publishers from overwriting its page, so each one borrows a single record,
+        // and only until the formatter or the codec returns.
+        let mut reader = Reader::new(log.ring().clone());
+        let record = match reader.fetch(offset, 1) {
+            Some(0) => Err(InRing::BeingPublished),
+            Some(_) => Ok((
+                reader.timestamp(offset),
+                self.copy_borrowed(&reader, offset),
+            )),
+            None => Err(InRing::Gone),
         };
 
         // The borrow may have kept a record alive that was acknowledged in the meantime.
@@ -135,23 +160,126 @@ pub(super) fn read_page(
         }
         drop(reader);
 
-        if let Some((timestamp, formatted)) = record {
-            page.push(next, timestamp, || formatted.into_payload());
+        match record {
+            Ok((timestamp, copy)) => {
+                page.push(offset, timestamp, || copy.into_payload());
+                InRing::Read
+            }
+            Err(reason) => reason,
         }
-        page.page.next += 1;
     }
 
-    Ok(page.finish())
+    fn copy_borrowed(&self, reader: &Reader, offset: u64) -> Copied<'_> {
+        let presenter = &self.topic.presenter;
+
+        match self.stored {
+            Some(stored) if !presenter.has_formatter() => Copied::encode(stored, |bytes| {
+                stored.codec().encode_record(reader, offset, bytes)
+            }),
+            _ => Copied::Formatted(presenter.format_record(reader, offset)),
+        }
+    }
+
+    fn read_stored(&self, offsets: Range<u64>, page: &mut PageBuilder) -> Result<(), Error> {
+        let stored = self.stored.expect("the topic stores its records");
+        let waits = self.topic.state.context.waits(Mode::Block);
+
+        let read = complete(stored.read(self.partition, offsets, waits))?;
+
+        // If the suspects cannot be read, any record may be one.
+        let read_suspects = || {
+            let suspects = complete(stored.suspects(self.partition, waits));
+            suspects.unwrap_or_else(|_| RangeSet::from_iter(Some(0..u64::MAX)))
+        };
+        let may_format = |offset| {
+            self.topic.presenter.has_formatter()
+                && !self.suspects.get_or_init(read_suspects).contains(&offset)
+        };
+
+        page.extend(read, |offset, bytes| {
+            let formatted =
+                may_format(offset).then(|| decode_and_format(self.topic, stored, bytes));
+
+            formatted
+                .flatten()
+                .unwrap_or_else(|| show_bytes(stored, bytes))
+        });
+        Ok(())
+    }
+}
+
+enum InRing {
+    Read,
+    BeingPublished,
+    Gone,
+}
+
+/// What user code has made of a value. It does not borrow that value.
+enum Copied<'a> {
+    Formatted(Formatted),
+    Encoded(&'a dyn Inspect, Result<Vec<u8>, String>),
+}
+
+impl<'a> Copied<'a> {
+    /// Encodes a value that is not stored yet, so that it looks as it will then.
+    fn encode(
+        stored: &'a dyn Inspect,
+        encode: impl FnOnce(&mut Vec<u8>) -> Result<(), String>,
+    ) -> Self {
+        let mut bytes = Vec::new();
+        let result = encode(&mut bytes);
+
+        Self::Encoded(stored, result.map(|()| bytes))
+    }
+
+    fn into_payload(self) -> Payload {
+        match self {
+            Self::Formatted(formatted) => formatted.into_payload(),
+            Self::Encoded(stored, Ok(bytes)) => show_bytes(stored, &bytes),
+            Self::Encoded(_, Err(reason)) => {
+                let reason = shorten_error(reason);
+                Payload::Unavailable(format!("the value cannot be encoded: {reason}"))
+            }
+        }
+    }
+}
+
+/// Returns `None` if the bytes cannot be decoded.
+fn decode_and_format(topic: &Entry, stored: &dyn Inspect, bytes: &[u8]) -> Option<Payload> {
+    let codec = stored.codec();
+    let presenter = &topic.presenter;
+
+    with_stack_for(codec.payload_size(), || {
+        let value = codec.decode(bytes).ok()?;
+        let formatted = presenter.format(&*value);
+
+        unwind::contain(|| drop(value));
+        Some(formatted.into_payload())
+    })
+}
+
+/// Converts stored bytes without running user code.
+fn show_bytes(stored: &dyn Inspect, bytes: &[u8]) -> Payload {
+    let codec = stored.codec().name();
+
+    let message = stored
+        .split_envelope(bytes)
+        .and_then(|(envelope, body)| Payload::from_stored(codec, body).with_envelope(&envelope));
+    message.unwrap_or_else(|| Payload::from_stored(codec, bytes))
 }
 
 pub(super) fn view_dead_letter(topic: &Entry, dead_letter: &AnyDeadLetter) -> DeadLetterView {
     let presenter = &topic.presenter;
+    let stored = topic.state.backend.inspect();
 
-    let payload = match (dead_letter.payload(), dead_letter.bytes()) {
-        (Some(value), _) if presenter.has_formatter() => presenter.format(value).into_payload(),
-        (_, Some(bytes)) => Payload::from_stored("", bytes),
-        (Some(value), None) => presenter.format(value).into_payload(),
-        (None, None) => Payload::of_empty_dead_letter(),
+    let payload = match (dead_letter.payload(), dead_letter.bytes(), stored) {
+        (Some(value), ..) if presenter.has_formatter() => presenter.format(value).into_payload(),
+        (_, Some(bytes), Some(stored)) => show_bytes(stored, bytes),
+        (Some(value), _, Some(stored)) => {
+            Copied::encode(stored, |bytes| stored.codec().encode(value, bytes)).into_payload()
+        }
+        (Some(value), _, None) => presenter.format(value).into_payload(),
+        (None, ..) => Payload::of_empty_dead_letter(),
     };
 
     DeadLetterView {

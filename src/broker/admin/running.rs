@@ -1,11 +1,13 @@
 //! The admin API of a running broker.
 
 use std::cmp::Reverse;
+use std::iter;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::health::describe_storage_error;
 use super::records::{read_page, view_dead_letter};
+use super::remote::ServerAnswers;
 use super::stalls::Stalls;
 use super::survey::Survey;
 use super::target::{GroupName, Target};
@@ -46,13 +48,21 @@ impl Running {
         self.broker.upgrade().map(Broker).ok_or(Error::Closed)
     }
 
-    fn survey(&self) -> Result<(Survey<'_>, Registry), Error> {
-        let broker = self.broker()?;
-        let registry = broker.0.topics.read(Registry::clone);
+    fn registry(&self) -> Result<Registry, Error> {
+        Ok(self.broker()?.0.topics.read(Registry::clone))
+    }
 
+    fn survey(&self, registry: &Registry, server: ServerAnswers) -> Result<Survey<'_>, Error> {
+        let broker = self.broker()?;
         let context = &broker.0.context;
-        let survey = Survey::new(context, &registry, &self.stalls, self.stall_threshold);
-        Ok((survey, registry))
+
+        Ok(Survey::new(
+            context,
+            registry,
+            server,
+            &self.stalls,
+            self.stall_threshold,
+        ))
     }
 
     fn find_topic(&self, name: &str) -> Result<Entry, Error> {
@@ -69,7 +79,15 @@ impl Running {
 
 impl Target for Running {
     fn overview(&self) -> Result<Overview, Error> {
-        let (mut survey, registry) = self.survey()?;
+        let registry = self.registry()?;
+        let with_groups = registry.by_name.values().map(|entry| {
+            let groups = entry.state.groups();
+            (
+                &*entry.state,
+                Vec::from_iter(groups.iter().map(|group| group.name.clone())),
+            )
+        });
+        let mut survey = self.survey(&registry, ServerAnswers::query(with_groups))?;
 
         let mut topics = Vec::new();
         let mut groups = Vec::new();
@@ -82,28 +100,34 @@ impl Target for Running {
         }
 
         let broker = self.broker()?;
-        let errors = broker.storage_errors();
+        let mut problems =
+            Vec::from_iter(broker.storage_errors().iter().map(describe_storage_error));
+        problems.extend(survey.server.problems());
 
         Ok(Overview {
             time: survey.now,
             state: broker.state(),
             storage: storage_stats(&broker.0.context, &registry.topics()),
-            problems: errors.iter().map(describe_storage_error).collect(),
+            problems,
             topics,
             groups,
         })
     }
 
     fn topic(&self, topic: &str) -> Result<TopicDescription, Error> {
-        let (mut survey, _) = self.survey()?;
+        let topic = self.find_topic(topic)?;
 
-        survey.topic(&self.find_topic(topic)?)
+        // The result could not say that its figures are old.
+        let server = ServerAnswers::query(iter::once((&*topic.state, Vec::new()))).check()?;
+
+        self.survey(&self.registry()?, server)?.topic(&topic)
     }
 
     fn group(&self, name: GroupName<'_>) -> Result<GroupDescription, Error> {
-        let (mut survey, _) = self.survey()?;
         let group = self.find_group(name)?;
+        let server = ServerAnswers::query(iter::once((&*group.topic, vec![name.group.into()])));
 
+        let mut survey = self.survey(&self.registry()?, server)?;
         survey.group(&group.topic, &group.inner)
     }
 

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
+use super::page::PageBuilder;
 use super::payload::Payload;
-use super::records::{PageBuilder, shorten_error};
+use super::records::shorten_error;
 use super::target::{GroupName, Target};
 use super::views::{
     BackendKind, DeadLetterView, DelayedKey, GroupDescription, GroupSummary, Health, Overview,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::health::{Symptoms, describe_waiting};
 use super::records::retained_offsets;
+use super::remote::ServerAnswers;
 use super::stalls::{Pending, Stalls, Unchanged};
 use super::views::{
     BackendKind, GroupDescription, GroupSummary, Health, PartitionDescription, TopicDescription,
@@ -22,6 +23,7 @@ use crate::types::stats::{Diagnosis, GroupPartitionStats, GroupStats, PartitionS
 pub(super) struct Survey<'a> {
     stalls: &'a Stalls,
     stall_threshold: Duration,
+    pub(super) server: ServerAnswers,
     pub(super) now: Timestamp,
     /// The topics of each group's outputs, by the group's address.
     outputs: HashMap<usize, BTreeSet<String>>,
@@ -33,12 +35,14 @@ impl<'a> Survey<'a> {
     pub(super) fn new(
         context: &Context,
         registry: &Registry,
+        server: ServerAnswers,
         stalls: &'a Stalls,
         stall_threshold: Duration,
     ) -> Self {
         Self {
             stalls,
             stall_threshold,
+            server,
             now: context.runtime.clock.now(),
             outputs: outputs_by_group(context, registry),
             is_full: HashMap::new(),
@@ -47,7 +51,8 @@ impl<'a> Survey<'a> {
 
     pub(super) fn topic(&mut self, entry: &Entry) -> Result<TopicDescription, Error> {
         let topic = &entry.state;
-        let partitions = retained_offsets(entry)?;
+        let on_server = self.server.retained(&topic.topic.name);
+        let partitions = on_server.unwrap_or_else(|| retained_offsets(entry));
 
         let backend = if topic.backend.is_remote() {
             BackendKind::JetStream
@@ -89,7 +94,10 @@ impl<'a> Survey<'a> {
         topic: &TopicState,
         group: &Arc<GroupState>,
     ) -> Result<GroupDescription, Error> {
-        let stats = group.stats();
+        let mut stats = group.stats();
+        self.server
+            .complete_stats(&mut stats, group.settings.window.order);
+
         let upstream = group.settings.upstream.iter();
         let after: Vec<_> = upstream.map(|group| group.name.to_string()).collect();
         let full_topic = self.full_topic_of(group);
@@ -111,10 +119,18 @@ impl<'a> Survey<'a> {
 
             let pending = self.pending(group, partition, progress, &diagnosis);
 
-            // The time without progress counts only while a member could make some.
             let is_owned = diagnosis.status != PartitionStatus::NotOwned;
+            let elsewhere = self.server.elsewhere(&stats, partition, is_owned);
+
+            // The time without progress counts only while a member could make some.
+            let can_progress = has_member && is_owned && !stats.paused && !pending.is_empty();
+            let awaited = match &elsewhere {
+                Some(elsewhere) => elsewhere.pending(self.now),
+                None => can_progress.then(|| pending.clone()),
+            };
+
             let mut unchanged = Unchanged::default();
-            if has_member && is_owned && !stats.paused && !pending.is_empty() {
+            if let Some(pending) = awaited {
                 unchanged = self.stalls.observe(group, partition, &pending, self.now);
                 longest_unchanged = longest_unchanged.max(Some(unchanged.longest()));
             } else {
@@ -138,7 +154,10 @@ impl<'a> Survey<'a> {
                 upstream: &after,
                 full_topic: full_topic.as_deref(),
             };
-            let (health, reason) = symptoms.assess();
+            let (health, reason) = match elsewhere {
+                Some(elsewhere) => elsewhere.assess(partition, unchanged, stall_threshold),
+                None => symptoms.assess(),
+            };
 
             partitions.push(PartitionDescription {
                 partition,

@@ -19,7 +19,9 @@ impl LimitedText {
 
     /// Returns the text, without a last character that the limit has split.
     pub(super) fn into_string(self) -> String {
-        valid_prefix(&self.bytes).to_owned()
+        let first = self.bytes.utf8_chunks().next();
+
+        first.map_or("", |chunk| chunk.valid()).to_owned()
     }
 }
 
@@ -38,11 +40,6 @@ impl io::Write for LimitedText {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-/// Returns the bytes up to the first one that is not valid UTF-8.
-pub(super) fn valid_prefix(bytes: &[u8]) -> &str {
-    bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid())
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {

@@ -3,24 +3,30 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::{Arc, Barrier, Mutex, mpsc};
+use std::thread::{self, ThreadId};
 use std::time::{Duration, SystemTime};
 
 use ringlog::admin::{Admin, BackendKind, Health, Payload};
 use ringlog::config::BrokerConfig;
-use ringlog::durable::{Directory, StorageConfig};
+use ringlog::durable::{
+    Codec, CodecError, Directory, Json, MessagePack, Postcard, RawBytes, StorageConfig,
+};
+use ringlog::message::Message;
 use ringlog::stats::{BrokerState, Limit};
 use ringlog::store::MemoryOffsetStore;
-use ringlog::testing::Simulator;
-use ringlog::time::Timestamp;
+use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::time::{ManualClock, Timestamp};
 use ringlog::{
-    Error, Failure, Group, GroupConfig, Order, Overflow, Position, Record, RetryPolicy, StartAt,
-    StorageErrorKind, Topic, TopicConfig,
+    Broker, Error, Failure, Group, GroupConfig, Order, Overflow, Position, Record, RetryPolicy,
+    StartAt, StorageErrorKind, Topic, TopicConfig,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{DATA_FILE, config, find_all, noise, storage_kind, store};
+use super::{DATA_FILE, config, find_all, noise, simulator_on, storage_kind, store};
 use crate::support::*;
 
 const HOUR: Duration = secs(3600);
@@ -186,7 +192,6 @@ fn stopped_directory_shows_what_the_running_broker_showed() -> TestResult {
                 let mut dead_letters = admin.dead_letters("t", name, None, 10)?;
                 for dead_letter in &mut dead_letters {
                     dead_letter.key = None;
-                    dead_letter.payload = Payload::Json(json!(0));
                 }
 
                 // In partition order, the key of a failed record is not stored.
@@ -205,7 +210,8 @@ fn stopped_directory_shows_what_the_running_broker_showed() -> TestResult {
                     dead_letters,
                 ));
             }
-            Ok((admin.topic("t")?, groups))
+            let records = admin.records("t", 1, Some(2), 7)?;
+            Ok((admin.topic("t")?, records, groups))
         };
 
         let expected = read_all(&live)?;
@@ -297,7 +303,7 @@ fn damage(directory: &TempDir, part: &[u8]) {
 }
 
 fn bytes_config() -> TopicConfig<Vec<u8>> {
-    TopicConfig::new().durable_with(ringlog::durable::RawBytes)
+    TopicConfig::new().durable_with(RawBytes)
 }
 
 #[test]
@@ -356,7 +362,7 @@ fn deliveries(
     group: &Group<u64>,
     simulator: &Simulator,
 ) -> Result<Vec<(Position, u32, u64)>, Error> {
-    let (sender, receiver) = std::sync::mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
 
     group.subscribe("m", move |record: Record<'_, u64>| {
         _ = sender.send((record.position(), record.attempt(), record.gap()));
@@ -401,10 +407,16 @@ fn offline_seek_leaves_what_a_running_seek_and_a_close_leave() -> TestResult {
         (Some(1), StartAt::Offset(99)),
     ];
 
-    for stop in [Stop::Close, Stop::Crash] {
-        let original = Sample::with_failures()?.stop(stop)?;
+    let closed = Sample::with_failures()?.stop(Stop::Close)?;
+    let crashed = Sample::with_failures()?.stop(Stop::Crash)?;
+    let crashed_twice = Sample::open(copy_of(&crashed))?.stop(Stop::Crash)?;
 
-        for (partition, to) in seeks {
+    for (crashes, original, seeks) in [
+        (0, closed, &seeks[..]),
+        (1, crashed, &seeks[..4]),
+        (2, crashed_twice, &seeks[1..3]),
+    ] {
+        for &(partition, to) in seeks {
             let seek_all = |admin: Admin| {
                 GROUPS.map(|(group, _)| admin.seek("t", group, partition, to).unwrap())
             };
@@ -417,11 +429,11 @@ fn offline_seek_leaves_what_a_running_seek_and_a_close_leave() -> TestResult {
             assert_eq!(seek_all(Admin::open(&offline)?), expected);
 
             let actual = futures(offline)?;
-            assert_eq!(actual, futures(reference)?, "{stop:?}, {to:?}");
+            assert_eq!(actual, futures(reference)?, "{crashes} crashes, {to:?}");
 
             // The first crash is still counted for a group that the seek has not moved.
             let other = actual.last().unwrap();
-            assert_eq!(other.searches.is_empty(), matches!(stop, Stop::Close));
+            assert_eq!(other.searches.is_empty(), crashes == 0);
         }
     }
     Ok(())
@@ -502,5 +514,445 @@ fn refused_offline_seek_changes_no_byte() -> TestResult {
     drop(reader);
     assert_eq!(seek("plain", StartAt::Latest)?, [position(0, 3)]);
     assert_eq!(admin.group("t", "plain")?.summary.lag, 0);
+    Ok(())
+}
+
+#[test]
+fn stored_bytes_become_readable_whatever_they_are() {
+    let nested = |start: &[u8], levels, end: &[u8]| [&start.repeat(levels), end].concat();
+    let wide = rmp(&(1_u128 << 64));
+
+    let as_json: [(&str, &[u8], Value); 11] = [
+        (
+            "json",
+            b" {\"a\": [1, 0.5, null]} ",
+            json!({"a": [1, 0.5, null]}),
+        ),
+        ("raw", "h\u{e9}".as_bytes(), json!("h\u{e9}")),
+        (
+            "msgpack",
+            &rmp(&(0.1_f32, -7, "a\"", ((), true))),
+            json!([0.1, -7, "a\"", [null, true]]),
+        ),
+        (
+            "msgpack",
+            &rmp(&[f64::NAN, f64::NEG_INFINITY]),
+            json!(["NaN", "-inf"]),
+        ),
+        (
+            "msgpack",
+            &rmp(&BTreeMap::from([(1, 2), (3, 4)])),
+            json!({"1": 2, "3": 4}),
+        ),
+        (
+            "msgpack",
+            &rmp(&BTreeMap::from([((1, "a"), 2)])),
+            json!({"[1,\"a\"]": 2}),
+        ),
+        (
+            "msgpack",
+            &wide,
+            json!("0x00000000000000010000000000000000"),
+        ),
+        ("msgpack", b"\xc4\x02\x00\xff", json!("0x00ff")),
+        ("msgpack", b"\xd5\x05\x00\xff", json!([5, "0x00ff"])),
+        ("msgpack", b"\xa1\xff", json!("0xff")),
+        ("msgpack", b"\x92\x80\x90", json!([{}, []])),
+    ];
+    for (codec, bytes, json) in as_json {
+        assert_eq!(Payload::from_stored(codec, bytes), Payload::Json(json));
+    }
+
+    let as_bytes: [(&str, &[u8]); 11] = [
+        ("postcard", b"\x01"),
+        ("raw", b"\xff"),
+        ("json", b"1 2"),
+        ("json", &nested(b"[", 100_000, b"")),
+        ("msgpack", b""),
+        ("msgpack", b"\x01\x02"),
+        ("msgpack", b"\x01\xc0"),
+        // These claim four billion elements or bytes.
+        ("msgpack", b"\xdd\xff\xff\xff\xff\x01"),
+        ("msgpack", b"\xc6\xff\xff\xff\xff\x01"),
+        ("msgpack", &nested(b"\x91", 100_000, b"\x01")),
+        ("msgpack", &nested(b"\x81", 100_000, b"\x01")),
+    ];
+    for (codec, bytes) in as_bytes {
+        let Payload::Bytes { hex, len, .. } = Payload::from_stored(codec, bytes) else {
+            panic!("{codec} has accepted {bytes:?}");
+        };
+        assert_eq!(len, bytes.len() as u64);
+        assert_eq!(hex.len(), Payload::MAX_LEN.min(2 * bytes.len()));
+    }
+
+    let long = "\u{e9}".repeat(Payload::MAX_LEN);
+    let as_text: [(&str, &[u8]); 6] = [
+        ("raw", long.as_bytes()),
+        ("json", &json!(long).to_string().into_bytes()),
+        ("json", br#"{"\u0024serde_json::private::RawValue":"[1]"}"#),
+        ("msgpack", &rmp(&vec![0_u8; 100_000])),
+        ("msgpack", &rmp(&BTreeMap::from([(&*long, 1)]))),
+        // The quotes of a key within a key double at each level.
+        ("msgpack", &nested(b"\x81", 90, &[1; 91])),
+    ];
+    for (codec, bytes) in as_text {
+        let Payload::Truncated(text) = Payload::from_stored(codec, bytes) else {
+            panic!("{codec} has not truncated {bytes:?}");
+        };
+        assert!(text.len() <= Payload::MAX_LEN && !text.contains('\u{fffd}'));
+    }
+}
+
+/// Encodes a value as the default codec does.
+fn rmp(value: &impl serde::Serialize) -> Vec<u8> {
+    #[derive(serde::Serialize)]
+    #[serde(transparent)]
+    struct WriteOnly<T>(T);
+
+    impl<'de, T> serde::Deserialize<'de> for WriteOnly<T> {
+        fn deserialize<D: serde::Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
+            unreachable!("the value is only encoded")
+        }
+    }
+
+    let mut bytes = Vec::new();
+    MessagePack.encode(&WriteOnly(value), &mut bytes).unwrap();
+    bytes
+}
+
+fn payloads(admin: &Admin) -> Result<Vec<Payload>, Error> {
+    let page = admin.records("t", 0, Some(0), 100)?;
+
+    Ok(page.records.into_iter().map(|r| r.payload).collect())
+}
+
+/// Returns how a message looks as a record and as a dead letter: before it is stored, afterwards,
+/// and once the program has stopped.
+fn appearances(config: TopicConfig<Message<Vec<u32>>>) -> Result<(Value, Vec<Payload>), Error> {
+    let program = Program::new()?;
+    let admin = program.admin();
+    let topic = program.topic(config)?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let mut consumer = group.consumer("m")?;
+
+    let message = topic
+        .message(vec![7, 8])
+        .with_key("k")
+        .with_header("a", "b");
+    let whole = serde_json::to_value(&message).unwrap();
+    let dead_letter = |admin: &Admin| {
+        let mut page = admin.dead_letters("t", "g", None, 1)?;
+        Ok::<_, Error>(page.remove(0).payload)
+    };
+
+    // The simulator runs the writer only during a flush.
+    topic.publish(message)?;
+    let mut all = payloads(&admin)?;
+    assert_eq!(admin.overview()?.storage.unwrap().unconfirmed, 1);
+    topic.flush()?;
+    all.extend(payloads(&admin)?);
+
+    consumer
+        .try_recv(1)
+        .unwrap()
+        .nack(Failure::reject("invalid"))?;
+    all.push(dead_letter(&admin)?);
+    topic.flush()?;
+    all.push(dead_letter(&admin)?);
+
+    let directory = program.stop(Stop::Close);
+    let admin = Admin::open(&directory)?;
+    all.extend(payloads(&admin)?);
+    all.push(dead_letter(&admin)?);
+    Ok((whole, all))
+}
+
+#[test]
+fn value_looks_the_same_wherever_it_is() -> TestResult {
+    let config = TopicConfig::<Message<Vec<u32>>>::new;
+
+    for config in [config().durable(), config().durable_with(Json)] {
+        let (whole, all) = appearances(config)?;
+        assert_eq!(all, vec![Payload::Json(whole); 6]);
+    }
+
+    let (_, all) = appearances(config().durable_with(Postcard))?;
+    assert!(matches!(all[0], Payload::Bytes { .. }));
+    assert_eq!(all, vec![all[0].clone(); 6]);
+
+    // A stopped program has no formatter.
+    let (whole, all) = appearances(config().durable().format_with(|m| m.payload().len()))?;
+    assert_eq!(all[..4], vec![Payload::Json(json!(2)); 4]);
+    assert_eq!(all[4..], vec![Payload::Json(whole); 2]);
+    Ok(())
+}
+
+/// JSON that notes each value that it decodes, and cannot decode 13.
+#[derive(Clone, Default)]
+struct Watched(Arc<Mutex<Vec<u64>>>);
+
+impl Watched {
+    fn take_decoded(&self) -> Vec<u64> {
+        std::mem::take(&mut self.0.lock().unwrap())
+    }
+}
+
+impl Codec<u64> for Watched {
+    fn name(&self) -> &str {
+        "json"
+    }
+
+    fn encode(&self, value: &u64, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        Json.encode(value, buffer)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
+        let value = Json.decode(bytes)?;
+        self.0.lock().unwrap().push(value);
+
+        if value == 13 {
+            return Err("unlucky".into());
+        }
+        Ok(value)
+    }
+}
+
+fn json_values(values: impl IntoIterator<Item = Value>) -> Vec<Payload> {
+    values.into_iter().map(Payload::Json).collect()
+}
+
+#[test]
+fn stored_record_is_decoded_only_for_a_formatter() -> TestResult {
+    let codec = Watched::default();
+    let config = || config().durable_with(codec.clone());
+
+    let program = Program::new()?;
+    store(&program.topic(config())?, [12, 13, 14]);
+    let expected = json_values([json!(12), json!(13), json!(14)]);
+    assert_eq!(payloads(&program.admin())?, expected);
+    assert!(codec.take_decoded().is_empty());
+
+    let program = Program::open(program.stop(Stop::Close))?;
+    program.topic(config().format_with(|&value| [value]))?;
+    let expected = json_values([json!([12]), json!(13), json!([14])]);
+    assert_eq!(payloads(&program.admin())?, expected);
+    Ok(())
+}
+
+/// Reads a partition in pages. Returns the offsets of the records, and whether each has a value.
+fn walk(admin: &Admin, limit: usize) -> Result<Vec<(u64, bool)>, Error> {
+    let mut records = Vec::new();
+    let mut next = 0;
+
+    loop {
+        let page = admin.records("t", 0, Some(next), limit)?;
+        assert!(page.records.len() <= limit && page.next > next);
+
+        for record in page.records {
+            let has_value = !matches!(record.payload, Payload::Unavailable(_));
+            records.push((record.position.offset, has_value));
+        }
+
+        next = page.next;
+        if next == page.retained.end {
+            return Ok(records);
+        }
+    }
+}
+
+fn with_values(offsets: std::ops::Range<u64>) -> Vec<(u64, bool)> {
+    offsets.map(|offset| (offset, true)).collect()
+}
+
+#[test]
+fn pages_span_the_chunks_and_the_ring() -> TestResult {
+    for capacity in [1, 2, 3, 64] {
+        let program = Program::new()?;
+        let topic = program.topic(config().capacity(capacity))?;
+        for value in 0..9 {
+            topic.publish(value)?;
+            if value % 3 == 1 {
+                topic.flush()?;
+            }
+        }
+
+        let check = |admin: &Admin| {
+            let expected = json_values((0..9).map(Value::from));
+            assert_eq!(payloads(admin)?, expected);
+            assert_eq!(
+                admin.records("t", 0, None, 2)?.records[0].position.offset,
+                7
+            );
+
+            for limit in [1, 2, 4] {
+                assert_eq!(walk(admin, limit)?, with_values(0..9));
+            }
+            Ok::<_, Error>(())
+        };
+
+        check(&program.admin())?;
+        let directory = program.stop(Stop::Close);
+        check(&Admin::open(&directory)?)?;
+    }
+    Ok(())
+}
+
+/// JSON that waits twice at a barrier when another thread than its creator's encodes a zero.
+struct Pausing(Arc<Barrier>, ThreadId);
+
+impl Codec<u64> for Pausing {
+    fn name(&self) -> &str {
+        "json"
+    }
+
+    fn encode(&self, value: &u64, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        if *value == 0 && thread::current().id() != self.1 {
+            self.0.wait();
+            self.0.wait();
+        }
+        Json.encode(value, buffer)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
+        Json.decode(bytes)
+    }
+}
+
+#[test]
+fn page_leaves_out_the_expired_records_of_a_chunk() -> TestResult {
+    let now = Timestamp::from(SystemTime::now());
+    let clock = ManualClock::new();
+    clock.advance_to(now.saturating_sub(HOUR * 30));
+
+    let directory = tempfile::tempdir().unwrap();
+    let broker_config = BrokerConfig::new().clock(clock.clone());
+    let broker = Broker::open_with_config(StorageConfig::new(&directory), broker_config)?;
+
+    let barrier = Arc::new(Barrier::new(2));
+    let codec = Pausing(barrier.clone(), thread::current().id());
+    let topic = broker.create_topic("t", config().durable_with(codec).max_age(HOUR * 24))?;
+
+    // The writer is busy with the first record, so the other two share a chunk.
+    topic.publish(0)?;
+    clock.advance(secs(1));
+    barrier.wait();
+    topic.publish(1)?;
+    clock.advance(HOUR * 20);
+    topic.publish(2)?;
+    barrier.wait();
+    broker.close();
+
+    let program = Program::open(copy_of(&directory))?;
+    let simulator = &program.simulator;
+    simulator.advance(now.saturating_duration_since(Timestamp::ZERO));
+    program.topic(config().durable_with(Json))?;
+
+    for admin in [program.admin(), Admin::open(&directory)?] {
+        assert_eq!(admin.topic("t")?.partitions[0], 1..3);
+        assert_eq!(walk(&admin, 1)?, with_values(2..3));
+    }
+    Ok(())
+}
+
+#[test]
+fn pages_continue_after_a_chunk_that_is_damaged_or_lost() -> TestResult {
+    let program = Program::new()?;
+    let topic = program.topic(bytes_config())?;
+    for first in [0, 3, 6] {
+        topic.publish_batch(&mut (first..first + 3).map(|seed| noise(seed, 5000)).collect())?;
+        topic.flush()?;
+    }
+    let expected = [with_values(0..3), vec![(3, false)], with_values(6..9)].concat();
+
+    // The cache must not have the chunk.
+    let directory = program.stop(Stop::Close);
+    let storage = StorageConfig::new(&directory).cache_bytes(0);
+    let simulator = Simulator::open(1, storage, BrokerConfig::new())?;
+    simulator.broker().create_topic("t", bytes_config())?;
+
+    damage(&directory, &noise(4, 32));
+    assert_eq!(walk(&Admin::new(simulator.broker()), 2)?, expected);
+
+    let salvaged = tempfile::tempdir().unwrap();
+    Directory::salvage(copy_of(&directory), &salvaged, |_| {})?;
+    assert_eq!(walk(&Admin::open(&salvaged)?, 2)?, expected);
+
+    let program = Program::open(salvaged)?;
+    program.topic(bytes_config())?;
+    assert_eq!(walk(&program.admin(), 100)?, expected);
+    Ok(())
+}
+
+#[test]
+fn ring_can_be_read_after_the_disk_has_failed() -> TestResult {
+    let disk = SimulatedDisk::new(0);
+    let simulator = simulator_on(&disk);
+    let topic = simulator.broker().create_topic("t", config().capacity(4))?;
+    for value in 0..8 {
+        store(&topic, [value]);
+    }
+
+    disk.fail_with(ErrorKind::StorageFull);
+    topic.publish_batch(&mut vec![8, 9])?;
+    assert_eq!(storage_kind(topic.flush()), StorageErrorKind::DiskFull);
+
+    let admin = Admin::new(simulator.broker());
+    let expected = [vec![(0, false)], with_values(6..10)].concat();
+    assert_eq!(walk(&admin, 3)?, expected);
+    Ok(())
+}
+
+#[test]
+fn record_that_kills_the_process_is_not_decoded_for_an_operator() -> TestResult {
+    let codec = Watched::default();
+    let declare = |disk: &SimulatedDisk| {
+        let simulator = simulator_on(disk);
+        let config = config().durable_with(codec.clone());
+        let config = config.format_with(|&value| [value]);
+
+        let topic = simulator.broker().create_topic("t", config)?;
+        Ok::<_, Error>((simulator, topic))
+    };
+
+    let mut disk = SimulatedDisk::new(0);
+    for start in 0.. {
+        let (simulator, topic) = declare(&disk)?;
+        let retry = RetryPolicy::immediate(2);
+        let group = topic.group("g", GroupConfig::earliest().retry(retry))?;
+        if start == 0 {
+            topic.publish_batch(&mut vec![0, 1, 2])?;
+        }
+        topic.flush()?;
+
+        // From the second crash on, the group suspects its unsettled records.
+        codec.take_decoded();
+        payloads(&Admin::new(simulator.broker()))?;
+        assert_eq!(codec.take_decoded().contains(&1), start < 2, "{start}");
+
+        let power = disk.clone();
+        group.subscribe("m", move |record: Record<'_, u64>| {
+            if *record == 1 {
+                power.cut_power();
+            }
+            Ok::<_, Failure>(())
+        })?;
+        simulator.run_until_idle();
+
+        let has_survived = topic.flush().is_ok() && group.stats().dead_letters == 1;
+        simulator.broker().close_timeout(Duration::ZERO);
+        disk = disk.restart();
+        if has_survived {
+            break;
+        }
+        assert!(start < 10, "the program keeps crashing");
+    }
+
+    // Only the dead letter of a group that is not even declared still tells of the record.
+    let (simulator, _) = declare(&disk)?;
+    codec.take_decoded();
+
+    let expected = json_values([json!([0]), json!(1), json!([2])]);
+    assert_eq!(payloads(&Admin::new(simulator.broker()))?, expected);
+    assert_eq!(codec.take_decoded(), [0, 2]);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Writing any MessagePack value as JSON text.
+//! Writing any MessagePack or JSON value as compact JSON text.
 //!
 //! The text is written while the value is read, so the work ends when the text reaches its limit,
 //! whatever lengths the bytes claim. What JSON lacks becomes a string:
@@ -21,17 +21,22 @@ use super::text::{LimitedText, MAX_LEN, hex};
 /// This is above what the codec writes, and below what the JSON parser accepts.
 const MAX_DEPTH: usize = 100;
 
-/// Returns `false` if the bytes do not start with a value, or the text has reached its limit.
-pub(super) fn write_as_json(bytes: &[u8], text: &mut LimitedText) -> bool {
-    let writer = ValueWriter {
-        text,
-        prefix: "",
-        depth: 0,
-    };
+/// Returns `false` unless the bytes are one value, and its text is within the limit.
+pub(super) fn json(bytes: &[u8], text: &mut LimitedText) -> bool {
+    let mut deserializer = serde_json::Deserializer::from_slice(bytes);
 
+    let written = ValueWriter::new(text, 0).deserialize(&mut deserializer);
+    written.is_ok() && deserializer.end().is_ok()
+}
+
+/// Does what [`json`] does, for MessagePack.
+pub(super) fn message_pack(bytes: &[u8], text: &mut LimitedText) -> bool {
     // This deserializer borrows strings, and so allocates nothing.
     let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
-    if writer.deserialize(&mut deserializer).is_err() {
+    if ValueWriter::new(text, 0)
+        .deserialize(&mut deserializer)
+        .is_err()
+    {
         return false;
     }
 
@@ -48,7 +53,15 @@ struct ValueWriter<'a> {
     depth: usize,
 }
 
-impl ValueWriter<'_> {
+impl<'a> ValueWriter<'a> {
+    fn new(text: &'a mut LimitedText, depth: usize) -> Self {
+        Self {
+            text,
+            prefix: "",
+            depth,
+        }
+    }
+
     fn write<E: de::Error>(&mut self, text: &str) -> Result<(), E> {
         self.text.write_all(text.as_bytes()).map_err(E::custom)
     }
@@ -148,11 +161,7 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
         let mut separator = "";
         loop {
             let mut key = LimitedText::default();
-            let key_writer = ValueWriter {
-                text: &mut key,
-                prefix: "",
-                depth: self.depth + 1,
-            };
+            let key_writer = ValueWriter::new(&mut key, self.depth + 1);
 
             match entries.next_key_seed(key_writer) {
                 Ok(None) => return self.write("}"),

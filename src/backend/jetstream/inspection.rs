@@ -1,0 +1,394 @@
+//! Reading the records and the state of a remote topic for an operator.
+//!
+//! This only queries streams and requests single messages. It thus creates no consumer, needs no
+//! permission that a member lacks, and cannot be disturbed by malformed [headers](super::headers).
+
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
+use std::sync::Arc;
+
+use futures_util::TryStreamExt;
+use futures_util::future::{try_join_all, try_join3};
+use rangemap::RangeSet;
+use tokio::time::timeout;
+
+use super::connection::Connection;
+use super::dead_letters::{self, to_row};
+use super::group::{Coordinator, process_name};
+use super::layout::{Layout, split_envelope};
+use super::partition::Entry;
+use super::server::request_failed;
+use super::stored_message::{Lookup, StoredMessage};
+use super::streams::Streams;
+use super::tasks::AbortOnDrop;
+use crate::backend::AnyCodec;
+use crate::backend::encoded::{EncodedRecord, EncodedRecords};
+use crate::backend::inspection::{
+    GroupOnServer, Inspect, InspectServer, PartitionOnServer, ServerStatus,
+};
+use crate::backend::operation::{BoxFuture, Operation, ready};
+use crate::executor::mode::Waits;
+use crate::sync::Mutex;
+use crate::sync::unwind::ContainedArc;
+use crate::types::Position;
+use crate::types::envelope::Envelope;
+use crate::types::error::Error;
+use crate::types::storage::{StorageError, StorageErrorKind};
+
+/// The most messages that one read requests at the same time.
+const READ_LEN: u64 = 32;
+
+/// The most reads with which one call searches the dead letters for poison records.
+const MAX_SEARCH_READS: usize = 64;
+
+pub(super) struct Inspector {
+    connection: Arc<Connection>,
+    streams: Arc<Streams>,
+    codec: ContainedArc<dyn AnyCodec>,
+    /// The offsets of each partition in the last answer.
+    last_bounds: Mutex<Vec<Range<u64>>>,
+    poison: Arc<tokio::sync::Mutex<KnownPoison>>,
+}
+
+/// What the dead letters that have been searched say. Each one is searched only once.
+#[derive(Default)]
+struct KnownPoison {
+    positions: BTreeSet<Position>,
+    last_sequence: u64,
+}
+
+type Groups = HashMap<Arc<str>, GroupOnServer>;
+
+impl Inspector {
+    pub(super) fn new(
+        connection: Arc<Connection>,
+        streams: Arc<Streams>,
+        codec: ContainedArc<dyn AnyCodec>,
+    ) -> Self {
+        Self {
+            last_bounds: Mutex::new(vec![0..0; streams.partitions.len()]),
+            poison: Arc::default(),
+            connection,
+            streams,
+            codec,
+        }
+    }
+
+    /// Runs an operation in a task, unless the client is disconnected.
+    fn run<'a, T, F>(
+        &'a self,
+        waits: Waits<'a>,
+        operation: impl FnOnce(Arc<Streams>) -> F,
+    ) -> Operation<'a, T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, StorageError>> + Send + 'static,
+    {
+        if let Err(error) = self.streams.server.check_connected() {
+            return ready(Err(error.into()));
+        }
+
+        let future = operation(self.streams.clone());
+        Box::pin(
+            self.connection
+                .tasks
+                .run(waits, async { Ok(future.await?) }),
+        )
+    }
+
+    /// Returns the last known offsets, with the records that `groups` have heard of since.
+    fn local_bounds(&self, groups: &[Arc<Coordinator>]) -> Vec<Range<u64>> {
+        let mut partitions = self.last_bounds.lock().clone();
+
+        for (index, bounds) in (0..).zip(&mut partitions) {
+            for group in groups {
+                bounds.end = bounds.end.max(group.group().log(index).ring().end());
+            }
+        }
+        partitions
+    }
+}
+
+impl Inspect for Inspector {
+    fn codec(&self) -> &dyn AnyCodec {
+        &*self.codec
+    }
+
+    fn read<'a>(
+        &'a self,
+        partition: u32,
+        offsets: Range<u64>,
+        waits: Waits<'a>,
+    ) -> Operation<'a, EncodedRecords> {
+        self.run(waits, async move |streams| {
+            read_records(&streams, partition, offsets).await
+        })
+    }
+
+    fn suspects<'a>(&'a self, partition: u32, waits: Waits<'a>) -> Operation<'a, RangeSet<u64>> {
+        let poison = self.poison.clone();
+
+        self.run(waits, async move |streams| {
+            read_suspects(&streams, partition, &mut *poison.lock().await).await
+        })
+    }
+
+    fn split_envelope<'b>(&self, bytes: &'b [u8]) -> Option<(Envelope, &'b [u8])> {
+        match self.streams.layout {
+            Layout::Body => None,
+            Layout::HeadersAndBody => split_envelope(bytes).ok(),
+        }
+    }
+
+    fn server(&self) -> Option<&dyn InspectServer> {
+        Some(self)
+    }
+}
+
+impl InspectServer for Inspector {
+    fn retained<'a>(&'a self, partition: u32, waits: Waits<'a>) -> Operation<'a, Range<u64>> {
+        if partition as usize >= self.streams.partitions.len() {
+            return ready(Err(Error::PartitionNotFound(partition)));
+        }
+
+        self.run(waits, async move |streams| {
+            read_bounds(&streams, partition as usize).await
+        })
+    }
+
+    fn status<'a>(&'a self, names: &[Arc<str>], waits: Waits<'a>) -> BoxFuture<'a, ServerStatus> {
+        let mut groups = self.connection.groups();
+        groups.retain(|group| {
+            let group = group.group();
+            group.topic.name == self.streams.topic && names.contains(&group.name)
+        });
+
+        let tasks = &self.connection.tasks;
+        let query = query_status(self.streams.clone(), groups.clone());
+        let mut task = AbortOnDrop(tasks.runtime.spawn(query));
+
+        Box::pin(async move {
+            match tasks.join(waits, &mut task).await {
+                Ok((partitions, groups)) => {
+                    self.last_bounds.lock().clone_from(&partitions);
+                    let groups = Ok(groups);
+                    ServerStatus { partitions, groups }
+                }
+                Err(error) => ServerStatus {
+                    partitions: self.local_bounds(&groups),
+                    groups: Err(error),
+                },
+            }
+        })
+    }
+}
+
+async fn read_bounds(streams: &Streams, index: usize) -> Result<Range<u64>, StorageError> {
+    let Range { start, end } = streams.partitions[index].bounds().await?;
+
+    Ok(start.min(end)..end)
+}
+
+async fn read_records(
+    streams: &Streams,
+    partition: u32,
+    offsets: Range<u64>,
+) -> Result<EncodedRecords, StorageError> {
+    let stream = &streams.partitions[partition as usize];
+    let next = offsets.end.min(offsets.start.saturating_add(READ_LEN));
+
+    let messages = try_join_all((offsets.start..next).map(|offset| stream.get(offset))).await?;
+
+    let mut records = Vec::new();
+    for (offset, message) in (offsets.start..).zip(messages) {
+        // Retention has removed the record.
+        let Some(message) = message else {
+            continue;
+        };
+
+        let timestamp = message.timestamp;
+        let payload = streams.to_payload(stream, offset, timestamp, message.headers, &message.body);
+        records.push(EncodedRecord {
+            offset,
+            timestamp: Some(timestamp),
+            bytes: Ok(payload.to_vec()),
+        });
+    }
+    Ok(EncodedRecords { records, next })
+}
+
+/// This includes the groups that this process has not opened.
+async fn read_suspects(
+    streams: &Streams,
+    partition: u32,
+    poison: &mut KnownPoison,
+) -> Result<RangeSet<u64>, StorageError> {
+    let pattern = streams.key("*", partition);
+    let keys = streams.server.subjects(&streams.bucket, &pattern).await?;
+    let read = async |key: String| streams.read::<Entry>(&key.into()).await;
+
+    // A record stays among the crashes until its dead letter is stored, so they come first.
+    let mut suspects = RangeSet::new();
+    for (_, entry) in try_join_all(keys.into_iter().map(read)).await? {
+        if let Some(entry) = entry {
+            suspects.extend(entry.crashes.suspects(entry.committed));
+        }
+    }
+
+    // Until later calls have finished the search, any record may be a poison record.
+    if !search_dead_letters(streams, poison).await? {
+        suspects.insert(0..u64::MAX);
+    }
+
+    for position in &poison.positions {
+        if position.partition == partition {
+            suspects.insert(position.offset..position.offset + 1);
+        }
+    }
+    Ok(suspects)
+}
+
+/// Continues the search for poison records. Returns `true` if it has reached the last dead letter.
+async fn search_dead_letters(
+    streams: &Streams,
+    poison: &mut KnownPoison,
+) -> Result<bool, StorageError> {
+    let subjects = dead_letters::subject(&streams.topic, "*");
+    let get = |lookup| StoredMessage::get(&streams.server, &streams.dead_letters, lookup);
+
+    for _ in 0..MAX_SEARCH_READS {
+        // This passes any number of deleted dead letters.
+        let Some(first) = get(Lookup::Next(&subjects, poison.last_sequence + 1)).await? else {
+            return Ok(true);
+        };
+
+        let following = (1..READ_LEN).map(|distance| first.sequence.saturating_add(distance));
+        let following = try_join_all(following.map(Lookup::Sequence).map(get)).await?;
+
+        // A dead letter can be added between two of these requests, so the search must not pass
+        // one that was missing.
+        let mut is_consecutive = true;
+        for message in [Some(first)].into_iter().chain(following) {
+            let Some(message) = message else {
+                is_consecutive = false;
+                continue;
+            };
+
+            if is_consecutive {
+                poison.last_sequence = message.sequence;
+            }
+            poison
+                .positions
+                .extend(to_row(message, streams.layout).poison());
+        }
+    }
+    Ok(false)
+}
+
+/// Sends all requests at once: one for the dead letters, one for each partition, and one for each
+/// partition of a group that this process does not own.
+async fn query_status(
+    streams: Arc<Streams>,
+    groups: Vec<Arc<Coordinator>>,
+) -> Result<(Vec<Range<u64>>, Groups), Error> {
+    let server = &streams.server;
+    server.check_connected()?;
+
+    let partitions = 0..streams.partitions.len();
+    let requests = try_join3(
+        try_join_all(partitions.map(|index| read_bounds(&streams, index))),
+        try_join_all(groups.iter().map(|group| read_entries(&streams, group))),
+        count_dead_letters(&streams),
+    );
+
+    // The client's own timeout does not cover the wait for room in its queue.
+    let Ok(answers) = timeout(server.config.request_timeout, requests).await else {
+        let details = "the server has not answered in time";
+        return Err(StorageError::new(StorageErrorKind::Unreachable, details).into());
+    };
+    let (bounds, entries, dead_letters) = answers?;
+
+    let mut described = Groups::new();
+    for (coordinator, entries) in groups.iter().zip(entries) {
+        let mut partitions = Vec::new();
+        for ((index, entry), bounds) in (0..).zip(entries).zip(&bounds) {
+            let describe = |entry| describe_partition(coordinator, index, &entry, bounds.clone());
+            partitions.push(entry.map(describe));
+        }
+
+        let name = &coordinator.group().name;
+        let count = dead_letters.get(&dead_letters::subject(&streams.topic, name));
+        let group = GroupOnServer {
+            dead_letters: count.map_or(0, |&count| count as u64),
+            partitions,
+        };
+        described.insert(name.clone(), group);
+    }
+    Ok((bounds, described))
+}
+
+/// Returns a group's entries for the partitions that this process does not own.
+async fn read_entries(
+    streams: &Streams,
+    coordinator: &Coordinator,
+) -> Result<Vec<Option<Entry>>, StorageError> {
+    let group = coordinator.group();
+
+    let read = async |index: u32| {
+        if coordinator.is_owned(index) {
+            return Ok(None);
+        }
+
+        let key = streams.key(&group.name, index);
+        let (_, entry) = streams.read::<Entry>(&key).await?;
+
+        let stream = &streams.partitions[index as usize];
+        match entry {
+            Some(entry) if entry.log_id == stream.log_id() => Ok(Some(entry)),
+            Some(_) => Err(stream.recreated()),
+            None => {
+                let details = format!("the key `{key}` has been deleted");
+                Err(StorageError::new(StorageErrorKind::Closed, details))
+            }
+        }
+    };
+    try_join_all(group.partitions().map(read)).await
+}
+
+/// Returns the number of dead letters that each subject has.
+async fn count_dead_letters(streams: &Streams) -> Result<HashMap<String, usize>, StorageError> {
+    let subjects = dead_letters::subject(&streams.topic, "*");
+
+    let count = async {
+        let counts = streams.dead_letters.info_with_subjects(subjects).await?;
+        counts.try_collect().await
+    };
+    count
+        .await
+        .map_err(|error| request_failed("count the dead letters", &error))
+}
+
+fn describe_partition(
+    coordinator: &Coordinator,
+    index: u32,
+    entry: &Entry,
+    bounds: Range<u64>,
+) -> PartitionOnServer {
+    let backlog = entry.backlog(bounds.clone());
+    let committed = backlog.offsets.start;
+
+    let clock = coordinator.group().log(index).read_clock();
+    let checkpoint = entry.checkpoint().map(|stored| stored.restore(clock));
+    let checkpoint = checkpoint.unwrap_or_default();
+
+    let failed = checkpoint.waiting.iter();
+    let failed = failed.filter(|&&(offset, _)| offset >= committed);
+
+    PartitionOnServer {
+        owner: entry.owner.as_deref().map(process_name),
+        committed,
+        unsettled: backlog.unsettled_below(bounds.end),
+        cursor: checkpoint.end.max(committed),
+        failed: Vec::from_iter(failed.map(|(offset, record)| (*offset, record.due))),
+    }
+}
