@@ -4,7 +4,7 @@ use std::io::Write;
 
 use serde::{Deserialize, Serialize};
 
-use super::text::{self, LimitedText, hex};
+use super::text::{self, LimitedText, MAX_DEPTH, hex};
 use super::transcode;
 use crate::types::envelope::Envelope;
 
@@ -105,6 +105,9 @@ impl Payload {
 
         // Parsing also limits the depth, so that no later use of the value can overflow a stack.
         match serde_json::from_str(&text) {
+            Ok(json) if depth(&json) > MAX_DEPTH => {
+                Self::Unavailable(format!("the value has more than {MAX_DEPTH} levels"))
+            }
             Ok(json) => Self::Json(json),
             Err(error) => Self::not_json(&error),
         }
@@ -134,4 +137,15 @@ impl Payload {
     pub(super) fn of_empty_dead_letter() -> Self {
         Self::Unavailable("the dead letter has no payload".into())
     }
+}
+
+/// Returns the number of arrays and objects that are nested in each other.
+fn depth(json: &serde_json::Value) -> usize {
+    let deepest_child = match json {
+        serde_json::Value::Array(items) => items.iter().map(depth).max(),
+        serde_json::Value::Object(fields) => fields.values().map(depth).max(),
+        _ => return 0,
+    };
+
+    1 + deepest_child.unwrap_or(0)
 }

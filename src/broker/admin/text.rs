@@ -5,6 +5,9 @@ use std::io;
 /// The most bytes of text that a payload has.
 pub(super) const MAX_LEN: usize = 16 * 1024;
 
+/// A JSON parser accepts about 128 levels. A client needs some for the page around a payload.
+pub(super) const MAX_DEPTH: usize = 100;
+
 /// UTF-8 text that fails when it is asked to hold more than [`MAX_LEN`] bytes.
 #[derive(Default)]
 pub(super) struct LimitedText {

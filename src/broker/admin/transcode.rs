@@ -16,10 +16,7 @@ use std::io::Write;
 use serde::Serialize;
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use super::text::{LimitedText, MAX_LEN, hex};
-
-/// This is above what the codec writes, and below what the JSON parser accepts.
-const MAX_DEPTH: usize = 100;
+use super::text::{LimitedText, MAX_DEPTH, MAX_LEN, hex};
 
 /// Returns `false` unless the bytes are one value, and its text is within the limit.
 pub(super) fn json(bytes: &[u8], text: &mut LimitedText) -> bool {
@@ -83,7 +80,7 @@ impl<'de> DeserializeSeed<'de> for ValueWriter<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(mut self, deserializer: D) -> Result<(), D::Error> {
-        if self.depth > MAX_DEPTH {
+        if self.depth >= MAX_DEPTH {
             return Err(de::Error::custom("the value is nested too deeply"));
         }
 

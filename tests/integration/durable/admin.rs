@@ -563,7 +563,8 @@ fn stored_bytes_become_readable_whatever_they_are() {
         assert_eq!(Payload::from_stored(codec, bytes), Payload::Json(json));
     }
 
-    let as_bytes: [(&str, &[u8]); 11] = [
+    let as_bytes: [(&str, &[u8]); 12] = [
+        ("msgpack", &nested(b"\x91", 100, b"\x90")),
         ("postcard", b"\x01"),
         ("raw", b"\xff"),
         ("json", b"1 2"),
