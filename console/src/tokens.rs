@@ -93,7 +93,7 @@ impl error::Error for InvalidToken {}
 /// The policy for requests with the header `Authorization: Bearer TOKEN`, which the page and the
 /// `ringlog` command send.
 ///
-/// See the [crate](crate) for examples.
+/// See the [crate documentation](crate) for examples.
 #[derive(Clone, Debug, Default)]
 pub struct BearerTokens {
     grants: Vec<(Token, Access)>,

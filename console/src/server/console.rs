@@ -20,8 +20,8 @@ use crate::protocol::Permission;
 
 /// The web page and the [JSON API](crate::protocol) of a broker.
 ///
-/// See the [crate](crate) for examples. A console does not keep its broker open, and uses no CPU
-/// time between requests.
+/// See the [crate documentation](crate) for examples. A console does not keep its broker open,
+/// and uses no CPU time between requests.
 ///
 /// Each call runs on a thread of its own, outside the async runtime. At most eight calls of one
 /// route run at once and further ones get status 503, so calls that hang affect no other route.

@@ -4,8 +4,7 @@ use std::process::Command;
 use std::task::{Context, Waker};
 use std::{env, pin};
 
-use ringlog::admin::Admin;
-use ringlog::{Broker, GroupConfig, TopicConfig};
+use ringlog::{GroupConfig, TopicConfig};
 use ringlog_console::{Console, Permission};
 use serde_json::json;
 
@@ -200,14 +199,15 @@ async fn overview_of_a_large_broker_shows_a_change_at_once() {
 #[tokio::test]
 async fn backup_is_a_new_directory_in_the_backup_directory() {
     let directory = tempfile::tempdir().unwrap();
-    let broker = Broker::open(directory.path().join("data")).unwrap();
+    let broker = ringlog::Broker::open(directory.path().join("data")).unwrap();
     let jobs = broker
         .create_topic("jobs", TopicConfig::<u8>::new().durable())
         .unwrap();
     jobs.publish(7).unwrap();
 
     let backups = directory.path().join("backups");
-    let console = Console::new(Admin::new(&broker), trust_headers).log_changes_with(|_| {});
+    let console =
+        Console::new(ringlog::admin::Admin::new(&broker), trust_headers).log_changes_with(|_| {});
     let router = console.backup_directory(&backups).router("/");
     let back_up = |key: usize, name: &str| {
         let call = Call::post("backup", json!({ "name": name }));
@@ -216,7 +216,7 @@ async fn backup_is_a_new_directory_in_the_backup_directory() {
 
     let path = backups.join("monday");
     assert_eq!(back_up(99, "monday").await.json(), json!({ "path": path }));
-    let restored = Broker::open(&path).unwrap();
+    let restored = ringlog::Broker::open(&path).unwrap();
     assert_eq!(restored.stored_topics().unwrap().len(), 1);
 
     std::fs::create_dir(backups.join("empty")).unwrap();
