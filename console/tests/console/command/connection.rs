@@ -1,0 +1,163 @@
+//! Tokens, URLs and failures of HTTP. [`Run::exits`] checks that no output has a token.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::{fs, thread};
+
+use super::support::*;
+
+#[test]
+fn token_comes_from_a_file_then_a_link_then_the_environment() {
+    let shop = Program::shop();
+    let url = shop.url();
+    let with_wrong_variable = |line: &str| {
+        let mut command = shop.command(line);
+        command.env("RINGLOG_TOKEN", "wrong-secret");
+        command
+    };
+
+    let refused = with_wrong_variable("topics").exits(NOT_AUTHORIZED);
+    refused.notes("does not accept the token");
+
+    let link = format!("diagnose --url {url}#token={TOKEN}");
+    let printed = with_wrong_variable(&link).exits(UNHEALTHY);
+    printed.prints(&format!("Try: ringlog --url {url} groups orders mail"));
+
+    fs::write(shop.root.path().join("file"), format!("{TOKEN}\n")).unwrap();
+    let line = format!("topics --token-file file --url {url}#token=wrong-secret");
+    with_wrong_variable(&line).succeeds();
+
+    let mut without = ringlog(&format!("topics --url {url}"));
+    without.exits(NOT_AUTHORIZED).notes("Set RINGLOG_TOKEN");
+}
+
+#[test]
+fn missing_permission_is_not_authorized() {
+    let shop = Program::shop();
+
+    for line in ["tail orders", "pause orders mail --yes"] {
+        let mut command = shop.command(line);
+        command.env("RINGLOG_TOKEN", VIEW_TOKEN);
+        command.exits(NOT_AUTHORIZED);
+    }
+}
+
+#[test]
+fn malformed_or_misplaced_link_is_not_printed() {
+    for (line, status) in [
+        ("topics --url localhost#token=secret", USAGE),
+        ("topics --url http://user:secret@localhost/", USAGE),
+        ("topics --url http://localhost/?token=secret", USAGE),
+        ("topics --url http://localhost/ --token-file secret", USAGE),
+        ("topics --dir http://localhost/#token=secret", NOT_FOUND),
+        ("http://localhost/#token=secret topics", USAGE),
+    ] {
+        ringlog(line).exits(status);
+    }
+}
+
+#[cfg(not(feature = "tls"))]
+#[test]
+fn https_needs_the_tls_feature() {
+    let printed = ringlog("topics --url https://localhost/").exits(USAGE);
+
+    printed.notes("--features tls");
+}
+
+#[test]
+fn loopback_does_not_use_a_proxy() {
+    let program = Program::in_memory();
+
+    let mut command = program.command("topics");
+    command.env_remove("NO_PROXY").env_remove("no_proxy");
+    command.env("ALL_PROXY", "http://127.0.0.1:1").succeeds();
+}
+
+#[test]
+fn closed_port_and_silent_server_are_unreachable() {
+    let mut closed = ringlog("topics --url http://127.0.0.1:1/");
+    closed.exits(UNREACHABLE).notes("--dir");
+
+    let (_listener, url) = listen();
+    let mut silent = ringlog(&format!("topics --timeout 50ms --url {url}"));
+    silent.exits(UNREACHABLE).notes("timed out");
+}
+
+fn listen() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+
+    (listener, url)
+}
+
+/// Accepts a connection, and returns it with the head of its request.
+fn receive(listener: &TcpListener) -> (TcpStream, String) {
+    let mut reader = BufReader::new(listener.accept().unwrap().0);
+
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        assert_ne!(reader.read_line(&mut head).unwrap(), 0);
+    }
+
+    let len = header(&head, "content-length").map_or(0, |len| len.parse().unwrap());
+    reader.read_exact(&mut vec![0; len]).unwrap();
+    (reader.into_inner(), head)
+}
+
+fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+    let mut fields = head.lines().filter_map(|line| line.split_once(": "));
+
+    Some(fields.find(|field| field.0.eq_ignore_ascii_case(name))?.1)
+}
+
+fn respond(mut stream: TcpStream, status: &str, body: &str) {
+    let len = body.len();
+    let head = format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {len}");
+
+    write!(stream, "{head}\r\n\r\n{body}").unwrap();
+}
+
+#[test]
+fn change_is_repeated_once_with_the_same_key_after_a_lost_response() {
+    for (is_answered, status) in [(true, 0), (false, UNREACHABLE)] {
+        let (listener, url) = listen();
+        let server = thread::spawn(move || {
+            let (_, first) = receive(&listener);
+            let (stream, second) = receive(&listener);
+
+            if is_answered {
+                respond(stream, "200 OK", r#"{"path": "/copy"}"#);
+            }
+            [first, second]
+        });
+
+        let printed = ringlog(&format!("backup copy --yes --url {url}")).exits(status);
+        assert_eq!(printed.stderr.contains("may have been made"), !is_answered);
+
+        let heads = server.join().unwrap();
+        let [first, second] = heads.each_ref().map(|it| header(it, "idempotency-key"));
+        assert!(first.is_some() && first == second, "{heads:?}");
+    }
+}
+
+#[test]
+fn unexpected_responses_are_explained_and_redirects_are_not_followed() {
+    let program = Program::in_memory();
+    let location = format!("302 Found\r\nLocation: {}api/overview", program.url());
+
+    for (code, body, status, note) in [
+        (&*location, "", UNREACHABLE, "Redirects are not followed"),
+        ("404 Not Found", "<html>", UNREACHABLE, "its path"),
+        ("200 OK", "<html>", UNREACHABLE, "cannot understand"),
+        ("500 Oops", r#"{"error":"\u001b[2J"}"#, 1, r"\u001b[2J"),
+    ] {
+        let (listener, url) = listen();
+
+        thread::scope(|scope| {
+            scope.spawn(|| respond(receive(&listener).0, code, body));
+
+            let printed = ringlog(&format!("topics --url {url}")).exits(status);
+            printed.notes(note);
+        });
+    }
+}
