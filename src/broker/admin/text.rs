@@ -5,6 +5,9 @@ use std::io;
 /// The most bytes of text that a payload has.
 pub(super) const MAX_LEN: usize = 16 * 1024;
 
+/// A JSON parser accepts about 128 levels. A client needs some for the page around a payload.
+pub(super) const MAX_DEPTH: usize = 100;
+
 /// UTF-8 text that fails when it is asked to hold more than [`MAX_LEN`] bytes.
 #[derive(Default)]
 pub(super) struct LimitedText {
@@ -19,7 +22,9 @@ impl LimitedText {
 
     /// Returns the text, without a last character that the limit has split.
     pub(super) fn into_string(self) -> String {
-        valid_prefix(&self.bytes).to_owned()
+        let first = self.bytes.utf8_chunks().next();
+
+        first.map_or("", |chunk| chunk.valid()).to_owned()
     }
 }
 
@@ -38,11 +43,6 @@ impl io::Write for LimitedText {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-/// Returns the bytes up to the first one that is not valid UTF-8.
-pub(super) fn valid_prefix(bytes: &[u8]) -> &str {
-    bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid())
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
