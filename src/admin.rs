@@ -35,5 +35,6 @@ pub use crate::broker::admin::handle::Admin;
 pub use crate::broker::admin::payload::Payload;
 pub use crate::broker::admin::views::{
     BackendKind, DeadLetterView, DelayedKey, GroupDescription, GroupSummary, Health, Overview,
-    PartitionDescription, RecordPage, RecordView, TopicDescription, TopicSummary,
+    PartitionDescription, RecordPage, RecordView, StallCause, StorageProblem, TopicDescription,
+    TopicSummary,
 };

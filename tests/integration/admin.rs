@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, mpsc};
 
-use ringlog::admin::{Admin, BackendKind, GroupSummary, Health, Overview, Payload};
+use ringlog::admin::{Admin, BackendKind, GroupSummary, Health, Overview, Payload, StallCause};
 use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::Simulator;
 use ringlog::{Broker, Consumer, Error, Failure, GroupConfig, Order, RetryPolicy, StartAt};
@@ -48,6 +48,12 @@ fn assert_health(admin: &Admin, group: &str, health: Health, reason: &str) {
     let summary = summary(admin, group);
 
     assert_eq!((summary.health, &*summary.reason), (health, reason));
+}
+
+#[track_caller]
+fn assert_stalled(admin: &Admin, group: &str, cause: StallCause, reason: &str) {
+    assert_health(admin, group, Health::Stalled, reason);
+    assert_eq!(summary(admin, group).stall_cause, Some(cause));
 }
 
 /// Lets the admin API see that nothing changes for the default threshold.
@@ -129,7 +135,7 @@ fn hung_delivery_is_stalled_after_the_threshold_until_it_is_settled() {
         simulator.advance(millis(1));
         let reason = "Member `worker` has had record 0@0 in flight for at least 5 s. \
                       Its handler is slow or hung.";
-        assert_health(&admin, "g", Health::Stalled, reason);
+        assert_stalled(&admin, "g", StallCause::SlowHandler(at(0, 0)), reason);
 
         batch.ack()?;
         let batch = consumer.try_recv(1)?;
@@ -204,7 +210,12 @@ fn failing_key_is_retrying_in_key_order_and_stalls_partition_order() -> TestResu
     let reason = "4 records of 2 keys wait for a retry.";
     assert_health(&admin, "keys", Health::Retrying, reason);
     let reason = "Record 0@0 has failed 1 attempt, and later records wait for its retry.";
-    assert_health(&admin, "partitions", Health::Stalled, reason);
+    assert_stalled(
+        &admin,
+        "partitions",
+        StallCause::FailingRecord(at(0, 0)),
+        reason,
+    );
 
     let keys = admin.delayed_keys("t", "keys", 10)?;
     let counts = keys.iter().map(|key| (key.oldest.position, key.waiting));
@@ -258,7 +269,12 @@ fn hung_redrive_is_stalled_although_every_record_is_settled() -> TestResult {
     drop(consumer);
 
     admin.redrive("t", "g", &dead_letter_ids(&group))?;
-    assert_health(&admin, "g", Health::Stalled, "No member reads partition 0.");
+    assert_stalled(
+        &admin,
+        "g",
+        StallCause::NoMember,
+        "No member reads partition 0.",
+    );
 
     let mut consumer = group.consumer("worker")?;
     assert_eq!(summary(&admin, "g").health, Health::Working);
@@ -304,7 +320,7 @@ fn full_retry_queue_is_named_as_the_reason_for_a_stall() -> TestResult {
 
     watch(&simulator, &admin);
     let reason = "Too many records wait for a retry: `max_waiting` (1) is reached.";
-    assert_health(&admin, "g", Health::Stalled, reason);
+    assert_stalled(&admin, "g", StallCause::RetryQueueFull, reason);
     Ok(())
 }
 
@@ -342,9 +358,9 @@ fn backpressure_starts_at_the_last_group_of_a_chain() -> TestResult {
 
     let reason =
         "Its handlers have waited at least 5 s for room in topic `results`, which is full.";
-    assert_health(&admin, "enrich", Health::Stalled, reason);
+    assert_stalled(&admin, "enrich", StallCause::Backpressure, reason);
     let reason = "Record 0@1 has waited at least 5 s for upstream group `enrich`.";
-    assert_health(&admin, "audit", Health::Stalled, reason);
+    assert_stalled(&admin, "audit", StallCause::Upstream, reason);
 
     // The chain now starts at the first group that is behind.
     writer.try_recv(1)?.ack()?;

@@ -266,7 +266,7 @@ fn overview_has_local_figures_while_the_server_does_not_answer() {
         assert_eq!((summary.partitions, summary.published), (2, 3));
         assert_eq!(overview.groups[0].health, Health::Stalled);
 
-        let problems = overview.problems.concat();
+        let problems = format!("{:?}", overview.problems);
         for name in ["`t`", "`u`", "`v`", "`w`"] {
             assert!(problems.contains(name), "{problems}");
         }

@@ -147,7 +147,7 @@ function brokerProblems({ state, problems, storage }) {
   return [
     problems
       .slice(0, MAX_ATTENTION)
-      .map((problem) => ui.callout("stalled", "The storage has failed", ui.prose(problem))),
+      .map(({ message }) => ui.callout("stalled", "The storage has failed", ui.prose(message))),
     problems.length > MAX_ATTENTION &&
       h("p", {}, `The storage has ${format.count(problems.length, "failure")} in all.`),
     state === "stopped" &&

@@ -5,10 +5,37 @@
 use std::time::Duration;
 
 use super::stalls::{Pending, Unchanged};
-use super::views::Health;
+use super::views::{Health, StallCause, StorageProblem};
 use crate::types::Position;
 use crate::types::stats::{Diagnosis, GroupPartitionStats, Limit, PartitionStatus};
 use crate::types::storage::{StorageError, StorageErrorKind};
+
+/// How a group is doing in one partition, and why.
+pub(super) struct Assessment {
+    pub(super) health: Health,
+    pub(super) reason: String,
+    pub(super) stall_cause: Option<StallCause>,
+}
+
+impl Assessment {
+    pub(super) fn new(health: Health, reason: impl Into<String>) -> Self {
+        debug_assert_ne!(health, Health::Stalled, "a stall needs a cause");
+
+        Self {
+            health,
+            reason: reason.into(),
+            stall_cause: None,
+        }
+    }
+
+    pub(super) fn stalled(cause: StallCause, reason: impl Into<String>) -> Self {
+        Self {
+            health: Health::Stalled,
+            reason: reason.into(),
+            stall_cause: Some(cause),
+        }
+    }
+}
 
 /// What is known about a group in one partition.
 pub(super) struct Symptoms<'a> {
@@ -27,7 +54,7 @@ pub(super) struct Symptoms<'a> {
 }
 
 impl Symptoms<'_> {
-    pub(super) fn assess(&self) -> (Health, String) {
+    pub(super) fn assess(&self) -> Assessment {
         let Self {
             partition,
             stats,
@@ -36,30 +63,30 @@ impl Symptoms<'_> {
         } = self;
 
         if self.is_paused {
-            return (Health::Paused, "The group is paused.".into());
+            return Assessment::new(Health::Paused, "The group is paused.");
         }
         if diagnosis.status == PartitionStatus::StorageFailed {
-            return (Health::Stalled, self.describe_storage_failure());
+            return self.assess_storage_failure();
         }
         if stats.unacked == 0 && self.pending.is_empty() {
-            return (Health::Idle, "Every record is settled.".into());
+            return Assessment::new(Health::Idle, "Every record is settled.");
         }
         if diagnosis.status == PartitionStatus::NotOwned {
             let reason = format!("This process does not own partition {partition}.");
-            return (Health::Working, reason);
+            return Assessment::new(Health::Working, reason);
         }
         if !self.has_member {
             let reason = format!("No member reads partition {partition}.");
-            return (Health::Stalled, reason);
+            return Assessment::stalled(StallCause::NoMember, reason);
         }
 
-        if let Some(reason) = self.describe_stall() {
-            return (Health::Stalled, reason);
+        if let Some(stall) = self.find_stall() {
+            return stall;
         }
         if stats.waiting > 0 || diagnosis.failed_attempts > 0 {
-            return (Health::Retrying, self.describe_retries());
+            return Assessment::new(Health::Retrying, self.describe_retries());
         }
-        (Health::Working, "Records are being delivered.".into())
+        Assessment::new(Health::Working, "Records are being delivered.")
     }
 
     fn position(&self, offset: u64) -> Position {
@@ -73,79 +100,91 @@ impl Symptoms<'_> {
         self.position(self.diagnosis.offset)
     }
 
-    fn describe_storage_failure(&self) -> String {
-        let cause = match &self.diagnosis.storage_error {
-            Some(error) => describe_storage_error(error),
-            None => "The storage has failed.".into(),
-        };
+    fn assess_storage_failure(&self) -> Assessment {
+        let stop = format!("Delivery has stopped at record {}.", self.oldest());
 
-        format!("Delivery has stopped at record {}. {cause}", self.oldest())
+        let Some(error) = &self.diagnosis.storage_error else {
+            return Assessment::stalled(StallCause::Other, stop);
+        };
+        let reason = format!("{stop} {}", describe_storage_error(error));
+        Assessment::stalled(StallCause::StorageFailed(error.kind()), reason)
     }
 
-    /// Returns the reason for a stall, if there is one.
-    fn describe_stall(&self) -> Option<String> {
+    fn find_stall(&self) -> Option<Assessment> {
         let Self {
             pending, unchanged, ..
         } = self;
 
-        let longest = unchanged.longest();
-        if pending.is_empty() || longest < self.stall_threshold {
+        if pending.is_empty() || unchanged.longest() < self.stall_threshold {
             return None;
         }
 
         if let Some(topic) = self.full_topic {
-            let time = describe_duration(longest);
-            return Some(format!(
+            let time = describe_duration(unchanged.longest());
+            let reason = format!(
                 "Its handlers have waited at least {time} for room in topic `{topic}`, which is full."
-            ));
+            );
+            return Some(Assessment::stalled(StallCause::Backpressure, reason));
         }
 
-        match &pending.in_flight {
-            Some(record) if unchanged.in_flight >= self.stall_threshold => Some(format!(
-                "Member `{}` has had record {} in flight for at least {}. \
-                 Its handler is slow or hung.",
-                record.member,
-                self.position(record.offset),
-                describe_duration(unchanged.in_flight),
-            )),
-            _ => Some(self.describe_wait_of(self.position(pending.next?))),
-        }
+        let is_slow = unchanged.in_flight >= self.stall_threshold;
+        let Some(record) = pending.in_flight.as_ref().filter(|_| is_slow) else {
+            return Some(self.assess_wait_of(self.position(pending.next?)));
+        };
+
+        let member = &record.member;
+        let position = self.position(record.offset);
+        let time = describe_duration(unchanged.in_flight);
+        let reason = format!(
+            "Member `{member}` has had record {position} in flight for at least {time}. \
+             Its handler is slow or hung."
+        );
+        Some(Assessment::stalled(
+            StallCause::SlowHandler(position),
+            reason,
+        ))
     }
 
     /// Explains why the next record is not settled, although no member has had it for long.
-    fn describe_wait_of(&self, next: Position) -> String {
+    fn assess_wait_of(&self, next: Position) -> Assessment {
         let diagnosis = self.diagnosis;
         let time = describe_duration(self.unchanged.next);
 
         if let Some(limit @ (Limit::MaxWaiting(_) | Limit::MaxBytes(_))) = diagnosis.limit {
-            return format!("Too many records wait for a retry: {limit}.");
+            let reason = format!("Too many records wait for a retry: {limit}.");
+            return Assessment::stalled(StallCause::RetryQueueFull, reason);
         }
 
         let is_blocking = next == self.oldest() && next.offset == self.stats.cursor;
         if is_blocking && diagnosis.failed_attempts > 0 {
             let attempts = count(diagnosis.failed_attempts.into(), "attempt");
-            return format!(
+            let reason = format!(
                 "Record {next} has failed {attempts}, and later records wait for its retry."
             );
+            return Assessment::stalled(StallCause::FailingRecord(next), reason);
         }
 
-        match diagnosis.status {
-            PartitionStatus::WaitingForUpstream => {
-                let groups = self.upstream.join("` or `");
-                format!("Record {next} has waited at least {time} for upstream group `{groups}`.")
-            }
-            PartitionStatus::WaitingForStorage => {
-                format!("Record {next} has waited at least {time} for the storage.")
-            }
-            _ if diagnosis.was_deferred => format!(
+        if diagnosis.status == PartitionStatus::WaitingForUpstream {
+            let groups = self.upstream.join("` or `");
+            let reason =
+                format!("Record {next} has waited at least {time} for upstream group `{groups}`.");
+            return Assessment::stalled(StallCause::Upstream, reason);
+        }
+
+        let reason = if diagnosis.status == PartitionStatus::WaitingForStorage {
+            format!("Record {next} has waited at least {time} for the storage.")
+        } else if diagnosis.was_deferred {
+            format!(
                 "Record {next} has been deferred for at least {time}, \
                  because its handler cannot publish or its key is in progress."
-            ),
-            _ => format!(
+            )
+        } else {
+            format!(
                 "No member has received record {next} for at least {time}. The members are busy \
                  elsewhere, wait for a batch to fill, or do not ask for records."
-            ),
-        }
+            )
+        };
+        Assessment::stalled(StallCause::Other, reason)
     }
 
     fn describe_retries(&self) -> String {
@@ -181,8 +220,15 @@ pub(super) fn describe_waiting(waiting: u64, delayed_keys: u64) -> String {
     )
 }
 
+pub(super) fn storage_problem(error: &StorageError) -> StorageProblem {
+    StorageProblem {
+        kind: Some(error.kind()),
+        message: describe_storage_error(error),
+    }
+}
+
 /// Returns a failure of the storage as a sentence.
-pub(super) fn describe_storage_error(error: &StorageError) -> String {
+fn describe_storage_error(error: &StorageError) -> String {
     let mut sentence = match error.kind() {
         // The message of a codec can quote the value.
         kind @ (StorageErrorKind::Decode | StorageErrorKind::Encode) => format!("{kind}."),

@@ -1,13 +1,13 @@
 //! What the server knows about remote topics, and about the partitions of other processes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::health::{describe_duration, describe_storage_error, describe_waiting};
+use super::health::{Assessment, describe_duration, describe_waiting, storage_problem};
 use super::stalls::{Pending, Unchanged};
-use super::views::Health;
+use super::views::{Health, StallCause, StorageProblem};
 use crate::backend::inspection::{PartitionOnServer, ServerStatus};
 use crate::broker::topic_state::TopicState;
 use crate::executor::mode::{Mode, complete};
@@ -61,28 +61,33 @@ impl ServerAnswers {
         Ok(Self(answers))
     }
 
-    /// Returns a sentence for each way in which queries have failed.
-    pub(super) fn problems(&self) -> Vec<String> {
-        let mut topics_by_cause = HashMap::<_, Vec<&str>>::new();
+    /// Returns a problem for each way in which queries have failed.
+    pub(super) fn problems(&self) -> Vec<StorageProblem> {
+        let mut by_message = BTreeMap::new();
         for (name, status) in &self.0 {
-            let cause = match &status.groups {
+            let StorageProblem { kind, message } = match &status.groups {
                 Ok(_) => continue,
-                Err(Error::Storage(error)) => describe_storage_error(error),
-                Err(error) => format!("The query has failed: {error}."),
+                Err(Error::Storage(error)) => storage_problem(error),
+                Err(error) => StorageProblem {
+                    kind: None,
+                    message: format!("The query has failed: {error}."),
+                },
             };
-            topics_by_cause.entry(cause).or_default().push(name);
+
+            let (_, topics) = by_message.entry(message).or_insert((kind, Vec::new()));
+            topics.push(&**name);
         }
 
         let mut problems = Vec::new();
-        for (cause, mut topics) in topics_by_cause {
+        for (cause, (kind, mut topics)) in by_message {
             topics.sort_unstable();
 
             let topics = topics.join("`, `");
-            problems.push(format!(
+            let message = format!(
                 "The figures of `{topics}` are only those that this process knows. {cause}"
-            ));
+            );
+            problems.push(StorageProblem { kind, message });
         }
-        problems.sort();
         problems
     }
 
@@ -174,36 +179,36 @@ impl Elsewhere<'_> {
         partition: u32,
         unchanged: Unchanged,
         stall_threshold: Duration,
-    ) -> (Health, String) {
+    ) -> Assessment {
         let Self::Known { state, .. } = self else {
             let reason = format!("The server has not said who owns partition {partition}.");
-            return (Health::Stalled, reason);
+            return Assessment::stalled(StallCause::Other, reason);
         };
 
         let Some(owner) = &state.owner else {
             if state.unsettled == 0 {
-                return (Health::Idle, "Every record is settled.".into());
+                return Assessment::new(Health::Idle, "Every record is settled.");
             }
             let reason = format!("No process owns partition {partition}.");
-            return (Health::Stalled, reason);
+            return Assessment::stalled(StallCause::NoMember, reason);
         };
         let owns = format!("Process `{owner}` owns partition {partition}");
 
         if state.unsettled == 0 {
-            return (Health::Idle, format!("Every record is settled. {owns}."));
+            return Assessment::new(Health::Idle, format!("Every record is settled. {owns}."));
         }
 
         // A process that has died stays the owner until another one takes over.
         if unchanged.next > Duration::ZERO && unchanged.next >= stall_threshold {
             let time = describe_duration(unchanged.next);
             let reason = format!("{owns}, and has committed no progress for at least {time}.");
-            return (Health::Stalled, reason);
+            return Assessment::stalled(StallCause::Other, reason);
         }
 
         if !state.failed.is_empty() {
             let waiting = describe_waiting(state.failed.len() as u64, 0);
-            return (Health::Retrying, format!("{owns}, in which {waiting}."));
+            return Assessment::new(Health::Retrying, format!("{owns}, in which {waiting}."));
         }
-        (Health::Working, format!("{owns}."))
+        Assessment::new(Health::Working, format!("{owns}."))
     }
 }

@@ -5,7 +5,7 @@ use std::iter;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::health::describe_storage_error;
+use super::health::storage_problem;
 use super::records::{read_page, view_dead_letter};
 use super::remote::ServerAnswers;
 use super::stalls::Stalls;
@@ -100,8 +100,7 @@ impl Target for Running {
         }
 
         let broker = self.broker()?;
-        let mut problems =
-            Vec::from_iter(broker.storage_errors().iter().map(describe_storage_error));
+        let mut problems = Vec::from_iter(broker.storage_errors().iter().map(storage_problem));
         problems.extend(survey.server.problems());
 
         Ok(Overview {

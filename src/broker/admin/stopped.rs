@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
+use super::health::Assessment;
 use super::page::PageBuilder;
 use super::payload::Payload;
 use super::records::shorten_error;
 use super::target::{GroupName, Target};
 use super::views::{
     BackendKind, DeadLetterView, DelayedKey, GroupDescription, GroupSummary, Health, Overview,
-    PartitionDescription, RecordPage, TopicDescription, TopicSummary,
+    PartitionDescription, RecordPage, StallCause, StorageProblem, TopicDescription, TopicSummary,
 };
 use crate::backend::redb::tools::{
     self, Directory, RawDeadLetter, Seek, StoppedGroup, StoppedTopic,
@@ -98,11 +99,16 @@ impl Target for Stopped {
             }
 
             let is_rolled_back = self.was_rolled_back || directory.is_rolled_back();
+            let rollback = StorageProblem {
+                kind: None,
+                message: ROLLED_BACK.into(),
+            };
+
             Ok(Overview {
                 time,
                 state: BrokerState::Stopped,
                 storage: Some(directory.stats()),
-                problems: Vec::from_iter(is_rolled_back.then(|| ROLLED_BACK.into())),
+                problems: Vec::from_iter(is_rolled_back.then_some(rollback)),
                 topics,
                 groups,
             })
@@ -296,12 +302,13 @@ fn describe_group(
         delayed_keys += state.delayed_keys().len() as u64;
 
         let unacked = state.unsettled_below(retained.end);
-        let (health, reason) = assess(unacked);
+        let assessment = assess(unacked);
 
         partitions.push(PartitionDescription {
             partition,
-            health,
-            reason,
+            health: assessment.health,
+            reason: assessment.reason,
+            stall_cause: assessment.stall_cause,
             committed: state.committed(),
             end: retained.end,
             unacked,
@@ -311,13 +318,14 @@ fn describe_group(
     }
 
     let unacked = total(&partitions, |partition| partition.unacked);
-    let (health, reason) = assess(unacked);
+    let assessment = assess(unacked);
 
     let summary = GroupSummary {
         topic: topic_info.name.clone(),
         name: info.name.clone(),
-        health,
-        reason,
+        health: assessment.health,
+        reason: assessment.reason,
+        stall_cause: assessment.stall_cause,
         unchanged_for: None,
         lag: total(&partitions, |at| at.end.saturating_sub(at.committed)),
         unacked,
@@ -347,13 +355,13 @@ fn total<T>(items: &[T], number: impl Fn(&T) -> u64) -> u64 {
     items.iter().map(number).fold(0, u64::saturating_add)
 }
 
-fn assess(unacked: u64) -> (Health, String) {
+fn assess(unacked: u64) -> Assessment {
     if unacked == 0 {
         let reason = "Every record is settled, and the program is not running.";
-        return (Health::Idle, reason.into());
+        return Assessment::new(Health::Idle, reason);
     }
 
-    (Health::Stalled, "The program is not running.".into())
+    Assessment::stalled(StallCause::NoMember, "The program is not running.")
 }
 
 fn view_dead_letter(codec: &str, dead_letter: RawDeadLetter) -> DeadLetterView {

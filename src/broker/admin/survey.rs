@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::health::{Symptoms, describe_waiting};
+use super::health::{Assessment, Symptoms, describe_waiting};
 use super::records::retained_offsets;
 use super::remote::ServerAnswers;
 use super::stalls::{Pending, Stalls, Unchanged};
@@ -29,6 +29,19 @@ pub(super) struct Survey<'a> {
     outputs: HashMap<usize, BTreeSet<String>>,
     /// Whether the topics that have been looked at are full, by log id.
     is_full: HashMap<u64, bool>,
+}
+
+/// What the partitions of a group have in common.
+struct GroupFacts<'a> {
+    group: &'a Arc<GroupState>,
+    stats: &'a GroupStats,
+    /// The groups that it runs after.
+    upstream: Vec<String>,
+    /// A full topic to which its handlers publish.
+    full_topic: Option<Arc<str>>,
+    /// The partitions that a member reads.
+    with_member: HashSet<&'a u32>,
+    stall_threshold: Duration,
 }
 
 impl<'a> Survey<'a> {
@@ -98,71 +111,28 @@ impl<'a> Survey<'a> {
         self.server
             .complete_stats(&mut stats, group.settings.window.order);
 
-        let upstream = group.settings.upstream.iter();
-        let after: Vec<_> = upstream.map(|group| group.name.to_string()).collect();
-        let full_topic = self.full_topic_of(group);
-
-        let members = stats.members.iter();
-        let with_member: HashSet<_> = members.flat_map(|member| &member.partitions).collect();
-
-        // A lease is the user's own statement of how long a delivery may take.
-        let lease = group.settings.window.lease.unwrap_or_default();
-        let stall_threshold = self.stall_threshold.max(lease);
+        let facts = self.gather_facts(group, &stats);
 
         let mut partitions = Vec::new();
-        let mut longest_unchanged = None;
+        let mut unchanged_for = None;
         let mut starts_backpressure = false;
 
         for (partition, progress) in (0..).zip(&stats.partitions) {
             let diagnosis = topic.backend.diagnose(group, partition)?;
-            let has_member = with_member.contains(&partition);
 
-            let pending = self.pending(group, partition, progress, &diagnosis);
-
-            let is_owned = diagnosis.status != PartitionStatus::NotOwned;
-            let elsewhere = self.server.elsewhere(&stats, partition, is_owned);
-
-            // The time without progress counts only while a member could make some.
-            let can_progress = has_member && is_owned && !stats.paused && !pending.is_empty();
-            let awaited = match &elsewhere {
-                Some(elsewhere) => elsewhere.pending(self.now),
-                None => can_progress.then(|| pending.clone()),
-            };
-
-            let mut unchanged = Unchanged::default();
-            if let Some(pending) = awaited {
-                unchanged = self.stalls.observe(group, partition, &pending, self.now);
-                longest_unchanged = longest_unchanged.max(Some(unchanged.longest()));
-            } else {
-                self.stalls.forget(group, partition);
-            }
+            let (assessment, unchanged) = self.assess(&facts, partition, &diagnosis);
+            unchanged_for = unchanged_for.max(unchanged.map(Unchanged::longest));
 
             let waits_for_upstream = diagnosis.status == PartitionStatus::WaitingForUpstream;
-            if !waits_for_upstream && full_topic.is_none() {
+            if !waits_for_upstream && facts.full_topic.is_none() {
                 starts_backpressure |= group.is_keeping_partition_full(partition);
             }
 
-            let symptoms = Symptoms {
-                partition,
-                stats: progress,
-                diagnosis: &diagnosis,
-                is_paused: stats.paused,
-                has_member,
-                pending: &pending,
-                unchanged,
-                stall_threshold,
-                upstream: &after,
-                full_topic: full_topic.as_deref(),
-            };
-            let (health, reason) = match elsewhere {
-                Some(elsewhere) => elsewhere.assess(partition, unchanged, stall_threshold),
-                None => symptoms.assess(),
-            };
-
             partitions.push(PartitionDescription {
                 partition,
-                health,
-                reason,
+                health: assessment.health,
+                reason: assessment.reason,
+                stall_cause: assessment.stall_cause,
                 committed: progress.committed,
                 end: progress.end,
                 unacked: progress.unacked,
@@ -173,8 +143,8 @@ impl<'a> Survey<'a> {
 
         let outputs = self.outputs.remove(&Arc::as_ptr(group).addr());
         let summary = GroupSummary {
-            unchanged_for: longest_unchanged,
-            after,
+            unchanged_for,
+            after: facts.upstream,
             outputs: outputs.into_iter().flatten().collect(),
             starts_backpressure,
             ..summarize(&stats, &partitions)
@@ -187,6 +157,84 @@ impl<'a> Survey<'a> {
             members: stats.members,
             partitions,
         })
+    }
+
+    fn gather_facts<'g>(
+        &mut self,
+        group: &'g Arc<GroupState>,
+        stats: &'g GroupStats,
+    ) -> GroupFacts<'g> {
+        let upstream = group.settings.upstream.iter();
+        let members = stats.members.iter();
+
+        // A lease is the user's own statement of how long a delivery may take.
+        let lease = group.settings.window.lease.unwrap_or_default();
+
+        GroupFacts {
+            group,
+            stats,
+            upstream: upstream.map(|group| group.name.to_string()).collect(),
+            full_topic: self.full_topic_of(group),
+            with_member: members.flat_map(|member| &member.partitions).collect(),
+            stall_threshold: self.stall_threshold.max(lease),
+        }
+    }
+
+    /// Returns how a partition is doing and, if it should make progress, for how long it has not.
+    fn assess(
+        &self,
+        facts: &GroupFacts<'_>,
+        partition: u32,
+        diagnosis: &Diagnosis,
+    ) -> (Assessment, Option<Unchanged>) {
+        let GroupFacts { group, stats, .. } = *facts;
+        let is_owned = diagnosis.status != PartitionStatus::NotOwned;
+
+        if let Some(elsewhere) = self.server.elsewhere(stats, partition, is_owned) {
+            let unchanged = self.watch(group, partition, elsewhere.pending(self.now).as_ref());
+
+            let time = unchanged.unwrap_or_default();
+            let assessment = elsewhere.assess(partition, time, facts.stall_threshold);
+            return (assessment, unchanged);
+        }
+
+        let progress = &stats.partitions[partition as usize];
+        let pending = self.pending(group, partition, progress, diagnosis);
+        let has_member = facts.with_member.contains(&partition);
+
+        // The time without progress counts only while a member could make some.
+        let can_progress = has_member && is_owned && !stats.paused && !pending.is_empty();
+        let unchanged = self.watch(group, partition, can_progress.then_some(&pending));
+
+        let symptoms = Symptoms {
+            partition,
+            stats: progress,
+            diagnosis,
+            is_paused: stats.paused,
+            has_member,
+            pending: &pending,
+            unchanged: unchanged.unwrap_or_default(),
+            stall_threshold: facts.stall_threshold,
+            upstream: &facts.upstream,
+            full_topic: facts.full_topic.as_deref(),
+        };
+        (symptoms.assess(), unchanged)
+    }
+
+    /// Returns for how long a partition has waited for these records. Without any, it forgets those
+    /// of earlier calls.
+    fn watch(
+        &self,
+        group: &Arc<GroupState>,
+        partition: u32,
+        pending: Option<&Pending>,
+    ) -> Option<Unchanged> {
+        let Some(pending) = pending else {
+            self.stalls.forget(group, partition);
+            return None;
+        };
+
+        Some(self.stalls.observe(group, partition, pending, self.now))
     }
 
     /// Returns the records on which the progress of a partition depends.
@@ -251,6 +299,7 @@ fn summarize(stats: &GroupStats, partitions: &[PartitionDescription]) -> GroupSu
         name: stats.name.clone(),
         health: worst.health,
         reason,
+        stall_cause: worst.stall_cause,
         unchanged_for: None,
         lag: stats.lag,
         unacked: stats.unacked,

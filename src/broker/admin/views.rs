@@ -12,6 +12,7 @@ use crate::types::Position;
 use crate::types::dead_letter::DeadLetterId;
 use crate::types::policy::Order;
 use crate::types::stats::{BrokerState, Counters, MemberStats, Retry, StorageStats};
+use crate::types::storage::StorageErrorKind;
 
 /// All topics and groups of a broker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,12 +24,22 @@ pub struct Overview {
     pub state: BrokerState,
     /// The stats of the directory, if the broker has one.
     pub storage: Option<StorageStats>,
-    /// The current [failures of the storage](crate::Broker::storage_errors), as sentences.
-    pub problems: Vec<String>,
+    /// The current [failures of the storage](crate::Broker::storage_errors).
+    pub problems: Vec<StorageProblem>,
     /// The topics in name order.
     pub topics: Vec<TopicSummary>,
     /// The groups, ordered by [health](Health), then by topic and then by name.
     pub groups: Vec<GroupSummary>,
+}
+
+/// A failure of the directory or of the server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StorageProblem {
+    /// The kind of its error, if it is a [`StorageError`](crate::StorageError).
+    pub kind: Option<StorageErrorKind>,
+    /// What has happened, as one or two sentences.
+    pub message: String,
 }
 
 /// Where a topic keeps its records.
@@ -115,6 +126,29 @@ impl fmt::Display for Health {
     }
 }
 
+/// Why a partition is [stalled](Health::Stalled), for programs. People get a sentence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum StallCause {
+    /// No member reads the partition, in this process or in another.
+    NoMember,
+    /// A member has had this record in flight for too long.
+    SlowHandler(Position),
+    /// This record keeps failing, and the later ones wait for it.
+    FailingRecord(Position),
+    /// The retry queue has reached one of its limits.
+    RetryQueueFull,
+    /// The group's handlers cannot publish to a full topic.
+    Backpressure,
+    /// An [upstream group](crate::GroupConfig::after) makes no progress.
+    Upstream,
+    /// The next record cannot be stored or read.
+    StorageFailed(StorageErrorKind),
+    /// None of the other causes is known to apply.
+    Other,
+}
+
 /// The totals of a group, and its place among the topics and groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -127,6 +161,8 @@ pub struct GroupSummary {
     pub health: Health,
     /// The reason for that health, as one or two sentences.
     pub reason: String,
+    /// The cause, if the health is `Stalled`.
+    pub stall_cause: Option<StallCause>,
     /// Set while a partition has records to deliver or in flight and has not been seen to make
     /// progress. It is the time since this [`Admin`](crate::admin::Admin) first saw that state.
     pub unchanged_for: Option<Duration>,
@@ -183,6 +219,8 @@ pub struct PartitionDescription {
     pub health: Health,
     /// The reason for that health, as one or two sentences.
     pub reason: String,
+    /// The cause, if the health is `Stalled`.
+    pub stall_cause: Option<StallCause>,
     /// The offset below which every record is settled.
     pub committed: u64,
     /// The end of the log.

@@ -250,7 +250,7 @@ fn stopped_directory_says_that_the_program_is_not_running() -> TestResult {
     let overview = admin.overview()?;
 
     assert_eq!(overview.state, BrokerState::Stopped);
-    assert_eq!(overview.problems, [""; 0]);
+    assert_eq!(overview.problems, []);
     assert_eq!(overview.topics[0].backend, BackendKind::Disk);
     assert_eq!(
         Vec::from_iter(overview.groups.iter().map(|g| (&*g.name, g.health))),
@@ -318,7 +318,7 @@ fn transaction_that_was_rolled_back_is_a_problem() -> TestResult {
 
     let overview = Admin::open(&directory)?.overview()?;
     assert_eq!(overview.topics[0].published, 1);
-    assert!(overview.problems[0].contains("last transaction"));
+    assert!(overview.problems[0].message.contains("last transaction"));
     Ok(())
 }
 

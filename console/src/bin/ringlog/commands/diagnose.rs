@@ -4,10 +4,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use indicatif::HumanCount;
-use ringlog::StorageErrorKind;
-use ringlog::admin::{Admin, DelayedKey, GroupSummary, Health, Overview};
+use ringlog::admin::{Admin, DelayedKey, GroupSummary, Health, Overview, StallCause};
 use ringlog::stats::{BrokerState, Retry};
 use ringlog::time::Timestamp;
+use ringlog::{Position, StorageErrorKind};
 use ringlog_console::protocol::{GetDeadLetters, GetDelayedKeys, GetRetries};
 use serde::Serialize;
 use serde_json::json;
@@ -92,7 +92,7 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
     let watched = watch(args, target, out)?;
 
     let mut findings = examine_broker(&watched.overview);
-    findings.extend(examine_groups(&watched, target)?);
+    findings.extend(examine_groups(&watched, target));
     findings.extend(examine_topics(args, &watched.overview, target));
     findings.sort_by_key(|finding| finding.kind);
 
@@ -160,30 +160,28 @@ fn watch(args: &Args, target: &Target, out: &Output) -> Result<Watched> {
     Ok(watched)
 }
 
-fn is_about_full_disk(sentence: &str) -> bool {
-    let cause = StorageErrorKind::DiskFull.to_string();
-
-    sentence.to_lowercase().contains(&cause)
-}
-
 fn examine_broker(overview: &Overview) -> Vec<Finding> {
     let mut findings = Vec::new();
 
     for problem in &overview.problems {
-        let message = format!("The storage has a problem. {problem}");
+        let message = format!("The storage has a problem. {}", problem.message);
         let mut finding = Finding::new(Kind::StorageFailed, &message);
 
-        if is_about_full_disk(problem) {
-            let advice =
-                "Make room on that disk, and restart the program. What was stored is intact.";
-            finding.details.push(advice.into());
-        } else if finding.message.contains("`ringlog salvage`") {
-            let advice = "Stop the program first. These commands work on its directory.";
-            finding.details.push(advice.into());
-            finding.next = vec![
-                "ringlog --dir DIRECTORY verify".into(),
-                "ringlog --dir DIRECTORY salvage NEW_DIRECTORY".into(),
-            ];
+        match problem.kind {
+            Some(StorageErrorKind::DiskFull) => {
+                let advice =
+                    "Make room on that disk, and restart the program. What was stored is intact.";
+                finding.details.push(advice.into());
+            }
+            Some(StorageErrorKind::Corrupt | StorageErrorKind::Truncated) => {
+                let advice = "Stop the program first. These commands work on its directory.";
+                finding.details.push(advice.into());
+                finding.next = vec![
+                    "ringlog --dir DIRECTORY verify".into(),
+                    "ringlog --dir DIRECTORY salvage NEW_DIRECTORY".into(),
+                ];
+            }
+            _ => {}
         }
         findings.push(finding);
     }
@@ -236,7 +234,7 @@ fn examine_topics(args: &Args, overview: &Overview, target: &Target) -> Vec<Find
     findings
 }
 
-fn examine_groups(watched: &Watched, target: &Target) -> Result<Vec<Finding>> {
+fn examine_groups(watched: &Watched, target: &Target) -> Vec<Finding> {
     let groups = watched.overview.groups.iter();
     let mut notable: Vec<_> = groups
         .filter_map(|group| Some((group, describe_group(watched, group)?)))
@@ -247,7 +245,7 @@ fn examine_groups(watched: &Watched, target: &Target) -> Result<Vec<Finding>> {
 
     for (group, finding) in notable.iter_mut().take(MAX_GROUPS) {
         // The remedy is in the finding about the storage, and nothing in the group would help.
-        if is_about_full_disk(&group.reason) {
+        if group.stall_cause == Some(StallCause::StorageFailed(StorageErrorKind::DiskFull)) {
             continue;
         }
 
@@ -259,10 +257,10 @@ fn examine_groups(watched: &Watched, target: &Target) -> Result<Vec<Finding>> {
                 _ => format!("The errors cannot be read: {}", failure.message),
             });
         }
-        suggest_commands(group, finding, target)?;
+        suggest_commands(group, finding, target);
     }
 
-    Ok(notable.into_iter().map(|(_, finding)| finding).collect())
+    notable.into_iter().map(|(_, finding)| finding).collect()
 }
 
 /// Returns what the overview says about a group, unless that is only that it works.
@@ -303,7 +301,7 @@ fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
             group.topic
         ));
     }
-    if kind == Kind::Stalled && reason.contains("slow or hung") {
+    if matches!(group.stall_cause, Some(StallCause::SlowHandler(_))) {
         let advice = "Nothing can interrupt a handler. If it stays hung, restart the program.";
         finding.details.push(advice.into());
     }
@@ -386,7 +384,7 @@ fn describe_failure(retry: &Retry) -> String {
     }
 }
 
-fn suggest_commands(group: &GroupSummary, finding: &mut Finding, target: &Target) -> Result<()> {
+fn suggest_commands(group: &GroupSummary, finding: &mut Finding, target: &Target) {
     let name = GroupName::new(&group.topic, &group.name);
     let commands = &mut finding.next;
 
@@ -395,13 +393,10 @@ fn suggest_commands(group: &GroupSummary, finding: &mut Finding, target: &Target
     }
 
     // This prints the record on which a handler hangs or keeps failing.
-    if finding.kind == Kind::Stalled
-        && group.members > 0
-        && let Some(stalled) = name.look_up(target)?.partitions.first()
-        && stalled.waiting == 0
+    if let Some(StallCause::SlowHandler(record) | StallCause::FailingRecord(record)) =
+        group.stall_cause
     {
-        let partition = stalled.partition;
-        let offset = stalled.committed;
+        let Position { partition, offset } = record;
 
         let tail = format!("tail --partition {partition} --from {offset} -n 1");
         commands.push(target.suggest(&tail, &[&group.topic]));
@@ -413,7 +408,6 @@ fn suggest_commands(group: &GroupSummary, finding: &mut Finding, target: &Target
     if finding.kind <= Kind::NoProgress || commands.is_empty() {
         commands.push(name.suggest(target, "groups"));
     }
-    Ok(())
 }
 
 fn print(findings: &[Finding], out: &Output) {
