@@ -1,9 +1,12 @@
 //! `diagnose`.
 
-use std::thread;
+use std::sync::Mutex;
 use std::time::Duration;
 
-use ringlog::{GroupConfig, Order};
+use axum::http::HeaderMap;
+use ringlog::admin::Admin;
+use ringlog::{Broker, GroupConfig, Order};
+use ringlog_console::{Access, Console, Permission};
 
 use super::support::*;
 
@@ -39,22 +42,22 @@ fn lack_of_progress_below_the_threshold_is_reported_without_failing() {
 
 #[test]
 fn watching_ends_once_a_group_with_a_backlog_has_made_progress() {
-    let program = Program::in_memory();
-    let topic = program.topic("t", config());
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", config()).unwrap();
     let group = topic.group("g", GroupConfig::earliest()).unwrap();
-    let mut consumer = group.consumer("worker").unwrap();
+    let consumer = Mutex::new(group.consumer("worker").unwrap());
     publish(&topic, ["backlog"]);
 
-    let mut command = program.command("diagnose --wait 1h");
-    let diagnosis = thread::spawn(move || command.succeeds());
-
-    while !diagnosis.is_finished() {
+    // The group advances before each request, and keeps a backlog of one record.
+    let policy = move |_: &HeaderMap| {
         publish(&topic, ["next"]);
-        consumer.recv(1).unwrap().ack().unwrap();
-        thread::yield_now();
-    }
+        consumer.lock().unwrap().recv(1).unwrap().ack().unwrap();
+        Some(Access::new("anyone", Permission::ALL))
+    };
+    let server = Console::new(Admin::new(&broker), policy).serve(0).unwrap();
 
-    let printed = diagnosis.join().unwrap();
+    let mut command = ringlog("diagnose --wait 1h --url");
+    let printed = command.arg(server.url()).succeeds();
     assert_eq!(printed.stdout, "Examined 1 group: 1 working.\n");
 }
 
