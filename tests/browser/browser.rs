@@ -273,7 +273,10 @@ impl Browser {
     pub(crate) async fn confirm(&self, report: &str) {
         self.click("dialog[open] [type=submit]", "").await;
         self.wait_for("#notice", report).await;
-        self.click("#notice button", "Dismiss").await;
+
+        // The report covers a corner of the page until it is dismissed or its time is over.
+        self.evaluate("document.querySelector('#notice button')?.click()")
+            .await;
     }
 
     /// Presses keys, which go to the element that has the focus.

@@ -1,7 +1,37 @@
 //! Updates while the page is in use, and failures of the connection.
 
+use std::time::Duration;
+
+use ringlog::config::BrokerConfig;
+use ringlog::time::ManualClock;
+use ringlog::{Broker, GroupConfig, TopicConfig};
+
 use crate::brokers::{DELIVERIES, Event, Webhooks};
 use crate::site::{Network, OPERATOR, Site};
+
+#[tokio::test]
+async fn rates_and_charts_follow_the_counters_on_the_brokers_clock() {
+    let clock = ManualClock::new();
+    let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+    let jobs = broker.create_topic("jobs", TopicConfig::new()).unwrap();
+    let workers = jobs.group("workers", GroupConfig::earliest()).unwrap();
+    let mut consumer = workers.consumer("worker").unwrap();
+
+    let site = Site::new(&broker).await;
+    let browser = site.open_as(OPERATOR).await;
+
+    jobs.publish_batch(&mut vec![7; 100]).unwrap();
+    consumer.recv(30).unwrap().ack().unwrap();
+    clock.advance(Duration::from_secs(4));
+    browser.wait_for(".node", "topic · 25/s").await;
+    browser.click(".node", "7.5/s · lag 70").await;
+    browser.wait_for(".chart svg", "Acked: 7.5/s").await;
+
+    // In the last 4 of 60 seconds, the lag has risen from 0 to 70. The axis ends at 80.
+    let line = "document.querySelector('.chart .line').getAttribute('d')";
+    assert_eq!(browser.evaluate(line).await, "M93.33,120.0 100.00,15.0h0");
+    browser.assert_no_errors().await;
+}
 
 #[tokio::test]
 async fn an_update_keeps_the_focus_the_selections_and_what_is_open() {

@@ -3,6 +3,7 @@
 use axum::http::Method;
 use fantoccini::key::Key;
 use ringlog::admin::Admin;
+use ringlog::durable::Postcard;
 use ringlog::{Broker, TopicConfig};
 use ringlog_console::Console;
 use serde_json::json;
@@ -183,6 +184,25 @@ async fn records_are_paged_and_keep_all_digits() {
     browser.wait_for("summary", r#"{"index": 0}"#).await;
     browser.click("button", "Next").await;
     browser.wait_for(".pager", "Offsets 25–31").await;
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn a_payload_that_is_not_json_is_shown_as_bytes_or_explained() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = Broker::open(directory.path()).unwrap();
+    let opaque = broker.create_topic("opaque", TopicConfig::new()).unwrap();
+    opaque.publish(7).unwrap();
+    let config = TopicConfig::<[u8; 3]>::new().durable_with(Postcard);
+    let binary = broker.create_topic("binary", config).unwrap();
+    binary.publish([1, 2, 255]).unwrap();
+
+    let site = Site::new(&broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.click(".graph a", "opaque").await;
+    browser.wait_for("td", "the topic has no formatter").await;
+    browser.go_to(&site.route("topic?topic=binary")).await;
+    browser.wait_for("summary", "3 bytes: 01 02 ff").await;
     browser.assert_no_errors().await;
 }
 

@@ -23,9 +23,15 @@ async fn assert_inert(browser: &Browser, selector: &str, label: &str) {
 
     assert_eq!(browser.count("img[onerror], body script").await, 0);
     assert_eq!(browser.evaluate("'ran' in window").await, false);
+
+    // Nor does such long text make the page wider than the window.
+    let fits = browser
+        .evaluate("document.body.scrollWidth <= innerWidth")
+        .await;
+    assert_eq!(fits, true, "`{selector}` with the {label} is too wide");
 }
 
-async fn visit_every_view_of_hostile_data(network: Network) {
+async fn visit_every_view_of_hostile_data(network: Network, width: u64) {
     let broker = Broker::new();
     let config = TopicConfig::<u32>::new()
         .key_with(|_| hostile("key"))
@@ -45,6 +51,8 @@ async fn visit_every_view_of_hostile_data(network: Network) {
     let site = Site::new(&broker).await;
     site.set_network(network);
     let browser = site.open_as(OPERATOR).await;
+    browser.resize(width, 900).await;
+
     for selector in [".attention", ".graph", "tbody"] {
         assert_inert(&browser, selector, "topic").await;
         assert_inert(&browser, selector, "group").await;
@@ -72,7 +80,6 @@ async fn visit_every_view_of_hostile_data(network: Network) {
     assert_inert(&browser, "dialog", "key").await;
     browser.click("dialog button", "Retry now").await;
     assert_inert(&browser, "#notice", "key").await;
-    browser.click("#notice button", "Dismiss").await;
 
     browser.click(".tabs a", "Dead letters").await;
     browser.click("summary", "payload").await;
@@ -95,12 +102,12 @@ async fn visit_every_view_of_hostile_data(network: Network) {
 
 #[tokio::test]
 async fn script_in_data_is_shown_as_text() {
-    visit_every_view_of_hostile_data(Network::Working).await;
+    visit_every_view_of_hostile_data(Network::Working, 390).await;
 }
 
 #[tokio::test]
 async fn script_in_data_does_not_run_even_without_the_content_security_policy() {
-    visit_every_view_of_hostile_data(Network::WithoutCsp).await;
+    visit_every_view_of_hostile_data(Network::WithoutCsp, 1280).await;
 }
 
 #[tokio::test]
