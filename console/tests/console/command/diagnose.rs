@@ -1,0 +1,117 @@
+//! `diagnose`.
+
+use std::time::Duration;
+
+use ringlog::{GroupConfig, Order};
+
+use super::support::*;
+
+#[test]
+fn hung_handler_is_found_by_watching_and_named_as_the_start_of_backpressure() {
+    let program = Program::with_stall_threshold(Duration::from_millis(200));
+    let topic = program.topic("t", config().capacity(2));
+    let group = topic.group("g", GroupConfig::earliest()).unwrap();
+    let mut consumer = group.consumer("worker").unwrap();
+    publish(&topic, ["a", "b"]);
+    let _batch = consumer.recv(1).unwrap();
+
+    let printed = program.command("diagnose").exits(UNHEALTHY);
+    printed
+        .prints("Member `worker` has had record 0@0 in flight")
+        .prints("Backpressure starts here")
+        .prints("restart the program")
+        .prints("Try: ringlog tail --partition 0 --from 0 -n 1 t");
+}
+
+#[test]
+fn lack_of_progress_below_the_threshold_is_reported_without_failing() {
+    let program = Program::in_memory();
+    let topic = program.topic("t", config());
+    let group = topic.group("g", GroupConfig::earliest()).unwrap();
+    let _consumer = group.consumer("worker").unwrap();
+    publish(&topic, ["a"]);
+
+    let report = program.command("diagnose --wait 1ms --json").succeeds();
+    assert_eq!(report.json()["healthy"], true);
+    assert_eq!(report.json()["findings"][0]["kind"], "no_progress");
+}
+
+#[test]
+fn failing_key_is_quoted_only_for_a_token_that_may_read_it() {
+    let program = Program::in_memory();
+    let topic = program.topic("t", config());
+    let config = GroupConfig::earliest().order(Order::Key).retry(HOURLY);
+    let mut consumer = topic.group("g", config).unwrap().consumer("w").unwrap();
+    publish(&topic, ["x"]);
+    consumer.recv(1).unwrap().nack("it is down").unwrap();
+
+    let printed = program.command("diagnose t g").succeeds();
+    printed
+        .prints("Key `x` has 1 waiting record. Record 0@0 has failed 1 time: it is down")
+        .prints("Try: ringlog retries t g");
+
+    let mut viewer = program.command("diagnose t g");
+    let printed = viewer.env("RINGLOG_TOKEN", VIEW_TOKEN).succeeds();
+    printed.prints("waits for a retry").prints("may not read");
+    assert!(!printed.stdout.contains("it is down"));
+}
+
+#[test]
+fn findings_are_limited_to_the_named_topic_or_group() {
+    let program = Program::in_memory();
+    for name in ["t", "t2"] {
+        let topic = program.topic(name, config());
+        topic.group("stalled", GroupConfig::earliest()).unwrap();
+        publish(&topic, ["a"]);
+        topic.group("idle", GroupConfig::latest()).unwrap();
+    }
+    program.admin.pause("t", "stalled").unwrap();
+
+    // This would take an hour if it did not stop once every group is explained.
+    let all = program.command("diagnose --wait 1h").exits(UNHEALTHY);
+    all.prints("4 groups: 1 stalled, 1 paused, 2 idle.");
+    assert!(all.stdout.starts_with("Group `t2/stalled` is stalled"));
+
+    let paused = program.command("diagnose t").succeeds();
+    paused.prints("Try: ringlog resume t stalled");
+
+    let idle = program.command("diagnose t2 idle").succeeds();
+    idle.prints("nothing to deliver");
+
+    program.command("diagnose t3").exits(NOT_FOUND);
+    program.command("diagnose t other").exits(NOT_FOUND);
+}
+
+#[test]
+fn suggested_commands_keep_names_from_becoming_options_or_commands() {
+    let program = Program::in_memory();
+    let topic = program.topic("t", config());
+    let group = topic.group("--yes'; reboot", GroupConfig::earliest());
+    group.unwrap().pause();
+
+    let printed = program.command("diagnose").succeeds();
+    printed.prints(r"Try: ringlog resume -- t '--yes'\''; reboot'");
+}
+
+#[test]
+fn failure_of_the_storage_comes_first() {
+    let program = Program::durable();
+    let topic = program.topic("t", config().durable());
+    publish(&topic, ["not a number"]);
+    program.broker.close();
+
+    let broker = ringlog::Broker::open(program.directory()).unwrap();
+    let numbers = ringlog::TopicConfig::<u32>::new().durable();
+    let topic = broker
+        .create_topic("t", numbers.replace_stored_settings())
+        .unwrap();
+    let group = topic.group("g", GroupConfig::earliest()).unwrap();
+    let mut consumer = group.consumer("worker").unwrap();
+    assert!(consumer.recv(1).is_err());
+
+    let program = Program::serve(broker, program.root, Duration::MAX);
+    let report = program.command("diagnose --json").exits(UNHEALTHY).json();
+    assert_eq!(report["healthy"], false);
+    assert_eq!(report["findings"][0]["kind"], "storage_failed");
+    assert_eq!(report["findings"][1]["kind"], "stalled");
+}
