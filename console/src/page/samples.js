@@ -49,10 +49,16 @@ function add(id, sample) {
   const samples = histories.get(id);
   const last = samples?.at(-1);
 
+  // A cached overview can also be a little older than the last answer about one of its groups.
+  const step = last && sample.time - last.time;
+  if (last && step < MIN_STEP_SECONDS && step > -RATE_SECONDS) {
+    return;
+  }
+
   // Counters start again when the program restarts or a group is created again.
-  if (!last || sample.time < last.time || COUNTERS.some((name) => sample[name] < last[name])) {
+  if (!last || step < 0 || COUNTERS.some((name) => sample[name] < last[name])) {
     histories.set(id, [sample]);
-  } else if (sample.time - last.time >= MIN_STEP_SECONDS) {
+  } else {
     samples.push(sample);
   }
 }

@@ -33,7 +33,10 @@ export class TopicView {
 
     // The search also finds the topics whose names end with this one.
     const groups = overview.groups.filter((group) => group.topic === topic);
-    addSamples({ time: overview.time, topics: [summary], groups });
+
+    // The overview's own count matches its time exactly, but it lacks a topic that has no groups.
+    const counted = overview.topics.find(({ name }) => name === topic) ?? summary;
+    addSamples({ time: overview.time, topics: [counted], groups });
 
     await this.#reader.load(signal);
     this.#loaded = { summary, partitions, skip, groups, time: overview.time };
