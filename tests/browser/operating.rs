@@ -4,7 +4,7 @@ use axum::http::Method;
 use fantoccini::key::Key;
 use ringlog::admin::Admin;
 use ringlog::durable::Postcard;
-use ringlog::{Broker, TopicConfig};
+use ringlog::{Broker, GroupConfig, TopicConfig};
 use ringlog_console::Console;
 use serde_json::json;
 
@@ -188,21 +188,36 @@ async fn records_are_paged_and_keep_all_digits() {
 }
 
 #[tokio::test]
-async fn a_payload_that_is_not_json_is_shown_as_bytes_or_explained() {
+async fn values_that_cannot_be_decoded_or_formatted_are_explained() {
     let directory = tempfile::tempdir().unwrap();
     let broker = Broker::open(directory.path()).unwrap();
+    let config = TopicConfig::<[u8; 2]>::new().durable_with(Postcard);
+    let binary = broker.create_topic("binary", config).unwrap();
+    binary.publish([1, 255]).unwrap();
+    broker.close();
+    drop((binary, broker));
+
+    // Those bytes are not a string.
+    let broker = Broker::open(directory.path()).unwrap();
+    let config = TopicConfig::<String>::new().durable_with(Postcard);
+    let binary = broker.create_topic("binary", config).unwrap();
+    let readers = binary.group("readers", GroupConfig::earliest()).unwrap();
+    readers.subscribe("reader", |_| Ok(())).unwrap();
     let opaque = broker.create_topic("opaque", TopicConfig::new()).unwrap();
     opaque.publish(7).unwrap();
-    let config = TopicConfig::<[u8; 3]>::new().durable_with(Postcard);
-    let binary = broker.create_topic("binary", config).unwrap();
-    binary.publish([1, 2, 255]).unwrap();
 
     let site = Site::new(&broker).await;
     let browser = site.open_as(OPERATOR).await;
+    browser.wait_for(".attention", "Delivery has stopped").await;
     browser.click(".graph a", "opaque").await;
     browser.wait_for("td", "the topic has no formatter").await;
-    browser.go_to(&site.route("topic?topic=binary")).await;
-    browser.wait_for("summary", "3 bytes: 01 02 ff").await;
+
+    browser
+        .go_to(&site.route("group?topic=binary&group=readers"))
+        .await;
+    browser.wait_for(".cause", "utf-8").await;
+    browser.click("tbody a", "0").await;
+    browser.wait_for("summary", "2 bytes: 01 ff").await;
     browser.assert_no_errors().await;
 }
 

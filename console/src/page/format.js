@@ -20,7 +20,7 @@ export function count(value, noun) {
 /** Formats records per second. The rate is `undefined` until there have been two polls. */
 export function rate(value) {
   if (value === undefined) {
-    return "–";
+    return "–/s";
   }
   return `${compact(value < 10 ? Math.round(value * 10) / 10 : Math.round(value))}/s`;
 }
