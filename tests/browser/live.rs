@@ -42,8 +42,9 @@ async fn an_update_keeps_the_focus_the_selections_and_what_is_open() {
     browser.click("tbody a", "2 dead letters").await;
     browser.click("tbody tr:last-child input", "").await;
     browser.click("tbody tr:last-child summary", "").await;
-    let select = "getSelection().selectAllChildren(document.querySelector('details[open] pre'))";
-    browser.evaluate(select).await;
+    let text = "document.querySelector('details[open] pre').firstChild";
+    let select = format!("getSelection().setBaseAndExtent({text}, 5, {text}, 13)");
+    browser.evaluate(&select).await;
 
     // The row above the one in use disappears.
     let first = webhooks.deliveries.dead_letters().unwrap()[0].id();
@@ -55,7 +56,7 @@ async fn an_update_keeps_the_focus_the_selections_and_what_is_open() {
     assert_eq!(browser.count("tbody input:checked").await, 1);
     assert_eq!(browser.count("details[open] > summary:focus").await, 1);
     let selection = browser.evaluate("getSelection().toString()").await;
-    assert!(selection.as_str().unwrap().contains(r#""invoice": 1"#));
+    assert_eq!(selection, "customer");
     browser.assert_no_errors().await;
 }
 
