@@ -2,7 +2,7 @@
 
 const TOKEN_KEY = `ringlog-token:${location.pathname}`;
 
-/** An answer that reports a failure. Any other error of a request means that there was no answer. */
+/** An answer that reports a failure. Any other error means that there was no answer. */
 export class ApiError extends Error {
   constructor(status, message) {
     super(message);
@@ -49,7 +49,7 @@ export function post(route, body, idempotencyKey) {
   });
 }
 
-/** Whether a failure concerns only what was requested, so that the rest of a view is still valid. */
+/** Whether a failure concerns only one request, so that the rest of a view is still valid. */
 export function isRefusal(error) {
   return error instanceof ApiError && error.status !== 401;
 }

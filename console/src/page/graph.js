@@ -36,8 +36,8 @@ export function graphCard({ groups, topics, totalGroups, totalTopics }) {
 }
 
 /**
- * Returns the groups' topics, then their outputs, and then topics without groups. An output has only
- * a name if the search or the page leaves it out.
+ * Returns the groups' topics, then their outputs, and then topics without groups. An output has
+ * only a name if the search or the page leaves it out.
  */
 function chooseTopics(groups, topics) {
   const names = new Set([

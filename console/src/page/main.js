@@ -1,7 +1,7 @@
 // The entry point: chooses the view for the route, polls it, and shows the connection's state.
 //
-// A view has a `title`, a method `load(signal)` that requests its data, and a method `render()` that
-// describes it. `render` is called only after a `load` has succeeded.
+// A view has a `title`, a method `load(signal)` that requests its data, and a method `render()`
+// that describes it. `render` is called only after a `load` has succeeded.
 
 import { ApiError, hasToken, setToken } from "./api.js";
 import { closeDialog, dismissNotice } from "./dialog.js";

@@ -167,7 +167,7 @@ function brokerProblems({ state, problems, storage }) {
   ];
 }
 
-/** Puts the groups at which backpressure starts first, because the others may wait for them. */
+/** Puts the groups at which backpressure starts first, because others may wait for them. */
 function byUrgency(groups) {
   const rank = (group) =>
     (group.health === "stalled" ? 0 : 2) + (group.starts_backpressure ? 0 : 1);

@@ -3,7 +3,7 @@
 const INTERVAL_MS = 1000;
 const MAX_INTERVAL_MS = 10_000;
 
-/** The pause is this many times as long as the poll took, which limits the load on a busy broker. */
+/** The pause is this many times as long as a poll takes, which limits the load on the broker. */
 const PAUSE_FACTOR = 4;
 
 /** After this time a poll counts as overdue, but it can still succeed. */

@@ -14,7 +14,7 @@ export class RecordReader {
   #app;
   #topic;
 
-  /** The `partition` and the offset `from` of the last request, with its `page` or its `failure`. */
+  /** The `partition` and the offset `from` of the last request, with its `page` or `failure`. */
   #loaded = null;
   #isCurrent = false;
 
