@@ -61,6 +61,8 @@ impl Driver {
         let program = env::var_os("CHROMEDRIVER").unwrap_or("chromedriver".into());
         let mut process = Command::new(program)
             .arg("--port=0")
+            // A process that is killed does not remove its own temporary files.
+            .env("TMPDIR", profile.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
