@@ -369,6 +369,23 @@ fn backpressure_starts_at_the_last_group_of_a_chain() -> TestResult {
 }
 
 #[test]
+fn backpressure_does_not_start_at_a_stage_that_has_caught_up_with_its_upstream_group() -> TestResult
+{
+    let (_simulator, admin, topic) = setup(config(1));
+    let first = topic.group("first", GroupConfig::earliest())?;
+    let stage = topic.group("stage", GroupConfig::earliest().after(["first"]))?;
+    publish(&topic, [10]);
+    assert_eq!(backpressure_sources(&admin), ["first"]);
+
+    stage.pause();
+    assert_eq!(backpressure_sources(&admin), ["first"]);
+
+    consume(&mut first.consumer("worker")?);
+    assert_eq!(backpressure_sources(&admin), ["stage"]);
+    Ok(())
+}
+
+#[test]
 fn topic_is_full_exactly_when_a_publish_is_refused() -> TestResult {
     let blocking = GroupConfig::earliest().overflow(Overflow::Block(3));
     let cases = [

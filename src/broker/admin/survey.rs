@@ -123,7 +123,9 @@ impl<'a> Survey<'a> {
             let (assessment, unchanged) = self.assess(&facts, partition, &diagnosis);
             unchanged_for = unchanged_for.max(unchanged.map(Unchanged::longest));
 
-            let waits_for_upstream = diagnosis.status == PartitionStatus::WaitingForUpstream;
+            // The diagnosis would name a pause or a missing member first.
+            let upstream = group.upstream(partition).pending_status(progress.cursor);
+            let waits_for_upstream = upstream == PartitionStatus::WaitingForUpstream;
             if !waits_for_upstream && facts.full_topic.is_none() {
                 starts_backpressure |= group.is_keeping_partition_full(partition);
             }
