@@ -18,10 +18,7 @@ struct Entry {
 
 /// Starts the group `audit`, which writes the topic `audit-log` until the broker closes.
 pub fn start(broker: &Broker, events: &Topic<Event>) -> Result<(), Error> {
-    let config = TopicConfig::<Entry>::new()
-        .durable()
-        .format_with(Entry::clone)
-        .max_age(RETENTION);
+    let config = TopicConfig::<Entry>::new().durable().max_age(RETENTION);
     let log = broker.create_topic("audit-log", config)?;
 
     // With an output, the group commits an event only when its entry is on disk.

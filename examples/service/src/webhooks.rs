@@ -41,7 +41,6 @@ impl Webhooks {
     pub fn open(broker: &Broker) -> Result<Self, Error> {
         let config = TopicConfig::<Event>::new()
             .durable()
-            .format_with(Event::clone)
             .key(|event| &event.customer)
             .block(Duration::from_secs(1));
         let events = broker.create_topic("events", config)?;
