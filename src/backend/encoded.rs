@@ -23,7 +23,14 @@ impl EncodedRecords {
     /// Returns one record that stands for all of `offsets`, so that a reader soon passes them.
     pub(crate) fn unavailable(offsets: Range<u64>, reason: &str) -> Self {
         let Range { start, end } = offsets;
-        let reason = format!("the records at offsets {start}..{end} cannot be read: {reason}");
+        let last = end.saturating_sub(1);
+
+        let records = if start < last {
+            format!("the records at offsets {start} to {last}")
+        } else {
+            format!("the record at offset {start}")
+        };
+        let reason = format!("{records} cannot be read: {reason}");
 
         let record = EncodedRecord {
             offset: start,

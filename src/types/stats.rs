@@ -197,6 +197,9 @@ pub struct StorageStats {
     /// The operations on the data file that have failed, including reads that succeeded when they
     /// were repeated.
     pub errors: u64,
+    /// Whether a read has found a checksum that does not match. A seek past the damage does not
+    /// reset this, because the directory cannot be opened again while it has the damaged data.
+    pub damaged: bool,
     /// Whether opening has discarded the last transaction of the previous broker. That is normal if
     /// a crash has interrupted it. Otherwise it was damaged, and confirmed records may be missing.
     pub rolled_back: bool,

@@ -71,10 +71,10 @@ impl StorageError {
     pub(crate) fn damaged(kind: StorageErrorKind, details: impl fmt::Display) -> Self {
         let remedy = match kind {
             StorageErrorKind::Corrupt | StorageErrorKind::Truncated => {
-                "; restore a backup, or recover the intact records with `Directory::salvage`"
+                "; restore a backup, or salvage the directory"
             }
             StorageErrorKind::UnknownVersion => {
-                "; use the version that wrote it or, if it is damaged, `Directory::salvage`"
+                "; use the version that wrote it or, if it is damaged, salvage the directory"
             }
             _ => "",
         };

@@ -209,6 +209,7 @@ async fn values_that_cannot_be_decoded_or_formatted_are_explained() {
     let site = Site::new(&broker).await;
     let browser = site.open_as(OPERATOR).await;
     browser.wait_for(".attention", "Delivery has stopped").await;
+    browser.wait_for(".callout", "seek the group past it").await;
     browser.click(".graph a", "opaque").await;
     browser.wait_for("td", "the topic has no formatter").await;
 

@@ -147,7 +147,14 @@ function brokerProblems({ state, problems, storage }) {
   return [
     problems
       .slice(0, MAX_ATTENTION)
-      .map(({ message }) => ui.callout("stalled", "The storage has failed", ui.prose(message))),
+      .map(({ message, remedy }) =>
+        ui.callout(
+          "stalled",
+          "The storage has failed",
+          h("p", {}, ui.prose(message)),
+          remedy && h("p", {}, ui.prose(remedy)),
+        ),
+      ),
     problems.length > MAX_ATTENTION &&
       h("p", {}, `The storage has ${format.count(problems.length, "failure")} in all.`),
     state === "stopped" &&

@@ -211,7 +211,7 @@ fn records_of(
 ) -> Result<EncodedRecords, StorageError> {
     let chunk = Chunk::parse(value)?;
     if chunk.is_lost() {
-        let reason = "a salvage has not found them";
+        let reason = "the data was lost before a salvage";
         return Ok(EncodedRecords::unavailable(offsets.start..end, reason));
     }
 

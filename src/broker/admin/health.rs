@@ -10,6 +10,13 @@ use crate::types::Position;
 use crate::types::stats::{Diagnosis, GroupPartitionStats, Limit, PartitionStatus};
 use crate::types::storage::{StorageError, StorageErrorKind};
 
+const MAKE_ROOM: &str =
+    "Make room on that disk, and restart the program. What was stored is intact.";
+const SALVAGE: &str = "The program cannot start again on a damaged directory. Stop it, and then \
+    restore a backup or run `ringlog salvage`, which copies what is intact.";
+const DECODE_OR_SKIP: &str =
+    "Deploy a version of the program that can decode the record, or seek the group past it.";
+
 /// How a group is doing in one partition, and why.
 pub(super) struct Assessment {
     pub(super) health: Health,
@@ -224,6 +231,33 @@ pub(super) fn storage_problem(error: &StorageError) -> StorageProblem {
     StorageProblem {
         kind: Some(error.kind()),
         message: describe_storage_error(error),
+        remedy: remedy(error.kind()).map(String::from),
+    }
+}
+
+/// Adds the remedy for a data file in which a read has found damage.
+pub(super) fn report_damage(problems: &mut Vec<StorageProblem>) {
+    let kind = Some(StorageErrorKind::Corrupt);
+    let remedy = Some(SALVAGE.into());
+
+    match problems.iter_mut().find(|problem| problem.kind == kind) {
+        Some(problem) => problem.remedy = remedy,
+        // A seek past a damaged record ends the group's error, but does not repair the file.
+        None => problems.push(StorageProblem {
+            kind,
+            message: "A read has found damage in the data file.".into(),
+            remedy,
+        }),
+    }
+}
+
+/// `Corrupt` has no remedy here, because it can also be about the data on a server.
+fn remedy(kind: StorageErrorKind) -> Option<&'static str> {
+    match kind {
+        StorageErrorKind::DiskFull => Some(MAKE_ROOM),
+        StorageErrorKind::Truncated => Some(SALVAGE),
+        StorageErrorKind::Decode => Some(DECODE_OR_SKIP),
+        _ => None,
     }
 }
 

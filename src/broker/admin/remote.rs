@@ -65,12 +65,13 @@ impl ServerAnswers {
     pub(super) fn problems(&self) -> Vec<StorageProblem> {
         let mut by_message = BTreeMap::new();
         for (name, status) in &self.0 {
-            let StorageProblem { kind, message } = match &status.groups {
+            let StorageProblem { kind, message, .. } = match &status.groups {
                 Ok(_) => continue,
                 Err(Error::Storage(error)) => storage_problem(error),
                 Err(error) => StorageProblem {
                     kind: None,
                     message: format!("The query has failed: {error}."),
+                    remedy: None,
                 },
             };
 
@@ -86,7 +87,11 @@ impl ServerAnswers {
             let message = format!(
                 "The figures of `{topics}` are only those that this process knows. {cause}"
             );
-            problems.push(StorageProblem { kind, message });
+            problems.push(StorageProblem {
+                kind,
+                message,
+                remedy: None,
+            });
         }
         problems
     }

@@ -5,7 +5,7 @@ use std::iter;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::health::storage_problem;
+use super::health::{report_damage, storage_problem};
 use super::records::{read_page, view_dead_letter};
 use super::remote::ServerAnswers;
 use super::stalls::Stalls;
@@ -101,12 +101,17 @@ impl Target for Running {
 
         let broker = self.broker()?;
         let mut problems = Vec::from_iter(broker.storage_errors().iter().map(storage_problem));
+
+        let storage = storage_stats(&broker.0.context, &registry.topics());
+        if storage.as_ref().is_some_and(|stats| stats.damaged) {
+            report_damage(&mut problems);
+        }
         problems.extend(survey.server.problems());
 
         Ok(Overview {
             time: survey.now,
             state: broker.state(),
-            storage: storage_stats(&broker.0.context, &registry.topics()),
+            storage,
             problems,
             topics,
             groups,

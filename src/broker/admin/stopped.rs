@@ -102,6 +102,7 @@ impl Target for Stopped {
             let rollback = StorageProblem {
                 kind: None,
                 message: ROLLED_BACK.into(),
+                remedy: None,
             };
 
             Ok(Overview {

@@ -24,7 +24,8 @@ pub struct Overview {
     pub state: BrokerState,
     /// The stats of the directory, if the broker has one.
     pub storage: Option<StorageStats>,
-    /// The current [failures of the storage](crate::Broker::storage_errors).
+    /// The current [failures of the storage](crate::Broker::storage_errors), and any
+    /// [damage](StorageStats::damaged) that a read has found.
     pub problems: Vec<StorageProblem>,
     /// The topics in name order.
     pub topics: Vec<TopicSummary>,
@@ -40,6 +41,8 @@ pub struct StorageProblem {
     pub kind: Option<StorageErrorKind>,
     /// What has happened, as one or two sentences.
     pub message: String,
+    /// What an operator can do about it, if that is known.
+    pub remedy: Option<String>,
 }
 
 /// Where a topic keeps its records.

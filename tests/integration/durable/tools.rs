@@ -347,7 +347,7 @@ fn flip_inside_a_chunk_loses_only_that_chunk_which_groups_see_as_a_gap() -> Test
         }
         let damaged = directory_with(&bytes);
         let error = Broker::open(&damaged).unwrap_err().to_string();
-        assert!(error.contains("Directory::salvage"), "{error}");
+        assert!(error.contains("salvage the directory"), "{error}");
 
         let target = new_directory();
         let report = Directory::salvage(&damaged, &target, |_| {})?;
@@ -566,7 +566,10 @@ fn random_bit_flips_are_refused_and_salvaged() -> TestResult {
             assert_is_sample(&damaged)?;
             continue;
         };
-        assert!(error.to_string().contains("Directory::salvage"), "{error}");
+        assert!(
+            error.to_string().contains("salvage the directory"),
+            "{error}"
+        );
         refused += 1;
 
         let target = new_directory();

@@ -4,8 +4,6 @@ use std::process::ExitCode;
 
 use ringlog::{Error, StorageErrorKind};
 
-use crate::text;
-
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
 /// An exit status. The help has their meanings.
@@ -41,7 +39,7 @@ impl Failure {
     pub(crate) fn new(status: Status, message: impl AsRef<str>) -> Self {
         Self {
             status,
-            message: text::name_commands(message.as_ref()),
+            message: message.as_ref().into(),
             hints: Vec::new(),
         }
     }
@@ -70,6 +68,8 @@ impl From<Error> for Failure {
                     .hint("--dir takes the directory that the program passes to `Broker::open`."),
                 StorageErrorKind::Locked => failure(Status::Unreachable)
                     .hint("Stop the program that uses it, or reach its console with --url."),
+                StorageErrorKind::DiskFull => failure(Status::Failed)
+                    .hint("Make room on that disk, or put the directory on another disk."),
                 StorageErrorKind::Corrupt
                 | StorageErrorKind::Truncated
                 | StorageErrorKind::UnknownVersion => failure(Status::Unhealthy),

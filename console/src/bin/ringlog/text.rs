@@ -54,7 +54,7 @@ pub(crate) fn payload(payload: &Payload) -> String {
         Payload::Json(value) => value.to_string(),
         Payload::Truncated(start) => format!("{start}... (truncated)"),
         Payload::Bytes { hex, len, .. } => format!("({}) {hex}", count(*len, "byte")),
-        Payload::Unavailable(reason) => format!("({})", name_commands(reason)),
+        Payload::Unavailable(reason) => format!("({reason})"),
         _ => "(a payload in an unknown format)".into(),
     }
 }
@@ -72,11 +72,6 @@ pub(crate) fn quote(word: &str) -> String {
 
 pub(crate) fn quote_path(path: &Path) -> String {
     quote(&path.to_string_lossy())
-}
-
-/// Replaces the method that the library's errors recommend with the command that calls it.
-pub(crate) fn name_commands(message: &str) -> String {
-    message.replace("`Directory::salvage`", "`ringlog salvage`")
 }
 
 /// Removes the token from any link to a console.

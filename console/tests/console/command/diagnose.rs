@@ -1,10 +1,14 @@
 //! `diagnose`.
 
+use std::io;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
 use ringlog::admin::Admin;
+use ringlog::config::BrokerConfig;
+use ringlog::durable::StorageConfig;
+use ringlog::testing::SimulatedDisk;
 use ringlog::{Broker, GroupConfig, Order};
 use ringlog_console::{Access, Console, Permission};
 
@@ -24,7 +28,12 @@ fn hung_handler_is_found_by_watching_and_named_as_the_start_of_backpressure() {
         .prints("Member `worker` has had record 0@0 in flight")
         .prints("Backpressure starts here")
         .prints("restart the program")
+        .prints("A restart loses what is in memory: 2 unsettled records of topic `t`.")
         .prints("Try: ringlog tail --partition 0 --from 0 -n 1 t");
+
+    let mut viewer = program.command("diagnose");
+    let printed = viewer.env("RINGLOG_TOKEN", VIEW_TOKEN).exits(UNHEALTHY);
+    printed.prints("restart the program").omits("ringlog tail");
 }
 
 #[test]
@@ -73,12 +82,22 @@ fn failing_key_is_quoted_only_for_a_token_that_may_read_it() {
     let printed = program.command("diagnose t g").succeeds();
     printed
         .prints("Key `x` has 1 waiting record. Record 0@0 has failed 1 time: it is down")
-        .prints("Try: ringlog retries t g");
+        .prints("Try: ringlog retries t g")
+        .prints("Once the cause is fixed: ringlog retry-now t g 0@0");
 
     let mut viewer = program.command("diagnose t g");
     let printed = viewer.env("RINGLOG_TOKEN", VIEW_TOKEN).succeeds();
     printed.prints("waits for a retry").prints("may not read");
     assert!(!printed.stdout.contains("it is down"));
+}
+
+#[test]
+fn dead_letters_are_quoted_with_the_command_that_redrives_them() {
+    let printed = Program::shop().command("diagnose").exits(UNHEALTHY);
+
+    printed
+        .prints("The oldest dead letter failed with: the endpoint is down")
+        .prints("Once the cause is fixed: ringlog redrive --all orders billing");
 }
 
 #[test]
@@ -125,7 +144,7 @@ fn failure_of_the_storage_comes_first() {
     publish(&topic, ["not a number"]);
     program.broker.close();
 
-    let broker = ringlog::Broker::open(program.directory()).unwrap();
+    let broker = Broker::open(program.directory()).unwrap();
     let numbers = ringlog::TopicConfig::<u32>::new().durable();
     let topic = broker
         .create_topic("t", numbers.replace_stored_settings())
@@ -139,4 +158,69 @@ fn failure_of_the_storage_comes_first() {
     assert_eq!(report["healthy"], false);
     assert_eq!(report["findings"][0]["kind"], "storage_failed");
     assert_eq!(report["findings"][1]["kind"], "stalled");
+}
+
+#[test]
+fn full_disk_is_explained_with_its_remedy_and_the_cost_of_a_restart() {
+    let disk = SimulatedDisk::new(0);
+    let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new()).unwrap();
+    let program = Program::serve(broker, tempfile::tempdir().unwrap(), Duration::MAX);
+
+    let stored = program.topic("stored", config().durable());
+    let group = stored.group("g", GroupConfig::earliest()).unwrap();
+    let _consumer = group.consumer("worker").unwrap();
+    stored.flush().unwrap();
+
+    let volatile = program.topic("volatile", config());
+    let paused = volatile.group("g", GroupConfig::earliest()).unwrap();
+    paused.pause();
+    publish(&volatile, ["a", "b", "c"]);
+
+    disk.fail_with(io::ErrorKind::StorageFull);
+    publish(&stored, ["a"]);
+    assert!(stored.flush().is_err());
+
+    let printed = program.command("diagnose").exits(UNHEALTHY);
+    printed
+        .prints("The storage has a problem. The disk is full")
+        .prints("Make room on that disk, and restart the program.")
+        .prints("A restart loses what is in memory: 3 unsettled records of topic `volatile`.")
+        .prints("Group `stored/g` is stalled")
+        .omits("ringlog groups stored g");
+
+    for line in ["topics", "groups"] {
+        let printed = program.command(line).succeeds();
+        printed.notes("The disk is full").notes("ringlog diagnose");
+    }
+}
+
+#[test]
+fn damage_is_reported_even_after_the_group_has_skipped_it() {
+    let mut program = Program::durable();
+    publish_around_marker(&program.topic("t", config().durable()));
+    program.stop();
+
+    let storage = StorageConfig::new(program.directory()).cache_bytes(0);
+    let broker = Broker::open_with_config(storage, BrokerConfig::new()).unwrap();
+    let program = Program::serve(broker, program.root, Duration::MAX);
+    let topic = program.topic("t", config().durable());
+    program.damage_marker();
+
+    let group = topic.group("g", GroupConfig::earliest()).unwrap();
+    let mut consumer = group.consumer("worker").unwrap();
+    consumer.recv(1).unwrap().ack().unwrap();
+    assert!(consumer.recv(1).is_err());
+
+    let check = || {
+        let printed = program.command("diagnose").exits(UNHEALTHY);
+        printed
+            .prints("The program cannot start again on a damaged directory.")
+            .prints("Try: ringlog --dir DIRECTORY salvage NEW_DIRECTORY");
+        assert_eq!(printed.stdout.matches("has a problem").count(), 1);
+        printed
+    };
+    check().prints("Delivery has stopped at record 0@1.");
+
+    program.command("seek t g --to latest --yes").succeeds();
+    check().prints("A read has found damage in the data file.");
 }

@@ -115,55 +115,45 @@ fn mistakes_and_failures_create_no_directory() {
 fn copy_that_cannot_be_written_is_removed() {
     let shop = stopped_shop();
 
-    for name in ["backup", "salvage"] {
+    for line in ["backup new", "salvage new", "compact"] {
         let mut shell = std::process::Command::new("sh");
-        let script = r#"trap "" XFSZ; ulimit -f 1; exec "$0" --dir data --yes "$1" new"#;
-        shell.args(["-c", script, env!("CARGO_BIN_EXE_ringlog"), name]);
+        let script = r#"trap "" XFSZ; ulimit -f 1; exec "$0" --dir data --yes $1"#;
+        shell.args(["-c", script, env!("CARGO_BIN_EXE_ringlog"), line]);
 
-        shell.current_dir(&shop.root).exits(1).notes("disk is full");
+        let printed = shell.current_dir(&shop.root).exits(1);
+        printed.notes("disk is full").notes("another disk");
         assert_eq!(entries(shop.root.path()), ["data"]);
     }
 }
 
 #[test]
 fn damage_is_found_by_verify_and_salvage_reports_the_loss() {
-    const MARKER: &str = "Zq8#kV2!xW9$";
-
     let mut program = Program::durable();
-    let topic = program.topic("t", config().durable());
-    for value in ["first", MARKER, "last"] {
-        publish(&topic, [value]);
-        topic.flush().unwrap();
-    }
+    publish_around_marker(&program.topic("t", config().durable()));
     let intact = program.topic("intact", config().durable());
     publish(&intact, ["kept"]);
     program.stop();
-
-    let mut bytes = fs::read(program.data_file()).unwrap();
-    for start in 0..bytes.len() {
-        if bytes[start] == b'Z' && bytes[start..].starts_with(MARKER.as_bytes()) {
-            bytes[start] ^= 1;
-        }
-    }
-    fs::write(program.data_file(), bytes).unwrap();
+    program.damage_marker();
 
     for line in ["verify", "topics", "compact --yes"] {
         let printed = program.command(line).exits(UNHEALTHY);
         printed.notes("ringlog --dir data salvage NEW_DIRECTORY");
+        printed.notes("a checksum does not match");
         assert!(!printed.stderr.contains("::"), "{printed:?}");
     }
     let verdict = program.command("verify --json").exits(UNHEALTHY);
     assert_eq!(verdict.json()["intact"], false);
 
     let salvage = program.command("salvage new --yes").exits(PARTIAL);
-    salvage.prints("Topic `t` has lost");
+    salvage.prints("Topic `t` has lost record 0@1.");
     let report = program.command("salvage other -y --json").exits(PARTIAL);
     assert_eq!(report.json()["lost_records"][0]["topic"], "t");
 
     let run = |line| in_directory(&program.root.path().join("new"), line).succeeds();
     run("verify").prints("no damage");
     run("tail intact").prints("kept");
-    run("tail t").prints("a salvage has not found them)");
+    run("tail t")
+        .prints("(the record at offset 1 cannot be read: the data was lost before a salvage)");
 }
 
 #[test]

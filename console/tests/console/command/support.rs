@@ -1,5 +1,7 @@
 //! A program to work on, and running the command.
 
+use std::fs::{self, File};
+use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -89,6 +91,12 @@ impl Printed {
     }
 
     #[track_caller]
+    pub(super) fn omits(&self, text: &str) -> &Self {
+        assert!(!self.stdout.contains(text), "{text:?} in {self:#?}");
+        self
+    }
+
+    #[track_caller]
     pub(super) fn notes(&self, text: &str) -> &Self {
         assert!(self.stderr.contains(text), "no {text:?} in {self:#?}");
         self
@@ -119,6 +127,17 @@ pub(super) fn config() -> TopicConfig<String> {
 pub(super) fn publish(topic: &Topic<String>, values: impl IntoIterator<Item = impl ToString>) {
     for value in values {
         topic.try_publish(value.to_string()).unwrap();
+    }
+}
+
+/// A value that compression leaves as it is, so that it can be found in a data file.
+const MARKER: &str = "Zq8#kV2!xW9$";
+
+/// Stores three records, of which [`Program::damage_marker`] damages the second.
+pub(super) fn publish_around_marker(topic: &Topic<String>) {
+    for value in ["first", MARKER, "last"] {
+        publish(topic, [value]);
+        topic.flush().unwrap();
     }
 }
 
@@ -211,6 +230,19 @@ impl Program {
 
     pub(super) fn data_file(&self) -> PathBuf {
         self.directory().join("ringlog.redb")
+    }
+
+    /// Flips a bit in each copy of the marker, in place.
+    pub(super) fn damage_marker(&self) {
+        let bytes = fs::read(self.data_file()).unwrap();
+        let mut file = File::options().write(true).open(self.data_file()).unwrap();
+
+        for (start, &byte) in bytes.iter().enumerate() {
+            if byte == b'Z' && bytes[start..].starts_with(MARKER.as_bytes()) {
+                file.seek(SeekFrom::Start(start as u64)).unwrap();
+                file.write_all(&[byte ^ 1]).unwrap();
+            }
+        }
     }
 
     /// Returns a command for this program. Its relative paths are next to the program's directory.

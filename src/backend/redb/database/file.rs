@@ -230,8 +230,7 @@ impl DataFile {
         }
 
         let details = format!("the checksum of the page at byte {offset} does not match");
-        self.count_error();
-        Err(self.fail(self.error(StorageErrorKind::Corrupt, details)))
+        Err(self.fail(self.record_damage(details)))
     }
 
     fn read_backend(&self, offset: u64, out: &mut [u8]) -> Result<(), StorageError> {
@@ -270,7 +269,7 @@ impl DataFile {
     ) -> Result<R, StorageError> {
         let error = match contain(operation) {
             Some(Ok(result)) => return Ok(result),
-            Some(Err(error)) => self.error(classify(&error), error),
+            Some(Err(error)) => self.error(classify(&error), describe(&error)),
             None => self.error(StorageErrorKind::Corrupt, "the database panicked"),
         };
 
@@ -281,7 +280,15 @@ impl DataFile {
         StorageError::damaged(kind, format_args!("{}: {details}", self.name))
     }
 
-    pub(super) fn count_error(&self) {
+    /// Notes in the stats that a checksum does not match, and returns the error.
+    pub(super) fn record_damage(&self, details: impl Display) -> StorageError {
+        self.count_error();
+        self.stats.0.lock().damaged = true;
+
+        self.error(StorageErrorKind::Corrupt, details)
+    }
+
+    fn count_error(&self) {
         self.stats.0.lock().errors += 1;
     }
 
@@ -411,6 +418,17 @@ fn classify(error: &redb::Error) -> StorageErrorKind {
             StorageErrorKind::Truncated
         }
         _ => StorageErrorKind::Corrupt,
+    }
+}
+
+/// Returns redb's message, unless it means nothing to someone who does not know redb.
+fn describe(error: &redb::Error) -> String {
+    match error {
+        redb::Error::Corrupted(message) if message.starts_with("Primary is corrupted") => {
+            "a checksum does not match".into()
+        }
+        redb::Error::Corrupted(message) => message.clone(),
+        _ => error.to_string(),
     }
 }
 

@@ -320,13 +320,9 @@ impl OpenDatabase {
     fn verify_row<'a>(&self, key: &'a [u8], stored: &'a [u8]) -> Row<'a> {
         let value = match Frame::decode(stored) {
             Some(frame) if frame.key == key => Ok(frame.value),
-            _ => {
-                self.file.count_error();
-                Err(self.file.error(
-                    StorageErrorKind::Corrupt,
-                    "the checksum of a row does not match",
-                ))
-            }
+            _ => Err(self
+                .file
+                .record_damage("the checksum of a row does not match")),
         };
 
         Row {

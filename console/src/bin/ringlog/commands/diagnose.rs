@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use indicatif::HumanCount;
-use ringlog::admin::{Admin, DelayedKey, GroupSummary, Health, Overview, StallCause};
+use ringlog::admin::{Admin, BackendKind, DelayedKey, GroupSummary, Health, Overview, StallCause};
 use ringlog::stats::{BrokerState, Retry};
 use ringlog::time::Timestamp;
 use ringlog::{Position, StorageErrorKind};
@@ -24,7 +24,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The most groups that get details, which take further calls, and that people are shown.
 const MAX_GROUPS: usize = 20;
-/// The most failing keys or records that are quoted for a group.
+/// The most failing keys, records or losses that a finding lists.
 const MAX_EXAMPLES: usize = 3;
 
 #[derive(clap::Args)]
@@ -66,6 +66,11 @@ struct Finding {
     details: Vec<String>,
     /// The commands to try next.
     next: Vec<String>,
+    /// The commands that repeat failed records, once the cause of their failure is fixed.
+    repairs: Vec<String>,
+    /// Whether the advice is to restart the program.
+    #[serde(skip)]
+    needs_restart: bool,
 }
 
 impl Finding {
@@ -74,9 +79,11 @@ impl Finding {
             kind,
             topic: None,
             group: None,
-            message: text::name_commands(message),
+            message: message.into(),
             details: Vec::new(),
             next: Vec::new(),
+            repairs: Vec::new(),
+            needs_restart: false,
         }
     }
 }
@@ -95,6 +102,12 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
     findings.extend(examine_groups(&watched, target));
     findings.extend(examine_topics(args, &watched.overview, target));
     findings.sort_by_key(|finding| finding.kind);
+
+    if let Some(finding) = findings.iter_mut().find(|finding| finding.needs_restart) {
+        // The records that would be lost can be in topics that were not examined.
+        let whole = pages::overview(target, None)?;
+        finding.details.extend(describe_restart_loss(&whole));
+    }
 
     let is_healthy = findings.iter().all(|finding| finding.kind > Kind::Stalled);
     if out.is_json() {
@@ -166,20 +179,16 @@ fn examine_broker(overview: &Overview) -> Vec<Finding> {
     for problem in &overview.problems {
         let message = format!("The storage has a problem. {}", problem.message);
         let mut finding = Finding::new(Kind::StorageFailed, &message);
+        finding.details.extend(problem.remedy.clone());
 
         match problem.kind {
-            Some(StorageErrorKind::DiskFull) => {
-                let advice =
-                    "Make room on that disk, and restart the program. What was stored is intact.";
-                finding.details.push(advice.into());
-            }
-            Some(StorageErrorKind::Corrupt | StorageErrorKind::Truncated) => {
-                let advice = "Stop the program first. These commands work on its directory.";
-                finding.details.push(advice.into());
-                finding.next = vec![
-                    "ringlog --dir DIRECTORY verify".into(),
-                    "ringlog --dir DIRECTORY salvage NEW_DIRECTORY".into(),
-                ];
+            Some(StorageErrorKind::DiskFull) => finding.needs_restart = true,
+            // Corrupt data on a server has no remedy.
+            Some(StorageErrorKind::Corrupt | StorageErrorKind::Truncated)
+                if problem.remedy.is_some() =>
+            {
+                finding.needs_restart = true;
+                finding.next = vec!["ringlog --dir DIRECTORY salvage NEW_DIRECTORY".into()];
             }
             _ => {}
         }
@@ -197,6 +206,44 @@ fn examine_broker(overview: &Overview) -> Vec<Finding> {
         findings.push(Finding::new(Kind::RolledBack, text::ROLLED_BACK));
     }
     findings
+}
+
+/// Says which records exist only in the program's memory, if any do.
+fn describe_restart_loss(overview: &Overview) -> Option<String> {
+    let mut losses = Vec::new();
+
+    for topic in &overview.topics {
+        if topic.backend != BackendKind::Memory {
+            continue;
+        }
+
+        // The groups share their records, so a sum would count some of them several times.
+        let groups = || overview.groups.iter().filter(|it| it.topic == topic.name);
+        let unsettled = groups().map(|group| group.unacked).max().unwrap_or(0);
+        let dead_letters = groups().map(|group| group.dead_letters).sum();
+
+        for (number, noun) in [
+            (unsettled, "unsettled record"),
+            (topic.delayed, "delayed record"),
+            (dead_letters, "dead letter"),
+        ] {
+            if number > 0 {
+                losses.push(format!("{} of topic `{}`", count(number, noun), topic.name));
+            }
+        }
+    }
+
+    if losses.is_empty() {
+        return None;
+    }
+    if losses.len() > MAX_EXAMPLES {
+        losses.truncate(MAX_EXAMPLES);
+        losses.push("and more".into());
+    }
+    Some(format!(
+        "A restart loses what is in memory: {}.",
+        losses.join(", ")
+    ))
 }
 
 /// Reports the topics that explain a lack of deliveries, although no group does.
@@ -249,13 +296,20 @@ fn examine_groups(watched: &Watched, target: &Target) -> Vec<Finding> {
             continue;
         }
 
+        let mut may_read = true;
         if let Err(failure) = quote_errors(group, finding, target) {
+            may_read = failure.status != Status::NotAuthorized;
+
             finding.details.push(match failure.status {
                 Status::NotAuthorized => {
                     "This token may not read keys and errors, if there are any.".into()
                 }
                 _ => format!("The errors cannot be read: {}", failure.message),
             });
+        }
+
+        if may_read {
+            suggest_reads(group, finding, target);
         }
         suggest_commands(group, finding, target);
     }
@@ -304,6 +358,7 @@ fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
     if matches!(group.stall_cause, Some(StallCause::SlowHandler(_))) {
         let advice = "Nothing can interrupt a handler. If it stays hung, restart the program.";
         finding.details.push(advice.into());
+        finding.needs_restart = true;
     }
     if group.dead_letters > 0 && kind != Kind::DeadLetters {
         finding.details.push(format!("It has {dead_letters}."));
@@ -316,13 +371,18 @@ fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
 
 /// Adds the failing keys or records, and the oldest dead letter.
 fn quote_errors(group: &GroupSummary, finding: &mut Finding, target: &Target) -> Result<()> {
+    let name = GroupName::new(&group.topic, &group.name);
     let failures = describe_failures(group, target)?;
 
-    if !failures.is_empty() {
-        let name = GroupName::new(&group.topic, &group.name);
+    if let Some((position, _)) = failures.first() {
+        let names = [&*group.topic, &group.name, &position.to_string()];
+
         finding.next.push(name.suggest(target, "retries"));
-        finding.details.extend(failures);
+        finding.repairs.push(target.suggest("retry-now", &names));
     }
+    finding
+        .details
+        .extend(failures.into_iter().map(|(_, text)| text));
 
     if group.dead_letters > 0 {
         let page = target.call(&GetDeadLetters {
@@ -336,12 +396,14 @@ fn quote_errors(group: &GroupSummary, finding: &mut Finding, target: &Target) ->
             let detail = format!("The oldest dead letter failed with: {}", oldest.error);
             finding.details.push(detail);
         }
+        finding.repairs.push(name.suggest(target, "redrive --all"));
     }
     Ok(())
 }
 
-/// Describes the keys that have the most waiting records, or else the first such records.
-fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<String>> {
+/// Describes the keys that have the most waiting records, or else the first such records. Each
+/// description comes with the position of the record that has failed.
+fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<(Position, String)>> {
     if group.delayed_keys > 0 {
         let keys = target.call(&GetDelayedKeys {
             topic: group.topic.clone(),
@@ -349,7 +411,8 @@ fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<String
             limit: MAX_EXAMPLES,
         })?;
 
-        return Ok(keys.iter().map(describe_key).collect());
+        let describe = |key: &DelayedKey| (key.oldest.position, describe_key(key));
+        return Ok(keys.iter().map(describe).collect());
     }
 
     // In partition order, a record that has failed is not counted as waiting.
@@ -361,7 +424,8 @@ fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<String
         limit: MAX_EXAMPLES,
     })?;
 
-    Ok(retries.iter().map(describe_failure).collect())
+    let describe = |retry: &Retry| (retry.position, describe_failure(retry));
+    Ok(retries.iter().map(describe).collect())
 }
 
 fn describe_key(key: &DelayedKey) -> String {
@@ -384,13 +448,10 @@ fn describe_failure(retry: &Retry) -> String {
     }
 }
 
-fn suggest_commands(group: &GroupSummary, finding: &mut Finding, target: &Target) {
+/// Suggests the commands that need the permission to read data.
+fn suggest_reads(group: &GroupSummary, finding: &mut Finding, target: &Target) {
     let name = GroupName::new(&group.topic, &group.name);
     let commands = &mut finding.next;
-
-    if finding.kind == Kind::Paused {
-        commands.push(name.suggest(target, "resume"));
-    }
 
     // This prints the record on which a handler hangs or keeps failing.
     if let Some(StallCause::SlowHandler(record) | StallCause::FailingRecord(record)) =
@@ -404,6 +465,15 @@ fn suggest_commands(group: &GroupSummary, finding: &mut Finding, target: &Target
 
     if group.dead_letters > 0 {
         commands.push(name.suggest(target, "dead-letters"));
+    }
+}
+
+fn suggest_commands(group: &GroupSummary, finding: &mut Finding, target: &Target) {
+    let name = GroupName::new(&group.topic, &group.name);
+    let commands = &mut finding.next;
+
+    if finding.kind == Kind::Paused {
+        commands.push(name.suggest(target, "resume"));
     }
     if finding.kind <= Kind::NoProgress || commands.is_empty() {
         commands.push(name.suggest(target, "groups"));
@@ -425,6 +495,9 @@ fn print(findings: &[Finding], out: &Output) {
         }
         for command in &finding.next {
             out.line(&format!("  Try: {command}"));
+        }
+        for command in &finding.repairs {
+            out.line(&format!("  Once the cause is fixed: {command}"));
         }
         out.line("");
     }

@@ -1,6 +1,8 @@
 //! `topics` and `groups`.
 
-use ringlog::admin::{GroupDescription, GroupSummary, Health, TopicDescription, TopicSummary};
+use ringlog::admin::{
+    GroupDescription, GroupSummary, Health, Overview, TopicDescription, TopicSummary,
+};
 use serde_json::json;
 
 use super::group_name::GroupName;
@@ -40,8 +42,9 @@ pub(crate) fn topics(args: &TopicsArgs, target: &Target, out: &Output) -> Result
         return Ok(Status::Success);
     }
 
-    let all = pages::overview(target, None)?.topics;
-    args.limit.show(&all, out, |topics| {
+    let overview = pages::overview(target, None)?;
+    let all = &overview.topics;
+    args.limit.show(all, out, |topics| {
         if out.is_json() {
             out.json(&json!({ "topics": topics, "total": all.len() }));
         } else if topics.is_empty() {
@@ -50,7 +53,38 @@ pub(crate) fn topics(args: &TopicsArgs, target: &Target, out: &Output) -> Result
             print_topics(topics, out);
         }
     });
+
+    note_trouble(&overview, target, out);
     Ok(Status::Success)
+}
+
+/// Mentions what a table does not explain: failures of the storage, and stalled groups.
+fn note_trouble(overview: &Overview, target: &Target, out: &Output) {
+    if out.is_json() {
+        return;
+    }
+
+    let problem = overview.problems.first();
+    if let Some(problem) = problem {
+        out.note(&problem.message);
+    }
+
+    let has_stalled = overview
+        .groups
+        .iter()
+        .any(|it| it.health == Health::Stalled);
+    match target.kind {
+        Kind::Console(_) if has_stalled || problem.is_some() => {
+            out.note(&format!(
+                "To see what is wrong: {}",
+                target.suggest("diagnose", &[])
+            ));
+        }
+        Kind::Directory { .. } if has_stalled => {
+            out.note("The program is not running, so nothing is delivered.");
+        }
+        _ => {}
+    }
 }
 
 fn print_topics(topics: &[TopicSummary], out: &Output) {
@@ -119,16 +153,7 @@ pub(crate) fn groups(args: &GroupsArgs, target: &Target, out: &Output) -> Result
         }
     });
 
-    let has_stalled = overview
-        .groups
-        .iter()
-        .any(|it| it.health == Health::Stalled);
-    if !out.is_json() && (has_stalled || !overview.problems.is_empty()) {
-        out.note(&match target.kind {
-            Kind::Console(_) => format!("To see why: {}", target.suggest("diagnose", &[])),
-            Kind::Directory { .. } => "The program is not running, so nothing is delivered.".into(),
-        });
-    }
+    note_trouble(&overview, target, out);
     Ok(Status::Success)
 }
 
@@ -165,7 +190,7 @@ fn print_group(group: &GroupDescription, out: &Output) {
     let summary = &group.summary;
     print_groups(std::slice::from_ref(summary), out);
     out.line("");
-    out.line(&text::name_commands(&summary.reason));
+    out.line(&summary.reason);
 
     for upstream in &summary.after {
         out.line(&format!("It runs after group `{upstream}`."));

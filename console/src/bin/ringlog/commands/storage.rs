@@ -1,5 +1,6 @@
 //! `verify`, `backup`, `salvage` and `compact`.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -152,15 +153,20 @@ fn describe_losses(report: &SalvageReport) -> Vec<String> {
     let mut losses = Vec::new();
 
     for lost in &report.lost_records {
-        let offsets = &lost.offsets;
-        losses.push(format!(
-            "Topic `{}` has lost {} in partition {}: offsets {} to {}.",
-            lost.topic,
-            count(offsets.end - offsets.start, "record"),
-            lost.partition,
-            offsets.start,
-            offsets.end - 1
-        ));
+        let Range { start, end } = lost.offsets;
+        let partition = lost.partition;
+
+        let records = match end - start {
+            1 => format!("record {partition}@{start}"),
+            number => {
+                let records = count(number, "record");
+                format!(
+                    "{records}, from {partition}@{start} to {partition}@{}",
+                    end - 1
+                )
+            }
+        };
+        losses.push(format!("Topic `{}` has lost {records}.", lost.topic));
     }
     for (group, number) in &report.lost_dead_letters {
         let lost = count(*number, "dead letter");
@@ -178,7 +184,8 @@ fn describe_losses(report: &SalvageReport) -> Vec<String> {
     for topic in &report.renamed_topics {
         losses.push(format!(
             "A topic has lost its name and settings, and is now `{topic}`. \
-             The program must declare it with `replace_stored_settings`."
+             To read its records, the program must declare a topic of that name, with \
+             `replace_stored_settings`."
         ));
     }
     losses
