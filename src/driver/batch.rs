@@ -560,7 +560,6 @@ impl<T: 'static> Batch<'_, T> {
     }
 }
 
-/// What `Consumer::run` needs in order to call its handler for borrowed records.
 /// Spans.
 impl<T: 'static> Batch<'_, T> {
     /// Creates a span in which to process the whole batch. A batch handler already runs in one.
@@ -625,6 +624,7 @@ impl<T: 'static> Batch<'_, T> {
     }
 }
 
+/// What `Consumer::run` needs in order to call its handler for borrowed records.
 #[cfg(feature = "async")]
 impl<T: 'static> Batch<'_, T> {
     #[inline]
