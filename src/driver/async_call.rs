@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use super::handler::{
-    action_for, call, defers_failure, poll_call, record_span, watch_for_interruption,
+    action_for, call, defers_failure, poll_call, span_for_record, watch_for_interruption,
 };
 use super::owned_record::OwnedRecord;
 use super::partition_reader::PartitionReader;
@@ -69,7 +69,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
         if group.settings.window.lease.is_some() {
             self.deadline = deadline_of(reader.held_record(record.offset()), group);
         }
-        self.span = record_span(group, member, record);
+        self.span = span_for_record(group, member, record);
 
         let create_future = || {
             let record = OwnedRecord::new(record, topic.clone());
@@ -77,7 +77,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
             Ok(())
         };
         let (result, is_interrupted) =
-            watch_for_interruption(member, || self.span.call(|| call(create_future)));
+            watch_for_interruption(member, || self.span.trace_call(|| call(create_future)));
         self.is_interrupted = is_interrupted;
 
         if result.is_err() {
@@ -97,7 +97,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
         cx: &mut Context<'_>,
     ) -> Poll<CallEnd> {
         if self.deadline != NO_DEADLINE && self.has_expired(record, group) {
-            self.span.expire();
+            self.span.mark_expired();
             self.clear();
             return Poll::Ready(CallEnd::LeaseExpired);
         }
@@ -121,7 +121,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
 
         let result = ready!(progress);
         if let Err(failure) = &result {
-            self.span.fail(failure);
+            self.span.mark_failed(failure);
         }
 
         let end = CallEnd::returned(result, member, self.is_interrupted);

@@ -288,8 +288,9 @@ impl<'a, T: 'static> Batch<'a, T> {
             let (result, is_interrupted) =
                 deadlock::while_handling(held, deadlock::BLOCKING, || {
                     let _scope = Scope::enter(&mut worker);
-                    let span = handler::record_span(&self.partition_reader.group, member, record);
-                    let call = || span.call(|| handler::call(|| handler(record)));
+                    let span =
+                        handler::span_for_record(&self.partition_reader.group, member, record);
+                    let call = || span.trace_call(|| handler::call(|| handler(record)));
 
                     handler::watch_for_interruption(member, call)
                 });
@@ -608,14 +609,14 @@ impl<T: 'static> Batch<'_, T> {
     #[cfg(feature = "tracing")]
     pub fn span_of(&self, record: Record<'_, T>) -> tracing::Span {
         let PartitionReader { group, worker, .. } = &*self.partition_reader;
-        handler::record_span(group, &worker.member, record).into_inner()
+        handler::span_for_record(group, &worker.member, record).into_inner()
     }
 
     #[inline]
     pub(super) fn new_span(&self) -> trace::Span {
         let PartitionReader { group, worker, .. } = &*self.partition_reader;
 
-        group.topic.tracer.batch_span(|| {
+        group.topic.tracer.span_for_batch(|| {
             let first = self.iter().next().expect("a batch is never empty");
             let values = self.iter().map(|record| record.value() as &dyn Any);
 

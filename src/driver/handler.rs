@@ -38,13 +38,13 @@ pub(super) fn poll_call(
 
 /// Returns the span in which `member` processes one record.
 #[inline]
-pub(super) fn record_span<T: 'static>(
+pub(super) fn span_for_record<T: 'static>(
     group: &GroupState,
     member: &Member,
     record: Record<'_, T>,
 ) -> trace::Span {
     let tracer = &group.topic.tracer;
-    tracer.record_span(|| describe(member, record, 1), record.value())
+    tracer.span_for_record(|| describe(member, record, 1), record.value())
 }
 
 /// Returns the fields for the span of a handler call with `count` records.

@@ -8,7 +8,7 @@ use std::task::Waker;
 use super::batch::Batch;
 use super::current::{Current, Scope};
 use super::fetch::Fetcher;
-use super::handler::{action_for, call, record_span};
+use super::handler::{action_for, call, span_for_record};
 use super::no_records::NoRecords;
 use super::record::Record;
 use crate::executor::{Alarm, Job, Scheduler, Step, Turn};
@@ -99,7 +99,7 @@ fn handle_with_checks<T: 'static>(
         }
 
         let result = if has_spans {
-            record_span(&context.group, member, record).call(|| call(|| handler(record)))
+            span_for_record(&context.group, member, record).trace_call(|| call(|| handler(record)))
         } else {
             call(|| handler(record))
         };
@@ -133,7 +133,7 @@ where
         let timed_turn = turn.map(|turn| (turn, member.runtime.clock.now()));
 
         let span = batch.new_span();
-        let result = span.call(|| call(|| (self.0)(&batch)));
+        let result = span.trace_call(|| call(|| (self.0)(&batch)));
 
         // If the batch is fenced, the group has already decided what happens to its records.
         let _ = match result {

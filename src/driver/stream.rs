@@ -377,7 +377,7 @@ impl<T: 'static> Delivery<T> {
     /// ```
     pub fn span(&self) -> tracing::Span {
         let member = &self.receipt.worker().member;
-        handler::record_span(self.receipt.group(), member, self.record.as_record()).into_inner()
+        handler::span_for_record(self.receipt.group(), member, self.record.as_record()).into_inner()
     }
 }
 

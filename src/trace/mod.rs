@@ -1,11 +1,13 @@
 //! Events and spans for the `tracing` feature. The crate's documentation lists them.
-//! [`Histograms`] follow the same rules for the `metrics` feature and its recorder.
 //!
 //! Without the feature, every function here is empty and every type has no size, so callers need no
 //! `cfg`.
 //!
 //! A subscriber is user code, so callers must hold no lock and no unpublished claim. This module
 //! contains the subscriber's panics, keeps it from recursing, and keeps it off the timer thread.
+//!
+//! [`Histograms`] are here too. They depend on the `metrics` feature in the same way, and their
+//! recorder is also user code.
 #![cfg_attr(
     not(feature = "tracing"),
     allow(unused, reason = "the function bodies are absent")

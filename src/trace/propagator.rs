@@ -26,7 +26,8 @@ const MAX_LINKS: usize = 128;
 ///
 /// # Examples
 ///
-/// This propagator uses the W3C `traceparent` header, with `tracing-opentelemetry` 0.34:
+/// This propagator uses the W3C `traceparent` header, with `tracing-opentelemetry` 0.34. ringlog
+/// does not depend on that crate, so the example runs in the repository's tests instead of here.
 ///
 /// ```ignore
 #[doc = include_str!("../../docs/propagator.rs")]
@@ -35,7 +36,7 @@ pub trait Propagator: Send + Sync + 'static {
     /// Adds the context of the current span to `headers`, which are those of a new message.
     ///
     /// A header is omitted if its value is empty or longer than 8 KiB, or if a remote topic could
-    /// not carry that value.
+    /// not carry that value, for example because it has a line break.
     fn inject(&self, headers: &mut HashMap<String, String>);
 
     /// Makes the context in `headers`, if there is one, the parent of `span`. The span has not been
@@ -133,5 +134,8 @@ fn is_portable(value: &str) -> bool {
     let has_valid_len = (1..=MAX_VALUE_LEN).contains(&value.len());
     let is_one_trimmed_line = !value.contains(['\r', '\n']) && value.trim() == value;
 
-    has_valid_len && is_one_trimmed_line && !value.contains("Nats-Msg-Id")
+    // A remote topic refuses this text in any header, because the server deduplicates by it.
+    let mentions_message_id = value.contains("Nats-Msg-Id");
+
+    has_valid_len && is_one_trimmed_line && !mentions_message_id
 }

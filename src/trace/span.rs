@@ -65,7 +65,7 @@ impl Tracer {
 
     /// Returns the span for one record. Calls `describe` only if a subscriber may want it.
     #[inline]
-    pub(crate) fn record_span<'a>(
+    pub(crate) fn span_for_record<'a>(
         &self,
         describe: impl FnOnce() -> Call<'a>,
         value: &dyn Any,
@@ -82,7 +82,7 @@ impl Tracer {
 
     /// Returns the span for a batch. Calls `describe` only if a subscriber may want it.
     #[inline]
-    pub(crate) fn batch_span<'a, I: Iterator<Item = &'a dyn Any>>(
+    pub(crate) fn span_for_batch<'a, I: Iterator<Item = &'a dyn Any>>(
         &self,
         describe: impl FnOnce() -> (Call<'a>, I),
     ) -> Span {
@@ -100,6 +100,8 @@ impl Tracer {
         Span::default()
     }
 
+    /// Creates the kind of span that the topic uses.
+    ///
     /// `connect` relates the span to those of the publishers. That must happen before the span is
     /// entered, because its trace cannot change afterwards.
     #[cfg(feature = "tracing")]
@@ -136,13 +138,13 @@ impl Span {
 
     /// Runs a handler inside the span, and marks the span if it fails.
     #[inline]
-    pub(crate) fn call(
+    pub(crate) fn trace_call(
         &self,
         handler: impl FnOnce() -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let result = self.in_scope(handler);
         if let Err(failure) = &result {
-            self.fail(failure);
+            self.mark_failed(failure);
         }
 
         result
@@ -150,7 +152,7 @@ impl Span {
 
     /// Marks the span as failed. Only a span with OpenTelemetry's attributes has these fields.
     #[inline]
-    pub(crate) fn fail(&self, failure: &Failure) {
+    pub(crate) fn mark_failed(&self, failure: &Failure) {
         #[cfg(feature = "tracing")]
         if let Some(span) = &self.inner.0 {
             emit(|| {
@@ -162,9 +164,9 @@ impl Span {
 
     /// Marks the span of a call that is dropped because its lease has expired.
     #[inline]
-    pub(crate) fn expire(&self) {
+    pub(crate) fn mark_expired(&self) {
         #[cfg(feature = "tracing")]
-        self.fail(&Failure::lease_expired());
+        self.mark_failed(&Failure::lease_expired());
     }
 
     /// Returns the span for the user's code to enter.
