@@ -219,6 +219,12 @@ impl MemberState {
         }
     }
 
+    /// Only the `metrics` feature measures members, so other builds need no check.
+    #[inline]
+    fn may_use_fast_path(&self) -> bool {
+        !(cfg!(feature = "metrics") && self.is_measured)
+    }
+
     /// Returns the delivery id of batches on the fast path, if this member has the permit.
     #[inline]
     pub(crate) fn permit(&self) -> Option<DeliveryId> {
@@ -551,8 +557,7 @@ impl Cursor {
         // A member that has just been forced off the fast path acquires under the lock once. This
         // guarantees progress when it is forced off every time.
         let wants_fast_path = !had_permit && max > 0 && !available.fills_batches();
-        let is_measured = cfg!(feature = "metrics") && caller.is_measured;
-        if wants_fast_path && !is_measured && !state.permit_taken {
+        if wants_fast_path && caller.may_use_fast_path() && !state.permit_taken {
             caller.permit = state.progress.reserve_fast_path(caller.member);
         }
 

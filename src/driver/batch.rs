@@ -746,10 +746,12 @@ impl<T: 'static> Batch<'_, T> {
         // Only a remote log has a session, and the loop need not look that up for each record.
         let is_remote = partition_reader.log.is_remote();
 
-        // The shortcut applies to the offsets below this one.
+        // The shortcut neither advances the gating sequence of the copies nor measures the ack.
         let settings = &partition_reader.group.settings;
-        let shortcut_end = if settings.window.keeps_copies() || settings.histograms.are_enabled() {
-            // Each ack must also advance the gating sequence of the copies, or be measured.
+        let needs_full_acks = settings.window.keeps_copies() || settings.is_measured();
+
+        // The shortcut applies to the offsets below this one.
+        let shortcut_end = if needs_full_acks {
             0
         } else {
             // The last ack must also end the delivery.

@@ -130,7 +130,7 @@ impl PartitionReader {
         let lease = group.settings.window.lease;
 
         let mut member = MemberState::new(worker.member.id);
-        member.is_measured = group.settings.histograms.are_enabled();
+        member.is_measured = group.settings.is_measured();
 
         Self {
             needs_checked_loop: has_max_age || reader.has_hazard(),
@@ -559,7 +559,7 @@ impl PartitionReader {
             self.borrow_later_pages();
         }
 
-        if self.group.settings.histograms.are_enabled() {
+        if self.group.settings.is_measured() {
             self.start_stopwatch();
         }
     }

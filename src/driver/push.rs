@@ -200,8 +200,8 @@ fn can_read_ahead(group: &GroupState) -> bool {
         return false;
     }
 
-    // The histograms measure a record from its own acquire.
-    if group.settings.histograms.are_enabled() {
+    // Each record needs a stopwatch that starts when it is acquired.
+    if group.settings.is_measured() {
         return false;
     }
 

@@ -4,9 +4,8 @@
 //! each settle reads and restarts it. The stopwatch has copies of the timestamps, because a receipt
 //! outlives the borrow of its records.
 //!
-//! A group with histograms uses neither the cursor's fast path nor the window's shortcuts for acks,
-//! so these need no checks. Its records are settled only by `InFlightBatch::settle` and
-//! `Consumer::ack_through`.
+//! The records of a [measured](crate::group::Settings::is_measured) group are settled only by
+//! `InFlightBatch::settle` and `Consumer::ack_through`, so no other code reads a stopwatch.
 //!
 //! # Invariants
 //!
@@ -141,7 +140,7 @@ impl Stopwatches {
         ack: impl FnOnce() -> Result<(), E>,
     ) -> Result<(), E> {
         #[cfg(feature = "metrics")]
-        if group.settings.histograms.are_enabled() {
+        if group.settings.is_measured() {
             let started = Vec::from_iter(self.started.lock().iter().filter_map(Weak::upgrade));
             let offsets = 0..last.offset.saturating_add(1);
 

@@ -77,6 +77,15 @@ impl<G> Settings<G> {
         !self.ephemeral && !self.has_generated_name
     }
 
+    /// Returns `true` if a driver must measure each delivery and each settle.
+    ///
+    /// Such a group uses none of the three ways to acknowledge a record directly on the cursor: the
+    /// fast path, the window's shortcut and reading ahead. Its stopwatches would miss those acks.
+    #[inline]
+    pub(crate) fn is_measured(&self) -> bool {
+        self.histograms.setting().is_some()
+    }
+
     /// Returns `true` if the group resumes from the user's offset store, whatever its topic stores.
     pub(crate) fn resumes_from_store(&self) -> bool {
         self.start == StartAt::Committed && self.store.is_some()

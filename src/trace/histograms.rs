@@ -34,11 +34,6 @@ impl Histograms {
     }
 
     #[inline]
-    pub(crate) fn are_enabled(&self) -> bool {
-        self.setting().is_some()
-    }
-
-    #[inline]
     pub(crate) fn needs_timestamps(&self) -> bool {
         #[cfg(feature = "metrics")]
         return self.publish_to_ack.is_some();
