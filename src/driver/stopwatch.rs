@@ -4,7 +4,7 @@
 //! each settle reads and restarts it. The stopwatch has copies of the timestamps, because a receipt
 //! outlives the borrow of its records.
 //!
-//! The records of a [measured](crate::group::Settings::is_measured) group are settled only by
+//! The records of a group for which `Settings::is_measured` holds are settled only by
 //! `InFlightBatch::settle` and `Consumer::ack_through`, so no other code reads a stopwatch.
 //!
 //! # Invariants
@@ -120,8 +120,8 @@ impl Stopwatches {
     fn add(&self, running: &Arc<Running>) {
         let mut started = self.started.lock();
 
-        // A stopwatch does not remove itself. Leaving half of the list free spreads the cost of
-        // this search over as many calls as it visits entries.
+        // A stopwatch does not remove itself, so the ended ones are removed when the list is full.
+        // At least half of the list is then left free, which keeps the amortized cost constant.
         if started.len() == started.capacity() {
             started.retain(|running| running.strong_count() > 0);
 
@@ -141,20 +141,10 @@ impl Stopwatches {
     ) -> Result<(), E> {
         #[cfg(feature = "metrics")]
         if group.settings.is_measured() {
-            let started = Vec::from_iter(self.started.lock().iter().filter_map(Weak::upgrade));
-            let offsets = 0..last.offset.saturating_add(1);
-
-            let mut readings = Vec::new();
-            for running in started.iter().filter(|r| r.partition == last.partition) {
-                let reading = running.read(group, offsets.clone());
-
-                // The ack does not concern a receipt that is fenced.
-                if !reading.in_flight.is_empty() {
-                    readings.push((running, reading));
-                }
-            }
-
+            // Afterwards, the window no longer knows which delivery had these records.
+            let readings = self.read_through(group, last);
             ack()?;
+
             for (running, reading) in readings {
                 running.record(group, reading, true);
             }
@@ -163,8 +153,31 @@ impl Stopwatches {
 
         ack()
     }
+
+    /// Reads the stopwatches of the deliveries that have a record in flight at or before `last`.
+    #[cfg(feature = "metrics")]
+    fn read_through(&self, group: &GroupState, last: Position) -> Vec<(Arc<Running>, Reading)> {
+        // A reading calls the clock, so the list must not stay locked (invariant 3).
+        let started = Vec::from_iter(self.started.lock().iter().filter_map(Weak::upgrade));
+        let offsets = 0..last.offset.saturating_add(1);
+
+        let mut readings = Vec::new();
+        for running in started {
+            if running.partition != last.partition {
+                continue;
+            }
+
+            // A receipt that is fenced has no record in flight, and the ack does not concern it.
+            let reading = running.read(group, offsets.clone());
+            if !reading.in_flight.is_empty() {
+                readings.push((running, reading));
+            }
+        }
+        readings
+    }
 }
 
+/// A stopwatch that has been started.
 struct Running {
     partition: u32,
     id: DeliveryId,
@@ -175,11 +188,12 @@ struct Running {
 struct State {
     /// The records that no settle has covered, with their timestamps.
     unsettled: BTreeMap<u64, Option<Timestamp>>,
-    /// When the delivery was acquired, or its previous settle has ended.
+    /// When the previous settle ended or, before the first one, when the delivery was acquired.
     since: Timestamp,
 }
 
-/// What is known just before a settle, which can run a dead-letter hook for any length of time.
+/// The state just before a settle. The settle can run a dead-letter hook, whose time must not count
+/// as the handler's.
 struct Reading {
     offsets: Range<u64>,
     /// Those of `offsets` that the group has not taken back.
@@ -224,13 +238,14 @@ impl Running {
             }
         }
 
+        // The time that the settle and the recorder have taken belongs to no record.
         let now = group.runtime().clock.now();
         self.state.lock().since = now;
     }
 }
 
 impl State {
-    /// Removes the unsettled records among `offsets`. Returns them with the start of their time.
+    /// Removes the unsettled records among `offsets`, and returns them together with `since`.
     fn take(&mut self, offsets: Range<u64>) -> (BTreeMap<u64, Option<Timestamp>>, Timestamp) {
         let mut taken = BTreeMap::new();
 
