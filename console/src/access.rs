@@ -58,6 +58,7 @@ impl Access {
         caller: impl Into<String>,
         permissions: impl IntoIterator<Item = Permission>,
     ) -> Self {
+        // This sorts the permissions and removes duplicates.
         let given: Vec<Permission> = permissions.into_iter().collect();
         let mut permissions = Permission::ALL.to_vec();
         permissions.retain(|permission| given.contains(permission));

@@ -148,7 +148,8 @@ impl BearerTokens {
         self
     }
 
-    /// The time that this takes does not depend on how much of a token is correct.
+    /// Returns the access of a token. The time that this takes does not depend on how much of the
+    /// token is correct.
     fn find(&self, candidate: &str) -> Option<&Access> {
         let matches = |token: &Token| token.0.as_bytes().ct_eq(candidate.as_bytes()).into();
         let (_, access) = self.grants.iter().find(|(token, _)| matches(token))?;

@@ -90,6 +90,7 @@ impl GetOverview {
         let groups = &mut overview.groups;
         groups.retain(|group| matches(&format!("{}/{}", group.topic, group.name)));
 
+        // A topic has the rank of its first group, and the topics without groups come last.
         let mut ranks = HashMap::new();
         for (rank, group) in groups.iter().enumerate() {
             ranks.entry(group.topic.as_str()).or_insert(rank);
@@ -98,9 +99,11 @@ impl GetOverview {
         topics.retain(|topic| ranks.contains_key(&*topic.name) || matches(&topic.name));
         topics.sort_by_cached_key(|topic| ranks.get(&*topic.name).copied().unwrap_or(usize::MAX));
 
-        let is_stalled = |health| health == Health::Stalled;
+        // The stalled groups come first, and are counted before the page is cut out.
+        let stalled_groups = groups.partition_point(|group| group.health == Health::Stalled);
+
         Ok(OverviewPage {
-            stalled_groups: groups.partition_point(|group| is_stalled(group.health)),
+            stalled_groups,
             total_groups: keep_page(groups, self.skip, self.limit),
             total_topics: keep_page(topics, self.skip, self.limit),
             overview,

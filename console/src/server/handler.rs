@@ -46,22 +46,30 @@ impl Handler {
 
         check_origin(&request.headers, &host)?;
         let route = self.routes.iter().find(|route| route.name == name);
-        let permission = route.map(|route| route.permission);
-        let access = self.authorize(&request.headers, permission)?;
 
-        let is_change = permission == Some(Permission::Change);
+        // This precedes the other refusals, so that a stranger learns nothing about the routes.
+        let needed = route.map(|route| route.permission);
+        let access = self.authorize(&request.headers, needed)?;
+
+        let Some(route) = route else {
+            return self.answer_without_route(name, &access, request);
+        };
+
+        let is_change = route.permission == Permission::Change;
         let method = if is_change { Method::POST } else { Method::GET };
-        let reply = match route {
-            None if name != "session" => not_found(),
-            _ if request.method != method => return Ok(wrong_method(&method)),
-            None => self.session(&access),
-            Some(route) if is_change => self.change(route, access, request, body).await?,
-            Some(route) => self.read(route, request).await?,
+        if request.method != method {
+            return Ok(wrong_method(&method));
+        }
+
+        let reply = if is_change {
+            self.change(route, access, request, body).await?
+        } else {
+            self.read(route, request).await?
         };
         Ok(reply.into_response())
     }
 
-    /// Enforces the access policy. Even a request that needs no particular permission must have one.
+    /// Enforces the access policy. If `needed` is `None`, any permission is enough.
     fn authorize(&self, headers: &HeaderMap, needed: Option<Permission>) -> Result<Access, Reply> {
         let access = catch_unwind(AssertUnwindSafe(|| self.policy.access(headers)));
         let access = access.map_err(|_| Reply::panicked("the access policy"))?;
@@ -80,11 +88,25 @@ impl Handler {
         Ok(access)
     }
 
-    fn session(&self, access: &Access) -> Reply {
-        Reply::output(&Session {
+    /// Only `session` has no route, because it describes the request and does not call the broker.
+    fn answer_without_route(
+        &self,
+        name: &str,
+        access: &Access,
+        request: &Parts,
+    ) -> Result<Response, Reply> {
+        if name != "session" {
+            return Err(not_found());
+        }
+        if request.method != Method::GET {
+            return Ok(wrong_method(&Method::GET));
+        }
+
+        let session = Session {
             permissions: access.permissions().to_vec(),
             backups: self.context.backup_directory.is_some(),
-        })
+        };
+        Ok(Reply::output(&session).into_response())
     }
 
     async fn read(self: &Arc<Self>, route: &Route, request: &Parts) -> Result<Reply, Reply> {

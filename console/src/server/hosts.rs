@@ -37,8 +37,8 @@ impl Hosts {
         };
 
         let matches = |allowed: &Authority| {
-            let has_port = allowed.port().is_none() || allowed.port_u16() == host.port_u16();
-            has_port && allowed.host().eq_ignore_ascii_case(host.host())
+            let port_matches = allowed.port().is_none() || allowed.port_u16() == host.port_u16();
+            port_matches && allowed.host().eq_ignore_ascii_case(host.host())
         };
         if !self.0.iter().any(matches) {
             let error = format!("the host `{host}` is not allowed; see `Console::allow_host`");
@@ -48,8 +48,8 @@ impl Hosts {
     }
 }
 
-/// HTTP/1 has the host in a header, and HTTP/2 in the URI. A request that has several must agree
-/// with itself.
+/// HTTP/1 has the host in a header, and HTTP/2 in the URI. If a request names several hosts,
+/// they must be the same.
 fn host_of(request: &Parts) -> Option<Authority> {
     let in_uri = request.uri.authority().map(|host| host.as_str().as_bytes());
     let in_headers = request.headers.get_all(header::HOST).iter();

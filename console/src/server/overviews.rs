@@ -45,6 +45,7 @@ impl Overviews {
 
         let overview = Arc::new(make()?);
 
+        // An overview that has overlapped with a change may not show that change.
         let mut state = self.lock();
         if overview.groups.len() >= MIN_GROUPS && state.changes == changes {
             state.latest = Some((Arc::clone(&overview), now));

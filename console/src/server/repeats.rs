@@ -1,5 +1,7 @@
 //! Recognizing a repeated change by its `Idempotency-Key`.
 //!
+//! # Invariants
+//!
 //! 1. Looking for a key and starting its change are one step, so a change starts once.
 //! 2. A change is remembered at least until it has finished.
 
