@@ -1,4 +1,4 @@
-//! The stage that records where each event was sent, without the event's data.
+//! The group that records where each event was sent, without the event's data.
 
 use std::time::Duration;
 

@@ -27,7 +27,7 @@ const TOKEN_VARIABLE: &str = "RINGLOG_TOKEN";
 
 /// A durable webhook service with a console.
 ///
-/// The console's token is that in RINGLOG_TOKEN, or else a new one.
+/// The console uses the token in RINGLOG_TOKEN. Without that variable, the service generates one.
 #[derive(Parser)]
 struct Options {
     /// Adds customers and their traffic. The endpoints of two of them fail until they are repaired.
@@ -46,7 +46,7 @@ struct Options {
     #[arg(long, default_value = "target/webhook-backups")]
     backups: PathBuf,
 
-    /// The seconds in which an endpoint must answer.
+    /// The time in which an endpoint must answer, in seconds.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     timeout: u16,
 }
@@ -55,6 +55,8 @@ struct Options {
 async fn main() -> Result<ExitCode> {
     let options = Options::parse();
     let timeout = Duration::from_secs(options.timeout.into());
+    let longest_call = timeout + Duration::from_secs(1);
+
     let configured_token = token_from_environment()?;
     let token = configured_token.clone().unwrap_or_else(Token::generate);
 
@@ -65,16 +67,7 @@ async fn main() -> Result<ExitCode> {
     let url = format!("http://{}", listener.local_addr()?);
     let mut stop_signal = stop_signals()?;
 
-    // The demonstration's failures would soon scroll the console's link off the screen.
-    let level = if options.demo {
-        LevelFilter::ERROR
-    } else {
-        LevelFilter::INFO
-    };
-    tracing_subscriber::fmt()
-        .with_max_level(level)
-        .with_writer(io::stderr)
-        .init();
+    install_logging(options.demo);
     let prometheus = PrometheusBuilder::new().install_recorder()?;
 
     // Each demonstration starts without the events of the previous one.
@@ -95,23 +88,14 @@ async fn main() -> Result<ExitCode> {
     let worker = webhooks.spawn_worker(move |event| client.clone().deliver(event))?;
 
     // A call that is slow but within its time limit is not a stall.
-    let admin = Admin::with_stall_threshold(&broker, timeout + Duration::from_secs(1));
+    let admin = Admin::with_stall_threshold(&broker, longest_call);
     let policy = BearerTokens::new().grant_to("operator", &token, Permission::ALL);
     let console = Console::new(admin, policy).backup_directory(options.backups);
     let mut router =
         api::router(&broker, webhooks.clone(), prometheus).merge(console.router("/console"));
 
     println!("Listening on {url}");
-    match configured_token {
-        // Whoever has configured a token does not expect it in the service's output.
-        Some(_) => {
-            println!("The console is at {url}/console/ and takes the token in {TOKEN_VARIABLE}.")
-        }
-        None => println!(
-            "The console is at {}",
-            token.link(&format!("{url}/console/"))
-        ),
-    }
+    print_console(&url, &token, configured_token.is_none());
 
     if options.demo {
         router = router.merge(demo::endpoints());
@@ -134,7 +118,7 @@ async fn main() -> Result<ExitCode> {
     let report = tokio::select! {
         biased;
         // A call that is running now has the time to finish.
-        report = broker.close_timeout_async(timeout + Duration::from_secs(1)) => report,
+        report = broker.close_timeout_async(longest_call) => report,
         // Dropping the first close ends its wait, and the second one returns its report.
         () = stop_signal() => broker.close_async().await,
     };
@@ -164,9 +148,22 @@ fn token_from_environment() -> Result<Option<Token>> {
     };
 
     let token = text.to_string_lossy().parse();
-    Ok(Some(
-        token.with_context(|| format!("invalid {TOKEN_VARIABLE}"))?,
-    ))
+    let token = token.with_context(|| format!("invalid {TOKEN_VARIABLE}"))?;
+    Ok(Some(token))
+}
+
+fn install_logging(is_demo: bool) {
+    // The demonstration's failures would soon scroll the console's link off the screen.
+    let level = if is_demo {
+        LevelFilter::ERROR
+    } else {
+        LevelFilter::INFO
+    };
+
+    tracing_subscriber::fmt()
+        .with_max_level(level)
+        .with_writer(io::stderr)
+        .init();
 }
 
 /// Installs the signal handlers, and returns a function that waits for the next SIGINT or SIGTERM.
@@ -187,6 +184,17 @@ fn stop_signals() -> io::Result<impl AsyncFnMut()> {
 fn stop_signals() -> io::Result<impl AsyncFnMut()> {
     let mut ctrl_c = tokio::signal::windows::ctrl_c()?;
     Ok(async move || _ = ctrl_c.recv().await)
+}
+
+fn print_console(url: &str, token: &Token, is_generated: bool) {
+    let console = format!("{url}/console/");
+
+    // Whoever has configured a token does not expect it in the service's output.
+    if is_generated {
+        println!("The console is at {}", token.link(&console));
+    } else {
+        println!("The console is at {console} and takes the token in {TOKEN_VARIABLE}.");
+    }
 }
 
 fn print_usage(url: &str) {
