@@ -134,7 +134,7 @@ fn is_portable(value: &str) -> bool {
     let has_valid_len = (1..=MAX_VALUE_LEN).contains(&value.len());
     let is_one_trimmed_line = !value.contains(['\r', '\n']) && value.trim() == value;
 
-    // A remote topic refuses this text in any header, because the server deduplicates by it.
+    // A remote topic refuses this text, which a server could mistake for the header of that name.
     let mentions_message_id = value.contains("Nats-Msg-Id");
 
     has_valid_len && is_one_trimmed_line && !mentions_message_id

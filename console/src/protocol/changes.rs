@@ -169,17 +169,14 @@ pub struct BackupReport {
 
 impl Backup {
     pub(crate) fn run_in(&self, admin: &Admin, parent: &Path) -> Result<BackupReport, Error> {
-        let name = &self.name;
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        if !(1..=100).contains(&name.len()) || name.starts_with('.') || !name.bytes().all(is_plain)
-        {
+        if !is_plain_name(&self.name) {
             let reason =
                 "use 1 to 100 letters, digits, `-`, `_` and `.`, and do not start with `.`";
             return Err(invalid_name(reason));
         }
 
         // An existing entry could be a symbolic link that leads out of `parent`.
-        let path = parent.join(name);
+        let path = parent.join(&self.name);
         if path.symlink_metadata().is_ok() {
             return Err(invalid_name("a backup or a file with this name exists"));
         }
@@ -197,6 +194,13 @@ impl Call for Backup {
     fn run(&self, admin: &Admin) -> Result<BackupReport, Error> {
         self.run_in(admin, Path::new("."))
     }
+}
+
+/// Returns `true` if `name` can only denote a visible entry of the backup directory.
+fn is_plain_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+
+    (1..=100).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)
 }
 
 fn invalid_name(reason: &str) -> Error {
