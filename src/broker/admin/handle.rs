@@ -31,7 +31,8 @@ use crate::types::stats::{Diagnosis, RedriveReport, Retry};
 /// Every method returns [`Error::Closed`] once the broker has been dropped, and
 /// [`Error::TopicNotFound`], [`Error::GroupNotFound`] or [`Error::PartitionNotFound`] for an unknown
 /// name or index. A `limit`, or a number of ids, above [`MAX_PAGE`](Self::MAX_PAGE) is an
-/// [`Error::InvalidConfig`]. A method that names one of [`Group`](crate::Group) has its errors too.
+/// [`Error::InvalidConfig`]. A method that refers to a method of
+/// [`Group`](crate::Group) also returns the errors of that one.
 #[derive(Clone)]
 pub struct Admin(Arc<dyn Target>);
 
@@ -197,6 +198,28 @@ impl Admin {
 }
 
 /// Changing.
+///
+/// # Examples
+///
+/// This redrives the oldest dead letters of a group:
+///
+/// ```
+/// use ringlog::admin::Admin;
+/// # use ringlog::*;
+///
+/// # let broker = Broker::new();
+/// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// # let mut worker = jobs.group("workers", GroupConfig::earliest())?.consumer("worker")?;
+/// # jobs.publish(7)?;
+/// # worker.recv(1)?.nack(Failure::reject("invalid job"))?;
+/// let admin = Admin::new(&broker);
+/// let page = admin.dead_letters("jobs", "workers", None, 100)?;
+/// let ids: Vec<_> = page.iter().map(|dead_letter| dead_letter.id).collect();
+///
+/// let report = admin.redrive("jobs", "workers", &ids)?;
+/// assert_eq!(report.accepted, 1);
+/// # Ok::<(), Error>(())
+/// ```
 impl Admin {
     /// Does what [`Group::pause`](crate::Group::pause) does.
     pub fn pause(&self, topic: &str, group: &str) -> Result<(), Error> {
@@ -213,6 +236,9 @@ impl Admin {
     ///
     /// An offset belongs to one partition, so [`StartAt::Offset`] without a partition is an
     /// [`Error::InvalidConfig`] unless the topic has only one.
+    ///
+    /// In a running broker, the partitions move one after another. If one fails, the earlier ones
+    /// have already moved.
     pub fn seek(
         &self,
         topic: &str,

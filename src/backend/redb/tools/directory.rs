@@ -34,6 +34,10 @@ const CACHE_BYTES: usize = 16 << 20;
 /// It needs no payload types. An open `Directory` changes no byte, even after a crash, and a broker
 /// cannot open the directory until it is dropped. All methods block.
 ///
+/// Its reading methods return exactly what is stored, with whole payloads, for example to export or
+/// decode them. To show a directory to a person, or to move its groups, use `Admin::open` of the
+/// `admin` feature or the `ringlog` command.
+///
 /// # Examples
 ///
 /// ```
