@@ -35,7 +35,7 @@ pub(crate) trait Inspect: Sync {
         None
     }
 
-    /// Returns the questions that only a remote topic can answer.
+    /// Returns the topic's state on the server, if it is a remote topic.
     fn server(&self) -> Option<&dyn InspectServer> {
         None
     }

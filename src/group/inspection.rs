@@ -1,4 +1,4 @@
-//! The questions about a group that only the admin API asks.
+//! The queries of a group that only the admin API needs.
 
 use std::cmp::Reverse;
 
@@ -19,12 +19,9 @@ impl GroupState {
         let (offset, failed_attempts, holder) = self.cursor(partition).inspect(|progress| {
             let window = &progress.window;
             let offset = *window.in_flight_bounds()?.start();
+            let holder = window.holders().next()?;
 
-            Some((
-                offset,
-                window.failed_attempts(offset),
-                window.holders().next()?,
-            ))
+            Some((offset, window.failed_attempts(offset), holder))
         })?;
 
         Some(InFlightRecord {
@@ -34,6 +31,7 @@ impl GroupState {
         })
     }
 
+    /// Returns the lowest redriven record of a partition that a member could receive now.
     pub(crate) fn first_due_redriven(&self, partition: u32) -> Option<u64> {
         self.cursor(partition)
             .inspect(|progress| progress.window.first_due_redriven())

@@ -50,7 +50,7 @@ pub(super) struct Inspector {
     poison: Arc<tokio::sync::Mutex<KnownPoison>>,
 }
 
-/// What the dead letters that have been searched say. Each one is searched only once.
+/// The poison records among the dead letters that have been searched. Each dead letter is read once.
 #[derive(Default)]
 struct KnownPoison {
     positions: BTreeSet<Position>,

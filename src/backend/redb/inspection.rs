@@ -29,7 +29,7 @@ pub(super) struct Inspector {
     poison: Mutex<KnownPoison>,
 }
 
-/// What the dead letters that have been searched say. Each one is searched only once.
+/// The poison records among the dead letters that have been searched. Each dead letter is read once.
 #[derive(Default)]
 struct KnownPoison {
     positions: BTreeSet<Position>,

@@ -13,7 +13,8 @@ pub(super) struct PageBuilder {
     partition: u32,
     page: RecordPage,
     end: u64,
-    /// An earlier record has expired. Storage can still have it, because it removes whole chunks.
+    /// A record with an earlier timestamp has expired, and is left out. Storage can still have it,
+    /// because it removes whole chunks.
     oldest_time: Timestamp,
 }
 

@@ -18,7 +18,7 @@ use crate::broker::declare::find_group;
 use crate::broker::group::Group;
 use crate::broker::handle::{Broker, Inner};
 use crate::broker::registry::Registry;
-use crate::broker::topic_state::{Entry, storage_stats};
+use crate::broker::topic_state::{Entry, TopicState, storage_stats};
 use crate::executor::mode::{Mode, complete};
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetterId;
@@ -77,17 +77,18 @@ impl Running {
     }
 }
 
+fn group_names(topic: &TopicState) -> Vec<Arc<str>> {
+    let groups = topic.groups();
+
+    groups.iter().map(|group| group.name.clone()).collect()
+}
+
 impl Target for Running {
     fn overview(&self) -> Result<Overview, Error> {
         let registry = self.registry()?;
-        let with_groups = registry.by_name.values().map(|entry| {
-            let groups = entry.state.groups();
-            (
-                &*entry.state,
-                Vec::from_iter(groups.iter().map(|group| group.name.clone())),
-            )
-        });
-        let mut survey = self.survey(&registry, ServerAnswers::query(with_groups))?;
+        let topics = registry.by_name.values().map(|entry| &*entry.state);
+        let server = ServerAnswers::query(topics.map(|topic| (topic, group_names(topic))));
+        let mut survey = self.survey(&registry, server)?;
 
         let mut topics = Vec::new();
         let mut groups = Vec::new();
@@ -117,7 +118,8 @@ impl Target for Running {
     fn topic(&self, topic: &str) -> Result<TopicDescription, Error> {
         let topic = self.find_topic(topic)?;
 
-        // The result could not say that its figures are old.
+        // Unlike an overview, a description has no list of problems. It must therefore fail if the
+        // server does not answer.
         let server = ServerAnswers::query(iter::once((&*topic.state, Vec::new()))).check()?;
 
         self.survey(&self.registry()?, server)?.topic(&topic)
@@ -172,6 +174,7 @@ impl Target for Running {
                 keys.push(DelayedKey { oldest, waiting });
             }
 
+            // Cutting the list after each partition bounds its memory.
             keys.sort_by_key(|key| (Reverse(key.waiting), key.oldest.position));
             keys.truncate(limit);
         }

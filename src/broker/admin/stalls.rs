@@ -76,6 +76,8 @@ impl Stalls {
             in_flight_since: now,
             next_since: now,
         };
+
+        // After a seek, an equal offset is no sign of a stall.
         if let Some(old) = old.filter(|old| old.pending.replayed == pending.replayed) {
             if pending.in_flight.is_some() && pending.in_flight == old.pending.in_flight {
                 new.in_flight_since = old.in_flight_since;
