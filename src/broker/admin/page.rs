@@ -1,12 +1,15 @@
-//! Building a page of records.
+//! Building pages of records, retries and delayed keys, for either kind of target.
 
+use std::cmp::Reverse;
 use std::ops::Range;
 
 use super::payload::Payload;
-use super::views::{RecordPage, RecordView};
+use super::views::{DelayedKey, RecordPage, RecordView};
 use crate::backend::encoded::EncodedRecords;
 use crate::time::Timestamp;
 use crate::types::Position;
+use crate::types::error::Error;
+use crate::types::stats::Retry;
 
 /// Collects the records of a page, from as many reads as that takes.
 pub(super) struct PageBuilder {
@@ -87,4 +90,52 @@ impl PageBuilder {
     pub(super) fn finish(self) -> RecordPage {
         self.page
     }
+}
+
+/// Returns up to `limit` retries from a position on, continuing in the later of `partitions`.
+///
+/// `read` returns up to the given number of retries from a position on, within that partition.
+pub(super) fn collect_retries(
+    partitions: Range<u32>,
+    from: Position,
+    limit: usize,
+    read: impl Fn(Position, usize) -> Result<Vec<Retry>, Error>,
+) -> Result<Vec<Retry>, Error> {
+    // This read also rejects a partition that does not exist.
+    let mut retries = read(from, limit)?;
+
+    for partition in from.partition + 1..partitions.end {
+        if retries.len() == limit {
+            break;
+        }
+
+        let start = Position {
+            partition,
+            offset: 0,
+        };
+        retries.extend(read(start, limit - retries.len())?);
+    }
+    Ok(retries)
+}
+
+/// Returns the `limit` keys of all `partitions` that have the most waiting records.
+///
+/// `read` returns the keys of a partition, each as its oldest record and the number of its records.
+pub(super) fn collect_delayed_keys(
+    partitions: Range<u32>,
+    limit: usize,
+    read: impl Fn(u32) -> Result<Vec<(Retry, u64)>, Error>,
+) -> Result<Vec<DelayedKey>, Error> {
+    let mut keys = Vec::new();
+
+    for partition in partitions {
+        for (oldest, waiting) in read(partition)? {
+            keys.push(DelayedKey { oldest, waiting });
+        }
+
+        // Cutting the list after each partition bounds its memory.
+        keys.sort_by_key(|key| (Reverse(key.waiting), key.oldest.position));
+        keys.truncate(limit);
+    }
+    Ok(keys)
 }

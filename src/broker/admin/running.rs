@@ -1,11 +1,11 @@
 //! The admin API of a running broker.
 
-use std::cmp::Reverse;
 use std::iter;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::health::storage_problem;
+use super::page::{collect_delayed_keys, collect_retries};
 use super::records::{read_page, view_dead_letter};
 use super::remote::ServerAnswers;
 use super::stalls::Stalls;
@@ -153,31 +153,18 @@ impl Target for Running {
         limit: usize,
     ) -> Result<Vec<Retry>, Error> {
         let group = self.find_group(name)?;
-        let mut retries = group.retries(from.partition, from.offset, limit)?;
 
-        for partition in from.partition + 1..group.inner.partitions().end {
-            if retries.len() == limit {
-                break;
-            }
-            retries.extend(group.retries(partition, 0, limit - retries.len())?);
-        }
-        Ok(retries)
+        collect_retries(group.inner.partitions(), from, limit, |from, limit| {
+            group.retries(from.partition, from.offset, limit)
+        })
     }
 
     fn delayed_keys(&self, name: GroupName<'_>, limit: usize) -> Result<Vec<DelayedKey>, Error> {
         let group = self.find_group(name)?;
 
-        let mut keys = Vec::new();
-        for partition in group.inner.partitions() {
-            for (oldest, waiting) in group.inner.delayed_keys(partition, limit) {
-                keys.push(DelayedKey { oldest, waiting });
-            }
-
-            // Cutting the list after each partition bounds its memory.
-            keys.sort_by_key(|key| (Reverse(key.waiting), key.oldest.position));
-            keys.truncate(limit);
-        }
-        Ok(keys)
+        collect_delayed_keys(group.inner.partitions(), limit, |partition| {
+            Ok(group.inner.delayed_keys(partition, limit))
+        })
     }
 
     fn dead_letters(

@@ -1,12 +1,11 @@
 //! The admin API of a directory that no broker has open.
 
-use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use super::health::Assessment;
-use super::page::PageBuilder;
+use super::page::{PageBuilder, collect_delayed_keys, collect_retries};
 use super::payload::Payload;
 use super::records::shorten_error;
 use super::target::{GroupName, Target};
@@ -33,7 +32,7 @@ pub(super) struct Stopped {
     /// `None` after a seek, which has had to release it. A call keeps this locked, so that a seek
     /// does not find the directory in use.
     directory: Mutex<Option<Directory>>,
-    /// The file no longer shows this after a seek.
+    /// Whether the file's last transaction was ignored. The file no longer shows this after a seek.
     was_rolled_back: bool,
 }
 
@@ -49,11 +48,14 @@ impl Stopped {
         })
     }
 
-    fn read<R>(&self, read: impl FnOnce(&Directory) -> Result<R, Error>) -> Result<R, Error> {
-        let mut slot = self
-            .directory
+    fn lock(&self) -> MutexGuard<'_, Option<Directory>> {
+        self.directory
             .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn read<R>(&self, read: impl FnOnce(&Directory) -> Result<R, Error>) -> Result<R, Error> {
+        let mut slot = self.lock();
 
         read(self.reopen(&mut slot)?)
     }
@@ -155,38 +157,21 @@ impl Target for Stopped {
     fn retries(
         &self,
         name: GroupName<'_>,
-        mut from: Position,
+        from: Position,
         limit: usize,
     ) -> Result<Vec<Retry>, Error> {
         self.read_group(name, |group| {
-            let mut retries = Vec::new();
-
-            loop {
-                let state = group.partition(from.partition)?;
-                retries.extend(state.retries(from.offset, limit - retries.len()));
-
-                from.partition += 1;
-                from.offset = 0;
-                if retries.len() == limit || from.partition == group.topic.partitions().end {
-                    return Ok(retries);
-                }
-            }
+            collect_retries(group.topic.partitions(), from, limit, |from, limit| {
+                Ok(group.partition(from.partition)?.retries(from.offset, limit))
+            })
         })
     }
 
     fn delayed_keys(&self, name: GroupName<'_>, limit: usize) -> Result<Vec<DelayedKey>, Error> {
         self.read_group(name, |group| {
-            let mut keys = Vec::new();
-
-            for partition in group.topic.partitions() {
-                for (oldest, waiting) in group.partition(partition)?.delayed_keys() {
-                    keys.push(DelayedKey { oldest, waiting });
-                }
-
-                keys.sort_by_key(|key| (Reverse(key.waiting), key.oldest.position));
-                keys.truncate(limit);
-            }
-            Ok(keys)
+            collect_delayed_keys(group.topic.partitions(), limit, |partition| {
+                Ok(group.partition(partition)?.delayed_keys())
+            })
         })
     }
 
@@ -221,10 +206,7 @@ impl Target for Stopped {
             now: wall_time(),
         };
 
-        let mut slot = self
-            .directory
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.lock();
         self.reopen(&mut slot)?.check_seek(seek)?;
 
         // A reader's lock excludes a writer. Opening verifies the whole file, so the directory is
