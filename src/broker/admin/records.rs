@@ -29,13 +29,9 @@ const MAX_ERROR_LEN: usize = 4096;
 
 /// Returns the offsets of the records that each partition of a local topic retains.
 pub(super) fn retained_offsets(topic: &Entry) -> Vec<Range<u64>> {
-    topic
-        .state
-        .topic
-        .logs
-        .iter()
-        .map(|log| retained(log))
-        .collect()
+    let logs = &topic.state.topic.logs;
+
+    logs.iter().map(|log| retained(log)).collect()
 }
 
 fn retained(log: &Log) -> Range<u64> {
@@ -98,7 +94,8 @@ impl PageReader<'_> {
         let oldest_time = self.oldest_time(|max_age| log.retention_time(max_age).time);
         let mut page = PageBuilder::new(self.partition, retained(log), from, limit, oldest_time);
 
-        // The storage comes first, because a reader of the ring can keep publishers waiting.
+        // The storage comes first, because a reader of the ring pins a page, which publishers then
+        // have to replace.
         let mut storage = log.external();
 
         while let Some(Range { start, end }) = page.missing() {
@@ -110,7 +107,7 @@ impl PageReader<'_> {
                 };
 
                 // After a failed write, no read will succeed again, but the ring still has the
-                // latest records. Another failure may pass, so the reader must not skip records.
+                // latest records. Any other failure may be temporary, so it is returned instead.
                 let failure = log.storage_failure().ok_or(error)?;
                 let ring_start = log.ring().start(log.ring().end());
                 if start < ring_start {
@@ -142,8 +139,8 @@ impl PageReader<'_> {
     }
 
     fn read_ring(&self, log: &Log, offset: u64, page: &mut PageBuilder) -> InRing {
-        // A reader keeps publishers from overwriting its page, so each one borrows a single record,
-        // and only until the formatter or the codec returns.
+        // A borrow keeps memory from being reused, so each reader borrows a single record, and only
+        // until the formatter or the codec returns.
         let mut reader = Reader::new(log.ring().clone());
         let record = match reader.fetch(offset, 1) {
             Some(0) => Err(InRing::BeingPublished),
@@ -197,17 +194,18 @@ impl PageReader<'_> {
         };
 
         page.extend(read, |offset, bytes| {
-            let formatted =
-                may_format(offset).then(|| decode_and_format(self.topic, stored, bytes));
-
-            formatted
-                .flatten()
-                .unwrap_or_else(|| show_bytes(stored, bytes))
+            if may_format(offset) {
+                if let Some(payload) = decode_and_format(self.topic, stored, bytes) {
+                    return payload;
+                }
+            }
+            show_bytes(stored, bytes)
         });
         Ok(())
     }
 }
 
+/// The result of looking for a record in the ring.
 enum InRing {
     Read,
     BeingPublished,
@@ -272,6 +270,7 @@ pub(super) fn view_dead_letter(topic: &Entry, dead_letter: &AnyDeadLetter) -> De
     let presenter = &topic.presenter;
     let stored = topic.state.backend.inspect();
 
+    // Without a formatter, a stored topic shows the value in the form that its codec writes.
     let payload = match (dead_letter.payload(), dead_letter.bytes(), stored) {
         (Some(value), ..) if presenter.has_formatter() => presenter.format(value).into_payload(),
         (_, Some(bytes), Some(stored)) => show_bytes(stored, bytes),

@@ -150,7 +150,8 @@ impl ServerAnswers {
 }
 
 impl Elsewhere<'_> {
-    /// Returns the record that the owner must settle or retry next, if there are both.
+    /// Returns the record that the owner must settle or retry next. Returns `None` if there is no
+    /// owner or no such record.
     pub(super) fn pending(&self, now: Timestamp) -> Option<Pending> {
         let Self::Known { state, end } = self else {
             return None;

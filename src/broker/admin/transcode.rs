@@ -37,7 +37,8 @@ pub(super) fn message_pack(bytes: &[u8], text: &mut LimitedText) -> bool {
         return false;
     }
 
-    // It cannot tell its position, but only the end of the bytes makes reading a marker fail.
+    // No bytes may follow the value. The deserializer does not report its position, but reading the
+    // next marker fails only at the end of the bytes.
     let rest = deserializer.deserialize_unit(de::IgnoredAny);
     matches!(rest, Err(rmp_serde::decode::Error::InvalidMarkerRead(_)))
 }
