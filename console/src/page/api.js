@@ -1,4 +1,4 @@
-// Requests to the JSON API, which protocol.rs defines.
+// Requests to the JSON API, which the Rust module `protocol` defines.
 
 const TOKEN_KEY = `ringlog-token:${location.pathname}`;
 

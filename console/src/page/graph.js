@@ -131,14 +131,14 @@ function drawEdge(from, to, style) {
     path = roundedPath([start, { x: middle, y: start.y }, { x: middle, y: end.y }, end]);
   } else {
     // Any other edge runs between two rows, so that it does not pass behind a node.
-    const lane = start.y + NODE_HEIGHT / 2 + ROW_GAP / 2 - 2;
+    const betweenRows = start.y + NODE_HEIGHT / 2 + ROW_GAP / 2 - 2;
     const exit = start.x + 10;
     const entry = end.x - 14;
     path = roundedPath([
       start,
       { x: exit, y: start.y },
-      { x: exit, y: lane },
-      { x: entry, y: lane },
+      { x: exit, y: betweenRows },
+      { x: entry, y: betweenRows },
       { x: entry, y: end.y },
       end,
     ]);

@@ -96,7 +96,8 @@ function nextRetry(retry, now) {
   if (retry.retry_at !== null) {
     return retry.retry_at > now ? ui.time(retry.retry_at, now) : "due";
   }
-  return h("span", { class: "muted" }, retry.failed_attempts > 0 ? "in flight" : "after its key");
+  const state = retry.failed_attempts > 0 ? "in flight" : "waits for its key";
+  return h("span", { class: "muted" }, state);
 }
 
 export function describeRecord({ position, key }) {

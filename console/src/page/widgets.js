@@ -7,7 +7,7 @@ import { can, whyNot } from "./session.js";
 
 export const PAGE_SIZE = 25;
 
-// Each state has a shape as well as a colour.
+// Each state has a shape as well as a color.
 const ICONS = {
   stalled: "M8 2 14.5 13.5h-13ZM8 6.5v3M8 11.5v.01",
   retrying: "M13.5 8A5.5 5.5 0 1 1 11.9 4.1L13.5 5.7M13.5 2.2v3.5H10",

@@ -30,7 +30,7 @@ impl Link {
     pub(crate) fn parse(url: &str) -> Result<Self> {
         let invalid = |reason| {
             Failure::usage(format!("the console's URL {reason}"))
-                .hint("It looks like http://127.0.0.1:8080/console/ and can end with #token=...")
+                .hint("An example is http://127.0.0.1:8080/console/, which can end with #token=...")
         };
 
         let (base, fragment) = url.split_once('#').unwrap_or((url, ""));

@@ -95,7 +95,7 @@ impl TargetArgs {
 
     fn connect(&self) -> Result<Target> {
         let Some(url) = self.url.clone().or_else(|| variable("RINGLOG_URL")) else {
-            return Err(Failure::usage("there is nothing to work on")
+            return Err(Failure::usage("neither a console nor a directory is given")
                 .hint("For a running program, pass the --url of its console or set RINGLOG_URL.")
                 .hint("For a stopped program, pass its directory with --dir."));
         };

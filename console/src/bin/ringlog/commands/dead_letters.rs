@@ -57,8 +57,8 @@ pub(crate) struct RedriveArgs {
     #[command(flatten)]
     selection: Selection,
 
-    /// With --all, dead letters are redriven 1,000 at a time. Stop if none of a batch is settled
-    /// for this long
+    /// With --all, dead letters are redriven 1,000 at a time. Stop if the group settles none of
+    /// them for this long
     #[arg(
         long,
         default_value = "30s",
@@ -173,8 +173,8 @@ impl Selection {
             ids.extend(page.iter().map(|dead_letter| dead_letter.id));
             bar.set_position(ids.len() as u64);
 
-            // A group can add dead letters faster than this reads them. Its count alone is not
-            // enough to stop at, because that of a remote group can be out of date.
+            // A group can add dead letters faster than this reads them, so the list may never end.
+            // Reaching the expected count is not enough, because a remote group's can be outdated.
             let is_newer = page.last().is_some_and(|last| last.failed_at > group.time);
             if page.len() < PAGE || (is_newer && ids.len() as u64 >= expected) {
                 return Ok(ids);

@@ -13,7 +13,7 @@ use crate::target::Target;
 
 pub(super) const PAGE: usize = Admin::MAX_PAGE;
 
-/// How often a list is read if its items have moved between the pages.
+/// The most times that the overview's pages are read, in search of items that moved between them.
 const MAX_PASSES: usize = 5;
 
 /// The most items that a list shows.
@@ -33,7 +33,7 @@ impl FromStr for Limit {
 }
 
 impl Limit {
-    /// Cuts a complete list.
+    /// Shows the start of a complete list.
     pub(super) fn show<T>(self, items: &[T], out: &Output, show: impl FnOnce(&[T])) {
         show(&items[..items.len().min(self.0)]);
 
@@ -79,7 +79,7 @@ impl Limit {
         let limit = self.0;
 
         out.note(&format!(
-            "The list is cut after {limit}. Pass --limit all for the rest."
+            "The output is limited to {limit}. Pass --limit all for the rest."
         ));
     }
 }
@@ -113,7 +113,10 @@ pub(super) fn overview(target: &Target, topic: Option<&str>) -> Result<Overview>
         if is_complete || index >= page_count * MAX_PASSES {
             break;
         }
-        page = read(index % page_count * PAGE)?;
+
+        // After the last page, this starts again with the first.
+        let next_page = index % page_count;
+        page = read(next_page * PAGE)?;
     }
 
     // The search also finds the names that only contain the topic's.

@@ -60,10 +60,14 @@ pub(crate) fn list(args: &ListArgs, target: &Target, out: &Output) -> Result<Sta
 
     let shown = args.limit.show_pages(out, read, |page| print(page, out))?;
 
-    match shown {
-        _ if out.is_json() => {}
-        0 => out.note(&format!("No record of group {name} waits for a retry.")),
-        _ => out.note("In a running program, `retry-now` or `dead-letter-now` ends a wait."),
+    if out.is_json() {
+        return Ok(Status::Success);
+    }
+
+    if shown == 0 {
+        out.note(&format!("No record of group {name} waits for a retry."));
+    } else {
+        out.note("In a running program, `retry-now` or `dead-letter-now` ends a wait.");
     }
     Ok(Status::Success)
 }
@@ -83,7 +87,7 @@ fn print(retries: &[Retry], out: &Output) {
     let rows = retries.iter().map(|retry| {
         let next_attempt = match retry.retry_at {
             Some(time) => text::time(time),
-            None if retry.failed_attempts == 0 => "after its key".into(),
+            None if retry.failed_attempts == 0 => "waits for its key".into(),
             None => text::NONE.into(),
         };
 

@@ -31,7 +31,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "POSITION")]
     to: Destination,
 
-    /// Move only this partition. An offset needs one, unless the topic has no other
+    /// Move only this partition. A seek to an offset needs this if the topic has several
     #[arg(short, long)]
     partition: Option<u32>,
 }

@@ -138,7 +138,7 @@ pub(crate) fn salvage(args: &SalvageArgs, damaged: &Path, out: &Output) -> Resul
             out.line("  Nothing is known to be lost.");
         }
 
-        out.line("If the file had lost its end, later records may be missing without a trace.");
+        out.line("If the file was truncated, records may be missing that are not listed here.");
         out.line("Next, start the program on the new directory. Keep the old one until it works.");
     }
 

@@ -183,7 +183,7 @@ impl Tail<'_> {
         }
 
         if left == 0 && cursors.iter().any(|cursor| !cursor.unread.is_empty()) {
-            let note = format!("The list is cut after {limit}. Omit --limit for the rest.");
+            let note = format!("The output is limited to {limit}. Omit --limit for the rest.");
             self.out.note(&note);
         }
         Ok(())
