@@ -177,6 +177,9 @@ impl Program {
         publish(&orders, ["apple", "bread", "cheese"]);
         fail(&orders, "billing", ONCE, 2);
         fail(&orders, "mail", HOURLY, 1);
+
+        // No record or dead letter may still be on its way to the disk when a test counts them.
+        orders.flush().unwrap();
         program
     }
 
