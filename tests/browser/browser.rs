@@ -61,6 +61,8 @@ impl Driver {
         let program = env::var_os("CHROMEDRIVER").unwrap_or("chromedriver".into());
         let mut process = Command::new(program)
             .arg("--port=0")
+            // A process that is killed does not remove its own temporary files.
+            .env("TMPDIR", profile.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
@@ -273,7 +275,10 @@ impl Browser {
     pub(crate) async fn confirm(&self, report: &str) {
         self.click("dialog[open] [type=submit]", "").await;
         self.wait_for("#notice", report).await;
-        self.click("#notice button", "Dismiss").await;
+
+        // The report covers a corner of the page until it is dismissed or its time is over.
+        self.evaluate("document.querySelector('#notice button')?.click()")
+            .await;
     }
 
     /// Presses keys, which go to the element that has the focus.
