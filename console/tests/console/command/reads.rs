@@ -23,7 +23,7 @@ fn topics_and_groups_are_listed_and_described() {
         assert_eq!(billing["summary"]["dead_letters"], 2);
 
         let cut = run("groups orders --limit 1 --json");
-        cut.notes("cut after 1");
+        cut.notes("limited to 1");
         assert_eq!(cut.json()["total"], 2);
         assert_eq!(cut.json()["groups"].as_array().unwrap().len(), 1);
     });
@@ -57,7 +57,7 @@ fn retries_and_dead_letters_are_listed_with_their_errors() {
         assert_eq!(all.stderr, "");
 
         let first = run("dead-letters orders billing --json --limit 1");
-        let id = first.notes("cut after 1").json()["id"].clone();
+        let id = first.notes("limited to 1").json()["id"].clone();
         let mut rest = shop.command("dead-letters orders billing --json --after");
         let rest = rest.arg(id.as_str().unwrap()).succeeds();
         assert_eq!(rest.each("/payload/value"), ["bread"]);
@@ -75,7 +75,7 @@ fn tail_prints_the_last_records_or_those_from_an_offset() {
         assert_eq!(values("tail orders --from 1 --json"), ["bread", "cheese"]);
         assert_eq!(values("tail orders --from earliest -n 1 --json"), ["apple"]);
 
-        run("tail orders --from 0 -n 2").notes("cut after 2");
+        run("tail orders --from 0 -n 2").notes("limited to 2");
         shop.command("tail orders --from 4").exits(USAGE);
     });
 }
