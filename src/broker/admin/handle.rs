@@ -236,9 +236,6 @@ impl Admin {
     ///
     /// An offset belongs to one partition, so [`StartAt::Offset`] without a partition is an
     /// [`Error::InvalidConfig`] unless the topic has only one.
-    ///
-    /// In a running broker, the partitions move one after another. If one fails, the earlier ones
-    /// have already moved.
     pub fn seek(
         &self,
         topic: &str,
