@@ -1,9 +1,13 @@
 //! What an operator does with the page.
 
+use std::io;
+
 use axum::http::Method;
 use fantoccini::key::Key;
 use ringlog::admin::Admin;
+use ringlog::config::BrokerConfig;
 use ringlog::durable::Postcard;
+use ringlog::testing::SimulatedDisk;
 use ringlog::{Broker, GroupConfig, TopicConfig};
 use ringlog_console::Console;
 use serde_json::json;
@@ -218,6 +222,23 @@ async fn values_that_cannot_be_decoded_or_formatted_are_explained() {
     browser.wait_for(".cause", "utf-8").await;
     browser.click("tbody a", "0").await;
     browser.wait_for("summary", "2 bytes: 01 ff").await;
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn a_full_disk_is_announced_in_the_overview() {
+    let disk = SimulatedDisk::new(0);
+    let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new()).unwrap();
+    let config = TopicConfig::<u32>::new().durable();
+    let jobs = broker.create_topic("jobs", config).unwrap();
+
+    disk.fail_with(io::ErrorKind::StorageFull);
+    jobs.publish(7).unwrap();
+    jobs.flush().unwrap_err();
+
+    let site = Site::new(&broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.wait_for(".callout", "The disk is full").await;
     browser.assert_no_errors().await;
 }
 
