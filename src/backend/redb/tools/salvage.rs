@@ -203,6 +203,7 @@ impl Salvage<'_> {
         };
         self.target
             .apply(key.field(GroupField::Row).put(&Some(row)))?;
+        self.copy_row(&key.field(GroupField::HasOwnOffsets).0)?;
 
         let mut is_reset = false;
         for (partition, min_end) in (0_u32..).zip(min_ends) {
