@@ -492,6 +492,18 @@ fn value_that_cannot_be_shown_affects_only_its_record() -> TestResult {
 }
 
 #[test]
+fn formatted_integer_beyond_64_bits_keeps_its_digits() {
+    let config = TopicConfig::new().format_with(|&value| u128::from(value) << 64);
+    let (_simulator, admin, topic) = setup(config);
+    publish(&topic, [1]);
+
+    assert_eq!(
+        payloads(&admin),
+        [Payload::Json(json!("18446744073709551616"))]
+    );
+}
+
+#[test]
 fn blocked_formatter_does_not_stop_publishers_or_members() {
     let configs = [
         TopicConfig::new().capacity(1),

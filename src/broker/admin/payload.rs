@@ -22,7 +22,7 @@ const RAW_VALUE_KEY: &str = r#""$serde_json::private::RawValue":"#;
 ///
 /// | Name | Shown as |
 /// |---|---|
-/// | `json` | JSON. An integer beyond 64 bits is rounded. |
+/// | `json` | JSON. An integer beyond 64 bits is a string. |
 /// | `msgpack` | JSON. Binary data and 128-bit integers are strings such as `"0x00ff"`. NaN, infinities and all keys are strings too. |
 /// | `raw` | A JSON string if the bytes are UTF-8 |
 ///
@@ -53,7 +53,7 @@ impl Payload {
 
     /// Converts what the codec with this [name](Self#codecs) has written.
     ///
-    /// This runs no user code and accepts any bytes. It stops reading once the text has
+    /// This runs no user code and accepts any bytes. It stops converting once the text has
     /// [`MAX_LEN`](Self::MAX_LEN) bytes, and shows a value with more than 100 levels as bytes.
     ///
     /// # Examples
@@ -104,7 +104,7 @@ impl Payload {
         }
 
         // Parsing also limits the depth, so that no later use of the value can overflow a stack.
-        match serde_json::from_str(&text) {
+        match serde_json::from_slice(&transcode::quote_wide_integers(text.as_bytes())) {
             Ok(json) if depth(&json) > MAX_DEPTH => {
                 Self::Unavailable(format!("the value has more than {MAX_DEPTH} levels"))
             }

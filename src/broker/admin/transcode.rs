@@ -1,6 +1,6 @@
 //! Writing any MessagePack or JSON value as compact JSON text.
 //!
-//! The text is written while the value is read, so the work ends when the text reaches its limit,
+//! The text is written while the value is read, so the conversion ends when the text reaches its limit,
 //! whatever lengths the bytes claim. What JSON lacks becomes a string:
 //!
 //! | MessagePack | JSON |
@@ -20,10 +20,56 @@ use super::text::{LimitedText, MAX_DEPTH, MAX_LEN, hex};
 
 /// Returns `false` unless the bytes are one value, and its text is within the limit.
 pub(super) fn json(bytes: &[u8], text: &mut LimitedText) -> bool {
-    let mut deserializer = serde_json::Deserializer::from_slice(bytes);
+    let bytes = quote_wide_integers(bytes);
+    let mut deserializer = serde_json::Deserializer::from_slice(&bytes);
 
     let written = ValueWriter::new(text, 0).deserialize(&mut deserializer);
     written.is_ok() && deserializer.end().is_ok()
+}
+
+/// Turns the integers of a JSON text that exceed 64 bits into strings. Parsing would round them.
+pub(super) fn quote_wide_integers(mut json: &[u8]) -> Vec<u8> {
+    let mut quoted = Vec::with_capacity(json.len());
+
+    while !json.is_empty() {
+        let (token, rest) = json.split_at(token_len(json));
+        json = rest;
+
+        if is_wide_integer(token) {
+            quoted.extend([b"\"", token, b"\""].concat());
+        } else {
+            quoted.extend(token);
+        }
+    }
+    quoted
+}
+
+/// Returns the length of the string or the number at the start of `json`, or else 1.
+fn token_len(json: &[u8]) -> usize {
+    if json[0] != b'"' {
+        let is_in_number = |byte: &&u8| b"0123456789+-.eE".contains(byte);
+        return json.iter().take_while(is_in_number).count().max(1);
+    }
+
+    let mut len = 1;
+    while let Some(&byte) = json.get(len) {
+        match byte {
+            b'"' => return len + 1,
+            b'\\' => len += 2,
+            _ => len += 1,
+        }
+    }
+    json.len()
+}
+
+fn is_wide_integer(token: &[u8]) -> bool {
+    let digits = token.strip_prefix(b"-").unwrap_or(token);
+    if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
+        return false;
+    }
+
+    let text = String::from_utf8_lossy(token);
+    text.parse::<u64>().is_err() && text.parse::<i64>().is_err()
 }
 
 /// Does what [`json`] does, for MessagePack.

@@ -514,6 +514,11 @@ fn refused_offline_seek_changes_no_byte() -> TestResult {
     drop(reader);
     assert_eq!(seek("plain", StartAt::Latest)?, [position(0, 3)]);
     assert_eq!(admin.group("t", "plain")?.summary.lag, 0);
+
+    let salvaged = tempfile::tempdir().unwrap();
+    Directory::salvage(&directory, &salvaged, |_| {})?;
+    let result = Admin::open(&salvaged)?.seek("t", "store", None, StartAt::Latest);
+    assert_refused(result, "offset store");
     Ok(())
 }
 
@@ -522,7 +527,17 @@ fn stored_bytes_become_readable_whatever_they_are() {
     let nested = |start: &[u8], levels, end: &[u8]| [&start.repeat(levels), end].concat();
     let wide = rmp(&(1_u128 << 64));
 
-    let as_json: [(&str, &[u8], Value); 11] = [
+    let as_json: [(&str, &[u8], Value); 12] = [
+        (
+            "json",
+            br#"[-18446744073709551616, 1e30, "\" 18446744073709551616 \\", 18446744073709551615]"#,
+            json!([
+                "-18446744073709551616",
+                1e30,
+                "\" 18446744073709551616 \\",
+                u64::MAX
+            ]),
+        ),
         (
             "json",
             b" {\"a\": [1, 0.5, null]} ",
