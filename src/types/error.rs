@@ -74,6 +74,15 @@ pub enum Error {
         /// The number of those records, counted once for each group.
         unacked: u64,
     },
+    /// The admin API's seek in all partitions has failed after it had moved some of them.
+    #[non_exhaustive]
+    PartialSeek {
+        /// The partition in which it has failed. The lower ones have moved, and the higher ones
+        /// have not.
+        partition: u32,
+        /// The error of that partition.
+        cause: Arc<Error>,
+    },
     /// The executor could not start a task.
     Spawn(Arc<io::Error>),
     /// The offset store returned an error or panicked.
@@ -159,6 +168,10 @@ impl fmt::Display for Error {
                     f,
                     "delivery stopped with {unacked} unacknowledged record{plural}"
                 )
+            }
+            Self::PartialSeek { partition, cause } => {
+                write!(f, "the seek has moved the partitions below {partition}, ")?;
+                write!(f, "and has failed in that one: {cause}")
             }
             Self::Spawn(error) => write!(f, "failed to start a task: {error}"),
             Self::OffsetStore(error) => write!(f, "the offset store failed: {error}"),

@@ -1,10 +1,13 @@
 //! The admin API of a running broker whose topics are in memory.
 
 use std::fmt;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 
 use ringlog::admin::{Admin, BackendKind, GroupSummary, Health, Overview, Payload, StallCause};
 use ringlog::config::{BrokerConfig, RetentionPolicy};
+use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::Simulator;
 use ringlog::{Broker, Consumer, Error, Failure, GroupConfig, Order, RetryPolicy, StartAt};
 use ringlog::{Overflow, Topic, TopicConfig};
@@ -587,6 +590,40 @@ fn retries_continue_in_the_next_partition() -> TestResult {
     let positions = page.iter().map(|retry| retry.position);
     assert_eq!(Vec::from_iter(positions), [at(0, 1), at(2, 0)]);
     assert_health(&admin, "g", Health::Retrying, "4 records wait for a retry.");
+    Ok(())
+}
+
+#[test]
+fn seek_that_fails_midway_says_which_partitions_have_moved() -> TestResult {
+    /// Has an offset for the partitions below a limit, and fails for the others.
+    struct Store(Arc<AtomicU32>);
+
+    impl OffsetStore for Store {
+        fn load(&self, key: &OffsetKey) -> Result<Option<StoredOffset>, StoreError> {
+            if key.partition < self.0.load(Relaxed) {
+                return Ok(None);
+            }
+            Err("it is offline".into())
+        }
+
+        fn save(&self, _: &OffsetKey, _: StoredOffset) -> Result<(), StoreError> {
+            Ok(())
+        }
+    }
+
+    let (_simulator, admin, topic) = setup(config(8).partitions(3));
+    let limit = Arc::new(AtomicU32::new(3));
+    let store = Store(limit.clone());
+    topic.group("g", GroupConfig::earliest().offset_store(store))?;
+    let seek = || admin.seek("t", "g", None, StartAt::Committed).unwrap_err();
+
+    limit.store(0, Relaxed);
+    assert!(matches!(seek(), Error::OffsetStore(_)));
+
+    limit.store(2, Relaxed);
+    let message = "the seek has moved the partitions below 2, and has failed in that one: \
+                   the offset store failed: it is offline";
+    assert_eq!(seek().to_string(), message);
     Ok(())
 }
 

@@ -212,7 +212,8 @@ impl Admin {
     /// Returns the positions at which the group continues.
     ///
     /// An offset belongs to one partition, so [`StartAt::Offset`] without a partition is an
-    /// [`Error::InvalidConfig`] unless the topic has only one.
+    /// [`Error::InvalidConfig`] unless the topic has only one. A running broker moves one partition
+    /// after another, and returns [`Error::PartialSeek`] if any but the first fails.
     pub fn seek(
         &self,
         topic: &str,

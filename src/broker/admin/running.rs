@@ -213,8 +213,14 @@ impl Target for Running {
 
         let mut positions = Vec::new();
         for partition in partitions {
-            let offset = group.seek(partition, to)?;
-            positions.push(Position { partition, offset });
+            match group.seek(partition, to) {
+                Ok(offset) => positions.push(Position { partition, offset }),
+                Err(error) if positions.is_empty() => return Err(error),
+                Err(error) => {
+                    let cause = Arc::new(error);
+                    return Err(Error::PartialSeek { partition, cause });
+                }
+            }
         }
         Ok(positions)
     }
