@@ -372,6 +372,20 @@ fn backpressure_starts_at_the_last_group_of_a_chain() -> TestResult {
 }
 
 #[test]
+fn hung_handler_is_named_instead_of_the_partitions_that_wait_for_it() -> TestResult {
+    let (simulator, admin, topic) = setup(config(8).partitions(2));
+    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("w")?;
+    topic.publish_to(1, 10)?;
+    let _batch = consumer.try_recv(1)?;
+    topic.publish_to(0, 20)?;
+
+    watch(&simulator, &admin);
+    let reason = summary(&admin, "g").reason;
+    assert!(reason.contains("record 1@0 in flight"), "{reason}");
+    Ok(())
+}
+
+#[test]
 fn topic_is_full_exactly_when_a_publish_is_refused() -> TestResult {
     let blocking = GroupConfig::earliest().overflow(Overflow::Block(3));
     let cases = [

@@ -9,8 +9,8 @@ use super::records::retained_offsets;
 use super::remote::ServerAnswers;
 use super::stalls::{Pending, Stalls, Unchanged};
 use super::views::{
-    BackendKind, GroupDescription, GroupSummary, Health, PartitionDescription, TopicDescription,
-    TopicSummary,
+    BackendKind, GroupDescription, GroupSummary, Health, PartitionDescription, StallCause,
+    TopicDescription, TopicSummary,
 };
 use crate::broker::context::Context;
 use crate::broker::registry::Registry;
@@ -281,7 +281,11 @@ impl<'a> Survey<'a> {
 
 /// Returns the totals of a group, without its relations to other groups and topics.
 fn summarize(stats: &GroupStats, partitions: &[PartitionDescription]) -> GroupSummary {
-    let worst = partitions.iter().min_by_key(|partition| partition.health);
+    // A partition without a cause of its own may only be waiting for a member that hangs in another.
+    let worst = partitions.iter().min_by_key(|partition| {
+        let lacks_cause = partition.stall_cause == Some(StallCause::Other);
+        (partition.health, lacks_cause)
+    });
     let worst = worst.expect("a topic has a partition");
 
     let waiting = partitions.iter().map(|partition| partition.waiting).sum();
