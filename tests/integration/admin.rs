@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 
 use ringlog::admin::{Admin, BackendKind, GroupSummary, Health, Overview, Payload, StallCause};
-use ringlog::config::{BrokerConfig, RetentionPolicy};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::Simulator;
 use ringlog::{Broker, Consumer, Error, Failure, GroupConfig, Order, RetryPolicy, StartAt};
@@ -382,6 +382,29 @@ fn hung_handler_is_named_instead_of_the_partitions_that_wait_for_it() -> TestRes
     watch(&simulator, &admin);
     let reason = summary(&admin, "g").reason;
     assert!(reason.contains("record 1@0 in flight"), "{reason}");
+    Ok(())
+}
+
+#[test]
+fn partition_that_waits_for_its_busy_member_is_not_stalled() -> TestResult {
+    let (simulator, admin, topic) = setup(config(8).partitions(3));
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let mut busy = group.consumer(MemberConfig::new("busy").partitions([0, 1]))?;
+    let _absent = group.consumer(MemberConfig::new("absent").partitions([2]))?;
+    for partition in [0, 0, 0, 1, 1, 1, 2] {
+        topic.publish_to(partition, 10)?;
+    }
+
+    let batch = busy.try_recv(3)?;
+    for offset in 0..2 {
+        admin.overview()?;
+        simulator.advance(secs(3));
+        batch.ack_through(offset)?;
+    }
+
+    let partitions = admin.group("t", "g")?.partitions;
+    let health = Vec::from_iter(partitions.iter().map(|partition| partition.health));
+    assert_eq!(health, [Health::Working, Health::Working, Health::Stalled]);
     Ok(())
 }
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::stalls::{Pending, Unchanged};
+use super::stalls::{Pending, Unchanged, Wait};
 use super::views::{Health, StallCause, StorageProblem};
 use crate::types::Position;
 use crate::types::stats::{Diagnosis, GroupPartitionStats, Limit, PartitionStatus};
@@ -164,7 +164,7 @@ impl Symptoms<'_> {
             return Assessment::stalled(StallCause::FailingRecord(next), reason);
         }
 
-        if diagnosis.status == PartitionStatus::WaitingForUpstream {
+        if self.pending.wait == Wait::Upstream {
             let groups = self.upstream.join("` or `");
             let reason =
                 format!("Record {next} has waited at least {time} for upstream group `{groups}`.");
@@ -180,8 +180,8 @@ impl Symptoms<'_> {
             )
         } else {
             format!(
-                "No member has received record {next} for at least {time}. The members are busy \
-                 elsewhere, wait for a batch to fill, or do not ask for records."
+                "No member has received record {next} for at least {time}. The members are held up \
+                 elsewhere, or do not ask for records."
             )
         };
         Assessment::stalled(StallCause::Other, reason)

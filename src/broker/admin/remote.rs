@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::health::{Assessment, describe_duration, describe_waiting, storage_problem};
-use super::stalls::{Pending, Unchanged};
+use super::stalls::{Pending, Unchanged, Wait};
 use super::views::{Health, StallCause, StorageProblem};
 use crate::backend::inspection::{PartitionOnServer, ServerStatus};
 use crate::broker::topic_state::TopicState;
@@ -170,6 +170,7 @@ impl Elsewhere<'_> {
         Some(Pending {
             in_flight: None,
             next: Some(next),
+            wait: Wait::Other,
             replayed: 0,
         })
     }

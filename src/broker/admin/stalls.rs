@@ -19,11 +19,30 @@ pub(super) struct Pending {
     pub(super) in_flight: Option<InFlightRecord>,
     /// The offset of the record that must be settled or delivered next.
     pub(super) next: Option<u64>,
+    /// What that record waits for. Its time starts again when this changes.
+    pub(super) wait: Wait,
     /// The group's count of replayed records. A seek can bring back the records that were seen.
     pub(super) replayed: u64,
 }
 
+/// What the next record of a partition waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// A member must ask for it. The partition's members have processed this many records in all
+    /// of their partitions, so the number rises while they are only busy.
+    Member { processed: u64 },
+    /// An upstream group must commit it.
+    Upstream,
+    /// Anything else, such as a handler, a retry or the storage.
+    Other,
+}
+
 impl Pending {
+    /// Returns `true` if the next record has kept waiting since `old` was seen.
+    fn has_same_wait(&self, old: &Self) -> bool {
+        self.next.is_some() && self.next == old.next && self.wait == old.wait
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.in_flight.is_none() && self.next.is_none()
     }
@@ -80,7 +99,7 @@ impl Stalls {
             if pending.in_flight.is_some() && pending.in_flight == old.pending.in_flight {
                 new.in_flight_since = old.in_flight_since;
             }
-            if pending.next.is_some() && pending.next == old.pending.next {
+            if pending.has_same_wait(&old.pending) {
                 new.next_since = old.next_since;
             }
         }

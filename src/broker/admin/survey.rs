@@ -1,13 +1,13 @@
 //! Describing the topics and groups of a running broker, for one call of the admin API.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::health::{Assessment, Symptoms, describe_waiting};
 use super::records::retained_offsets;
 use super::remote::ServerAnswers;
-use super::stalls::{Pending, Stalls, Unchanged};
+use super::stalls::{Pending, Stalls, Unchanged, Wait};
 use super::views::{
     BackendKind, GroupDescription, GroupSummary, Health, PartitionDescription, StallCause,
     TopicDescription, TopicSummary,
@@ -18,7 +18,7 @@ use crate::broker::topic_state::{Entry, TopicState};
 use crate::group::GroupState;
 use crate::time::Timestamp;
 use crate::types::error::Error;
-use crate::types::stats::{Diagnosis, GroupPartitionStats, GroupStats, PartitionStatus};
+use crate::types::stats::{Diagnosis, GroupStats, Limit, PartitionStatus};
 
 pub(super) struct Survey<'a> {
     stalls: &'a Stalls,
@@ -39,9 +39,30 @@ struct GroupFacts<'a> {
     upstream: Vec<String>,
     /// A full topic to which its handlers publish.
     full_topic: Option<Arc<str>>,
-    /// The partitions that a member reads.
-    with_member: HashSet<&'a u32>,
+    /// For each partition that has members, the records that those have processed in all of theirs.
+    processed: HashMap<u32, u64>,
     stall_threshold: Duration,
+}
+
+impl GroupFacts<'_> {
+    /// Returns what the next record waits for, in a partition that has no record in flight.
+    fn wait_of(&self, partition: u32, offset: u64, diagnosis: &Diagnosis) -> Wait {
+        let was_tried = diagnosis.failed_attempts > 0 || diagnosis.was_deferred;
+        let lacks_room = matches!(
+            diagnosis.limit,
+            Some(Limit::MaxWaiting(_) | Limit::MaxBytes(_))
+        );
+        if lacks_room || (was_tried && offset == diagnosis.offset) {
+            return Wait::Other;
+        }
+
+        let status = self.group.upstream(partition).pending_status(offset);
+        match (status, self.processed.get(&partition)) {
+            (PartitionStatus::WaitingForUpstream, _) => Wait::Upstream,
+            (PartitionStatus::Pending, Some(&processed)) => Wait::Member { processed },
+            _ => Wait::Other,
+        }
+    }
 }
 
 impl<'a> Survey<'a> {
@@ -165,7 +186,6 @@ impl<'a> Survey<'a> {
         stats: &'g GroupStats,
     ) -> GroupFacts<'g> {
         let upstream = group.settings.upstream.iter();
-        let members = stats.members.iter();
 
         // A lease is the user's own statement of how long a delivery may take.
         let lease = group.settings.window.lease.unwrap_or_default();
@@ -175,7 +195,7 @@ impl<'a> Survey<'a> {
             stats,
             upstream: upstream.map(|group| group.name.to_string()).collect(),
             full_topic: self.full_topic_of(group),
-            with_member: members.flat_map(|member| &member.partitions).collect(),
+            processed: processed_by_members(stats),
             stall_threshold: self.stall_threshold.max(lease),
         }
     }
@@ -199,8 +219,8 @@ impl<'a> Survey<'a> {
         }
 
         let progress = &stats.partitions[partition as usize];
-        let pending = self.pending(group, partition, progress, diagnosis);
-        let has_member = facts.with_member.contains(&partition);
+        let pending = self.pending(facts, partition, diagnosis);
+        let has_member = facts.processed.contains_key(&partition);
 
         // The time without progress counts only while a member could make some.
         let can_progress = has_member && is_owned && !stats.paused && !pending.is_empty();
@@ -238,13 +258,10 @@ impl<'a> Survey<'a> {
     }
 
     /// Returns the records on which the progress of a partition depends.
-    fn pending(
-        &self,
-        group: &GroupState,
-        partition: u32,
-        stats: &GroupPartitionStats,
-        diagnosis: &Diagnosis,
-    ) -> Pending {
+    fn pending(&self, facts: &GroupFacts<'_>, partition: u32, diagnosis: &Diagnosis) -> Pending {
+        let group = facts.group;
+        let stats = &facts.stats.partitions[partition as usize];
+
         // The cursor passes the records of the retry queue, which are pending once they are due.
         let next = if stats.cursor < stats.end {
             Some(stats.cursor)
@@ -257,9 +274,16 @@ impl<'a> Survey<'a> {
             due.or_else(|| group.first_due_redriven(partition))
         };
 
+        let in_flight = group.oldest_in_flight(partition);
+        let wait = match next {
+            Some(offset) if in_flight.is_none() => facts.wait_of(partition, offset, diagnosis),
+            _ => Wait::Other,
+        };
+
         Pending {
-            in_flight: group.oldest_in_flight(partition),
+            in_flight,
             next,
+            wait,
             replayed: stats.counters.replayed,
         }
     }
@@ -277,6 +301,23 @@ impl<'a> Survey<'a> {
         }
         None
     }
+}
+
+fn processed_by_members(stats: &GroupStats) -> HashMap<u32, u64> {
+    let processed_in = |&partition: &u32| {
+        let counters = &stats.partitions[partition as usize].counters;
+        counters.acked + counters.retried + counters.dead_lettered
+    };
+
+    let mut by_partition = HashMap::new();
+    for member in &stats.members {
+        let processed: u64 = member.partitions.iter().map(processed_in).sum();
+
+        for &partition in &member.partitions {
+            *by_partition.entry(partition).or_default() += processed;
+        }
+    }
+    by_partition
 }
 
 /// Returns the totals of a group, without its relations to other groups and topics.

@@ -102,7 +102,8 @@ pub struct TopicDescription {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Health {
-    /// A partition has records to deliver and makes no progress.
+    /// A partition has records to deliver and makes no progress. That excludes one whose members
+    /// are only busy with other partitions.
     Stalled,
     /// Some records have failed and wait for a retry, while others are delivered.
     Retrying,
