@@ -273,6 +273,9 @@ impl<T: Send + Sync + 'static> Group<T> {
         if group.settings.window.lease.is_some() {
             context.consumers.add(group, &workers);
         }
+        if let (Some(batch), Some(worker)) = (config.batch, workers.first()) {
+            worker.member.batch_wait.get_or_init(|| batch.max_wait);
+        }
 
         // An `unsubscribe` may be waiting for a partition that has now moved to the new member.
         for log in group.topic.logs.iter() {

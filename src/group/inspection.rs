@@ -1,6 +1,7 @@
 //! The questions about a group that only the admin API asks.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use super::state::GroupState;
 use crate::types::stats::Retry;
@@ -32,6 +33,14 @@ impl GroupState {
             failed_attempts,
             member: self.membership.find_member(holder)?.name.clone(),
         })
+    }
+
+    /// Returns the longest time for which some member lets records wait to fill a batch.
+    pub(crate) fn batch_wait(&self) -> Duration {
+        let members = self.membership.members();
+        let waits = members.iter().filter_map(|member| member.batch_wait.get());
+
+        waits.max().copied().unwrap_or_default()
     }
 
     pub(crate) fn first_due_redriven(&self, partition: u32) -> Option<u64> {

@@ -409,6 +409,32 @@ fn partition_that_waits_for_its_busy_member_is_not_stalled() -> TestResult {
 }
 
 #[test]
+fn wait_for_a_batch_is_not_a_stall() -> TestResult {
+    let (simulator, admin, topic) = setup(config(8));
+    let member = MemberConfig::new("writer").batch(4, secs(60));
+    let mut consumer = topic
+        .group("g", GroupConfig::earliest())?
+        .consumer(member)?;
+    publish(&topic, [10]);
+    assert!(consumer.try_recv(4).is_err());
+
+    admin.overview()?;
+    simulator.advance(secs(64));
+    assert_eq!(summary(&admin, "g").health, Health::Working);
+
+    // The batch has been due for the threshold.
+    simulator.advance(secs(1));
+    assert_eq!(summary(&admin, "g").health, Health::Stalled);
+
+    let _batch = consumer.try_recv(4)?;
+    assert_eq!(summary(&admin, "g").health, Health::Working);
+
+    watch(&simulator, &admin);
+    assert_eq!(summary(&admin, "g").health, Health::Stalled);
+    Ok(())
+}
+
+#[test]
 fn topic_is_full_exactly_when_a_publish_is_refused() -> TestResult {
     let blocking = GroupConfig::earliest().overflow(Overflow::Block(3));
     let cases = [

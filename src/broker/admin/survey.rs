@@ -41,6 +41,7 @@ struct GroupFacts<'a> {
     full_topic: Option<Arc<str>>,
     /// For each partition that has members, the records that those have processed in all of theirs.
     processed: HashMap<u32, u64>,
+    batch_wait: Duration,
     stall_threshold: Duration,
 }
 
@@ -196,6 +197,7 @@ impl<'a> Survey<'a> {
             upstream: upstream.map(|group| group.name.to_string()).collect(),
             full_topic: self.full_topic_of(group),
             processed: processed_by_members(stats),
+            batch_wait: group.batch_wait(),
             stall_threshold: self.stall_threshold.max(lease),
         }
     }
@@ -224,7 +226,12 @@ impl<'a> Survey<'a> {
 
         // The time without progress counts only while a member could make some.
         let can_progress = has_member && is_owned && !stats.paused && !pending.is_empty();
-        let unchanged = self.watch(group, partition, can_progress.then_some(&pending));
+        let mut unchanged = self.watch(group, partition, can_progress.then_some(&pending));
+
+        // A record is not late until its batch is due.
+        if let (Some(unchanged), Wait::Member { .. }) = (&mut unchanged, pending.wait) {
+            unchanged.next = unchanged.next.saturating_sub(facts.batch_wait);
+        }
 
         let symptoms = Symptoms {
             partition,
