@@ -435,6 +435,32 @@ fn wait_for_a_batch_is_not_a_stall() -> TestResult {
 }
 
 #[test]
+fn lost_records_are_not_progress() -> TestResult {
+    let group = GroupConfig::earliest;
+    let cases = [
+        (config(1).drop_oldest(), group()),
+        (config(8).max_age(secs(1)), group()),
+        (config(8), group().overflow(Overflow::DropOldest(1))),
+        (config(8), group().conflate()),
+    ];
+
+    for (index, (topic_config, group_config)) in cases.into_iter().enumerate() {
+        let (simulator, admin, topic) = setup(topic_config);
+        let mut consumer = topic.group("g", group_config)?.consumer("worker")?;
+        publish(&topic, [10]);
+
+        watch(&simulator, &admin);
+        publish(&topic, [11]);
+        assert_eq!(summary(&admin, "g").health, Health::Stalled, "case {index}");
+
+        consumer.try_recv(1)?.ack()?;
+        publish(&topic, [12, 13]);
+        assert_eq!(summary(&admin, "g").health, Health::Working, "case {index}");
+    }
+    Ok(())
+}
+
+#[test]
 fn topic_is_full_exactly_when_a_publish_is_refused() -> TestResult {
     let blocking = GroupConfig::earliest().overflow(Overflow::Block(3));
     let cases = [

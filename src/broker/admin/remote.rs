@@ -171,6 +171,7 @@ impl Elsewhere<'_> {
             in_flight: None,
             next: Some(next),
             wait: Wait::Other,
+            lost: 0,
             replayed: 0,
         })
     }

@@ -21,6 +21,8 @@ pub(super) struct Pending {
     pub(super) next: Option<u64>,
     /// What that record waits for. Its time starts again when this changes.
     pub(super) wait: Wait,
+    /// The group's count of records that were removed or replaced before it processed them.
+    pub(super) lost: u64,
     /// The group's count of replayed records. A seek can bring back the records that were seen.
     pub(super) replayed: u64,
 }
@@ -40,7 +42,13 @@ pub(super) enum Wait {
 impl Pending {
     /// Returns `true` if the next record has kept waiting since `old` was seen.
     fn has_same_wait(&self, old: &Self) -> bool {
-        self.next.is_some() && self.next == old.next && self.wait == old.wait
+        if self.next.is_none() || self.wait != old.wait {
+            return false;
+        }
+
+        // If the members have processed nothing, a record that follows a lost one is no progress.
+        let follows_loss = matches!(self.wait, Wait::Member { .. }) && self.lost > old.lost;
+        self.next == old.next || follows_loss
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -287,11 +287,13 @@ impl<'a> Survey<'a> {
             _ => Wait::Other,
         };
 
+        let counters = &stats.counters;
         Pending {
             in_flight,
             next,
             wait,
-            replayed: stats.counters.replayed,
+            lost: counters.skipped + counters.expired + counters.dropped + counters.conflated,
+            replayed: counters.replayed,
         }
     }
 
