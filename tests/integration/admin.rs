@@ -461,6 +461,29 @@ fn lost_records_are_not_progress() -> TestResult {
 }
 
 #[test]
+fn stage_is_stalled_only_if_its_upstream_group_is_not_working() -> TestResult {
+    let (simulator, admin, topic) = setup(config(8));
+    let slow = topic.group("slow", GroupConfig::earliest().lease(secs(60)))?;
+    let mut slow = slow.consumer("worker")?;
+    let stage = topic.group("a", GroupConfig::earliest().after(["slow"]))?;
+    let mut stage = stage.consumer("worker")?;
+    publish(&topic, [10]);
+    let batch = slow.try_recv(1)?;
+
+    watch(&simulator, &admin);
+    assert_eq!(summary(&admin, "a").health, Health::Working);
+
+    admin.pause("t", "slow")?;
+    assert_eq!(summary(&admin, "a").health, Health::Stalled);
+
+    // The wait for the upstream group does not count against the stage's own handler.
+    batch.ack()?;
+    let _batch = stage.try_recv(1)?;
+    assert_eq!(summary(&admin, "a").health, Health::Working);
+    Ok(())
+}
+
+#[test]
 fn topic_is_full_exactly_when_a_publish_is_refused() -> TestResult {
     let blocking = GroupConfig::earliest().overflow(Overflow::Block(3));
     let cases = [

@@ -49,6 +49,8 @@ pub(super) struct Symptoms<'a> {
     pub(super) stall_threshold: Duration,
     /// The groups that this one runs after.
     pub(super) upstream: &'a [String],
+    /// Whether all of those are working or idle in this partition.
+    pub(super) is_upstream_healthy: bool,
     /// A full topic to which the group's handlers publish.
     pub(super) full_topic: Option<&'a str>,
 }
@@ -116,6 +118,11 @@ impl Symptoms<'_> {
         } = self;
 
         if pending.is_empty() || unchanged.longest() < self.stall_threshold {
+            return None;
+        }
+
+        // An upstream group can have a longer lease, or wait for a batch.
+        if pending.wait == Wait::Upstream && self.is_upstream_healthy {
             return None;
         }
 

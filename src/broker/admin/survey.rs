@@ -29,6 +29,8 @@ pub(super) struct Survey<'a> {
     outputs: HashMap<usize, BTreeSet<String>>,
     /// Whether the topics that have been looked at are full, by log id.
     is_full: HashMap<u64, bool>,
+    /// The health in each partition of the groups that have been looked at, by the group's address.
+    health: HashMap<usize, Vec<Health>>,
 }
 
 /// What the partitions of a group have in common.
@@ -81,6 +83,7 @@ impl<'a> Survey<'a> {
             now: context.runtime.clock.now(),
             outputs: outputs_by_group(context, registry),
             is_full: HashMap::new(),
+            health: HashMap::new(),
         }
     }
 
@@ -129,6 +132,13 @@ impl<'a> Survey<'a> {
         topic: &TopicState,
         group: &Arc<GroupState>,
     ) -> Result<GroupDescription, Error> {
+        // The health of a stage depends on that of its upstream groups.
+        for upstream in &group.settings.upstream {
+            if !self.health.contains_key(&address(upstream)) {
+                self.group(topic, upstream)?;
+            }
+        }
+
         let mut stats = group.stats();
         self.server
             .complete_stats(&mut stats, group.settings.window.order);
@@ -163,11 +173,14 @@ impl<'a> Survey<'a> {
             });
         }
 
-        let outputs = self.outputs.remove(&Arc::as_ptr(group).addr());
+        let health = partitions.iter().map(|partition| partition.health);
+        self.health.insert(address(group), health.collect());
+
+        let outputs = self.outputs.get(&address(group));
         let summary = GroupSummary {
             unchanged_for,
             after: facts.upstream,
-            outputs: outputs.into_iter().flatten().collect(),
+            outputs: outputs.into_iter().flatten().cloned().collect(),
             starts_backpressure,
             ..summarize(&stats, &partitions)
         };
@@ -243,9 +256,17 @@ impl<'a> Survey<'a> {
             unchanged: unchanged.unwrap_or_default(),
             stall_threshold: facts.stall_threshold,
             upstream: &facts.upstream,
+            is_upstream_healthy: self.is_upstream_healthy(group, partition),
             full_topic: facts.full_topic.as_deref(),
         };
         (symptoms.assess(), unchanged)
+    }
+
+    fn is_upstream_healthy(&self, group: &GroupState, partition: u32) -> bool {
+        group.settings.upstream.iter().all(|upstream| {
+            let health = self.health[&address(upstream)][partition as usize];
+            matches!(health, Health::Working | Health::Idle)
+        })
     }
 
     /// Returns for how long a partition has waited for these records. Without any, it forgets those
@@ -310,6 +331,10 @@ impl<'a> Survey<'a> {
         }
         None
     }
+}
+
+fn address(group: &Arc<GroupState>) -> usize {
+    Arc::as_ptr(group).addr()
 }
 
 fn processed_by_members(stats: &GroupStats) -> HashMap<u32, u64> {
