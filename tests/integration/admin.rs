@@ -484,6 +484,26 @@ fn stage_is_stalled_only_if_its_upstream_group_is_not_working() -> TestResult {
 }
 
 #[test]
+fn full_output_does_not_hide_a_failing_record() -> TestResult {
+    let (simulator, admin, topic) = setup(config(1));
+    let results = simulator.broker().create_topic("results", config(1))?;
+    results.group("writer", GroupConfig::earliest())?;
+    publish(&results, [10]);
+
+    let enrich = topic.group("enrich", GroupConfig::earliest().retry(HOURLY))?;
+    let _output = enrich.output(&results)?;
+    let mut consumer = enrich.consumer("worker")?;
+    publish(&topic, [10]);
+    fail_next(&mut consumer);
+
+    watch(&simulator, &admin);
+    let reason = "Record 0@0 has failed 1 attempt, and later records wait for its retry.";
+    assert_health(&admin, "enrich", Health::Stalled, reason);
+    assert_eq!(backpressure_sources(&admin), ["writer", "enrich"]);
+    Ok(())
+}
+
+#[test]
 fn topic_is_full_exactly_when_a_publish_is_refused() -> TestResult {
     let blocking = GroupConfig::earliest().overflow(Overflow::Block(3));
     let cases = [

@@ -126,7 +126,11 @@ impl Symptoms<'_> {
             return None;
         }
 
-        if let Some(topic) = self.full_topic {
+        // An output can be full although the handler fails before it publishes anything.
+        let is_slow = unchanged.in_flight >= self.stall_threshold;
+        let is_failing = !is_slow && self.is_blocked_by_failure() && !self.diagnosis.was_deferred;
+
+        if let Some(topic) = self.full_topic.filter(|_| !is_failing) {
             let time = describe_duration(unchanged.longest());
             let reason = format!(
                 "Its handlers have waited at least {time} for room in topic `{topic}`, which is full."
@@ -134,7 +138,6 @@ impl Symptoms<'_> {
             return Some(Assessment::stalled(StallCause::Backpressure, reason));
         }
 
-        let is_slow = unchanged.in_flight >= self.stall_threshold;
         let Some(record) = pending.in_flight.as_ref().filter(|_| is_slow) else {
             return Some(self.assess_wait_of(self.position(pending.next?)));
         };
@@ -152,6 +155,14 @@ impl Symptoms<'_> {
         ))
     }
 
+    /// Returns `true` if the next record has failed, and is not in the retry queue.
+    fn is_blocked_by_failure(&self) -> bool {
+        let oldest = self.diagnosis.offset;
+        let is_blocking = self.pending.next == Some(oldest) && oldest == self.stats.cursor;
+
+        is_blocking && self.diagnosis.failed_attempts > 0
+    }
+
     /// Explains why the next record is not settled, although no member has had it for long.
     fn assess_wait_of(&self, next: Position) -> Assessment {
         let diagnosis = self.diagnosis;
@@ -162,8 +173,7 @@ impl Symptoms<'_> {
             return Assessment::stalled(StallCause::RetryQueueFull, reason);
         }
 
-        let is_blocking = next == self.oldest() && next.offset == self.stats.cursor;
-        if is_blocking && diagnosis.failed_attempts > 0 {
+        if self.is_blocked_by_failure() {
             let attempts = count(diagnosis.failed_attempts.into(), "attempt");
             let reason = format!(
                 "Record {next} has failed {attempts}, and later records wait for its retry."

@@ -156,7 +156,13 @@ impl<'a> Survey<'a> {
             unchanged_for = unchanged_for.max(unchanged.map(Unchanged::longest));
 
             let waits_for_upstream = diagnosis.status == PartitionStatus::WaitingForUpstream;
-            if !waits_for_upstream && facts.full_topic.is_none() {
+            let has_own_cause = matches!(
+                assessment.stall_cause,
+                Some(StallCause::NoMember | StallCause::FailingRecord(_))
+            );
+            let waits_for_topic = facts.full_topic.is_some() && !has_own_cause && !stats.paused;
+
+            if !waits_for_upstream && !waits_for_topic {
                 starts_backpressure |= group.is_keeping_partition_full(partition);
             }
 
