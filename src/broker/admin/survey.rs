@@ -155,7 +155,10 @@ impl<'a> Survey<'a> {
             let (assessment, unchanged) = self.assess(&facts, partition, &diagnosis);
             unchanged_for = unchanged_for.max(unchanged.map(Unchanged::longest));
 
-            let waits_for_upstream = diagnosis.status == PartitionStatus::WaitingForUpstream;
+            // The diagnosis would name a pause or a missing member first.
+            let upstream = group.upstream(partition).pending_status(progress.cursor);
+            let waits_for_upstream = upstream == PartitionStatus::WaitingForUpstream;
+
             let has_own_cause = matches!(
                 assessment.stall_cause,
                 Some(StallCause::NoMember | StallCause::FailingRecord(_))
