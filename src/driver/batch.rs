@@ -288,8 +288,9 @@ impl<'a, T: 'static> Batch<'a, T> {
             let (result, is_interrupted) =
                 deadlock::while_handling(held, deadlock::BLOCKING, || {
                     let _scope = Scope::enter(&mut worker);
-                    let span = handler::record_span(&self.partition_reader.group, member, record);
-                    let call = || span.call(|| handler::call(|| handler(record)));
+                    let span =
+                        handler::span_for_record(&self.partition_reader.group, member, record);
+                    let call = || span.trace_call(|| handler::call(|| handler(record)));
 
                     handler::watch_for_interruption(member, call)
                 });
@@ -560,7 +561,6 @@ impl<T: 'static> Batch<'_, T> {
     }
 }
 
-/// What `Consumer::run` needs in order to call its handler for borrowed records.
 /// Spans.
 impl<T: 'static> Batch<'_, T> {
     /// Creates a span in which to process the whole batch. A batch handler already runs in one.
@@ -609,14 +609,14 @@ impl<T: 'static> Batch<'_, T> {
     #[cfg(feature = "tracing")]
     pub fn span_of(&self, record: Record<'_, T>) -> tracing::Span {
         let PartitionReader { group, worker, .. } = &*self.partition_reader;
-        handler::record_span(group, &worker.member, record).into_inner()
+        handler::span_for_record(group, &worker.member, record).into_inner()
     }
 
     #[inline]
     pub(super) fn new_span(&self) -> trace::Span {
         let PartitionReader { group, worker, .. } = &*self.partition_reader;
 
-        group.topic.tracer.batch_span(|| {
+        group.topic.tracer.span_for_batch(|| {
             let first = self.iter().next().expect("a batch is never empty");
             let values = self.iter().map(|record| record.value() as &dyn Any);
 
@@ -625,6 +625,7 @@ impl<T: 'static> Batch<'_, T> {
     }
 }
 
+/// What `Consumer::run` needs in order to call its handler for borrowed records.
 #[cfg(feature = "async")]
 impl<T: 'static> Batch<'_, T> {
     #[inline]
@@ -745,10 +746,12 @@ impl<T: 'static> Batch<'_, T> {
         // Only a remote log has a session, and the loop need not look that up for each record.
         let is_remote = partition_reader.log.is_remote();
 
-        // The shortcut applies to the offsets below this one.
+        // The shortcut neither advances the gating sequence of the copies nor measures the ack.
         let settings = &partition_reader.group.settings;
-        let shortcut_end = if settings.window.keeps_copies() || settings.histograms.are_enabled() {
-            // Each ack must also advance the gating sequence of the copies, or be measured.
+        let needs_full_acks = settings.window.keeps_copies() || settings.is_measured();
+
+        // The shortcut applies to the offsets below this one.
+        let shortcut_end = if needs_full_acks {
             0
         } else {
             // The last ack must also end the delivery.

@@ -1,11 +1,11 @@
 //! The admin API of a running broker.
 
-use std::cmp::Reverse;
 use std::iter;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::health::storage_problem;
+use super::page::{collect_delayed_keys, collect_retries};
 use super::records::{read_page, view_dead_letter};
 use super::remote::ServerAnswers;
 use super::stalls::Stalls;
@@ -18,7 +18,7 @@ use crate::broker::declare::find_group;
 use crate::broker::group::Group;
 use crate::broker::handle::{Broker, Inner};
 use crate::broker::registry::Registry;
-use crate::broker::topic_state::{Entry, storage_stats};
+use crate::broker::topic_state::{Entry, TopicState, storage_stats};
 use crate::executor::mode::{Mode, complete};
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetterId;
@@ -77,17 +77,18 @@ impl Running {
     }
 }
 
+fn group_names(topic: &TopicState) -> Vec<Arc<str>> {
+    let groups = topic.groups();
+
+    groups.iter().map(|group| group.name.clone()).collect()
+}
+
 impl Target for Running {
     fn overview(&self) -> Result<Overview, Error> {
         let registry = self.registry()?;
-        let with_groups = registry.by_name.values().map(|entry| {
-            let groups = entry.state.groups();
-            (
-                &*entry.state,
-                Vec::from_iter(groups.iter().map(|group| group.name.clone())),
-            )
-        });
-        let mut survey = self.survey(&registry, ServerAnswers::query(with_groups))?;
+        let topics = registry.by_name.values().map(|entry| &*entry.state);
+        let server = ServerAnswers::query(topics.map(|topic| (topic, group_names(topic))));
+        let mut survey = self.survey(&registry, server)?;
 
         let mut topics = Vec::new();
         let mut groups = Vec::new();
@@ -116,7 +117,8 @@ impl Target for Running {
     fn topic(&self, topic: &str) -> Result<TopicDescription, Error> {
         let topic = self.find_topic(topic)?;
 
-        // The result could not say that its figures are old.
+        // Unlike an overview, a description has no list of problems. It must therefore fail if the
+        // server does not answer.
         let server = ServerAnswers::query(iter::once((&*topic.state, Vec::new()))).check()?;
 
         self.survey(&self.registry()?, server)?.topic(&topic)
@@ -151,30 +153,18 @@ impl Target for Running {
         limit: usize,
     ) -> Result<Vec<Retry>, Error> {
         let group = self.find_group(name)?;
-        let mut retries = group.retries(from.partition, from.offset, limit)?;
 
-        for partition in from.partition + 1..group.inner.partitions().end {
-            if retries.len() == limit {
-                break;
-            }
-            retries.extend(group.retries(partition, 0, limit - retries.len())?);
-        }
-        Ok(retries)
+        collect_retries(group.inner.partitions(), from, limit, |from, limit| {
+            group.retries(from.partition, from.offset, limit)
+        })
     }
 
     fn delayed_keys(&self, name: GroupName<'_>, limit: usize) -> Result<Vec<DelayedKey>, Error> {
         let group = self.find_group(name)?;
 
-        let mut keys = Vec::new();
-        for partition in group.inner.partitions() {
-            for (oldest, waiting) in group.inner.delayed_keys(partition, limit) {
-                keys.push(DelayedKey { oldest, waiting });
-            }
-
-            keys.sort_by_key(|key| (Reverse(key.waiting), key.oldest.position));
-            keys.truncate(limit);
-        }
-        Ok(keys)
+        collect_delayed_keys(group.inner.partitions(), limit, |partition| {
+            Ok(group.inner.delayed_keys(partition, limit))
+        })
     }
 
     fn dead_letters(
