@@ -1,10 +1,13 @@
 //! The admin API of a running broker whose topics are in memory.
 
 use std::fmt;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 
 use ringlog::admin::{Admin, BackendKind, GroupSummary, Health, Overview, Payload, StallCause};
-use ringlog::config::{BrokerConfig, RetentionPolicy};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
+use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::Simulator;
 use ringlog::{Broker, Consumer, Error, Failure, GroupConfig, Order, RetryPolicy, StartAt};
 use ringlog::{Overflow, Topic, TopicConfig};
@@ -369,6 +372,138 @@ fn backpressure_starts_at_the_last_group_of_a_chain() -> TestResult {
 }
 
 #[test]
+fn hung_handler_is_named_instead_of_the_partitions_that_wait_for_it() -> TestResult {
+    let (simulator, admin, topic) = setup(config(8).partitions(2));
+    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("w")?;
+    topic.publish_to(1, 10)?;
+    let _batch = consumer.try_recv(1)?;
+    topic.publish_to(0, 20)?;
+
+    watch(&simulator, &admin);
+    let reason = summary(&admin, "g").reason;
+    assert!(reason.contains("record 1@0 in flight"), "{reason}");
+    Ok(())
+}
+
+#[test]
+fn partition_that_waits_for_its_busy_member_is_not_stalled() -> TestResult {
+    let (simulator, admin, topic) = setup(config(8).partitions(3));
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let mut busy = group.consumer(MemberConfig::new("busy").partitions([0, 1]))?;
+    let _absent = group.consumer(MemberConfig::new("absent").partitions([2]))?;
+    for partition in [0, 0, 0, 1, 1, 1, 2] {
+        topic.publish_to(partition, 10)?;
+    }
+
+    let batch = busy.try_recv(3)?;
+    for offset in 0..2 {
+        admin.overview()?;
+        simulator.advance(secs(3));
+        batch.ack_through(offset)?;
+    }
+
+    let partitions = admin.group("t", "g")?.partitions;
+    let health = Vec::from_iter(partitions.iter().map(|partition| partition.health));
+    assert_eq!(health, [Health::Working, Health::Working, Health::Stalled]);
+    Ok(())
+}
+
+#[test]
+fn wait_for_a_batch_is_not_a_stall() -> TestResult {
+    let (simulator, admin, topic) = setup(config(8));
+    let member = MemberConfig::new("writer").batch(4, secs(60));
+    let mut consumer = topic
+        .group("g", GroupConfig::earliest())?
+        .consumer(member)?;
+    publish(&topic, [10]);
+    assert!(consumer.try_recv(4).is_err());
+
+    admin.overview()?;
+    simulator.advance(secs(64));
+    assert_eq!(summary(&admin, "g").health, Health::Working);
+
+    // The batch has been due for the threshold.
+    simulator.advance(secs(1));
+    assert_eq!(summary(&admin, "g").health, Health::Stalled);
+
+    let _batch = consumer.try_recv(4)?;
+    assert_eq!(summary(&admin, "g").health, Health::Working);
+
+    watch(&simulator, &admin);
+    assert_eq!(summary(&admin, "g").health, Health::Stalled);
+    Ok(())
+}
+
+#[test]
+fn lost_records_are_not_progress() -> TestResult {
+    let group = GroupConfig::earliest;
+    let cases = [
+        (config(1).drop_oldest(), group()),
+        (config(8).max_age(secs(1)), group()),
+        (config(8), group().overflow(Overflow::DropOldest(1))),
+        (config(8), group().conflate()),
+    ];
+
+    for (index, (topic_config, group_config)) in cases.into_iter().enumerate() {
+        let (simulator, admin, topic) = setup(topic_config);
+        let mut consumer = topic.group("g", group_config)?.consumer("worker")?;
+        publish(&topic, [10]);
+
+        watch(&simulator, &admin);
+        publish(&topic, [11]);
+        assert_eq!(summary(&admin, "g").health, Health::Stalled, "case {index}");
+
+        consumer.try_recv(1)?.ack()?;
+        publish(&topic, [12, 13]);
+        assert_eq!(summary(&admin, "g").health, Health::Working, "case {index}");
+    }
+    Ok(())
+}
+
+#[test]
+fn stage_is_stalled_only_if_its_upstream_group_is_not_working() -> TestResult {
+    let (simulator, admin, topic) = setup(config(8));
+    let slow = topic.group("slow", GroupConfig::earliest().lease(secs(60)))?;
+    let mut slow = slow.consumer("worker")?;
+    let stage = topic.group("a", GroupConfig::earliest().after(["slow"]))?;
+    let mut stage = stage.consumer("worker")?;
+    publish(&topic, [10]);
+    let batch = slow.try_recv(1)?;
+
+    watch(&simulator, &admin);
+    assert_eq!(summary(&admin, "a").health, Health::Working);
+
+    admin.pause("t", "slow")?;
+    assert_eq!(summary(&admin, "a").health, Health::Stalled);
+
+    // The wait for the upstream group does not count against the stage's own handler.
+    batch.ack()?;
+    let _batch = stage.try_recv(1)?;
+    assert_eq!(summary(&admin, "a").health, Health::Working);
+    Ok(())
+}
+
+#[test]
+fn full_output_does_not_hide_a_failing_record() -> TestResult {
+    let (simulator, admin, topic) = setup(config(1));
+    let results = simulator.broker().create_topic("results", config(1))?;
+    results.group("writer", GroupConfig::earliest())?;
+    publish(&results, [10]);
+
+    let enrich = topic.group("enrich", GroupConfig::earliest().retry(HOURLY))?;
+    let _output = enrich.output(&results)?;
+    let mut consumer = enrich.consumer("worker")?;
+    publish(&topic, [10]);
+    fail_next(&mut consumer);
+
+    watch(&simulator, &admin);
+    let reason = "Record 0@0 has failed 1 attempt, and later records wait for its retry.";
+    assert_health(&admin, "enrich", Health::Stalled, reason);
+    assert_eq!(backpressure_sources(&admin), ["writer", "enrich"]);
+    Ok(())
+}
+
+#[test]
 fn backpressure_does_not_start_at_a_stage_that_has_caught_up_with_its_upstream_group() -> TestResult
 {
     let (_simulator, admin, topic) = setup(config(1));
@@ -616,6 +751,40 @@ fn retries_continue_in_the_next_partition() -> TestResult {
     let positions = page.iter().map(|retry| retry.position);
     assert_eq!(Vec::from_iter(positions), [at(0, 1), at(2, 0)]);
     assert_health(&admin, "g", Health::Retrying, "4 records wait for a retry.");
+    Ok(())
+}
+
+#[test]
+fn seek_that_fails_midway_says_which_partitions_have_moved() -> TestResult {
+    /// Has an offset for the partitions below a limit, and fails for the others.
+    struct Store(Arc<AtomicU32>);
+
+    impl OffsetStore for Store {
+        fn load(&self, key: &OffsetKey) -> Result<Option<StoredOffset>, StoreError> {
+            if key.partition < self.0.load(Relaxed) {
+                return Ok(None);
+            }
+            Err("it is offline".into())
+        }
+
+        fn save(&self, _: &OffsetKey, _: StoredOffset) -> Result<(), StoreError> {
+            Ok(())
+        }
+    }
+
+    let (_simulator, admin, topic) = setup(config(8).partitions(3));
+    let limit = Arc::new(AtomicU32::new(3));
+    let store = Store(limit.clone());
+    topic.group("g", GroupConfig::earliest().offset_store(store))?;
+    let seek = || admin.seek("t", "g", None, StartAt::Committed).unwrap_err();
+
+    limit.store(0, Relaxed);
+    assert!(matches!(seek(), Error::OffsetStore(_)));
+
+    limit.store(2, Relaxed);
+    let message = "the seek has moved the partitions below 2, and has failed in that one: \
+                   the offset store failed: it is offline";
+    assert_eq!(seek().to_string(), message);
     Ok(())
 }
 

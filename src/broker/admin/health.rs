@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::stalls::{Pending, Unchanged};
+use super::stalls::{Pending, Unchanged, Wait};
 use super::views::{Health, StallCause, StorageProblem};
 use crate::types::Position;
 use crate::types::stats::{Diagnosis, GroupPartitionStats, Limit, PartitionStatus};
@@ -56,6 +56,8 @@ pub(super) struct Symptoms<'a> {
     pub(super) stall_threshold: Duration,
     /// The groups that this one runs after.
     pub(super) upstream: &'a [String],
+    /// Whether all of those are working or idle in this partition.
+    pub(super) is_upstream_healthy: bool,
     /// A full topic to which the group's handlers publish.
     pub(super) full_topic: Option<&'a str>,
 }
@@ -126,7 +128,16 @@ impl Symptoms<'_> {
             return None;
         }
 
-        if let Some(topic) = self.full_topic {
+        // An upstream group can have a longer lease, or wait for a batch.
+        if pending.wait == Wait::Upstream && self.is_upstream_healthy {
+            return None;
+        }
+
+        // An output can be full although the handler fails before it publishes anything.
+        let is_slow = unchanged.in_flight >= self.stall_threshold;
+        let is_failing = !is_slow && self.is_blocked_by_failure() && !self.diagnosis.was_deferred;
+
+        if let Some(topic) = self.full_topic.filter(|_| !is_failing) {
             let time = describe_duration(unchanged.longest());
             let reason = format!(
                 "Its handlers have waited at least {time} for room in topic `{topic}`, which is full."
@@ -134,7 +145,6 @@ impl Symptoms<'_> {
             return Some(Assessment::stalled(StallCause::Backpressure, reason));
         }
 
-        let is_slow = unchanged.in_flight >= self.stall_threshold;
         let Some(record) = pending.in_flight.as_ref().filter(|_| is_slow) else {
             return Some(self.assess_wait_of(self.position(pending.next?)));
         };
@@ -152,6 +162,14 @@ impl Symptoms<'_> {
         ))
     }
 
+    /// Returns `true` if the next record has failed, and is not in the retry queue.
+    fn is_blocked_by_failure(&self) -> bool {
+        let oldest = self.diagnosis.offset;
+        let is_blocking = self.pending.next == Some(oldest) && oldest == self.stats.cursor;
+
+        is_blocking && self.diagnosis.failed_attempts > 0
+    }
+
     /// Explains why the next record is not settled, although no member has had it for long.
     fn assess_wait_of(&self, next: Position) -> Assessment {
         let diagnosis = self.diagnosis;
@@ -162,8 +180,7 @@ impl Symptoms<'_> {
             return Assessment::stalled(StallCause::RetryQueueFull, reason);
         }
 
-        let is_blocking = next == self.oldest() && next.offset == self.stats.cursor;
-        if is_blocking && diagnosis.failed_attempts > 0 {
+        if self.is_blocked_by_failure() {
             let attempts = count(diagnosis.failed_attempts.into(), "attempt");
             let reason = format!(
                 "Record {next} has failed {attempts}, and later records wait for its retry."
@@ -171,7 +188,7 @@ impl Symptoms<'_> {
             return Assessment::stalled(StallCause::FailingRecord(next), reason);
         }
 
-        if diagnosis.status == PartitionStatus::WaitingForUpstream {
+        if self.pending.wait == Wait::Upstream {
             let groups = self.upstream.join("` or `");
             let reason =
                 format!("Record {next} has waited at least {time} for upstream group `{groups}`.");
@@ -187,8 +204,8 @@ impl Symptoms<'_> {
             )
         } else {
             format!(
-                "No member has received record {next} for at least {time}. The members are busy \
-                 elsewhere, wait for a batch to fill, or do not ask for records."
+                "No member has received record {next} for at least {time}. The members are held up \
+                 elsewhere, or do not ask for records."
             )
         };
         Assessment::stalled(StallCause::Other, reason)

@@ -1,16 +1,16 @@
 //! Describing the topics and groups of a running broker, for one call of the admin API.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::health::{Assessment, Symptoms, describe_waiting};
 use super::records::retained_offsets;
 use super::remote::ServerAnswers;
-use super::stalls::{Pending, Stalls, Unchanged};
+use super::stalls::{Pending, Stalls, Unchanged, Wait};
 use super::views::{
-    BackendKind, GroupDescription, GroupSummary, Health, PartitionDescription, TopicDescription,
-    TopicSummary,
+    BackendKind, GroupDescription, GroupSummary, Health, PartitionDescription, StallCause,
+    TopicDescription, TopicSummary,
 };
 use crate::broker::context::Context;
 use crate::broker::registry::Registry;
@@ -18,7 +18,7 @@ use crate::broker::topic_state::{Entry, TopicState};
 use crate::group::GroupState;
 use crate::time::Timestamp;
 use crate::types::error::Error;
-use crate::types::stats::{Diagnosis, GroupPartitionStats, GroupStats, PartitionStatus};
+use crate::types::stats::{Diagnosis, GroupStats, Limit, PartitionStatus};
 
 pub(super) struct Survey<'a> {
     stalls: &'a Stalls,
@@ -29,6 +29,8 @@ pub(super) struct Survey<'a> {
     outputs: HashMap<usize, BTreeSet<String>>,
     /// Whether the topics that have been looked at are full, by log id.
     is_full: HashMap<u64, bool>,
+    /// The health in each partition of the groups that have been looked at, by the group's address.
+    health: HashMap<usize, Vec<Health>>,
 }
 
 /// What the partitions of a group have in common.
@@ -39,9 +41,31 @@ struct GroupFacts<'a> {
     upstream: Vec<String>,
     /// A full topic to which its handlers publish.
     full_topic: Option<Arc<str>>,
-    /// The partitions that a member reads.
-    with_member: HashSet<&'a u32>,
+    /// For each partition that has members, the records that those have processed in all of theirs.
+    processed: HashMap<u32, u64>,
+    batch_wait: Duration,
     stall_threshold: Duration,
+}
+
+impl GroupFacts<'_> {
+    /// Returns what the next record waits for, in a partition that has no record in flight.
+    fn wait_of(&self, partition: u32, offset: u64, diagnosis: &Diagnosis) -> Wait {
+        let was_tried = diagnosis.failed_attempts > 0 || diagnosis.was_deferred;
+        let lacks_room = matches!(
+            diagnosis.limit,
+            Some(Limit::MaxWaiting(_) | Limit::MaxBytes(_))
+        );
+        if lacks_room || (was_tried && offset == diagnosis.offset) {
+            return Wait::Other;
+        }
+
+        let status = self.group.upstream(partition).pending_status(offset);
+        match (status, self.processed.get(&partition)) {
+            (PartitionStatus::WaitingForUpstream, _) => Wait::Upstream,
+            (PartitionStatus::Pending, Some(&processed)) => Wait::Member { processed },
+            _ => Wait::Other,
+        }
+    }
 }
 
 impl<'a> Survey<'a> {
@@ -59,6 +83,7 @@ impl<'a> Survey<'a> {
             now: context.runtime.clock.now(),
             outputs: outputs_by_group(context, registry),
             is_full: HashMap::new(),
+            health: HashMap::new(),
         }
     }
 
@@ -107,6 +132,13 @@ impl<'a> Survey<'a> {
         topic: &TopicState,
         group: &Arc<GroupState>,
     ) -> Result<GroupDescription, Error> {
+        // The health of a stage depends on that of its upstream groups.
+        for upstream in &group.settings.upstream {
+            if !self.health.contains_key(&address(upstream)) {
+                self.group(topic, upstream)?;
+            }
+        }
+
         let mut stats = group.stats();
         self.server
             .complete_stats(&mut stats, group.settings.window.order);
@@ -126,7 +158,14 @@ impl<'a> Survey<'a> {
             // The diagnosis would name a pause or a missing member first.
             let upstream = group.upstream(partition).pending_status(progress.cursor);
             let waits_for_upstream = upstream == PartitionStatus::WaitingForUpstream;
-            if !waits_for_upstream && facts.full_topic.is_none() {
+
+            let has_own_cause = matches!(
+                assessment.stall_cause,
+                Some(StallCause::NoMember | StallCause::FailingRecord(_))
+            );
+            let waits_for_topic = facts.full_topic.is_some() && !has_own_cause && !stats.paused;
+
+            if !waits_for_upstream && !waits_for_topic {
                 starts_backpressure |= group.is_keeping_partition_full(partition);
             }
 
@@ -143,11 +182,14 @@ impl<'a> Survey<'a> {
             });
         }
 
-        let outputs = self.outputs.remove(&Arc::as_ptr(group).addr());
+        let health = partitions.iter().map(|partition| partition.health);
+        self.health.insert(address(group), health.collect());
+
+        let outputs = self.outputs.get(&address(group));
         let summary = GroupSummary {
             unchanged_for,
             after: facts.upstream,
-            outputs: outputs.into_iter().flatten().collect(),
+            outputs: outputs.into_iter().flatten().cloned().collect(),
             starts_backpressure,
             ..summarize(&stats, &partitions)
         };
@@ -167,7 +209,6 @@ impl<'a> Survey<'a> {
         stats: &'g GroupStats,
     ) -> GroupFacts<'g> {
         let upstream = group.settings.upstream.iter();
-        let members = stats.members.iter();
 
         // A lease is the user's own statement of how long a delivery may take.
         let lease = group.settings.window.lease.unwrap_or_default();
@@ -177,7 +218,8 @@ impl<'a> Survey<'a> {
             stats,
             upstream: upstream.map(|group| group.name.to_string()).collect(),
             full_topic: self.full_topic_of(group),
-            with_member: members.flat_map(|member| &member.partitions).collect(),
+            processed: processed_by_members(stats),
+            batch_wait: group.batch_wait(),
             stall_threshold: self.stall_threshold.max(lease),
         }
     }
@@ -201,12 +243,17 @@ impl<'a> Survey<'a> {
         }
 
         let progress = &stats.partitions[partition as usize];
-        let pending = self.pending(group, partition, progress, diagnosis);
-        let has_member = facts.with_member.contains(&partition);
+        let pending = self.pending(facts, partition, diagnosis);
+        let has_member = facts.processed.contains_key(&partition);
 
         // The time without progress counts only while a member could make some.
         let can_progress = has_member && is_owned && !stats.paused && !pending.is_empty();
-        let unchanged = self.watch(group, partition, can_progress.then_some(&pending));
+        let mut unchanged = self.watch(group, partition, can_progress.then_some(&pending));
+
+        // A record is not late until its batch is due.
+        if let (Some(unchanged), Wait::Member { .. }) = (&mut unchanged, pending.wait) {
+            unchanged.next = unchanged.next.saturating_sub(facts.batch_wait);
+        }
 
         let symptoms = Symptoms {
             partition,
@@ -218,9 +265,17 @@ impl<'a> Survey<'a> {
             unchanged: unchanged.unwrap_or_default(),
             stall_threshold: facts.stall_threshold,
             upstream: &facts.upstream,
+            is_upstream_healthy: self.is_upstream_healthy(group, partition),
             full_topic: facts.full_topic.as_deref(),
         };
         (symptoms.assess(), unchanged)
+    }
+
+    fn is_upstream_healthy(&self, group: &GroupState, partition: u32) -> bool {
+        group.settings.upstream.iter().all(|upstream| {
+            let health = self.health[&address(upstream)][partition as usize];
+            matches!(health, Health::Working | Health::Idle)
+        })
     }
 
     /// Returns for how long a partition has waited for these records. Without any, it forgets those
@@ -240,13 +295,10 @@ impl<'a> Survey<'a> {
     }
 
     /// Returns the records on which the progress of a partition depends.
-    fn pending(
-        &self,
-        group: &GroupState,
-        partition: u32,
-        stats: &GroupPartitionStats,
-        diagnosis: &Diagnosis,
-    ) -> Pending {
+    fn pending(&self, facts: &GroupFacts<'_>, partition: u32, diagnosis: &Diagnosis) -> Pending {
+        let group = facts.group;
+        let stats = &facts.stats.partitions[partition as usize];
+
         // The cursor passes the records of the retry queue, which are pending once they are due.
         let next = if stats.cursor < stats.end {
             Some(stats.cursor)
@@ -259,10 +311,19 @@ impl<'a> Survey<'a> {
             due.or_else(|| group.first_due_redriven(partition))
         };
 
+        let in_flight = group.oldest_in_flight(partition);
+        let wait = match next {
+            Some(offset) if in_flight.is_none() => facts.wait_of(partition, offset, diagnosis),
+            _ => Wait::Other,
+        };
+
+        let counters = &stats.counters;
         Pending {
-            in_flight: group.oldest_in_flight(partition),
+            in_flight,
             next,
-            replayed: stats.counters.replayed,
+            wait,
+            lost: counters.skipped + counters.expired + counters.dropped + counters.conflated,
+            replayed: counters.replayed,
         }
     }
 
@@ -281,9 +342,34 @@ impl<'a> Survey<'a> {
     }
 }
 
+fn address(group: &Arc<GroupState>) -> usize {
+    Arc::as_ptr(group).addr()
+}
+
+fn processed_by_members(stats: &GroupStats) -> HashMap<u32, u64> {
+    let processed_in = |&partition: &u32| {
+        let counters = &stats.partitions[partition as usize].counters;
+        counters.acked + counters.retried + counters.dead_lettered
+    };
+
+    let mut by_partition = HashMap::new();
+    for member in &stats.members {
+        let processed: u64 = member.partitions.iter().map(processed_in).sum();
+
+        for &partition in &member.partitions {
+            *by_partition.entry(partition).or_default() += processed;
+        }
+    }
+    by_partition
+}
+
 /// Returns the totals of a group, without its relations to other groups and topics.
 fn summarize(stats: &GroupStats, partitions: &[PartitionDescription]) -> GroupSummary {
-    let worst = partitions.iter().min_by_key(|partition| partition.health);
+    // A partition without a cause of its own may only be waiting for a member that hangs in another.
+    let worst = partitions.iter().min_by_key(|partition| {
+        let lacks_cause = partition.stall_cause == Some(StallCause::Other);
+        (partition.health, lacks_cause)
+    });
     let worst = worst.expect("a topic has a partition");
 
     let waiting = partitions.iter().map(|partition| partition.waiting).sum();
