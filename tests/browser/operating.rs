@@ -1,6 +1,7 @@
 //! What an operator does with the page.
 
 use std::io;
+use std::time::Duration;
 
 use axum::http::Method;
 use fantoccini::key::Key;
@@ -240,6 +241,26 @@ async fn a_full_disk_is_announced_in_the_overview() {
     let site = Site::new(&broker).await;
     let browser = site.open_as(OPERATOR).await;
     browser.wait_for(".callout", "The disk is full").await;
+    browser.wait_for(".callout", "Make room").await;
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn a_hung_handler_is_explained_with_the_cost_of_a_restart() {
+    let broker = Broker::new();
+    let jobs = broker.create_topic("jobs", TopicConfig::new()).unwrap();
+    let workers = jobs.group("workers", GroupConfig::earliest()).unwrap();
+    let mut consumer = workers.consumer("worker").unwrap();
+    jobs.publish(7).unwrap();
+    let _batch = consumer.recv(1).unwrap();
+
+    let admin = Admin::with_stall_threshold(&broker, Duration::from_millis(1));
+    let site = Site::with_console(Console::new(admin, tokens())).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.wait_for(".attention", "slow or hung").await;
+
+    browser.click(".attention a", "workers").await;
+    browser.wait_for(".callout", "restart the program").await;
     browser.assert_no_errors().await;
 }
 

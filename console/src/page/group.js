@@ -13,6 +13,10 @@ import { confirmSeek } from "./seek.js";
 import { can } from "./session.js";
 import * as ui from "./widgets.js";
 
+const HUNG_HANDLER_ADVICE =
+  "Nothing can interrupt a handler. If it stays hung, restart the program. " +
+  "A restart loses the records of all topics in memory.";
+
 export class GroupView {
   #app;
   #names;
@@ -67,6 +71,7 @@ export class GroupView {
         [format.capitalize(health), ui.backpressureTag(summary)],
         h("p", {}, ui.prose(summary.reason)),
         this.#diagnosis && describeCause(this.#diagnosis),
+        summary.stall_cause?.slow_handler && h("p", {}, HUNG_HANDLER_ADVICE),
       ),
       ui.figures([
         ["Lag", format.number(summary.lag)],
