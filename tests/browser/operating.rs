@@ -233,6 +233,7 @@ async fn a_full_disk_is_announced_in_the_overview() {
     let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new()).unwrap();
     let config = TopicConfig::<u32>::new().durable();
     let jobs = broker.create_topic("jobs", config).unwrap();
+    jobs.flush().unwrap();
 
     disk.fail_with(io::ErrorKind::StorageFull);
     jobs.publish(7).unwrap();
