@@ -119,8 +119,8 @@ export class GroupView {
     const action = paused ? "Pause" : "Resume";
     const group = ui.name(this.#names.group);
     const effect = paused
-      ? "Its members finish what they have, and receive nothing more. Its lag grows, and " +
-        "publishers may have to wait once the topic is full."
+      ? "Its members in this process finish what they have, and receive nothing more. Its lag " +
+        "grows, and publishers may have to wait once the topic is full."
       : "Its members receive records again, starting where the group has stopped.";
 
     confirmChange(this.#app, {

@@ -221,7 +221,8 @@ impl Admin {
 /// # Ok::<(), Error>(())
 /// ```
 impl Admin {
-    /// Does what [`Group::pause`](crate::Group::pause) does.
+    /// Does what [`Group::pause`](crate::Group::pause) does. On a remote topic, the members of
+    /// other processes continue.
     pub fn pause(&self, topic: &str, group: &str) -> Result<(), Error> {
         self.0.set_paused(GroupName { topic, group }, true)
     }

@@ -4,6 +4,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::{fs, thread};
 
+use serde_json::{Value, json};
+
 use super::support::*;
 
 #[test]
@@ -138,6 +140,46 @@ fn change_is_repeated_once_with_the_same_key_after_a_lost_response() {
         let [first, second] = heads.each_ref().map(|it| header(it, "idempotency-key"));
         assert!(first.is_some() && first == second, "{heads:?}");
     }
+}
+
+/// Serves a remote topic with 1,000 records and its group, until it has answered a request for
+/// `route` with `output`. Returns its URL, and a thread that returns the head of that request.
+fn serve_remote_topic(route: &str, output: Value) -> (String, thread::JoinHandle<String>) {
+    let program = Program::in_memory();
+    let topic = program.topic("t", config());
+    topic.group("g", ringlog::GroupConfig::earliest()).unwrap();
+
+    let admin = ringlog::admin::Admin::new(&program.broker);
+    let group = json!({ "group": admin.group("t", "g").unwrap(), "total_partitions": 1 });
+    let mut topic = json!(admin.topic("t").unwrap());
+    topic["summary"]["backend"] = "jetstream".into();
+    topic["partitions"][0]["end"] = 1000.into();
+
+    let last = format!("/api/{route}");
+    let (listener, url) = listen();
+    let server = thread::spawn(move || {
+        loop {
+            let (stream, head) = receive(&listener);
+            if head.contains(&last) {
+                respond(stream, "200 OK", &output.to_string());
+                return head;
+            }
+
+            let is_topic = head.contains("/api/topic");
+            let body = if is_topic { &topic } else { &group };
+            respond(stream, "200 OK", &body.to_string());
+        }
+    });
+    (url, server)
+}
+
+#[test]
+fn pause_of_a_remote_group_says_that_other_processes_continue() {
+    let (url, server) = serve_remote_topic("set-paused", Value::Null);
+
+    let printed = ringlog(&format!("pause t g --yes --url {url}")).succeeds();
+    printed.notes("only this process");
+    server.join().unwrap();
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! `pause` and `resume`.
 
+use ringlog::admin::BackendKind;
 use ringlog_console::protocol::SetPaused;
 use serde_json::json;
 
 use super::group_name::GroupName;
+use super::pages;
 use crate::failure::{Result, Status};
 use crate::output::Output;
 use crate::target::Target;
@@ -11,6 +13,12 @@ use crate::text::count;
 
 pub(crate) fn pause(name: &GroupName, target: &Target, out: &Output) -> Result<Status> {
     name.look_up(target)?;
+    if pages::topic(target, &name.topic)?.summary.backend == BackendKind::JetStream {
+        out.note(
+            "The topic is remote, so this pauses only this process. Pause each of the others too.",
+        );
+    }
+
     out.confirm(&[
         format!("This stops delivering records to group {name} until it is resumed."),
         "If its topic becomes full in the meantime, publishers can wait or fail.".into(),
