@@ -183,6 +183,24 @@ fn pause_of_a_remote_group_says_that_other_processes_continue() {
 }
 
 #[test]
+fn payloads_are_requested_in_small_pages() {
+    let no_records = json!({ "retained": { "start": 0, "end": 0 }, "records": [], "next": 1000 });
+    let cases = [
+        ("tail t --from earliest", "records", no_records),
+        ("dead-letters t g --limit all", "dead-letters", json!([])),
+        ("redrive t g --all --yes", "dead-letters", json!([])),
+    ];
+
+    for (command, route, output) in cases {
+        let (url, server) = serve_remote_topic(route, output);
+        ringlog(&format!("{command} --url {url}")).succeeds();
+
+        let head = server.join().unwrap();
+        assert!(head.contains("limit=100 "), "{command}: {head}");
+    }
+}
+
+#[test]
 fn unexpected_responses_are_explained_and_redirects_are_not_followed() {
     let program = Program::in_memory();
     let location = format!("302 Found\r\nLocation: {}api/overview", program.url());

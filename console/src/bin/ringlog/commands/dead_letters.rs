@@ -11,7 +11,7 @@ use ringlog_console::protocol::{DeleteDeadLetters, GetDeadLetters, Redrive};
 use serde_json::json;
 
 use super::group_name::GroupName;
-use super::pages::{Limit, PAGE};
+use super::pages::{Limit, PAGE, PAYLOAD_PAGE};
 use crate::failure::{Failure, Result, Status};
 use crate::output::Column::{Number, Text, Word};
 use crate::output::Output;
@@ -74,12 +74,23 @@ fn read_page(
     limit: usize,
     target: &Target,
 ) -> Result<Vec<DeadLetterView>> {
-    target.call(&GetDeadLetters {
-        topic: name.topic.clone(),
-        group: name.group.clone(),
-        after,
-        limit,
-    })
+    let mut page: Vec<DeadLetterView> = Vec::new();
+
+    loop {
+        let wanted = PAYLOAD_PAGE.min(limit - page.len());
+        let part = target.call(&GetDeadLetters {
+            topic: name.topic.clone(),
+            group: name.group.clone(),
+            after: page.last().map(|last| last.id).or(after),
+            limit: wanted,
+        })?;
+
+        let is_last = part.len() < wanted;
+        page.extend(part);
+        if is_last || page.len() >= limit {
+            return Ok(page);
+        }
+    }
 }
 
 pub(crate) fn list(args: &ListArgs, target: &Target, out: &Output) -> Result<Status> {

@@ -10,7 +10,7 @@ use ringlog::admin::RecordView;
 use ringlog_console::protocol::GetRecords;
 use serde_json::json;
 
-use super::pages::{self, PAGE};
+use super::pages::{self, PAYLOAD_PAGE};
 use crate::failure::{Failure, Result, Status};
 use crate::output::Output;
 use crate::target::Target;
@@ -201,7 +201,7 @@ impl Tail<'_> {
 
         while left > 0 && !unread.is_empty() && !self.out.is_closed() {
             let from = unread.start;
-            let wanted = left.min(unread.end - from).min(PAGE as u64);
+            let wanted = left.min(unread.end - from).min(PAYLOAD_PAGE as u64);
 
             let page = self.target.call(&GetRecords {
                 topic: self.topic.into(),
