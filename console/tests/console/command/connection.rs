@@ -201,6 +201,29 @@ fn payloads_are_requested_in_small_pages() {
 }
 
 #[test]
+fn diagnosis_of_one_topic_continues_if_its_server_is_unavailable() {
+    let program = Program::in_memory();
+    let topic = program.topic("t", config());
+    topic.group("g", ringlog::GroupConfig::earliest()).unwrap();
+    let overview = ringlog::admin::Admin::new(&program.broker)
+        .overview()
+        .unwrap();
+    let page =
+        json!({ "overview": overview, "total_topics": 1, "total_groups": 1, "stalled_groups": 0 });
+
+    let (listener, url) = listen();
+    let server = thread::spawn(move || {
+        let problem = r#"{"error": "the NATS server is unavailable"}"#;
+        respond(receive(&listener).0, "503 Service Unavailable", problem);
+        respond(receive(&listener).0, "200 OK", &page.to_string());
+    });
+
+    let printed = ringlog(&format!("diagnose t --url {url}")).succeeds();
+    printed.prints("Examined 1 group");
+    server.join().unwrap();
+}
+
+#[test]
 fn unexpected_responses_are_explained_and_redirects_are_not_followed() {
     let program = Program::in_memory();
     let location = format!("302 Found\r\nLocation: {}api/overview", program.url());

@@ -92,7 +92,14 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
     // An unknown name is an error, and not a sign of health.
     match (&args.topic, &args.group) {
         (Some(topic), Some(group)) => _ = GroupName::new(topic, group).look_up(target)?,
-        (Some(topic), None) => _ = pages::topic(target, topic)?,
+        (Some(topic), None) => {
+            // A remote topic cannot be described without its server. The overview reports that.
+            if let Err(failure) = pages::topic(target, topic)
+                && failure.status != Status::Unhealthy
+            {
+                return Err(failure);
+            }
+        }
         _ => {}
     }
 
