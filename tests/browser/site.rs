@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -61,7 +62,10 @@ pub(crate) struct Site {
 impl Site {
     /// Serves a console that accepts [`OPERATOR`] and [`VIEWER`].
     pub(crate) async fn new(broker: &Broker) -> Self {
-        Self::with_console(Console::new(Admin::new(broker), tokens())).await
+        // The health of a group must not depend on how long the browser takes.
+        let admin = Admin::with_stall_threshold(broker, Duration::from_secs(3600));
+
+        Self::with_console(Console::new(admin, tokens())).await
     }
 
     pub(crate) async fn with_console(console: Console) -> Self {
