@@ -188,7 +188,8 @@ fn handler_that_publishes_continues_the_trace() -> TestResult {
 fn span_has_the_messaging_attributes_and_the_failure() -> TestResult {
     let _capture = Capture::new("none");
     for driver in &DRIVERS[..3] {
-        let (exporter, simulator) = (Exporter::install(), Simulator::new(1));
+        let exporter = Exporter::install();
+        let simulator = Simulator::new(1);
         let topic = simulator.broker().create_topic("t", traced())?;
         let config = GroupConfig::earliest().retry(RetryPolicy::immediate(2));
 
@@ -230,7 +231,8 @@ fn span_has_the_messaging_attributes_and_the_failure() -> TestResult {
 #[test]
 fn async_call_that_outlasts_its_lease_has_a_failed_span() -> TestResult {
     let _capture = Capture::new("none");
-    let (exporter, simulator) = (Exporter::install(), Simulator::new(1));
+    let exporter = Exporter::install();
+    let simulator = Simulator::new(1);
     let topic = simulator.broker().create_topic("t", traced())?;
     let config = GroupConfig::earliest().retry(RetryPolicy::immediate(1));
     let group = topic.group("g", config.lease(LEASE))?;
@@ -250,7 +252,8 @@ fn async_call_that_outlasts_its_lease_has_a_failed_span() -> TestResult {
 fn batch_is_linked_to_its_first_128_requests() -> TestResult {
     let _capture = Capture::new("none");
     for count in [1, 3, 130] {
-        let (exporter, simulator) = (Exporter::install(), Simulator::new(1));
+        let exporter = Exporter::install();
+        let simulator = Simulator::new(1);
         let topic = simulator.broker().create_topic("t", traced())?;
         for payload in 0..count {
             topic.publish(request(&topic, payload))?;
@@ -259,12 +262,9 @@ fn batch_is_linked_to_its_first_128_requests() -> TestResult {
         let group = topic.group("g", GroupConfig::earliest())?;
         group.subscribe_batch("m", |_| Ok(()))?;
         simulator.run_until_idle();
-        drop(
-            topic
-                .consumer(GroupConfig::earliest())?
-                .try_recv(200)?
-                .span(),
-        );
+
+        let mut consumer = topic.consumer(GroupConfig::earliest())?;
+        drop(consumer.try_recv(200)?.span());
 
         let requests = exporter.spans("request");
         let batches: [_; 2] = exporter.spans("process t").try_into().unwrap();
