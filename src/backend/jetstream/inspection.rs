@@ -96,7 +96,7 @@ impl Inspector {
         )
     }
 
-    /// Returns the last known offsets, with the records that `groups` have heard of since.
+    /// Returns the last known offsets, extended by the later records that `groups` know about.
     fn local_bounds(&self, groups: &[Arc<Coordinator>]) -> Vec<Range<u64>> {
         let mut partitions = self.last_bounds.lock().clone();
 
@@ -257,7 +257,7 @@ async fn search_dead_letters(
     let get = |lookup| StoredMessage::get(&streams.server, &streams.dead_letters, lookup);
 
     for _ in 0..MAX_SEARCH_READS {
-        // This passes any number of deleted dead letters.
+        // This one request skips any number of deleted dead letters.
         let Some(first) = get(Lookup::Next(&subjects, poison.last_sequence + 1)).await? else {
             return Ok(true);
         };
@@ -265,8 +265,8 @@ async fn search_dead_letters(
         let following = (1..READ_LEN).map(|distance| first.sequence.saturating_add(distance));
         let following = try_join_all(following.map(Lookup::Sequence).map(get)).await?;
 
-        // A dead letter can be added between two of these requests, so the search must not pass
-        // one that was missing.
+        // A dead letter can be added between two of these requests, so the next read must start
+        // at the first one that was missing.
         let mut is_consecutive = true;
         for message in [Some(first)].into_iter().chain(following) {
             let Some(message) = message else {
@@ -277,9 +277,9 @@ async fn search_dead_letters(
             if is_consecutive {
                 poison.last_sequence = message.sequence;
             }
-            poison
-                .positions
-                .extend(to_row(message, streams.layout).poison());
+
+            let row = to_row(message, streams.layout);
+            poison.positions.extend(row.poison());
         }
     }
     Ok(false)

@@ -117,7 +117,7 @@ impl ServerAnswers {
                     local.waiting = stored.failed.len() as u64;
                 }
             } else if offsets.end > local.end {
-                // The process has yet to hear of the latest records.
+                // This process does not know about the latest records yet.
                 local.unacked += offsets.end - local.end;
                 local.end = offsets.end;
             }

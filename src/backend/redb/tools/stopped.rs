@@ -204,7 +204,7 @@ impl StoppedGroup<'_> {
     pub(super) fn resume(&self, partition: u32) -> Result<Progress, Error> {
         let (start, end) = self.topic.bounds(partition)?;
 
-        // The due times are then wall times.
+        // With the wall time as both readings, the restored due times are wall times too.
         let clock = ClockReading {
             now: self.topic.now,
             timestamp: self.topic.now,
@@ -276,7 +276,7 @@ impl StoppedPartition {
     pub(crate) fn delayed_keys(&self) -> Vec<(Retry, u64)> {
         let window = &self.progress.window;
 
-        // The records are inherited, so the retry queue has not sorted them by key.
+        // The records come from a checkpoint, so the retry queue has not indexed them by key.
         let mut keys = HashMap::new();
         for offset in window.retry_queue_offsets(0) {
             if let Some(key) = window.waiting_record(offset).and_then(|record| record.key) {
