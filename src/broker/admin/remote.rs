@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::health::{Assessment, describe_duration, describe_waiting, storage_problem};
-use super::stalls::{Pending, Unchanged};
+use super::stalls::{Pending, Unchanged, Wait};
 use super::views::{Health, StallCause, StorageProblem};
 use crate::backend::inspection::{PartitionOnServer, ServerStatus};
 use crate::broker::topic_state::TopicState;
@@ -65,12 +65,13 @@ impl ServerAnswers {
     pub(super) fn problems(&self) -> Vec<StorageProblem> {
         let mut by_message = BTreeMap::new();
         for (name, status) in &self.0 {
-            let StorageProblem { kind, message } = match &status.groups {
+            let StorageProblem { kind, message, .. } = match &status.groups {
                 Ok(_) => continue,
                 Err(Error::Storage(error)) => storage_problem(error),
                 Err(error) => StorageProblem {
                     kind: None,
                     message: format!("The query has failed: {error}."),
+                    remedy: None,
                 },
             };
 
@@ -86,7 +87,11 @@ impl ServerAnswers {
             let message = format!(
                 "The figures of `{topics}` are only those that this process knows. {cause}"
             );
-            problems.push(StorageProblem { kind, message });
+            problems.push(StorageProblem {
+                kind,
+                message,
+                remedy: None,
+            });
         }
         problems
     }
@@ -171,6 +176,8 @@ impl Elsewhere<'_> {
         Some(Pending {
             in_flight: None,
             next: Some(next),
+            wait: Wait::Other,
+            lost: 0,
             replayed: 0,
         })
     }

@@ -4,7 +4,7 @@ use std::iter;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::health::storage_problem;
+use super::health::{report_damage, storage_problem};
 use super::page::{collect_delayed_keys, collect_retries};
 use super::records::{read_page, view_dead_letter};
 use super::remote::ServerAnswers;
@@ -102,12 +102,17 @@ impl Target for Running {
 
         let broker = self.broker()?;
         let mut problems = Vec::from_iter(broker.storage_errors().iter().map(storage_problem));
+
+        let storage = storage_stats(&broker.0.context, &registry.topics());
+        if storage.as_ref().is_some_and(|stats| stats.damaged) {
+            report_damage(&mut problems);
+        }
         problems.extend(survey.server.problems());
 
         Ok(Overview {
             time: survey.now,
             state: broker.state(),
-            storage: storage_stats(&broker.0.context, &registry.topics()),
+            storage,
             problems,
             topics,
             groups,
@@ -203,8 +208,14 @@ impl Target for Running {
 
         let mut positions = Vec::new();
         for partition in partitions {
-            let offset = group.seek(partition, to)?;
-            positions.push(Position { partition, offset });
+            match group.seek(partition, to) {
+                Ok(offset) => positions.push(Position { partition, offset }),
+                Err(error) if positions.is_empty() => return Err(error),
+                Err(error) => {
+                    let cause = Arc::new(error);
+                    return Err(Error::PartialSeek { partition, cause });
+                }
+            }
         }
         Ok(positions)
     }
