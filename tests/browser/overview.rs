@@ -76,7 +76,7 @@ async fn the_graph_lays_out_a_cycle_and_marks_where_backpressure_starts() {
     replies.publish(1).unwrap();
     check.pause();
     browser.wait_for("tbody tr:first-child", "repeat").await;
-    browser.wait_for("tbody tr:last-child", "paused").await;
+    browser.wait_for("tbody tr:nth-child(2)", "paused").await;
     assert!(browser.find("a:focus", "repeat").await.is_some());
     browser.assert_no_errors().await;
 }
