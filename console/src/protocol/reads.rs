@@ -222,7 +222,7 @@ pub struct GetRecords {
     pub partition: u32,
     /// The first offset. Without it, the page has the last records.
     pub from: Option<u64>,
-    /// The most records: 100 by default, and at most 1,000.
+    /// The most records: at most 100, which is the default.
     #[serde(default = "default_limit")]
     pub limit: usize,
 }
@@ -304,7 +304,7 @@ pub struct GetDeadLetters {
     pub group: String,
     /// The last id of the previous page.
     pub after: Option<DeadLetterId>,
-    /// The most dead letters: 100 by default, and at most 1,000.
+    /// The most dead letters: at most 100, which is the default.
     #[serde(default = "default_limit")]
     pub limit: usize,
 }

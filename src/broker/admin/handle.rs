@@ -29,17 +29,21 @@ use crate::types::stats::{Diagnosis, RedriveReport, Retry};
 /// # Errors
 ///
 /// Every method returns [`Error::Closed`] once the broker has been dropped, and
-/// [`Error::TopicNotFound`], [`Error::GroupNotFound`] or [`Error::PartitionNotFound`] for an unknown
-/// name or index. A `limit`, or a number of ids, above [`MAX_PAGE`](Self::MAX_PAGE) is an
-/// [`Error::InvalidConfig`]. A method that refers to a method of
-/// [`Group`](crate::Group) also returns the errors of that one.
+/// [`Error::TopicNotFound`], [`Error::GroupNotFound`] or [`Error::PartitionNotFound`] for an
+/// unknown name or index. A `limit`, or a number of ids, above [`MAX_PAGE`](Self::MAX_PAGE) or
+/// [`MAX_PAYLOADS`](Self::MAX_PAYLOADS) is an [`Error::InvalidConfig`]. A method that refers to a
+/// method of [`Group`](crate::Group) also returns the errors of that one.
 #[derive(Clone)]
 pub struct Admin(Arc<dyn Target>);
 
 /// Reading.
 impl Admin {
-    /// The most records, retries, keys or dead letters in one call.
+    /// The most retries, keys or ids in one call.
     pub const MAX_PAGE: usize = 1000;
+
+    /// The most records or dead letters in one call. Each of their payloads can take a few hundred
+    /// kilobytes of memory.
+    pub const MAX_PAYLOADS: usize = 100;
 
     /// The default time without progress after which a partition counts as stalled.
     pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
@@ -149,7 +153,7 @@ impl Admin {
         from: Option<u64>,
         limit: usize,
     ) -> Result<RecordPage, Error> {
-        check_page("limit", limit)?;
+        check_page("limit", limit, Self::MAX_PAYLOADS)?;
 
         self.0.records(topic, partition, from, limit)
     }
@@ -163,7 +167,7 @@ impl Admin {
         from: Position,
         limit: usize,
     ) -> Result<Vec<Retry>, Error> {
-        check_page("limit", limit)?;
+        check_page("limit", limit, Self::MAX_PAGE)?;
 
         self.0.retries(GroupName { topic, group }, from, limit)
     }
@@ -177,7 +181,7 @@ impl Admin {
         group: &str,
         limit: usize,
     ) -> Result<Vec<DelayedKey>, Error> {
-        check_page("limit", limit)?;
+        check_page("limit", limit, Self::MAX_PAGE)?;
 
         self.0.delayed_keys(GroupName { topic, group }, limit)
     }
@@ -190,7 +194,7 @@ impl Admin {
         after: Option<DeadLetterId>,
         limit: usize,
     ) -> Result<Vec<DeadLetterView>, Error> {
-        check_page("limit", limit)?;
+        check_page("limit", limit, Self::MAX_PAYLOADS)?;
 
         self.0
             .dead_letters(GroupName { topic, group }, after, limit)
@@ -275,7 +279,7 @@ impl Admin {
         group: &str,
         ids: &[DeadLetterId],
     ) -> Result<RedriveReport, Error> {
-        check_page("ids", ids.len())?;
+        check_page("ids", ids.len(), Self::MAX_PAGE)?;
 
         self.0.redrive(GroupName { topic, group }, ids)
     }
@@ -287,7 +291,7 @@ impl Admin {
         group: &str,
         ids: &[DeadLetterId],
     ) -> Result<usize, Error> {
-        check_page("ids", ids.len())?;
+        check_page("ids", ids.len(), Self::MAX_PAGE)?;
 
         self.0.delete_dead_letters(GroupName { topic, group }, ids)
     }
@@ -303,12 +307,12 @@ impl Admin {
     }
 }
 
-fn check_page(field: &'static str, len: usize) -> Result<(), Error> {
-    if len <= Admin::MAX_PAGE {
+fn check_page(field: &'static str, len: usize, max: usize) -> Result<(), Error> {
+    if len <= max {
         return Ok(());
     }
 
-    let reason = format!("{len} exceeds the maximum of {}", Admin::MAX_PAGE);
+    let reason = format!("{len} exceeds the maximum of {max}");
     Err(Error::invalid(field, reason))
 }
 

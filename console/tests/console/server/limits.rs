@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 use super::fixture::{Call, Fixture, Gate, WATCHDOG, routes};
 
 #[tokio::test]
-async fn no_page_has_more_than_a_thousand_items() {
+async fn every_page_has_a_limit() {
     let fixture = Fixture::new();
     let router = fixture.router();
 
@@ -17,7 +17,10 @@ async fn no_page_has_more_than_a_thousand_items() {
             continue;
         }
 
-        for (limit, status) in [(1000, 200), (1001, 422)] {
+        let has_payloads = name == "records" || name == "dead-letters";
+        let max = if has_payloads { 100 } else { 1000 };
+
+        for (limit, status) in [(max, 200), (max + 1, 422)] {
             let call = Call::get(&format!("{}&limit={limit}", call.uri));
             assert_eq!(call.send(&router).await.status, status, "{name}");
         }

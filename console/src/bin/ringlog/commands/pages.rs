@@ -12,10 +12,7 @@ use crate::output::Output;
 use crate::target::Target;
 
 pub(super) const PAGE: usize = Admin::MAX_PAGE;
-
-/// The most payloads in one request. The program parses all of them before it answers, and a large
-/// one can then take nearly a megabyte of its memory.
-pub(super) const PAYLOAD_PAGE: usize = 100;
+pub(super) const PAYLOAD_PAGE: usize = Admin::MAX_PAYLOADS;
 
 /// The most times that the overview's pages are read, in search of items that moved between them.
 const MAX_PASSES: usize = 5;
