@@ -36,6 +36,9 @@ pub struct Session {
 pub struct Problem {
     /// What has gone wrong, for people.
     pub error: String,
+    /// Whether a part of the change has been made nevertheless.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub partial: bool,
 }
 
 /// A request to the admin API.

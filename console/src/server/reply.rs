@@ -42,9 +42,12 @@ impl Reply {
     }
 
     pub(super) fn problem(status: StatusCode, error: impl ToString) -> Self {
-        let error = error.to_string();
+        let problem = Problem {
+            error: error.to_string(),
+            partial: false,
+        };
 
-        Self::json(status, &Problem { error })
+        Self::json(status, &problem)
     }
 
     /// Leaves out the panic's message, which can contain data that the caller may not read.
@@ -77,7 +80,11 @@ impl From<Error> for Reply {
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
 
-        Self::problem(status, error)
+        let problem = Problem {
+            error: error.to_string(),
+            partial: matches!(error, Error::PartialSeek { .. }),
+        };
+        Self::json(status, &problem)
     }
 }
 

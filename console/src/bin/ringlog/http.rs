@@ -214,6 +214,7 @@ impl Client {
             (401 | 403, _) => Status::NotAuthorized,
             // The response is from a proxy, or from another part of the program.
             (_, None) => Status::Unreachable,
+            (_, Some(problem)) if problem.partial => Status::Partial,
             // The console does not answer to this host name.
             (421, _) => Status::Unreachable,
             (404, _) => Status::NotFound,

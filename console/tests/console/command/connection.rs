@@ -183,6 +183,20 @@ fn pause_of_a_remote_group_says_that_other_processes_continue() {
 }
 
 #[test]
+fn change_that_has_failed_midway_has_the_status_of_a_partial_one() {
+    let (listener, url) = listen();
+    let server = thread::spawn(move || {
+        let (stream, _) = receive(&listener);
+        let problem = r#"{"error": "it has failed midway", "partial": true}"#;
+        respond(stream, "503 Service Unavailable", problem);
+    });
+
+    let printed = ringlog(&format!("backup copy --yes --url {url}")).exits(PARTIAL);
+    printed.notes("failed midway");
+    server.join().unwrap();
+}
+
+#[test]
 fn payloads_are_requested_in_small_pages() {
     let no_records = json!({ "retained": { "start": 0, "end": 0 }, "records": [], "next": 1000 });
     let cases = [

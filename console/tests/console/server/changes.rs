@@ -4,6 +4,7 @@ use std::process::Command;
 use std::task::{Context, Waker};
 use std::{env, pin};
 
+use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::{GroupConfig, TopicConfig};
 use ringlog_console::{Console, Permission};
 use serde_json::json;
@@ -240,4 +241,37 @@ async fn backup_is_a_new_directory_in_the_backup_directory() {
     }
     assert_eq!(backups.read_dir().unwrap().count(), 2);
     assert!(!outside.exists());
+}
+
+#[tokio::test]
+async fn seek_that_fails_after_its_first_partition_is_reported_as_partial() {
+    struct FailsInSecondPartition;
+
+    impl OffsetStore for FailsInSecondPartition {
+        fn load(&self, key: &OffsetKey) -> Result<Option<StoredOffset>, StoreError> {
+            match key.partition {
+                0 => Ok(None),
+                _ => Err("it is offline".into()),
+            }
+        }
+
+        fn save(&self, _: &OffsetKey, _: StoredOffset) -> Result<(), StoreError> {
+            Ok(())
+        }
+    }
+
+    let fixture = Fixture::new();
+    let config = TopicConfig::<u8>::new().partitions(2);
+    let topic = fixture.broker.create_topic("wide", config).unwrap();
+    let config = GroupConfig::earliest().offset_store(FailsInSecondPartition);
+    topic.group("g", config).unwrap();
+
+    for (partition, is_partial) in [(None, true), (Some(1), false)] {
+        let seek =
+            json!({ "topic": "wide", "group": "g", "partition": partition, "to": "committed" });
+        let answer = Call::post("seek", seek).send(&fixture.router()).await;
+
+        assert_eq!(answer.status, 503);
+        assert_eq!(answer.json()["partial"] == true, is_partial);
+    }
 }
