@@ -359,8 +359,7 @@ fn backpressure_starts_at_the_last_group_of_a_chain() -> TestResult {
     assert!(is_full(&admin, "t"));
     assert_eq!(backpressure_sources(&admin), ["writer"]);
 
-    let reason =
-        "Its handlers have waited at least 5 s for room in topic `results`, which is full.";
+    let reason = "It publishes to topic `results`, which is full, and has made no progress for at least 5 s.";
     assert_stalled(&admin, "enrich", StallCause::Backpressure, reason);
     let reason = "Record 0@1 has waited at least 5 s for upstream group `enrich`.";
     assert_stalled(&admin, "audit", StallCause::Upstream, reason);
@@ -814,10 +813,10 @@ fn invalid_calls_are_refused() -> TestResult {
     let limit = Admin::MAX_PAGE + 1;
     let ids = vec!["1".parse().unwrap(); limit];
     let fields = [
-        invalid_field(admin.records("t", 0, None, limit)),
+        invalid_field(admin.records("t", 0, None, Admin::MAX_PAYLOADS + 1)),
         invalid_field(admin.retries("t", "g", at(0, 0), limit)),
         invalid_field(admin.delayed_keys("t", "g", limit)),
-        invalid_field(admin.dead_letters("t", "g", None, limit)),
+        invalid_field(admin.dead_letters("t", "g", None, Admin::MAX_PAYLOADS + 1)),
         invalid_field(admin.redrive("t", "g", &ids)),
         invalid_field(admin.delete_dead_letters("t", "g", &ids)),
         invalid_field(admin.seek("t", "g", None, StartAt::Offset(0))),

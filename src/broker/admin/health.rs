@@ -140,7 +140,8 @@ impl Symptoms<'_> {
         if let Some(topic) = self.full_topic.filter(|_| !is_failing) {
             let time = describe_duration(unchanged.longest());
             let reason = format!(
-                "Its handlers have waited at least {time} for room in topic `{topic}`, which is full."
+                "It publishes to topic `{topic}`, which is full, \
+                 and has made no progress for at least {time}."
             );
             return Some(Assessment::stalled(StallCause::Backpressure, reason));
         }

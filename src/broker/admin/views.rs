@@ -143,7 +143,7 @@ pub enum StallCause {
     FailingRecord(Position),
     /// The retry queue has reached one of its limits.
     RetryQueueFull,
-    /// The group's handlers cannot publish to a full topic.
+    /// The group publishes to a topic that is full.
     Backpressure,
     /// An [upstream group](crate::GroupConfig::after) makes no progress.
     Upstream,
@@ -233,7 +233,8 @@ pub struct PartitionDescription {
     pub unacked: u64,
     /// The records that members have received and not settled.
     pub in_flight: u64,
-    /// The records in the retry queue.
+    /// The records in the retry queue. If another process owns the partition, this counts only those
+    /// that have failed themselves, because the server does not know the keys.
     pub waiting: u64,
 }
 

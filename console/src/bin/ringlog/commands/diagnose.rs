@@ -331,7 +331,11 @@ fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
     let dead_letters = count(group.dead_letters, "dead letter");
 
     let (kind, message) = if group.health == Health::Stalled {
-        let message = format!("is stalled with {unacked}. {reason}");
+        // The count can be zero if a record is redriven, or if the server has not answered.
+        let message = match group.unacked {
+            0 => format!("is stalled. {reason}"),
+            _ => format!("is stalled with {unacked}. {reason}"),
+        };
         (Kind::Stalled, message)
     } else if group.paused {
         (Kind::Paused, format!("is paused with {unacked}."))
