@@ -204,6 +204,9 @@ fn damage_is_reported_even_after_the_group_has_skipped_it() {
     let broker = Broker::open_with_config(storage, BrokerConfig::new()).unwrap();
     let program = Program::serve(broker, program.root, Duration::MAX);
     let topic = program.topic("t", config().durable());
+
+    // A write that is still running could copy the record before it is damaged.
+    topic.flush().unwrap();
     program.damage_marker();
 
     let group = topic.group("g", GroupConfig::earliest()).unwrap();
