@@ -35,7 +35,7 @@ export function backpressureTag(group) {
   return group.starts_backpressure && warningTag("Backpressure starts here");
 }
 
-/** Shows a name so that right-to-left letters in it do not reorder the text around it. */
+/** Shows a name so that right-to-left text in it does not reorder what is around it. */
 export function name(text) {
   return h("bdi", {}, text.replaceAll("\n", "\\n"));
 }

@@ -775,8 +775,8 @@ impl<T> Default for TopicConfig<T> {
 
 #[cfg(feature = "admin")]
 impl<T: 'static> TopicConfig<T> {
-    /// Sets the function through which the [admin API](crate::admin) shows a record or a dead
-    /// letter. Its result appears as JSON. A topic in memory shows no values without one.
+    /// Sets the function through which the [admin API](crate::admin) shows a record or a
+    /// dead letter. Its result appears as JSON. A topic in memory shows no values without one.
     ///
     /// The function runs only when an operator reads a record, on the thread of that call. It
     /// delays neither publishers nor members, and a panic is shown instead of the value.
