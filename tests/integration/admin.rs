@@ -152,6 +152,33 @@ fn hung_delivery_is_stalled_after_the_threshold_until_it_is_settled() {
 }
 
 #[test]
+fn group_that_passes_the_end_during_a_call_and_has_a_backlog_is_not_idle() -> TestResult {
+    let clock = OneShotClock::default();
+    let broker = clock.broker();
+    let topic = broker.create_topic("t", config(8))?;
+    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("w")?;
+    publish(&topic, [10]);
+
+    // The second read of the clock is between those of the log's end and of the group's progress.
+    let same_clock = clock.clone();
+    let (keep_alive, _consumer) = mpsc::channel();
+    clock.on_next_read(move || {
+        same_clock.on_next_read(move || {
+            publish(&topic, [20]);
+            consumer.try_recv(1).unwrap().ack().unwrap();
+            keep_alive.send(consumer).unwrap();
+        });
+    });
+
+    let summary = summary(&Admin::new(&broker), "g");
+    assert_eq!(
+        (summary.counters.acked, summary.health),
+        (1, Health::Working)
+    );
+    Ok(())
+}
+
+#[test]
 fn lease_and_custom_threshold_postpone_a_stall() -> TestResult {
     let (simulator, admin, topic) = setup(config(8));
     let patient = Admin::with_stall_threshold(simulator.broker(), secs(60));

@@ -299,8 +299,11 @@ impl<'a> Survey<'a> {
         let group = facts.group;
         let stats = &facts.stats.partitions[partition as usize];
 
+        // The stats read the end first, so a busy group may have reached it and still be behind.
+        let end = stats.end.max(group.log(partition).ring().end());
+
         // The cursor passes the records of the retry queue, which are pending once they are due.
-        let next = if stats.cursor < stats.end {
+        let next = if stats.cursor < end {
             Some(stats.cursor)
         } else {
             let is_due = |at| at <= self.now;
