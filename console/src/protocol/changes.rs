@@ -150,8 +150,8 @@ impl Call for DeleteDeadLetters {
 
 /// Copies the broker's directory to a new directory, as `Admin::backup` does.
 ///
-/// A console creates it in its backup directory, and refuses the call if it has none.
-/// [`run`](Call::run) creates it in the current directory. Both need the `durable` feature.
+/// A console creates it in its backup directory, which needs the `durable` feature. Without such a
+/// directory the call fails, and so does [`run`](Call::run).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Backup {
@@ -191,8 +191,11 @@ impl Call for Backup {
     const PERMISSION: Permission = Permission::Change;
     type Output = BackupReport;
 
-    fn run(&self, admin: &Admin) -> Result<BackupReport, Error> {
-        self.run_in(admin, Path::new("."))
+    fn run(&self, _: &Admin) -> Result<BackupReport, Error> {
+        Err(Error::InvalidConfig {
+            field: "backup",
+            reason: "the console has no backup directory; see `Console::backup_directory`".into(),
+        })
     }
 }
 

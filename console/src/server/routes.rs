@@ -51,14 +51,10 @@ fn overview(call: &GetOverview, context: &Context) -> Result<OverviewPage, Error
 }
 
 fn back_up(backup: &Backup, context: &Context) -> Result<protocol::BackupReport, Error> {
-    let Some(directory) = &context.backup_directory else {
-        return Err(Error::InvalidConfig {
-            field: "backup",
-            reason: "the console has no backup directory; see `Console::backup_directory`".into(),
-        });
-    };
-
-    backup.run_in(&context.admin, directory)
+    match &context.backup_directory {
+        Some(directory) => backup.run_in(&context.admin, directory),
+        None => backup.run(&context.admin),
+    }
 }
 
 /// The route of one [`Call`].
