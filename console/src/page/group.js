@@ -13,6 +13,10 @@ import { confirmSeek } from "./seek.js";
 import { can } from "./session.js";
 import * as ui from "./widgets.js";
 
+const LAG_EXPLANATION =
+  "The lag counts every record from the oldest unacked one on, so one waiting record raises it. " +
+  "Only the unacked records are left to process.";
+
 const HUNG_HANDLER_ADVICE =
   "Nothing can interrupt a handler. If it stays hung, restart the program. " +
   "A restart loses the records of all topics in memory.";
@@ -81,6 +85,7 @@ export class GroupView {
         ["Dead letters", format.number(summary.dead_letters)],
         ["Acked", format.number(summary.counters.acked)],
       ]),
+      summary.waiting > 0 && h("p", { class: "muted" }, LAG_EXPLANATION),
       h("div", { class: "charts" }, charts(summary, format.toSeconds(time))),
       this.#details(),
     ];
