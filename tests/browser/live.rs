@@ -19,10 +19,14 @@ async fn rates_and_charts_follow_the_counters_on_the_brokers_clock() {
 
     let site = Site::new(&broker).await;
     let browser = site.open_as(OPERATOR).await;
+    browser.wait_for(".node", "workers").await;
 
-    jobs.publish_batch(&mut vec![7; 100]).unwrap();
-    consumer.recv(30).unwrap().ack().unwrap();
-    clock.advance(Duration::from_secs(4));
+    site.between_requests(|| {
+        jobs.publish_batch(&mut vec![7; 100]).unwrap();
+        consumer.recv(30).unwrap().ack().unwrap();
+        clock.advance(Duration::from_secs(4));
+    })
+    .await;
     browser.wait_for(".node", "topic · 25/s").await;
     browser.click(".node", "7.5/s · lag 70").await;
     browser.wait_for(".chart svg", "Acked: 7.5/s").await;

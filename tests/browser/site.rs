@@ -15,7 +15,7 @@ use ringlog::Broker;
 use ringlog::admin::Admin;
 use ringlog_console::{BearerTokens, Console, Permission};
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 
 use crate::browser::{Browser, wait_until};
 
@@ -51,6 +51,8 @@ pub(crate) struct Exchange {
 struct Shared {
     network: watch::Sender<Network>,
     exchanges: Mutex<Vec<Exchange>>,
+    /// Each request holds a read lock while the console answers it.
+    answering: RwLock<()>,
 }
 
 pub(crate) struct Site {
@@ -99,6 +101,13 @@ impl Site {
         self.shared.network.send_replace(network);
     }
 
+    /// Makes changes of which each request sees either all or none.
+    pub(crate) async fn between_requests(&self, change: impl FnOnce()) {
+        let _exclusive = self.shared.answering.write().await;
+
+        change();
+    }
+
     /// Returns the number of requests that have arrived and are not answered.
     pub(crate) fn open_requests(&self) -> usize {
         self.shared.network.receiver_count()
@@ -134,7 +143,10 @@ async fn relay(State(shared): State<Arc<Shared>>, request: Request, next: Next) 
     let network = *changes.wait_for(is_passable).await.unwrap();
 
     let method = request.method().clone();
+    let answering = shared.answering.read().await;
     let mut response = next.run(request).await;
+    drop(answering);
+
     let status = response.status();
     let exchange = Exchange { method, status };
     shared.exchanges.lock().unwrap().push(exchange);

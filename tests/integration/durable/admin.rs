@@ -440,6 +440,18 @@ fn offline_seek_leaves_what_a_running_seek_and_a_close_leave() -> TestResult {
 }
 
 #[test]
+fn offline_deletion_of_delayed_records_keeps_the_count_of_crashes() -> TestResult {
+    let crashed = Sample::with_failures()?.stop(Stop::Crash)?;
+    let changed = copy_of(&crashed);
+    Directory::delete_undecodable_delayed(&changed, "t")?;
+
+    let expected = futures(crashed)?;
+    assert!(expected.iter().any(|future| !future.searches.is_empty()));
+    assert_eq!(futures(changed)?, expected);
+    Ok(())
+}
+
+#[test]
 fn offline_seek_passes_the_records_that_have_expired() -> TestResult {
     let now = Timestamp::from(SystemTime::now());
     let start = |directory, time: Timestamp| -> Result<_, Error> {
