@@ -128,8 +128,8 @@ fn normalize(headers: &BTreeMap<String, String>) -> HashMap<String, String> {
 
 /// Returns `true` if every kind of topic accepts a header with this value.
 ///
-/// A context repeats text from the request or the message that began the trace. Whoever sent that
-/// must not be able to make a publish fail.
+/// A context repeats text from the request or the message that began the trace. The sender of that
+/// text must not be able to make a publish fail.
 fn is_portable(value: &str) -> bool {
     let has_valid_len = (1..=MAX_VALUE_LEN).contains(&value.len());
     let is_one_trimmed_line = !value.contains(['\r', '\n']) && value.trim() == value;

@@ -57,7 +57,7 @@ pub(super) async fn json_body(headers: &HeaderMap, body: Body) -> Result<Bytes, 
         return Err(Reply::problem(StatusCode::UNSUPPORTED_MEDIA_TYPE, error));
     }
 
-    // The other cause of an error is a broken connection, on which nobody reads the reply.
+    // The other cause of an error is a broken connection, whose client cannot read the reply.
     axum::body::to_bytes(body, MAX_BODY_BYTES)
         .await
         .map_err(|_| {

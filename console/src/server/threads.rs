@@ -23,7 +23,7 @@ impl Threads {
         Self(Arc::new(Semaphore::new(MAX_RUNNING)))
     }
 
-    /// Starts `call`, which then runs to its end whether or not anybody waits for the reply.
+    /// Starts `call`, which then runs to its end even if its client has disconnected.
     pub(super) fn start(
         &self,
         call: impl FnOnce() -> Reply + Send + 'static,

@@ -189,7 +189,7 @@ fn stop_signals() -> io::Result<impl AsyncFnMut()> {
 fn print_console(url: &str, token: &Token, is_generated: bool) {
     let console = format!("{url}/console/");
 
-    // Whoever has configured a token does not expect it in the service's output.
+    // An operator who has configured a token does not expect it in the service's output.
     if is_generated {
         println!("The console is at {}", token.link(&console));
     } else {

@@ -144,7 +144,7 @@ impl Output {
 
 /// Messages, questions and progress.
 impl Output {
-    /// Prints a remark about the results, unless nobody reads those.
+    /// Prints a remark about the results, unless their reader has closed stdout.
     pub(crate) fn note(&self, line: &str) {
         if !self.is_closed() {
             note(line);

@@ -139,7 +139,7 @@ fn redrive_of_all_delivers_each_once_even_if_it_fails_again() {
     publish(&topic, 0..LEN);
     fail(&topic, "g", ONCE, LEN);
 
-    // The second batch is held back while nobody settles the first.
+    // The second batch is held back, because no member settles the first.
     let mut redrive = program.command("redrive t g --all --yes --json --wait 0s");
     let report = redrive.exits(PARTIAL).json();
     assert_eq!([&report["accepted"], &report["remaining"]], [1000, 1]);
