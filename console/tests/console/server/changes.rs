@@ -275,3 +275,16 @@ async fn seek_that_fails_after_its_first_partition_is_reported_as_partial() {
         assert_eq!(answer.json()["partial"] == true, is_partial);
     }
 }
+
+#[cfg(feature = "durable")]
+#[test]
+fn backup_without_a_console_is_refused_for_lack_of_a_directory() {
+    use ringlog_console::protocol::{Backup, Call};
+
+    let backup = Backup {
+        name: "copy".into(),
+    };
+    let error = backup.run(&Fixture::new().admin).unwrap_err();
+
+    assert!(error.to_string().contains("no backup directory"), "{error}");
+}
