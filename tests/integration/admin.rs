@@ -9,6 +9,7 @@ use ringlog::admin::{Admin, BackendKind, GroupSummary, Health, Overview, Payload
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::Simulator;
+use ringlog::time::ManualClock;
 use ringlog::{Broker, Consumer, Error, Failure, GroupConfig, Order, RetryPolicy, StartAt};
 use ringlog::{Overflow, Topic, TopicConfig};
 use serde_json::json;
@@ -543,6 +544,64 @@ fn backpressure_does_not_start_at_a_stage_that_has_caught_up_with_its_upstream_g
 
     consume(&mut first.consumer("worker")?);
     assert_eq!(backpressure_sources(&admin), ["stage"]);
+    Ok(())
+}
+
+/// Creates the full topic `results`, whose group `writer` has no member.
+fn full_results(broker: &Broker) -> Result<Topic<u64>, Error> {
+    let results = broker.create_topic("results", config(1))?;
+    results.group("writer", GroupConfig::earliest())?;
+
+    publish(&results, [10]);
+    Ok(results)
+}
+
+#[test]
+fn hung_handler_is_not_blamed_on_a_full_output_that_it_does_not_wait_for() -> TestResult {
+    let (simulator, admin, topic) = setup(config(1));
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let _output = group.output(&full_results(simulator.broker())?)?;
+    let mut consumer = group.consumer("worker")?;
+    publish(&topic, [10]);
+    let _batch = consumer.try_recv(1)?;
+
+    watch(&simulator, &admin);
+    let reason = "Member `worker` has had record 0@0 in flight for at least 5 s. \
+                  Its handler is slow or hung. The group also publishes to topic `results`, \
+                  which is full.";
+    assert_stalled(&admin, "g", StallCause::SlowHandler(at(0, 0)), reason);
+    assert_eq!(backpressure_sources(&admin), ["writer", "g"]);
+    Ok(())
+}
+
+#[test]
+fn handler_that_waits_in_a_publish_is_stalled_by_backpressure() -> TestResult {
+    for is_async in [false, true] {
+        let clock = ManualClock::new();
+        let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+        let admin = Admin::new(&broker);
+        let topic = broker.create_topic("t", config(1))?;
+        let group = topic.group("g", GroupConfig::earliest())?;
+        let output = group.output(&full_results(&broker)?)?;
+
+        if is_async {
+            let run = group.consumer("worker")?.run(1, move |value| {
+                let output = output.clone();
+                async move { Ok(_ = output.publish_async(*value).await?) }
+            });
+            std::thread::spawn(|| futures::executor::block_on(run));
+        } else {
+            group.subscribe("worker", move |value| Ok(_ = output.publish(*value)?))?;
+        }
+        publish(&topic, [10]);
+
+        wait_until(|| summary(&admin, "g").in_flight == 1);
+        clock.advance(Admin::STALL_THRESHOLD);
+
+        wait_until(|| summary(&admin, "g").stall_cause == Some(StallCause::Backpressure));
+        assert_eq!(backpressure_sources(&admin), ["writer"]);
+        broker.close_timeout(secs(0));
+    }
     Ok(())
 }
 

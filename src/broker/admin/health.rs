@@ -60,6 +60,8 @@ pub(super) struct Symptoms<'a> {
     pub(super) is_upstream_healthy: bool,
     /// A full topic to which the group's handlers publish.
     pub(super) full_topic: Option<&'a str>,
+    /// Whether one of those handlers is waiting in a publish now.
+    pub(super) is_blocked_in_publish: bool,
 }
 
 impl Symptoms<'_> {
@@ -133,11 +135,15 @@ impl Symptoms<'_> {
             return None;
         }
 
-        // An output can be full although the handler fails before it publishes anything.
+        // An output can be full although the handler hangs or fails before it publishes anything.
         let is_slow = unchanged.in_flight >= self.stall_threshold;
-        let is_failing = !is_slow && self.is_blocked_by_failure() && !self.diagnosis.was_deferred;
+        let has_own_cause = if is_slow {
+            !self.is_blocked_in_publish
+        } else {
+            self.is_blocked_by_failure() && !self.diagnosis.was_deferred
+        };
 
-        if let Some(topic) = self.full_topic.filter(|_| !is_failing) {
+        if let Some(topic) = self.full_topic.filter(|_| !has_own_cause) {
             let time = describe_duration(unchanged.longest());
             let reason = format!(
                 "It publishes to topic `{topic}`, which is full, \
@@ -153,10 +159,16 @@ impl Symptoms<'_> {
         let member = &record.member;
         let position = self.position(record.offset);
         let time = describe_duration(unchanged.in_flight);
-        let reason = format!(
+        let mut reason = format!(
             "Member `{member}` has had record {position} in flight for at least {time}. \
              Its handler is slow or hung."
         );
+
+        // The handler could be waiting for a publish that another thread or task makes for it.
+        if let Some(topic) = self.full_topic {
+            reason += &format!(" The group also publishes to topic `{topic}`, which is full.");
+        }
+
         Some(Assessment::stalled(
             StallCause::SlowHandler(position),
             reason,

@@ -15,7 +15,7 @@ use super::views::{
 use crate::broker::context::Context;
 use crate::broker::registry::Registry;
 use crate::broker::topic_state::{Entry, TopicState};
-use crate::group::GroupState;
+use crate::group::{GroupState, deadlock};
 use crate::time::Timestamp;
 use crate::types::error::Error;
 use crate::types::stats::{Diagnosis, GroupStats, Limit, PartitionStatus};
@@ -41,6 +41,8 @@ struct GroupFacts<'a> {
     upstream: Vec<String>,
     /// A full topic to which its handlers publish.
     full_topic: Option<Arc<str>>,
+    /// Whether one of those handlers is waiting in a publish now.
+    is_blocked_in_publish: bool,
     /// For each partition that has members, the records that those have processed in all of theirs.
     processed: HashMap<u32, u64>,
     batch_wait: Duration,
@@ -161,7 +163,11 @@ impl<'a> Survey<'a> {
 
             let has_own_cause = matches!(
                 assessment.stall_cause,
-                Some(StallCause::NoMember | StallCause::FailingRecord(_))
+                Some(
+                    StallCause::NoMember
+                        | StallCause::FailingRecord(_)
+                        | StallCause::SlowHandler(_)
+                )
             );
             let waits_for_topic = facts.full_topic.is_some() && !has_own_cause && !stats.paused;
 
@@ -218,6 +224,7 @@ impl<'a> Survey<'a> {
             stats,
             upstream: upstream.map(|group| group.name.to_string()).collect(),
             full_topic: self.full_topic_of(group),
+            is_blocked_in_publish: !deadlock::full_topics_of(group).is_empty(),
             processed: processed_by_members(stats),
             batch_wait: group.batch_wait(),
             stall_threshold: self.stall_threshold.max(lease),
@@ -267,6 +274,7 @@ impl<'a> Survey<'a> {
             upstream: &facts.upstream,
             is_upstream_healthy: self.is_upstream_healthy(group, partition),
             full_topic: facts.full_topic.as_deref(),
+            is_blocked_in_publish: facts.is_blocked_in_publish,
         };
         (symptoms.assess(), unchanged)
     }
