@@ -298,7 +298,7 @@ pub mod jetstream {
     pub use crate::broker::jetstream::RemoteTopic;
 }
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "tokio"))]
 #[doc = include_str!("../README.md")]
 struct Readme;
 

@@ -24,7 +24,7 @@ const LINE: i32 = 22;
 const TEXT: RGBColor = RGBColor(0x22, 0x22, 0x22);
 const GREY: RGBColor = RGBColor(0x99, 0x99, 0x99);
 
-/// The scenarios in `latency.svg`, which the README shows.
+/// The scenarios in `latency.svg`, which the documentation shows.
 const LATENCY_CHARTS: [&str; 2] = [
     "Disruptor: Round trip, spinning, capacity 1,024",
     "Disruptor: One way at 1 M records/s, spinning, capacity 1,024",
