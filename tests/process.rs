@@ -437,6 +437,7 @@ mod allocation {
         });
     }
 
+    // R9
     #[test]
     fn healthy_publish_and_delivery_allocate_nothing() {
         isolated(|| {

@@ -49,6 +49,7 @@ fn assert_takes_no_lock(topic: &Topic<u64>, mut publish: impl FnMut(u64)) {
     }
 }
 
+// R9
 #[test]
 #[cfg_attr(miri, ignore = "too slow")]
 fn healthy_publish_and_delivery_take_no_lock() {

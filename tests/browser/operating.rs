@@ -17,6 +17,7 @@ use crate::brokers::{DELIVERIES, Webhooks};
 use crate::browser::Browser;
 use crate::site::{OPERATOR, Site, tokens};
 
+// R10
 #[tokio::test]
 async fn an_operator_finds_the_failing_customer_and_repairs_its_deliveries() {
     let webhooks = Webhooks::with_dead_letters(2).await;
@@ -113,6 +114,7 @@ async fn dead_letters_are_paged_and_a_refused_redrive_is_reported() {
     browser.assert_no_errors().await;
 }
 
+// R10
 #[tokio::test]
 async fn an_operator_pauses_dead_letters_a_retry_and_seeks() {
     let webhooks = Webhooks::with_dead_letters(2).await;

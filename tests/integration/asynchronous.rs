@@ -547,6 +547,7 @@ mod scheduling {
         let _ = BrokerConfig::new().tokio_clock(runtime.handle().clone());
     }
 
+    // R12
     #[tokio::test]
     async fn threads_and_tasks_share_a_topic_and_a_group() -> TestResult {
         const COUNT: u64 = if cfg!(miri) { 10 } else { 2000 };

@@ -304,6 +304,7 @@ fn close_in_a_dead_letter_hook_does_not_wait_for_a_close_that_waits_for_the_hook
     });
 }
 
+// R4
 #[test]
 fn close_report_names_every_loss() -> TestResult {
     let simulator = Simulator::new(0);

@@ -9,7 +9,7 @@ use ringlog::{Error, Failure, GroupConfig, Overflow, RetryPolicy, StartAt, Topic
 
 use crate::support::*;
 
-// B-13, B-17, B-18, X25
+// B-13, B-17, B-18, X25, R1
 #[test]
 fn each_group_gets_each_record_once_in_key_order() {
     each_driver_and_capacity(|f| {
@@ -70,6 +70,7 @@ fn order_holds_while_the_ring_wraps() {
 }
 
 // A-6, B-36: groups borrow one stored value, and one group's ack does not affect another.
+// R1
 #[test]
 fn groups_share_one_stored_value() -> TestResult {
     struct NotClone(u64);

@@ -375,7 +375,7 @@ fn long_backlog_of_a_failing_key_is_acknowledged_in_order() -> TestResult {
     Ok(())
 }
 
-// B-18, C-E4, X14
+// B-18, C-E4, X14, R3, R12
 #[test]
 fn each_key_stays_in_order_while_records_fail_and_members_change() {
     let result = |value: u64, attempt: u32| match (value % 7, attempt) {

@@ -441,7 +441,7 @@ fn large_batches_overflow_as_single_records_do() -> TestResult {
     Ok(())
 }
 
-// C-1, C-3, C-X5, X23
+// C-1, C-3, C-X5, X23, R8
 #[test]
 fn groups_with_different_policies_share_one_log() {
     each_case(|c| {

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 const REQUIREMENTS: &str = include_str!("../requirements.md");
 
-/// Whether the word has one of the forms `A-n`, `A-Tn` or `Xn`, for any design and kind.
+/// Whether the word has one of the forms `A-n`, `A-Tn`, `Rn` or `Xn`, for any design and kind.
 fn is_id(word: &str) -> bool {
     let number = match word.split_once('-') {
         Some(("A" | "B" | "C", rest)) => rest.strip_prefix(['E', 'T', 'V', 'X']).or(Some(rest)),
-        _ => word.strip_prefix('X'),
+        _ => word.strip_prefix(['R', 'X']),
     };
     number.is_some_and(|number| number.parse::<u32>().is_ok())
 }

@@ -14,7 +14,7 @@ use ringlog::{
 
 use crate::support::*;
 
-// A-T19, B-11, X7
+// A-T19, B-11, X7, R2
 #[test]
 fn failures_are_retried_and_then_dead_lettered() {
     each_driver_order_and_capacity(|f| {

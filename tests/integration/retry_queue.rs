@@ -57,6 +57,7 @@ fn deliver(
     Ok(())
 }
 
+// R7
 #[test]
 fn waiting_record_delays_no_other_record_and_no_publisher() {
     each_driver_with(&SHARED_AND_KEY, &CAPACITIES, |f| {
@@ -86,6 +87,7 @@ fn waiting_record_delays_no_other_record_and_no_publisher() {
     });
 }
 
+// R7
 #[test]
 fn failing_key_delays_only_its_own_records() {
     each_driver_with(&[Order::Key], &CAPACITIES, |f| {
@@ -126,6 +128,7 @@ fn more_waiting_records_than_max_in_flight_delay_no_other_record() -> TestResult
     Ok(())
 }
 
+// R7
 #[test]
 fn full_queue_applies_backpressure_and_loses_nothing() {
     each_driver_with(&SHARED_AND_KEY, &[1, 2, 3], |f| {

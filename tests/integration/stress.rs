@@ -599,6 +599,7 @@ fn blocking_topic_settles_every_record_once() {
     run_all(Disruption::None);
 }
 
+// R4
 #[test]
 fn drop_oldest_topic_counts_every_gap() {
     run_all(Disruption::DropOldest);

@@ -93,6 +93,7 @@ const FAULTS: [Fault; 8] = [
 /// The cluster needs many seconds to recover from each of these.
 const SLOW_FAULTS: [Fault; 2] = [Fault::IsolateServer, Fault::KillBucketLeaderAndPauseWorker];
 
+// R6
 #[test]
 fn faults_preserve_delivery_order_and_fencing() {
     if let Ok(arguments) = env::var(WORKER_VARIABLE) {

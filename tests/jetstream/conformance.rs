@@ -154,7 +154,7 @@ struct Purchase {
     cents: i64,
 }
 
-/// The README's quick start, from the point at which it has a topic.
+/// A program like the README's first example, from the point at which it has a topic.
 fn quick_start(broker: &Broker, orders: &impl AnyTopic<Purchase>) -> TestResult {
     let retry = RetryPolicy::exponential(3, millis(10));
     let billing = orders.declare_group("billing", GroupConfig::earliest().retry(retry))?;
@@ -180,6 +180,7 @@ fn quick_start(broker: &Broker, orders: &impl AnyTopic<Purchase>) -> TestResult 
     Ok(())
 }
 
+// R11
 #[test]
 fn quick_start_runs_on_each_backend() {
     on_each_backend(
@@ -654,7 +655,7 @@ fn nack_and_drop_redeliver() {
     });
 }
 
-/// A-56, C-25.
+/// A-56, C-25, R2.
 #[test]
 fn panic_is_a_failure() {
     on_each_backend(async |fixture| {
@@ -682,7 +683,7 @@ fn panic_is_a_failure() {
     });
 }
 
-/// B-8, B-E5.
+/// B-8, B-E5, R2.
 #[test]
 fn expired_lease_fences_ack() {
     on_each_backend(async |fixture| {
@@ -1134,7 +1135,7 @@ fn close_timeout_reports_unacked() {
     });
 }
 
-///
+/// A-64, R5.
 #[test]
 fn publish_errors_return_value() {
     fn check(missing_partition: PublishError<Event>, after_close: [PublishError<Event>; 4]) {
@@ -1230,6 +1231,7 @@ fn invalid_calls_fail() {
     });
 }
 
+// R8
 /// A-47, B-9: only an in-memory topic applies backpressure. The others keep the backlog on disk.
 #[test]
 fn slow_group_blocks_only_memory_topic() {

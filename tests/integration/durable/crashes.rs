@@ -742,7 +742,7 @@ mod kill {
     /// Separates the events from the output of the test harness.
     const PREFIX: &str = "event: ";
 
-    // A-E1, B-E1
+    // A-E1, B-E1, R6
     #[test]
     fn kills_lose_nothing_confirmed() {
         if let Some(argument) = child_argument() {

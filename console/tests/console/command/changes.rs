@@ -50,6 +50,7 @@ fn without_a_terminal_or_yes_a_change_is_described_and_refused() {
     assert!(!shop.root.path().join("copy").exists());
 }
 
+// R10
 #[test]
 fn pause_and_resume_change_the_group() {
     let shop = Program::shop();
@@ -86,6 +87,7 @@ fn dead_letter_now_ends_the_retries_of_a_waiting_record_only() {
     shop.command(line).exits(PARTIAL).prints("is not waiting");
 }
 
+// R10
 #[test]
 fn seek_moves_the_group_to_each_kind_of_destination() {
     Program::shop().running_and_stopped(|shop| {

@@ -91,6 +91,7 @@ fn failing_key_is_quoted_only_for_a_token_that_may_read_it() {
     assert!(!printed.stdout.contains("it is down"));
 }
 
+// R10
 #[test]
 fn dead_letters_are_quoted_with_the_command_that_redrives_them() {
     let printed = Program::shop().command("diagnose").exits(UNHEALTHY);
