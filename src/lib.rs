@@ -17,7 +17,7 @@
 //! }
 //! ```
 //!
-//! This is the API reference. The guide, `docs/guide.md` in the source distribution, has recipes
+//! This is the API reference. The guide, `docs/guides/concepts.md` in the source distribution, has recipes
 //! and advice on sizing.
 //!
 //! # Concepts
@@ -244,7 +244,7 @@ pub mod future {
 /// version 2.10.27 or later, stores and replicates the records, the offsets and the dead letters.
 /// For TLS and credentials, add the `async-nats` crate, version 0.53, to your own dependencies, and
 /// set the [options](jetstream::JetStreamConfig::connect_options) of the client.
-/// `docs/scaling-out.md` in the source distribution lists the guarantees that differ from those of
+/// `docs/guides/scaling-out.md` in the source distribution lists the guarantees that differ from those of
 /// a local topic, and the layout on the server.
 ///
 /// ```no_run
@@ -303,25 +303,25 @@ pub mod jetstream {
 struct Readme;
 
 #[cfg(all(doctest, feature = "testing"))]
-#[doc = include_str!("../docs/guide.md")]
+#[doc = include_str!("../docs/guides/concepts.md")]
 struct Guide;
 
 #[cfg(all(doctest, feature = "metrics", feature = "serde"))]
-#[doc = include_str!("../docs/monitoring.md")]
+#[doc = include_str!("../docs/guides/operating.md")]
 struct Monitoring;
 
 #[cfg(all(doctest, feature = "durable"))]
-#[doc = include_str!("../docs/durability.md")]
+#[doc = include_str!("../docs/guides/durability.md")]
 struct DurabilityGuide;
 
 #[cfg(all(doctest, feature = "jetstream"))]
-#[doc = include_str!("../docs/scaling-out.md")]
+#[doc = include_str!("../docs/guides/scaling-out.md")]
 struct ScalingOutGuide;
 
 #[cfg(all(doctest, feature = "tokio"))]
-#[doc = include_str!("../docs/async.md")]
+#[doc = include_str!("../docs/guides/async.md")]
 struct AsyncGuide;
 
 #[cfg(all(doctest, feature = "async"))]
-#[doc = include_str!("../docs/migrating-from-tokio.md")]
+#[doc = include_str!("../docs/guides/migrating-from-tokio.md")]
 struct MigrationGuide;

@@ -299,7 +299,7 @@ fn topic_can_be_in_the_domain_of_another_server() {
 
 /// Returns the subjects that the guide lists, for the topic `t`.
 fn documented_permissions() -> Vec<String> {
-    let guide = include_str!("../../docs/scaling-out.md");
+    let guide = include_str!("../../docs/guides/scaling-out.md");
     let (_, section) = guide.split_once("### Permissions").unwrap();
     let list = section.split("```").nth(1).unwrap();
 
