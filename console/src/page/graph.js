@@ -209,7 +209,7 @@ function groupNode(group) {
     href: groupUrl(group.topic, group.name),
     title: `${group.name}: ${group.reason}`,
   };
-  const activity = ["stalled", "paused"].includes(group.health)
+  const activity = ["stalled", "paused", "stopped"].includes(group.health)
     ? group.health
     : format.rate(ackRate(group));
 

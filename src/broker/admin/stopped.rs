@@ -11,7 +11,7 @@ use super::records::shorten_error;
 use super::target::{GroupName, Target};
 use super::views::{
     BackendKind, DeadLetterView, DelayedKey, GroupDescription, GroupSummary, Health, Overview,
-    PartitionDescription, RecordPage, StallCause, StorageProblem, TopicDescription, TopicSummary,
+    PartitionDescription, RecordPage, StorageProblem, TopicDescription, TopicSummary,
 };
 use crate::backend::redb::tools::{
     self, Directory, RawDeadLetter, Seek, StoppedGroup, StoppedTopic,
@@ -344,7 +344,7 @@ fn assess(unacked: u64) -> Assessment {
         return Assessment::new(Health::Idle, reason);
     }
 
-    Assessment::stalled(StallCause::NoMember, "The program is not running.")
+    Assessment::new(Health::Stopped, "The program is not running.")
 }
 
 fn view_dead_letter(codec: &str, dead_letter: RawDeadLetter) -> DeadLetterView {

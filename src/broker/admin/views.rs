@@ -46,7 +46,7 @@ pub struct StorageProblem {
 }
 
 /// Where a topic keeps its records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum BackendKind {
@@ -101,7 +101,7 @@ pub struct TopicDescription {
 }
 
 /// How a group is doing. The states that need attention sort first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Health {
@@ -112,6 +112,8 @@ pub enum Health {
     Retrying,
     /// The group is paused.
     Paused,
+    /// The group has unsettled records in a directory that no program has open.
+    Stopped,
     /// The group has unsettled records, and is not known to be stalled.
     Working,
     /// Every record is settled.
@@ -124,6 +126,7 @@ impl fmt::Display for Health {
             Self::Stalled => "stalled",
             Self::Retrying => "retrying",
             Self::Paused => "paused",
+            Self::Stopped => "stopped",
             Self::Working => "working",
             Self::Idle => "idle",
         })
@@ -131,7 +134,7 @@ impl fmt::Display for Health {
 }
 
 /// Why a partition is [stalled](Health::Stalled), for programs. People get a sentence.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum StallCause {

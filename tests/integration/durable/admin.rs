@@ -254,9 +254,10 @@ fn stopped_directory_says_that_the_program_is_not_running() -> TestResult {
     assert_eq!(overview.topics[0].backend, BackendKind::Disk);
     assert_eq!(
         Vec::from_iter(overview.groups.iter().map(|g| (&*g.name, g.health))),
-        [("behind", Health::Stalled), ("done", Health::Idle)]
+        [("behind", Health::Stopped), ("done", Health::Idle)]
     );
     for group in &overview.groups {
+        assert_eq!(group.stall_cause, None);
         assert!(group.reason.contains("program is not running"));
     }
 
@@ -528,7 +529,7 @@ fn refused_offline_seek_changes_no_byte() -> TestResult {
     assert_eq!(admin.group("t", "plain")?.summary.lag, 0);
 
     let salvaged = tempfile::tempdir().unwrap();
-    Directory::salvage(&directory, &salvaged, |_| {})?;
+    _ = Directory::salvage(&directory, &salvaged, |_| {})?;
     let result = Admin::open(&salvaged)?.seek("t", "store", None, StartAt::Latest);
     assert_refused(result, "offset store");
     Ok(())
@@ -902,7 +903,7 @@ fn pages_continue_after_a_chunk_that_is_damaged_or_lost() -> TestResult {
     assert_eq!(walk(&Admin::new(simulator.broker()), 2)?, expected);
 
     let salvaged = tempfile::tempdir().unwrap();
-    Directory::salvage(copy_of(&directory), &salvaged, |_| {})?;
+    _ = Directory::salvage(copy_of(&directory), &salvaged, |_| {})?;
     assert_eq!(walk(&Admin::open(&salvaged)?, 2)?, expected);
 
     let program = Program::open(salvaged)?;

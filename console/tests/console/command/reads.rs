@@ -35,7 +35,10 @@ fn groups_suggests_diagnose_only_for_a_running_program() {
     shop.command("groups").succeeds().notes("ringlog diagnose");
 
     shop.stop();
-    shop.command("groups").succeeds().notes("is not running");
+    let groups = shop.command("groups").succeeds();
+    groups.notes("is not running");
+    groups.prints("stopped");
+    assert!(!groups.stdout.contains("stalled"), "{}", groups.stdout);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::group_name::GroupName;
 use super::pages::{self, Limit};
-use crate::failure::{Result, Status};
+use crate::error::{Result, Status};
 use crate::output::Column::{Number, Text, Word};
 use crate::output::Output;
 use crate::target::{Kind, Target};
@@ -58,7 +58,7 @@ pub(crate) fn topics(args: &TopicsArgs, target: &Target, out: &Output) -> Result
     Ok(Status::Success)
 }
 
-/// Mentions what a table does not explain: failures of the storage, and stalled groups.
+/// Mentions what a table does not explain: failures of the storage, and groups that make no progress.
 fn note_trouble(overview: &Overview, target: &Target, out: &Output) {
     if out.is_json() {
         return;
@@ -69,18 +69,15 @@ fn note_trouble(overview: &Overview, target: &Target, out: &Output) {
         out.note(&problem.message);
     }
 
-    let has_stalled = overview
-        .groups
-        .iter()
-        .any(|it| it.health == Health::Stalled);
+    let has_group = |health| overview.groups.iter().any(|it| it.health == health);
     match target.kind {
-        Kind::Console(_) if has_stalled || problem.is_some() => {
+        Kind::Console(_) if has_group(Health::Stalled) || problem.is_some() => {
             out.note(&format!(
                 "To see what is wrong: {}",
                 target.suggest("diagnose", &[])
             ));
         }
-        Kind::Directory { .. } if has_stalled => {
+        Kind::Directory { .. } if has_group(Health::Stopped) => {
             out.note("The program is not running, so nothing is delivered.");
         }
         _ => {}
