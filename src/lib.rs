@@ -67,6 +67,7 @@
 //! | Wait for several consumers on one thread | [`select`] |
 //! | Monitor groups, or explain a stall | [`stats`], [`Group::diagnose`] |
 //! | Find out why a topic is full | [`PublishErrorKind::Full`], [`Topic::describe`] |
+//! | Inspect or repair a broker without its payload types | The `admin` module (needs the `admin` feature) |
 //! | Test without sleeping | `testing::Simulator` (needs the `testing` feature) |
 //!
 //! # Guarantees
@@ -89,6 +90,10 @@
 //!
 //! # Features
 //!
+//! No feature is enabled by default.
+//!
+//! - `admin`: the `admin` module, which inspects and repairs a broker without its payload types.
+//!   The `ringlog-console` crate builds a web console and a command on it.
 //! - `async`: futures and streams for any executor; see the `future` module.
 //! - `durable`: topics that survive a crash; see the `durable` module. It needs Rust 1.90.
 //! - `jetstream`: topics on a NATS server, with groups that span processes; see the `jetstream`
@@ -96,7 +101,8 @@
 //! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time. It also
 //!   lets [deadlock detection](PublishErrorKind::WouldDeadlock) tell tokio's tasks apart.
 //! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
-//! - `serde`: serialization of [`stats`], [`CloseReport`] and [`Position`].
+//! - `serde`: serialization of [`stats`], [`CloseReport`], [`Position`] and
+//!   [`Message`](message::Message). `admin`, `durable` and `jetstream` include it.
 //! - `tracing`: the events and spans below.
 //! - `testing`: the `testing` module, with a deterministic simulator and ready-made handlers.
 //!
@@ -189,7 +195,7 @@ pub use types::publish_error::{PublishError, PublishErrorKind};
 pub use types::retry::RetryPolicy;
 pub use types::stats::CloseReport;
 pub use types::storage::{StorageError, StorageErrorKind};
-pub use types::{Position, message, stats, store};
+pub use types::{ParsePositionError, Position, message, stats, store};
 pub use wait::CancellationToken;
 
 #[cfg(ringlog_loom)]

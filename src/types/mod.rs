@@ -19,11 +19,29 @@ pub mod store;
 mod waiting;
 
 use std::fmt;
+use std::str::FromStr;
 
 /// The most partitions that a topic can have.
 pub(crate) const MAX_PARTITIONS: u32 = 1 << 16;
 
 /// The place of a record in its topic.
+///
+/// # Examples
+///
+/// Its text form is `PARTITION@OFFSET`:
+///
+/// ```
+/// use ringlog::Position;
+///
+/// let position: Position = "2@17".parse()?;
+/// assert_eq!((position.partition, position.offset), (2, 17));
+/// assert_eq!(position.to_string(), "2@17");
+///
+/// for text in ["17", "2@", "@17", "2@17@1", "-1@17", "4294967296@17"] {
+///     assert!(text.parse::<Position>().is_err());
+/// }
+/// # Ok::<(), ringlog::ParsePositionError>(())
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Position {
@@ -38,6 +56,32 @@ impl fmt::Display for Position {
         write!(f, "{}@{}", self.partition, self.offset)
     }
 }
+
+impl FromStr for Position {
+    type Err = ParsePositionError;
+
+    fn from_str(text: &str) -> Result<Self, ParsePositionError> {
+        let (partition, offset) = text.split_once('@').ok_or(ParsePositionError)?;
+
+        Ok(Self {
+            partition: partition.parse().map_err(|_| ParsePositionError)?,
+            offset: offset.parse().map_err(|_| ParsePositionError)?,
+        })
+    }
+}
+
+/// The error from parsing text that is not a [`Position`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ParsePositionError;
+
+impl fmt::Display for ParsePositionError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("expected PARTITION@OFFSET, such as 0@17")
+    }
+}
+
+impl std::error::Error for ParsePositionError {}
 
 /// Identifies a member within its group. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use ureq::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use ureq::{Agent, Proxy};
 
-use crate::failure::{Failure, Result, Status};
+use crate::error::{CommandError, Result, Status};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -29,7 +29,7 @@ impl Link {
     /// No error quotes the URL, because a malformed one can have its token anywhere.
     pub(crate) fn parse(url: &str) -> Result<Self> {
         let invalid = |reason| {
-            Failure::usage(format!("the console's URL {reason}"))
+            CommandError::usage(format!("the console's URL {reason}"))
                 .hint("An example is http://127.0.0.1:8080/console/, which can end with #token=...")
         };
 
@@ -44,7 +44,7 @@ impl Link {
             return Err(invalid("cannot have a user, a password or a query"));
         }
         if scheme == "https" && !cfg!(feature = "tls") {
-            return Err(Failure::usage("this build does not support https")
+            return Err(CommandError::usage("this build does not support https")
                 .hint("Install one that does: cargo install ringlog-console --features tls"));
         }
 
@@ -80,7 +80,9 @@ impl Client {
         let authorization = token
             .map(|token| HeaderValue::try_from(format!("Bearer {}", token.trim())))
             .transpose()
-            .map_err(|_| Failure::usage("the token has a line break or a control character"))?;
+            .map_err(|_| {
+                CommandError::usage("the token has a line break or a control character")
+            })?;
 
         // A proxy would see the token, and its loopback interface is not ours.
         let proxy = Proxy::try_from_env().filter(|_| !link.is_loopback);
@@ -171,7 +173,7 @@ impl Client {
         Ok(Response::from_parts(head, body.read_to_vec()?))
     }
 
-    fn no_response(&self, error: &ureq::Error, method: &Method) -> Failure {
+    fn no_response(&self, error: &ureq::Error, method: &Method) -> CommandError {
         let reason = match error {
             ureq::Error::Io(error) => error.to_string(),
             ureq::Error::Timeout(_) => "the request has timed out".into(),
@@ -185,7 +187,7 @@ impl Client {
         };
 
         let message = format!("no response from {}: {reason}", self.base);
-        let failure = Failure::new(Status::Unreachable, message);
+        let failure = CommandError::new(Status::Unreachable, message);
 
         if may_have_arrived && method == Method::POST {
             return failure.hint("The change may have been made. Check before you repeat it.");
@@ -201,12 +203,12 @@ impl Client {
         serde_json::from_slice(response.body()).map_err(|error| {
             let message = format!("cannot understand the response of {}: {error}", self.base);
 
-            Failure::new(Status::Unreachable, message)
+            CommandError::new(Status::Unreachable, message)
                 .hint("Check that the URL is that of a console with this version of ringlog.")
         })
     }
 
-    fn refusal(&self, response: &Response<Vec<u8>>) -> Failure {
+    fn refusal(&self, response: &Response<Vec<u8>>) -> CommandError {
         let code = response.status();
         let problem = serde_json::from_slice::<Problem>(response.body()).ok();
 
@@ -223,8 +225,8 @@ impl Client {
             _ => Status::Failed,
         };
         let failure = match problem {
-            Some(problem) => Failure::new(status, problem.error),
-            None => Failure::new(status, format!("{} has answered {code}", self.base)),
+            Some(problem) => CommandError::new(status, problem.error),
+            None => CommandError::new(status, format!("{} has answered {code}", self.base)),
         };
 
         if code == StatusCode::UNAUTHORIZED {
@@ -243,8 +245,8 @@ impl Client {
     }
 }
 
-fn invalid_request(error: ureq::http::Error) -> Failure {
-    Failure::usage(format!("cannot make the request: {error}"))
+fn invalid_request(error: ureq::http::Error) -> CommandError {
+    CommandError::usage(format!("cannot make the request: {error}"))
 }
 
 #[cfg(feature = "tls")]

@@ -6,7 +6,7 @@
 
 mod args;
 mod commands;
-mod failure;
+mod error;
 mod http;
 mod output;
 mod target;
@@ -19,7 +19,7 @@ use clap_complete::Shell;
 
 use crate::args::{Cli, Command};
 use crate::commands::{control, dead_letters, diagnose, overview, retries, seek, storage, tail};
-use crate::failure::{Failure, Result, Status};
+use crate::error::{CommandError, Result, Status};
 use crate::output::Output;
 
 fn main() -> ExitCode {
@@ -77,7 +77,7 @@ fn run(cli: Cli, out: &Output) -> Result<Status> {
 
 fn print_completions(shell: Shell, out: &Output) -> Result<Status> {
     if out.is_json() {
-        return Err(Failure::usage("`completions` has no JSON form"));
+        return Err(CommandError::usage("`completions` has no JSON form"));
     }
 
     let mut script = Vec::new();

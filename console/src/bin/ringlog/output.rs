@@ -12,7 +12,7 @@ use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Row, pres
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
-use crate::failure::{Failure, Result, Status};
+use crate::error::{CommandError, Result, Status};
 use crate::text;
 
 /// The most lines that a row of a table takes on a terminal.
@@ -135,7 +135,7 @@ impl Output {
         match self.error.get() {
             Some(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                 let message = format!("cannot write the output: {error}");
-                Err(Failure::new(Status::Failed, message))
+                Err(CommandError::new(Status::Failed, message))
             }
             _ => Ok(()),
         }
@@ -151,7 +151,7 @@ impl Output {
         }
     }
 
-    pub(crate) fn report(&self, failure: &Failure) {
+    pub(crate) fn report(&self, failure: &CommandError) {
         // A link that was pasted in the wrong place comes back as a name or a path.
         note(&text::hide_token(&format!("error: {}", failure.message)));
 
@@ -172,7 +172,9 @@ impl Output {
 
         if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
             let message = "there is no terminal on which to confirm this, so nothing has changed";
-            return Err(Failure::new(Status::Declined, message).hint("Pass --yes to confirm it."));
+            return Err(
+                CommandError::new(Status::Declined, message).hint("Pass --yes to confirm it.")
+            );
         }
 
         _ = write!(io::stderr(), "Continue? [y/N] ");
@@ -180,7 +182,7 @@ impl Output {
 
         match answer.unwrap_or_default().trim().to_lowercase().as_str() {
             "y" | "yes" => Ok(()),
-            _ => Err(Failure::new(
+            _ => Err(CommandError::new(
                 Status::Declined,
                 "not confirmed, so nothing has changed",
             )),

@@ -7,7 +7,7 @@ use std::{env, fs};
 use ringlog::admin::Admin;
 use ringlog_console::protocol::Call;
 
-use crate::failure::{Failure, Result, Status};
+use crate::error::{CommandError, Result, Status};
 use crate::http::{Client, Link};
 use crate::output::Output;
 use crate::text;
@@ -60,7 +60,7 @@ impl TargetArgs {
         }
 
         let message = format!("`{command}` needs a running program, and not its directory");
-        Err(Failure::usage(message)
+        Err(CommandError::usage(message)
             .hint("Start the program, and pass the --url of its console instead of --dir.")
             .hint("On a directory, try `groups`, `tail`, `retries`, `dead-letters` or `verify`."))
     }
@@ -72,7 +72,8 @@ impl TargetArgs {
         }
 
         let message = format!("`{command}` needs the directory of a stopped program");
-        Err(Failure::usage(message).hint("Stop the program, and pass its directory with --dir."))
+        Err(CommandError::usage(message)
+            .hint("Stop the program, and pass its directory with --dir."))
     }
 
     fn directory(&self) -> Result<Option<&Path>> {
@@ -82,22 +83,26 @@ impl TargetArgs {
 
         if self.url.is_some() || self.token_file.is_some() || self.timeout.is_some() {
             let message = "--dir cannot be used with --url, --token-file or --timeout";
-            return Err(Failure::usage(message));
+            return Err(CommandError::usage(message));
         }
 
         // Opening the directory reports any other error, such as a lack of permission.
         if path.is_file() || matches!(path.try_exists(), Ok(false)) {
             let message = format!("there is no directory {}", path.display());
-            return Err(Failure::new(Status::NotFound, message));
+            return Err(CommandError::new(Status::NotFound, message));
         }
         Ok(Some(path))
     }
 
     fn connect(&self) -> Result<Target> {
         let Some(url) = self.url.clone().or_else(|| variable("RINGLOG_URL")) else {
-            return Err(Failure::usage("neither a console nor a directory is given")
-                .hint("For a running program, pass the --url of its console or set RINGLOG_URL.")
-                .hint("For a stopped program, pass its directory with --dir."));
+            return Err(
+                CommandError::usage("neither a console nor a directory is given")
+                    .hint(
+                        "For a running program, pass the --url of its console or set RINGLOG_URL.",
+                    )
+                    .hint("For a stopped program, pass its directory with --dir."),
+            );
         };
         let link = Link::parse(&url)?;
 
@@ -129,11 +134,11 @@ fn variable(name: &str) -> Option<String> {
 fn read_token(path: &Path) -> Result<String> {
     // The message omits the path, because that could be the token itself.
     fs::read_to_string(path)
-        .map_err(|error| Failure::usage(format!("cannot read the --token-file: {error}")))
+        .map_err(|error| CommandError::usage(format!("cannot read the --token-file: {error}")))
 }
 
 /// Adds the complete command to a failure that is caused by damage in `directory`.
-pub(crate) fn suggest_salvage(failure: Failure, directory: &Path) -> Failure {
+pub(crate) fn suggest_salvage(failure: CommandError, directory: &Path) -> CommandError {
     if failure.status != Status::Unhealthy {
         return failure;
     }

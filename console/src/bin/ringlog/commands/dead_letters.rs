@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::group_name::GroupName;
 use super::pages::{Limit, PAGE, PAYLOAD_PAGE};
-use crate::failure::{Failure, Result, Status};
+use crate::error::{CommandError, Result, Status};
 use crate::output::Column::{Number, Text, Word};
 use crate::output::Output;
 use crate::target::Target;
@@ -199,7 +199,7 @@ fn dead_letters(number: usize) -> String {
 }
 
 /// Adds to a failure what the earlier calls of the same command have changed.
-fn mention_progress(failure: Failure, verb: &str, number: usize) -> Failure {
+fn mention_progress(failure: CommandError, verb: &str, number: usize) -> CommandError {
     if number == 0 {
         return failure;
     }

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::group_name::GroupName;
 use super::pages;
-use crate::failure::{Result, Status};
+use crate::error::{Result, Status};
 use crate::output::Output;
 use crate::target::Target;
 use crate::text::{self, count};

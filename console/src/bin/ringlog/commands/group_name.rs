@@ -5,7 +5,7 @@ use std::fmt;
 use ringlog::admin::GroupDescription;
 use ringlog_console::protocol::GetGroup;
 
-use crate::failure::Result;
+use crate::error::Result;
 use crate::target::Target;
 
 #[derive(clap::Args)]

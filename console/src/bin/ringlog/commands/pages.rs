@@ -7,7 +7,7 @@ use ringlog::admin::{Admin, GroupDescription, Overview, TopicDescription};
 use ringlog_console::protocol::{GetGroup, GetOverview, GetTopic};
 
 use super::group_name::GroupName;
-use crate::failure::Result;
+use crate::error::Result;
 use crate::output::Output;
 use crate::target::Target;
 

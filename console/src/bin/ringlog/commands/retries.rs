@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::group_name::GroupName;
 use super::pages::Limit;
-use crate::failure::{Result, Status};
+use crate::error::{Result, Status};
 use crate::output::Column::{Number, Text, Word};
 use crate::output::Output;
 use crate::target::Target;
@@ -29,21 +29,7 @@ pub(crate) struct RecordArgs {
     name: GroupName,
 
     /// The record as PARTITION@OFFSET, as `retries` lists it
-    #[arg(value_parser = parse_position)]
     record: Position,
-}
-
-fn parse_position(text: &str) -> std::result::Result<Position, &'static str> {
-    let parse = || {
-        let (partition, offset) = text.split_once('@')?;
-
-        Some(Position {
-            partition: partition.parse().ok()?,
-            offset: offset.parse().ok()?,
-        })
-    };
-
-    parse().ok_or("expected PARTITION@OFFSET, such as 0@17")
 }
 
 pub(crate) fn list(args: &ListArgs, target: &Target, out: &Output) -> Result<Status> {

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::group_name::GroupName;
 use super::pages;
-use crate::failure::{Failure, Result, Status};
+use crate::error::{CommandError, Result, Status};
 use crate::output::Column::Number;
 use crate::output::Output;
 use crate::target::Target;
@@ -94,7 +94,7 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
         }
     }
     if matches!(to, StartAt::Offset(_)) && partitions.len() > 1 {
-        return Err(Failure::usage("a seek to an offset needs --partition"));
+        return Err(CommandError::usage("a seek to an offset needs --partition"));
     }
 
     out.confirm(&plan(name, to, &partitions, &retained)?)?;

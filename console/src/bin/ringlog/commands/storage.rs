@@ -10,7 +10,7 @@ use ringlog::durable::{Directory, Progress, SalvageReport};
 use ringlog_console::protocol::Backup;
 use serde_json::json;
 
-use crate::failure::{Failure, Result, Status};
+use crate::error::{CommandError, Result, Status};
 use crate::output::Output;
 use crate::target::{Kind, Target, suggest_salvage};
 use crate::text::{self, count};
@@ -235,7 +235,7 @@ impl<'a> Destination<'a> {
     /// Fails unless `path` is an empty directory, or a new name in an existing one.
     fn check(path: &'a Path) -> Result<Self> {
         let refuse = |reason: &str| {
-            Failure::usage(format!(
+            CommandError::usage(format!(
                 "cannot copy to {}: {reason}",
                 text::quote_path(path)
             ))

@@ -11,7 +11,7 @@ use ringlog_console::protocol::GetRecords;
 use serde_json::json;
 
 use super::pages::{self, PAYLOAD_PAGE};
-use crate::failure::{Failure, Result, Status};
+use crate::error::{CommandError, Result, Status};
 use crate::output::Output;
 use crate::target::Target;
 use crate::text::{self, count};
@@ -71,7 +71,7 @@ struct Tail<'a> {
 pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> {
     if args.follow && args.from.is_some() && args.limit.is_some() {
         let message = "--limit cannot be used with both --from and --follow";
-        return Err(Failure::usage(message));
+        return Err(CommandError::usage(message));
     }
 
     let topic = &args.topic;
@@ -103,7 +103,9 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
 
 fn move_to(cursors: &mut [Cursor], offset: u64) -> Result<()> {
     let [Cursor { unread, .. }] = cursors else {
-        return Err(Failure::usage("--from with an offset needs --partition"));
+        return Err(CommandError::usage(
+            "--from with an offset needs --partition",
+        ));
     };
 
     if offset > unread.end {

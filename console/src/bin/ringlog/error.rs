@@ -1,10 +1,10 @@
-//! Exit statuses, and the failures that end a command.
+//! Exit statuses, and the errors that end a command.
 
 use std::process::ExitCode;
 
 use ringlog::{Error, StorageErrorKind};
 
-pub(crate) type Result<T> = std::result::Result<T, Failure>;
+pub(crate) type Result<T> = std::result::Result<T, CommandError>;
 
 /// An exit status. The help has their meanings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,14 +28,14 @@ impl From<Status> for ExitCode {
 
 /// The reason why a command cannot continue.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct CommandError {
     pub(crate) status: Status,
     pub(crate) message: String,
     /// Sentences that say what to do about it.
     pub(crate) hints: Vec<String>,
 }
 
-impl Failure {
+impl CommandError {
     pub(crate) fn new(status: Status, message: impl AsRef<str>) -> Self {
         Self {
             status,
@@ -54,7 +54,7 @@ impl Failure {
     }
 }
 
-impl From<Error> for Failure {
+impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
         let failure = |status| Self::new(status, error.to_string());
 
