@@ -56,6 +56,7 @@
 //! |---|---|
 //! | `cli` (default) | The `ringlog` command, and `durable` |
 //! | `durable` | Backups of a broker's directory |
+//! | `tls` | `https` URLs in the `ringlog` command, and `cli` |
 
 #![forbid(unsafe_code)]
 

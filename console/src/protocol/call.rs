@@ -5,6 +5,14 @@ use ringlog::admin::Admin;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::sealed::Sealed;
+
+mod sealed {
+    /// A console serves a fixed set of calls, so another implementation would have no route.
+    #[allow(unreachable_pub, reason = "it is a bound of a public trait")]
+    pub trait Sealed {}
+}
+
 /// What a request does. No permission implies another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -24,6 +32,7 @@ impl Permission {
 
 /// What the sender of a request can do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Session {
     /// The permissions that the access policy gives it.
     pub permissions: Vec<Permission>,
@@ -33,6 +42,7 @@ pub struct Session {
 
 /// The body of a response that reports a failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Problem {
     /// What has gone wrong, for people.
     pub error: String,
@@ -41,8 +51,8 @@ pub struct Problem {
     pub partial: bool,
 }
 
-/// A request to the admin API.
-pub trait Call: Serialize + DeserializeOwned + Send + 'static {
+/// A request to the admin API. Other crates cannot implement it.
+pub trait Call: Sealed + Serialize + DeserializeOwned + Send + 'static {
     /// The last segment of its path.
     const NAME: &str;
     /// The permission that it needs.

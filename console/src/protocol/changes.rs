@@ -7,10 +7,10 @@ use ringlog::stats::RedriveReport;
 use ringlog::{DeadLetterId, Error, Position, StartAt};
 use serde::{Deserialize, Serialize};
 
-use super::call::{Call, Permission};
+use super::call::{Call, Permission, Sealed};
 
 /// Calls [`Admin::pause`] or [`Admin::resume`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SetPaused {
     /// The topic's name.
@@ -20,6 +20,8 @@ pub struct SetPaused {
     /// Whether the group is paused afterwards.
     pub paused: bool,
 }
+
+impl Sealed for SetPaused {}
 
 impl Call for SetPaused {
     const NAME: &str = "set-paused";
@@ -36,7 +38,7 @@ impl Call for SetPaused {
 }
 
 /// Calls [`Admin::seek`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Seek {
     /// The topic's name.
@@ -50,6 +52,8 @@ pub struct Seek {
     pub to: StartAt,
 }
 
+impl Sealed for Seek {}
+
 impl Call for Seek {
     const NAME: &str = "seek";
     const PERMISSION: Permission = Permission::Change;
@@ -61,7 +65,7 @@ impl Call for Seek {
 }
 
 /// Calls [`Admin::retry_now`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RetryNow {
     /// The topic's name.
@@ -71,6 +75,8 @@ pub struct RetryNow {
     /// The waiting record.
     pub position: Position,
 }
+
+impl Sealed for RetryNow {}
 
 impl Call for RetryNow {
     const NAME: &str = "retry-now";
@@ -83,7 +89,7 @@ impl Call for RetryNow {
 }
 
 /// Calls [`Admin::dead_letter_now`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeadLetterNow {
     /// The topic's name.
@@ -93,6 +99,8 @@ pub struct DeadLetterNow {
     /// The waiting record.
     pub position: Position,
 }
+
+impl Sealed for DeadLetterNow {}
 
 impl Call for DeadLetterNow {
     const NAME: &str = "dead-letter-now";
@@ -105,7 +113,7 @@ impl Call for DeadLetterNow {
 }
 
 /// Calls [`Admin::redrive`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Redrive {
     /// The topic's name.
@@ -115,6 +123,8 @@ pub struct Redrive {
     /// Up to 1,000 dead letters.
     pub ids: Vec<DeadLetterId>,
 }
+
+impl Sealed for Redrive {}
 
 impl Call for Redrive {
     const NAME: &str = "redrive";
@@ -127,7 +137,7 @@ impl Call for Redrive {
 }
 
 /// Calls [`Admin::delete_dead_letters`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeleteDeadLetters {
     /// The topic's name.
@@ -137,6 +147,8 @@ pub struct DeleteDeadLetters {
     /// Up to 1,000 dead letters.
     pub ids: Vec<DeadLetterId>,
 }
+
+impl Sealed for DeleteDeadLetters {}
 
 impl Call for DeleteDeadLetters {
     const NAME: &str = "delete-dead-letters";
@@ -152,7 +164,7 @@ impl Call for DeleteDeadLetters {
 ///
 /// A console creates it in its backup directory, which needs the `durable` feature. Without such a
 /// directory the call fails, and so does [`run`](Call::run).
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Backup {
     /// The name of the new directory: 1 to 100 ASCII letters, digits, `-`, `_` and `.`, of which
@@ -161,7 +173,8 @@ pub struct Backup {
 }
 
 /// The output of [`Backup`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct BackupReport {
     /// The new directory, on the machine that has the broker.
     pub path: PathBuf,
@@ -185,6 +198,8 @@ impl Backup {
         Ok(BackupReport { path })
     }
 }
+
+impl Sealed for Backup {}
 
 impl Call for Backup {
     const NAME: &str = "backup";

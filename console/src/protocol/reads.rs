@@ -10,7 +10,7 @@ use ringlog::stats::{Diagnosis, Retry};
 use ringlog::{DeadLetterId, Error, Position};
 use serde::{Deserialize, Serialize};
 
-use super::call::{Call, Permission};
+use super::call::{Call, Permission, Sealed};
 
 fn default_limit() -> usize {
     100
@@ -41,7 +41,7 @@ fn keep_page<T>(items: &mut Vec<T>, skip: usize, limit: usize) -> usize {
 ///
 /// A console with 500 groups or more can answer with an overview that is up to a second old, unless
 /// it has made a change since.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetOverview {
     /// Selects the topics and groups for which `topic` or `topic/group` contains this text,
@@ -57,7 +57,8 @@ pub struct GetOverview {
 }
 
 /// The output of [`GetOverview`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct OverviewPage {
     /// The overview with the groups and the topics of the page. The topics are in the order of
     /// their first groups, so the first page has the topics of all of its groups.
@@ -69,6 +70,8 @@ pub struct OverviewPage {
     /// The number of those that are stalled.
     pub stalled_groups: usize,
 }
+
+impl Sealed for GetOverview {}
 
 impl Call for GetOverview {
     const NAME: &str = "overview";
@@ -112,7 +115,7 @@ impl GetOverview {
 }
 
 /// Calls [`Admin::topic`]. The output has only one page of the partitions.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetTopic {
     /// The topic's name.
@@ -124,6 +127,8 @@ pub struct GetTopic {
     #[serde(default = "default_limit")]
     pub limit: usize,
 }
+
+impl Sealed for GetTopic {}
 
 impl Call for GetTopic {
     const NAME: &str = "topic";
@@ -140,7 +145,7 @@ impl Call for GetTopic {
 }
 
 /// Gets a group with one page of its partitions, and the same page of its members.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetGroup {
     /// The topic's name.
@@ -156,7 +161,8 @@ pub struct GetGroup {
 }
 
 /// The output of [`GetGroup`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct GroupPage {
     /// The group with the members and the partitions of the page. Stalled partitions come first.
     /// Each member lists at most `limit` of its partitions.
@@ -164,6 +170,8 @@ pub struct GroupPage {
     /// The number of all partitions.
     pub total_partitions: usize,
 }
+
+impl Sealed for GetGroup {}
 
 impl Call for GetGroup {
     const NAME: &str = "group";
@@ -191,7 +199,7 @@ impl Call for GetGroup {
 }
 
 /// Calls [`Admin::diagnose`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetDiagnosis {
     /// The topic's name.
@@ -201,6 +209,8 @@ pub struct GetDiagnosis {
     /// The partition.
     pub partition: u32,
 }
+
+impl Sealed for GetDiagnosis {}
 
 impl Call for GetDiagnosis {
     const NAME: &str = "diagnosis";
@@ -213,7 +223,7 @@ impl Call for GetDiagnosis {
 }
 
 /// Calls [`Admin::records`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetRecords {
     /// The topic's name.
@@ -227,6 +237,8 @@ pub struct GetRecords {
     pub limit: usize,
 }
 
+impl Sealed for GetRecords {}
+
 impl Call for GetRecords {
     const NAME: &str = "records";
     const PERMISSION: Permission = Permission::ReadData;
@@ -238,7 +250,7 @@ impl Call for GetRecords {
 }
 
 /// Calls [`Admin::retries`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetRetries {
     /// The topic's name.
@@ -256,6 +268,8 @@ pub struct GetRetries {
     pub limit: usize,
 }
 
+impl Sealed for GetRetries {}
+
 impl Call for GetRetries {
     const NAME: &str = "retries";
     const PERMISSION: Permission = Permission::ReadData;
@@ -272,7 +286,7 @@ impl Call for GetRetries {
 }
 
 /// Calls [`Admin::delayed_keys`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetDelayedKeys {
     /// The topic's name.
@@ -283,6 +297,8 @@ pub struct GetDelayedKeys {
     #[serde(default = "default_limit")]
     pub limit: usize,
 }
+
+impl Sealed for GetDelayedKeys {}
 
 impl Call for GetDelayedKeys {
     const NAME: &str = "delayed-keys";
@@ -295,7 +311,7 @@ impl Call for GetDelayedKeys {
 }
 
 /// Calls [`Admin::dead_letters`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetDeadLetters {
     /// The topic's name.
@@ -308,6 +324,8 @@ pub struct GetDeadLetters {
     #[serde(default = "default_limit")]
     pub limit: usize,
 }
+
+impl Sealed for GetDeadLetters {}
 
 impl Call for GetDeadLetters {
     const NAME: &str = "dead-letters";

@@ -16,7 +16,6 @@ use super::repeats::Repeats;
 use super::routes::{self, Context};
 use super::standalone::Server;
 use crate::access::AccessPolicy;
-use crate::protocol::Permission;
 
 /// The web page and the [JSON API](crate::protocol) of a broker.
 ///
@@ -59,7 +58,7 @@ impl Console {
         self
     }
 
-    /// Lets callers with [`Permission::Change`] create [backups](crate::protocol::Backup) in
+    /// Lets callers with [`Change`](crate::Permission::Change) create [backups](crate::protocol::Backup) in
     /// `directory`. The console never deletes one. This needs the `durable` feature.
     #[cfg(feature = "durable")]
     pub fn backup_directory(mut self, directory: impl Into<std::path::PathBuf>) -> Self {
@@ -92,11 +91,10 @@ impl Console {
         self
     }
 
-    /// Returns the name and the permission of each [call](crate::protocol::Call) that it serves.
-    pub fn calls(&self) -> impl Iterator<Item = (&'static str, Permission)> {
-        let routes = self.0.routes.iter();
-
-        routes.map(|route| (route.name, route.permission))
+    /// Returns the name of each call that it serves, so that the tests cannot omit one.
+    #[doc(hidden)]
+    pub fn call_names(&self) -> impl Iterator<Item = &'static str> {
+        self.0.routes.iter().map(|route| route.name)
     }
 
     /// Returns a router that serves the console at `path` and everything below it.

@@ -138,7 +138,7 @@ impl Fixture {
 pub(super) fn routes() -> Vec<&'static str> {
     let console = Console::new(Admin::new(&Broker::new()), trust_headers);
 
-    console.calls().map(|(name, _)| name).collect()
+    console.call_names().collect()
 }
 
 /// A request. It starts out valid, and with all permissions.
