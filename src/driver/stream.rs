@@ -291,7 +291,7 @@ impl<T> fmt::Debug for Deliveries<T> {
 /// let mut deliveries = greeters.consumer("greeter")?.into_stream();
 /// names.publish_async("Ada".into()).await?;
 ///
-/// let (name, receipt) = deliveries.next().await.unwrap().split();
+/// let (name, receipt) = deliveries.next().await.unwrap().into_parts();
 /// assert_eq!(name, "Ada");
 /// receipt.ack()?;
 /// # Ok(())
@@ -353,7 +353,7 @@ impl<T> Delivery<T> {
     }
 
     /// Separates the value from the right to settle it.
-    pub fn split(self) -> (T, Receipt) {
+    pub fn into_parts(self) -> (T, Receipt) {
         (self.record.into_value(), self.receipt)
     }
 }

@@ -126,7 +126,7 @@ mod publishing {
             .into_stream();
         let receive = stream.take(30).map(|delivery| {
             assert_eq!(topic.partition_for(&delivery), Some(delivery.partition()));
-            let (value, receipt) = delivery.split();
+            let (value, receipt) = delivery.into_parts();
             receipt.ack().map(|()| value).unwrap()
         });
         let publish = async {
@@ -158,7 +158,7 @@ mod publishing {
             assert!(
                 matches!(error, PublishError { value: 2, kind: Full { timeout, .. } } if timeout == limit)
             );
-            assert_eq!((start.elapsed(), publish.into_inner()), (limit, None));
+            assert_eq!((start.elapsed(), publish.into_value()), (limit, None));
             let stats = &topic.stats().partitions[0];
             assert_eq!(
                 (stats.blocked, stats.rejected),
@@ -244,7 +244,7 @@ mod publishing {
         for _ in 0..1000 {
             let mut publish = topic.publish_async(value.clone());
             (&mut publish).now_or_never().unwrap()?;
-            assert_eq!(publish.into_inner(), None);
+            assert_eq!(publish.into_value(), None);
         }
         assert!(Arc::strong_count(&value) < 100);
         Ok(())
@@ -270,7 +270,7 @@ mod cancellation {
         let mut publish = topic.publish_async(5);
         assert!(poll!(&mut publish).is_pending());
         assert_eq!(consume(&mut consumer), [1, 2]);
-        assert_eq!(publish.into_inner(), Some(5));
+        assert_eq!(publish.into_value(), Some(5));
         assert_eq!(topic.stats().partitions[0].end, 2);
         Ok(())
     }
@@ -351,7 +351,7 @@ mod cancellation {
                             result = &mut publish => assert!(result.is_ok()),
                             n = interruption(&mut rng), if rng.bool() => cancelled += n,
                         }
-                        unpublished = publish.into_inner();
+                        unpublished = publish.into_value();
                     }
                 }
                 cancelled
@@ -665,7 +665,7 @@ mod stream {
         let mut successor = group.consumer("second")?;
         let (one, two) = (
             stream.next().await.unwrap(),
-            stream.next().await.unwrap().split().1,
+            stream.next().await.unwrap().into_parts().1,
         );
         token.cancel();
         assert!(stream.next().await.is_none() && stream.next().await.is_none());

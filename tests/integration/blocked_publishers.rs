@@ -224,7 +224,7 @@ fn random_cancellations_lose_no_wake_up_and_no_record() -> TestResult {
             if rng.u8(..8) == 0 {
                 publishers.poll(chosen);
             } else if let Some((future, _)) = publishers.pending.remove(&chosen) {
-                assert_eq!(future.into_inner(), Some(chosen));
+                assert_eq!(future.into_value(), Some(chosen));
                 cancelled.insert(chosen);
             }
         }

@@ -452,7 +452,7 @@ fn abandoned_publish_stores_or_returns_its_value() {
         let mut publish = fixture.topic.publish_async(fixture.payload(1));
         let abandon = || {
             AsyncTask::new(&mut publish).run();
-            publish.into_inner().map(|value| value.id())
+            publish.into_value().map(|value| value.id())
         };
         (
             race(abandon, || batch.ack().unwrap()).0,

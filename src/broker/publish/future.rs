@@ -40,7 +40,7 @@ const RECORDS_PER_TURN: u64 = 1024;
 ///
 /// The record is stored only by the poll that returns `Ok`. If the future is dropped before that,
 /// nothing is published and the value is dropped with it. To keep the value, await the future by
-/// `&mut`, which needs no pinning, and then call [`into_inner`](Self::into_inner).
+/// `&mut`, which needs no pinning, and then call [`into_value`](Self::into_value).
 ///
 /// # Examples
 ///
@@ -59,7 +59,7 @@ const RECORDS_PER_TURN: u64 = 1024;
 ///     _ = &mut publish => unreachable!("the topic is full"),
 ///     _ = tokio::time::sleep(Duration::from_millis(1)) => {}
 /// }
-/// assert_eq!(publish.into_inner(), Some("second"));
+/// assert_eq!(publish.into_value(), Some("second"));
 /// # Ok(())
 /// # }
 /// ```
@@ -85,7 +85,7 @@ impl<'a, T> Publish<'a, T> {
 
     /// Cancels the publish and returns its value. Returns `None` if the future has completed,
     /// because the value is then in the topic or in the error.
-    pub fn into_inner(self) -> Option<T> {
+    pub fn into_value(self) -> Option<T> {
         self.value
     }
 }
