@@ -160,52 +160,6 @@ impl SimulatedDisk {
         self.state().failing_reads = reads;
     }
 
-    /// Makes reads block until [`resume_reads`](Self::resume_reads) is called or the power fails.
-    pub fn pause_reads(&self) {
-        self.state().pauses_reads = true;
-    }
-
-    /// Lets paused and later reads complete.
-    pub fn resume_reads(&self) {
-        self.state().pauses_reads = false;
-        self.0.changed.notify_all();
-    }
-
-    /// Blocks until a read is paused by [`pause_reads`](Self::pause_reads) or the power fails.
-    pub fn wait_for_paused_read(&self) {
-        let is_paused = |state: &State| state.pauses_reads && state.paused_reads > 0;
-        drop(self.wait_until(self.state(), is_paused));
-    }
-
-    /// Makes syncs block until [`resume_syncs`](Self::resume_syncs) is called or the power fails.
-    pub fn pause_syncs(&self) {
-        self.state().pauses_syncs = true;
-    }
-
-    /// Lets paused and later syncs complete.
-    pub fn resume_syncs(&self) {
-        self.state().pauses_syncs = false;
-        self.0.changed.notify_all();
-    }
-
-    /// Blocks until a sync is paused by [`pause_syncs`](Self::pause_syncs) or the power fails.
-    pub fn wait_for_paused_sync(&self) {
-        let is_paused = |state: &State| state.pauses_syncs && state.paused_syncs > 0;
-        drop(self.wait_until(self.state(), is_paused));
-    }
-
-    /// Makes later syncs report success without making anything permanent.
-    ///
-    /// A test of recovery should fail on such a disk, which shows that it can detect lost data.
-    pub fn ignore_syncs(&self) {
-        self.state().ignores_syncs = true;
-    }
-
-    /// Returns the number of syncs that have reported success.
-    pub fn syncs(&self) -> u64 {
-        self.state().syncs
-    }
-
     /// Returns the settings with which
     /// [`Broker::open_with_config`](crate::Broker::open_with_config) stores its topics on this
     /// disk.
@@ -291,6 +245,56 @@ impl SimulatedDisk {
         operation.apply(&mut state.current);
         state.unsynced.push(operation);
         Ok(())
+    }
+}
+
+/// These are for ringlog's own tests, because they depend on when the storage reads and syncs.
+#[doc(hidden)]
+impl SimulatedDisk {
+    /// Makes reads block until [`resume_reads`](Self::resume_reads) is called or the power fails.
+    pub fn pause_reads(&self) {
+        self.state().pauses_reads = true;
+    }
+
+    /// Lets paused and later reads complete.
+    pub fn resume_reads(&self) {
+        self.state().pauses_reads = false;
+        self.0.changed.notify_all();
+    }
+
+    /// Blocks until a read is paused by [`pause_reads`](Self::pause_reads) or the power fails.
+    pub fn wait_for_paused_read(&self) {
+        let is_paused = |state: &State| state.pauses_reads && state.paused_reads > 0;
+        drop(self.wait_until(self.state(), is_paused));
+    }
+
+    /// Makes syncs block until [`resume_syncs`](Self::resume_syncs) is called or the power fails.
+    pub fn pause_syncs(&self) {
+        self.state().pauses_syncs = true;
+    }
+
+    /// Lets paused and later syncs complete.
+    pub fn resume_syncs(&self) {
+        self.state().pauses_syncs = false;
+        self.0.changed.notify_all();
+    }
+
+    /// Blocks until a sync is paused by [`pause_syncs`](Self::pause_syncs) or the power fails.
+    pub fn wait_for_paused_sync(&self) {
+        let is_paused = |state: &State| state.pauses_syncs && state.paused_syncs > 0;
+        drop(self.wait_until(self.state(), is_paused));
+    }
+
+    /// Makes later syncs report success without making anything permanent.
+    ///
+    /// A test of recovery should fail on such a disk, which shows that it can detect lost data.
+    pub fn ignore_syncs(&self) {
+        self.state().ignores_syncs = true;
+    }
+
+    /// Returns the number of syncs that have reported success.
+    pub fn syncs(&self) -> u64 {
+        self.state().syncs
     }
 }
 

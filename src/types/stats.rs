@@ -40,7 +40,7 @@ use super::storage::StorageError;
 use crate::time::Timestamp;
 
 /// A broker's lifecycle state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 pub enum BrokerState {
@@ -55,7 +55,7 @@ pub enum BrokerState {
 }
 
 /// The state of one record in one group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -358,6 +358,8 @@ pub struct GroupStats {
 impl GroupStats {
     /// Returns `true` if every partition satisfies the equation given for [`Counters`]. Anything
     /// else is a bug in this library.
+    // This is public for the tests and the loom models.
+    #[doc(hidden)]
     pub fn is_consistent(&self) -> bool {
         self.partitions.iter().all(|partition| {
             let counters = &partition.counters;

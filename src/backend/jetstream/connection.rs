@@ -13,7 +13,7 @@ use super::config::JetStreamConfig;
 use super::dependents::{GroupId, Publishes};
 use super::group::Coordinator;
 use super::outbox::{Outbox, Outboxes};
-use super::server::Server;
+use super::server::{Server, connect_failed};
 use super::streams::Streams;
 use super::tasks::{POLL_INTERVAL, Tasks};
 use crate::executor::mode::Waits;
@@ -42,7 +42,8 @@ impl Connection {
         // A client runs on the runtime that creates it, so one of our tasks must connect.
         let tasks = Tasks::start()?;
         let connect = async move {
-            let client = config.connect_options.clone().connect(addresses).await?;
+            let options = config.connect_options.clone();
+            let client = options.connect(addresses).await.map_err(connect_failed)?;
             Ok(Server::connect(client, config).await?)
         };
         let server = tasks.run(waits, connect).await?;

@@ -27,21 +27,18 @@ use crate::types::storage::{StorageError, StorageErrorKind as Kind};
 /// On a cluster of older servers, two compare-and-sets of one revision can both succeed.
 const MIN_VERSION: [u64; 3] = [2, 10, 27];
 
-impl From<ConnectError> for Error {
-    fn from(error: ConnectError) -> Self {
-        use ConnectErrorKind::{
-            Authentication, AuthorizationViolation, Configuration, ServerParse,
-        };
+/// Converts the error of an attempt to connect.
+pub(super) fn connect_failed(error: ConnectError) -> Error {
+    use ConnectErrorKind::{Authentication, AuthorizationViolation, Configuration, ServerParse};
 
-        let kind = match error.kind() {
-            Configuration | ServerParse => {
-                return Self::invalid("connect_options", error.to_string());
-            }
-            Authentication | AuthorizationViolation => Kind::Unauthorized,
-            _ => Kind::Unreachable,
-        };
-        StorageError::new(kind, error).into()
-    }
+    let kind = match error.kind() {
+        Configuration | ServerParse => {
+            return Error::invalid("connect_options", error.to_string());
+        }
+        Authentication | AuthorizationViolation => Kind::Unauthorized,
+        _ => Kind::Unreachable,
+    };
+    StorageError::new(kind, error).into()
 }
 
 /// Converts the error of a request. `action` completes the sentence "failed to ...".

@@ -55,15 +55,8 @@ impl Payload {
     ///
     /// This runs no user code and accepts any bytes. It stops converting once the text has
     /// [`MAX_LEN`](Self::MAX_LEN) bytes, and shows a value with more than 100 levels as bytes.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use ringlog::admin::Payload;
-    ///
-    /// let payload = Payload::from_stored("msgpack", &[0x92, 7, 8]);
-    /// assert_eq!(payload, Payload::Json([7, 8].into()));
-    /// ```
+    // This is public for the tests and the fuzzer.
+    #[doc(hidden)]
     pub fn from_stored(codec: &str, bytes: &[u8]) -> Self {
         let converted = match codec {
             "msgpack" => Self::transcode(bytes, transcode::message_pack),
