@@ -12,7 +12,7 @@ use crate::types::refusal::Backpressure;
 /// A topic that [`Group::output`](crate::Group::output) accepts.
 ///
 /// Every [`AnyTopic`](crate::AnyTopic) implements it, and its output has its own type. The output
-/// of a `dyn AnyTopic<T>` is an `Arc<dyn AnyTopic<T>>`.
+/// of a `dyn AnyTopic<T>` is an `Arc<dyn AnyTopic<T>>`. Other crates cannot implement it.
 pub trait OutputTarget<T> {
     /// The handle through which the group publishes.
     type Output;

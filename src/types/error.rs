@@ -220,7 +220,7 @@ impl From<SettleError> for Error {
 }
 
 /// An error from receiving with a [`Consumer`](crate::Consumer).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RecvError {
     /// `try_recv` found no record to deliver.

@@ -20,7 +20,7 @@ use crate::time::Timestamp;
 /// assert_eq!(recent.lag()?, 3);
 /// # Ok::<(), Error>(())
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -68,7 +68,7 @@ pub enum StartAt {
 /// slow.ack()?;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum Order {
@@ -121,7 +121,7 @@ pub enum Order {
 /// assert_eq!(batch.gap(), 3);
 /// # Ok::<(), ringlog::Error>(())
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum Overflow {
@@ -165,7 +165,7 @@ impl Overflow {
 }
 
 /// Which records a topic keeps besides those that a group has yet to acknowledge.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RetentionPolicy {
     /// Keeps the most recent records, up to the capacity, for replay. While the topic has no
@@ -196,7 +196,7 @@ pub(crate) enum WhenFull {
 }
 
 /// How a group divides partitions among the members that have no fixed partitions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Assignor {
     /// Partition `p` goes to member `p % n`, counting the `n` members in the order they joined.

@@ -8,6 +8,7 @@ use super::dead_letter::DeadLetterId;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
+#[must_use = "the group may have refused some of the dead letters"]
 pub struct RedriveReport {
     /// The number of dead letters that the members will receive, including those that an earlier
     /// call has already redriven and that are not settled yet.
@@ -26,7 +27,7 @@ impl RedriveReport {
 }
 
 /// Why a dead letter cannot be [redriven](crate::Group::redrive).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 #[non_exhaustive]

@@ -18,7 +18,7 @@ use crate::sync::{spin_loop, yield_now};
 ///
 /// let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
 /// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum WaitStrategy {
     /// Spins and never yields. This has the lowest latency and needs a core for each waiting

@@ -299,7 +299,7 @@ fn hung_redrive_is_stalled_although_every_record_is_settled() -> TestResult {
     consumer.try_recv(1)?.nack(Failure::reject("gone"))?;
     drop(consumer);
 
-    admin.redrive("t", "g", &dead_letter_ids(&group))?;
+    _ = admin.redrive("t", "g", &dead_letter_ids(&group))?;
     assert_stalled(
         &admin,
         "g",

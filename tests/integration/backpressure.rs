@@ -285,7 +285,7 @@ fn redrive_into_a_full_topic_leaves_the_dead_letter_unchanged() -> TestResult {
     let group = source(&broker, strict(), 1)?;
     group.consumer("m")?.recv(1)?.nack("malformed")?;
 
-    group.redrive(dead_letter_ids(&group))?;
+    _ = group.redrive(dead_letter_ids(&group))?;
     let refusal = target.try_publish(0).unwrap_err();
     group.consumer("m")?.try_recv(1)?.nack(refusal)?;
 

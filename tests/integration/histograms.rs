@@ -91,7 +91,7 @@ fn each_ack_has_the_age_of_its_record() {
 
         member.leave();
         f.simulator.advance(secs(10));
-        group.redrive(dead_letter_ids(&group))?;
+        _ = group.redrive(dead_letter_ids(&group))?;
         f.join(&group, "n");
         f.run();
         histograms.to_ack.expect(&[12]);

@@ -318,7 +318,7 @@ fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestRes
             batch.iter().try_for_each(check).unwrap();
             batch.nack(Failure::reject("malformed"))?;
 
-            group.redrive(dead_letter_ids(&group))?;
+            _ = group.redrive(dead_letter_ids(&group))?;
             for _ in 0..4 {
                 consumer.try_recv(9)?.process(check)?;
             }

@@ -159,7 +159,7 @@ fn redrive_ignores_the_age_limit() {
         f.publish(&topic, [7]);
         f.advance(10);
 
-        group.redrive(dead_letter_ids(&group))?;
+        _ = group.redrive(dead_letter_ids(&group))?;
         f.run();
         assert_eq!(member.values(), [7, 7]);
         Ok(())
@@ -251,7 +251,7 @@ fn redriven_record_that_has_failed_is_listed_and_can_be_dead_lettered() {
         });
         f.publish(&topic, [1, 2, 3, 4]);
         f.run();
-        group.redrive(dead_letter_ids(&group))?;
+        _ = group.redrive(dead_letter_ids(&group))?;
         f.run();
 
         let retries = group.retries(0, 0, 9)?;
@@ -467,7 +467,7 @@ fn ack_of_a_replayed_batch_does_not_settle_its_redriven_record() -> TestResult {
     let own_group = group.clone();
     group.subscribe(MemberConfig::new("n").prefetch(2), move |record| {
         if *record == 1 {
-            own_group.redrive(dead_letter_ids(&own_group))?;
+            _ = own_group.redrive(dead_letter_ids(&own_group))?;
         }
         Ok(sender.send(*record)?)
     })?;
@@ -516,7 +516,7 @@ fn drain_on_another_thread_sees_the_result_of_each_redrive() -> TestResult {
         for failure in 1..3 {
             broker.drain(WATCHDOG)?;
             assert_eq!(dead(&group), [(round, (3 * round + failure).to_string())]);
-            group.redrive(dead_letter_ids(&group))?;
+            _ = group.redrive(dead_letter_ids(&group))?;
         }
         broker.drain(WATCHDOG)?;
         assert_eq!(dead(&group), []);

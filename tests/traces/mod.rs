@@ -145,7 +145,7 @@ fn each_retry_and_redrive_continues_the_trace() -> TestResult {
             driver(simulator, &group, Box::new(|_| Err(std::fmt::Error.into())))?;
 
             let dead_letters = group.dead_letters()?;
-            group.redrive(dead_letters[0].id())?;
+            _ = group.redrive(dead_letters[0].id())?;
             driver(simulator, &group, succeed())?;
 
             let deliveries = exporter.spans("process t");

@@ -216,7 +216,7 @@ fn dead_letter_of_an_undecodable_record_can_be_redriven_by_a_later_version() -> 
     let topic = simulator.broker().create_topic("t", config())?;
     let group = topic.group("g", GroupConfig::earliest())?;
     assert_eq!(group.dead_letters()?[0].payload(), Some(&3));
-    group.redrive(dead_letter_ids(&group))?;
+    _ = group.redrive(dead_letter_ids(&group))?;
     assert_eq!(consume(&mut group.consumer("m")?), [3]);
     Ok(())
 }

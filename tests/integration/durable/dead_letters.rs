@@ -254,7 +254,7 @@ fn restored_dead_letter_is_not_evicted_after_a_failed_redrive() {
 
         let run = Run::start(&disk, Some(capacity as usize));
         run.topic.flush().unwrap();
-        run.group.redrive(dead_letter_ids(&run.group)).unwrap();
+        _ = run.group.redrive(dead_letter_ids(&run.group)).unwrap();
         let mut consumer = run.group.consumer("m").unwrap();
         for value in 0..4 {
             let batch = consumer.try_recv(1).unwrap();
@@ -410,7 +410,7 @@ fn redriven_record_has_the_payload_of_its_dead_letter_and_a_replayed_one_has_not
 
     // The record is in the ring in the first round, and only on disk in the second.
     for _ in 0..2 {
-        group.redrive(dead_letter_ids(&group).pop())?;
+        _ = group.redrive(dead_letter_ids(&group).pop())?;
         assert_eq!(take(&mut consumer, 1), [99]);
 
         store(&topic, 0..200);
@@ -488,7 +488,7 @@ fn close_cancels_a_redrive() {
     let run = Run::start(&disk, None);
     run.reject(0..1);
 
-    run.group.redrive(dead_letter_ids(&run.group)).unwrap();
+    _ = run.group.redrive(dead_letter_ids(&run.group)).unwrap();
     let mut consumer = run.group.consumer("m").unwrap();
     let receipt = consumer.try_recv(1).unwrap().detach();
     assert!(run.simulator.broker().close().is_drained());
@@ -523,7 +523,7 @@ fn failed_redrive_keeps_the_fields_that_its_payload_type_ignores() -> TestResult
     let partial = TopicConfig::<Partial>::new().durable();
     let topic = simulator.broker().create_topic("t", partial)?;
     let group = topic.group("g", GroupConfig::earliest())?;
-    group.redrive(dead_letter_ids(&group))?;
+    _ = group.redrive(dead_letter_ids(&group))?;
     group
         .consumer("m")?
         .try_recv(1)?

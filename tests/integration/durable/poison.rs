@@ -655,7 +655,7 @@ fn each_attempt_is_stored_first_and_the_dead_letter_ends_the_search() -> TestRes
     assert_eq!(values, Vec::from_iter(1..RECORDS));
 
     // Once the cause has been removed, the record can be processed after all.
-    group.redrive(dead_letter_ids(group))?;
+    _ = group.redrive(dead_letter_ids(group))?;
     let batch = consumer.try_recv(100)?;
     let record = batch.iter().next().unwrap();
     assert_eq!((*record, record.attempt()), (0, 1));

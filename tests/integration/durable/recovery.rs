@@ -191,7 +191,7 @@ fn dead_letters_are_restored_until_they_are_taken() -> TestResult {
         topic.flush()?;
         match step {
             0 => {
-                group.redrive(dead_letter_ids(&group))?;
+                _ = group.redrive(dead_letter_ids(&group))?;
                 let mut consumer = group.consumer("m")?;
                 consumer.try_recv(1)?.nack(Failure::reject("no"))?;
                 consumer.try_recv(1)?.ack()?;
@@ -214,7 +214,7 @@ fn crash_during_redrive_keeps_the_dead_letter() -> TestResult {
     let group = topic.group("g", GroupConfig::earliest())?;
     store(&topic, [7]);
     group.consumer("m")?.recv(1)?.nack(Failure::reject("no"))?;
-    group.redrive(dead_letter_ids(&group))?;
+    _ = group.redrive(dead_letter_ids(&group))?;
     let _receipt = group.consumer("m")?.try_recv(1)?.detach();
     topic.flush()?;
 

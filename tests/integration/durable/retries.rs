@@ -131,7 +131,7 @@ fn redrive_after_a_restart_lets_the_earlier_records_of_its_key_go_first() -> Tes
 
     // The full queue keeps the window from reaching the redriven record until 2 is settled.
     let process = process.restart(Stop::Crash, config())?;
-    process.group.redrive(dead_letter_ids(&process.group))?;
+    _ = process.group.redrive(dead_letter_ids(&process.group))?;
     process.subscribe(zero_fails)?;
     assert_eq!(process.calls(), [(2, 2, 0), (12, 1, 0), (22, 1, 0)]);
     Ok(())

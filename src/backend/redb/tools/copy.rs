@@ -53,7 +53,7 @@ pub(super) fn copy_to(
 }
 
 /// The result of [`Directory::compact`](super::Directory::compact).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct CompactReport {
     /// The size of the old data file.

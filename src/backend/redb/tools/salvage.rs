@@ -27,6 +27,7 @@ use crate::types::storage::StorageError;
 /// What a [salvage](crate::durable::Directory::salvage) could not recover.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
+#[must_use = "the report lists the data that is lost"]
 pub struct SalvageReport {
     /// The records that are lost, by topic, partition and offset. If the file has lost its end, it
     /// may also have lost later records, of which no trace is left.
