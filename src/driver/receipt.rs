@@ -26,6 +26,12 @@ use crate::types::failure::Failure;
 /// unsettled records are redelivered. To process receipts concurrently without that, choose another
 /// [`Order`](crate::Order).
 ///
+/// # Errors
+///
+/// Every method that returns a `Result` fails with [`SettleError::Fenced`] if the group has taken
+/// the records back. One that takes an offset fails with [`SettleError::NotInFlight`] if that is
+/// already settled, or is not one of the receipt's.
+///
 /// # Examples
 ///
 /// ```
