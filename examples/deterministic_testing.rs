@@ -4,6 +4,7 @@
 //! crate, enable ringlog's `testing` feature in `[dev-dependencies]` and put the body of `main` in
 //! a `#[test]`.
 
+use std::io::{Write, stdout};
 use std::time::Duration;
 
 use ringlog::testing::{FlakyHandler, Simulator};
@@ -50,10 +51,13 @@ fn check(seed: u64) -> Result<Duration, Error> {
     Ok(dead_letters[0].failed_at().saturating_duration_since(start))
 }
 
-fn main() -> Result<(), Error> {
+fn main() -> anyhow::Result<()> {
     for seed in 0..5 {
         let elapsed = check(seed)?;
-        println!("seed {seed}: the mailer gave up after {elapsed:.1?} of simulated time");
+        writeln!(
+            stdout(),
+            "seed {seed}: the mailer gave up after {elapsed:.1?} of simulated time"
+        )?;
         // The seed decides the jitter and the order of tasks, so a run repeats exactly.
         assert_eq!(check(seed)?, elapsed);
     }

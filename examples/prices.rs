@@ -6,11 +6,12 @@
 //!
 //! All three read the same log. Run it with `cargo run -p ringlog-examples --example prices`.
 
+use std::io::{Write, stdout};
 use std::sync::mpsc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use ringlog::{Broker, Error, GroupConfig, Overflow, TopicConfig};
+use ringlog::{Broker, GroupConfig, Overflow, TopicConfig};
 
 const QUOTES: u64 = 20_000;
 
@@ -20,7 +21,7 @@ struct Quote {
     shares: u64,
 }
 
-fn main() -> Result<(), Error> {
+fn main() -> anyhow::Result<()> {
     let broker = Broker::new();
     let quotes = broker.create_topic("quotes", TopicConfig::<Quote>::new().block(Duration::MAX))?;
     let on_overflow = |policy| GroupConfig::latest().overflow(policy);
@@ -33,7 +34,11 @@ fn main() -> Result<(), Error> {
     let screen = quotes.subscribe_with_config(on_overflow(Overflow::DropOldest(1)), |quote| {
         // `gap` is the number of quotes that this subscriber lost just before this one.
         let (number, dollars) = (quote.offset(), quote.cents as f64 / 100.0);
-        println!("quote {number:>5}: ${dollars:.2} ({} skipped)", quote.gap());
+        writeln!(
+            stdout(),
+            "quote {number:>5}: ${dollars:.2} ({} skipped)",
+            quote.gap()
+        )?;
         sleep(Duration::from_millis(100)); // Drawing is slow.
         Ok(())
     })?;
@@ -57,20 +62,23 @@ fn main() -> Result<(), Error> {
     // Closing delivers the quotes that are still queued.
     broker.close_timeout(Duration::MAX);
 
-    println!("\n{QUOTES} quotes published");
+    writeln!(stdout(), "\n{QUOTES} quotes published")?;
     for (name, subscription) in [("ledger", ledger), ("screen", screen), ("sampler", sampler)] {
         let counters = subscription.stats().counters;
-        println!(
+        writeln!(
+            stdout(),
             "{name:<8} {:>5} handled, {:>5} dropped",
-            counters.acked, counters.dropped
-        );
+            counters.acked,
+            counters.dropped
+        )?;
         assert_eq!(counters.acked + counters.dropped, QUOTES);
     }
     assert_eq!(recorded.iter().sum::<u64>(), turnover);
-    println!(
+    writeln!(
+        stdout(),
         "the ledger matches the feed's turnover of ${}.{:02}",
         turnover / 100,
         turnover % 100
-    );
+    )?;
     Ok(())
 }

@@ -2,24 +2,25 @@
 //!
 //! Run it with `cargo run -p ringlog-examples --example pull`.
 
+use std::io::{Write, stdout};
 use std::thread;
 use std::time::Duration;
 
-use ringlog::{Broker, Consumer, Error, GroupConfig, TopicConfig};
+use ringlog::{Broker, Consumer, GroupConfig, TopicConfig};
 
 /// Adds up the consumer's records until the broker is closed and its backlog is settled.
-fn add_up(mut consumer: Consumer<u64>) -> Result<u64, Error> {
+fn add_up(mut consumer: Consumer<u64>) -> anyhow::Result<u64> {
     let mut sum = 0;
     while let Ok(batch) = consumer.recv(64) {
         // The records are borrowed from the topic. Dropping the batch without an ack would nack it.
         sum += batch.iter().map(|record| *record).sum::<u64>();
         batch.ack()?;
     }
-    println!("{} has added up {sum}", consumer.name());
+    writeln!(stdout(), "{} has added up {sum}", consumer.name())?;
     Ok(sum)
 }
 
-fn main() -> Result<(), Error> {
+fn main() -> anyhow::Result<()> {
     let broker = Broker::new();
     // The topic is much smaller than the input, so the publisher waits whenever it gets ahead.
     let config = TopicConfig::<u64>::new()
@@ -36,13 +37,17 @@ fn main() -> Result<(), Error> {
     for number in 1..=10_000 {
         numbers.publish(number)?;
     }
-    println!("{}", broker.close_timeout(Duration::from_secs(60)));
+    writeln!(
+        stdout(),
+        "{}",
+        broker.close_timeout(Duration::from_secs(60))
+    )?;
 
     let mut total = 0;
     for thread in threads {
         total += thread.join().expect("a consumer panicked")?;
     }
-    println!("the total is {total}");
+    writeln!(stdout(), "the total is {total}")?;
     assert_eq!(total, 50_005_000);
     Ok(())
 }

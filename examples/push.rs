@@ -2,6 +2,7 @@
 //!
 //! Run it with `cargo run -p ringlog-examples --example push`.
 
+use std::io::{Write, stdout};
 use std::time::Duration;
 
 use ringlog::{Broker, Failure, GroupConfig, Record, RetryPolicy, TopicConfig};
@@ -21,15 +22,16 @@ fn charge(purchase: Record<'_, Purchase>) -> Result<(), Failure> {
         // Any other error is retried. Later records of this partition wait for the retry.
         return Err("the bank did not answer".into());
     }
-    println!(
+    writeln!(
+        stdout(),
         "billing: charged {:?} on attempt {}",
         purchase.value(),
         purchase.attempt()
-    );
+    )?;
     Ok(())
 }
 
-fn main() -> Result<(), ringlog::Error> {
+fn main() -> anyhow::Result<()> {
     let broker = Broker::new();
     let config = TopicConfig::<Purchase>::new()
         .partitions(2)
@@ -46,11 +48,12 @@ fn main() -> Result<(), ringlog::Error> {
     orders
         .group("audit", GroupConfig::earliest())?
         .subscribe("logger", |purchase| {
-            println!(
+            writeln!(
+                stdout(),
                 "audit: {:?} is at {}",
                 purchase.value(),
                 purchase.position()
-            );
+            )?;
             Ok(())
         })?;
 
@@ -59,9 +62,9 @@ fn main() -> Result<(), ringlog::Error> {
     }
 
     let report = broker.close_timeout(Duration::from_secs(60));
-    println!("{report}");
+    writeln!(stdout(), "{report}")?;
     for dead_letter in billing.dead_letters()? {
-        println!("{dead_letter}");
+        writeln!(stdout(), "{dead_letter}")?;
     }
     assert!(report.is_drained());
     Ok(())

@@ -6,6 +6,7 @@
 //! Run it with `cargo run -p ringlog-examples --example work_queue`.
 
 use std::collections::BTreeSet;
+use std::io::{Write, stdout};
 use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -48,16 +49,20 @@ fn process(worker: &str, job: Record<'_, Job>, unblock: &Barrier) -> Result<(), 
         // A rejected job becomes a dead letter at once.
         (Fault::Corrupt, _) => return Err(Failure::reject("the input is corrupt")),
         (Fault::Hangs, 1) => {
-            println!("{worker} hangs on job {}", job.id);
+            writeln!(stdout(), "{worker} hangs on job {}", job.id)?;
             unblock.wait();
         }
-        (Fault::Hangs, attempt) => println!("{worker} takes job {} on attempt {attempt}", job.id),
+        (Fault::Hangs, attempt) => writeln!(
+            stdout(),
+            "{worker} takes job {} on attempt {attempt}",
+            job.id
+        )?,
         _ => thread::sleep(Duration::from_millis(2)),
     }
     Ok(())
 }
 
-fn main() -> Result<(), ringlog::Error> {
+fn main() -> anyhow::Result<()> {
     let broker = Broker::new();
     let jobs = broker.create_topic("jobs", TopicConfig::<Job>::new())?;
     let config = GroupConfig::earliest()
@@ -88,12 +93,15 @@ fn main() -> Result<(), ringlog::Error> {
     broker.close();
 
     let (counters, dead_letters) = (workers.stats().counters, workers.dead_letters()?);
-    println!(
+    writeln!(
+        stdout(),
         "{JOBS} jobs: {} acknowledged, {} dead-lettered, {} retries",
-        counters.acked, counters.dead_lettered, counters.retried
-    );
+        counters.acked,
+        counters.dead_lettered,
+        counters.retried
+    )?;
     for dead_letter in &dead_letters {
-        println!("dead letter: {dead_letter}");
+        writeln!(stdout(), "dead letter: {dead_letter}")?;
     }
 
     // Delivery is at least once: the job that hung ran twice. A set removes the duplicate.

@@ -11,7 +11,7 @@
 mod nats;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader, Write, stdout};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread::{self, JoinHandle};
@@ -55,7 +55,9 @@ async fn main() -> Result<()> {
     match &args.server {
         Some(url) => run_publisher(url, &departures).await,
         None => {
-            let server = nats::Server::start();
+            let server = nats::Server::try_start(nats::binary(), "").context(
+                "cannot start a NATS server; `--server URL` uses one that is already running",
+            )?;
             run_publisher(&server.url(), &departures).await
         }
     }
@@ -72,10 +74,9 @@ async fn connect(
     let config = JetStreamConfig::new()
         .process_name(name)
         .session_timeout(Duration::from_secs(3));
-    broker
-        .connect_async(url, config)
-        .await
-        .with_context(|| format!("cannot connect to {url}"))?;
+    broker.connect_async(url, config).await.with_context(|| {
+        format!("cannot connect to {url}; check that a NATS server with JetStream runs there")
+    })?;
 
     // The key is the tail number, so the flights of each aircraft are processed in order.
     let config = TopicConfig::<Departure>::new()
@@ -94,7 +95,7 @@ async fn run_worker(name: &str, url: &str, topic: &str) -> Result<()> {
     // The same handler would work on a local topic.
     group.subscribe(name, |departure| {
         let result = (departure.row, departure.carrier, departure.delay);
-        writeln!(io::stdout(), "{}", serde_json::to_string(&result)?)?;
+        writeln!(stdout(), "{}", serde_json::to_string(&result)?)?;
         Ok(())
     })?;
     tokio::task::spawn_blocking(|| io::stdin().read_line(&mut String::new())).await??;
@@ -104,7 +105,10 @@ async fn run_worker(name: &str, url: &str, topic: &str) -> Result<()> {
 async fn run_publisher(url: &str, departures: &[Departure]) -> Result<()> {
     let name = format!("departures-{}", fastrand::u32(..));
     let (broker, topic, group) = connect("publisher", url, &name).await?;
-    println!("Starting three workers for the topic {name} on {url}");
+    writeln!(
+        stdout(),
+        "Starting three workers for the topic {name} on {url}"
+    )?;
     let mut workers = Vec::new();
     for worker in ["a", "b", "c"] {
         workers.push(Worker::start(worker, url, &name)?);
@@ -112,13 +116,14 @@ async fn run_publisher(url: &str, departures: &[Departure]) -> Result<()> {
     show_owners_until_balanced(&group, &["a", "b", "c"]).await?;
 
     let (first_half, second_half) = departures.split_at(departures.len() / 2);
-    println!("Publishing {} departures", first_half.len());
+    writeln!(stdout(), "Publishing {} departures", first_half.len())?;
     publish(&topic, first_half).await?;
 
-    println!(
+    writeln!(
+        stdout(),
         "Killing worker b and publishing {} more departures",
         second_half.len()
-    );
+    )?;
     workers[1].kill()?;
     tokio::try_join!(
         publish(&topic, second_half),
@@ -134,7 +139,12 @@ async fn run_publisher(url: &str, departures: &[Departure]) -> Result<()> {
     let mut results = Vec::new();
     for worker in &mut workers {
         let output = worker.stop()?;
-        println!("Worker {} processed {} records", worker.name, output.len());
+        writeln!(
+            stdout(),
+            "Worker {} processed {} records",
+            worker.name,
+            output.len()
+        )?;
         results.extend(output);
     }
     check_totals(departures, &results)
@@ -166,11 +176,12 @@ async fn show_owners_until_balanced(group: &Group<Departure>, workers: &[&str]) 
                 .map(|owner| owner.process.unwrap_or("-".into()))
                 .collect();
             if owners != previous {
-                println!(
+                writeln!(
+                    stdout(),
                     "  owners of partitions 0 to {}: {}",
                     PARTITIONS - 1,
                     owners.join(" ")
-                );
+                )?;
             }
             let share = |worker| owners.iter().filter(|&owner| owner == worker).count();
             if workers
@@ -196,23 +207,24 @@ fn check_totals(departures: &[Departure], results: &[Processed]) -> Result<()> {
     // Delivery is at least once: the records that the killed worker had processed but not yet
     // committed were processed again. The row number identifies these duplicates.
     let unique: BTreeSet<_> = results.iter().copied().collect();
-    println!(
+    writeln!(
+        stdout(),
         "{} departures, {} duplicates",
         unique.len(),
         results.len() - unique.len()
-    );
+    )?;
 
     let found = totals(unique);
-    println!("\ncarrier  flights  minutes of delay");
+    writeln!(stdout(), "\ncarrier  flights  minutes of delay")?;
     for (carrier, (flights, minutes)) in &found {
-        println!("{carrier:7} {flights:8} {minutes:17}");
+        writeln!(stdout(), "{carrier:7} {flights:8} {minutes:17}")?;
     }
     let expected = totals(departures.iter().map(|d| (d.row, d.carrier, d.delay)));
     ensure!(
         found == expected,
         "the totals are wrong; the input has {expected:?}"
     );
-    println!("\nThe totals match the input.");
+    writeln!(stdout(), "\nThe totals match the input.")?;
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Starts and stops `nats-server` processes on the loopback interface.
 //!
 //! The `cluster` example, the JetStream tests and the benchmark share this file. Its functions
-//! block, and panic if a server cannot be started.
+//! block, and all but `try_start` panic if a server cannot be started.
 
 // Each target that includes this file uses a part of it.
 #![allow(dead_code)]
@@ -77,9 +77,14 @@ impl Server {
     ///
     /// The additional lines override the defaults, so `jetstream: false` disables JetStream.
     pub(crate) fn start_with(binary: impl AsRef<Path>, extra_config: &str) -> Self {
-        let mut server = Self::configure(binary.as_ref(), "n1", extra_config);
-        server.restart();
-        server
+        Self::try_start(binary, extra_config).unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Like [`start_with`](Self::start_with), but returns an error instead of panicking.
+    pub(crate) fn try_start(binary: impl AsRef<Path>, extra_config: &str) -> io::Result<Self> {
+        let mut server = Self::configure(binary.as_ref(), "n1", extra_config)?;
+        server.try_restart()?;
+        Ok(server)
     }
 
     /// Starts a server with the JetStream domain `hub`, and a leaf node of it with the domain `leaf`.
@@ -89,7 +94,7 @@ impl Server {
         let start = |name, leaf_nodes| {
             let jetstream = format!("jetstream {{ store_dir: \".\", domain: {name} }}");
             let config = format!("{jetstream}\nleafnodes {{ {leaf_nodes} }}");
-            let mut server = Self::configure(&binary(), name, &config);
+            let mut server = Self::configure(&binary(), name, &config).unwrap();
             server.restart();
             server
         };
@@ -153,7 +158,8 @@ impl Server {
             let advertise = "advertise: \"127.0.0.1:1\"";
             let config =
                 format!("cluster {{ name: ringlog, {listen}, {advertise}, routes: {routes:?} }}");
-            let mut server = Self::configure(&binary(), &format!("n{}", index + 1), &config);
+            let mut server =
+                Self::configure(&binary(), &format!("n{}", index + 1), &config).unwrap();
             server.route_port = Some(port);
             server.cores = cores;
             server.restart();
@@ -203,8 +209,12 @@ impl Server {
     /// Returns when the server accepts clients. A single server has recovered its streams by then;
     /// a member of a cluster may still be catching up.
     pub(crate) fn restart(&mut self) {
+        self.try_restart().unwrap_or_else(|error| panic!("{error}"));
+    }
+
+    fn try_restart(&mut self) -> io::Result<()> {
         self.kill();
-        let log = fs::File::create(self.dir.path().join("log")).expect("cannot create the log");
+        let log = fs::File::create(self.dir.path().join("log"))?;
         let mut command = Command::new(&self.binary);
         if self.cores == Cores::One {
             command.env("GOMAXPROCS", "1");
@@ -217,26 +227,26 @@ impl Server {
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
-            .unwrap_or_else(|error| {
-                panic!(
+            .map_err(|error| {
+                io::Error::other(format!(
                     "cannot run {}: {error}; run scripts/install-nats, or install nats-server \
                      2.10.27 or later and put it on the PATH or in $NATS_SERVER",
                     self.binary.display(),
-                )
-            });
+                ))
+            })?;
         self.process = Some(process);
 
         let is_ready = self.wait_until(STARTUP_TIMEOUT, |server| server.connect().map(|_| true));
-        assert!(
-            is_ready,
-            "nats-server {} failed to accept clients:\n{}",
-            self.name,
-            self.log()
-        );
+        if !is_ready {
+            let binary = self.binary.display();
+            let message = format!("{binary} failed to accept clients:\n{}", self.log());
+            return Err(io::Error::other(message));
+        }
+        Ok(())
     }
 
-    fn configure(binary: &Path, name: &str, extra_config: &str) -> Self {
-        let dir = tempfile::tempdir().expect("cannot create a store directory");
+    fn configure(binary: &Path, name: &str, extra_config: &str) -> io::Result<Self> {
+        let dir = tempfile::tempdir()?;
         let port = Port::reserve();
         let config = format!(
             "server_name: {name}\nlisten: \"127.0.0.1:{}\"\njetstream {{ store_dir: {:?} }}\n\
@@ -244,13 +254,13 @@ impl Server {
             port.number,
             dir.path(),
         );
-        fs::write(dir.path().join("server.conf"), config).expect("cannot write the configuration");
+        fs::write(dir.path().join("server.conf"), config)?;
         // The process runs in another directory, so a relative path must be resolved here.
         let binary = match binary.components().count() {
             1 => binary.to_owned(),
-            _ => std::path::absolute(binary).expect("cannot resolve the server's path"),
+            _ => std::path::absolute(binary)?,
         };
-        Self {
+        Ok(Self {
             binary,
             name: name.to_owned(),
             cores: Cores::All,
@@ -258,7 +268,7 @@ impl Server {
             port,
             route_port: None,
             dir,
-        }
+        })
     }
 
     /// Polls `ready`. Returns `false` if the server exits or `timeout` passes first.

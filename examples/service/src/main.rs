@@ -3,11 +3,12 @@
 //! The service prints the link to its console when it starts. It exits with status 0 if its shutdown
 //! has stored everything, including the events that are not delivered yet.
 
+use std::env;
+use std::io::{self, Write, stdout};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
-use std::{env, io};
 
 use anyhow::{Context, Result};
 use clap::Parser;
@@ -81,7 +82,10 @@ async fn main() -> Result<ExitCode> {
         None => "target/webhooks".into(),
     };
 
-    let broker = Broker::open(&directory)?;
+    let broker = Broker::open(&directory).with_context(|| {
+        let directory = directory.display();
+        format!("cannot open {directory}; `--directory` chooses another directory")
+    })?;
     let webhooks = Webhooks::open(&broker)?;
     audit::start(&broker, &webhooks.events)?;
     let client = Client::new(timeout);
@@ -94,17 +98,17 @@ async fn main() -> Result<ExitCode> {
     let mut router =
         api::router(&broker, webhooks.clone(), prometheus).merge(console.router("/console"));
 
-    println!("Listening on {url}");
-    print_console(&url, &token, configured_token.is_none());
+    writeln!(stdout(), "Listening on {url}")?;
+    print_console(&url, &token, configured_token.is_none())?;
 
     if options.demo {
         router = router.merge(demo::endpoints());
         tokio::spawn(demo::publish(webhooks.events, url.clone()));
-        println!("\n{}\n", demo::instructions(&url));
+        writeln!(stdout(), "\n{}\n", demo::instructions(&url))?;
     } else {
-        print_usage(&url);
+        print_usage(&url)?;
     }
-    println!("Press Ctrl-C to shut down.");
+    writeln!(stdout(), "Press Ctrl-C to shut down.")?;
 
     let (stop_server, server_stopped) = oneshot::channel::<()>();
     let server =
@@ -114,7 +118,12 @@ async fn main() -> Result<ExitCode> {
     // The server keeps running while the broker drains. New events get 503, and the metrics and
     // the console remain available.
     stop_signal().await;
-    println!("Finishing the current calls. Press Ctrl-C again to stop at once.");
+
+    // Ctrl-C also ends a program that reads this output, which must not prevent a clean shutdown.
+    _ = writeln!(
+        stdout(),
+        "Finishing the current calls. Press Ctrl-C again to stop at once."
+    );
     let report = tokio::select! {
         biased;
         // A call that is running now has the time to finish.
@@ -122,7 +131,7 @@ async fn main() -> Result<ExitCode> {
         // Dropping the first close ends its wait, and the second one returns its report.
         () = stop_signal() => broker.close_async().await,
     };
-    println!("{report}");
+    _ = writeln!(stdout(), "{report}");
 
     // The events that are left are on disk, and the next start continues with them.
     let mut is_success = report.store_errors.is_empty();
@@ -186,26 +195,30 @@ fn stop_signals() -> io::Result<impl AsyncFnMut()> {
     Ok(async move || _ = ctrl_c.recv().await)
 }
 
-fn print_console(url: &str, token: &Token, is_generated: bool) {
+fn print_console(url: &str, token: &Token, is_generated: bool) -> io::Result<()> {
     let console = format!("{url}/console/");
 
     // An operator who has configured a token does not expect it in the service's output.
     if is_generated {
-        println!("The console is at {}", token.link(&console));
+        writeln!(stdout(), "The console is at {}", token.link(&console))
     } else {
-        println!("The console is at {console} and takes the token in {TOKEN_VARIABLE}.");
+        writeln!(
+            stdout(),
+            "The console is at {console} and takes the token in {TOKEN_VARIABLE}."
+        )
     }
 }
 
-fn print_usage(url: &str) {
+fn print_usage(url: &str) -> io::Result<()> {
     let event = r#"{"customer":"ada","url":"http://127.0.0.1:8080/hook","data":1}"#;
 
-    println!(
+    writeln!(
+        stdout(),
         "
 Send an event and read the metrics, or start the service with --demo for some traffic:
 
   curl {url}/events -H content-type:application/json -d '{event}'
   curl {url}/metrics
 "
-    );
+    )
 }

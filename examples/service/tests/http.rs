@@ -3,7 +3,9 @@
 #![cfg(unix)]
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -409,6 +411,35 @@ fn refused_event_is_listed_and_can_be_redriven() {
 
     service.wait_for(DEAD_LETTERS, |listed| *listed == rest);
     assert!(!service.redrive(&listed[0]));
+}
+
+#[test]
+fn start_that_fails_ends_with_a_plain_message() {
+    let directory = tempfile::tempdir().unwrap();
+    let [used, unused, file] = ["used", "unused", "file"].map(|name| directory.path().join(name));
+    std::fs::write(&file, "").unwrap();
+
+    let running = Service::start(&used);
+    let (_, used_port) = running.address.split_once(':').unwrap();
+
+    for (directory, port, expected) in [
+        (&unused, used_port, "`--port 0` uses any free port"),
+        (&used, "0", "`--directory` chooses another"),
+        (&file, "0", "`--directory` chooses another"),
+        (&unused, "0", "Broken pipe"),
+    ] {
+        // Writing to this fails as for a closed pipe, so a service that does start exits too.
+        let (stdout, _peer) = UnixStream::pair().unwrap();
+        stdout.shutdown(Shutdown::Write).unwrap();
+
+        let mut command = Command::new(env!("CARGO_BIN_EXE_service"));
+        command.args(["--port", port, "--directory"]).arg(directory);
+        let output = command.stdout(OwnedFd::from(stdout)).output().unwrap();
+
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        assert!(stderr.contains(expected), "{stderr}");
+    }
 }
 
 #[test]
