@@ -104,11 +104,21 @@ pub(super) fn storage_kind<T: std::fmt::Debug>(result: Result<T, Error>) -> Stor
 
 /// Returns a command that runs the calling test again, in a process in which [`child_argument`]
 /// returns `argument`.
+///
+/// Tests that run in an emulator must start it again, so `RINGLOG_TEST_RUNNER` names that program.
 #[cfg(unix)]
 pub(super) fn child_command(argument: impl serde::Serialize) -> std::process::Command {
+    use std::process::Command;
+
+    let binary = std::env::current_exe().unwrap();
+    let mut command = Command::new(&binary);
+    if let Some(runner) = std::env::var_os("RINGLOG_TEST_RUNNER") {
+        command = Command::new(runner);
+        command.arg(binary);
+    }
+
     let thread = std::thread::current();
     let test = thread.name().expect("a test thread has the test's name");
-    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
     command.args([
         test,
         "--exact",
