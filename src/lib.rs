@@ -140,6 +140,11 @@
 // On docs.rs, this marks each item with the features and platforms that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg), doc(auto_cfg(hide(ringlog_loom))))]
 
+// On some other targets the standard library compiles, but panics when it is asked for a thread or
+// the time. Emscripten counts as Unix, although it has no threads by default.
+#[cfg(any(not(any(unix, windows)), target_family = "wasm"))]
+compile_error!("ringlog supports only Unix and Windows, because it needs threads and a clock");
+
 #[cfg(feature = "admin")]
 pub mod admin;
 mod backend;
