@@ -1,4 +1,4 @@
-//! Very small tests that reach the unsafe code, for running under Miri.
+//! Very small tests for Miri, which reach the unsafe code and the code that depends on the system.
 //!
 //! They are a binary of their own because Miri is slow to start a large one. Each payload owns heap
 //! memory, so Miri reports it if a payload is read after it was dropped, or is dropped twice.
@@ -10,7 +10,10 @@ use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy}
 use ringlog::durable::StorageConfig;
 use ringlog::executor::Pool;
 use ringlog::testing::Simulator;
-use ringlog::{Broker, Consumer, Error, Failure, GroupConfig, Overflow, Topic, TopicConfig};
+use ringlog::{
+    Broker, Consumer, Error, Failure, GroupConfig, Overflow, RecvError, RetryPolicy, Topic,
+    TopicConfig,
+};
 
 type Payload = Box<u8>;
 type TestResult = Result<(), Error>;
@@ -167,27 +170,104 @@ fn receipt_rejects_a_record_that_was_read_from_disk() -> TestResult {
     Ok(())
 }
 
-#[test]
-fn pool_delivers_the_records_of_two_publishers() -> TestResult {
-    let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
-    let topic = broker.create_topic("t", config(2).block(Duration::MAX))?;
-    let pool = Pool::new(2)?;
-    for name in ["first", "second"] {
-        let member = MemberConfig::new("m").executor(pool.clone());
-        topic
-            .group(name, GroupConfig::latest())?
-            .subscribe(member, |record| {
-                assert!(**record.value() < 3);
-                Ok(())
-            })?;
+/// These threads sleep instead of spinning, and have no timeout unless a test is about one. Miri
+/// therefore reports a lost wake-up as a deadlock.
+mod threads {
+    use super::*;
+
+    /// Miri is so slow that a shorter time would pass before the thread has gone to sleep.
+    const DELAY: Duration = Duration::from_millis(if cfg!(miri) { 1000 } else { 1 });
+
+    fn parking_broker() -> Broker {
+        Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park))
     }
 
-    thread::scope(|scope| {
-        scope.spawn(|| publish(&topic, 0..3).unwrap());
-        publish(&topic, 0..3).unwrap();
-    });
+    #[test]
+    fn pool_delivers_the_records_of_two_publishers() -> TestResult {
+        let broker = parking_broker();
+        let topic = broker.create_topic("t", config(2).block(Duration::MAX))?;
+        let pool = Pool::new(2)?;
+        for name in ["first", "second"] {
+            let member = MemberConfig::new("m").executor(pool.clone());
+            topic
+                .group(name, GroupConfig::latest())?
+                .subscribe(member, |record| {
+                    assert!(**record.value() < 3);
+                    Ok(())
+                })?;
+        }
 
-    let report = broker.close_timeout(Duration::MAX);
-    assert!(report.groups.iter().all(|group| group.counters.acked == 6));
-    Ok(())
+        thread::scope(|scope| {
+            scope.spawn(|| publish(&topic, 0..3).unwrap());
+            publish(&topic, 0..3).unwrap();
+        });
+
+        let report = broker.close_timeout(Duration::MAX);
+        assert!(report.groups.iter().all(|group| group.counters.acked == 6));
+        Ok(())
+    }
+
+    #[test]
+    fn publisher_and_consumer_wake_each_other() -> TestResult {
+        let broker = parking_broker();
+        let topic = broker.create_topic("t", config(1).block(Duration::MAX))?;
+        let mut consumer = topic.consumer(GroupConfig::latest())?;
+
+        thread::scope(|scope| {
+            scope.spawn(|| publish(&topic, 0..4).unwrap());
+
+            for value in 0..4 {
+                let batch = consumer.recv(1)?;
+                assert_eq!(**batch.iter().next().unwrap().value(), value);
+                batch.ack()?;
+            }
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn sleep_ends_at_its_timeout() -> TestResult {
+        let broker = parking_broker();
+        let topic = broker.create_topic("t", config(1))?;
+        let mut consumer = topic.consumer(GroupConfig::latest())?;
+
+        let result = consumer.recv_timeout(1, DELAY);
+
+        assert_eq!(result.unwrap_err(), RecvError::TimedOut);
+        Ok(())
+    }
+
+    #[test]
+    fn timer_thread_publishes_a_delayed_record_and_wakes_a_task() -> TestResult {
+        let broker = parking_broker();
+        let topic = broker.create_topic("t", config(1))?;
+        let mut consumer = topic.consumer(GroupConfig::latest())?;
+        topic.publish_after(Box::new(7), DELAY)?;
+
+        let batch = futures::executor::block_on(consumer.recv_async(1))?;
+
+        assert_eq!(**batch.iter().next().unwrap().value(), 7);
+        Ok(())
+    }
+
+    /// This is what a first program does, with the default settings of a broker.
+    #[test]
+    fn handler_acks_retries_and_rejects_until_the_close() -> TestResult {
+        let broker = Broker::new();
+        let topic = broker.create_topic("t", config(4).partitions(2).key(|value| &**value))?;
+        let retry = RetryPolicy::exponential(2, Duration::from_millis(1));
+        let group = topic.group("g", GroupConfig::earliest().retry(retry))?;
+        group.subscribe("m", |record| match **record.value() {
+            0 if record.attempt() == 1 => Err("failed".into()),
+            1 => Err(Failure::reject("failed")),
+            _ => Ok(()),
+        })?;
+        publish(&topic, 0..2)?;
+
+        let report = broker.close_timeout(Duration::MAX);
+
+        assert_eq!(report.groups[0].counters.acked, 1);
+        assert_eq!(group.dead_letters()?[0].payload(), Some(&Box::new(1)));
+        Ok(())
+    }
 }
