@@ -58,6 +58,8 @@
 //! | `durable` | Backups of a broker's directory |
 
 #![forbid(unsafe_code)]
+// On docs.rs, this marks each item with the features that it needs.
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod access;
 mod page;
