@@ -1,13 +1,15 @@
 # shellcheck shell=bash
+# shellcheck disable=SC2154 # scripts/steps.sh sets `scratch`.
 # The tools that check the unsafe code. .ci/run runs each briefly, and scripts/extended at length.
 # Source scripts/steps.sh first.
 
 # The tests of traces use no unsafe code, and their dependencies would slow down each build.
 local_tests=(--package ringlog-tests --no-default-features --features local)
 
+# Usage: require_miri [CARGO_ARGUMENT...]
 require_miri() {
     require_toolchain nightly miri rust-src
-    install_or_skip "Miri's standard library" cargo +nightly miri setup
+    install_or_skip "Miri's standard library" cargo +nightly miri setup "$@"
 }
 
 # Usage: miri CARGO_ARGUMENT...
@@ -17,6 +19,20 @@ miri() {
     # leaks. AddressSanitizer checks for leaks instead.
     MIRIFLAGS="-Zmiri-ignore-leaks -Zmiri-disable-isolation" RINGLOG_STRESS=2 RUST_BACKTRACE=0 \
         with_timeout 1800 cargo +nightly miri test --locked "${local_tests[@]}" "$@"
+}
+
+# Usage: miri_on TARGET
+# Runs tests/miri.rs as on that target, which need not have the host's processor or system.
+miri_on() {
+    require_miri --target "$1"
+
+    # Miri uses one core, so the tests with threads run beside the others.
+    local status=0
+    run_tests threads:: miri --target "$1" --test miri -- >"$scratch/miri" 2>&1 &
+    miri --target "$1" --test miri -- --skip threads:: || status=$?
+    wait $! || status=$?
+    cat "$scratch/miri"
+    return $status
 }
 
 # Usage: sanitize address|thread CARGO_ARGUMENT...
@@ -60,13 +76,12 @@ fuzz() {
     command -v cargo-fuzz >/dev/null || install_or_skip cargo-fuzz cargo install cargo-fuzz --locked
     install_or_skip "the fuzzer's dependencies" cargo fetch --manifest-path fuzz/Cargo.toml
 
-    local target dictionary
+    local target options
     for target in reference_model decoders nats_entries; do
-        dictionary=()
-        [ ! -f "fuzz/$target.dict" ] || dictionary=(-dict="fuzz/$target.dict")
+        options=(-max_total_time="$1" -len_control=0 -timeout=60)
+        [ ! -f "fuzz/$target.dict" ] || options+=(-dict="fuzz/$target.dict")
 
         cargo fuzz run --sanitizer none --codegen-units 16 "${@:2}" "$target" -- \
-            -max_total_time="$1" -len_control=0 -timeout=60 "${dictionary[@]}" \
-            -verbosity=0 -print_funcs=0 -print_final_stats=1
+            "${options[@]}" -verbosity=0 -print_funcs=0 -print_final_stats=1
     done
 }

@@ -52,24 +52,19 @@ run_steps() {
     fi
 }
 
-# Ends the current step and reports it as skipped, with the arguments as the reason.
+# Ends the current step and reports it as skipped, with the arguments as the reason. If FORBID_SKIPS
+# is set, the step fails instead.
 skip() {
+    if [ -n "${FORBID_SKIPS:-}" ]; then
+        echo "$*" >&2
+        exit 1
+    fi
     echo "$*" >"$scratch/skipped"
     exit 0
 }
 
 # Adds a reservation to the current step's line in the summary.
 note() { echo "$*" >"$scratch/note"; }
-
-# Usage: skippable DESCRIPTION COMMAND...
-# Runs a part of a step. If that part calls `skip`, the step continues and passes with a note.
-skippable() {
-    ("${@:2}")
-    if [ -e "$scratch/skipped" ]; then
-        note "$1 did not run: $(cat "$scratch/skipped")"
-        rm "$scratch/skipped"
-    fi
-}
 
 # Usage: install_or_skip DESCRIPTION COMMAND...
 # Runs a command that installs a tool, and skips the current step if the command fails twice.
@@ -88,6 +83,36 @@ with_timeout() {
 require_linux_x86_64() {
     [ "$(uname -sm)" = "Linux x86_64" ] || skip "this step needs Linux on x86-64"
 }
+
+# Usage: require_debian_packages PROGRAM PACKAGE...
+# Installs the packages with apt, unless the program is already there.
+require_debian_packages() {
+    local apt=apt-get
+    ! command -v "$1" >/dev/null || return 0
+    [ "$(id -u)" -eq 0 ] || apt="sudo --non-interactive apt-get"
+
+    install_or_skip "${*:2}" \
+        sh -c "$apt update -qq && $apt install -y -qq --no-install-recommends ${*:2}"
+}
+
+# Usage: require_conda_program NAME
+# Adds a program from conda-forge to the step's PATH, unless it is already there.
+require_conda_program() {
+    local prefix=$PWD/target/tools/$1
+    PATH=$PATH:$prefix/bin
+    command -v "$1" >/dev/null || install_or_skip "$1" \
+        micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "$1"
+}
+
+require_cargo_deny() {
+    if command -v micromamba >/dev/null; then
+        require_conda_program cargo-deny
+    elif ! command -v cargo-deny >/dev/null; then
+        install_or_skip cargo-deny cargo install cargo-deny --locked
+    fi
+}
+
+require_target() { install_or_skip "the target $1" rustup target add "$1"; }
 
 # Usage: require_toolchain NAME [COMPONENT...]
 require_toolchain() {
@@ -128,5 +153,7 @@ run_examples() {
     with_timeout 600 cargo run --profile "$1" --bin market
     with_timeout 600 cargo run --profile "$1" --bin pipeline
 }
+
+list_features() { sed -n '/^\[features]/,/^\[/s/^\([a-z0-9_-]*\) = .*/\1/p' Cargo.toml; }
 
 slow_loom_models() { grep '^[^#]' loom-tests/slow-models.txt; }
