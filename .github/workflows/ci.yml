@@ -1,0 +1,86 @@
+# This workflow has not run yet. It has only been checked with actionlint, so expect to adjust it
+# when the repository is first pushed to GitHub.
+#
+# The checks themselves are the steps of .ci/run, which also run locally.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    # Each Monday, to notice new advisories.
+    - cron: "0 6 * * 1"
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+defaults:
+  run:
+    shell: bash
+
+env:
+  # A step that cannot install its tools must fail, because a green job's summary is seldom read.
+  FORBID_SKIPS: 1
+  # The lints and the instruction counts change with the compiler, so it is updated deliberately.
+  RUST_VERSION: 1.95.0
+
+jobs:
+  tests:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, windows-2025]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup default "$RUST_VERSION"
+      - run: .ci/run tests pipeline default_features examples
+
+  checks:
+    strategy:
+      fail-fast: false
+      matrix:
+        steps:
+          - format scripts dependencies clippy features docs
+          - msrv 32_bit windows unsupported aarch64
+          - loom miri
+          - asan tsan fuzz
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: rustup default "$RUST_VERSION" && rustup component add clippy rustfmt
+      - run: .ci/run ${{ matrix.steps }}
+
+  # These steps take nats-server and Chromium from Debian, and count instructions in its C library.
+  debian:
+    strategy:
+      fail-fast: false
+      matrix:
+        steps: [browser, jetstream, instructions]
+    runs-on: ubuntu-24.04
+    container: rust:bookworm
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - run: apt-get update -qq && apt-get install -y -qq python3-venv
+      - run: rustup default "$RUST_VERSION"
+      - run: .ci/run ${{ matrix.steps }}
+
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          command: check advisories
