@@ -303,7 +303,7 @@ pub mod jetstream {
     pub use crate::broker::jetstream::RemoteTopic;
 }
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "tokio"))]
 #[doc = include_str!("../README.md")]
 struct Readme;
 
