@@ -47,7 +47,7 @@ jobs:
       fail-fast: false
       matrix:
         steps:
-          - format scripts dependencies clippy features docs
+          - format scripts dependencies clippy features docs public_api
           - msrv 32_bit windows unsupported aarch64
           - loom miri
           - asan tsan fuzz
