@@ -27,6 +27,9 @@
 //! records in a transaction of the [redb](https://docs.rs/redb) database. Records that are
 //! published during one sync share the next one. Groups receive a record only once it is on disk.
 //!
+//! So that a burst of records shares one sync, that thread waits until nothing has been published
+//! for 50 µs, but for at most 1 ms. A call to `confirm` or `flush` ends that wait.
+//!
 //! # What survives
 //!
 //! A process crash and a power failure have the same guarantees, provided that the disk has stored

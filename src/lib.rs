@@ -17,8 +17,13 @@
 //! }
 //! ```
 //!
-//! This is the API reference. The guide, `docs/guides/concepts.md` in the source distribution, has recipes
-//! and advice on sizing.
+//! # Guides
+//!
+//! This is the API reference. The [guides] are organized by task. Read the
+//! [concepts](guides::concepts) first, and then build a [low-latency pipeline](guides::low_latency),
+//! a [job queue](guides::job_queue) or an [event bus](guides::event_bus). Others cover
+//! [scaling out](guides::scaling_out), [operating](guides::operating),
+//! [which features combine](guides::backends), and [recipes](guides::recipes) such as batching writes.
 //!
 //! # Concepts
 //!
@@ -151,6 +156,8 @@ mod driver;
 pub mod durable;
 pub mod executor;
 mod group;
+#[cfg(doc)]
+pub mod guides;
 mod log;
 #[cfg(feature = "metrics")]
 pub mod metrics;
@@ -244,8 +251,8 @@ pub mod future {
 /// version 2.10.27 or later, stores and replicates the records, the offsets and the dead letters.
 /// For TLS and credentials, add the `async-nats` crate, version 0.53, to your own dependencies, and
 /// set the [options](jetstream::JetStreamConfig::connect_options) of the client.
-/// `docs/guides/scaling-out.md` in the source distribution lists the guarantees that differ from those of
-/// a local topic, and the layout on the server.
+/// [Scaling out](guides::scaling_out) lists the guarantees that differ from those of a local topic,
+/// and the layout on the server.
 ///
 /// ```no_run
 /// use ringlog::jetstream::JetStreamConfig;
@@ -301,27 +308,3 @@ pub mod jetstream {
 #[cfg(all(doctest, feature = "tokio"))]
 #[doc = include_str!("../README.md")]
 struct Readme;
-
-#[cfg(all(doctest, feature = "testing"))]
-#[doc = include_str!("../docs/guides/concepts.md")]
-struct Guide;
-
-#[cfg(all(doctest, feature = "metrics", feature = "serde"))]
-#[doc = include_str!("../docs/guides/operating.md")]
-struct Monitoring;
-
-#[cfg(all(doctest, feature = "durable"))]
-#[doc = include_str!("../docs/guides/durability.md")]
-struct DurabilityGuide;
-
-#[cfg(all(doctest, feature = "jetstream"))]
-#[doc = include_str!("../docs/guides/scaling-out.md")]
-struct ScalingOutGuide;
-
-#[cfg(all(doctest, feature = "tokio"))]
-#[doc = include_str!("../docs/guides/async.md")]
-struct AsyncGuide;
-
-#[cfg(all(doctest, feature = "async"))]
-#[doc = include_str!("../docs/guides/migrating-from-tokio.md")]
-struct MigrationGuide;

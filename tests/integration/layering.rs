@@ -115,9 +115,10 @@ fn modules_import_only_their_lower_layers() {
     let mut violations = BTreeSet::new();
     let mut imports = 0;
     for module in &library.modules {
-        // The crate root exports everything, and `testing` is written against the public API.
+        // The crate root exports everything, `testing` is written against the public API, and
+        // `guides` has no code.
         let layer = module.layer();
-        if module.file == "lib.rs" || layer == "testing" {
+        if module.file == "lib.rs" || layer == "testing" || layer == "guides" {
             continue;
         }
         let own_rank = rank(layer).unwrap_or_else(|| panic!("`{layer}` is not in the table"));
