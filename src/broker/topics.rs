@@ -96,6 +96,9 @@ impl Broker {
         name: &str,
         config: TopicConfig<T>,
     ) -> Result<(Topic<T>, Producer<T>), Error> {
+        let reason = "a single-producer topic cannot delay records";
+        Error::require(config.delay_capacity.is_none(), "delay_capacity", reason)?;
+
         let barrier = AsymmetricBarrier::new(config.membarrier);
         let topic = self.create(name, config, Some(barrier))?;
         Ok((topic.clone(), Producer::new(topic)))
