@@ -1,6 +1,6 @@
 //! Connecting a broker to NATS JetStream, and the handle of a remote topic.
 
-use std::any::{Any, type_name};
+use std::any::{Any, TypeId, type_name};
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -226,6 +226,7 @@ impl Broker {
             state,
             handle: Arc::new(topic.clone()),
             payload_type: type_name::<T>(),
+            payload_type_id: TypeId::of::<T>(),
             #[cfg(feature = "admin")]
             presenter: config.presenter(),
         });

@@ -1,6 +1,6 @@
 //! A topic's logs and groups, without its payload type.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -30,6 +30,7 @@ pub(super) struct Entry {
     /// A `Topic<T>` or a `RemoteTopic<T>`.
     pub(super) handle: Arc<dyn Any + Send + Sync>,
     pub(super) payload_type: &'static str,
+    pub(super) payload_type_id: TypeId,
     #[cfg(feature = "admin")]
     pub(super) presenter: Arc<dyn super::admin::formatter::Presenter>,
 }

@@ -1,6 +1,6 @@
 //! Creating, finding and deleting a broker's topics.
 
-use std::any::type_name;
+use std::any::{TypeId, type_name};
 use std::sync::Arc;
 
 use super::config::{TopicConfig, validate_name};
@@ -159,6 +159,7 @@ impl Broker {
             state,
             handle: Arc::new(topic.clone()),
             payload_type: type_name::<T>(),
+            payload_type_id: TypeId::of::<T>(),
             #[cfg(feature = "admin")]
             presenter,
         })?;

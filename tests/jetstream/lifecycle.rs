@@ -28,7 +28,7 @@ fn local_topic_cannot_take_the_name_of_a_remote_one() {
 }
 
 #[test]
-fn stats_list_a_remote_topic_once_and_wildcards_ignore_it() {
+fn stats_list_a_remote_topic_once() {
     let server = Server::start();
     run(async {
         let broker = connect(&server.url(), settings("a")).await?;
@@ -36,8 +36,6 @@ fn stats_list_a_remote_topic_once_and_wildcards_ignore_it() {
         for name in ["second", "first"] {
             topic.group_async(name, GroupConfig::earliest()).await?;
         }
-        let wildcard = broker.subscribe_matching::<Event>("*", |_| Ok(()))?;
-        assert_eq!(wildcard.mismatched_topics(), [""; 0]);
         let [stats] = &broker.stats().topics[..] else {
             panic!("{:?}", broker.stats())
         };
@@ -45,6 +43,35 @@ fn stats_list_a_remote_topic_once_and_wildcards_ignore_it() {
             Vec::from_iter(stats.groups.iter().map(|g| &g.name)),
             ["first", "second"]
         );
+        Ok(())
+    });
+}
+
+#[test]
+fn wildcard_and_remote_topic_of_its_type_exclude_each_other() {
+    let server = Server::start();
+    run(async {
+        let broker = connect(&server.url(), settings("a")).await?;
+        let is_rejected = |error| {
+            matches!(
+                error,
+                Error::InvalidConfig {
+                    field: "pattern",
+                    ..
+                }
+            )
+        };
+
+        let wildcard = broker.subscribe_matching::<Event>("*", |_| Ok(()))?;
+        assert!(open(&broker, keyed(1)).await.is_err_and(is_rejected));
+        wildcard.stop()?;
+
+        open(&broker, keyed(1)).await?;
+        let result = broker.subscribe_matching::<Event>("*", |_| Ok(()));
+        assert!(result.is_err_and(is_rejected));
+
+        let other_type = broker.subscribe_matching::<u8>("*", |_| Ok(()))?;
+        assert_eq!(other_type.mismatched_topics(), ["t"]);
         Ok(())
     });
 }

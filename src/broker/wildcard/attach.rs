@@ -92,6 +92,9 @@ impl Wildcard {
     /// Returns `None` if the topic has been deleted or the subscription has stopped.
     fn create_group(&self, entry: &Entry) -> Result<Option<Arc<GroupState>>, Error> {
         let topic = &entry.state;
+        let reason = "a wildcard subscription cannot follow a remote topic";
+        Error::require(!topic.backend.is_remote(), "pattern", reason)?;
+
         let settings = self.factory.settings(entry, &self.shared.name)?;
 
         let (group, is_new) = match topic.find_or_create_group(&self.shared.name, settings) {

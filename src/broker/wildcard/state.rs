@@ -1,6 +1,6 @@
 //! The state that a wildcard shares with the handles of its subscription.
 
-use std::any::{Any, TypeId};
+use std::any::TypeId;
 use std::sync::{Arc, Weak};
 
 use super::pattern::Pattern;
@@ -17,8 +17,8 @@ pub(super) struct Shared {
     pub(super) pattern: Pattern,
     /// The name of the groups.
     pub(super) name: String,
-    /// The type of the handles of the topics that get a group.
-    pub(super) topic_type: TypeId,
+    /// The payload type of the topics that get a group.
+    pub(super) payload_type_id: TypeId,
     pub(super) state: Mutex<State>,
 }
 
@@ -56,6 +56,6 @@ impl Shared {
     }
 
     pub(super) fn matches_type(&self, entry: &Entry) -> bool {
-        Any::type_id(&*entry.handle) == self.topic_type
+        entry.payload_type_id == self.payload_type_id
     }
 }

@@ -12,7 +12,6 @@ use crate::broker::group::Group;
 use crate::broker::handle::Broker;
 use crate::broker::registry::Registry;
 use crate::broker::rollback::Rollback;
-use crate::broker::topic::Topic;
 use crate::broker::topic_state::Entry;
 use crate::driver::record::Record;
 use crate::sync::Mutex;
@@ -26,7 +25,8 @@ impl Broker {
     ///
     /// Names consist of tokens that are separated by dots. In a pattern, the token `*` matches any
     /// one token, and a final `>` matches one or more. Topics of another payload type get no group;
-    /// see [`WildcardSubscription::mismatched_topics`]. Remote topics never match.
+    /// see [`WildcardSubscription::mismatched_topics`]. A wildcard cannot follow a remote topic: if
+    /// one of type `T` matches, this call or the one that opens the topic fails.
     ///
     /// For the current topics, `on_group` runs during this call. For a later topic it runs in the
     /// call that creates the topic, before the topic can be found or published to, so the group
@@ -43,7 +43,7 @@ impl Broker {
     ///
     /// Returns [`Error::InvalidConfig`] if the pattern is malformed, or if `name` belongs to a
     /// group of a matching topic or to a wildcard subscription whose pattern overlaps this one.
-    /// Also returns the errors of [`Topic::group`] and of `on_group` for the current topics. After
+    /// Also returns the errors of [`Topic::group`](crate::Topic::group) and of `on_group` for the current topics. After
     /// an error or a panic, the groups that were created are deleted.
     ///
     /// Returns [`Error::Closed`] if the broker is closing. Callbacks that create matching topics
@@ -81,7 +81,7 @@ impl Broker {
         let shared = Arc::new(Shared {
             pattern,
             name: name.into(),
-            topic_type: TypeId::of::<Topic<T>>(),
+            payload_type_id: TypeId::of::<T>(),
             state: Mutex::new(State::Running(Vec::new())),
         });
         let mut wildcard = Wildcard::new(shared.clone(), config, on_group);

@@ -117,10 +117,7 @@ impl WildcardSubscription {
         self.registry.read(|registry| {
             let mut names = Vec::new();
             for entry in registry.by_name.values() {
-                let is_local = !entry.state.backend.is_remote();
-                let matches_name = is_local && self.shared.matches_name(entry);
-
-                if matches_name && !self.shared.matches_type(entry) {
+                if self.shared.matches_name(entry) && !self.shared.matches_type(entry) {
                     names.push(entry.state.topic.name.to_string());
                 }
             }
