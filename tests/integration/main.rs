@@ -8,6 +8,7 @@
 mod admin;
 mod affinity;
 mod asynchronous;
+mod backends;
 mod backpressure;
 mod batching;
 mod blocked_publishers;
@@ -34,6 +35,7 @@ mod lapping;
 mod layering;
 mod leases;
 mod limits;
+mod links;
 mod loss_prevention;
 mod lost_records;
 mod mailbox;

@@ -7,6 +7,7 @@
 
 mod admin;
 mod administration;
+mod backends;
 mod chaos;
 mod conformance;
 mod failover;
