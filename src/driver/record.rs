@@ -62,8 +62,8 @@ impl<'a, T> Record<'a, T> {
         self.position.offset
     }
 
-    /// Returns the number of this attempt, starting at 1. A seek, a restart or a move to another
-    /// process starts the count again.
+    /// Returns the number of this attempt, starting at 1. A seek or a redrive starts the count
+    /// again. A durable or remote topic stores the failed attempts with the group's offsets.
     ///
     /// # Examples
     ///

@@ -178,6 +178,8 @@ pub enum RetentionPolicy {
     Recent,
     /// Keeps records as [`Recent`](Self::Recent) does, but a topic without groups becomes full, so
     /// that the first group can read everything that was published.
+    ///
+    /// A durable or remote topic does not become full, because it keeps those records in storage.
     Backlog,
     /// Drops each payload as soon as all groups have acknowledged it and no batch borrows it.
     /// Nothing can be replayed. While the topic has no groups, records are counted as dropped.
