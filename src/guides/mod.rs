@@ -8,7 +8,8 @@
 //
 // A page is always documented, but its examples are tested only with the features that they need.
 
-// Without these features, some items that the pages link to do not exist.
+// Without these features, some items that the pages link to do not exist, and rustdoc can find a
+// private field of the same name instead.
 #![cfg_attr(
     not(all(
         feature = "admin",
@@ -18,7 +19,7 @@
         feature = "testing",
         feature = "tracing"
     )),
-    allow(rustdoc::broken_intra_doc_links)
+    allow(rustdoc::broken_intra_doc_links, rustdoc::private_intra_doc_links)
 )]
 
 #[doc = include_str!("links.md")]
