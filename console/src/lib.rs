@@ -59,6 +59,8 @@
 //! | `tls` | `https` URLs in the `ringlog` command, and `cli` |
 
 #![forbid(unsafe_code)]
+// On docs.rs, this marks each item with the features that it needs.
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod access;
 mod page;
