@@ -325,7 +325,7 @@ fn redriven_record_whose_output_has_failed_is_delivered_again() {
         fixture.wait_for_commit("g", 1).await;
 
         fixture.admin.context.delete_stream(RESULTS).await?;
-        retry_timeouts(async || group.redrive_async(["1".parse().unwrap()]).await).await?;
+        _ = retry_timeouts(async || group.redrive_async(["1".parse().unwrap()]).await).await?;
 
         wait_until("the third call has replaced the dead letter", async || {
             let all = group.dead_letters_async().await.unwrap_or_default();
