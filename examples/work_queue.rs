@@ -49,7 +49,8 @@ fn process(worker: &str, job: Record<'_, Job>, unblock: &Barrier) -> Result<(), 
         // A rejected job becomes a dead letter at once.
         (Fault::Corrupt, _) => return Err(Failure::reject("the input is corrupt")),
         (Fault::Hangs, 1) => {
-            writeln!(stdout(), "{worker} hangs on job {}", job.id)?;
+            // An early return would leave the main thread waiting at the barrier.
+            _ = writeln!(stdout(), "{worker} hangs on job {}", job.id);
             unblock.wait();
         }
         (Fault::Hangs, attempt) => writeln!(
