@@ -82,7 +82,7 @@ impl Monitor {
 
     /// Returns `true` if the last of `rounds` has completed a period after the warm-up.
     pub(crate) fn has_just_compared(rounds: u64) -> bool {
-        rounds > WARM_UP && rounds % PERIOD == 0
+        rounds > WARM_UP && rounds.is_multiple_of(PERIOD)
     }
 
     /// Takes the sample that follows a round. `disk_bytes` of the memory do not count.
@@ -98,7 +98,7 @@ impl Monitor {
         }
 
         self.rounds += 1;
-        if self.rounds % PERIOD == 0 {
+        if self.rounds.is_multiple_of(PERIOD) {
             self.end_period();
         }
     }
@@ -111,7 +111,7 @@ impl Monitor {
 
         // The table has the first ten periods, and then every tenth.
         self.omitted_row = Some(self.row());
-        if self.rounds <= 10 * PERIOD || self.rounds % (10 * PERIOD) == 0 {
+        if self.rounds <= 10 * PERIOD || self.rounds.is_multiple_of(10 * PERIOD) {
             self.print_last_period();
         }
 

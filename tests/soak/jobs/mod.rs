@@ -171,7 +171,7 @@ impl Jobs {
             #[cfg(feature = "console")]
             {
                 operator::intervene(&mut run.console.client, &self.ledgers);
-                if round % 4 == 0 {
+                if round.is_multiple_of(4) {
                     operator::back_up(&mut run.console.client, &self.confirmed);
                 }
             }
@@ -278,7 +278,7 @@ impl Workload for Jobs {
 
         self.publish_round(&mut run, round, duration);
         self.settle(&run.service);
-        if (round + 1) % ARCHIVE_ROUNDS == 0 {
+        if (round + 1).is_multiple_of(ARCHIVE_ROUNDS) {
             self.archive.catch_up(&run.service);
         }
 
