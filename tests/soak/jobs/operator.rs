@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use ringlog::stats::RedriveRefusal;
 use ringlog::{Broker, DeadLetterId, Position, TopicConfig};
 use ringlog_console::protocol::{Backup, DeadLetterNow, DeleteDeadLetters, GetDeadLetters};
 use ringlog_console::protocol::{GetRetries, Redrive, RetryNow, SetPaused};
@@ -67,11 +68,16 @@ fn waiting_record(client: &mut Client) -> Option<Position> {
 /// Redrives the dead letters of the first partition.
 pub(super) fn redrive_dead_letters(client: &mut Client, ledgers: &Ledgers) {
     for (group, id) in select_dead_letters(client, ledgers, 0, Repair::Redriven) {
-        client.call(&Redrive {
+        let report = client.call(&Redrive {
             topic: TOPIC.into(),
             group: group.into(),
             ids: vec![id],
         });
+
+        // An earlier redrive may have finished since the dead letter was listed.
+        for (_, refusal) in report.refused {
+            assert_eq!(refusal, RedriveRefusal::NotFound);
+        }
     }
 }
 
