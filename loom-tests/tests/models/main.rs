@@ -1,4 +1,4 @@
-//! Loom models of ringlog. They run the real code through its public API.
+//! Loom models of ringlog. They run the real code, nearly all of them through its public API.
 //!
 //! Run them with `scripts/loom`. `scripts/mutate-orderings` checks that they fail when a memory
 //! ordering is weakened.
@@ -22,6 +22,7 @@ mod futex;
 mod futures;
 mod harness;
 mod idle_members;
+mod limit_word;
 mod overflow;
 mod page_reuse;
 mod pool;
@@ -35,3 +36,9 @@ mod shared_order;
 mod sleep;
 mod stages;
 mod stats;
+
+/// What the source file that [`limit_word`] compiles imports from the library's `sync` module.
+mod sync {
+    pub(crate) use loom::sync::atomic;
+    pub(crate) use ringlog::preemption_point;
+}

@@ -172,6 +172,28 @@ fn two_publishers_copy_against_consumer() {
     });
 }
 
+/// One publisher can copy record 1 and be suspended, while another replaces the page of that record.
+/// Only the gating sequence then makes the copy visible.
+#[test]
+fn copy_against_another_publisher_that_overwrites_the_record() {
+    check(1, [1], || {
+        // The group starts in the middle of a page, so one advance lets offset 4 replace that page.
+        let fixture = Fixture::new(capacity(2));
+        fixture.publish(0);
+        let group = fixture.topic.group("group", config(DropNewest(1))).unwrap();
+        let mut consumer = group.consumer("member").unwrap();
+        fixture.publish_batch(1..3);
+
+        // One actor both overwrites and reads, which needs far fewer executions than two.
+        let overwrite_and_read = || {
+            uninterrupted(|| [4, 5].map(|id| fixture.try_publish(id).unwrap()));
+            let batch = consumer.try_recv(1).expect("record 1 is lost");
+            uninterrupted(|| consume(batch)[0])
+        };
+        race(|| fixture.try_publish(3).unwrap(), overwrite_and_read).1
+    });
+}
+
 /// Eager reclamation takes record 0 away as soon as record 2 is published.
 #[test]
 fn eager_reclamation_of_a_copied_record_against_consumer() {
