@@ -1,6 +1,6 @@
 //! Creating, finding and deleting a broker's topics.
 
-use std::any::type_name;
+use std::any::{TypeId, type_name};
 use std::sync::Arc;
 
 use super::config::{TopicConfig, validate_name};
@@ -96,6 +96,9 @@ impl Broker {
         name: &str,
         config: TopicConfig<T>,
     ) -> Result<(Topic<T>, Producer<T>), Error> {
+        let reason = "a single-producer topic cannot delay records";
+        Error::require(config.delay_capacity.is_none(), "delay_capacity", reason)?;
+
         let barrier = AsymmetricBarrier::new(config.membarrier);
         let topic = self.create(name, config, Some(barrier))?;
         Ok((topic.clone(), Producer::new(topic)))
@@ -156,6 +159,7 @@ impl Broker {
             state,
             handle: Arc::new(topic.clone()),
             payload_type: type_name::<T>(),
+            payload_type_id: TypeId::of::<T>(),
             #[cfg(feature = "admin")]
             presenter,
         })?;
