@@ -1,4 +1,4 @@
-//! Reports a broker's [stats](crate::stats) through the [`metrics`] crate, version 0.25.
+//! Reports a broker's [stats](crate::stats) through the `metrics` crate, version 0.25.
 //!
 //! Install a recorder, such as that of `metrics-exporter-prometheus`, and call
 //! [`Reporter::report`] before each scrape or on an interval. Publishing and delivery do no work

@@ -240,9 +240,8 @@ fn redrive(backend: &Backend<'_>, settings: Settings) -> Result<()> {
         .nack(Failure::reject("invalid"))?;
 
     let dead_letters = scenario.group.dead_letters()?;
-    scenario
-        .group
-        .redrive(dead_letters.iter().filter_map(DeadLetter::id))?;
+    let ids = dead_letters.iter().filter_map(DeadLetter::id);
+    assert_eq!(scenario.group.redrive(ids)?.accepted, 1);
     assert_eq!(scenario.consume(1)?, [1]);
     Ok(())
 }
