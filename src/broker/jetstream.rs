@@ -142,8 +142,10 @@ impl Broker {
     /// # Errors
     ///
     /// Returns [`Error::InvalidConfig`] if the broker is not [connected](Self::connect), if the
-    /// name is not 1 to 128 ASCII letters, digits, `-` and `_`, or if `config` has no codec, or has
-    /// priorities, `max_bytes` or a setting that a durable topic excludes. Returns
+    /// name is not 1 to 128 ASCII letters, digits, `-` and `_`, if a
+    /// [wildcard subscription](Self::group_matching) matches the topic, or if `config` has no codec,
+    /// or has priorities, `max_bytes`, `delay_capacity` or a setting that a durable topic
+    /// excludes. Returns
     /// [`Error::TopicExists`] if this broker already has a topic with the name, and
     /// [`Error::Storage`] if the server has one with conflicting settings, rejects the request or
     /// is unavailable. Returns [`Error::TopicNotFound`] if a topic that
@@ -197,6 +199,11 @@ impl Broker {
         let waits = context.waits(mode);
         let mut new = self.describe_topic(name, &config)?;
         new.codec = new.codec.map(Layout::codec::<T>);
+
+        // Registering repeats this check, but by then the server has created or changed the streams.
+        for wildcard in self.0.topics.read(|registry| registry.wildcards.clone()) {
+            wildcard.check_remote_topic(name, TypeId::of::<T>())?;
+        }
 
         let backend = server.open_topic(new, waits).await?;
         let server = as_server_topic(&backend).expect("the broker is connected to JetStream");

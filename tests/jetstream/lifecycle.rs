@@ -64,9 +64,10 @@ fn wildcard_and_remote_topic_of_its_type_exclude_each_other() {
 
         let wildcard = broker.subscribe_matching::<Event>("*", |_| Ok(()))?;
         assert!(open(&broker, keyed(1)).await.is_err_and(is_rejected));
+        assert!(broker.remote_topics_async().await?.is_empty());
         wildcard.stop()?;
 
-        open(&broker, keyed(1)).await?;
+        open(&broker, keyed(2)).await?;
         let result = broker.subscribe_matching::<Event>("*", |_| Ok(()));
         assert!(result.is_err_and(is_rejected));
 

@@ -1,5 +1,6 @@
 //! Giving a matching topic its group.
 
+use std::any::TypeId;
 use std::cell::Cell;
 use std::sync::Arc;
 
@@ -89,12 +90,25 @@ impl Wildcard {
         self.shared.matches_type(entry) && self.shared.matches_name(entry)
     }
 
+    /// Fails if the subscription is running, and matches a remote topic with this name and type.
+    pub(in crate::broker) fn check_remote_topic(
+        &self,
+        name: &str,
+        payload_type_id: TypeId,
+    ) -> Result<(), Error> {
+        let shared = &self.shared;
+        let matches = shared.payload_type_id == payload_type_id && shared.pattern.matches(name);
+
+        if matches && shared.is_running() {
+            let reason = "a wildcard subscription cannot follow a remote topic";
+            return Err(self.explain(name, Error::invalid("pattern", reason)));
+        }
+        Ok(())
+    }
+
     /// Returns `None` if the topic has been deleted or the subscription has stopped.
     fn create_group(&self, entry: &Entry) -> Result<Option<Arc<GroupState>>, Error> {
         let topic = &entry.state;
-        let reason = "a wildcard subscription cannot follow a remote topic";
-        Error::require(!topic.backend.is_remote(), "pattern", reason)?;
-
         let settings = self.factory.settings(entry, &self.shared.name)?;
 
         let (group, is_new) = match topic.find_or_create_group(&self.shared.name, settings) {
@@ -130,16 +144,15 @@ impl Wildcard {
         match self.factory.on_group(entry, group) {
             // If the topic is deleted or the subscription stops, adding a member fails like this.
             Err(Error::Closed) if is_obsolete() => Ok(()),
-            result => result.map_err(|error| self.explain(entry, error)),
+            result => result.map_err(|error| self.explain(&entry.state.topic.name, error)),
         }
     }
 
     /// Names the subscription and the topic, because the caller may know only one of them.
-    fn explain(&self, entry: &Entry, mut error: Error) -> Error {
+    fn explain(&self, topic: &str, mut error: Error) -> Error {
         if let Error::InvalidConfig { reason, .. } = &mut error {
             let name = &self.shared.name;
             let pattern = self.shared.pattern.as_str();
-            let topic = &entry.state.topic.name;
 
             *reason += &format!(" (group `{name}` for pattern `{pattern}` on topic `{topic}`)");
         }
@@ -153,12 +166,18 @@ pub(in crate::broker) fn attach<'a>(
 ) -> Result<(), Error> {
     let mut created = Vec::new();
     for (wildcard, entry) in pairs {
+        let name = &entry.state.topic.name;
+        if entry.state.backend.is_remote() {
+            wildcard.check_remote_topic(name, entry.payload_type_id)?;
+            continue;
+        }
+
         match wildcard.create_group(entry) {
             Ok(Some(group)) => created.push((wildcard, entry, group)),
             Ok(None) => {}
             // A subscription that has stopped must not fail the creation of a topic.
             Err(_) if !wildcard.shared.is_running() => {}
-            Err(error) => return Err(wildcard.explain(entry, error)),
+            Err(error) => return Err(wildcard.explain(name, error)),
         }
     }
 
