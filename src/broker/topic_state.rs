@@ -344,6 +344,18 @@ impl TopicState {
         saved
     }
 
+    /// Deletes a group that a failed declaration has opened, and erases it unless it was stored
+    /// before. Otherwise a corrected declaration would inherit its start and its settings.
+    pub(super) fn abandon_group(&self, group: &Arc<GroupState>) {
+        // The stages after the group may have been stored before. Deleting them first keeps them
+        // from being erased with it. The caller already has an error to report.
+        let _ = self.save_and_delete_group(group);
+
+        if self.backend.is_durable() && !group.is_restored {
+            let _ = complete(self.erase_group(group, Mode::Block));
+        }
+    }
+
     /// Blocks until the state of a group of a durable topic is on disk, if the group is stored.
     fn save_group(&self, group: &GroupState) -> Result<(), Error> {
         if !group.settings.is_stored() {

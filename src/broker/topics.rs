@@ -231,7 +231,15 @@ impl Broker {
 
     /// Attaches the matching wildcards to a new topic, and then makes the topic visible.
     pub(super) fn register(&self, entry: Entry) -> Result<(), Error> {
-        let rollback = Rollback(Some(|| entry.state.delete()));
+        let rollback = Rollback(Some(|| {
+            // A topic that was stored before stays on disk, but must not gain groups there.
+            if entry.state.backend.is_durable() {
+                for group in entry.state.groups() {
+                    entry.state.abandon_group(&group);
+                }
+            }
+            entry.state.delete();
+        }));
 
         // Attaching runs user code, during which further wildcards can be added.
         let mut last_attached = 0;

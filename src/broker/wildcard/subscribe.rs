@@ -43,8 +43,9 @@ impl Broker {
     ///
     /// Returns [`Error::InvalidConfig`] if the pattern is malformed, or if `name` belongs to a
     /// group of a matching topic or to a wildcard subscription whose pattern overlaps this one.
-    /// Also returns the errors of [`Topic::group`](crate::Topic::group) and of `on_group` for the current topics. After
-    /// an error or a panic, the groups that were created are deleted.
+    /// Also returns the errors of [`Topic::group`](crate::Topic::group) and of `on_group` for the
+    /// current topics. After an error or a panic, the groups are deleted, and only those that were
+    /// stored before stay on disk.
     ///
     /// Returns [`Error::Closed`] if the broker is closing. Callbacks that create matching topics
     /// may nest eight deep, and a deeper call returns [`Error::InvalidConfig`].
@@ -94,7 +95,7 @@ impl Broker {
         let subscription = WildcardSubscription::new(shared, self.0.topics.clone());
 
         // After an error or a panic, the caller has no handle with which to stop the subscription.
-        let rollback = Rollback(Some(|| drop(subscription.stop())));
+        let rollback = Rollback(Some(|| subscription.abandon()));
         attach(topics.iter().map(|entry| (&wildcard, entry)))?;
         rollback.cancel();
 

@@ -194,6 +194,18 @@ impl WildcardSubscription {
         self.finish(mode, &groups, None).await?.saved.clone()
     }
 
+    /// Stops a subscription that has failed to start, and erases the groups that it has added.
+    pub(super) fn abandon(&self) {
+        let (groups, _wildcards) = self.stop_matching();
+
+        for (topic, group) in &groups {
+            topic.abandon_group(group);
+        }
+
+        // This only marks the subscription as stopped, because no group is left.
+        self.delete_groups(&[], None);
+    }
+
     /// Removes the wildcard from the registry. Returns the groups that remain to be deleted, and
     /// the old wildcards, which keep the callback alive.
     fn stop_matching(&self) -> (Vec<TopicGroup>, Vec<Wildcard>) {

@@ -7,7 +7,7 @@ use ringlog::durable::{Codec, CodecError, MessagePack};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Error, Failure, GroupConfig, Overflow, RecvError, SettleError, StartAt, TopicConfig,
+    Broker, Error, Failure, GroupConfig, Overflow, RecvError, SettleError, StartAt, TopicConfig,
 };
 
 use super::{config, crash, open, simulator, simulator_on, store};
@@ -262,6 +262,54 @@ fn unacked_records_of_a_filtering_group_are_readable_after_the_close() -> TestRe
     let mut unacked = Vec::new();
     group.for_each_unacked(|record| unacked.push(*record))?;
     assert_eq!(unacked, [1, 3]);
+    Ok(())
+}
+
+/// Returns each stored group as `topic/group`.
+fn stored_groups(broker: &Broker) -> Result<Vec<String>, Error> {
+    let mut names = Vec::new();
+    for topic in broker.stored_topics()? {
+        for group in &topic.groups {
+            names.push(format!("{}/{}", topic.name, group.name));
+        }
+    }
+    Ok(names)
+}
+
+#[test]
+fn failed_wildcard_subscription_leaves_only_the_groups_that_were_stored_before() -> TestResult {
+    let simulator = simulator(1);
+    let broker = simulator.broker();
+    let latest = GroupConfig::<u64>::latest;
+    broker.create_topic("new", config())?;
+    broker.create_topic("old", config())?;
+    broker
+        .group_matching("old", "g", latest(), |_| Ok(()))?
+        .stop()?;
+
+    let failed = broker.group_matching("*", "g", latest(), |_| Err(Error::TimedOut));
+    assert!(matches!(failed, Err(Error::TimedOut)));
+    assert_eq!(stored_groups(broker)?, ["old/g"]);
+    Ok(())
+}
+
+#[test]
+fn failed_declaration_of_a_topic_leaves_only_the_groups_that_were_stored_before() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let latest = GroupConfig::<u64>::latest;
+    let broker = open(&disk);
+    broker.create_topic("t", config())?.group("old", latest())?;
+    broker.close();
+
+    // The flush stores the new group before the declaration fails.
+    let broker = open(&disk);
+    let other = broker.create_topic("other", config())?;
+    broker.group_matching("t", "new", latest(), move |_| other.flush())?;
+    broker.group_matching("t", "old", latest(), |_| Err(Error::TimedOut))?;
+
+    let failed = broker.create_topic("t", config());
+    assert!(matches!(failed, Err(Error::TimedOut)));
+    assert_eq!(stored_groups(&broker)?, ["t/old"]);
     Ok(())
 }
 
