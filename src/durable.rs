@@ -63,7 +63,8 @@
 //! A group that has been stored resumes with its unsettled records, their backoffs and its
 //! dead letters. It ignores its configured start, unless that is `StartAt::Committed` with an offset
 //! store. The error of a restored dead letter is only a message. If its payload cannot be decoded,
-//! the dead letter has none and its message says so, but the bytes stay on disk.
+//! the dead letter has none and its message says so, but the bytes stay on disk. A group that
+//! [conflates](crate::GroupConfig::conflate) can also repeat settled records.
 //!
 //! Until a stored group is declared again with [`Topic::group`](crate::Topic::group), it is only on
 //! disk. `find_group` does not find it, and the stats, a drain and a close do not count its

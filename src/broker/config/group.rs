@@ -304,6 +304,10 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// for each other waiting key. A member then receives that outdated record, and the latest one
     /// afterwards.
     ///
+    /// After a restart, or when a remote partition moves, the group reads all records from its
+    /// committed offset on again. In shared and key order, that can repeat records that it had
+    /// acknowledged or dead-lettered while an earlier one was unsettled.
+    ///
     /// Publishers still wait if the group's oldest record is a full partition behind. To prevent
     /// that, add [`Overflow::DropOldest`]. Each key can have two waiting records, so a limit of
     /// twice the number of keys drops nothing. A topic with a [byte
