@@ -125,6 +125,33 @@ fn dead_letter_now_frees_the_records_behind_it() {
 }
 
 #[test]
+fn dead_letter_now_wakes_a_member_before_the_hook_returns() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let waker = Arc::new(CountingWaker::default());
+    let was_woken = Arc::new(Mutex::new(None));
+
+    let config = hourly(GroupConfig::earliest()).on_dead_letter({
+        let waker = waker.clone();
+        let was_woken = was_woken.clone();
+        move |_| *was_woken.lock().unwrap() = Some(waker.take())
+    });
+    let group = topic.group("g", config.order(Order::Partition))?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish_batch(&mut vec![1, 2])?;
+    consumer.try_recv(1)?.nack("unavailable")?;
+    assert!(waker.poll(&mut consumer).is_pending());
+    assert!(!waker.take());
+
+    // A hook can be slow, and the next record does not wait for it.
+    assert!(group.dead_letter_now(at(0, 0))?);
+    assert_eq!(*was_woken.lock().unwrap(), Some(true));
+    assert_eq!(consume(&mut consumer), [2]);
+    Ok(())
+}
+
+#[test]
 fn dead_letter_now_takes_a_record_from_the_middle_of_its_key() -> TestResult {
     let simulator = Simulator::new(0);
     let keyed = TopicConfig::new().capacity(1).key_with(|value| value % 10);
