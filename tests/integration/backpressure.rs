@@ -22,7 +22,7 @@ use ringlog::{
 
 use crate::support::{
     CountingWaker, TestResult, WATCHDOG, consume, dead_letter_ids, each_driver,
-    each_driver_and_order, millis, secs, wait_until,
+    each_driver_and_order, each_order, millis, secs, wait_until,
 };
 
 /// The value that fills a topic of `full_topic`.
@@ -127,6 +127,37 @@ fn error_from_a_full_topic_uses_no_attempt() {
         assert_eq!(received, [0, 1, 2, 3, 4, FILLER]);
         assert_no_attempt_used(&group, 5);
         assert!(member.calls().iter().all(|&(_, attempt)| attempt == 1));
+        Ok(())
+    });
+}
+
+#[test]
+fn deferred_record_passes_the_backpressure_on_to_its_own_topic() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let target = full_topic(simulator.broker(), "target")?;
+        let config = TopicConfig::new().capacity(1).key_with(|value| *value);
+        let topic = simulator.broker().create_topic("source", config)?;
+
+        let group = topic.group("forward", GroupConfig::earliest().order(order))?;
+        let output = target.clone();
+        group.subscribe("m", move |record| {
+            Ok(output.try_publish(*record).map(drop)?)
+        })?;
+
+        // The retry queue would clone a record that had failed, and so free its slot.
+        topic.publish(0)?;
+        simulator.advance(secs(1));
+        assert!(matches!(
+            topic.try_publish(1).unwrap_err().kind,
+            Full { .. }
+        ));
+
+        let mut sink = target.consumer(GroupConfig::earliest())?;
+        assert_eq!(consume(&mut sink), [FILLER]);
+        simulator.advance(secs(1));
+        assert_eq!(consume(&mut sink), [0]);
+        topic.try_publish(1)?;
         Ok(())
     });
 }
