@@ -185,6 +185,27 @@ fn delivery_state_and_commit_follow_each_step() {
 }
 
 #[test]
+fn deleted_group_reports_no_scheduled_retry() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = keyed_topic(simulator.broker());
+        let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(60)));
+        let group = topic.group("g", config.order(order))?;
+
+        let position = topic.publish(1)?;
+        group.consumer("m")?.try_recv(1)?.nack("unavailable")?;
+        assert_eq!(
+            group.delivery_state(position)?,
+            DeliveryState::RetryScheduled
+        );
+
+        group.delete()?;
+        assert_eq!(group.delivery_state(position)?, DeliveryState::Pending);
+        Ok(())
+    });
+}
+
+#[test]
 fn record_that_the_group_did_not_acknowledge_is_not_reported_as_acked() {
     use DeliveryState::*;
 
