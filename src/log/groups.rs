@@ -136,16 +136,19 @@ mod tests {
 
     use super::*;
     use crate::log::LogConfig;
-    use crate::ring::SlotLayout;
+    use crate::ring::{SlotLayout, UNLIMITED};
     use crate::time::ManualClock;
     use crate::types::policy::{RetentionPolicy, WhenFull};
 
-    /// A remover has raised `removing_end`, and has then found the group that has just joined.
-    #[test]
-    fn earliest_target_includes_a_record_whose_removal_was_abandoned() {
+    /// Returns a log with one record and a group at that record. A remover has raised
+    /// `removing_end` past the record, and has not removed it.
+    fn log_during_removal(
+        max_bytes: Option<u64>,
+        group_capacity: u64,
+    ) -> (Log, Arc<GatingSequence>) {
         let config = LogConfig {
             capacity: 4,
-            max_bytes: None,
+            max_bytes,
             when_full: WhenFull::Block(Duration::ZERO),
             retention: RetentionPolicy::Unacked,
             max_age: None,
@@ -153,25 +156,41 @@ mod tests {
         };
         let clock = Arc::new(ManualClock::new());
         let log = Log::new(config, SlotLayout::of::<u64>(), None, clock, None).unwrap();
-        let name = Arc::from("g");
-        let earliest = || log.with_retained(&name, 4, |start, _| start, |offset, _| offset);
 
         let role = GatingRole::Committed {
             depth: 0,
             settled: None,
         };
-        let group = GatingSequence::new(role, name.clone(), 0, 4);
+        let group = GatingSequence::new(role, Arc::from("g"), 0, group_capacity);
         log.add_sequence(&group);
         log.refresh_limit();
-        assert_eq!(
-            log.ring().push::<u64>(&mut Some(7_u64), 1, None, None),
-            Some(0)
-        );
-        log.counters.removing_end.store(1, Relaxed);
-        assert_eq!(earliest(), 0);
 
-        // Without the group's protection, the removal may still be in progress.
-        group.set(1);
-        assert_eq!(earliest(), 1);
+        let offset = log.ring().push::<u64>(&mut Some(7_u64), 1, None, None);
+        assert_eq!(offset, Some(0));
+        log.counters.removing_end.store(1, Relaxed);
+        (log, group)
+    }
+
+    fn earliest(log: &Log) -> u64 {
+        log.with_retained(&Arc::from("new"), 4, |start, _| start, |offset, _| offset)
+    }
+
+    #[test]
+    fn earliest_target_includes_a_record_whose_removal_was_abandoned() {
+        for (max_bytes, group_capacity) in [(None, 4), (None, UNLIMITED), (Some(100), 4)] {
+            let (log, group) = log_during_removal(max_bytes, group_capacity);
+            assert_eq!(earliest(&log), 0, "{max_bytes:?} {group_capacity}");
+
+            // Without the group's protection, the removal may still be in progress.
+            group.set(1);
+            assert_eq!(earliest(&log), 1, "{max_bytes:?} {group_capacity}");
+        }
+    }
+
+    #[test]
+    fn earliest_target_omits_a_record_that_the_byte_limit_may_take_from_a_group() {
+        let (log, _group) = log_during_removal(Some(100), UNLIMITED);
+
+        assert_eq!(earliest(&log), 1);
     }
 }
