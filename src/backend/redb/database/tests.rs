@@ -527,6 +527,22 @@ fn corruption_after_crash_rolls_back_at_most_one_commit() {
     check_corruptions_before_open(&sample.crashed, &allowed_rows);
 }
 
+#[test]
+fn error_of_a_damaged_file_describes_the_damage() {
+    let closed = Sample::new().closed;
+    let error_of = |bytes: &[u8]| MemoryFile::new(bytes).open().err().unwrap().to_string();
+
+    // This changes both of redb's commit slots, and its own message would be about those.
+    let mut changed = closed.clone();
+    changed[100] ^= 1;
+    changed[228] ^= 1;
+    let error = error_of(&changed);
+    assert!(error.contains("a checksum does not match"), "{error}");
+
+    let error = error_of(&closed[..closed.len() - BLOCK_LEN]);
+    assert!(error.contains("File truncated"), "{error}");
+}
+
 /// Returns an open store with two commits, and its file with the second one damaged.
 fn with_damaged_last_commit() -> (RedbStore, MemoryFile) {
     // Without a cache, redb overwrites the pages of a commit as soon as the next one is on disk.
