@@ -226,3 +226,26 @@ impl Queue {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queue_that_stays_full_has_one_gap_for_each_hole() {
+        let mut queue = Queue::new(0);
+        let gaps = |queue: &Queue| Vec::from_iter(queue.gaps.iter().map(|g| (g.count, g.end)));
+
+        for end in 1..=10 {
+            queue.offer(end, 2);
+        }
+        assert_eq!(gaps(&queue), [(8, 10)]);
+
+        // The record that is accepted next separates the holes.
+        queue.remove_below(1);
+        for end in 11..=20 {
+            queue.offer(end, 2);
+        }
+        assert_eq!(gaps(&queue), [(8, 10), (9, 20)]);
+    }
+}
