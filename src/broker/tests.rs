@@ -211,6 +211,38 @@ fn withheld_ranges_do_not_grow_with_a_durable_log() {
     assert_eq!(ranges_after_round(), first);
 }
 
+#[cfg(all(feature = "durable", feature = "testing", not(miri)))]
+#[test]
+fn group_without_stages_keeps_a_limited_number_of_withheld_ranges() {
+    use crate::testing::{SimulatedDisk, Simulator};
+    use crate::types::failure::Failure;
+
+    let storage = SimulatedDisk::new(1).storage();
+    let simulator = Simulator::open(1, storage, super::config::BrokerConfig::new()).unwrap();
+    let config = TopicConfig::<u64>::new().durable().capacity(4096);
+    let topic = simulator.broker().create_topic("t", config).unwrap();
+
+    let group = topic.group("g", GroupConfig::latest()).unwrap();
+    let reject_odd = |value: u64| (value % 2 == 0).then_some(()).ok_or(Failure::reject("odd"));
+    group
+        .subscribe("m", move |record| reject_odd(*record))
+        .unwrap();
+
+    let state = topic.state().find_group("g").unwrap();
+    let ranges_after_rejecting = |count: u64| {
+        topic.publish_batch(&mut (0..2 * count).collect()).unwrap();
+        simulator.advance(Duration::from_secs(1));
+
+        let cursor = state.cursor(0);
+        cursor.inspect(|progress| progress.checkpoint().withheld.len())
+    };
+
+    assert_eq!(ranges_after_rejecting(1024), 1024);
+
+    // Only the newer half remains.
+    assert_eq!(ranges_after_rejecting(1), 512);
+}
+
 #[cfg(all(target_os = "linux", not(miri)))]
 #[test]
 fn topics_that_together_outgrow_the_control_group_refuse_a_publish() {
