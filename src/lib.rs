@@ -17,8 +17,13 @@
 //! }
 //! ```
 //!
-//! This is the API reference. The guide, `docs/guide.md` in the source distribution, has recipes
-//! and advice on sizing.
+//! # Guides
+//!
+//! This is the API reference. The [guides] are organized by task. Read the
+//! [concepts](guides::concepts) first, and then build a [low-latency pipeline](guides::low_latency),
+//! a [job queue](guides::job_queue) or an [event bus](guides::event_bus). Others cover
+//! [scaling out](guides::scaling_out), [operating](guides::operating),
+//! [which features combine](guides::backends), and [recipes](guides::recipes) such as batching writes.
 //!
 //! # Concepts
 //!
@@ -67,6 +72,7 @@
 //! | Wait for several consumers on one thread | [`select`] |
 //! | Monitor groups, or explain a stall | [`stats`], [`Group::diagnose`] |
 //! | Find out why a topic is full | [`PublishErrorKind::Full`], [`Topic::describe`] |
+//! | Inspect or repair a broker without its payload types | The `admin` module (needs the `admin` feature) |
 //! | Test without sleeping | `testing::Simulator` (needs the `testing` feature) |
 //!
 //! # Guarantees
@@ -89,6 +95,10 @@
 //!
 //! # Features
 //!
+//! No feature is enabled by default.
+//!
+//! - `admin`: the `admin` module, which inspects and repairs a broker without its payload types.
+//!   The `ringlog-console` crate builds a web console and a command on it.
 //! - `async`: futures and streams for any executor; see the `future` module.
 //! - `durable`: topics that survive a crash; see the `durable` module. It needs Rust 1.90.
 //! - `jetstream`: topics on a NATS server, with groups that span processes; see the `jetstream`
@@ -96,7 +106,8 @@
 //! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time. It also
 //!   lets [deadlock detection](PublishErrorKind::WouldDeadlock) tell tokio's tasks apart.
 //! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
-//! - `serde`: serialization of [`stats`], [`CloseReport`] and [`Position`].
+//! - `serde`: serialization of [`stats`], [`CloseReport`], [`Position`] and
+//!   [`Message`](message::Message). `admin`, `durable` and `jetstream` include it.
 //! - `tracing`: the events and spans below.
 //! - `testing`: the `testing` module, with a deterministic simulator and ready-made handlers.
 //!
@@ -140,6 +151,11 @@
 // On docs.rs, this marks each item with the features and platforms that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg), doc(auto_cfg(hide(ringlog_loom))))]
 
+// On some other targets the standard library compiles, but panics when it is asked for a thread or
+// the time. Emscripten counts as Unix, although it has no threads by default.
+#[cfg(any(not(any(unix, windows)), target_family = "wasm"))]
+compile_error!("ringlog supports only Unix and Windows, because it needs threads and a clock");
+
 #[cfg(feature = "admin")]
 pub mod admin;
 mod backend;
@@ -151,6 +167,8 @@ mod driver;
 pub mod durable;
 pub mod executor;
 mod group;
+#[cfg(doc)]
+pub mod guides;
 mod log;
 #[cfg(feature = "metrics")]
 pub mod metrics;
@@ -189,7 +207,7 @@ pub use types::publish_error::{PublishError, PublishErrorKind};
 pub use types::retry::RetryPolicy;
 pub use types::stats::CloseReport;
 pub use types::storage::{StorageError, StorageErrorKind};
-pub use types::{Position, message, stats, store};
+pub use types::{ParsePositionError, Position, message, stats, store};
 pub use wait::CancellationToken;
 
 #[cfg(ringlog_loom)]
@@ -244,8 +262,8 @@ pub mod future {
 /// version 2.10.27 or later, stores and replicates the records, the offsets and the dead letters.
 /// For TLS and credentials, add the `async-nats` crate, version 0.53, to your own dependencies, and
 /// set the [options](jetstream::JetStreamConfig::connect_options) of the client.
-/// `docs/scaling-out.md` in the source distribution lists the guarantees that differ from those of
-/// a local topic, and the layout on the server.
+/// [Scaling out](guides::scaling_out) lists the guarantees that differ from those of a local topic,
+/// and the layout on the server.
 ///
 /// ```no_run
 /// use ringlog::jetstream::JetStreamConfig;
@@ -298,30 +316,6 @@ pub mod jetstream {
     pub use crate::broker::jetstream::RemoteTopic;
 }
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "tokio"))]
 #[doc = include_str!("../README.md")]
 struct Readme;
-
-#[cfg(all(doctest, feature = "testing"))]
-#[doc = include_str!("../docs/guide.md")]
-struct Guide;
-
-#[cfg(all(doctest, feature = "metrics", feature = "serde"))]
-#[doc = include_str!("../docs/monitoring.md")]
-struct Monitoring;
-
-#[cfg(all(doctest, feature = "durable"))]
-#[doc = include_str!("../docs/durability.md")]
-struct DurabilityGuide;
-
-#[cfg(all(doctest, feature = "jetstream"))]
-#[doc = include_str!("../docs/scaling-out.md")]
-struct ScalingOutGuide;
-
-#[cfg(all(doctest, feature = "tokio"))]
-#[doc = include_str!("../docs/async.md")]
-struct AsyncGuide;
-
-#[cfg(all(doctest, feature = "async"))]
-#[doc = include_str!("../docs/migrating-from-tokio.md")]
-struct MigrationGuide;

@@ -1,8 +1,8 @@
-//! Reports a broker's [stats](crate::stats) through the [`metrics`] crate, version 0.25.
+//! Reports a broker's [stats](crate::stats) through the `metrics` crate, version 0.25.
 //!
 //! Install a recorder, such as that of `metrics-exporter-prometheus`, and call
 //! [`Reporter::report`] before each scrape or on an interval. Publishing and delivery do no work
-//! for a reporter. `docs/monitoring.md` in the source distribution suggests alerts.
+//! for a reporter. The guide suggests [alerts](crate::guides::operating#what-to-alert-on).
 //!
 //! A group can also fill histograms of its
 //! [handler time](crate::GroupConfig::handler_time_histogram) and of the time
