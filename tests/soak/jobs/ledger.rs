@@ -112,7 +112,8 @@ impl Ledger {
 
         if let Some(&repair) = self.dead_letters.get(&position) {
             let is_redriven = matches!(repair, Repair::Redriven | Repair::Handled);
-            return assert!(is_redriven, "{name}: {position} has a dead letter");
+            assert!(is_redriven, "{name}: {position} has a dead letter");
+            return;
         }
 
         // Invariant 2.
@@ -146,6 +147,8 @@ impl Ledger {
 
         let is_failing = self.is_failing(position);
         let entry = self.entries.get_mut(&position).unwrap();
+
+        // Three of every 23 jobs fail their first delivery, and one of those is then rejected.
         let result = match (position.offset % 23, entry.deliveries) {
             _ if is_failing => Err("the key is unavailable".into()),
             (0..3, 1) => Err("transient failure".into()),
@@ -177,6 +180,10 @@ impl Ledger {
         self.entries
             .iter()
             .all(|(&position, entry)| entry.is_finished() || self.is_failing(position))
+    }
+
+    pub(super) fn has_dead_letters(&self) -> bool {
+        !self.dead_letters.is_empty()
     }
 
     /// Notes what the operator is about to do with a dead letter. Returns `false` if the ledger

@@ -35,7 +35,7 @@ const BURST: u64 = 8;
 const BURSTS_PER_ROUND: u32 = 6;
 /// The number of rounds after which a failing key recovers, and another one starts to fail.
 const OUTAGE_ROUNDS: u64 = 5;
-/// The number of rounds between two reads of the [`Archive`], which is more than the disk keeps.
+/// The number of rounds between two reads of the [`Archive`]. The disk keeps fewer rounds than that.
 const ARCHIVE_ROUNDS: u64 = 40;
 
 enum Storage {
@@ -171,7 +171,9 @@ impl Jobs {
             #[cfg(feature = "console")]
             {
                 operator::intervene(&mut run.console.client, &self.ledgers);
-                if round.is_multiple_of(4) {
+
+                // Before round 0 nothing is confirmed, so any backup would pass the check.
+                if round % 4 == 1 {
                     operator::back_up(&mut run.console.client, &self.confirmed);
                 }
             }
@@ -189,6 +191,7 @@ impl Jobs {
         }
         let service = &run.service;
 
+        // Every fourth round on the simulated disk ends with an ordinary close instead.
         if let Storage::Simulated { disk, .. } = &self.storage
             && round % 4 != 3
         {
@@ -206,6 +209,7 @@ impl Jobs {
         assert!(self.publish_burst(service), "a publish has failed");
         self.confirmed = service.ends();
 
+        // The storage gets its own time after this, so the result does not depend on the load.
         let timeout = Duration::from_millis(round % 2 * 50);
         let report = service.broker.close_timeout(timeout);
         assert!(report.store_errors.is_empty(), "{report}");
@@ -249,6 +253,7 @@ impl Jobs {
             if cfg!(feature = "console") {
                 assert!(totals.redriven > 0 && totals.deleted > 0);
                 assert_eq!(totals.redriven + totals.deleted, totals.dead_lettered);
+                assert_eq!(group.stats().dead_letters, 0);
             }
 
             // A broker's counters start at zero.
@@ -309,8 +314,9 @@ impl Workload for Jobs {
             run.service.broker.drain(WATCHDOG).unwrap();
             run.service.reconcile(&self.ledgers);
 
-            let mut groups = run.service.groups.iter();
-            groups.all(|group| group.stats().dead_letters == 0)
+            // The totals are final once the ledgers have seen the last dead letter disappear.
+            let mut ledgers = self.ledgers.iter();
+            ledgers.all(|ledger| !ledger.lock().unwrap().has_dead_letters())
         });
 
         self.check_totals(&run.service, rounds);
