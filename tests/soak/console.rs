@@ -189,18 +189,20 @@ impl Endpoint {
         )
     }
 
-    /// Connects, and disconnects before the request, during it, before the response or during that.
+    /// Starts a call, and disconnects before or during either its request or its response.
     fn abandon(&self, call: &impl Call) {
         let request = self.request(call).into_bytes();
         let mut stream = TcpStream::connect(&self.address).unwrap();
 
-        let step = fastrand::usize(..4);
-        let sent = request.len() * step.min(2) / 2;
-        stream.write_all(&request[..sent]).unwrap();
-
-        // Closing a socket that has unread data resets the connection.
-        if step == 3 {
-            stream.read_exact(&mut [0]).unwrap();
+        match fastrand::u32(..4) {
+            0 => {}
+            1 => stream.write_all(&request[..request.len() / 2]).unwrap(),
+            2 => stream.write_all(&request).unwrap(),
+            _ => {
+                // Closing a socket that has unread data resets the connection.
+                stream.write_all(&request).unwrap();
+                stream.read_exact(&mut [0]).unwrap();
+            }
         }
     }
 }

@@ -162,14 +162,14 @@ fn count_entries(directory: &str) -> usize {
 }
 
 fn resident_kib() -> Option<usize> {
-    // Free pages that the allocator keeps would make this the peak of the past.
+    // Without this, the allocator keeps free pages, and the result is an earlier peak.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     // SAFETY: The function has no preconditions.
     unsafe {
         libc::malloc_trim(0);
     }
 
-    // This omits the pages of the executable, which the kernel loads and evicts as it likes.
+    // This omits the pages of the executable, which the kernel can load and evict at any time.
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let (_, rest) = status.split_once("RssAnon:")?;
     rest.split_whitespace().next()?.parse().ok()

@@ -15,7 +15,7 @@ pub(crate) trait Workload: Send {
     /// Closes the broker, and checks that every record is accounted for.
     fn finish(self: Box<Self>, rounds: u64);
 
-    /// Returns how much of the heap stands for a disk between two rounds.
+    /// Returns how much of the heap a simulated disk occupies between two rounds.
     fn simulated_disk_bytes(&self) -> usize {
         0
     }
@@ -28,7 +28,7 @@ pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool)
     while !condition() {
         assert!(
             start.elapsed() < WATCHDOG,
-            "the test hangs until {description}"
+            "timed out waiting until {description}"
         );
         thread::sleep(Duration::from_millis(5));
     }

@@ -36,8 +36,8 @@ impl Service {
         let config = BrokerConfig::new().wait_strategy(WaitStrategy::Park);
         let broker = Broker::open_with_config(storage, config).unwrap();
 
-        // The ring has less than a round, so retries read from the disk. The disk has about 20
-        // rounds, which is far more than a key fails for.
+        // The ring holds less than one round of jobs, so retries read from the disk. The disk holds
+        // about 20 rounds, so retention never removes the jobs of a failing key.
         let config = TopicConfig::new()
             .partitions(PARTITIONS)
             .capacity(32)
@@ -118,7 +118,7 @@ impl Service {
             assert!(stats.is_consistent(), "{stats:?}");
             let committed = Vec::from_iter(stats.partitions.iter().map(|p| p.committed));
 
-            // The list is younger than the offsets, so it has the dead letters below them.
+            // The list is read after the offsets, so it has every dead letter below them.
             let dead_letters = group.dead_letters().unwrap();
             let dead_letters = BTreeSet::from_iter(dead_letters.iter().map(|d| d.position()));
 

@@ -151,8 +151,10 @@ impl Checker {
 
     pub(super) fn on_dead_letter(&self, dead_letter: &DeadLetter<Event>) {
         if let Some(Event(trace)) = dead_letter.payload() {
-            return self.set_flag(trace, DEAD_LETTERED);
+            self.set_flag(trace, DEAD_LETTERED);
+            return;
         }
+
         assert!(
             self.kind.drops_oldest(),
             "the payload is missing: {dead_letter}"
@@ -182,11 +184,15 @@ impl Checker {
 
     /// Compares the totals with the group's final stats.
     pub(super) fn check_totals(&self, stats: &GroupStats, published: u64) {
-        let (totals, counters) = (&self.totals, stats.counters);
+        let totals = &self.totals;
+        let counters = stats.counters;
         let context = format!("{}: {totals:?}, {counters:?}", self.name);
+
+        // A dead letter without a payload cannot set its flag, so its trace counts as unsettled.
         let without_payload = totals.dead_letters_without_payload.load(Relaxed);
         let dead_lettered = totals.dead_lettered.load(Relaxed) + without_payload;
         let dropped = totals.unsettled.load(Relaxed) - without_payload;
+
         assert_eq!(counters.acked, totals.acked.load(Relaxed), "{context}");
         assert_eq!(counters.dead_lettered, dead_lettered, "{context}");
         assert_eq!(counters.dropped, dropped, "{context}");
@@ -201,13 +207,12 @@ impl Checker {
             "{context}"
         );
         assert!(totals.gaps.load(Relaxed) <= dropped, "{context}");
-        assert!(
-            if self.kind.is_lossy() {
-                dropped > 0
-            } else {
-                dead_lettered > 0
-            },
-            "{context}"
-        );
+
+        // The run must have reached the case that the group is there to test.
+        if self.kind.is_lossy() {
+            assert!(dropped > 0, "{context}");
+        } else {
+            assert!(dead_lettered > 0, "{context}");
+        }
     }
 }

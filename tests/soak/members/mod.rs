@@ -106,7 +106,7 @@ impl Workload for Members {
         #[cfg(feature = "console")]
         let _page = self.console.open_page(duration);
 
-        // Publishers lap the paused groups several times.
+        // The publishers overwrite the whole log several times while these groups are paused.
         for worker in &self.workers {
             if round % 4 == 1 && worker.checker.kind.is_lossy() {
                 worker.group.pause();
@@ -168,13 +168,13 @@ fn create_topic(broker: &Broker, retention: RetentionPolicy) -> (Topic<Event>, V
     let config = TopicConfig::new()
         .partitions(PARTITIONS)
         .capacity(CAPACITY)
-        .retention(retention);
-    let config = config
+        .retention(retention)
         .key_with(|event: &Event| event.0.key as u64)
         .block(Duration::MAX);
     let topic = broker
         .create_topic(&format!("{retention:?}"), config)
         .unwrap();
+
     let create_group = |(index, kind): (usize, GroupKind)| {
         let checker = Arc::new(Checker {
             name: format!("{retention:?}, {kind:?}"),
@@ -184,6 +184,7 @@ fn create_topic(broker: &Broker, retention: RetentionPolicy) -> (Topic<Event>, V
             totals: Totals::default(),
             traces: AtomicU64::new(0),
         });
+
         let hook_checker = checker.clone();
         let mut config = GroupConfig::latest()
             .order(kind.order)
@@ -196,11 +197,13 @@ fn create_topic(broker: &Broker, retention: RetentionPolicy) -> (Topic<Event>, V
         if kind.has_lease {
             config = config.lease(LEASE);
         }
+
         Worker {
             group: topic.group(&checker.name, config).unwrap(),
             checker,
         }
     };
+
     let workers = GroupKind::all()
         .into_iter()
         .enumerate()
@@ -230,18 +233,20 @@ fn publish(
             checkers: checkers.clone(),
         }))
     });
+
     loop {
         let mut burst: Vec<_> = events.by_ref().take(fastrand::usize(1..20)).collect();
         if burst.is_empty() {
             return;
         }
+
         thread::sleep(pause * burst.len() as u32);
         if fastrand::bool() {
             topic.publish_batch(&mut burst).unwrap();
         } else {
-            burst
-                .into_iter()
-                .for_each(|event| _ = topic.publish(event).unwrap());
+            for event in burst {
+                topic.publish(event).unwrap();
+            }
         }
     }
 }

@@ -47,11 +47,14 @@ impl Worker {
         let Checker {
             name, kind, totals, ..
         } = &*self.checker;
+
         let latest = &self.checker.latest[trace.key];
         let previous = match kind.order {
             Order::Key => latest.fetch_max(trace.sequence, Relaxed),
             _ => latest.load(Relaxed),
         };
+
+        // A member that hangs continues only when the group has taken its record back.
         let hangs = kind.has_lease && fastrand::u32(..400) == 0;
         if hangs {
             totals.hangs.fetch_add(1, Relaxed);
@@ -59,6 +62,7 @@ impl Worker {
                 thread::sleep(LEASE);
             }
         }
+
         let result = match (trace.sequence % 100, fastrand::u32(..100)) {
             (1, _) => Err(Failure::reject("invalid record")),
             (2, _) => Err("permanent failure".into()),
@@ -70,6 +74,7 @@ impl Worker {
             }
             _ => Ok(()),
         };
+
         let is_ack = result.is_ok();
         match settle(result) {
             None if is_ack && !hangs => self.checker.set_flag(trace, HANDLED),
@@ -117,6 +122,7 @@ impl Worker {
         self.checker.totals.gaps.fetch_add(batch.gap(), Relaxed);
         let deliveries: Vec<_> = batch.iter().map(|record| self.receive(record)).collect();
         let receipt = batch.detach();
+
         for delivery in deliveries {
             self.process(&delivery, |r| {
                 Some(receipt.settle(delivery.position.offset, r))
@@ -127,6 +133,7 @@ impl Worker {
     pub(super) fn subscribe(&self, member: MemberConfig) -> Subscription {
         self.checker.totals.joins.fetch_add(1, Relaxed);
         let worker = self.clone();
+
         // A drop-oldest group can drop a record after a fenced ack. The totals are exact only if
         // its members know which of their acks were fenced.
         let subscription = if self.checker.kind.drops_oldest() || fastrand::bool() {
