@@ -22,7 +22,7 @@ miri() {
 }
 
 # Usage: miri_on TARGET
-# Runs tests/miri.rs as on that target, which need not have the host's processor or system.
+# Runs tests/miri.rs for that target, whose processor and system can differ from the host's.
 miri_on() {
     require_miri --target "$1"
 

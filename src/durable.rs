@@ -27,8 +27,8 @@
 //! records in a transaction of the [redb](https://docs.rs/redb) database. Records that are
 //! published during one sync share the next one. Groups receive a record only once it is on disk.
 //!
-//! So that a burst of records shares one sync, that thread waits until nothing has been published
-//! for 50 µs, but for at most 1 ms. A call to `confirm` or `flush` ends that wait.
+//! Before a transaction, that thread waits for a pause of 50 µs between publishes, so that a burst
+//! of records shares one sync. The wait ends after 1 ms, or at a call to `confirm` or `flush`.
 //!
 //! # What survives
 //!

@@ -20,10 +20,11 @@
 //! # Guides
 //!
 //! This is the API reference. The [guides] are organized by task. Read the
-//! [concepts](guides::concepts) first, and then build a [low-latency pipeline](guides::low_latency),
-//! a [job queue](guides::job_queue) or an [event bus](guides::event_bus). Others cover
-//! [scaling out](guides::scaling_out), [operating](guides::operating),
-//! [which features combine](guides::backends), and [recipes](guides::recipes) such as batching writes.
+//! [concepts](guides::concepts) first, and then build a
+//! [low-latency pipeline](guides::low_latency), a [job queue](guides::job_queue) or an
+//! [event bus](guides::event_bus). Other guides cover [scaling out](guides::scaling_out),
+//! [operating](guides::operating), [which features combine](guides::backends), and
+//! [recipes](guides::recipes) such as batching writes.
 //!
 //! # Concepts
 //!

@@ -29,8 +29,8 @@ use crate::types::failure::Failure;
 /// # Errors
 ///
 /// Every method that returns a `Result` fails with [`SettleError::Fenced`] if the group has taken
-/// the records back. One that takes an offset fails with [`SettleError::NotInFlight`] if that is
-/// already settled, or is not one of the receipt's.
+/// the records back. A method that takes an offset fails with [`SettleError::NotInFlight`] if that
+/// record is already settled, or does not belong to the receipt.
 ///
 /// # Examples
 ///

@@ -2,7 +2,7 @@
 //!
 //! Install a recorder, such as that of `metrics-exporter-prometheus`, and call
 //! [`Reporter::report`] before each scrape or on an interval. Publishing and delivery do no work
-//! for a reporter. The guide suggests [alerts](crate::guides::operating#what-to-alert-on).
+//! for a reporter. See also [what to alert on](crate::guides::operating#what-to-alert-on).
 //!
 //! A group can also fill histograms of its
 //! [handler time](crate::GroupConfig::handler_time_histogram) and of the time

@@ -109,7 +109,8 @@ fn relative_links_and_anchors_resolve() {
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
-/// `cargo doc` checks that the items in `links.md` exist, but not its anchors, nor that it is complete.
+/// `cargo doc` checks that the items in `links.md` exist. It does not check the anchors, or that the
+/// file defines every label.
 #[test]
 fn links_of_the_guides_are_defined_for_rustdoc() {
     let definitions = fs::read_to_string(root().join("src/guides/links.md")).unwrap();

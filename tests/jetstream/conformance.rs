@@ -1231,8 +1231,7 @@ fn invalid_calls_fail() {
     });
 }
 
-// R8
-/// A-47, B-9: only an in-memory topic applies backpressure. The others keep the backlog on disk.
+/// A-47, B-9, R8: only an in-memory topic applies backpressure. The others store the backlog.
 #[test]
 fn slow_group_blocks_only_memory_topic() {
     on_each_backend(async |fixture| {

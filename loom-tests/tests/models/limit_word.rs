@@ -1,5 +1,7 @@
-//! The word that caches the claim limit, without a broker. With one, a schedule of three actors that
-//! needs two stale loads and a preemption in the middle of a scan has too many executions.
+//! The word that caches the claim limit, tested without a broker.
+//!
+//! The schedule that matters has three actors, two stale loads and a preemption in the middle of a
+//! scan. A model that reaches it through a broker has too many executions to run.
 
 use loom::sync::atomic::AtomicU64;
 use loom::sync::atomic::Ordering::{Acquire, Release};

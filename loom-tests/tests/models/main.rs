@@ -37,7 +37,7 @@ mod sleep;
 mod stages;
 mod stats;
 
-/// What the source file that [`limit_word`] compiles imports from the library's `sync` module.
+/// [`limit_word`] compiles a source file of the library, which imports these from `crate::sync`.
 mod sync {
     pub(crate) use loom::sync::atomic;
     pub(crate) use ringlog::preemption_point;

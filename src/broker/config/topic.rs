@@ -367,8 +367,8 @@ impl<T> TopicConfig<T> {
     }
 
     /// Sets how many [delayed](crate::Topic::publish_after) records the topic can hold in addition
-    /// to those in its partitions. It must be at least 1. Remote and single-producer
-    /// topics reject this setting.
+    /// to those in its partitions. It must be at least 1. Remote and single-producer topics reject
+    /// this setting.
     ///
     /// In memory the default is 8,192, and each record is allocated as it is added. A durable topic
     /// keeps them on disk, where `max_disk_bytes` does not count them, and has no limit by default.

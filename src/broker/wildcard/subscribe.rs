@@ -43,8 +43,8 @@ impl Broker {
     ///
     /// Returns [`Error::InvalidConfig`] if the pattern is malformed, or if `name` belongs to a
     /// group of a matching topic or to a wildcard subscription whose pattern overlaps this one.
-    /// Also returns the errors of [`Topic::group`](crate::Topic::group) and of `on_group` for the current topics. After
-    /// an error or a panic, the groups that were created are deleted.
+    /// Also returns the errors of [`Topic::group`](crate::Topic::group) and of `on_group` for the
+    /// current topics. After an error or a panic, the groups that were created are deleted.
     ///
     /// Returns [`Error::Closed`] if the broker is closing. Callbacks that create matching topics
     /// may nest eight deep, and a deeper call returns [`Error::InvalidConfig`].
