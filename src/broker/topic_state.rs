@@ -259,6 +259,11 @@ impl TopicState {
             resumes,
         })?;
 
+        if let Err(error) = new.check_start_of_stage() {
+            new.delete();
+            return Err(error);
+        }
+
         // Another thread may have created the group, or sealed the topic, in the meantime.
         let listed = self.groups.lock().insert(&new);
         let is_new = matches!(&listed, Ok(listed) if Arc::ptr_eq(listed, &new));

@@ -217,6 +217,11 @@ impl Progress {
         self.withheld.insert_below(end.min(self.window.committed()));
     }
 
+    /// [Forgets](super::withheld) which of the committed records below `end` are withheld.
+    pub(crate) fn forget_withheld_below(&mut self, end: u64) {
+        self.withheld.forget_below(end.min(self.window.committed()));
+    }
+
     /// Moves to `offset` as [`seek`](Self::seek) does, when another process has settled or will
     /// settle the records in between.
     ///

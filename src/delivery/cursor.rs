@@ -430,6 +430,12 @@ impl Cursor {
         (self.committed(), state.progress.withheld.next(offset))
     }
 
+    /// Makes the group remember which records it withholds from `offset` on. If it has already
+    /// [forgotten](super::withheld) that for some of them, this returns the end of those.
+    pub(crate) fn keep_withheld_from(&self, offset: u64) -> Result<(), u64> {
+        self.state.lock().progress.withheld.keep_from(offset)
+    }
+
     /// Acquires up to `max` records on the fast path. The caller must have the permit.
     ///
     /// The result is an empty range at the next offset if nothing is published there, and `None` if

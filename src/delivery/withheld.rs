@@ -3,6 +3,12 @@
 //! A record is *withheld* if a stage skips it because an upstream group did not process it. A group
 //! withholds its dead letters, the records that a seek or its start passed over, the records that
 //! the log has lost, and those that were withheld from the group itself.
+//!
+//! A durable group that has never had a stage *forgets* the oldest of those records, so that its
+//! memory does not grow with its dead letters. It can then no longer tell them from the records
+//! that it has processed, so no stage may start or seek there. A stage calls
+//! [`Withheld::keep_from`] before it reads anything, under the same lock under which the group
+//! forgets. Either the stage is refused, or the group forgets nothing more.
 
 use std::iter;
 use std::ops::Range;
@@ -12,6 +18,11 @@ use rangemap::RangeSet;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Withheld {
+    /// The group has forgotten which records below this offset it has processed. It is at most
+    /// `start`.
+    forgotten_end: u64,
+    /// Whether a stage has run after the group in this process.
+    has_stages: bool,
     /// Every record below this offset is withheld.
     start: u64,
     /// The withheld records from `start` on. They are shared, because reading the stats can clone
@@ -23,8 +34,46 @@ impl Withheld {
     /// Creates a set of the records below `start`.
     pub(crate) fn new(start: u64) -> Self {
         Self {
+            forgotten_end: 0,
+            has_stages: false,
             start,
             ranges: None,
+        }
+    }
+
+    /// Restores a set from the result of [`ranges`](Self::ranges).
+    pub(crate) fn from_ranges(ranges: Vec<Range<u64>>) -> Self {
+        let mut ranges = ranges.into_iter();
+        let first = ranges.next().unwrap_or_default();
+
+        let mut withheld = Self::new(first.end);
+        withheld.forget_below(first.start);
+        for range in ranges {
+            withheld.insert(range, 0);
+        }
+        withheld
+    }
+
+    pub(crate) fn has_stages(&self) -> bool {
+        self.has_stages
+    }
+
+    /// Stops forgetting, because a stage will read the records from `offset` on. If some of those
+    /// are already forgotten, it changes nothing and returns the end of them.
+    pub(super) fn keep_from(&mut self, offset: u64) -> Result<(), u64> {
+        if offset < self.forgotten_end {
+            return Err(self.forgotten_end);
+        }
+
+        self.has_stages = true;
+        Ok(())
+    }
+
+    /// Frees the ranges below `end`, unless a stage may need them.
+    pub(super) fn forget_below(&mut self, end: u64) {
+        if !self.has_stages {
+            self.insert_below(end);
+            self.forgotten_end = self.forgotten_end.max(end);
         }
     }
 
@@ -42,11 +91,12 @@ impl Withheld {
         self.ranges.as_ref().map_or(0, |ranges| ranges.len())
     }
 
-    /// Returns all withheld records in order.
+    /// Returns the withheld records in order. The first range may be empty, and the records below
+    /// it are the forgotten ones.
     pub(crate) fn ranges(&self) -> impl DoubleEndedIterator<Item = Range<u64>> {
         let ranges = self.ranges.iter().flat_map(|ranges| ranges.iter().cloned());
 
-        iter::once(0..self.start).chain(ranges)
+        iter::once(self.forgotten_end..self.start).chain(ranges)
     }
 
     /// Returns the first withheld records that end after `offset`.
@@ -91,6 +141,7 @@ impl Withheld {
 
     /// Removes the records from `offset` on, because the group will receive them again.
     pub(super) fn truncate(&mut self, offset: u64) {
+        self.forgotten_end = self.forgotten_end.min(offset);
         self.start = self.start.min(offset);
 
         if let Some(ranges) = &mut self.ranges {

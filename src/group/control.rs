@@ -30,6 +30,8 @@ impl GroupState {
         };
 
         let offset = self.reposition(partition, target, |progress, offset, (_, end)| {
+            self.require_upstream_history(partition, offset)?;
+
             let requested = requested_offset(target, offset, end, &progress.window);
             progress.seek_and_keep(requested, offset, false);
             Ok(offset)
@@ -65,6 +67,37 @@ impl GroupState {
             self.membership.start_poll_deadlines(partition);
         }
         Ok(has_moved)
+    }
+
+    /// Checks that a new stage does not start among [forgotten](crate::delivery::withheld) records.
+    pub(crate) fn check_start_of_stage(&self) -> Result<(), Error> {
+        if self.settings.upstream.is_empty() {
+            return Ok(());
+        }
+
+        for partition in self.partitions() {
+            let (log_start, _) = self.log(partition).bounds();
+            let offset = self.committed(partition).max(log_start.offset);
+
+            self.require_upstream_history(partition, offset)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the upstream groups remember which records they withhold from `offset` on. It fails if
+    /// one has already forgotten that, because the stage would skip records that it should receive.
+    fn require_upstream_history(&self, partition: u32, offset: u64) -> Result<(), Error> {
+        for upstream in self.settings.upstream.iter() {
+            if let Err(first_known) = upstream.cursor(partition).keep_withheld_from(offset) {
+                let reason = format!(
+                    "group `{}` no longer knows which of the older records of {}/{partition} it \
+                     has processed; replay that group, or begin the stage at offset {first_known}",
+                    upstream.name, self.topic.name
+                );
+                return Err(Error::invalid("after", reason));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the group can move in a partition, and [prepares](prepare_target) the target.

@@ -65,13 +65,8 @@ pub(super) fn restore_partition(
         )));
     };
 
-    let mut withheld = Withheld::new(0);
-    for range in ranges {
-        withheld.insert(range, 0);
-    }
-
     let resumed = Resumed {
-        withheld,
+        withheld: Withheld::from_ranges(ranges),
         unsettled: retries::restore(store, group, partition, log_end, clock)?,
     };
     Ok((offset, resumed))
@@ -96,7 +91,7 @@ pub(super) struct GroupWriter {
     /// Whether the retry queues have been saved, so that only their changes need to be.
     has_saved_queues: bool,
     pub(super) dead_letters: DeadLetterWriter,
-    pub(super) row: GroupRow,
+    row: GroupRow,
     saved_row: Option<GroupRow>,
 }
 
@@ -209,15 +204,17 @@ impl GroupWriter {
 
     /// Makes a partition join the oldest of its `withheld` ranges, if no stage needs them.
     fn trim_withheld(&self, group: &GroupState, partition: u32, withheld: &Withheld) {
-        // No stage can read the records that retention has removed.
-        let (log_start, _) = group.log(partition).bounds();
-        let mut end = log_start.offset;
-
         if !self.row.has_stages && withheld.len() > MAX_UNUSED_WITHHELD {
-            if let Some(last_unused) = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2) {
-                end = end.max(last_unused.end);
+            if let Some(last) = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2) {
+                group.update(partition, |progress| {
+                    progress.forget_withheld_below(last.end)
+                });
             }
         }
+
+        // No stage can read the records that retention has removed.
+        let (log_start, _) = group.log(partition).bounds();
+        let end = log_start.offset;
 
         // The ranges below `end` become one, which saves memory only if there are at least two.
         let second = withheld.ranges().nth(1);
@@ -250,6 +247,11 @@ impl GroupWriter {
             if self.has_own_offsets {
                 changes.push(self.key.field(GroupField::HasOwnOffsets).put(&()));
             }
+        }
+
+        // The next run must not forget what a stage needs before it declares that stage.
+        for partition in &snapshot.partitions {
+            self.row.has_stages |= partition.checkpoint.withheld.has_stages();
         }
 
         if self.saved_row != Some(self.row) {

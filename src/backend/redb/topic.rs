@@ -246,14 +246,6 @@ impl TopicWriter {
                 self.groups.insert(group.name.clone(), writer);
             }
         }
-
-        for group in self.host.groups() {
-            for upstream in &group.settings.upstream {
-                if let Some(writer) = self.groups.get_mut(&upstream.name) {
-                    writer.row.has_stages = true;
-                }
-            }
-        }
     }
 
     /// Reads the ends of the partitions (step 3). If `begins_checkpoint` is set, that checkpoint

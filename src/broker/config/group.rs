@@ -211,8 +211,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// [`commit`](crate::Group::commit).
     ///
     /// On a durable topic, a group that has never had a stage remembers only its last 512 to 1,024
-    /// separate dead letters in each partition. A stage that is added later also counts all records
-    /// before those as withheld.
+    /// separate dead letters in each partition. A stage that is added later cannot start before
+    /// those or seek there. The error, `InvalidConfig`, has the first offset that it can read.
     ///
     /// | If an upstream group | The stage |
     /// |---|---|

@@ -1,7 +1,9 @@
 //! What is restored after a restart.
 use ringlog::durable::RawBytes;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Broker, Error, Failure, GroupConfig, StartAt, StorageErrorKind, TopicConfig};
+use ringlog::{
+    Broker, Error, Failure, Group, GroupConfig, StartAt, StorageErrorKind, Topic, TopicConfig,
+};
 
 use super::{config, crash, open, simulator_on, storage_kind, store, take};
 use crate::support::{CAPACITIES, TestResult, at, consume, dead_letter_ids, secs};
@@ -257,6 +259,92 @@ fn stage_skips_upstream_dead_letters_after_a_restart() -> TestResult {
         Vec::from_iter((0..20).filter(|v| v % 7 != 1))
     );
     assert_eq!(stage.stats().counters.withheld, 3);
+    Ok(())
+}
+
+/// Enough records that a group which rejects the odd ones forgets the oldest of its dead letters.
+const LONG_HISTORY: u64 = 2100;
+
+fn reject_odd_records(topic: &Topic<u64>, group: &Group<u64>) -> TestResult {
+    store(topic, 0..LONG_HISTORY);
+
+    let mut consumer = group.consumer("m")?;
+    for value in 0..LONG_HISTORY {
+        let batch = consumer.recv(1)?;
+        if value % 2 == 0 {
+            batch.ack()?;
+        } else {
+            batch.nack(Failure::reject("odd"))?;
+        }
+    }
+
+    // The first save forgets, and the second stores the result.
+    topic.flush()?;
+    store(topic, [LONG_HISTORY]);
+    consumer.recv(1)?.ack()?;
+    topic.flush()?;
+    Ok(())
+}
+
+/// Returns the offset at which an error says that a stage can begin.
+fn first_known_offset(error: &Error) -> u64 {
+    assert!(matches!(error, Error::InvalidConfig { .. }), "{error}");
+
+    let message = error.to_string();
+    let (_, offset) = message.rsplit_once(' ').unwrap();
+    offset.parse().unwrap()
+}
+
+#[test]
+fn stage_cannot_start_or_seek_where_its_upstream_group_has_forgotten_the_dead_letters() -> TestResult
+{
+    for restarts in [false, true] {
+        let mut disk = SimulatedDisk::new(1);
+        let mut broker = open(&disk);
+        let mut topic = broker.create_topic("t", config())?;
+        reject_odd_records(&topic, &topic.group("risk", GroupConfig::earliest())?)?;
+
+        if restarts {
+            broker = crash(broker, &mut disk);
+            topic = broker.create_topic("t", config())?;
+            topic.group("risk", GroupConfig::earliest())?;
+        }
+
+        let stage = GroupConfig::earliest().after(["risk"]);
+        let first = first_known_offset(&topic.group("stage", stage.clone()).unwrap_err());
+        assert!(topic.find_group("stage").is_err());
+
+        let too_early = stage.clone().start(StartAt::Offset(first - 1));
+        assert!(topic.group("stage", too_early).is_err());
+
+        let stage = topic.group("stage", stage.start(StartAt::Offset(first)))?;
+        let error = stage.replay(StartAt::Earliest).unwrap_err();
+        assert_eq!(first_known_offset(&error), first);
+
+        let even = (first..=LONG_HISTORY).filter(|value| value % 2 == 0);
+        assert_eq!(consume(&mut stage.consumer("m")?), Vec::from_iter(even));
+    }
+    Ok(())
+}
+
+#[test]
+fn group_that_has_had_a_stage_forgets_no_dead_letter() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let stage = GroupConfig::earliest().after(["risk"]);
+
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config())?;
+    topic.group("risk", GroupConfig::earliest())?;
+    topic.group("stage", stage.clone())?;
+    topic.flush()?;
+
+    // This run declares the stage only after the upstream group has done its work.
+    let broker = crash(broker, &mut disk);
+    let topic = broker.create_topic("t", config())?;
+    reject_odd_records(&topic, &topic.group("risk", GroupConfig::earliest())?)?;
+
+    let received = consume(&mut topic.group("stage", stage)?.consumer("m")?);
+    assert_eq!(received, Vec::from_iter((0..=LONG_HISTORY).step_by(2)));
     Ok(())
 }
 

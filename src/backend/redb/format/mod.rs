@@ -13,7 +13,8 @@
 //! 0 topic 'g' group 0 'o' partition       the committed offset
 //! 0 topic 'g' group 0 'r' partition offset   WaitingRow: a record of the retry queue
 //! 0 topic 'g' group 0 'u' partition       UnsettledRow, unless the offset is enough
-//! 0 topic 'g' group 0 'w' partition       the withheld records, as ranges
+//! 0 topic 'g' group 0 'w' partition       the withheld records, as ranges; it is unknown which
+//!                                         records below the first range are withheld
 //! 0 topic 'g' group 0 'x'                 nothing; present if it resumes from its offset store
 //! 0 topic 'p' partition                   PartitionRow
 //! 1 topic partition end                   Chunk: the records before `end`
