@@ -411,11 +411,16 @@ pub(super) fn count_delayed(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
 /// Returns the topics that have dropped records, with the number of those.
 fn count_dropped(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
     count_by_topic(topics, |state| {
-        state
-            .partition_stats()
-            .iter()
-            .map(|stats| stats.dropped)
-            .sum()
+        let partitions = state.partition_stats();
+        let mut dropped = partitions.iter().map(|stats| stats.dropped).sum();
+
+        // No later run can deliver these records.
+        if state.backend.is_durable() {
+            for log in state.topic.logs.iter() {
+                dropped += log.backlog_only_in_ring();
+            }
+        }
+        dropped
     })
 }
 

@@ -83,6 +83,17 @@ impl Log {
         self.counters.dropped.fetch_add(dropped, Relaxed);
     }
 
+    /// Returns the number of uncommitted records that the ring still has, although retention has
+    /// removed them from the external log. They are lost when the process ends.
+    pub(crate) fn backlog_only_in_ring(&self) -> u64 {
+        let stats = self.stats();
+        let (Some(external), Some(committed)) = (self.external(), stats.min_committed) else {
+            return 0;
+        };
+
+        external.start().saturating_sub(committed.max(stats.start))
+    }
+
     pub(crate) fn stats(&self) -> PartitionStats {
         let (start, end) = self.bounds();
         let start = start.offset;

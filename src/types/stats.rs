@@ -263,12 +263,16 @@ pub struct PartitionStats {
 
 /// What a group has done with its records.
 ///
-/// A record is counted once each time that the group passes it, so for each partition:
+/// A record is counted once each time that the group passes it, so these fields and those of
+/// [`GroupPartitionStats`] add up in each partition:
 ///
 /// ```text
 /// end - start + replayed = acked + dead_lettered + skipped + expired + dropped
 ///                        + filtered + conflated + withheld + unacked
 /// ```
+///
+/// The counters start at zero in each run of a program. Lost records that no member has yet seen as
+/// a [gap](crate::Record::gap) are counted again after a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -446,6 +450,9 @@ pub struct CloseReport {
     /// The stats of every group when the close ended, ordered by topic and then by name.
     pub groups: Vec<GroupStats>,
     /// The topics that have [dropped](PartitionStats::dropped) records, with the number of those.
+    ///
+    /// For a durable topic, that includes every unsettled record that retention has removed from
+    /// disk. The next run cannot deliver those, although a group may still count them as `unacked`.
     pub dropped: Vec<(String, u64)>,
     /// The topics that have unpublished [delayed](TopicStats::delayed) records, with the number of
     /// those. [`Topic::take_delayed`](crate::Topic::take_delayed) returns their values. A durable

@@ -267,6 +267,36 @@ fn size_retention_removes_the_oldest_records_and_reports_a_gap() -> TestResult {
 }
 
 #[test]
+fn close_reports_the_unsettled_records_that_retention_has_removed_from_disk() -> TestResult {
+    // The ring has none, some or all of the removed records.
+    for capacity in [4, 100, 1000] {
+        let disk = SimulatedDisk::new(1);
+        let config = TopicConfig::<Vec<u8>>::new()
+            .durable_with(RawBytes)
+            .capacity(capacity)
+            .max_disk_bytes(100_000);
+
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config.clone())?;
+        let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+        topic.publish(Vec::new())?;
+        consumer.recv(1)?.ack()?;
+        drop(consumer);
+
+        topic.publish_batch(&mut (0..200).map(|index| super::noise(index, 2000)).collect())?;
+        let report = simulator.broker().close();
+
+        let restarted = simulator_on(&disk.restart());
+        let topic = restarted.broker().create_topic("t", config)?;
+        let group = topic.group("g", GroupConfig::earliest())?;
+        let lost = 200 - group.lag()?;
+        assert!(lost >= 150, "{lost}");
+        assert_eq!(report.dropped, [("t".to_owned(), lost)], "{capacity}");
+    }
+    Ok(())
+}
+
+#[test]
 fn age_retention_removes_records_of_an_idle_topic() -> TestResult {
     let disk = SimulatedDisk::new(1);
     let simulator = simulator_on(&disk);
