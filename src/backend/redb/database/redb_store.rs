@@ -460,7 +460,8 @@ impl Drop for RedbStore {
 }
 
 fn released() -> StorageError {
-    StorageError::new(StorageErrorKind::Closed, "the data file has been released")
+    let details = "the data file has been released; read before the close, or open it again";
+    StorageError::new(StorageErrorKind::Closed, details)
 }
 
 /// Writes a database without rows to an empty file.
