@@ -100,9 +100,9 @@ pub enum Order {
 ///
 /// The limit is exact. It must be at least 1, and the limit plus a member's
 /// [prefetch](crate::config::MemberConfig::prefetch), which is normally 1, must not exceed the
-/// topic's capacity. The limit counts records that have never been delivered, except for those that
-/// [wait for their key](Order::Key). Dropped records are counted in
-/// [`Counters::dropped`](crate::stats::Counters::dropped) and reported by
+/// topic's capacity. The limit counts records that have never been delivered. In
+/// [key order](Order::Key), the records behind a busy or failing key do not count. Dropped records
+/// are counted in [`Counters::dropped`](crate::stats::Counters::dropped) and reported by
 /// [`Record::gap`](crate::Record::gap). They remain available to other groups.
 ///
 /// # Examples

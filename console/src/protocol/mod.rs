@@ -7,6 +7,9 @@
 //! | `View` or `ReadData` | `GET api/NAME` | the type's fields, in the query string |
 //! | `Change` | `POST api/NAME` | the type as a JSON body |
 //!
+//! The name of a route is its [`Call::NAME`]. For example, [`GetDeadLetters`] is
+//! `GET api/dead-letters?topic=orders&group=billing`.
+//!
 //! A `POST` needs the headers `Content-Type: application/json` and `Idempotency-Key`, whose value
 //! is up to 64 characters that the client has chosen at random. If the request is repeated with the
 //! same key, it gets the first response again, and changes nothing. A console remembers the keys of

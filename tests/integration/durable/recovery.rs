@@ -278,7 +278,7 @@ fn reject_odd_records(topic: &Topic<u64>, group: &Group<u64>) -> TestResult {
         }
     }
 
-    // The first save forgets, and the second stores the result.
+    // The first save makes the group forget, and the second stores the result.
     topic.flush()?;
     store(topic, [LONG_HISTORY]);
     consumer.recv(1)?.ack()?;
