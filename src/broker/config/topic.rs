@@ -367,8 +367,8 @@ impl<T> TopicConfig<T> {
     }
 
     /// Sets how many [delayed](crate::Topic::publish_after) records the topic can hold in addition
-    /// to those in its partitions. It must be at least 1. Remote and single-producer
-    /// topics reject this setting.
+    /// to those in its partitions. It must be at least 1. Remote and single-producer topics reject
+    /// this setting.
     ///
     /// In memory the default is 8,192, and each record is allocated as it is added. A durable topic
     /// keeps them on disk, where `max_disk_bytes` does not count them, and has no limit by default.
@@ -589,7 +589,8 @@ impl<T> TopicConfig<T> {
     /// [skipped](crate::stats::Counters::skipped) and reports a [gap](crate::Record::gap). The
     /// limit includes the database's overhead. The compressed payloads use about two thirds of it,
     /// or a third if each small record is synced separately. The data file also has free space. With
-    /// limits of 4 MiB or more, it uses at most twice the limits of all partitions together.
+    /// limits of 4 MiB or more, it uses at most twice the limits of all partitions together. Dead
+    /// letters and delayed records need space in addition, and have limits of their own.
     pub fn max_disk_bytes(self, limit: u64) -> Self {
         Self {
             max_disk_bytes: Some(limit),
