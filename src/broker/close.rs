@@ -83,8 +83,7 @@ pub(super) async fn close(
         }
     }
 
-    let mut store_errors = save_offsets(&groups, waits).await;
-    store_errors.extend(close_backends(context, topics, &groups, waits, delays).await);
+    let store_errors = close_backends(context, topics, &groups, waits, delays).await;
 
     CloseReport {
         dropped: count_dropped(topics),
@@ -375,7 +374,7 @@ async fn stop_push_members(
     running
 }
 
-/// Closes the backends, and returns their failures and those of the groups.
+/// Closes the backends and writes the offset stores. Returns their failures and those of the groups.
 ///
 /// `delays` has the failures that have kept the groups from catching up with a server. They are
 /// reported only if the server has stored everything, because its errors would name them too.
@@ -389,6 +388,15 @@ async fn close_backends(
     let group_errors = storage_errors(topics, groups);
 
     let mut errors = context.local_backend().close(waits).await;
+
+    // A group can resume from its offset store, which therefore must not pass the dead letters or
+    // the outputs that the directory has failed to store.
+    let mut saving = groups.to_vec();
+    if !errors.is_empty() {
+        saving.retain(|group| !is_on_disk(topics, group));
+    }
+    let mut store_errors = save_offsets(&saving, waits).await;
+
     add_distinct(&mut errors, group_errors);
 
     if let Some(remote) = context.remote_backend.get() {
@@ -400,7 +408,15 @@ async fn close_backends(
         });
     }
 
-    errors.into_iter().map(Error::from).collect()
+    store_errors.extend(errors.into_iter().map(Error::from));
+    store_errors
+}
+
+/// Returns `true` if one of the durable topics stores the group.
+fn is_on_disk(topics: &[Arc<TopicState>], group: &GroupState) -> bool {
+    let mut durable = topics.iter().filter(|state| state.backend.is_durable());
+
+    group.settings.is_stored() && durable.any(|state| state.topic.name == group.topic.name)
 }
 
 /// Returns the topics that have delayed records only in memory, with the number of those.

@@ -67,7 +67,7 @@ impl Job for SaveOffsets {
     fn poll(&mut self, _: Option<&Waker>) -> Step {
         let was_saving = IS_SAVING.replace(true);
         for group in self.groups.drain(..) {
-            if let Err(error) = group.save_offsets() {
+            if let Err(error) = group.save_offsets(|_, _| Ok(())) {
                 self.errors.lock().push(error);
             }
         }

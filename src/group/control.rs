@@ -171,15 +171,19 @@ impl GroupState {
         }
     }
 
-    /// Writes the committed offsets to the group's store, if it has one.
-    pub(crate) fn save_offsets(&self) -> Result<(), Error> {
+    /// Writes the committed offsets to the group's store, if it has one. `before_write` receives
+    /// each partition and offset first, and its error ends the call.
+    pub(crate) fn save_offsets(
+        &self,
+        before_write: impl Fn(u32, u64) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let Some(store) = self.settings.store.as_deref() else {
             return Ok(());
         };
 
         let committed = |partition| self.committed(partition);
         self.offset_saver
-            .save(store, &self.name, &self.topic, committed)
+            .save(store, &self.name, &self.topic, committed, before_write)
     }
 }
 

@@ -81,13 +81,15 @@ pub(super) struct OffsetSaver {
 }
 
 impl OffsetSaver {
-    /// Writes the offset that `committed` returns for each partition.
+    /// Writes the offset that `committed` returns for each partition, once `before_write` has
+    /// succeeded for it.
     pub(super) fn save(
         &self,
         store: &dyn OffsetStore,
         group: &str,
         topic: &TopicLogs,
         committed: impl Fn(u32) -> u64,
+        before_write: impl Fn(u32, u64) -> Result<(), Error>,
     ) -> Result<(), Error> {
         *self.started.lock() += 1;
 
@@ -97,6 +99,7 @@ impl OffsetSaver {
             loop {
                 let started = *self.started.lock();
                 let offset = committed(partition);
+                before_write(partition, offset)?;
                 call_store(|| store.save(&key, to_stored(topic, partition, offset)))?;
 
                 // If another save has started meanwhile, this write may have replaced a newer one.

@@ -109,6 +109,35 @@ fn saved_offset_stays_valid_across_restarts_and_crashes() -> TestResult {
     Ok(())
 }
 
+#[test]
+fn offset_store_does_not_pass_a_dead_letter_that_a_crash_loses() -> TestResult {
+    for saves_by_closing in [false, true] {
+        let disk = SimulatedDisk::new(1);
+        let offsets = MemoryOffsetStore::new();
+        let settings = GroupConfig::new(StartAt::Committed).offset_store(offsets.clone());
+
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config())?;
+        let group = topic.group("g", settings)?;
+        store(&topic, [7]);
+
+        let mut consumer = group.consumer("m")?;
+        consumer.try_recv(1)?.nack(Failure::reject("invalid"))?;
+        disk.cut_power();
+
+        if saves_by_closing {
+            assert!(!simulator.broker().close().store_errors.is_empty());
+        } else {
+            assert!(matches!(group.save_offsets(), Err(Error::Storage(_))));
+        }
+
+        let simulator = simulator_on(&disk.restart());
+        let topic = simulator.broker().create_topic("t", config())?;
+        assert_eq!(resume(&topic, &offsets)?, [7], "{saves_by_closing}");
+    }
+    Ok(())
+}
+
 /// Confirms two records, lets `idle_time` pass, and returns a copy of the directory as a crash leaves
 /// it, with one bit of the second record flipped. Also returns that record's epoch.
 #[cfg(unix)]
