@@ -330,11 +330,11 @@ impl TopicState {
             return Ok(());
         }
 
-        // A later group would restore a dead letter that is removed after the save.
+        // A later group resumes from this save, so it would undo any later ack or other change.
         if !group.deleted.is_cancelled() {
             for other in self.downstream_of(group).iter().chain([group]) {
                 if other.settings.is_stored() {
-                    other.dead_letters.make_read_only();
+                    other.end_delivery();
                 }
             }
         }

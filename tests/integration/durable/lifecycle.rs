@@ -1,15 +1,17 @@
 //! Creating, deleting and closing, also concurrently.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, mpsc};
 
 use futures::FutureExt;
 use ringlog::durable::{Codec, CodecError, MessagePack};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Overflow, RecvError, SettleError, StartAt, TopicConfig,
+    Broker, Error, Failure, GroupConfig, Overflow, Receipt, RecvError, SettleError, StartAt,
+    TopicConfig,
 };
 
+use super::failures::{Checked, accept};
 use super::{config, crash, open, simulator, simulator_on, store};
 use crate::support::{TestResult, at, consume, each_order, secs};
 
@@ -429,5 +431,41 @@ fn for_each_unacked_async_suspends_while_it_reads_the_disk() -> TestResult {
     drop(visit);
 
     assert_eq!(unacked, Vec::from_iter(0..10));
+    Ok(())
+}
+
+#[test]
+fn ack_during_the_last_save_of_a_wildcard_is_fenced() -> TestResult {
+    // The writer encodes records after it has read the offsets, so this ack is too late for them.
+    let held = Arc::new(Mutex::new(None::<Receipt>));
+    let (sender, results) = mpsc::channel();
+    let ack_held_receipt = {
+        let held = held.clone();
+        move |_| {
+            let receipt = held.lock().unwrap().take();
+            if let Some(receipt) = receipt {
+                sender.send(receipt.ack()).unwrap();
+            }
+            Ok(())
+        }
+    };
+
+    let simulator = simulator(1);
+    let broker = simulator.broker();
+    let topic = broker.create_topic(
+        "t",
+        config().durable_with(Checked(ack_held_receipt, accept)),
+    )?;
+    let wildcard = broker.group_matching("*", "g", GroupConfig::<u64>::earliest(), |_| Ok(()))?;
+    let mut consumer = topic.find_group("g")?.consumer("m")?;
+    store(&topic, [0]);
+    let receipt = consumer.try_recv(1)?.detach();
+
+    topic.publish(1)?;
+    *held.lock().unwrap() = Some(receipt);
+    wildcard.stop()?;
+
+    assert_eq!(results.try_recv(), Ok(Err(SettleError::Fenced)));
+    assert_eq!(topic.group("g", GroupConfig::earliest())?.lag()?, 2);
     Ok(())
 }
