@@ -14,6 +14,7 @@
 //! The tests have a process of their own because they replace the allocator and the panic hook.
 //! `scripts/extended soak` runs the long one for `SOAK_SECONDS`.
 #![cfg(not(any(miri, ringlog_loom)))]
+// The sanitizers build this test without the console, which leaves some of its helpers unused.
 #![cfg_attr(not(feature = "console"), allow(dead_code))]
 
 #[cfg(feature = "console")]

@@ -9,7 +9,8 @@ use loom::sync::atomic::Ordering::{Acquire, Release};
 use self::limit::ClaimLimit;
 use crate::harness::{check, race3};
 
-// The type is private to the library, so the models compile its source file again.
+// The type is private to the library, so the models compile its source file again. They use
+// only some of its methods.
 #[allow(dead_code)]
 #[path = "../../../src/ring/limit.rs"]
 mod limit;

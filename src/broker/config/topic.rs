@@ -589,8 +589,8 @@ impl<T> TopicConfig<T> {
     /// [skipped](crate::stats::Counters::skipped) and reports a [gap](crate::Record::gap). The
     /// limit includes the database's overhead. The compressed payloads use about two thirds of it,
     /// or a third if each small record is synced separately. The data file also has free space. With
-    /// limits of 4 MiB or more, it uses at most twice the limits of all partitions together. Dead
-    /// letters and delayed records need space in addition, and have limits of their own.
+    /// limits of 4 MiB or more, it uses at most twice the limits of all partitions together.
+    /// Dead letters and delayed records need space in addition, and have limits of their own.
     pub fn max_disk_bytes(self, limit: u64) -> Self {
         Self {
             max_disk_bytes: Some(limit),
