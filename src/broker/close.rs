@@ -5,7 +5,8 @@
 //! 1. It waits until the groups have caught up, while handlers can still publish.
 //! 2. It seals the topics, upstream ones first, and waits for the records that were accepted since.
 //! 3. It stops the push members.
-//! 4. It makes the stored groups read-only, saves the offsets and closes the backends.
+//! 4. It makes the stored groups read-only, and closes the directory.
+//! 5. It writes the offset stores, and closes the connection to a server.
 //!
 //! No step waits beyond the deadline, except that offset stores and backends get a minimum time.
 
@@ -374,7 +375,7 @@ async fn stop_push_members(
     running
 }
 
-/// Closes the backends and writes the offset stores. Returns their failures and those of the groups.
+/// Closes the backends and writes the offset stores. Returns their failures and the groups' own.
 ///
 /// `delays` has the failures that have kept the groups from catching up with a server. They are
 /// reported only if the server has stored everything, because its errors would name them too.
@@ -393,7 +394,7 @@ async fn close_backends(
     // the outputs that the directory has failed to store.
     let mut saving = groups.to_vec();
     if !errors.is_empty() {
-        saving.retain(|group| !is_on_disk(topics, group));
+        saving.retain(|group| !group.topic.is_durable());
     }
     let mut store_errors = save_offsets(&saving, waits).await;
 
@@ -410,13 +411,6 @@ async fn close_backends(
 
     store_errors.extend(errors.into_iter().map(Error::from));
     store_errors
-}
-
-/// Returns `true` if one of the durable topics stores the group.
-fn is_on_disk(topics: &[Arc<TopicState>], group: &GroupState) -> bool {
-    let mut durable = topics.iter().filter(|state| state.backend.is_durable());
-
-    group.settings.is_stored() && durable.any(|state| state.topic.name == group.topic.name)
 }
 
 /// Returns the topics that have delayed records only in memory, with the number of those.

@@ -629,7 +629,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     }
 
     /// Sets the store that [`StartAt::Committed`] reads, and that
-    /// [`Group::save_offsets`](crate::Group::save_offsets) and closing the broker write.
+    /// [`Group::save_offsets`](crate::Group::save_offsets) and closing the broker write. On a
+    /// durable topic, they do not write it once the directory has failed.
     ///
     /// # Examples
     ///

@@ -138,6 +138,38 @@ fn offset_store_does_not_pass_a_dead_letter_that_a_crash_loses() -> TestResult {
     Ok(())
 }
 
+#[test]
+fn offset_store_of_an_ephemeral_group_does_not_pass_an_output_that_a_crash_loses() -> TestResult {
+    for saves_by_closing in [false, true] {
+        let disk = SimulatedDisk::new(1);
+        let offsets = MemoryOffsetStore::new();
+        let settings = GroupConfig::new(StartAt::Committed).offset_store(offsets.clone());
+
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config())?;
+        let outputs = simulator.broker().create_topic("outputs", config())?;
+        let group = topic.group("g", settings.ephemeral())?;
+        store(&topic, [7]);
+
+        let mut consumer = group.consumer("m")?;
+        let batch = consumer.try_recv(1)?;
+        outputs.publish(49)?;
+        batch.ack()?;
+        disk.cut_power();
+
+        if saves_by_closing {
+            assert!(!simulator.broker().close().store_errors.is_empty());
+        } else {
+            assert!(matches!(group.save_offsets(), Err(Error::Storage(_))));
+        }
+
+        let simulator = simulator_on(&disk.restart());
+        let topic = simulator.broker().create_topic("t", config())?;
+        assert_eq!(resume(&topic, &offsets)?, [7], "{saves_by_closing}");
+    }
+    Ok(())
+}
+
 /// Confirms two records, lets `idle_time` pass, and returns a copy of the directory as a crash leaves
 /// it, with one bit of the second record flipped. Also returns that record's epoch.
 #[cfg(unix)]
