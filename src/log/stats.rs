@@ -86,10 +86,14 @@ impl Log {
     /// Returns the number of uncommitted records that the ring still has, although retention has
     /// removed them from the external log. They are lost when the process ends.
     pub(crate) fn backlog_only_in_ring(&self) -> u64 {
-        let stats = self.stats();
-        let (Some(external), Some(committed)) = (self.external(), stats.min_committed) else {
+        let Some(external) = self.external() else {
             return 0;
         };
+
+        // Without groups, `count_dropped` also counts from where the last one has left.
+        let stats = self.stats();
+        let consumed_end = self.counters.consumed_end.load(Relaxed);
+        let committed = stats.min_committed.unwrap_or(consumed_end);
 
         external.start().saturating_sub(committed.max(stats.start))
     }

@@ -451,8 +451,9 @@ pub struct CloseReport {
     pub groups: Vec<GroupStats>,
     /// The topics that have [dropped](PartitionStats::dropped) records, with the number of those.
     ///
-    /// For a durable topic, that includes every unsettled record that retention has removed from
-    /// disk. The next run cannot deliver those, although a group may still count them as `unacked`.
+    /// For a durable topic, that includes the uncommitted records that are still in memory, but
+    /// that its size limit has removed from disk. The next run cannot deliver those, although a
+    /// group may still count them as `unacked`.
     pub dropped: Vec<(String, u64)>,
     /// The topics that have unpublished [delayed](TopicStats::delayed) records, with the number of
     /// those. [`Topic::take_delayed`](crate::Topic::take_delayed) returns their values. A durable

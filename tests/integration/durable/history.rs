@@ -297,6 +297,37 @@ fn close_reports_the_unsettled_records_that_retention_has_removed_from_disk() ->
 }
 
 #[test]
+fn close_reports_the_records_of_a_stopped_wildcard_that_retention_has_removed() -> TestResult {
+    // The ring has none, some or all of the removed records.
+    for capacity in [4, 100, 1000] {
+        let disk = SimulatedDisk::new(1);
+        let config = TopicConfig::<Vec<u8>>::new()
+            .durable_with(RawBytes)
+            .capacity(capacity)
+            .max_disk_bytes(100_000);
+
+        let simulator = simulator_on(&disk);
+        let broker = simulator.broker();
+        let topic = broker.create_topic("t", config.clone())?;
+        let earliest = GroupConfig::<Vec<u8>>::earliest();
+        let wildcard = broker.group_matching("*", "g", earliest.clone(), |_| Ok(()))?;
+
+        topic.publish(Vec::new())?;
+        topic.find_group("g")?.consumer("m")?.recv(1)?.ack()?;
+        topic.publish_batch(&mut (0..200).map(|index| super::noise(index, 2000)).collect())?;
+        wildcard.stop()?;
+        let report = broker.close();
+
+        let restarted = simulator_on(&disk.restart());
+        let topic = restarted.broker().create_topic("t", config)?;
+        let lost = 200 - topic.group("g", earliest)?.lag()?;
+        assert!(lost >= 150, "{lost}");
+        assert_eq!(report.dropped, [("t".to_owned(), lost)], "{capacity}");
+    }
+    Ok(())
+}
+
+#[test]
 fn age_retention_removes_records_of_an_idle_topic() -> TestResult {
     let disk = SimulatedDisk::new(1);
     let simulator = simulator_on(&disk);
