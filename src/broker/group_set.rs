@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::ptr;
 use std::sync::{Arc, Weak};
 
 use crate::group::GroupState;
@@ -75,13 +76,14 @@ impl GroupSet {
 
     /// Returns the groups that run after `group`, directly or not.
     pub(super) fn downstream_of(&self, group: &GroupState) -> Vec<Arc<GroupState>> {
-        let mut names = BTreeSet::from([&group.name]);
+        // If `group` has been removed, its name may belong to a later group with stages of its own.
+        let mut reached = BTreeSet::from([ptr::from_ref(group)]);
         let mut found = Vec::new();
 
         for stage in &self.stages {
             let upstream = &stage.settings.upstream;
-            if upstream.iter().any(|up| names.contains(&up.name)) {
-                names.insert(&stage.name);
+            if upstream.iter().any(|up| reached.contains(&Arc::as_ptr(up))) {
+                reached.insert(Arc::as_ptr(stage));
                 found.push(stage.clone());
             }
         }
@@ -165,7 +167,7 @@ impl GroupSet {
 
         let mut replaced = Vec::new();
         for earlier in &self.erasing {
-            let is_same_group = std::ptr::eq(&**earlier, group);
+            let is_same_group = ptr::eq(&**earlier, group);
             let has_same_name =
                 earlier.name == group.name || stages.iter().any(|stage| stage.name == earlier.name);
 

@@ -349,15 +349,20 @@ impl TopicState {
         saved
     }
 
-    /// Deletes a group that a failed declaration has opened, and erases it unless it was stored
-    /// before. Otherwise a corrected declaration would inherit its start and its settings.
+    /// Deletes a group that a failed declaration has opened, and everything downstream of it.
+    /// Erases those that were not stored before, because a corrected declaration would inherit
+    /// their starts and their settings.
     pub(super) fn abandon_group(&self, group: &Arc<GroupState>) {
-        // The stages after the group may have been stored before. Deleting them first keeps them
-        // from being erased with it. The caller already has an error to report.
+        let stages = self.downstream_of(group);
+
+        // Some of the stages may have been stored before. Deleting them first keeps them from being
+        // erased with an upstream group. The caller already has an error to report.
         let _ = self.save_and_delete_group(group);
 
-        if self.backend.is_durable() && !group.is_restored {
-            let _ = complete(self.erase_group(group, Mode::Block));
+        for abandoned in stages.iter().chain([group]) {
+            if self.backend.is_durable() && !abandoned.is_restored {
+                let _ = complete(self.erase_group(abandoned, Mode::Block));
+            }
         }
     }
 

@@ -296,6 +296,31 @@ fn failed_wildcard_subscription_leaves_only_the_groups_that_were_stored_before()
 }
 
 #[test]
+fn failed_wildcard_subscription_leaves_only_the_stages_that_were_stored_before() -> TestResult {
+    let simulator = simulator(1);
+    let broker = simulator.broker();
+    let topic = broker.create_topic("t", config())?;
+    let latest = GroupConfig::<u64>::latest;
+
+    let wildcard = broker.group_matching("*", "old", latest(), |_| Ok(()))?;
+    topic.group("old-stage", latest().after(["old"]))?;
+    wildcard.stop()?;
+
+    for upstream in ["old", "new"] {
+        let topic = topic.clone();
+        let failed = broker.group_matching("*", upstream, latest(), move |_| {
+            topic.group("new-stage", latest().after([upstream]))?;
+            topic.group("old-stage", latest().after(["new-stage"]))?;
+            Err(Error::TimedOut)
+        });
+
+        assert!(matches!(failed, Err(Error::TimedOut)));
+        assert_eq!(stored_groups(broker)?, ["t/old", "t/old-stage"]);
+    }
+    Ok(())
+}
+
+#[test]
 fn failed_declaration_of_a_topic_leaves_only_the_groups_that_were_stored_before() -> TestResult {
     let disk = SimulatedDisk::new(1);
     let latest = GroupConfig::<u64>::latest;
