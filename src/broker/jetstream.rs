@@ -151,6 +151,9 @@ impl Broker {
     /// [`Error::Storage`] if the server has one with conflicting settings, rejects the request or
     /// is unavailable. Returns [`Error::TopicNotFound`] if a topic that
     /// [must exist](TopicConfig::must_exist) does not, and [`Error::Closed`] if the broker is closing.
+    ///
+    /// A call that fails after its first request, for example because the broker closes meanwhile,
+    /// does not undo its changes on the server. Other processes may already be using them.
     pub fn remote_topic<T: Send + Sync + 'static>(
         &self,
         name: &str,

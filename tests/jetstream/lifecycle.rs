@@ -4,6 +4,7 @@ use ringlog::stats::PartitionStatus;
 use ringlog::{Broker, Error, Failure, GroupConfig, TopicConfig};
 
 use crate::nats::Server;
+use crate::proxy::{Direction, Proxy};
 use crate::support::take_dead_letters;
 use crate::support::*;
 
@@ -47,32 +48,50 @@ fn stats_list_a_remote_topic_once() {
     });
 }
 
+fn rejects_pattern(error: Error) -> bool {
+    matches!(error, Error::InvalidConfig { field, .. } if field == "pattern")
+}
+
 #[test]
 fn wildcard_and_remote_topic_of_its_type_exclude_each_other() {
     let server = Server::start();
     run(async {
         let broker = connect(&server.url(), settings("a")).await?;
-        let is_rejected = |error| {
-            matches!(
-                error,
-                Error::InvalidConfig {
-                    field: "pattern",
-                    ..
-                }
-            )
-        };
 
         let wildcard = broker.subscribe_matching::<Event>("*", |_| Ok(()))?;
-        assert!(open(&broker, keyed(1)).await.is_err_and(is_rejected));
+        assert!(open(&broker, keyed(1)).await.is_err_and(rejects_pattern));
         assert!(broker.remote_topics_async().await?.is_empty());
         wildcard.stop()?;
 
         open(&broker, keyed(2)).await?;
         let result = broker.subscribe_matching::<Event>("*", |_| Ok(()));
-        assert!(result.is_err_and(is_rejected));
+        assert!(result.is_err_and(rejects_pattern));
 
         let other_type = broker.subscribe_matching::<u8>("*", |_| Ok(()))?;
         assert_eq!(other_type.mismatched_topics(), ["t"]);
+        Ok(())
+    });
+}
+
+#[test]
+fn wildcard_that_is_added_while_a_remote_topic_opens_rejects_it() {
+    let server = Server::start();
+    let proxy = Proxy::start(&server.url());
+    run(async {
+        let broker = connect(&proxy.url(), settings("a")).await?;
+
+        // The first poll passes the check of the wildcards, and then waits for the server.
+        proxy.stall(Direction::ToServer);
+        let mut opening = Box::pin(open(&broker, keyed(1)));
+        assert!(futures::poll!(&mut opening).is_pending());
+
+        let wildcard = broker.subscribe_matching::<Event>("*", |_| Ok(()))?;
+        proxy.restore();
+        assert!(opening.await.is_err_and(rejects_pattern));
+
+        wildcard.stop()?;
+        let topic = open(&broker, keyed(1)).await?;
+        publish(&topic, 0..1).await?;
         Ok(())
     });
 }
