@@ -1,8 +1,10 @@
 //! The graph and the table of the overview.
 
+use ringlog::admin::Admin;
 use ringlog::{Broker, GroupConfig, TopicConfig};
+use ringlog_console::Console;
 
-use crate::site::{OPERATOR, Site};
+use crate::site::{OPERATOR, Site, tokens};
 
 #[tokio::test]
 async fn ten_thousand_groups_make_a_small_page_on_which_one_can_be_found() {
@@ -78,5 +80,27 @@ async fn the_graph_lays_out_a_cycle_and_marks_where_backpressure_starts() {
     browser.wait_for("tbody tr:first-child", "repeat").await;
     browser.wait_for("tbody tr:nth-child(2)", "paused").await;
     assert!(browser.find("a:focus", "repeat").await.is_some());
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn stopped_groups_are_listed_before_idle_ones() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = Broker::open(directory.path()).unwrap();
+    let topic = broker.create_topic("orders", TopicConfig::<u32>::new().durable());
+    let topic = topic.unwrap();
+
+    // The order of the names is the opposite of the expected one.
+    topic.confirm(topic.publish(7).unwrap()).unwrap();
+    topic.group("audit", GroupConfig::latest()).unwrap();
+    topic.group("billing", GroupConfig::earliest()).unwrap();
+    broker.close();
+
+    let admin = Admin::open(directory.path()).unwrap();
+    let site = Site::with_console(Console::new(admin, tokens())).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.wait_for("tbody tr:first-child", "billing").await;
+    browser.wait_for("tbody tr:first-child", "stopped").await;
+    browser.wait_for("tbody tr:nth-child(2)", "idle").await;
     browser.assert_no_errors().await;
 }

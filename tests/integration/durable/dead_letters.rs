@@ -628,7 +628,10 @@ fn dead_letter_that_is_only_on_disk_is_never_reported_as_acked() -> TestResult {
             if is_closed {
                 run.simulator.broker().close();
                 let result = run.group.dead_letters();
+                let message = result.as_ref().unwrap_err().to_string();
+
                 assert_eq!(storage_kind(result), StorageErrorKind::Closed);
+                assert!(message.contains("read before the close"), "{message}");
             }
 
             for offset in 0..1100 {

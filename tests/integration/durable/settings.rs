@@ -53,6 +53,19 @@ fn topic_refuses_a_declaration_that_would_remove_or_misread_records() -> TestRes
 }
 
 #[test]
+fn error_for_an_older_schema_names_both_versions() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    with_topic(&disk, config().schema("payment", 2), |_, _| Ok(()))?;
+
+    let refused = with_topic(&disk, config().schema("payment", 1), |_, _| Ok(()));
+    let message = refused.unwrap_err().to_string();
+
+    let versions = "version 2 of the schema `payment`, but this program declares version 1";
+    assert!(message.contains(versions), "{message}");
+    Ok(())
+}
+
+#[test]
 fn topic_keeps_the_stored_settings_that_its_declaration_does_not_set() -> TestResult {
     let disk = SimulatedDisk::new(1);
     let settings_after = |config| {
