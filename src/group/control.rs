@@ -91,7 +91,8 @@ impl GroupState {
             if let Err(first_known) = upstream.cursor(partition).keep_withheld_from(offset) {
                 let reason = format!(
                     "group `{}` no longer knows which of the older records of {}/{partition} it \
-                     has processed; replay that group, or begin the stage at offset {first_known}",
+                     has processed; start the stage at `Latest`, and seek in that partition no \
+                     further back than offset {first_known}",
                     upstream.name, self.topic.name
                 );
                 return Err(Error::invalid("after", reason));

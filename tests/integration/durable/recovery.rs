@@ -328,6 +328,25 @@ fn stage_cannot_start_or_seek_where_its_upstream_group_has_forgotten_the_dead_le
 }
 
 #[test]
+fn late_stage_can_start_at_latest_and_seek_back_as_the_error_advises() -> TestResult {
+    let broker = open(&SimulatedDisk::new(1));
+    let topic = broker.create_topic("t", config())?;
+    reject_odd_records(&topic, &topic.group("risk", GroupConfig::earliest())?)?;
+
+    let stage = GroupConfig::earliest().after(["risk"]);
+    let error = topic.group("stage", stage.clone()).unwrap_err();
+    assert!(error.to_string().contains("at `Latest`"), "{error}");
+
+    let first = first_known_offset(&error);
+    let stage = topic.group("stage", stage.start(StartAt::Latest))?;
+    stage.seek(0, StartAt::Offset(first))?;
+
+    let even = (first..=LONG_HISTORY).filter(|value| value % 2 == 0);
+    assert_eq!(consume(&mut stage.consumer("m")?), Vec::from_iter(even));
+    Ok(())
+}
+
+#[test]
 fn group_that_has_had_a_stage_forgets_no_dead_letter() -> TestResult {
     let mut disk = SimulatedDisk::new(1);
     let stage = GroupConfig::earliest().after(["risk"]);
