@@ -211,8 +211,15 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// [`commit`](crate::Group::commit).
     ///
     /// On a durable topic, a group that has never had a stage remembers only its last 512 to 1,024
-    /// separate dead letters in each partition. A stage that is added later cannot start before
-    /// those or seek there. The error, `InvalidConfig`, has the first offset that it can read.
+    /// ranges of dead-lettered offsets in each partition. Starting or seeking a later stage before
+    /// those fails, even with `Earliest`. The error, `InvalidConfig`, has the first offset that the
+    /// stage can read.
+    ///
+    /// A stage that is added to a topic in use starts like any other group: `Latest` omits the
+    /// upstream groups' backlog. To give it that backlog, [`seek`](crate::Group::seek) once in each
+    /// partition to the upstream group's
+    /// [`committed`](crate::stats::GroupPartitionStats::committed) offset, before that group has
+    /// members. The list of upstream groups is not stored, so declare it on every start.
     ///
     /// | If an upstream group | The stage |
     /// |---|---|
