@@ -677,7 +677,7 @@ impl Window {
         if next >= read_ahead.end || self.awaiting_ack {
             return None;
         }
-        if self.needs_checks && !self.lets_new_record_pass(read_ahead.key_hash(next), now) {
+        if self.needs_checks && !self.allows_advance(offset, read_ahead.key_hash(next), now) {
             return None;
         }
 

@@ -259,16 +259,22 @@ impl Window {
         true
     }
 
-    /// Returns `true` if an acquire at `now` would have nothing else to do before it delivers the
-    /// new record that has this `key`.
+    /// Returns `true` if there is nothing else to do between the ack of `acked` and the delivery, at
+    /// `now`, of the new record that has this `key`.
     #[cold]
-    pub(super) fn lets_new_record_pass(&self, key: Option<u64>, now: Timestamp) -> bool {
+    pub(super) fn allows_advance(&self, acked: u64, key: Option<u64>, now: Timestamp) -> bool {
         if self.paused || self.is_sealed() {
             return false;
         }
         let Some(retries) = &self.retries else {
             return true;
         };
+
+        // The ack could leave a waiting record at the gating offset, which changes the status that
+        // blocked publishers see.
+        if retries.first_without_copy() > Some(acked) {
+            return false;
+        }
 
         let has_work = retries.has_arrivals() || retries.has_due() || retries.next_due() <= now;
         let is_key_waiting = key.is_some_and(|key| retries.active_record(key).is_some());

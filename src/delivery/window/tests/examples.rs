@@ -4,7 +4,7 @@ use super::fixture::{A, B, Fixture, MEMBERS, ms};
 use crate::delivery::acquire::Acquired;
 use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::window::spans::State;
-use crate::delivery::window::{Exhausted, LastError, Outcome, SettleErrorKind};
+use crate::delivery::window::{Exhausted, LastError, Outcome, ReadAhead, SettleErrorKind};
 use crate::types::MemberId;
 use crate::types::failure::Failure;
 use crate::types::policy::{Order, Overflow};
@@ -113,6 +113,27 @@ fn try_ack_handles_all_but_the_last_record_of_a_delivery() {
         );
         assert_eq!((window.committed(), window.counters.acked), (2, 4));
     }
+}
+
+#[test]
+fn try_advance_refuses_an_ack_that_leaves_a_retry_holding_back_the_ring() {
+    let mut fixture = Fixture::new(config(Order::Shared), 0..5);
+    let before = fixture.receive(A, 1, 0..1);
+    let failed = fixture.receive(B, 1, 1..2);
+    let after = fixture.receive(B, 1, 2..3);
+    fixture.settle(failed, Outcome::Nack(None)).unwrap();
+
+    let window = &mut fixture.progress.window;
+    window.take_arrivals();
+    let read_ahead = ReadAhead {
+        end: 5,
+        key_hashes: &[],
+    };
+    let now = fixture.moment.now;
+
+    // Only a settle tells the publishers that they now wait for a retry.
+    assert_eq!(window.try_advance(before, 0, read_ahead, now), None);
+    assert_eq!(window.try_advance(after, 2, read_ahead, now), Some(3));
 }
 
 #[test]
