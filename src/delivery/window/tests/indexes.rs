@@ -29,9 +29,10 @@ pub(super) fn check_indexes(fixture: &Fixture) {
     if let Some(leases) = &window.leases {
         leases.assert_matches(&window.deliveries);
 
+        // A read-only window keeps its exhausted records, but no member may claim them.
         let unclaimed = spans
             .iter()
-            .filter(|span| span.state == State::Exhausted(None));
+            .filter(|span| span.state == State::Exhausted(None) && !window.is_read_only());
         let unclaimed = BTreeSet::from_iter(unclaimed.flat_map(|span| span.offsets.clone()));
         assert_eq!(leases.unclaimed, unclaimed);
     }
