@@ -181,13 +181,18 @@ impl GroupSpec {
     /// settling, cloning or admitting a record. A handler cannot report such a receive,
     /// so these groups have only pull members in a scenario that delays records.
     pub(super) fn has_unreported_effects(&self, topic: &TopicSpec) -> bool {
-        let builds_dead_letters = self.lease.is_some() && self.max_attempts.is_some();
         let admits_records = self.order == Order::Key && (self.policy.is_some() || self.conflates);
         let skips_before_loss = self.after != 0 && topic.drop_oldest;
         let clones_records =
             self.clones_retries(topic) && (self.lease.is_some() || self.order == Order::Key);
 
-        builds_dead_letters || admits_records || skips_before_loss || clones_records
+        self.can_exhaust_by_lease() || admits_records || skips_before_loss || clones_records
+    }
+
+    /// Returns whether a lease can use a record's last attempt. A receive then builds the
+    /// dead letter.
+    fn can_exhaust_by_lease(&self) -> bool {
+        self.lease.is_some() && self.max_attempts.is_some()
     }
 
     /// Returns whether the time of a receive that returns nothing decides which records the group
@@ -632,8 +637,9 @@ fn with_filter_or_conflation(
 
     // On a disk, one receive can alternate between checking records and moving them to the window,
     // and the filter's calls do not show where it has switched. That decides which records are
-    // dropped or replaced.
-    let alternates = topic.is_durable && spec.order == Order::Key;
+    // dropped or replaced. It happens for a record that waits for its key, and for one that a lease
+    // had exhausted before a restart.
+    let alternates = topic.is_durable && (spec.order == Order::Key || spec.can_exhaust_by_lease());
     if alternates && spec.drops() {
         return Ok(spec);
     }
