@@ -1120,24 +1120,26 @@ impl Model {
                 self.note(Event::DeletedWithUpstream);
             }
         }
+
+        // The deliveries end first. A retry that has a copy then no longer needs its slot.
+        for progress in &mut self.groups[group].partitions {
+            progress.redriven.clear();
+
+            let entries = progress.window.values_mut();
+            for entry in entries.filter(|entry| entry.state != State::Exhausted) {
+                entry.state = State::Ready;
+            }
+        }
+
         for partition in 0..self.spec.partitions {
             let committed = self.min_committed(partition).expect("this group exists");
             let log = &mut self.logs[partition];
             log.consumed_end = log.consumed_end.max(committed);
         }
+
         let group = &mut self.groups[group];
         group.deleted = true;
         group.members.retain(|member| !member.spec.driver.is_push());
-        for progress in &mut group.partitions {
-            progress.redriven.clear();
-        }
-        let entries = group
-            .partitions
-            .iter_mut()
-            .flat_map(|p| p.window.values_mut());
-        for entry in entries.filter(|entry| entry.state != State::Exhausted) {
-            entry.state = State::Ready;
-        }
         self.apply_retention();
     }
 

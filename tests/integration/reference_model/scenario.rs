@@ -182,11 +182,13 @@ impl GroupSpec {
     /// so these groups have only pull members in a scenario that delays records.
     pub(super) fn has_unreported_effects(&self, topic: &TopicSpec) -> bool {
         let admits_records = self.order == Order::Key && (self.policy.is_some() || self.conflates);
-        let skips_before_loss = self.after != 0 && topic.drop_oldest;
+        // The model repeats a stage's empty receives, but not once its member is busy with a record
+        // of another partition.
+        let skips_records = self.after != 0 && (topic.drop_oldest || topic.partitions > 1);
         let clones_records =
             self.clones_retries(topic) && (self.lease.is_some() || self.order == Order::Key);
 
-        self.can_exhaust_by_lease() || admits_records || skips_before_loss || clones_records
+        self.can_exhaust_by_lease() || admits_records || skips_records || clones_records
     }
 
     /// Returns whether a lease can use a record's last attempt. A receive then builds the
