@@ -11,7 +11,7 @@ use ringlog::testing::Simulator;
 use ringlog::{
     Broker, Consumer, DeadLetter, DeadLetterId, Error, Failure, Group, GroupConfig, Order,
 };
-use ringlog::{Receipt, RetryPolicy, StartAt, Topic, TopicConfig};
+use ringlog::{Receipt, RecvError, RetryPolicy, StartAt, Topic, TopicConfig};
 
 use crate::support::*;
 
@@ -493,6 +493,31 @@ fn drain_waits_for_a_redriven_record_and_a_close_does_not() -> TestResult {
         (p.simulator.now(), p.group.stats().dead_letters),
         (start, 1)
     );
+    Ok(())
+}
+
+#[test]
+fn redrive_whose_last_lease_has_expired_does_not_keep_a_collecting_consumer_open() -> TestResult {
+    let config = GroupConfig::earliest()
+        .order(Order::Shared)
+        .retry(RetryPolicy::immediate(1))
+        .lease(secs(1));
+    let mut p = Pull::with(TopicConfig::new().partitions(2), config)?;
+
+    // The first partition has only a redriven record, and a close does not wait for that.
+    p.topic.publish_to(0, 1)?;
+    p.receive(1).nack(Failure::reject("invalid"))?;
+    p.redrive_all();
+    let _expired = p.receive(1);
+
+    p.simulator.advance(millis(500));
+    p.topic.publish_to(1, 2)?;
+    let collected = p.receive(2);
+    p.simulator.advance(millis(700));
+
+    p.simulator.broker().close_timeout(secs(0));
+    assert_eq!(p.consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+    collected.ack()?;
     Ok(())
 }
 

@@ -213,9 +213,10 @@ impl Window {
 
     /// Returns the lowest offset that a member has yet to acquire, if no delivery fails.
     pub(crate) fn first_undelivered(&self) -> u64 {
-        // An acquire also claims the records that an expired lease has exhausted.
-        let leases = self.leases.as_deref();
-        let unclaimed = leases.and_then(|leases| leases.unclaimed.first());
+        // An acquire also claims the records that an expired lease has exhausted. A redriven one
+        // counts as settled, so a sealed window can finish without that claim.
+        let mut unclaimed = self.leases.iter().flat_map(|leases| &leases.unclaimed);
+        let unclaimed = unclaimed.find(|&&offset| !self.is_redriven(offset));
 
         let waiting = self.first_waiting();
         unclaimed.map_or(waiting, |&unclaimed| unclaimed.min(waiting))
