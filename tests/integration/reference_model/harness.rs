@@ -688,6 +688,14 @@ impl Harness {
         for _ in 0..millis {
             self.simulator.advance(ms(1));
             self.model.tick();
+
+            // The model removes a record by age at once. If its lease has just expired too, a task
+            // could copy it first, and the topic would remove it without counting it as expired.
+            let spec = self.model.spec;
+            if spec.max_age.is_some() && spec.retention == RetentionPolicy::Unacked {
+                self.topic.stats();
+            }
+
             self.run_tasks();
             self.finish_step(true);
             self.model.end_tick();
