@@ -259,8 +259,8 @@ impl Window {
         true
     }
 
-    /// Returns `true` if there is nothing else to do between the ack of `acked` and the delivery, at
-    /// `now`, of the new record that has this `key`.
+    /// Returns `true` if there is nothing else to do between the ack of `acked` and the delivery,
+    /// at `now`, of the new record that has this `key`.
     #[cold]
     pub(super) fn allows_advance(&self, acked: u64, key: Option<u64>, now: Timestamp) -> bool {
         if self.paused || self.is_sealed() {
