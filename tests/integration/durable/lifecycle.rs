@@ -1,13 +1,14 @@
 //! Creating, deleting and closing, also concurrently.
 
 use std::sync::{Arc, Mutex, mpsc};
+use std::task::{Context, Wake, Waker};
 
 use futures::FutureExt;
 use ringlog::durable::{Codec, CodecError, MessagePack};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Overflow, Receipt, RecvError, SettleError, StartAt,
+    Broker, Error, Failure, GroupConfig, Overflow, Receipt, RecvError, SettleError, StartAt, Topic,
     TopicConfig,
 };
 
@@ -317,6 +318,54 @@ fn failed_wildcard_subscription_leaves_only_the_stages_that_were_stored_before()
         assert!(matches!(failed, Err(Error::TimedOut)));
         assert_eq!(stored_groups(broker)?, ["t/old", "t/old-stage"]);
     }
+    Ok(())
+}
+
+/// A waker that replaces a topic's group `g` with one that has a stage.
+struct ReplaceGroup(Mutex<Option<Topic<u64>>>);
+
+impl Wake for ReplaceGroup {
+    fn wake(self: Arc<Self>) {
+        let Some(topic) = self.0.lock().unwrap().take() else {
+            return;
+        };
+
+        let stage = GroupConfig::latest().after(["g"]);
+        topic.find_group("g").unwrap().delete().unwrap();
+        topic.group("g", GroupConfig::latest()).unwrap();
+        topic.group("stage", stage).unwrap();
+    }
+}
+
+#[test]
+fn failed_wildcard_subscription_spares_a_later_group_with_its_name() -> TestResult {
+    let simulator = simulator(1);
+    let broker = simulator.broker();
+    broker.create_topic("a", config())?;
+    let second = broker.create_topic("b", config())?;
+
+    // Deleting the first topic's group wakes its consumer. The group of the second topic is
+    // therefore replaced after the subscription has listed it, and before it is erased.
+    let waker = Waker::from(Arc::new(ReplaceGroup(Mutex::new(Some(second)))));
+    let waiting = Mutex::new(None);
+
+    let failed = broker.group_matching("*", "g", GroupConfig::<u64>::latest(), move |group| {
+        let mut waiting = waiting.lock().unwrap();
+        if waiting.is_some() {
+            return Err(Error::TimedOut);
+        }
+
+        let mut consumer = group.consumer("m")?;
+        let mut receive = Box::pin(async move { _ = consumer.recv_async(1).await });
+        let poll = receive.poll_unpin(&mut Context::from_waker(&waker));
+        assert!(poll.is_pending());
+
+        *waiting = Some(receive);
+        Ok(())
+    });
+
+    assert!(matches!(failed, Err(Error::TimedOut)));
+    assert_eq!(stored_groups(broker)?, ["b/g", "b/stage"]);
     Ok(())
 }
 
