@@ -272,7 +272,8 @@ impl Window {
 
         // The ack could leave a waiting record at the gating offset, which changes the status that
         // blocked publishers see.
-        if retries.first_without_copy() > Some(acked) {
+        let first_in_ring = retries.first_without_copy();
+        if first_in_ring.is_some_and(|first| first > acked) {
             return false;
         }
 
