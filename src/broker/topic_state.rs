@@ -259,7 +259,7 @@ impl TopicState {
             resumes,
         })?;
 
-        if let Err(error) = new.check_start_of_stage() {
+        if let Err(error) = new.keep_upstream_history() {
             new.delete();
             return Err(error);
         }

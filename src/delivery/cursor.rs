@@ -430,10 +430,15 @@ impl Cursor {
         (self.committed(), state.progress.withheld.next(offset))
     }
 
-    /// Makes the group remember which records it withholds from `offset` on. If it has already
-    /// [forgotten](super::withheld) that for some of them, this returns the end of those.
-    pub(crate) fn keep_withheld_from(&self, offset: u64) -> Result<(), u64> {
-        self.state.lock().progress.withheld.keep_from(offset)
+    /// Returns the offset below which the group has [forgotten](super::withheld) which records it
+    /// withholds.
+    pub(crate) fn forgotten_end(&self) -> u64 {
+        self.state.lock().progress.withheld.forgotten_end()
+    }
+
+    /// Makes the group remember which records it withholds, from now on.
+    pub(crate) fn keep_withheld_for_stage(&self) {
+        self.state.lock().progress.withheld.keep_for_stage();
     }
 
     /// Acquires up to `max` records on the fast path. The caller must have the permit.

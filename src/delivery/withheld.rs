@@ -6,9 +6,10 @@
 //!
 //! A durable group that has never had a stage *forgets* the oldest of those records, so that its
 //! memory does not grow with its dead letters. It can then no longer tell them from the records
-//! that it has processed, so no stage may start or seek there. A stage calls
-//! [`Withheld::keep_from`] before it reads anything, under the same lock under which the group
-//! forgets. Either the stage is refused, or the group forgets nothing more.
+//! that it has processed, so no stage may start or seek there. Before a stage reads anything, it
+//! calls [`Withheld::keep_for_stage`] and then checks [`Withheld::forgotten_end`], both under the
+//! lock under which the group forgets. Either the stage is refused, or the group has forgotten
+//! nothing that the stage reads, and forgets nothing more.
 
 use std::iter;
 use std::ops::Range;
@@ -58,15 +59,13 @@ impl Withheld {
         self.has_stages
     }
 
-    /// Stops forgetting, because a stage will read the records from `offset` on. If some of those
-    /// are already forgotten, it changes nothing and returns the end of them.
-    pub(super) fn keep_from(&mut self, offset: u64) -> Result<(), u64> {
-        if offset < self.forgotten_end {
-            return Err(self.forgotten_end);
-        }
+    pub(super) fn forgotten_end(&self) -> u64 {
+        self.forgotten_end
+    }
 
+    /// Stops forgetting, because a stage will read the records.
+    pub(super) fn keep_for_stage(&mut self) {
         self.has_stages = true;
-        Ok(())
     }
 
     /// Frees the ranges below `end`, unless a stage may need them.

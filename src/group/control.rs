@@ -69,12 +69,27 @@ impl GroupState {
         Ok(has_moved)
     }
 
-    /// Checks that a new stage does not start among [forgotten](crate::delivery::withheld) records.
-    pub(crate) fn check_start_of_stage(&self) -> Result<(), Error> {
+    /// Makes the upstream groups of a new stage remember which records they withhold. It fails if
+    /// the stage starts among records that one has already [forgotten](crate::delivery::withheld).
+    pub(crate) fn keep_upstream_history(&self) -> Result<(), Error> {
         if self.settings.upstream.is_empty() {
             return Ok(());
         }
 
+        // Checking first leaves the upstream groups unchanged if the stage is refused.
+        self.check_start_of_stage()?;
+
+        for upstream in self.settings.upstream.iter() {
+            for partition in self.partitions() {
+                upstream.cursor(partition).keep_withheld_for_stage();
+            }
+        }
+
+        // An upstream group may have forgotten more records since the first check.
+        self.check_start_of_stage()
+    }
+
+    fn check_start_of_stage(&self) -> Result<(), Error> {
         for partition in self.partitions() {
             let (log_start, _) = self.log(partition).bounds();
             let offset = self.committed(partition).max(log_start.offset);
@@ -84,11 +99,12 @@ impl GroupState {
         Ok(())
     }
 
-    /// Makes the upstream groups remember which records they withhold from `offset` on. It fails if
-    /// one has already forgotten that, because the stage would skip records that it should receive.
+    /// Checks that the upstream groups know which records they withhold from `offset` on.
+    /// Otherwise the stage would skip records that it should receive.
     fn require_upstream_history(&self, partition: u32, offset: u64) -> Result<(), Error> {
         for upstream in self.settings.upstream.iter() {
-            if let Err(first_known) = upstream.cursor(partition).keep_withheld_from(offset) {
+            let first_known = upstream.cursor(partition).forgotten_end();
+            if offset < first_known {
                 let reason = format!(
                     "group `{}` no longer knows which of the older records of {}/{partition} it \
                      has processed; start the stage at `Latest`, and seek in that partition no \

@@ -347,6 +347,26 @@ fn late_stage_can_start_at_latest_and_seek_back_as_the_error_advises() -> TestRe
 }
 
 #[test]
+fn refused_stage_does_not_stop_its_other_upstream_groups_from_forgetting() -> TestResult {
+    let broker = open(&SimulatedDisk::new(1));
+    let topic = broker.create_topic("t", config())?;
+    reject_odd_records(&topic, &topic.group("risk", GroupConfig::earliest())?)?;
+
+    // Only `risk` has forgotten anything.
+    let audit = topic.group("audit", GroupConfig::earliest().start(StartAt::Latest))?;
+    let stage = GroupConfig::earliest().after(["audit", "risk"]);
+    let error = topic.group("stage", stage).unwrap_err();
+    assert!(error.to_string().contains("group `risk`"), "{error}");
+
+    reject_odd_records(&topic, &audit)?;
+
+    let stage = GroupConfig::earliest().after(["audit"]);
+    let error = topic.group("stage", stage).unwrap_err();
+    assert!(first_known_offset(&error) > LONG_HISTORY);
+    Ok(())
+}
+
+#[test]
 fn group_that_has_had_a_stage_forgets_no_dead_letter() -> TestResult {
     let mut disk = SimulatedDisk::new(1);
     let stage = GroupConfig::earliest().after(["risk"]);
