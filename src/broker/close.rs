@@ -391,7 +391,8 @@ async fn close_backends(
     let mut errors = context.local_backend().close(waits).await;
 
     // A group can resume from its offset store, which therefore must not pass the dead letters or
-    // the outputs that the directory has failed to store.
+    // the outputs that the directory has failed to store. A remote topic is also durable, but its
+    // groups cannot have an offset store.
     let mut saving = groups.to_vec();
     if !errors.is_empty() {
         saving.retain(|group| !group.topic.is_durable());

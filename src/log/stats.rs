@@ -90,8 +90,9 @@ impl Log {
             return 0;
         };
 
-        // Without groups, `count_dropped` also counts from where the last one has left.
         let stats = self.stats();
+
+        // Without groups, count from where the last one has left, as `count_dropped` does.
         let consumed_end = self.counters.consumed_end.load(Relaxed);
         let committed = stats.min_committed.unwrap_or(consumed_end);
 

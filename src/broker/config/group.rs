@@ -211,9 +211,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// [`commit`](crate::Group::commit).
     ///
     /// On a durable topic, a group that has never had a stage remembers only its last 512 to 1,024
-    /// ranges of dead-lettered offsets in each partition. Starting or seeking a later stage before
-    /// those fails, even with `Earliest`. The error, `InvalidConfig`, has the first offset that the
-    /// stage can read.
+    /// ranges of dead-lettered offsets in each partition. A stage that is added later cannot start
+    /// or seek before those ranges, even with `Earliest`. The error, `InvalidConfig`, has the first
+    /// offset that the stage can read.
     ///
     /// A stage that is added to a topic in use starts like any other group: `Latest` omits the
     /// upstream groups' backlog. To give it that backlog, [`seek`](crate::Group::seek) once in each
@@ -637,7 +637,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
     /// Sets the store that [`StartAt::Committed`] reads, and that
     /// [`Group::save_offsets`](crate::Group::save_offsets) and closing the broker write. On a
-    /// durable topic, they do not write it once the directory has failed.
+    /// durable topic, the store is not written once the directory has failed.
     ///
     /// # Examples
     ///

@@ -211,15 +211,16 @@ impl Window {
         Some(collected)
     }
 
-    /// Returns the lowest offset that a member has yet to acquire, if no delivery fails.
+    /// Returns the lowest offset that a member has yet to acquire, if no delivery fails. Redriven
+    /// records do not count.
     pub(crate) fn first_undelivered(&self) -> u64 {
         // An acquire also claims the records that an expired lease has exhausted. A redriven one
         // counts as settled, so a sealed window can finish without that claim.
         let mut unclaimed = self.leases.iter().flat_map(|leases| &leases.unclaimed);
-        let unclaimed = unclaimed.find(|&&offset| !self.is_redriven(offset));
+        let first_unclaimed = unclaimed.find(|&&offset| !self.is_redriven(offset));
 
         let waiting = self.first_waiting();
-        unclaimed.map_or(waiting, |&unclaimed| unclaimed.min(waiting))
+        first_unclaimed.map_or(waiting, |&offset| offset.min(waiting))
     }
 
     /// If nothing can happen to the records below `end` until a retry is due, returns that time.
