@@ -63,7 +63,7 @@ fn main() -> Result<()> {
     );
     let rows = vec![
         Row {
-            required: Some(6.0),
+            required: Some(7.5),
             goal: Some(3.0),
             ..cold
         },
