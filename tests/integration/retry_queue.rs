@@ -299,10 +299,14 @@ fn record_whose_clone_panics_keeps_its_slot_and_its_order() -> TestResult {
     let topic = simulator.broker().create_topic("t", config)?;
     let group = topic.group("g", hourly().order(Order::Key).max_in_flight(1))?;
 
-    // The hook also shows that no lock is held, by taking the window's.
-    let inspected = Mutex::new(group.clone());
+    // The hook also shows that no lock is held, by taking the window's. The topic's records own the
+    // hook, so a strong reference to the group would form a cycle.
+    let inspected = Arc::new(Mutex::new(group.clone()));
+    let weak = Arc::downgrade(&inspected);
     let hook = Arc::new(move |value| {
-        drop(inspected.lock().unwrap().stats());
+        if let Some(group) = weak.upgrade() {
+            drop(group.lock().unwrap().stats());
+        }
         assert_ne!(value, 1, "the clone fails");
     });
 
