@@ -76,7 +76,7 @@ impl GroupState {
             return Ok(());
         }
 
-        // Checking first leaves the upstream groups unchanged if the stage is refused.
+        // Check first, because an upstream group never resumes forgetting.
         self.check_start_of_stage()?;
 
         for upstream in self.settings.upstream.iter() {

@@ -9,7 +9,7 @@ use loom::sync::Notify;
 use ringlog::durable::MemoryStore;
 use ringlog::executor::{Step, Task};
 use ringlog::time::Timestamp;
-use ringlog::{Overflow, Position, StartAt, TopicConfig, preemption_point};
+use ringlog::{Error, Failure, Overflow, Position, StartAt, TopicConfig, preemption_point};
 
 use crate::fixture::{
     Fixture, Producers, capacity, consume, consume_all, run_until_idle, start_at,
@@ -200,6 +200,32 @@ fn output_and_ack_against_transaction() {
         };
         race(|| writer.poll(None), handle);
         (store.offset("topic", "group"), store.end("output"))
+    });
+}
+
+/// The transaction makes the upstream group forget which of its records it has processed, unless
+/// the stage exists by then. The outcome is what the stage receives, or `None` if it is refused.
+#[test]
+fn new_stage_against_upstream_group_that_forgets() {
+    check(2, [None, Some(vec![0, 2])], || {
+        let (fixture, _, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
+        let (_group, mut upstream) = fixture.consumer("first");
+        fixture.publish_batch(0..4);
+        run_until_idle(&mut writer);
+
+        for _ in 0..2 {
+            consume(upstream.try_recv(1).unwrap());
+            let batch = upstream.try_recv(1).unwrap();
+            batch.nack(Failure::reject("rejected")).unwrap();
+        }
+
+        let config = start_at(StartAt::Earliest).after(["first"]);
+        let create = || fixture.topic.group("stage", config);
+        match race(|| writer.poll(None), create).1 {
+            Ok(stage) => Some(consume_all(&mut stage.consumer("member").unwrap())),
+            Err(Error::InvalidConfig { .. }) => None,
+            Err(error) => panic!("{error}"),
+        }
     });
 }
 

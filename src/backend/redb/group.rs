@@ -19,7 +19,7 @@ use crate::types::storage::StorageError;
 
 /// The withheld ranges that a group keeps for a future stage if it has never had one. Otherwise its
 /// memory would grow with the number of its dead letters.
-const MAX_UNUSED_WITHHELD: usize = 1024;
+const MAX_UNUSED_WITHHELD: usize = if cfg!(ringlog_loom) { 1 } else { 1024 };
 
 /// Reads the state of a group, which is empty if the group has never been stored.
 pub(super) fn restore(
