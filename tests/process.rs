@@ -1450,3 +1450,25 @@ fn waiting_record_of_a_durable_topic_takes_at_most_256_bytes() -> Result<(), rin
     }
     Ok(())
 }
+
+/// The limit is slightly above the present size, so that a new field is a deliberate decision.
+#[test]
+fn idle_subscription_does_not_grow() -> Result<(), ringlog::Error> {
+    const SUBSCRIPTIONS: isize = 1000;
+    const MAX_BYTES: isize = 3800;
+
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    topic.publish(0_u64)?;
+
+    let before = LIVE_BYTES.get();
+    for _ in 0..SUBSCRIPTIONS {
+        topic.subscribe_with_config(GroupConfig::earliest(), |_| Ok(()))?;
+    }
+    simulator.run_until_idle();
+    let bytes = (LIVE_BYTES.get() - before) / SUBSCRIPTIONS;
+
+    println!("{bytes} bytes for each subscription");
+    assert!(bytes <= MAX_BYTES, "{bytes} bytes");
+    Ok(())
+}
