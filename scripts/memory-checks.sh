@@ -69,19 +69,26 @@ require_rust_source() {
     cp -R "$scratch/rust-src/lib/rustlib/src/rust" "$source"
 }
 
-# Usage: fuzz SECONDS [CARGO_FUZZ_OPTION...]
-# Runs each fuzz target for that long.
-fuzz() {
+require_cargo_fuzz() {
     command -v c++ >/dev/null || skip "libFuzzer needs a C++ compiler"
     command -v cargo-fuzz >/dev/null || install_or_skip cargo-fuzz cargo install cargo-fuzz --locked
     install_or_skip "the fuzzer's dependencies" cargo fetch --manifest-path fuzz/Cargo.toml
+}
+
+# Usage: cargo_fuzz build|run ARGUMENT...
+cargo_fuzz() { cargo fuzz "$1" --sanitizer none --codegen-units 16 "${@:2}"; }
+
+# Usage: fuzz SECONDS [CARGO_FUZZ_OPTION...]
+# Runs each fuzz target for that long.
+fuzz() {
+    require_cargo_fuzz
 
     local target options
     for target in reference_model decoders nats_entries; do
         options=(-max_total_time="$1" -len_control=0 -timeout=60)
         [ ! -f "fuzz/$target.dict" ] || options+=(-dict="fuzz/$target.dict")
 
-        cargo fuzz run --sanitizer none --codegen-units 16 "${@:2}" "$target" -- \
+        cargo_fuzz run "${@:2}" "$target" -- \
             "${options[@]}" -verbosity=0 -print_funcs=0 -print_final_stats=1
     done
 }
