@@ -1453,9 +1453,8 @@ fn waiting_record_of_a_durable_topic_takes_at_most_256_bytes() -> Result<(), rin
 
 /// The limit is slightly above the present size, so that a new field is a deliberate decision.
 #[test]
-fn idle_subscription_does_not_grow() -> Result<(), ringlog::Error> {
+fn idle_subscription_takes_at_most_3800_bytes() -> Result<(), ringlog::Error> {
     const SUBSCRIPTIONS: isize = 1000;
-    const MAX_BYTES: isize = 3800;
 
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
@@ -1469,6 +1468,9 @@ fn idle_subscription_does_not_grow() -> Result<(), ringlog::Error> {
     let bytes = (LIVE_BYTES.get() - before) / SUBSCRIPTIONS;
 
     println!("{bytes} bytes for each subscription");
-    assert!(bytes <= MAX_BYTES, "{bytes} bytes");
+    assert!(bytes <= 3800, "{bytes} bytes");
+
+    // The subscriptions must still exist, or the measurement would have missed them.
+    assert_eq!(topic.group_names().len(), SUBSCRIPTIONS as usize);
     Ok(())
 }
