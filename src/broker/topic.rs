@@ -258,8 +258,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// The batch is not atomic: records of other publishers can come between its records, and it
     /// can be larger than the capacity. Each time that a partition is full, this waits as
-    /// [`publish`](Self::publish) does. On an in-memory topic with one partition it is several
-    /// times as fast as publishing one by one.
+    /// [`publish`](Self::publish) does. On an in-memory topic with one partition it needs
+    /// about a quarter of the instructions of publishing one by one.
     ///
     /// # Errors
     ///

@@ -18,7 +18,7 @@ use crate::ring::GatingSequence;
 use crate::types::storage::StorageError;
 
 /// The withheld ranges that a group keeps for a future stage if it has never had one. Otherwise its
-/// memory would grow with the number of its dead letters.
+/// memory would grow with the number of its dead letters. The loom models need a low limit.
 const MAX_UNUSED_WITHHELD: usize = if cfg!(ringlog_loom) { 1 } else { 1024 };
 
 /// Reads the state of a group, which is empty if the group has never been stored.
