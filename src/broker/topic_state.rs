@@ -259,14 +259,19 @@ impl TopicState {
             resumes,
         })?;
 
-        if let Err(error) = new.keep_upstream_history() {
-            new.delete();
-            return Err(error);
-        }
+        let history = new.pin_upstream_history().inspect_err(|_| new.delete())?;
 
         // Another thread may have created the group, or sealed the topic, in the meantime.
-        let listed = self.groups.lock().insert(&new);
+        let mut groups = self.groups.lock();
+        let listed = groups.insert(&new);
         let is_new = matches!(&listed, Ok(listed) if Arc::ptr_eq(listed, &new));
+        if is_new {
+            // The storage must not find the stage before its upstream groups have been marked.
+            history.keep();
+        }
+        drop(groups);
+        drop(history);
+
         if !is_new {
             new.delete();
         }

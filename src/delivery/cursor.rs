@@ -436,6 +436,15 @@ impl Cursor {
         self.state.lock().progress.withheld.forgotten_end()
     }
 
+    /// Makes the group remember which records it withholds, until `unpin_withheld` is called.
+    pub(crate) fn pin_withheld(&self) {
+        self.state.lock().progress.withheld.pin();
+    }
+
+    pub(crate) fn unpin_withheld(&self) {
+        self.state.lock().progress.withheld.unpin();
+    }
+
     /// Makes the group remember which records it withholds, from now on.
     pub(crate) fn keep_withheld_for_stage(&self) {
         self.state.lock().progress.withheld.keep_for_stage();

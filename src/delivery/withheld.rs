@@ -6,10 +6,16 @@
 //!
 //! A durable group that has never had a stage *forgets* the oldest of those records, so that its
 //! memory does not grow with its dead letters. It can then no longer tell them from the records
-//! that it has processed, so no stage may start or seek there. Before a stage reads anything, it
-//! calls [`Withheld::keep_for_stage`] and then checks [`Withheld::forgotten_end`], both under the
-//! lock under which the group forgets. Either the stage is refused, or the group has forgotten
-//! nothing that the stage reads, and forgets nothing more.
+//! that it has processed, so no stage may start or seek there. A new stage takes these steps, each
+//! under the lock under which the group forgets:
+//!
+//! 1. It calls [`Withheld::pin`], which suspends the forgetting.
+//! 2. It checks its start against [`Withheld::forgotten_end`].
+//! 3. If it is accepted, it calls [`Withheld::keep_for_stage`].
+//! 4. It calls [`Withheld::unpin`].
+//!
+//! Either the stage is refused and leaves the group unchanged, or the group has forgotten nothing
+//! that the stage reads, and forgets nothing more.
 
 use std::iter;
 use std::ops::Range;
@@ -24,6 +30,8 @@ pub(crate) struct Withheld {
     forgotten_end: u64,
     /// Whether a stage has run after the group in this process.
     has_stages: bool,
+    /// The number of stages that are being created after the group.
+    pins: u32,
     /// Every record below this offset is withheld.
     start: u64,
     /// The withheld records from `start` on. They are shared, because reading the stats can clone
@@ -37,6 +45,7 @@ impl Withheld {
         Self {
             forgotten_end: 0,
             has_stages: false,
+            pins: 0,
             start,
             ranges: None,
         }
@@ -63,14 +72,24 @@ impl Withheld {
         self.forgotten_end
     }
 
-    /// Stops forgetting, because a stage will read the records.
+    /// Suspends forgetting until the matching call of [`unpin`](Self::unpin).
+    pub(super) fn pin(&mut self) {
+        self.pins += 1;
+    }
+
+    pub(super) fn unpin(&mut self) {
+        self.pins -= 1;
+    }
+
+    /// Stops forgetting permanently, because a stage will read the records.
     pub(super) fn keep_for_stage(&mut self) {
+        debug_assert!(self.pins > 0, "the stage's check may be out of date");
         self.has_stages = true;
     }
 
     /// Frees the ranges below `end`, unless a stage may need them.
     pub(super) fn forget_below(&mut self, end: u64) {
-        if !self.has_stages {
+        if !self.has_stages && self.pins == 0 {
             self.insert_below(end);
             self.forgotten_end = self.forgotten_end.max(end);
         }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::pinned_history::PinnedHistory;
 use super::state::GroupState;
 use super::target::{needs_io, prepare_target, resolve_target};
 use crate::delivery::checkpoint::Unsettled;
@@ -69,34 +70,21 @@ impl GroupState {
         Ok(has_moved)
     }
 
-    /// Makes the upstream groups of a new stage remember which records they withhold. It fails if
-    /// the stage starts among records that one has already [forgotten](crate::delivery::withheld).
-    pub(crate) fn keep_upstream_history(&self) -> Result<(), Error> {
+    /// Suspends the forgetting of a new stage's upstream groups. It fails if the stage starts among
+    /// records that one has already [forgotten](crate::delivery::withheld).
+    pub(crate) fn pin_upstream_history(&self) -> Result<PinnedHistory<'_>, Error> {
+        let history = PinnedHistory::new(self);
         if self.settings.upstream.is_empty() {
-            return Ok(());
+            return Ok(history);
         }
 
-        // Check first, because an upstream group never resumes forgetting.
-        self.check_start_of_stage()?;
-
-        for upstream in self.settings.upstream.iter() {
-            for partition in self.partitions() {
-                upstream.cursor(partition).keep_withheld_for_stage();
-            }
-        }
-
-        // An upstream group may have forgotten more records since the first check.
-        self.check_start_of_stage()
-    }
-
-    fn check_start_of_stage(&self) -> Result<(), Error> {
         for partition in self.partitions() {
             let (log_start, _) = self.log(partition).bounds();
             let offset = self.committed(partition).max(log_start.offset);
 
             self.require_upstream_history(partition, offset)?;
         }
-        Ok(())
+        Ok(history)
     }
 
     /// Checks that the upstream groups know which records they withhold from `offset` on.

@@ -42,6 +42,7 @@ mod loading;
 mod membership;
 mod offset_store;
 mod partition;
+mod pinned_history;
 mod progress;
 mod records;
 mod recovery;

@@ -9,10 +9,10 @@ use loom::sync::Notify;
 use ringlog::durable::MemoryStore;
 use ringlog::executor::{Step, Task};
 use ringlog::time::Timestamp;
-use ringlog::{Error, Failure, Overflow, Position, StartAt, TopicConfig, preemption_point};
+use ringlog::{Consumer, Failure, Overflow, Position, StartAt, TopicConfig, preemption_point};
 
 use crate::fixture::{
-    Fixture, Producers, capacity, consume, consume_all, run_until_idle, start_at,
+    Fixture, Payload, Producers, capacity, consume, consume_all, run_until_idle, start_at,
 };
 use crate::futures::{AsyncTask, Completion};
 use crate::harness::{check, race, uninterrupted};
@@ -203,29 +203,46 @@ fn output_and_ack_against_transaction() {
     });
 }
 
-/// The transaction makes the upstream group forget which of its records it has processed, unless
-/// the stage exists by then. The outcome is what the stage receives, or `None` if it is refused.
+/// Publishes four records from `first` on, and rejects the odd ones. That is enough for the next
+/// transaction to make a group without stages forget which of them it has processed.
+fn reject_odd_records(
+    fixture: &Fixture,
+    writer: &mut Task,
+    consumer: &mut Consumer<Payload>,
+    first: u64,
+) {
+    fixture.publish_batch(first..first + 4);
+    run_until_idle(writer);
+
+    for _ in 0..2 {
+        consume(consumer.try_recv(1).unwrap());
+        let batch = consumer.try_recv(1).unwrap();
+        batch.nack(Failure::reject("rejected")).unwrap();
+    }
+}
+
+/// The outcome is what the stage receives, or `None` if it is refused.
 #[test]
 fn new_stage_against_upstream_group_that_forgets() {
     check(2, [None, Some(vec![0, 2])], || {
         let (fixture, _, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
         let (_group, mut upstream) = fixture.consumer("first");
-        fixture.publish_batch(0..4);
+        reject_odd_records(&fixture, &mut writer, &mut upstream, 0);
+
+        let create = || {
+            let config = start_at(StartAt::Earliest).after(["first"]);
+            fixture.topic.group("stage", config)
+        };
+        if let Ok(stage) = race(|| writer.poll(None), create).1 {
+            return Some(consume_all(&mut stage.consumer("member").unwrap()));
+        }
+
+        // A refused stage must not stop the upstream group from forgetting.
+        reject_odd_records(&fixture, &mut writer, &mut upstream, 4);
         run_until_idle(&mut writer);
-
-        for _ in 0..2 {
-            consume(upstream.try_recv(1).unwrap());
-            let batch = upstream.try_recv(1).unwrap();
-            batch.nack(Failure::reject("rejected")).unwrap();
-        }
-
-        let config = start_at(StartAt::Earliest).after(["first"]);
-        let create = || fixture.topic.group("stage", config);
-        match race(|| writer.poll(None), create).1 {
-            Ok(stage) => Some(consume_all(&mut stage.consumer("member").unwrap())),
-            Err(Error::InvalidConfig { .. }) => None,
-            Err(error) => panic!("{error}"),
-        }
+        let error = create().unwrap_err().to_string();
+        assert!(error.ends_with("offset 8"), "{error}");
+        None
     });
 }
 
