@@ -259,19 +259,27 @@ impl TopicState {
             resumes,
         })?;
 
-        let history = new.pin_upstream_history().inspect_err(|_| new.delete())?;
+        let history = match new.guard_upstream_history() {
+            Ok(history) => history,
+            Err(error) => {
+                new.delete();
+                return Err(error);
+            }
+        };
 
         // Another thread may have created the group, or sealed the topic, in the meantime.
         let mut groups = self.groups.lock();
         let listed = groups.insert(&new);
         let is_new = matches!(&listed, Ok(listed) if Arc::ptr_eq(listed, &new));
         if is_new {
-            // The storage must not find the stage before its upstream groups have been marked.
+            // The storage finds groups under this lock. If it saved the stage first, a crash could
+            // leave a stage whose upstream groups still forget.
             history.keep();
         }
         drop(groups);
-        drop(history);
 
+        // Let the upstream groups forget again first, because a deletion can block in user code.
+        drop(history);
         if !is_new {
             new.delete();
         }

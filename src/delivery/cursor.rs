@@ -436,13 +436,13 @@ impl Cursor {
         self.state.lock().progress.withheld.forgotten_end()
     }
 
-    /// Makes the group remember which records it withholds, until `unpin_withheld` is called.
-    pub(crate) fn pin_withheld(&self) {
-        self.state.lock().progress.withheld.pin();
+    /// Makes the group remember which records it withholds, until `resume_forgetting` is called.
+    pub(crate) fn suspend_forgetting(&self) {
+        self.state.lock().progress.withheld.suspend_forgetting();
     }
 
-    pub(crate) fn unpin_withheld(&self) {
-        self.state.lock().progress.withheld.unpin();
+    pub(crate) fn resume_forgetting(&self) {
+        self.state.lock().progress.withheld.resume_forgetting();
     }
 
     /// Makes the group remember which records it withholds, from now on.

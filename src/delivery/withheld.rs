@@ -9,10 +9,10 @@
 //! that it has processed, so no stage may start or seek there. A new stage takes these steps, each
 //! under the lock under which the group forgets:
 //!
-//! 1. It calls [`Withheld::pin`], which suspends the forgetting.
+//! 1. It calls [`Withheld::suspend_forgetting`].
 //! 2. It checks its start against [`Withheld::forgotten_end`].
 //! 3. If it is accepted, it calls [`Withheld::keep_for_stage`].
-//! 4. It calls [`Withheld::unpin`].
+//! 4. It calls [`Withheld::resume_forgetting`].
 //!
 //! Either the stage is refused and leaves the group unchanged, or the group has forgotten nothing
 //! that the stage reads, and forgets nothing more.
@@ -31,7 +31,7 @@ pub(crate) struct Withheld {
     /// Whether a stage has run after the group in this process.
     has_stages: bool,
     /// The number of stages that are being created after the group.
-    pins: u32,
+    suspensions: u32,
     /// Every record below this offset is withheld.
     start: u64,
     /// The withheld records from `start` on. They are shared, because reading the stats can clone
@@ -45,7 +45,7 @@ impl Withheld {
         Self {
             forgotten_end: 0,
             has_stages: false,
-            pins: 0,
+            suspensions: 0,
             start,
             ranges: None,
         }
@@ -72,24 +72,24 @@ impl Withheld {
         self.forgotten_end
     }
 
-    /// Suspends forgetting until the matching call of [`unpin`](Self::unpin).
-    pub(super) fn pin(&mut self) {
-        self.pins += 1;
+    /// Forgets nothing until the matching call of [`resume_forgetting`](Self::resume_forgetting).
+    pub(super) fn suspend_forgetting(&mut self) {
+        self.suspensions += 1;
     }
 
-    pub(super) fn unpin(&mut self) {
-        self.pins -= 1;
+    pub(super) fn resume_forgetting(&mut self) {
+        self.suspensions -= 1;
     }
 
     /// Stops forgetting permanently, because a stage will read the records.
     pub(super) fn keep_for_stage(&mut self) {
-        debug_assert!(self.pins > 0, "the stage's check may be out of date");
+        debug_assert!(self.suspensions > 0, "the stage's check may be outdated");
         self.has_stages = true;
     }
 
     /// Frees the ranges below `end`, unless a stage may need them.
     pub(super) fn forget_below(&mut self, end: u64) {
-        if !self.has_stages && self.pins == 0 {
+        if !self.has_stages && self.suspensions == 0 {
             self.insert_below(end);
             self.forgotten_end = self.forgotten_end.max(end);
         }

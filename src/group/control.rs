@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::pinned_history::PinnedHistory;
+use super::history_guard::HistoryGuard;
 use super::state::GroupState;
 use super::target::{needs_io, prepare_target, resolve_target};
 use crate::delivery::checkpoint::Unsettled;
@@ -72,8 +72,8 @@ impl GroupState {
 
     /// Suspends the forgetting of a new stage's upstream groups. It fails if the stage starts among
     /// records that one has already [forgotten](crate::delivery::withheld).
-    pub(crate) fn pin_upstream_history(&self) -> Result<PinnedHistory<'_>, Error> {
-        let history = PinnedHistory::new(self);
+    pub(crate) fn guard_upstream_history(&self) -> Result<HistoryGuard<'_>, Error> {
+        let history = HistoryGuard::new(self);
         if self.settings.upstream.is_empty() {
             return Ok(history);
         }

@@ -34,6 +34,7 @@ mod diagnosis;
 mod exhausted;
 mod exhausted_queue;
 mod filter;
+mod history_guard;
 mod idle_members;
 #[cfg(feature = "admin")]
 mod inspection;
@@ -42,7 +43,6 @@ mod loading;
 mod membership;
 mod offset_store;
 mod partition;
-mod pinned_history;
 mod progress;
 mod records;
 mod recovery;

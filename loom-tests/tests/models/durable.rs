@@ -246,6 +246,30 @@ fn new_stage_against_upstream_group_that_forgets() {
     });
 }
 
+/// The outcome is whether the stage gets the name. If not, the upstream group must still forget.
+#[test]
+fn new_stage_against_group_with_the_same_name() {
+    check(1, [false, true], || {
+        let (fixture, _, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
+        let (_group, mut upstream) = fixture.consumer("first");
+
+        let plain = || start_at(StartAt::Earliest);
+        let stage = || plain().after(["first"]);
+        let (as_plain, as_stage) = race(
+            || fixture.topic.group("second", plain()),
+            || fixture.topic.group("second", stage()),
+        );
+        assert_ne!(as_plain.is_ok(), as_stage.is_ok());
+
+        reject_odd_records(&fixture, &mut writer, &mut upstream, 0);
+        run_until_idle(&mut writer);
+
+        let has_kept_history = fixture.topic.group("third", stage()).is_ok();
+        assert_eq!(has_kept_history, as_stage.is_ok());
+        has_kept_history
+    });
+}
+
 /// Publishes a delayed record that is already due.
 fn publish_due(fixture: &Fixture, id: u64) {
     let payload = fixture.payload(id);

@@ -6,14 +6,14 @@ use super::state::GroupState;
 use crate::delivery::cursor::Cursor;
 
 /// A guard that keeps a stage's upstream groups from forgetting which records they withhold.
-pub(crate) struct PinnedHistory<'a> {
+pub(crate) struct HistoryGuard<'a> {
     stage: &'a GroupState,
 }
 
-impl<'a> PinnedHistory<'a> {
+impl<'a> HistoryGuard<'a> {
     pub(super) fn new(stage: &'a GroupState) -> Self {
         let history = Self { stage };
-        history.for_each_upstream_cursor(Cursor::pin_withheld);
+        history.for_each_upstream_cursor(Cursor::suspend_forgetting);
         history
     }
 
@@ -31,8 +31,8 @@ impl<'a> PinnedHistory<'a> {
     }
 }
 
-impl Drop for PinnedHistory<'_> {
+impl Drop for HistoryGuard<'_> {
     fn drop(&mut self) {
-        self.for_each_upstream_cursor(Cursor::unpin_withheld);
+        self.for_each_upstream_cursor(Cursor::resume_forgetting);
     }
 }
