@@ -270,6 +270,30 @@ fn new_stage_against_group_with_the_same_name() {
     });
 }
 
+/// The process crashes after the transaction. If that has stored the stage, the upstream group must
+/// keep its history in the next run. The outcome is what the stage receives in that run.
+#[test]
+fn new_stage_against_last_transaction_before_a_crash() {
+    check(2, [vec![], vec![0, 2]], || {
+        let config = || start_at(StartAt::Latest).after(["first"]);
+
+        let (crashed, store, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
+        let _upstream = crashed.group("first");
+        let create = || crashed.topic.group("stage", config()).unwrap();
+        let _stage = race(|| writer.poll(None), create).1;
+
+        uninterrupted(|| {
+            let (fixture, mut writer) = Fixture::open(&store, Producers::Multi, capacity(4));
+            let (_group, mut upstream) = fixture.consumer("first");
+            reject_odd_records(&fixture, &mut writer, &mut upstream, 0);
+            run_until_idle(&mut writer);
+
+            let stage = fixture.topic.group("stage", config()).unwrap();
+            consume_all(&mut stage.consumer("member").unwrap())
+        })
+    });
+}
+
 /// Publishes a delayed record that is already due.
 fn publish_due(fixture: &Fixture, id: u64) {
     let payload = fixture.payload(id);

@@ -179,10 +179,20 @@ impl Fixture {
         config: TopicConfig<Payload>,
     ) -> (Self, MemoryStore, Task) {
         let store = MemoryStore::default();
-        let fixture = Self::with_store(producers, config, Some(&store));
+        let (fixture, writer) = Self::open(&store, producers, config);
+        (fixture, store, writer)
+    }
+
+    /// Does what [`durable`](Self::durable) does, with a store that may already have contents.
+    pub(crate) fn open(
+        store: &MemoryStore,
+        producers: Producers,
+        config: TopicConfig<Payload>,
+    ) -> (Self, Task) {
+        let fixture = Self::with_store(producers, config, Some(store));
         let mut writer = fixture.take_task();
         run_until_idle(&mut writer);
-        (fixture, store, writer)
+        (fixture, writer)
     }
 
     fn with_store(

@@ -101,9 +101,9 @@ impl GroupWriter {
 
         // A failed read must not stop the writer. It is safe to assume that the group has stages,
         // because that only keeps more withheld ranges in memory.
-        let has_stages = match read_group(store, &key) {
-            Ok(stored) => stored.is_some_and(|stored| stored.has_stages),
-            Err(_) => true,
+        let (saved_row, has_stages) = match read_group(store, &key) {
+            Ok(stored) => (stored, stored.is_some_and(|stored| stored.has_stages)),
+            Err(_) => (None, true),
         };
         let origin = group.settings.stored.as_ref();
         let settings = origin.map(|origin| origin.combined()).unwrap_or_default();
@@ -120,7 +120,7 @@ impl GroupWriter {
                 settings,
                 has_stages,
             },
-            saved_row: None,
+            saved_row,
         }
     }
 
@@ -243,6 +243,7 @@ impl GroupWriter {
             } else {
                 changes.push(Change::Remove(all));
             }
+            self.saved_row = None;
 
             if self.has_own_offsets {
                 changes.push(self.key.field(GroupField::HasOwnOffsets).put(&()));
@@ -253,11 +254,7 @@ impl GroupWriter {
         for partition in &snapshot.partitions {
             self.row.has_stages |= partition.checkpoint.withheld.has_stages();
         }
-
-        if self.saved_row != Some(self.row) {
-            self.saved_row = Some(self.row);
-            changes.push(self.key.field(GroupField::Row).put(&self.saved_row));
-        }
+        self.save_row(self.row, changes);
 
         let mut partitions = snapshot.partitions;
         for ((partition, new), &end) in (0..).zip(&mut partitions).zip(ends) {
@@ -271,6 +268,25 @@ impl GroupWriter {
 
         self.partitions = partitions;
         self.has_saved_queues |= snapshot.is_first;
+    }
+
+    /// Adds the change that records that the group has a stage, and saves nothing else of it.
+    pub(super) fn save_has_stages(&mut self, changes: &mut Vec<Change>) {
+        self.row.has_stages = true;
+
+        // The stored settings of a restored group stay until a checkpoint replaces its other rows.
+        let row = GroupRow {
+            has_stages: true,
+            ..self.saved_row.unwrap_or(self.row)
+        };
+        self.save_row(row, changes);
+    }
+
+    fn save_row(&mut self, row: GroupRow, changes: &mut Vec<Change>) {
+        if self.saved_row != Some(row) {
+            self.saved_row = Some(row);
+            changes.push(self.key.field(GroupField::Row).put(&self.saved_row));
+        }
     }
 
     /// Tells the group what the store has, now that the last save is on disk.

@@ -345,13 +345,24 @@ impl TopicWriter {
         self.add_groups(store, &groups);
         let ends = self.prepared_ends();
 
-        for group in groups {
+        let mut upstream_groups = Vec::new();
+        for group in &groups {
             let writer = self.groups.get_mut(&group.name);
 
             // The rows of a restored group stay until a checkpoint replaces them (invariant 1).
             if let Some(writer) = writer.filter(|writer| writer.is_new() && !group.is_restored) {
-                let snapshot = writer.snapshot_at_start(&group);
+                let snapshot = writer.snapshot_at_start(group);
                 writer.save(snapshot, &ends, &*self.codec, changes);
+                upstream_groups.extend(&group.settings.upstream);
+            }
+        }
+
+        // The next checkpoint would be too late for this (invariant 5).
+        for upstream in upstream_groups {
+            let writer = self.groups.get_mut(&upstream.name);
+
+            if let Some(writer) = writer.filter(|writer| writer.is_for(upstream)) {
+                writer.save_has_stages(changes);
             }
         }
     }
