@@ -211,6 +211,7 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     }
 
     /// Erases the stored state of deleted groups. Dropping the operation does not cancel that.
+    /// Each stage in the slice comes after its upstream groups.
     fn erase_groups<'a>(&'a self, _groups: &[Arc<GroupState>], _: Waits<'a>) -> Operation<'a, ()> {
         ready(Ok(()))
     }

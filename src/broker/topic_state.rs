@@ -268,15 +268,11 @@ impl TopicState {
         };
 
         // Another thread may have created the group, or sealed the topic, in the meantime.
-        let mut groups = self.groups.lock();
-        let listed = groups.insert(&new);
+        let listed = self.groups.lock().insert(&new);
         let is_new = matches!(&listed, Ok(listed) if Arc::ptr_eq(listed, &new));
         if is_new {
-            // The storage finds groups under this lock. If it saved the stage first, a crash could
-            // leave a stage whose upstream groups still forget.
             history.keep();
         }
-        drop(groups);
 
         // Let the upstream groups forget again first, because a deletion can block in user code.
         drop(history);

@@ -9,7 +9,9 @@ use loom::sync::Notify;
 use ringlog::durable::MemoryStore;
 use ringlog::executor::{Step, Task};
 use ringlog::time::Timestamp;
-use ringlog::{Consumer, Failure, Overflow, Position, StartAt, TopicConfig, preemption_point};
+use ringlog::{
+    Consumer, Failure, GroupConfig, Overflow, Position, StartAt, TopicConfig, preemption_point,
+};
 
 use crate::fixture::{
     Fixture, Payload, Producers, capacity, consume, consume_all, run_until_idle, start_at,
@@ -270,27 +272,86 @@ fn new_stage_against_group_with_the_same_name() {
     });
 }
 
-/// The process crashes after the transaction. If that has stored the stage, the upstream group must
-/// keep its history in the next run. The outcome is what the stage receives in that run.
+fn stage_at_latest() -> GroupConfig<Payload> {
+    start_at(StartAt::Latest).after(["first"])
+}
+
+/// Opens `store` as after a crash, lets the upstream group forget if it may, and then declares the
+/// stage. Returns `true` if the stage was stored, in which case it must not have lost any history.
+fn resume_stage(store: &MemoryStore) -> bool {
+    uninterrupted(|| {
+        let (fixture, mut writer) = Fixture::open(store, Producers::Multi, capacity(4));
+        let (_group, mut upstream) = fixture.consumer("first");
+        reject_odd_records(&fixture, &mut writer, &mut upstream, 0);
+        run_until_idle(&mut writer);
+
+        let stage = fixture.topic.group("stage", stage_at_latest()).unwrap();
+        let received = consume_all(&mut stage.consumer("member").unwrap());
+        assert!(received.is_empty() || received == [0, 2], "{received:?}");
+        !received.is_empty()
+    })
+}
+
+/// The outcome is whether the transaction stores the stage.
 #[test]
 fn new_stage_against_last_transaction_before_a_crash() {
-    check(2, [vec![], vec![0, 2]], || {
-        let config = || start_at(StartAt::Latest).after(["first"]);
+    check(2, [false, true], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
+        let _upstream = fixture.group("first");
 
-        let (crashed, store, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
-        let _upstream = crashed.group("first");
-        let create = || crashed.topic.group("stage", config()).unwrap();
+        let create = || fixture.topic.group("stage", stage_at_latest()).unwrap();
         let _stage = race(|| writer.poll(None), create).1;
+        resume_stage(&store)
+    });
+}
 
-        uninterrupted(|| {
-            let (fixture, mut writer) = Fixture::open(&store, Producers::Multi, capacity(4));
-            let (_group, mut upstream) = fixture.consumer("first");
-            reject_odd_records(&fixture, &mut writer, &mut upstream, 0);
+/// The outcome is whether the stage is still stored after the transaction.
+#[test]
+fn deletion_of_upstream_group_against_last_transaction_before_a_crash() {
+    check(2, [false, true], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
+        let upstream = fixture.group("first");
+        let _stage = fixture.topic.group("stage", stage_at_latest()).unwrap();
+        run_until_idle(&mut writer);
+
+        let mut deletion = AsyncTask::new(upstream.delete_async());
+        race(|| deletion.run(), || writer.poll(None));
+        resume_stage(&store)
+    });
+}
+
+/// A wildcard subscription deletes its group without erasing it, and a new group resumes from that.
+/// The outcome is whether the stage is stored.
+#[test]
+fn replacement_of_upstream_group_against_first_save_of_its_stage() {
+    check(1, [false, true], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
+        let config = start_at(StartAt::Earliest);
+        let broker = &fixture.broker;
+        let wildcard = broker.group_matching("topic", "first", config, |_| Ok(()));
+        let wildcard = wildcard.unwrap();
+        run_until_idle(&mut writer);
+
+        let replace = || {
+            wildcard.stop().unwrap();
+            fixture.group("first")
+        };
+        let create_and_save = || {
+            // The subscription waits for a flush before it deletes its group.
+            while writer.poll(None) != Step::Progress {
+                loom::thread::yield_now();
+            }
             run_until_idle(&mut writer);
 
-            let stage = fixture.topic.group("stage", config()).unwrap();
-            consume_all(&mut stage.consumer("member").unwrap())
-        })
+            let stage = fixture.topic.group("stage", stage_at_latest());
+            run_until_idle(&mut writer);
+            stage
+        };
+        let _groups = race(replace, create_and_save);
+
+        let _flush = AsyncTask::pending(fixture.topic.flush_async());
+        run_until_idle(&mut writer);
+        resume_stage(&store)
     });
 }
 

@@ -96,15 +96,20 @@ pub(super) struct GroupWriter {
 }
 
 impl GroupWriter {
-    pub(super) fn new(store: &dyn Store, group: &Arc<GroupState>) -> Self {
+    /// Creates the state for `group`. `previous` is that of an earlier group with the same name.
+    pub(super) fn new(store: &dyn Store, group: &Arc<GroupState>, previous: Option<&Self>) -> Self {
         let key = Key::group(group.topic.log_id, &group.name);
 
         // A failed read must not stop the writer. It is safe to assume that the group has stages,
         // because that only keeps more withheld ranges in memory.
-        let (saved_row, has_stages) = match read_group(store, &key) {
-            Ok(stored) => (stored, stored.is_some_and(|stored| stored.has_stages)),
-            Err(_) => (None, true),
+        let mut has_stages = match read_group(store, &key) {
+            Ok(stored) => stored.is_some_and(|stored| stored.has_stages),
+            Err(_) => true,
         };
+
+        // The store does not have the changes of the current round yet.
+        has_stages |= previous.is_some_and(|previous| previous.row.has_stages);
+
         let origin = group.settings.stored.as_ref();
         let settings = origin.map(|origin| origin.combined()).unwrap_or_default();
 
@@ -120,7 +125,7 @@ impl GroupWriter {
                 settings,
                 has_stages,
             },
-            saved_row,
+            saved_row: None,
         }
     }
 
@@ -243,6 +248,8 @@ impl GroupWriter {
             } else {
                 changes.push(Change::Remove(all));
             }
+
+            // That also removes a row that `save_has_stages` has written.
             self.saved_row = None;
 
             if self.has_own_offsets {
@@ -254,7 +261,7 @@ impl GroupWriter {
         for partition in &snapshot.partitions {
             self.row.has_stages |= partition.checkpoint.withheld.has_stages();
         }
-        self.save_row(self.row, changes);
+        self.save_row(changes);
 
         let mut partitions = snapshot.partitions;
         for ((partition, new), &end) in (0..).zip(&mut partitions).zip(ends) {
@@ -270,21 +277,15 @@ impl GroupWriter {
         self.has_saved_queues |= snapshot.is_first;
     }
 
-    /// Adds the change that records that the group has a stage, and saves nothing else of it.
+    /// Stores that the group has a stage, without waiting for the group's next checkpoint.
     pub(super) fn save_has_stages(&mut self, changes: &mut Vec<Change>) {
         self.row.has_stages = true;
-
-        // The stored settings of a restored group stay until a checkpoint replaces its other rows.
-        let row = GroupRow {
-            has_stages: true,
-            ..self.saved_row.unwrap_or(self.row)
-        };
-        self.save_row(row, changes);
+        self.save_row(changes);
     }
 
-    fn save_row(&mut self, row: GroupRow, changes: &mut Vec<Change>) {
-        if self.saved_row != Some(row) {
-            self.saved_row = Some(row);
+    fn save_row(&mut self, changes: &mut Vec<Change>) {
+        if self.saved_row != Some(self.row) {
+            self.saved_row = Some(self.row);
             changes.push(self.key.field(GroupField::Row).put(&self.saved_row));
         }
     }

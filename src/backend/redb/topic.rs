@@ -242,7 +242,7 @@ impl TopicWriter {
 
         for group in groups {
             if self.writer_of(group).is_none() {
-                let writer = GroupWriter::new(store, group);
+                let writer = GroupWriter::new(store, group, self.groups.get(&group.name));
                 self.groups.insert(group.name.clone(), writer);
             }
         }
@@ -334,6 +334,7 @@ impl TopicWriter {
 
             if let Some(writer) = writer.filter(|writer| writer.is_for(&group)) {
                 writer.save(snapshot, &ends, &*self.codec, changes);
+                self.save_stage_in_upstream_rows(&group, changes);
                 self.saved.push(group);
             }
         }
@@ -345,23 +346,23 @@ impl TopicWriter {
         self.add_groups(store, &groups);
         let ends = self.prepared_ends();
 
-        let mut upstream_groups = Vec::new();
-        for group in &groups {
+        for group in groups {
             let writer = self.groups.get_mut(&group.name);
 
             // The rows of a restored group stay until a checkpoint replaces them (invariant 1).
             if let Some(writer) = writer.filter(|writer| writer.is_new() && !group.is_restored) {
-                let snapshot = writer.snapshot_at_start(group);
+                let snapshot = writer.snapshot_at_start(&group);
                 writer.save(snapshot, &ends, &*self.codec, changes);
-                upstream_groups.extend(&group.settings.upstream);
+                self.save_stage_in_upstream_rows(&group, changes);
             }
         }
+    }
 
-        // The next checkpoint would be too late for this (invariant 5).
-        for upstream in upstream_groups {
-            let writer = self.groups.get_mut(&upstream.name);
-
-            if let Some(writer) = writer.filter(|writer| writer.is_for(upstream)) {
+    /// Stores that each upstream group of `group` has a stage (invariant 5).
+    fn save_stage_in_upstream_rows(&mut self, group: &GroupState, changes: &mut Vec<Change>) {
+        for upstream in &group.settings.upstream {
+            // A later group with the same name takes over the rows, so the name is enough.
+            if let Some(writer) = self.groups.get_mut(&upstream.name) {
                 writer.save_has_stages(changes);
             }
         }

@@ -32,8 +32,9 @@
 //! 3. No stored offset is above the stored end of its partition.
 //! 4. Step 2 reads a stage before its upstream groups. So if a stage's stored offset has passed a
 //!    record that an upstream group has dead-lettered, that dead letter is stored too.
-//! 5. The transaction that first stores a stage also stores that its upstream groups have a stage.
-//!    So after a restart, they forget nothing that the stage needs before it is declared.
+//! 5. The transaction that saves a stage also stores that its upstream groups have a stage, and a
+//!    deletion erases the stage first. So after a crash, those groups
+//!    [forget](crate::delivery::withheld) nothing that the stage needs before it is declared.
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -490,6 +490,46 @@ fn salvage_keeps_no_ack_of_a_transaction_that_may_be_incomplete() -> TestResult 
 
 #[test]
 #[cfg(unix)]
+fn salvaged_group_that_has_lost_its_row_keeps_its_history_for_a_stage() -> TestResult {
+    // A group without stages remembers only about a thousand separate rejected records.
+    const PAIRS: usize = 1_500;
+    let stage = || GroupConfig::earliest().after(["first"]);
+
+    let directory = new_directory();
+    let simulator = open(&directory)?;
+    let topic = simulator.broker().create_topic("t", config())?;
+    topic.group("first", GroupConfig::earliest())?;
+    topic.group("stage", stage())?;
+    simulator.broker().close();
+
+    // This is the end of the key of the row that says whether the group has stages.
+    let mut bytes = fs::read(directory.path().join(DATA_FILE)).unwrap();
+    for start in find_all(&bytes, b"first\0\0") {
+        bytes[start] ^= 1;
+    }
+    let target = new_directory();
+    Directory::salvage(directory_with(&bytes), &target, |_| {})?;
+
+    let simulator = open(&target)?;
+    let topic = simulator.broker().create_topic("t", config())?;
+    let first = topic.group("first", GroupConfig::earliest())?;
+    topic.publish_batch(&mut vec![vec![0]; 2 * PAIRS])?;
+    topic.flush()?;
+
+    let mut consumer = first.consumer("m")?;
+    for _ in 0..PAIRS {
+        consumer.recv(1)?.ack()?;
+        consumer.recv(1)?.nack(Failure::reject("rejected"))?;
+    }
+    topic.flush()?;
+
+    let stage = topic.group("stage", stage())?;
+    assert_eq!(take(&mut stage.consumer("m")?, PAIRS).len(), PAIRS);
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
 fn salvage_does_not_replace_a_dead_letter_with_one_of_an_earlier_run() -> TestResult {
     let directory = new_directory();
     let path = directory.path().join(DATA_FILE);

@@ -200,7 +200,11 @@ impl Salvage<'_> {
         let row = match self.row::<Option<GroupRow>>(&key.field(GroupField::Row)) {
             Some(None) => return Ok(()),
             Some(Some(row)) => row,
-            None => GroupRow::default(),
+            // Assuming that the group has stages only makes it keep more withheld ranges.
+            None => GroupRow {
+                has_stages: true,
+                ..GroupRow::default()
+            },
         };
         self.target
             .apply(key.field(GroupField::Row).put(&Some(row)))?;
