@@ -368,7 +368,8 @@ impl TopicState {
         // erased with an upstream group. The caller already has an error to report.
         let _ = self.save_and_delete_group(group);
 
-        for abandoned in stages.iter().chain([group]) {
+        // A crash between two of these must not leave a stage without its upstream group.
+        for abandoned in stages.iter().rev().chain([group]) {
             if self.backend.is_durable() && !abandoned.is_restored {
                 let _ = complete(self.erase_group(abandoned, Mode::Block));
             }

@@ -33,7 +33,7 @@
 //! 4. Step 2 reads a stage before its upstream groups. So if a stage's stored offset has passed a
 //!    record that an upstream group has dead-lettered, that dead letter is stored too.
 //! 5. The transaction that saves a stage also stores that its upstream groups have a stage, and a
-//!    deletion erases the stage first. So after a crash, those groups
+//!    deletion erases the declared stages first. So after a crash, those groups
 //!    [forget](crate::delivery::withheld) nothing that the stage needs before it is declared.
 
 use std::cell::Cell;

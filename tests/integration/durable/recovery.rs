@@ -347,6 +347,50 @@ fn late_stage_can_start_at_latest_and_seek_back_as_the_error_advises() -> TestRe
 }
 
 #[test]
+fn crash_while_a_failed_declaration_is_undone_leaves_no_stage_without_its_upstream() -> TestResult {
+    const CHAIN: [&str; 3] = ["first", "second", "third"];
+
+    for syncs in 0.. {
+        let disk = SimulatedDisk::new(1);
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config())?;
+
+        let failing_disk = disk.clone();
+        let add_stages_and_fail = move |_: Group<u64>| {
+            topic.group("second", GroupConfig::earliest().after(["first"]))?;
+            topic.group("third", GroupConfig::earliest().after(["second"]))?;
+            store(&topic, [0]);
+
+            failing_disk.fail_sync_after(syncs);
+            Err(Error::Closed)
+        };
+        let broker = simulator.broker();
+        let result =
+            broker.group_matching("t", "first", GroupConfig::earliest(), add_stages_and_fail);
+        assert!(result.is_err());
+
+        // Only a group that is still stored starts before the record.
+        let simulator = simulator_on(&disk.restart());
+        let topic = simulator.broker().create_topic("t", config())?;
+        let mut stored = Vec::new();
+        for name in CHAIN {
+            let group = topic.group(name, GroupConfig::latest())?;
+            if group.stats().partitions[0].committed == 0 {
+                stored.push(name);
+            }
+        }
+
+        assert!(CHAIN.starts_with(&stored), "{stored:?}");
+        if stored.is_empty() {
+            assert!(syncs > 0, "no crash has interrupted the erasing");
+            break;
+        }
+        assert!(syncs < 100, "the groups are never erased");
+    }
+    Ok(())
+}
+
+#[test]
 fn refused_stage_does_not_stop_its_other_upstream_groups_from_forgetting() -> TestResult {
     let broker = open(&SimulatedDisk::new(1));
     let topic = broker.create_topic("t", config())?;
