@@ -508,7 +508,7 @@ fn salvaged_group_that_has_lost_its_row_keeps_its_history_for_a_stage() -> TestR
         bytes[start] ^= 1;
     }
     let target = new_directory();
-    Directory::salvage(directory_with(&bytes), &target, |_| {})?;
+    let _ = Directory::salvage(directory_with(&bytes), &target, |_| {})?;
 
     let simulator = open(&target)?;
     let topic = simulator.broker().create_topic("t", config())?;
