@@ -368,7 +368,7 @@ impl TopicState {
         // erased with an upstream group. The caller already has an error to report.
         let _ = self.save_and_delete_group(group);
 
-        // A crash between two of these must not leave a stage without its upstream group.
+        // Erase the last stage first, so that a crash leaves none without its upstream group.
         for abandoned in stages.iter().rev().chain([group]) {
             if self.backend.is_durable() && !abandoned.is_restored {
                 let _ = complete(self.erase_group(abandoned, Mode::Block));

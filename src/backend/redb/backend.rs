@@ -249,7 +249,7 @@ impl TopicBackend for StoredTopic {
         groups: &[Arc<GroupState>],
         waits: Waits<'a>,
     ) -> Operation<'a, ()> {
-        // A crash can separate two requests, and must not leave a stage without its upstream group.
+        // Erase the stages first, so that a crash leaves none without its upstream group.
         // Requests are completed in order, so it is enough to wait for the last one.
         let mut last = None;
         for group in groups.iter().rev() {

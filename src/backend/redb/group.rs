@@ -249,7 +249,7 @@ impl GroupWriter {
                 changes.push(Change::Remove(all));
             }
 
-            // That also removes a row that `save_has_stages` has written.
+            // The removal above includes any row that `save_has_stages` has written.
             self.saved_row = None;
 
             if self.has_own_offsets {
@@ -257,7 +257,8 @@ impl GroupWriter {
             }
         }
 
-        // The next run must not forget what a stage needs before it declares that stage.
+        // A stage that is not stored never causes `save_has_stages`, but can also return in the
+        // next run, which must not forget what that stage needs.
         for partition in &snapshot.partitions {
             self.row.has_stages |= partition.checkpoint.withheld.has_stages();
         }
