@@ -210,6 +210,10 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         group.build(RestoredGroup::default())
     }
 
+    /// Learns that the topic has accepted a group that [`open_group`](Self::open_group) has
+    /// returned. The caller holds the lock of the topic's groups.
+    fn group_added(&self, _group: &GroupState) {}
+
     /// Erases the stored state of deleted groups. Dropping the operation does not cancel that.
     /// Each stage in the slice comes after its upstream groups.
     fn erase_groups<'a>(&'a self, _groups: &[Arc<GroupState>], _: Waits<'a>) -> Operation<'a, ()> {
@@ -345,6 +349,10 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
 /// The broker's side of a topic, for a backend that works in the background.
 pub(crate) trait TopicHost: Send + Sync {
     fn groups(&self) -> Vec<Arc<GroupState>>;
+
+    /// Returns `true` if a deleted group's state may still be stored. A request to erase it can
+    /// arrive after another call has done that, or after a later group has stored its own state.
+    fn must_erase(&self, group: &Arc<GroupState>) -> bool;
 
     /// Makes all later publishes fail, and wakes the members.
     fn seal(&self);

@@ -56,7 +56,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
         validate_name("group name", name)?;
 
-        declare_group(self.state(), name, self.settings_of_named(name, config)?)
+        let settings = || self.settings_of_named(name, config.clone());
+        declare_group(self.state(), name, settings)
     }
 
     /// Returns an existing group, with the settings that it was created with.
@@ -179,7 +180,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
         validate_name("subscription name", &name)?;
 
         let group = loop {
-            let (group, is_new) = state.find_or_create_group(&name, settings.clone())?;
+            let (group, is_new) = state.find_or_create_group(&name, || Ok(settings.clone()))?;
             if is_new {
                 break group;
             }
@@ -252,14 +253,21 @@ impl<T: Send + Sync + 'static> Topic<T> {
 pub(super) fn declare_group<T>(
     topic: &Arc<TopicState>,
     name: &str,
-    settings: GroupSettings,
+    settings: impl Fn() -> Result<GroupSettings, Error>,
 ) -> Result<Group<T>, Error> {
-    let (group, is_new) = topic.find_or_create_group(name, settings.clone())?;
-    if !is_new {
-        group.settings.check_redeclaration(&settings)?;
-    }
+    loop {
+        let (group, is_new) = topic.find_or_create_group(name, &settings)?;
+        if is_new {
+            return Ok(Group::new(topic.clone(), group));
+        }
 
-    Ok(Group::new(topic.clone(), group))
+        // If the group has just been deleted, `settings` no longer inherits from it, so a mismatch
+        // may be false. Try again in that case.
+        let checked = settings().and_then(|declared| group.settings.check_redeclaration(&declared));
+        if checked.is_ok() || topic.is_current(&group) {
+            return checked.map(|()| Group::new(topic.clone(), group));
+        }
+    }
 }
 
 pub(super) fn find_group<T>(topic: &Arc<TopicState>, name: &str) -> Result<Group<T>, Error> {

@@ -7,6 +7,8 @@
 //! 1. A stage is added after its upstream groups, and removed no later than they are. One pass over
 //!    a list of stages therefore finds everything that is downstream of a group.
 //! 2. A new group does not resume from stored state while that state is being erased.
+//! 3. A new group is not added if, during its creation, a group with its name was removed or began
+//!    to be erased. The stored state that it has read may be outdated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -15,6 +17,17 @@ use std::sync::{Arc, Weak};
 
 use crate::group::GroupState;
 use crate::types::error::Error;
+
+/// One attempt to create a group. It begins before the group's stored state is read.
+pub(super) struct CreationAttempt {
+    name: Box<str>,
+}
+
+/// A deleted group that needs no erasing once a later group with its name is stored.
+pub(super) struct Replacement {
+    earlier: Arc<GroupState>,
+    later: Arc<GroupState>,
+}
 
 #[derive(Default)]
 pub(super) struct GroupSet {
@@ -27,6 +40,8 @@ pub(super) struct GroupSet {
     erasing: Vec<Arc<GroupState>>,
     /// The deleted groups whose state stays stored, until a later group resumes from it.
     saved: BTreeMap<Arc<str>, Weak<GroupState>>,
+    /// The attempts to create a group that can still succeed.
+    creations: Vec<Weak<CreationAttempt>>,
     /// Whether new groups are refused.
     pub(super) is_sealed: bool,
 }
@@ -41,19 +56,48 @@ impl GroupSet {
         self.by_name.values().cloned().collect()
     }
 
-    fn contains(&self, group: &Arc<GroupState>) -> bool {
+    pub(super) fn contains(&self, group: &Arc<GroupState>) -> bool {
         self.by_name
             .get(&group.name)
             .is_some_and(|found| Arc::ptr_eq(found, group))
     }
 
-    /// Adds a group and returns it, or returns the group that already has its name.
-    pub(super) fn insert(&mut self, new: &Arc<GroupState>) -> Result<Arc<GroupState>, Error> {
+    pub(super) fn begin_creation(&mut self, name: &str) -> Arc<CreationAttempt> {
+        let attempt = Arc::new(CreationAttempt { name: name.into() });
+
+        self.creations.retain(|other| other.strong_count() > 0);
+        self.creations.push(Arc::downgrade(&attempt));
+        attempt
+    }
+
+    /// Returns `true` if a group with the same name has been removed, or has begun to be erased,
+    /// since `attempt` began.
+    pub(super) fn is_outdated(&self, attempt: &CreationAttempt) -> bool {
+        let mut current = self.creations.iter();
+
+        !current.any(|other| ptr::eq(other.as_ptr(), attempt))
+    }
+
+    /// Keeps the groups that are being created with this name from being added (invariant 3).
+    fn mark_outdated(&mut self, name: &str) {
+        self.creations.retain(|attempt| {
+            attempt
+                .upgrade()
+                .is_some_and(|attempt| &*attempt.name != name)
+        });
+    }
+
+    /// Adds a group. Returns `false` instead if its name is taken or `attempt` is outdated.
+    pub(super) fn insert(
+        &mut self,
+        new: &Arc<GroupState>,
+        attempt: &CreationAttempt,
+    ) -> Result<bool, Error> {
         if self.is_sealed {
             return Err(Error::Closed);
         }
-        if let Some(existing) = self.get(&new.name) {
-            return Ok(existing);
+        if self.by_name.contains_key(&new.name) || self.is_outdated(attempt) {
+            return Ok(false);
         }
 
         // An upstream group may have been deleted since the caller looked it up.
@@ -71,7 +115,7 @@ impl GroupSet {
         }
         self.by_name.insert(new.name.clone(), new.clone());
 
-        Ok(new.clone())
+        Ok(true)
     }
 
     /// Returns the groups that run after `group`, directly or not.
@@ -105,6 +149,10 @@ impl GroupSet {
             } else {
                 removed.extend(self.by_name.remove(&stage.name));
             }
+        }
+
+        for group in &removed {
+            self.mark_outdated(&group.name);
         }
 
         self.deleting.extend(removed.iter().rev().cloned());
@@ -143,6 +191,7 @@ impl GroupSet {
         if saved.is_some_and(|saved| saved.as_ptr() == Arc::as_ptr(group)) {
             self.saved.remove(&group.name);
             self.erasing.push(group.clone());
+            self.mark_outdated(&group.name);
         }
 
         let mut found = Vec::new();
@@ -159,27 +208,42 @@ impl GroupSet {
         found
     }
 
-    /// Returns the groups that must still be erased, and whose names now belong to `group` or to a
-    /// stored group downstream of it.
-    pub(super) fn erasing_replaced_by(&self, group: &GroupState) -> Vec<Arc<GroupState>> {
-        let mut stages = self.downstream_of(group);
-        stages.retain(|stage| stage.settings.is_stored());
+    /// Returns the groups in `erasing` that have the name of `group`, or of a stored group
+    /// downstream of it.
+    pub(super) fn replacements(&self, group: &Arc<GroupState>) -> Vec<Replacement> {
+        let mut groups = self.downstream_of(group);
+        groups.retain(|stage| stage.settings.is_stored());
+        groups.push(group.clone());
 
-        let mut replaced = Vec::new();
+        let mut replacements = Vec::new();
         for earlier in &self.erasing {
-            let is_same_group = ptr::eq(&**earlier, group);
-            let has_same_name =
-                earlier.name == group.name || stages.iter().any(|stage| stage.name == earlier.name);
-
-            if has_same_name && !is_same_group {
-                replaced.push(earlier.clone());
+            if let Some(later) = groups.iter().find(|later| later.name == earlier.name) {
+                replacements.push(Replacement {
+                    earlier: earlier.clone(),
+                    later: later.clone(),
+                });
             }
         }
-        replaced
+        replacements
+    }
+
+    /// Ends the erasing of the replaced groups. Call it after a flush that has begun after
+    /// [`replacements`](Self::replacements).
+    pub(super) fn end_replaced(&mut self, replacements: &[Replacement]) {
+        for Replacement { earlier, later } in replacements {
+            // The flush may not have stored a group that has been removed.
+            if self.contains(later) {
+                self.erasing.retain(|group| !Arc::ptr_eq(group, earlier));
+            }
+        }
     }
 
     pub(super) fn is_erasing(&self, name: &str) -> bool {
         self.erasing.iter().any(|group| &*group.name == name)
+    }
+
+    pub(super) fn must_erase(&self, group: &Arc<GroupState>) -> bool {
+        includes(&self.erasing, group)
     }
 
     pub(super) fn end_erasing(&mut self, erased: &[Arc<GroupState>]) {
@@ -193,4 +257,58 @@ fn includes(groups: &[Arc<GroupState>], group: &Arc<GroupState>) -> bool {
 
 pub(super) fn unknown_upstream(name: &str) -> Error {
     Error::invalid("after", format!("the topic has no group `{name}`"))
+}
+
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests {
+    use super::*;
+    use crate::{Broker, GroupConfig, TopicConfig};
+
+    /// Adds a new group with the name `g`.
+    fn add_group(groups: &mut GroupSet) -> Arc<GroupState> {
+        let broker = Broker::new();
+        let topic = broker.create_topic("t", TopicConfig::<u8>::new()).unwrap();
+        let group = topic.group("g", GroupConfig::latest()).unwrap();
+
+        let attempt = groups.begin_creation("g");
+        assert!(groups.insert(&group.inner, &attempt).unwrap());
+        group.inner.clone()
+    }
+
+    fn begin_deletion(groups: &mut GroupSet, group: &Arc<GroupState>) {
+        let removed = groups.remove(group);
+        groups.begin_erasing(group, &removed);
+    }
+
+    #[test]
+    fn removed_group_does_not_replace_a_later_one_that_is_being_erased() {
+        let mut groups = GroupSet::default();
+        let earlier = add_group(&mut groups);
+        groups.remove(&earlier);
+
+        let later = add_group(&mut groups);
+        begin_deletion(&mut groups, &later);
+
+        let replacements = groups.replacements(&earlier);
+        groups.end_replaced(&replacements);
+        assert!(groups.must_erase(&later));
+    }
+
+    #[test]
+    fn later_group_ends_the_erasing_unless_it_is_removed_during_the_flush() {
+        for is_removed in [false, true] {
+            let mut groups = GroupSet::default();
+            let earlier = add_group(&mut groups);
+            begin_deletion(&mut groups, &earlier);
+
+            let later = add_group(&mut groups);
+            let replacements = groups.replacements(&later);
+            if is_removed {
+                groups.remove(&later);
+            }
+
+            groups.end_replaced(&replacements);
+            assert_eq!(groups.must_erase(&earlier), is_removed);
+        }
+    }
 }

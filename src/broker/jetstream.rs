@@ -841,7 +841,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         // group in a task keeps two declarations from overlapping.
         let state = state.clone();
         let name = name.to_owned();
-        let declare = async move { declare_group(&state, &name, settings) };
+        let declare = async move { declare_group(&state, &name, || Ok(settings.clone())) };
 
         server.connection.tasks.run(waits, declare).await
     }

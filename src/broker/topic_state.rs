@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::context::Context;
 use super::delay::DelayQueue;
-use super::group_set::GroupSet;
+use super::group_set::{CreationAttempt, GroupSet};
 use super::publish::ErrorCode;
 use crate::backend::{NewGroup, TopicBackend, TopicHost};
 use crate::driver::current::current_members;
@@ -204,6 +204,13 @@ impl TopicState {
         self.groups.lock().get(name)
     }
 
+    /// Returns `true` if a declaration of this group's name would return it.
+    pub(super) fn is_current(&self, group: &Arc<GroupState>) -> bool {
+        let is_listed = self.groups.lock().contains(group);
+
+        is_listed && !group.has_ended()
+    }
+
     /// Returns the groups in name order.
     pub(super) fn groups(&self) -> Vec<Arc<GroupState>> {
         self.groups.lock().all()
@@ -231,22 +238,46 @@ impl TopicState {
     }
 
     /// Returns the group with this name, and `true` if this call created it.
+    ///
+    /// Each attempt calls `settings`, because its result can depend on what is stored.
     pub(super) fn find_or_create_group(
         self: &Arc<Self>,
         name: &str,
-        settings: GroupSettings,
+        settings: impl Fn() -> Result<GroupSettings, Error>,
     ) -> Result<(Arc<GroupState>, bool), Error> {
-        self.context.check_running()?;
+        loop {
+            let attempt = self.groups.lock().begin_creation(name);
+            let settings = settings()?;
+            self.context.check_running()?;
 
-        if let Some(existing) = self.find_group(name) {
-            if !existing.has_ended() {
-                return Ok((existing, false));
+            if let Some(existing) = self.find_group(name) {
+                if !existing.has_ended() {
+                    return Ok((existing, false));
+                }
+
+                // No member could join it, and its last handler may never return.
+                self.delete_group(&existing);
+                continue;
             }
 
-            // No member could join it, and its last handler may never return.
-            self.delete_group(&existing);
+            match self.try_create_group(name, settings, &attempt) {
+                Ok(Some(new)) => return Ok((new, true)),
+                Ok(None) => {}
+                // The error may come from reading stored state while it changed.
+                Err(_) if self.groups.lock().is_outdated(&attempt) => {}
+                Err(error) => return Err(error),
+            }
         }
+    }
 
+    /// Creates and adds a group. Returns `None` if another call has added one with its name first,
+    /// or if `attempt` has become outdated.
+    fn try_create_group(
+        self: &Arc<Self>,
+        name: &str,
+        settings: GroupSettings,
+        attempt: &CreationAttempt,
+    ) -> Result<Option<Arc<GroupState>>, Error> {
         // Creating a group calls the offset store and may drop payloads, so it holds no lock.
         let is_stored = self.backend.is_durable() && settings.is_stored();
         let resumes = is_stored && !self.groups.lock().is_erasing(name);
@@ -268,29 +299,40 @@ impl TopicState {
         };
 
         // Another thread may have created the group, or sealed the topic, in the meantime.
-        let listed = self.groups.lock().insert(&new);
-        let is_new = matches!(&listed, Ok(listed) if Arc::ptr_eq(listed, &new));
-        if is_new {
+        let added = self.add_group(&new, attempt);
+        let is_added = matches!(added, Ok(true));
+        if is_added {
             history.keep();
         }
 
         // Let the upstream groups forget again first, because a deletion can block in user code.
         drop(history);
-        if !is_new {
+        if !is_added {
             new.delete();
         }
         new.notify_storage();
 
-        let listed = listed.map_err(|error| self.explain_closed(error))?;
+        added.map_err(|error| self.explain_closed(error))?;
 
         // A crash must be counted on disk before a delivery can cause the next one. If this fails,
         // the group's members report the failure of the storage.
-        if is_stored && is_new && listed.is_recovering() {
+        if is_stored && is_added && new.is_recovering() {
             let waits = self.context.waits(Mode::Block);
             let _ = complete(self.backend.flush(waits));
         }
 
-        Ok((listed, is_new))
+        Ok(is_added.then_some(new))
+    }
+
+    /// [Inserts](GroupSet::insert) a group. The backend learns of it before it can be removed.
+    fn add_group(&self, new: &Arc<GroupState>, attempt: &CreationAttempt) -> Result<bool, Error> {
+        let mut groups = self.groups.lock();
+
+        let is_added = groups.insert(new, attempt)?;
+        if is_added {
+            self.backend.group_added(new);
+        }
+        Ok(is_added)
     }
 
     /// Deletes a group and everything downstream of it, and waits until their state is erased.
@@ -310,8 +352,9 @@ impl TopicState {
         let waits = self.context.waits(mode);
         let erased = self.backend.erase_groups(&erasing, waits).await;
 
-        // After a failure the groups stay in the list, so that a later call fails too.
-        if !matches!(erased, Err(Error::Storage(_))) {
+        // After an error the groups may still be stored, so they stay in the list. The writer then
+        // still erases them, and a later call waits or fails too.
+        if erased.is_ok() {
             self.groups.lock().end_erasing(&erasing);
         }
         erased
@@ -377,18 +420,18 @@ impl TopicState {
     }
 
     /// Blocks until the state of a group of a durable topic is on disk, if the group is stored.
-    fn save_group(&self, group: &GroupState) -> Result<(), Error> {
+    fn save_group(&self, group: &Arc<GroupState>) -> Result<(), Error> {
         if !group.settings.is_stored() {
             return Ok(());
         }
 
         // The deletion of an earlier group stays listed if its future was dropped. The state that
         // is now stored under its name replaces that one's, and later groups must resume from it.
-        let replaced = self.groups.lock().erasing_replaced_by(group);
+        let replacements = self.groups.lock().replacements(group);
 
         match complete(self.flush(self.context.waits(Mode::Block))) {
-            Ok(()) if !group.deleted.is_cancelled() => {
-                self.groups.lock().end_erasing(&replaced);
+            Ok(()) => {
+                self.groups.lock().end_replaced(&replacements);
                 Ok(())
             }
             // A close has stored the group, and a deleted topic has nothing to store.
@@ -542,6 +585,10 @@ fn seal_logs(topic: &TopicLogs) -> Vec<u64> {
 impl TopicHost for TopicState {
     fn groups(&self) -> Vec<Arc<GroupState>> {
         self.groups()
+    }
+
+    fn must_erase(&self, group: &Arc<GroupState>) -> bool {
+        self.groups.lock().must_erase(group)
     }
 
     fn seal(&self) {

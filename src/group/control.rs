@@ -93,10 +93,14 @@ impl GroupState {
         for upstream in self.settings.upstream.iter() {
             let first_known = upstream.cursor(partition).forgotten_end();
             if offset < first_known {
+                // A stored stage resumes at its offset, so only the first remedy helps it. It gets
+                // here if a crash or a salvage has lost state of its upstream group.
                 let reason = format!(
                     "group `{}` no longer knows which of the older records of {}/{partition} it \
-                     has processed; start the stage at `Latest`, and seek in that partition no \
-                     further back than offset {first_known}",
+                     has processed; if the stage needs them, seek that group back to offset \
+                     {offset}, which makes it process every record from there again; otherwise \
+                     start a new stage at `Latest`, and seek it in that partition no further back \
+                     than offset {first_known}",
                     upstream.name, self.topic.name
                 );
                 return Err(Error::invalid("after", reason));

@@ -10,7 +10,8 @@ use ringlog::durable::MemoryStore;
 use ringlog::executor::{Step, Task};
 use ringlog::time::Timestamp;
 use ringlog::{
-    Consumer, Failure, GroupConfig, Overflow, Position, StartAt, TopicConfig, preemption_point,
+    Consumer, Failure, GroupConfig, Order, Overflow, Position, StartAt, TopicConfig,
+    preemption_point,
 };
 
 use crate::fixture::{
@@ -320,6 +321,14 @@ fn deletion_of_upstream_group_against_last_transaction_before_a_crash() {
     });
 }
 
+/// Waits until another actor gives the idle writer work, and completes that work.
+fn flush_on_request(writer: &mut Task) {
+    while writer.poll(None) != Step::Progress {
+        loom::thread::yield_now();
+    }
+    run_until_idle(writer);
+}
+
 /// A wildcard subscription deletes its group without erasing it, and a new group resumes from that.
 /// The outcome is whether the stage is stored.
 #[test]
@@ -338,10 +347,7 @@ fn replacement_of_upstream_group_against_first_save_of_its_stage() {
         };
         let create_and_save = || {
             // The subscription waits for a flush before it deletes its group.
-            while writer.poll(None) != Step::Progress {
-                loom::thread::yield_now();
-            }
-            run_until_idle(&mut writer);
+            flush_on_request(&mut writer);
 
             let stage = fixture.topic.group("stage", stage_at_latest());
             run_until_idle(&mut writer);
@@ -352,6 +358,100 @@ fn replacement_of_upstream_group_against_first_save_of_its_stage() {
         let _flush = AsyncTask::pending(fixture.topic.flush_async());
         run_until_idle(&mut writer);
         resume_stage(&store)
+    });
+}
+
+/// A crash can keep a new stage but lose the upstream seek that made it possible. The outcome is
+/// whether that happens. If so, the error must advise a seek that lets the stage resume.
+#[test]
+fn seek_and_new_stage_against_last_transaction_before_a_crash() {
+    check(1, [false, true], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
+        let (upstream, mut consumer) = fixture.consumer("first");
+
+        // The first save makes the group forget, and the second stores the result.
+        reject_odd_records(&fixture, &mut writer, &mut consumer, 0);
+        for id in 4..6 {
+            fixture.publish(id);
+            run_until_idle(&mut writer);
+        }
+
+        // This gives the writer a reason for the last transaction.
+        fixture.publish(6);
+        let seek_and_create = || {
+            upstream.seek(0, StartAt::Earliest).unwrap();
+            let config = start_at(StartAt::Earliest).after(["first"]);
+            fixture.topic.group("stage", config).unwrap()
+        };
+        let _stage = race(|| writer.poll(None), seek_and_create).1;
+
+        uninterrupted(|| {
+            let (fixture, _writer) = Fixture::open(&store, Producers::Multi, capacity(4));
+            let upstream = fixture.group("first");
+            let Err(error) = fixture.topic.group("stage", stage_at_latest()) else {
+                return false;
+            };
+
+            let error = error.to_string();
+            assert!(
+                error.contains("seek that group back to offset 0,"),
+                "{error}"
+            );
+            upstream.seek(0, StartAt::Offset(0)).unwrap();
+            fixture.topic.group("stage", stage_at_latest()).unwrap();
+            true
+        })
+    });
+}
+
+/// The outcome is whether the new group resumes. It must have all of the earlier state or none.
+#[test]
+fn new_group_against_erasing_of_a_saved_group_with_its_name() {
+    check(1, [false, true], || {
+        let (fixture, _, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
+        let config = start_at(StartAt::Earliest);
+        let broker = &fixture.broker;
+        let wildcard = broker.group_matching("topic", "first", config, |_| Ok(()));
+        let wildcard = wildcard.unwrap();
+
+        let earlier = fixture.topic.find_group("first").unwrap();
+        let mut consumer = earlier.consumer("member").unwrap();
+        reject_odd_records(&fixture, &mut writer, &mut consumer, 0);
+        run_until_idle(&mut writer);
+        race(
+            || wildcard.stop().unwrap(),
+            || flush_on_request(&mut writer),
+        );
+
+        let mut deletion = AsyncTask::new(earlier.delete_async());
+        let erase = || {
+            deletion.run();
+            writer.poll(None);
+        };
+        let group = race(erase, || fixture.group("first")).1;
+
+        uninterrupted(|| {
+            run_until_idle(&mut writer);
+            let has_resumed = group.lag().unwrap() == 0;
+            let expected = if has_resumed { 2 } else { 0 };
+            assert_eq!(group.dead_letters().unwrap().len(), expected);
+            has_resumed
+        })
+    });
+}
+
+/// The outcome is whether the declaration returns the deleted group. It must not fail, although it
+/// inherits another order once the group is gone.
+#[test]
+fn second_declaration_against_deletion() {
+    check(2, [false, true], || {
+        let (fixture, _, _writer) = Fixture::durable(Producers::Multi, capacity(4));
+        let shared = start_at(StartAt::Earliest).order(Order::Shared);
+        let earlier = fixture.topic.group("first", shared).unwrap();
+
+        let mut deletion = AsyncTask::new(earlier.delete_async());
+        let group = race(|| deletion.run(), || fixture.group("first")).1;
+        group.consumer("member").is_err()
     });
 }
 

@@ -231,6 +231,10 @@ impl TopicBackend for StoredTopic {
         Ok(group)
     }
 
+    fn group_added(&self, group: &GroupState) {
+        self.mark_crash_counted(group);
+    }
+
     fn redrive<'a>(
         &'a self,
         group: &'a Arc<GroupState>,

@@ -20,7 +20,7 @@ use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewGroup, NewTopic, TopicHost};
 use crate::delivery::recovery::Crashes;
-use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
+use crate::group::{GroupState, RestoredGroup, StoredSettings, TopicLogs};
 use crate::log::{Epochs, ExternalLog, Weigher};
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
@@ -260,7 +260,7 @@ impl StoredTopic {
         // save. A group that is declared a second time does not.
         let store = &*self.storage.store;
         let has_crashed =
-            store.was_left_open() && self.recovered_groups.lock().insert(group.name.clone());
+            store.was_left_open() && !self.recovered_groups.lock().contains(&group.name);
 
         let prefix = Key::group(self.row.log_id, &group.name).field(GroupField::Crashes);
         let mut partitions = Vec::new();
@@ -274,5 +274,12 @@ impl StoredTopic {
             }
         }
         Ok(partitions)
+    }
+
+    /// Keeps later groups with this name from counting the last process's crash again.
+    pub(super) fn mark_crash_counted(&self, group: &GroupState) {
+        if self.storage.store.was_left_open() && group.settings.is_stored() {
+            self.recovered_groups.lock().insert(group.name.clone());
+        }
     }
 }

@@ -193,13 +193,18 @@ impl TopicWriter {
         self.groups.contains_key(name)
     }
 
-    /// Returns `true` if the rows of a deleted group have been replaced by those of a later one.
-    pub(super) fn is_replaced(&self, deleted: &GroupState) -> bool {
+    /// Returns `true` if the rows under a deleted group's name may still be its own.
+    pub(super) fn has_rows_of(&self, deleted: &Arc<GroupState>) -> bool {
         let groups = self.stored_groups();
         let later = groups.iter().find(|group| group.name == deleted.name);
         let writer = later.and_then(|later| self.writer_of(later));
+        if writer.is_some_and(|writer| !writer.is_new()) {
+            return false;
+        }
 
-        writer.is_some_and(|writer| !writer.is_new())
+        // Ask the host last. A later group that stops ends the erasing before it leaves the list,
+        // so one of the two checks sees that it has replaced the rows.
+        self.host.must_erase(deleted)
     }
 
     /// Forgets what is stored for a group. If a new group already has its name, the writer then

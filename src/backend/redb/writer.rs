@@ -379,14 +379,14 @@ impl Writer {
         }
     }
 
-    fn erase_group(&mut self, group: &GroupState, changes: &mut Vec<Change>) {
+    fn erase_group(&mut self, group: &Arc<GroupState>, changes: &mut Vec<Change>) {
         let log_id = group.topic.log_id;
         let Some(topic) = self.topics.iter_mut().find(|t| t.row.log_id == log_id) else {
             return;
         };
 
-        // The later group could not write its dead letters again, because they leave its memory.
-        if topic.is_replaced(group) {
+        // A later group could not write its dead letters again, because they leave its memory.
+        if !topic.has_rows_of(group) {
             return;
         }
         topic.forget_group(&group.name);

@@ -213,7 +213,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// On a durable topic, a group that has never had a stage remembers only its last 512 to 1,024
     /// ranges of dead-lettered offsets in each partition. A stage that is added later cannot start
     /// or seek before those ranges, even with `Earliest`. The error, `InvalidConfig`, has the first
-    /// offset that the stage can read.
+    /// offset that the stage can read. To read older records, first seek the upstream group back,
+    /// which makes it process them again. A stored stage can get the same error if a crash or a
+    /// salvage has lost state of its upstream group. The same seek lets it resume.
     ///
     /// A stage that is added to a topic in use starts like any other group: `Latest` omits the
     /// upstream groups' backlog. To give it that backlog, [`seek`](crate::Group::seek) once in each

@@ -109,7 +109,7 @@ impl Wildcard {
     /// Returns `None` if the topic has been deleted or the subscription has stopped.
     fn create_group(&self, entry: &Entry) -> Result<Option<Arc<GroupState>>, Error> {
         let topic = &entry.state;
-        let settings = self.factory.settings(entry, &self.shared.name)?;
+        let settings = || self.factory.settings(entry, &self.shared.name);
 
         let (group, is_new) = match topic.find_or_create_group(&self.shared.name, settings) {
             // Unless the broker is closing, only this topic is gone, which is no error.

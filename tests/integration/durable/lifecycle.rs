@@ -1,15 +1,17 @@
 //! Creating, deleting and closing, also concurrently.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 
 use futures::FutureExt;
 use ringlog::durable::{Codec, CodecError, MessagePack};
 use ringlog::stats::PartitionStatus;
+use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Overflow, Receipt, RecvError, SettleError, StartAt, Topic,
-    TopicConfig,
+    Broker, Error, Failure, Group, GroupConfig, Order, Overflow, Receipt, RecvError, SettleError,
+    StartAt, Topic, TopicConfig,
 };
 
 use super::failures::{Checked, accept};
@@ -415,6 +417,143 @@ fn delete_erases_a_stopped_wildcard_group_unless_it_has_a_successor() -> TestRes
         let lag = topic.group("g", GroupConfig::earliest())?.lag().unwrap();
         assert_eq!(lag, if has_successor { 0 } else { 3 });
     }
+    Ok(())
+}
+
+/// Calls a function once: when it is woken as a waker, or read as an empty offset store.
+///
+/// A new group loads its offsets after it has read its stored state, and before the topic lists it.
+struct CallOnce(Mutex<Option<Box<dyn FnOnce() + Send>>>);
+
+impl CallOnce {
+    fn new(action: impl FnOnce() + Send + 'static) -> Self {
+        Self(Mutex::new(Some(Box::new(action))))
+    }
+
+    fn call(&self) {
+        let action = self.0.lock().unwrap().take();
+        if let Some(action) = action {
+            action();
+        }
+    }
+}
+
+impl Wake for CallOnce {
+    fn wake(self: Arc<Self>) {
+        self.call();
+    }
+}
+
+impl OffsetStore for CallOnce {
+    fn load(&self, _: &OffsetKey) -> Result<Option<StoredOffset>, StoreError> {
+        self.call();
+        Ok(None)
+    }
+
+    fn save(&self, _: &OffsetKey, _: StoredOffset) -> Result<(), StoreError> {
+        Ok(())
+    }
+}
+
+/// Creates the group `g`, and calls `action` after it has read its stored state.
+fn create_around(
+    topic: &Topic<u64>,
+    action: impl FnOnce() + Send + 'static,
+) -> Result<Group<u64>, Error> {
+    let config = GroupConfig::earliest().start(StartAt::Committed);
+
+    topic.group("g", config.offset_store(CallOnce::new(action)))
+}
+
+/// Stops a group `g` in shared order that has rejected the first record. Its state stays stored.
+fn stopped_group_with_a_dead_letter(broker: &Broker) -> Group<u64> {
+    let config = GroupConfig::<u64>::earliest().order(Order::Shared);
+    let wildcard = broker.group_matching("t", "g", config, |_| Ok(())).unwrap();
+    let group = broker.topic::<u64>("t").unwrap().find_group("g").unwrap();
+
+    let mut consumer = group.consumer("m").unwrap();
+    let batch = consumer.recv(1).unwrap();
+    batch.nack(Failure::reject("rejected")).unwrap();
+
+    wildcard.stop().unwrap();
+    group
+}
+
+#[test]
+fn new_group_does_not_resume_from_state_that_is_erased_during_its_creation() -> TestResult {
+    let broker = open(&SimulatedDisk::new(1));
+    let topic = broker.create_topic("t", config())?;
+    store(&topic, [0]);
+    let earlier = stopped_group_with_a_dead_letter(&broker);
+
+    let group = create_around(&topic, move || drop(earlier.delete().unwrap()))?;
+    topic.flush()?;
+
+    assert_eq!(group.stats().dead_letters, 0);
+    assert_eq!(broker.stored_topics()?[0].groups[0].order, Order::Partition);
+    Ok(())
+}
+
+#[test]
+fn new_group_resumes_from_state_that_is_saved_during_its_creation() -> TestResult {
+    let broker = Arc::new(open(&SimulatedDisk::new(1)));
+    let topic = broker.create_topic("t", config())?;
+    store(&topic, [0]);
+
+    let same_broker = broker.clone();
+    let save = move || drop(stopped_group_with_a_dead_letter(&same_broker));
+    let group = create_around(&topic, save)?;
+    topic.flush()?;
+
+    assert_eq!(group.dead_letters()?.len(), 1);
+    assert_eq!(broker.stored_topics()?[0].groups[0].order, Order::Shared);
+    Ok(())
+}
+
+#[test]
+fn deletion_spares_the_state_that_a_later_group_has_saved_meanwhile() -> TestResult {
+    let broker = Arc::new(open(&SimulatedDisk::new(1)));
+    let topic = broker.create_topic("t", config())?;
+    store(&topic, [0]);
+    let earlier = topic.group("g", GroupConfig::latest())?;
+
+    // The deletion wakes the consumer before it asks the storage to erase the group.
+    let same_broker = broker.clone();
+    let save = move || drop(stopped_group_with_a_dead_letter(&same_broker));
+    let waker = Waker::from(Arc::new(CallOnce::new(save)));
+
+    let mut consumer = earlier.consumer("m")?;
+    let mut receive = Box::pin(consumer.recv_async(1));
+    let poll = receive.poll_unpin(&mut Context::from_waker(&waker));
+    assert!(poll.is_pending());
+    earlier.delete()?;
+
+    let group = topic.group("g", GroupConfig::earliest())?;
+    assert_eq!(group.dead_letters()?.len(), 1);
+    Ok(())
+}
+
+#[test]
+fn deletion_on_the_storage_thread_erases_the_group_although_it_cannot_wait() -> TestResult {
+    let broker = open(&SimulatedDisk::new(1));
+    let other = broker.create_topic("other", config())?;
+    let group = other.group("g", GroupConfig::latest())?;
+
+    // The publisher encodes the record first, and the storage thread encodes it again.
+    let (calls, (sender, results)) = (AtomicU32::new(0), mpsc::channel());
+    let encode = move |_| {
+        if calls.fetch_add(1, Ordering::Relaxed) == 1 {
+            sender.send(group.delete().map(drop)).unwrap();
+        }
+        Ok(())
+    };
+    let topic = broker.create_topic("t", config().durable_with(Checked(encode, accept)))?;
+    topic.flush()?;
+    store(&topic, [0]);
+    assert!(matches!(results.try_recv(), Ok(Err(Error::TimedOut))));
+
+    topic.flush()?;
+    assert!(stored_groups(&broker)?.is_empty());
     Ok(())
 }
 

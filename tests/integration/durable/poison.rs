@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use ringlog::config::MemberConfig;
 use ringlog::durable::{Codec, CodecError};
 use ringlog::stats::Limit;
-use ringlog::store::MemoryOffsetStore;
+use ringlog::store::{MemoryOffsetStore, OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
     Consumer, Error, Failure, Group, GroupConfig, Order, Receipt, RetryPolicy, StartAt, Topic,
@@ -497,6 +497,36 @@ fn only_repeated_crashes_without_progress_start_a_search() -> TestResult {
     assert!(!process.is_searching());
 
     assert!(process.crash()?.is_searching());
+    Ok(())
+}
+
+struct UnavailableStore;
+
+impl OffsetStore for UnavailableStore {
+    fn load(&self, _: &OffsetKey) -> Result<Option<StoredOffset>, StoreError> {
+        Err("unavailable".into())
+    }
+
+    fn save(&self, _: &OffsetKey, _: StoredOffset) -> Result<(), StoreError> {
+        Err("unavailable".into())
+    }
+}
+
+#[test]
+fn crash_counts_although_the_first_declaration_after_it_fails() -> TestResult {
+    let process = Restarted::after_crashes(1)?;
+    let simulator = simulator_on(&process.disk.restart());
+    let topic = simulator.broker().create_topic("t", config())?;
+
+    let failing = GroupConfig::earliest().start(StartAt::Committed);
+    let failed = topic.group("a", failing.offset_store(UnavailableStore));
+    assert!(
+        matches!(failed, Err(Error::OffsetStore { .. })),
+        "{failed:?}"
+    );
+
+    let group = topic.group("a", GroupConfig::earliest())?;
+    assert_eq!(group.diagnose(0)?.limit, Some(Limit::CrashRecovery));
     Ok(())
 }
 

@@ -1,11 +1,18 @@
 //! What is restored after a restart.
+
+use std::fs;
+use std::path::Path;
+
 use ringlog::durable::RawBytes;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
     Broker, Error, Failure, Group, GroupConfig, StartAt, StorageErrorKind, Topic, TopicConfig,
 };
 
-use super::{config, crash, open, simulator_on, storage_kind, store, take};
+use super::{
+    DATA_FILE, config, crash, find_all, open, salvage_with_stale_rows, simulator_on, storage_kind,
+    store, take,
+};
 use crate::support::{CAPACITIES, TestResult, at, consume, dead_letter_ids, secs};
 
 // A-E1, B-E1
@@ -428,6 +435,72 @@ fn group_that_has_had_a_stage_forgets_no_dead_letter() -> TestResult {
 
     let received = consume(&mut topic.group("stage", stage)?.consumer("m")?);
     assert_eq!(received, Vec::from_iter((0..=LONG_HISTORY).step_by(2)));
+    Ok(())
+}
+
+#[test]
+fn group_that_has_had_an_ephemeral_stage_forgets_no_dead_letter() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let stage = GroupConfig::earliest().after(["risk"]).ephemeral();
+
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config())?;
+    topic.group("risk", GroupConfig::earliest())?;
+    let _stage = topic.group("stage", stage.clone())?;
+    topic.flush()?;
+
+    let broker = crash(broker, &mut disk);
+    let topic = broker.create_topic("t", config())?;
+    reject_odd_records(&topic, &topic.group("risk", GroupConfig::earliest())?)?;
+
+    let received = consume(&mut topic.group("stage", stage)?.consumer("m")?);
+    assert_eq!(received, Vec::from_iter((0..=LONG_HISTORY).step_by(2)));
+    Ok(())
+}
+
+#[test]
+fn stored_stage_resumes_after_the_seek_that_the_error_advises() -> TestResult {
+    let directory = tempfile::tempdir().unwrap();
+    let data_file = directory.path().join(DATA_FILE);
+    let stage = GroupConfig::earliest().after(["risk"]);
+    let declare = |path: &Path| -> Result<_, Error> {
+        let broker = Broker::open(path)?;
+        let topic = broker.create_topic("t", config())?;
+        let risk = topic.group("risk", GroupConfig::earliest())?;
+        Ok((broker, topic, risk))
+    };
+
+    let (broker, ..) = declare(directory.path())?;
+    broker.close();
+    let without_stage = fs::read(&data_file).unwrap();
+
+    let (broker, topic, _) = declare(directory.path())?;
+    topic.group("stage", stage.clone())?;
+    broker.close();
+
+    // This is the end of the key of the row that says that the group has a stage. With that row
+    // damaged, the salvage finds its earlier version.
+    let mut bytes = fs::read(&data_file).unwrap();
+    for start in find_all(&bytes, b"risk\0\0") {
+        bytes[start] ^= 1;
+    }
+    fs::write(&data_file, bytes).unwrap();
+    let (salvaged, _) = salvage_with_stale_rows(directory.path(), &without_stage);
+
+    let (_broker, topic, risk) = declare(salvaged.path())?;
+    reject_odd_records(&topic, &risk)?;
+    let error = topic.group("stage", stage.clone()).unwrap_err().to_string();
+    assert!(
+        error.contains("seek that group back to offset 0,"),
+        "{error}"
+    );
+
+    risk.seek(0, StartAt::Offset(0))?;
+    let stage = topic.group("stage", stage)?;
+
+    let all = Vec::from_iter(0..=LONG_HISTORY);
+    assert_eq!(take(&mut risk.consumer("m")?, all.len()), all);
+    assert_eq!(take(&mut stage.consumer("m")?, all.len()), all);
     Ok(())
 }
 
