@@ -445,9 +445,14 @@ fn new_group_against_erasing_of_a_saved_group_with_its_name() {
 #[test]
 fn second_declaration_against_deletion() {
     check(2, [false, true], || {
-        let (fixture, _, _writer) = Fixture::durable(Producers::Multi, capacity(4));
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
         let shared = start_at(StartAt::Earliest).order(Order::Shared);
-        let earlier = fixture.topic.group("first", shared).unwrap();
+        let _stored = fixture.topic.group("first", shared).unwrap();
+        run_until_idle(&mut writer);
+
+        // After a restart, the group inherits its order.
+        let (fixture, _writer) = Fixture::open(&store, Producers::Multi, capacity(4));
+        let earlier = fixture.group("first");
 
         let mut deletion = AsyncTask::new(earlier.delete_async());
         let group = race(|| deletion.run(), || fixture.group("first")).1;
