@@ -34,9 +34,11 @@ pub(super) struct GroupSet {
     by_name: BTreeMap<Arc<str>, Arc<GroupState>>,
     /// The groups that have upstream groups.
     stages: Vec<Arc<GroupState>>,
+    /// The names of the groups that are being saved before their removal. They get no new stages.
+    saving: BTreeSet<Arc<str>>,
     /// The removed groups whose deletion has not finished, each before its upstream groups.
     deleting: Vec<Arc<GroupState>>,
-    /// The deleted groups whose state may still be stored.
+    /// The deleted groups whose erasing has not finished, including those that were never stored.
     erasing: Vec<Arc<GroupState>>,
     /// The deleted groups whose state stays stored, until a later group resumes from it.
     saved: BTreeMap<Arc<str>, Weak<GroupState>>,
@@ -100,9 +102,9 @@ impl GroupSet {
             return Ok(false);
         }
 
-        // An upstream group may have been deleted since the caller looked it up.
+        // An upstream group may have been deleted, or begun its last save, since it was looked up.
         for upstream in &new.settings.upstream {
-            if !self.contains(upstream) {
+            if !self.contains(upstream) || self.saving.contains(&upstream.name) {
                 return Err(unknown_upstream(&upstream.name));
             }
         }
@@ -134,6 +136,20 @@ impl GroupSet {
         found
     }
 
+    /// Returns the groups downstream of `group`. From now on, neither they nor `group` get new
+    /// stages, because the last save would miss those. The caller must then remove `group`.
+    pub(super) fn begin_saving(&mut self, group: &Arc<GroupState>) -> Vec<Arc<GroupState>> {
+        if !self.contains(group) {
+            return Vec::new();
+        }
+
+        let stages = self.downstream_of(group);
+        for other in stages.iter().chain([group]) {
+            self.saving.insert(other.name.clone());
+        }
+        stages
+    }
+
     /// Removes a group and everything downstream of it, and returns them. The caller must delete
     /// them, and then pass them to [`end_deleting`](Self::end_deleting).
     pub(super) fn remove(&mut self, group: &Arc<GroupState>) -> Vec<Arc<GroupState>> {
@@ -152,6 +168,7 @@ impl GroupSet {
         }
 
         for group in &removed {
+            self.saving.remove(&group.name);
             self.mark_outdated(&group.name);
         }
 
@@ -176,7 +193,8 @@ impl GroupSet {
         }
     }
 
-    /// Returns those of `group` and the groups downstream of it whose state must be erased.
+    /// Returns those of `group` and the groups downstream of it whose state must be erased, each
+    /// after its upstream groups.
     ///
     /// `removed` has the groups that the caller has just removed. The result also has those that
     /// another call has removed, because the caller must wait for them all the same.
@@ -194,17 +212,11 @@ impl GroupSet {
             self.mark_outdated(&group.name);
         }
 
-        let mut found = Vec::new();
-        for other in &self.erasing {
-            let is_downstream = other
-                .settings
-                .upstream
-                .iter()
-                .any(|up| includes(&found, up));
-            if is_downstream || Arc::ptr_eq(other, group) {
-                found.push(other.clone());
-            }
-        }
+        let mut found = self.erasing.clone();
+        found.retain(|other| is_at_or_downstream_of(other, group));
+
+        // The deletion of a stage may have begun before that of its upstream group.
+        found.sort_by_key(|other| other.cursor(0).depth());
         found
     }
 
@@ -238,8 +250,11 @@ impl GroupSet {
         }
     }
 
+    /// Returns `true` if the state that is stored under this name is being erased.
     pub(super) fn is_erasing(&self, name: &str) -> bool {
-        self.erasing.iter().any(|group| &*group.name == name)
+        let mut erasing = self.erasing.iter();
+
+        erasing.any(|group| &*group.name == name && group.settings.is_stored())
     }
 
     pub(super) fn must_erase(&self, group: &Arc<GroupState>) -> bool {
@@ -255,12 +270,30 @@ fn includes(groups: &[Arc<GroupState>], group: &Arc<GroupState>) -> bool {
     groups.iter().any(|other| Arc::ptr_eq(other, group))
 }
 
+/// Returns `true` if `group` is `ancestor` or runs after it, even through removed groups.
+fn is_at_or_downstream_of(group: &Arc<GroupState>, ancestor: &Arc<GroupState>) -> bool {
+    let mut pending = vec![group];
+    let mut visited = BTreeSet::new();
+
+    while let Some(next) = pending.pop() {
+        if Arc::ptr_eq(next, ancestor) {
+            return true;
+        }
+        if visited.insert(Arc::as_ptr(next)) {
+            pending.extend(&next.settings.upstream);
+        }
+    }
+    false
+}
+
 pub(super) fn unknown_upstream(name: &str) -> Error {
     Error::invalid("after", format!("the topic has no group `{name}`"))
 }
 
 #[cfg(all(test, not(ringlog_loom)))]
 mod tests {
+    use std::slice;
+
     use super::*;
     use crate::{Broker, GroupConfig, TopicConfig};
 
@@ -292,6 +325,23 @@ mod tests {
         let replacements = groups.replacements(&earlier);
         groups.end_replaced(&replacements);
         assert!(groups.must_erase(&later));
+    }
+
+    #[test]
+    fn stage_follows_its_upstream_group_although_its_deletion_began_first() {
+        let broker = Broker::new();
+        let topic = broker.create_topic("t", TopicConfig::<u8>::new()).unwrap();
+        let upstream = topic.group("g", GroupConfig::latest()).unwrap();
+        let stage = topic
+            .group("s", GroupConfig::latest().after(["g"]))
+            .unwrap();
+
+        let mut groups = GroupSet::default();
+        groups.begin_erasing(&stage.inner, slice::from_ref(&stage.inner));
+        let erasing = groups.begin_erasing(&upstream.inner, slice::from_ref(&upstream.inner));
+
+        let names = Vec::from_iter(erasing.iter().map(|group| &*group.name));
+        assert_eq!(names, ["g", "s"]);
     }
 
     #[test]

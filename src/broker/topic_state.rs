@@ -382,9 +382,11 @@ impl TopicState {
             return Ok(());
         }
 
+        let stages = self.groups.lock().begin_saving(group);
+
         // A later group resumes from this save, so it would undo any later ack or other change.
         if !group.deleted.is_cancelled() {
-            for other in self.downstream_of(group).iter().chain([group]) {
+            for other in stages.iter().chain([group]) {
                 if other.settings.is_stored() {
                     other.end_delivery();
                 }
@@ -405,7 +407,7 @@ impl TopicState {
     /// Erases those that were not stored before, because a corrected declaration would inherit
     /// their starts and their settings.
     pub(super) fn abandon_group(&self, group: &Arc<GroupState>) {
-        let stages = self.downstream_of(group);
+        let stages = self.groups.lock().begin_saving(group);
 
         // Some of the stages may have been stored before. Deleting them first keeps them from being
         // erased with an upstream group. The caller already has an error to report.

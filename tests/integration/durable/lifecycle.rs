@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use ringlog::durable::{Codec, CodecError, MessagePack};
 use ringlog::stats::PartitionStatus;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
@@ -16,7 +17,7 @@ use ringlog::{
 
 use super::failures::{Checked, accept};
 use super::{config, crash, open, simulator, simulator_on, store};
-use crate::support::{TestResult, at, consume, each_order, secs};
+use crate::support::{TestResult, at, consume, each_order, invalid_field, secs};
 
 /// A payload or a codec whose destructor calls a function.
 struct OnDrop(Mutex<Option<Box<dyn FnOnce() + Send>>>);
@@ -455,6 +456,20 @@ impl OffsetStore for CallOnce {
     }
 }
 
+/// Returns the pending receive of a new member of `group`, whose waker calls `action`.
+fn call_when_woken(
+    group: &Group<u64>,
+    action: impl FnOnce() + Send + 'static,
+) -> BoxFuture<'static, ()> {
+    let waker = Waker::from(Arc::new(CallOnce::new(action)));
+    let mut consumer = group.consumer("m").unwrap();
+    let mut receive = async move { _ = consumer.recv_async(1).await }.boxed();
+
+    let poll = receive.poll_unpin(&mut Context::from_waker(&waker));
+    assert!(poll.is_pending());
+    receive
+}
+
 /// Creates the group `g`, and calls `action` after it has read its stored state.
 fn create_around(
     topic: &Topic<u64>,
@@ -520,13 +535,69 @@ fn deletion_spares_the_state_that_a_later_group_has_saved_meanwhile() -> TestRes
     // The deletion wakes the consumer before it asks the storage to erase the group.
     let same_broker = broker.clone();
     let save = move || drop(stopped_group_with_a_dead_letter(&same_broker));
-    let waker = Waker::from(Arc::new(CallOnce::new(save)));
-
-    let mut consumer = earlier.consumer("m")?;
-    let mut receive = Box::pin(consumer.recv_async(1));
-    let poll = receive.poll_unpin(&mut Context::from_waker(&waker));
-    assert!(poll.is_pending());
+    let _receive = call_when_woken(&earlier, save);
     earlier.delete()?;
+
+    let group = topic.group("g", GroupConfig::earliest())?;
+    assert_eq!(group.dead_letters()?.len(), 1);
+    Ok(())
+}
+
+#[test]
+fn second_deletion_erases_the_stages_of_a_group_that_has_been_replaced() -> TestResult {
+    let broker = Arc::new(open(&SimulatedDisk::new(1)));
+    let topic = broker.create_topic("t", config())?;
+    store(&topic, [0]);
+    let earlier = topic.group("g", GroupConfig::latest())?;
+    topic.group("stage", GroupConfig::latest().after(["g"]))?;
+    topic.flush()?;
+
+    let (sender, results) = mpsc::channel();
+    let same_group = earlier.clone();
+    let _receive = call_when_woken(&earlier, move || {
+        stopped_group_with_a_dead_letter(&broker);
+        same_group.delete().unwrap();
+        sender.send((stored_groups(&broker), broker)).unwrap();
+    });
+    earlier.delete()?;
+
+    let (stored, _broker) = results.try_recv().unwrap();
+    assert_eq!(stored?, ["t/g"]);
+    Ok(())
+}
+
+#[test]
+fn group_that_is_being_saved_and_deleted_gets_no_new_stage() -> TestResult {
+    let broker = open(&SimulatedDisk::new(1));
+    let topic = broker.create_topic("t", config())?;
+    let wildcard = broker.group_matching("t", "g", GroupConfig::<u64>::latest(), |_| Ok(()))?;
+    let stage = || GroupConfig::latest().after(["g"]);
+    let first = topic.group("first", stage())?;
+
+    // The stop has already chosen the groups to save when it wakes the first of them.
+    let (sender, results) = mpsc::channel();
+    let same_topic = topic.clone();
+    let declare = move || sender.send(same_topic.group("second", stage())).unwrap();
+    let _receive = call_when_woken(&first, declare);
+    wildcard.stop()?;
+    assert_eq!(invalid_field(results.try_recv().unwrap()), "after");
+
+    topic.group("g", GroupConfig::latest())?;
+    topic.group("second", stage())?;
+    Ok(())
+}
+
+#[test]
+fn deletion_of_an_ephemeral_group_spares_the_state_stored_under_its_name() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config())?;
+    store(&topic, [0]);
+    stopped_group_with_a_dead_letter(simulator.broker());
+
+    // This also deletes the stage, which counts as being erased until `upstream` has been.
+    let upstream = topic.group("upstream", GroupConfig::latest())?;
+    let _stage = topic.group("g", GroupConfig::latest().after(["upstream"]).ephemeral())?;
+    assert!(upstream.delete_async().now_or_never().is_none());
 
     let group = topic.group("g", GroupConfig::earliest())?;
     assert_eq!(group.dead_letters()?.len(), 1);
