@@ -450,6 +450,11 @@ impl Cursor {
         self.state.lock().progress.withheld.keep_for_stage();
     }
 
+    /// Returns `true` if a stage has run after the group in this process.
+    pub(crate) fn has_stages(&self) -> bool {
+        self.state.lock().progress.withheld.has_stages()
+    }
+
     /// Acquires up to `max` records on the fast path. The caller must have the permit.
     ///
     /// The result is an empty range at the next offset if nothing is published there, and `None` if

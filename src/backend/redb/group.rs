@@ -171,6 +171,11 @@ impl GroupWriter {
             }
         }
 
+        // A stage that is not stored changes nothing else.
+        if !self.row.has_stages && group.cursor(0).has_stages() {
+            return true;
+        }
+
         self.dead_letters.has_changed(&group.dead_letters)
     }
 

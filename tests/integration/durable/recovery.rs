@@ -440,16 +440,20 @@ fn group_that_has_had_a_stage_forgets_no_dead_letter() -> TestResult {
 
 #[test]
 fn group_that_has_had_an_ephemeral_stage_forgets_no_dead_letter() -> TestResult {
-    let mut disk = SimulatedDisk::new(1);
+    let disk = SimulatedDisk::new(1);
     let stage = GroupConfig::earliest().after(["risk"]).ephemeral();
 
-    let broker = open(&disk);
-    let topic = broker.create_topic("t", config())?;
+    let simulator = simulator_on(&disk);
+    let topic = simulator.broker().create_topic("t", config())?;
     topic.group("risk", GroupConfig::earliest())?;
+    topic.flush()?;
+    simulator.run_until_idle();
+
+    // The stage is the only change since the topic became idle.
     let _stage = topic.group("stage", stage.clone())?;
     topic.flush()?;
 
-    let broker = crash(broker, &mut disk);
+    let broker = open(&disk.restart());
     let topic = broker.create_topic("t", config())?;
     reject_odd_records(&topic, &topic.group("risk", GroupConfig::earliest())?)?;
 
