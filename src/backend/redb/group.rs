@@ -161,7 +161,12 @@ impl GroupWriter {
             if read(cursor.sequence()) != committed {
                 return true;
             }
-            if cursor.version().is_some_and(|current| current != version) {
+            let has_new_version = match cursor.version() {
+                Some(current) => current != version,
+                // A seek before the fast path can have led back to the same offset.
+                None => cursor.inspect(Progress::checkpoint).version.changes() != version.changes(),
+            };
+            if has_new_version {
                 return true;
             }
 

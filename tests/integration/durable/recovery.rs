@@ -463,6 +463,33 @@ fn group_that_has_had_an_ephemeral_stage_forgets_no_dead_letter() -> TestResult 
 }
 
 #[test]
+fn flush_stores_a_replay_that_has_ended_at_the_stored_offset() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let simulator = simulator_on(&disk);
+    let topic = simulator.broker().create_topic("t", config())?;
+    let risk = topic.group("risk", GroupConfig::earliest())?;
+    store(&topic, 0..3);
+
+    let mut consumer = risk.consumer("m")?;
+    consumer.recv(1)?.nack(Failure::reject("rejected"))?;
+    assert_eq!(consume(&mut consumer), [1, 2]);
+    topic.flush()?;
+    simulator.run_until_idle();
+
+    // The writer does not run until the group is back at its offset.
+    risk.seek(0, StartAt::Earliest)?;
+    assert_eq!(consume(&mut consumer), [0, 1, 2]);
+    topic.flush()?;
+
+    let broker = open(&disk.restart());
+    let topic = broker.create_topic("t", config())?;
+    topic.group("risk", GroupConfig::earliest())?;
+    let stage = topic.group("stage", GroupConfig::earliest().after(["risk"]))?;
+    assert_eq!(consume(&mut stage.consumer("m")?), [0, 1, 2]);
+    Ok(())
+}
+
+#[test]
 fn stored_stage_resumes_after_the_seek_that_the_error_advises() -> TestResult {
     let directory = tempfile::tempdir().unwrap();
     let data_file = directory.path().join(DATA_FILE);
