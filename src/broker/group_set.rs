@@ -239,8 +239,8 @@ impl GroupSet {
         replacements
     }
 
-    /// Ends the erasing of the replaced groups. Call it after a flush that has begun after
-    /// [`replacements`](Self::replacements).
+    /// Ends the erasing of the replaced groups. The caller first gets the
+    /// [`replacements`](Self::replacements), and then flushes.
     pub(super) fn end_replaced(&mut self, replacements: &[Replacement]) {
         for Replacement { earlier, later } in replacements {
             // The flush may not have stored a group that has been removed.

@@ -163,7 +163,8 @@ impl GroupWriter {
             }
             let has_new_version = match cursor.version() {
                 Some(current) => current != version,
-                // A seek before the fast path can have led back to the same offset.
+                // The cursor is on the fast path, but may have replayed up to the stored offset
+                // since the last save.
                 None => cursor.inspect(Progress::checkpoint).version.changes() != version.changes(),
             };
             if has_new_version {
@@ -176,7 +177,7 @@ impl GroupWriter {
             }
         }
 
-        // A stage that is not stored changes nothing else.
+        // The checks above do not notice a new stage that is not stored itself.
         if !self.row.has_stages && group.cursor(0).has_stages() {
             return true;
         }

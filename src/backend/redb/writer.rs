@@ -385,7 +385,8 @@ impl Writer {
             return;
         };
 
-        // A later group could not write its dead letters again, because they leave its memory.
+        // Keep the rows of a later group with this name. It could not write its dead letters again,
+        // because they leave its memory.
         if !topic.has_rows_of(group) {
             return;
         }
