@@ -38,7 +38,7 @@ pub(super) struct GroupSet {
     saving: BTreeSet<Arc<str>>,
     /// The removed groups whose deletion has not finished, each before its upstream groups.
     deleting: Vec<Arc<GroupState>>,
-    /// The deleted groups whose erasing has not finished, including those that were never stored.
+    /// The deleted groups whose stored state has not been erased yet.
     erasing: Vec<Arc<GroupState>>,
     /// The deleted groups whose state stays stored, until a later group resumes from it.
     saved: BTreeMap<Arc<str>, Weak<GroupState>>,
@@ -203,7 +203,8 @@ impl GroupSet {
         group: &Arc<GroupState>,
         removed: &[Arc<GroupState>],
     ) -> Vec<Arc<GroupState>> {
-        self.erasing.extend_from_slice(removed);
+        let stored = removed.iter().filter(|group| group.settings.is_stored());
+        self.erasing.extend(stored.cloned());
 
         let saved = self.saved.get(&group.name);
         if saved.is_some_and(|saved| saved.as_ptr() == Arc::as_ptr(group)) {
@@ -245,24 +246,22 @@ impl GroupSet {
         for Replacement { earlier, later } in replacements {
             // The flush may not have stored a group that has been removed.
             if self.contains(later) {
-                self.erasing.retain(|group| !Arc::ptr_eq(group, earlier));
+                self.end_erasing(earlier);
             }
         }
     }
 
     /// Returns `true` if the state that is stored under this name is being erased.
     pub(super) fn is_erasing(&self, name: &str) -> bool {
-        let mut erasing = self.erasing.iter();
-
-        erasing.any(|group| &*group.name == name && group.settings.is_stored())
+        self.erasing.iter().any(|group| &*group.name == name)
     }
 
     pub(super) fn must_erase(&self, group: &Arc<GroupState>) -> bool {
         includes(&self.erasing, group)
     }
 
-    pub(super) fn end_erasing(&mut self, erased: &[Arc<GroupState>]) {
-        self.erasing.retain(|group| !includes(erased, group));
+    pub(super) fn end_erasing(&mut self, erased: &Arc<GroupState>) {
+        self.erasing.retain(|group| !Arc::ptr_eq(group, erased));
     }
 }
 

@@ -255,7 +255,9 @@ impl TopicState {
                     return Ok((existing, false));
                 }
 
-                // No member could join it, and its last handler may never return.
+                // No member could join it, and its last handler may never return. It has nothing to
+                // save, because it is ephemeral and therefore has no stages.
+                debug_assert!(!existing.settings.is_stored());
                 self.delete_group(&existing);
                 continue;
             }
@@ -341,6 +343,11 @@ impl TopicState {
         group: &Arc<GroupState>,
         mode: Mode,
     ) -> Result<(), Error> {
+        if !self.backend.is_durable() {
+            self.delete_group(group);
+            return Ok(());
+        }
+
         let (removed, erasing) = {
             let mut groups = self.groups.lock();
             let removed = groups.remove(group);
@@ -349,15 +356,9 @@ impl TopicState {
         };
         self.finish_deletions(&removed);
 
+        // The backend ends the erasing, because this wait may fail or be cancelled before that.
         let waits = self.context.waits(mode);
-        let erased = self.backend.erase_groups(&erasing, waits).await;
-
-        // After an error the groups may still be stored, so they stay in the list. The writer then
-        // still erases them, and a later call waits or fails too.
-        if erased.is_ok() {
-            self.groups.lock().end_erasing(&erasing);
-        }
-        erased
+        self.backend.erase_groups(&erasing, waits).await
     }
 
     /// Deletes the groups that the caller has `removed`, and those that other calls are deleting.
@@ -427,8 +428,8 @@ impl TopicState {
             return Ok(());
         }
 
-        // The deletion of an earlier group stays listed if its future was dropped. The state that
-        // is now stored under its name replaces that one's, and later groups must resume from it.
+        // The deletion of an earlier group may not have reached the backend yet. The state that is
+        // now stored under its name replaces that one's, and later groups must resume from it.
         let replacements = self.groups.lock().replacements(group);
 
         match complete(self.flush(self.context.waits(Mode::Block))) {
@@ -591,6 +592,10 @@ impl TopicHost for TopicState {
 
     fn must_erase(&self, group: &Arc<GroupState>) -> bool {
         self.groups.lock().must_erase(group)
+    }
+
+    fn end_erasing(&self, group: &Arc<GroupState>) {
+        self.groups.lock().end_erasing(group);
     }
 
     fn seal(&self) {

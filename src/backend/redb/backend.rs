@@ -257,9 +257,8 @@ impl TopicBackend for StoredTopic {
         // Requests are completed in order, so it is enough to wait for the last one.
         let mut last = None;
         for group in groups.iter().rev() {
-            if group.settings.is_stored() {
-                last = Some(self.storage.erase_group(group.clone()));
-            }
+            debug_assert!(group.settings.is_stored());
+            last = Some(self.storage.erase_group(group.clone()));
         }
 
         match last {

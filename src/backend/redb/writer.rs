@@ -128,6 +128,7 @@ struct Writer {
 struct PendingCheckpoint {
     ticket: Ticket,
     removals: Vec<TopicRemoval>,
+    erased_groups: Vec<Arc<GroupState>>,
     /// Whether the writer stops once the checkpoint is saved.
     is_last: bool,
 }
@@ -298,6 +299,13 @@ impl Writer {
             return Ok(true);
         }
 
+        // This comes first, so that it has happened when the wait for any later request returns.
+        for group in checkpoint.erased_groups {
+            if let Some(topic) = self.topic_of(&group) {
+                topic.end_erasing(&group);
+            }
+        }
+
         self.storage
             .complete(checkpoint.ticket, checkpoint.removals);
         if checkpoint.is_last {
@@ -324,6 +332,7 @@ impl Writer {
         let mut checkpoint = PendingCheckpoint {
             ticket,
             removals: Vec::new(),
+            erased_groups: Vec::new(),
             is_last: false,
         };
 
@@ -334,7 +343,10 @@ impl Writer {
                     self.remove_topic(&removal, changes);
                     checkpoint.removals.push(removal);
                 }
-                Request::EraseGroup(group) => self.erase_group(&group, changes),
+                Request::EraseGroup(group) => {
+                    self.erase_group(&group, changes);
+                    checkpoint.erased_groups.push(group);
+                }
                 // Every checkpoint stores everything that has happened before it.
                 Request::Flush => {}
                 Request::Stop => checkpoint.is_last = true,
@@ -379,9 +391,15 @@ impl Writer {
         }
     }
 
-    fn erase_group(&mut self, group: &Arc<GroupState>, changes: &mut Vec<Change>) {
+    /// Returns the topic of a group, unless it has been removed.
+    fn topic_of(&mut self, group: &GroupState) -> Option<&mut TopicWriter> {
         let log_id = group.topic.log_id;
-        let Some(topic) = self.topics.iter_mut().find(|t| t.row.log_id == log_id) else {
+
+        self.topics.iter_mut().find(|t| t.row.log_id == log_id)
+    }
+
+    fn erase_group(&mut self, group: &Arc<GroupState>, changes: &mut Vec<Change>) {
+        let Some(topic) = self.topic_of(group) else {
             return;
         };
 
@@ -392,7 +410,7 @@ impl Writer {
         }
         topic.forget_group(&group.name);
 
-        let key = Key::group(log_id, &group.name);
+        let key = Key::group(group.topic.log_id, &group.name);
         changes.push(Change::Remove(key.prefixed()));
         changes.push(key.field(GroupField::Row).put(&None::<GroupRow>));
     }

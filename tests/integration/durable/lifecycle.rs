@@ -544,6 +544,32 @@ fn deletion_spares_the_state_that_a_later_group_has_saved_meanwhile() -> TestRes
 }
 
 #[test]
+fn deletion_spares_the_state_that_a_later_stage_has_saved_meanwhile() -> TestResult {
+    let broker = Arc::new(open(&SimulatedDisk::new(1)));
+    let topic = broker.create_topic("t", config())?;
+    store(&topic, [0]);
+    let earlier = topic.group("stage", GroupConfig::latest())?;
+    let stage = || GroupConfig::earliest().after(["g"]);
+
+    let (same_broker, same_topic) = (broker.clone(), topic.clone());
+    let _receive = call_when_woken(&earlier, move || {
+        let config = GroupConfig::<u64>::earliest();
+        let wildcard = same_broker.group_matching("t", "g", config, |_| Ok(()));
+        let later = same_topic.group("stage", stage()).unwrap();
+
+        for group in [same_topic.find_group("g").unwrap(), later] {
+            consume(&mut group.consumer("m").unwrap());
+        }
+        wildcard.unwrap().stop().unwrap();
+    });
+    earlier.delete()?;
+
+    topic.group("g", GroupConfig::earliest())?;
+    assert_eq!(topic.group("stage", stage())?.lag()?, 0);
+    Ok(())
+}
+
+#[test]
 fn second_deletion_erases_the_stages_of_a_group_that_has_been_replaced() -> TestResult {
     let broker = Arc::new(open(&SimulatedDisk::new(1)));
     let topic = broker.create_topic("t", config())?;
@@ -594,7 +620,7 @@ fn deletion_of_an_ephemeral_group_spares_the_state_stored_under_its_name() -> Te
     store(&topic, [0]);
     stopped_group_with_a_dead_letter(simulator.broker());
 
-    // This also deletes the stage, which counts as being erased until `upstream` has been.
+    // This also deletes the stage. The storage does not run, so the erasing has not finished.
     let upstream = topic.group("upstream", GroupConfig::latest())?;
     let _stage = topic.group("g", GroupConfig::latest().after(["upstream"]).ephemeral())?;
     assert!(upstream.delete_async().now_or_never().is_none());
@@ -604,27 +630,66 @@ fn deletion_of_an_ephemeral_group_spares_the_state_stored_under_its_name() -> Te
     Ok(())
 }
 
-#[test]
-fn deletion_on_the_storage_thread_erases_the_group_although_it_cannot_wait() -> TestResult {
-    let broker = open(&SimulatedDisk::new(1));
-    let other = broker.create_topic("other", config())?;
-    let group = other.group("g", GroupConfig::latest())?;
+/// Calls `action` from the codec of a new topic with this name, while the storage thread runs it.
+fn call_on_the_storage_thread(
+    broker: &Broker,
+    name: &str,
+    action: impl FnOnce() -> Result<(), Error> + Send + 'static,
+) -> Result<(), Error> {
+    let (sender, results) = mpsc::channel();
+    let action = CallOnce::new(move || sender.send(action()).unwrap());
 
     // The publisher encodes the record first, and the storage thread encodes it again.
-    let (calls, (sender, results)) = (AtomicU32::new(0), mpsc::channel());
+    let calls = AtomicU32::new(0);
     let encode = move |_| {
         if calls.fetch_add(1, Ordering::Relaxed) == 1 {
-            sender.send(group.delete().map(drop)).unwrap();
+            action.call();
         }
         Ok(())
     };
-    let topic = broker.create_topic("t", config().durable_with(Checked(encode, accept)))?;
-    topic.flush()?;
+
+    let config = config().durable_with(Checked(encode, accept));
+    let topic = broker.create_topic(name, config).unwrap();
+    topic.flush().unwrap();
     store(&topic, [0]);
-    assert!(matches!(results.try_recv(), Ok(Err(Error::TimedOut))));
+
+    results.try_recv().unwrap()
+}
+
+#[test]
+fn deletion_on_the_storage_thread_erases_the_group_although_it_cannot_wait() -> TestResult {
+    let broker = open(&SimulatedDisk::new(1));
+    let topic = broker.create_topic("t", config())?;
+    let group = topic.group("g", GroupConfig::latest())?;
+
+    let deleted = call_on_the_storage_thread(&broker, "other", move || group.delete().map(drop));
+    assert!(matches!(deleted, Err(Error::TimedOut)));
 
     topic.flush()?;
     assert!(stored_groups(&broker)?.is_empty());
+    Ok(())
+}
+
+#[test]
+fn group_resumes_after_a_deletion_and_a_stop_that_could_not_wait() -> TestResult {
+    let broker = open(&SimulatedDisk::new(1));
+    let topic = broker.create_topic("t", config())?;
+    store(&topic, [0]);
+
+    let first = topic.group("g", GroupConfig::latest())?;
+    let deleted = call_on_the_storage_thread(&broker, "a", move || first.delete().map(drop));
+    assert!(matches!(deleted, Err(Error::TimedOut)));
+
+    let wildcard = broker.group_matching("t", "g", GroupConfig::<u64>::earliest(), |_| Ok(()))?;
+    let mut consumer = topic.find_group("g")?.consumer("m")?;
+    consumer.recv(1)?.nack(Failure::reject("rejected"))?;
+    topic.flush()?;
+
+    let stopped = call_on_the_storage_thread(&broker, "b", move || wildcard.stop());
+    assert!(matches!(stopped, Err(Error::TimedOut)));
+
+    let third = topic.group("g", GroupConfig::earliest())?;
+    assert_eq!(third.dead_letters()?.len(), 1);
     Ok(())
 }
 
