@@ -215,8 +215,10 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     fn group_added(&self, _group: &GroupState) {}
 
     /// Erases the stored state of deleted groups. Dropping the operation does not cancel that.
-    /// Each stage in the slice comes after its upstream groups. The backend must then call
-    /// [`TopicHost::end_erasing`] for each group.
+    /// Each stage in the slice comes after its upstream groups.
+    ///
+    /// Only a [durable](Self::is_durable) backend gets this call, and only for stored groups. It
+    /// must call [`GroupState::end_erasing`] for each group that it has erased.
     fn erase_groups<'a>(&'a self, _groups: &[Arc<GroupState>], _: Waits<'a>) -> Operation<'a, ()> {
         ready(Ok(()))
     }
@@ -354,10 +356,6 @@ pub(crate) trait TopicHost: Send + Sync {
     /// Returns `true` if a deleted group's state may still be stored. A request to erase it can
     /// arrive after another call has done that, or after a later group has stored its own state.
     fn must_erase(&self, group: &Arc<GroupState>) -> bool;
-
-    /// Learns that a deleted group's state is no longer stored. From now on, a new group with its
-    /// name resumes from whatever a later group has stored.
-    fn end_erasing(&self, group: &Arc<GroupState>);
 
     /// Makes all later publishes fail, and wakes the members.
     fn seal(&self);

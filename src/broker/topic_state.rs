@@ -594,10 +594,6 @@ impl TopicHost for TopicState {
         self.groups.lock().must_erase(group)
     }
 
-    fn end_erasing(&self, group: &Arc<GroupState>) {
-        self.groups.lock().end_erasing(group);
-    }
-
     fn seal(&self) {
         self.seal();
     }
@@ -627,6 +623,10 @@ impl GroupList for TopicState {
     fn delete_group(&self, group: &Arc<GroupState>) {
         let removed = self.groups.lock().remove(group);
         self.finish_deletions(&removed);
+    }
+
+    fn end_erasing(&self, group: &Arc<GroupState>) {
+        self.groups.lock().end_erasing(group);
     }
 }
 

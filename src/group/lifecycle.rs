@@ -170,6 +170,13 @@ impl GroupState {
         }
     }
 
+    /// Tells the topic that the stored state of this deleted group has been erased.
+    pub(crate) fn end_erasing(self: &Arc<Self>) {
+        if let Some(list) = self.list.upgrade() {
+            list.end_erasing(self);
+        }
+    }
+
     /// Fences all deliveries and removes the gating sequences, without running user code. Returns
     /// the effects for each partition, or nothing if an earlier call has done this.
     fn detach_from_logs(&self) -> Vec<Effects> {

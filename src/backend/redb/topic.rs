@@ -207,11 +207,6 @@ impl TopicWriter {
         self.host.must_erase(deleted)
     }
 
-    /// Tells the broker that a request to erase a deleted group has been committed.
-    pub(super) fn end_erasing(&self, deleted: &Arc<GroupState>) {
-        self.host.end_erasing(deleted);
-    }
-
     /// Forgets what is stored for a group. If a new group already has its name, the writer then
     /// saves the whole state of that group again.
     pub(super) fn forget_group(&mut self, name: &str) {

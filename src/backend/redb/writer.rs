@@ -17,8 +17,8 @@
 //! 4. It encodes a [share](super::share) of each topic's new records, and applies retention.
 //! 5. It saves the checkpoint, if the records up to the ends that were read in the checkpoint's
 //!    first round are now stored or encoded. In any case, it saves the starts of new groups.
-//! 6. It commits and raises the high watermarks. If it has saved the checkpoint, it completes the
-//!    requests of step 1.
+//! 6. It commits and raises the high watermarks. If it has saved the checkpoint, it tells the
+//!    topics which groups it has erased, and then completes the requests of step 1.
 //!
 //! Only the topics that are [active](super::activity) take part, so an idle one costs little.
 //!
@@ -301,9 +301,7 @@ impl Writer {
 
         // This comes first, so that it has happened when the wait for any later request returns.
         for group in checkpoint.erased_groups {
-            if let Some(topic) = self.topic_of(&group) {
-                topic.end_erasing(&group);
-            }
+            group.end_erasing();
         }
 
         self.storage
@@ -391,15 +389,9 @@ impl Writer {
         }
     }
 
-    /// Returns the topic of a group, unless it has been removed.
-    fn topic_of(&mut self, group: &GroupState) -> Option<&mut TopicWriter> {
-        let log_id = group.topic.log_id;
-
-        self.topics.iter_mut().find(|t| t.row.log_id == log_id)
-    }
-
     fn erase_group(&mut self, group: &Arc<GroupState>, changes: &mut Vec<Change>) {
-        let Some(topic) = self.topic_of(group) else {
+        let log_id = group.topic.log_id;
+        let Some(topic) = self.topics.iter_mut().find(|t| t.row.log_id == log_id) else {
             return;
         };
 
@@ -410,7 +402,7 @@ impl Writer {
         }
         topic.forget_group(&group.name);
 
-        let key = Key::group(group.topic.log_id, &group.name);
+        let key = Key::group(log_id, &group.name);
         changes.push(Change::Remove(key.prefixed()));
         changes.push(key.field(GroupField::Row).put(&None::<GroupRow>));
     }

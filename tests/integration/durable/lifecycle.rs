@@ -630,6 +630,22 @@ fn deletion_of_an_ephemeral_group_spares_the_state_stored_under_its_name() -> Te
     Ok(())
 }
 
+#[test]
+fn deletion_of_a_stopped_group_finishes_although_its_topic_is_gone() -> TestResult {
+    let broker = open(&SimulatedDisk::new(1));
+    let topic = broker.create_topic("t", config())?;
+    store(&topic, [0]);
+    let group = stopped_group_with_a_dead_letter(&broker);
+
+    broker.delete_topic("t")?;
+    group.delete()?;
+
+    // This would fail if anything were left to erase.
+    broker.close();
+    group.delete()?;
+    Ok(())
+}
+
 /// Calls `action` from the codec of a new topic with this name, while the storage thread runs it.
 fn call_on_the_storage_thread(
     broker: &Broker,
