@@ -85,6 +85,7 @@ impl GroupState {
             paused: AtomicBool::new(false),
             shares_results: AtomicBool::new(false),
             is_detached: Mutex::new(false),
+            checkpoint_lock: Mutex::new(()),
             offset_saver: OffsetSaver::default(),
             awaited_topics: AwaitedTopics::default(),
             idle_members: IdleMembersMap::default(),

@@ -213,7 +213,8 @@ impl GroupState {
         };
 
         let details = self.describe_failure(record, cause, reader);
-        let copy = self.cursor(position.partition).retry_copy(record.offset);
+        let cursor = self.cursor(position.partition);
+        let copy = cursor.retry_copy(record.offset);
         let redriven = copy.as_ref().and_then(Redriven::of);
 
         let config = &self.settings.dead_letters;
@@ -224,16 +225,20 @@ impl GroupState {
         let dead_letter = deadlock::while_building(self, held, receiver, build);
 
         // The dead letter is stored in the critical section that commits the record, so a thread
-        // that sees the commit also finds the dead letter.
-        let (is_stored, discarded) = self.update(position.partition, |progress| {
+        // that sees the commit also finds the dead letter. The checkpoint lock makes a durable
+        // topic store the dead letter together with that commit.
+        let checkpoint_guard = self.checkpoint_lock.lock();
+        let ((is_stored, discarded), effects) = cursor.update(|progress| {
             if progress.dead_letter(record) {
                 (true, self.queue_dead_letter(dead_letter))
             } else {
                 (false, Some(dead_letter))
             }
         });
+        drop(checkpoint_guard);
 
-        // Dropping a payload runs user code, so it must happen outside the lock.
+        // The effects and a payload's destructor run user code, so they must be outside the locks.
+        self.apply(position.partition, effects);
         drop(discarded);
 
         if redriven.is_some() {

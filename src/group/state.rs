@@ -74,6 +74,9 @@ pub(crate) struct GroupState {
     /// Whether a deletion has fenced the windows and removed the gating sequences. It is locked
     /// before a window.
     pub(super) is_detached: Mutex<bool>,
+    /// Keeps a dead letter from being added while a durable topic's writer reads the windows and
+    /// then the dead letters. It is locked before a window.
+    pub(crate) checkpoint_lock: Mutex<()>,
     pub(super) offset_saver: OffsetSaver,
     pub(super) awaited_topics: AwaitedTopics,
     pub(super) idle_members: IdleMembersMap,

@@ -206,6 +206,31 @@ fn output_and_ack_against_transaction() {
     });
 }
 
+/// A second record starts the transaction. The outcome is the number of dead letters after a crash
+/// and the records that are delivered then. The rejected record must have a dead letter or be
+/// delivered again, but not both.
+#[test]
+fn dead_letter_against_last_transaction_before_a_crash() {
+    check(2, [(0, vec![0, 1]), (1, vec![1])], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(2));
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        run_until_idle(&mut writer);
+        let receipt = consumer.try_recv(1).unwrap().detach();
+        fixture.publish(1);
+
+        let reject = || receipt.nack(Failure::reject("rejected")).unwrap();
+        race(|| writer.poll(None), reject);
+
+        uninterrupted(|| {
+            let (fixture, _writer) = Fixture::open(&store, Producers::Multi, capacity(2));
+            let group = fixture.group("group");
+            let mut consumer = group.consumer("member").unwrap();
+            (group.stats().dead_letters, consume_all(&mut consumer))
+        })
+    });
+}
+
 /// Publishes four records from `first` on, and rejects the odd ones. That is enough for the next
 /// transaction to make a group without stages forget which of them it has processed.
 fn reject_odd_records(

@@ -189,16 +189,27 @@ impl GroupWriter {
     pub(super) fn snapshot(&self, group: &GroupState) -> Snapshot {
         let is_first = !self.has_saved_queues;
 
-        let mut partitions = Vec::new();
+        // The clock can be user code, so read it before locking.
+        let clock = group.log(0).read_clock();
+
+        // Without the lock, a dead letter could be stored although its record is stored as
+        // unsettled, and a crash would repeat that record (the writer's invariant 6).
+        let checkpoint_guard = group.checkpoint_lock.lock();
+        let mut taken = Vec::new();
         for partition in group.partitions() {
-            let snapshot = PartitionSnapshot::take(group, partition, is_first);
+            let cursor = group.cursor(partition);
+            taken.push(PartitionSnapshot::take(cursor, clock, is_first));
+        }
+        let dead_letters = self.dead_letters.snapshot(&group.dead_letters);
+        drop(checkpoint_guard);
+
+        let mut partitions = Vec::new();
+        for (partition, (snapshot, effects)) in (0..).zip(taken) {
+            group.apply(partition, effects);
 
             self.trim_withheld(group, partition, &snapshot.checkpoint.withheld);
             partitions.push(snapshot);
         }
-
-        // A dead letter is queued before its record is committed, so none of them is missed.
-        let dead_letters = self.dead_letters.snapshot(&group.dead_letters);
 
         Snapshot {
             partitions,

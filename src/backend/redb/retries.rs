@@ -18,6 +18,7 @@ use super::catalog::read_row;
 use super::format::{GroupField, Key, UnsettledRow, WaitingRow, corrupt, parse};
 use super::store::{Change, Store};
 use crate::delivery::checkpoint::{Checkpoint, Unsettled};
+use crate::delivery::cursor::{Cursor, Effects};
 use crate::delivery::progress::Progress;
 use crate::delivery::window::{LastError, Version, WaitingRecord};
 use crate::group::GroupState;
@@ -63,8 +64,9 @@ pub(super) struct PartitionSnapshot {
 impl PartitionSnapshot {
     /// Reads a partition. The first snapshot has the whole retry queue. A later one has only its
     /// changes, so the caller must have saved the previous one.
-    pub(super) fn take(group: &GroupState, partition: u32, is_first: bool) -> Self {
-        let clock = group.log(partition).read_clock();
+    ///
+    /// This runs no user code. The caller must apply the effects without holding a lock.
+    pub(super) fn take(cursor: &Cursor, clock: ClockReading, is_first: bool) -> (Self, Effects) {
         let read = |progress: &Progress, mut offsets: Vec<u64>| {
             let window = &progress.window;
             if is_first {
@@ -84,16 +86,17 @@ impl PartitionSnapshot {
         };
 
         // An update would force a healthy member off the fast path.
-        let unchanged = group.cursor(partition).inspect(|progress| {
+        let unchanged = cursor.inspect(|progress| {
             (!progress.window.has_unsaved()).then(|| read(progress, Vec::new()))
         });
 
-        unchanged.unwrap_or_else(|| {
-            group.update(partition, |progress| {
+        match unchanged {
+            Some(snapshot) => (snapshot, Effects::default()),
+            None => cursor.update(|progress| {
                 let unsaved = progress.window.take_unsaved();
                 read(progress, unsaved)
-            })
-        })
+            }),
+        }
     }
 
     /// Returns the state with which a group that has never been stored was created.

@@ -35,6 +35,8 @@
 //! 5. The transaction that saves a stage also stores that its upstream groups have a stage, and a
 //!    deletion erases the declared stages first. So after a crash, those groups
 //!    [forget](crate::delivery::withheld) nothing that the stage needs before it is declared.
+//! 6. A group adds no dead letter while step 2 reads its state. So the transaction that stores a
+//!    dead letter also stores that its record is settled.
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -119,8 +119,9 @@ impl Service {
             let committed = Vec::from_iter(stats.partitions.iter().map(|p| p.committed));
 
             // The list is read after the offsets, so it has every dead letter below them.
-            let dead_letters = group.dead_letters().unwrap();
-            let dead_letters = BTreeSet::from_iter(dead_letters.iter().map(|d| d.position()));
+            let listed = group.dead_letters().unwrap();
+            let dead_letters = BTreeSet::from_iter(listed.iter().map(|d| d.position()));
+            assert_eq!(dead_letters.len(), listed.len(), "duplicates: {listed:?}");
 
             self.topic.flush().unwrap();
             ledger.lock().unwrap().reconcile(&committed, &dead_letters);
