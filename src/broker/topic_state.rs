@@ -255,8 +255,8 @@ impl TopicState {
                     return Ok((existing, false));
                 }
 
-                // No member could join it, and its last handler may never return. It has nothing to
-                // save, because it is ephemeral and therefore has no stages.
+                // No member could join it, and its last handler may never return. Only an ephemeral
+                // group ends, and it has no stored state and no stages, so nothing needs saving.
                 debug_assert!(!existing.settings.is_stored());
                 self.delete_group(&existing);
                 continue;
@@ -356,7 +356,7 @@ impl TopicState {
         };
         self.finish_deletions(&removed);
 
-        // The backend ends the erasing, because this wait may fail or be cancelled before that.
+        // This wait can time out or be cancelled, so the backend calls `end_erasing` itself.
         let waits = self.context.waits(mode);
         self.backend.erase_groups(&erasing, waits).await
     }

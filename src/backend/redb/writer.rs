@@ -301,7 +301,8 @@ impl Writer {
             return Ok(true);
         }
 
-        // This comes first, so that it has happened when the wait for any later request returns.
+        // Do this before completing the requests. Once a deletion or a later flush has returned,
+        // the group must no longer count as being erased.
         for group in checkpoint.erased_groups {
             group.end_erasing();
         }
