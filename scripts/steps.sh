@@ -156,4 +156,15 @@ run_examples() {
 
 list_features() { sed -n '/^\[features]/,/^\[/s/^\([a-z0-9_-]*\) = .*/\1/p' Cargo.toml; }
 
+# Usage: lint_features TARGET_DIRECTORY FEATURE...
+# Checks the library with each of the features alone. An empty argument selects no feature.
+lint_features() {
+    local feature
+    for feature in "${@:2}"; do
+        echo "features: ${feature:-none}"
+        cargo clippy -p ringlog --lib --no-default-features --features "$feature" \
+            --target-dir "$1" -- -D warnings
+    done
+}
+
 slow_loom_models() { grep '^[^#]' loom-tests/slow-models.txt; }

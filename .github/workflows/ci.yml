@@ -48,7 +48,7 @@ jobs:
       matrix:
         steps:
           - format scripts dependencies clippy features docs public_api
-          - msrv unsupported aarch64
+          - msrv windows unsupported aarch64
           - loom miri
           - asan tsan fuzz
     runs-on: ubuntu-24.04
