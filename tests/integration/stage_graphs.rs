@@ -754,13 +754,13 @@ fn handler_that_fills_the_capacity_of_a_later_stage_would_deadlock() -> TestResu
     Ok(())
 }
 
-/// The graph has 2^30 paths, so neither a receive nor a close may follow each of them.
+/// The graph has 2^40 paths, so neither a receive nor a close may follow each of them.
 #[test]
 fn deep_graph_of_diamonds_receives_and_closes() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = keyed_topic(simulator.broker());
     let mut upstream = Vec::new();
-    for level in 0..30 {
+    for level in 0..40 {
         let names = vec![format!("left{level}"), format!("right{level}")];
         for name in &names {
             let config = GroupConfig::earliest()
