@@ -16,6 +16,11 @@ use crate::support::TestResult;
 
 /// Runs a test on another thread, and fails if it does not finish within `limit`.
 pub(crate) fn with_watchdog(limit: Duration, test: impl FnOnce() -> TestResult + Send + 'static) {
+    // Box the test, so that the code that spawns a thread is compiled only once.
+    run_with_watchdog(limit, Box::new(test));
+}
+
+fn run_with_watchdog(limit: Duration, test: Box<dyn FnOnce() -> TestResult + Send>) {
     let (sender, finished) = mpsc::channel();
     let thread = thread::spawn(move || sender.send(test()));
     match finished.recv_timeout(limit) {

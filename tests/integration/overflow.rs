@@ -139,7 +139,7 @@ impl Case<'_> {
     fn join_with(
         &self,
         group: &Group<u64>,
-        handler: impl Fn(Record<'_, u64>) -> Result<(), Failure> + Clone + Send + 'static,
+        handler: impl Fn(Record<'_, u64>) -> Result<(), Failure> + Send + Sync + 'static,
     ) -> Deliveries {
         let seen = Arc::<Mutex<Vec<_>>>::default();
         let log = seen.clone();

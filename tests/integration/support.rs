@@ -273,6 +273,8 @@ enum Runner {
     },
 }
 
+type DynHandler = dyn Fn(Record<'_, u64>) -> Result<(), Failure> + Send + Sync;
+
 /// A runner, or `None` after its member has left.
 type SharedRunner = Rc<RefCell<Option<Runner>>>;
 
@@ -350,7 +352,17 @@ impl Fixture {
         &self,
         group: &Group<u64>,
         member: impl Into<MemberConfig>,
-        handler: impl Fn(Record<'_, u64>) -> Result<(), Failure> + Clone + Send + 'static,
+        handler: impl Fn(Record<'_, u64>) -> Result<(), Failure> + Send + Sync + 'static,
+    ) -> Member {
+        // Erase the handler's type, so that each driver is compiled only once.
+        self.join_with_dyn(group, member.into(), Arc::new(handler))
+    }
+
+    fn join_with_dyn(
+        &self,
+        group: &Group<u64>,
+        member: MemberConfig,
+        handler: Arc<DynHandler>,
     ) -> Member {
         let calls = Arc::<Mutex<Vec<_>>>::default();
         let log = calls.clone();
