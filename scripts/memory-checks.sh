@@ -36,9 +36,9 @@ miri_on() {
 }
 
 # Usage: sanitize address|thread CARGO_ARGUMENT...
-# Runs tests of the ringlog-tests package under a sanitizer. The stable toolchain ships the
-# sanitizers' runtimes, and RUSTC_BOOTSTRAP unlocks the flags that enable them. For `thread`, call
-# `require_rust_source` first.
+# Runs tests of the ringlog-tests package under a sanitizer. The caller selects its features. The
+# stable toolchain ships the sanitizers' runtimes, and RUSTC_BOOTSTRAP unlocks the flags that enable
+# them. For `thread`, call `require_rust_source` first.
 sanitize() {
     local sanitizer=$1 options=(--target x86_64-unknown-linux-gnu)
     shift
@@ -50,8 +50,8 @@ sanitize() {
     fi
 
     RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Zsanitizer=$sanitizer TSAN_OPTIONS=halt_on_error=1 \
-        with_timeout 1800 cargo test --locked "${local_tests[@]}" "${options[@]}" \
-        --target-dir target/sanitizers "$@"
+        with_timeout 1800 cargo test --locked --package ringlog-tests --no-default-features \
+        "${options[@]}" --target-dir target/sanitizers "$@"
 }
 
 # Adds the source of the standard library to the default toolchain, from rustup or conda-forge.
@@ -78,17 +78,12 @@ require_cargo_fuzz() {
 # Usage: cargo_fuzz build|run ARGUMENT...
 cargo_fuzz() { cargo fuzz "$1" --sanitizer none --codegen-units 16 "${@:2}"; }
 
-# Usage: fuzz SECONDS [CARGO_FUZZ_OPTION...]
-# Runs each fuzz target for that long.
+# Usage: fuzz TARGET SECONDS [CARGO_FUZZ_OPTION...]
 fuzz() {
     require_cargo_fuzz
 
-    local target options
-    for target in reference_model decoders nats_entries; do
-        options=(-max_total_time="$1" -len_control=0 -timeout=60)
-        [ ! -f "fuzz/$target.dict" ] || options+=(-dict="fuzz/$target.dict")
+    local options=(-max_total_time="$2" -len_control=0 -timeout=60)
+    [ ! -f "fuzz/$1.dict" ] || options+=(-dict="fuzz/$1.dict")
 
-        cargo_fuzz run "${@:2}" "$target" -- \
-            "${options[@]}" -verbosity=0 -print_funcs=0 -print_final_stats=1
-    done
+    cargo_fuzz run "${@:3}" "$1" -- "${options[@]}" -verbosity=0 -print_funcs=0 -print_final_stats=1
 }

@@ -143,6 +143,10 @@ run_tests() {
     done
 }
 
+# Usage: run_ignored_model_tests COMMAND...
+# Runs the slow tests of the reference model with a `cargo test` command for the integration tests.
+run_ignored_model_tests() { run_tests reference_model:: "$@" -- --ignored; }
+
 # Usage: run_examples PROFILE
 # Runs every example except `cluster` and `service`, which need a server or a client.
 run_examples() {
@@ -155,16 +159,5 @@ run_examples() {
 }
 
 list_features() { sed -n '/^\[features]/,/^\[/s/^\([a-z0-9_-]*\) = .*/\1/p' Cargo.toml; }
-
-# Usage: lint_features TARGET_DIRECTORY FEATURE...
-# Checks the library with each of the features alone. An empty argument selects no feature.
-lint_features() {
-    local feature
-    for feature in "${@:2}"; do
-        echo "features: ${feature:-none}"
-        cargo clippy -p ringlog --lib --no-default-features --features "$feature" \
-            --target-dir "$1" -- -D warnings
-    done
-}
 
 slow_loom_models() { grep '^[^#]' loom-tests/slow-models.txt; }

@@ -1,7 +1,7 @@
 //! The integration tests that CI runs under the sanitizers.
 //!
-//! They are a binary of their own, because instrumenting all integration tests takes much longer
-//! than running these. `scripts/extended` runs the others too.
+//! They are a binary of their own, because instrumenting all integration tests and the storage code
+//! takes much longer than running these. `scripts/extended` runs the others too.
 
 #![allow(dead_code, reason = "the other integration tests use the rest")]
 
@@ -14,13 +14,6 @@ mod integration {
     pub(crate) mod support;
     pub(crate) mod tasks;
     mod threads;
-
-    mod durable {
-        mod history;
-        mod support;
-
-        use support::*;
-    }
 }
 
 use integration::{fixtures, support, tasks};

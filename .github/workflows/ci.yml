@@ -40,7 +40,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: rustup default "$RUST_VERSION"
-      - run: .ci/run tests pipeline default_features examples
+      - run: .ci/run tests pipeline model default_features examples
 
   checks:
     strategy:
@@ -48,7 +48,7 @@ jobs:
       matrix:
         steps:
           - format scripts dependencies clippy features docs public_api
-          - msrv windows unsupported aarch64
+          - msrv unsupported aarch64
           - loom miri
           - asan tsan fuzz
     runs-on: ubuntu-24.04

@@ -1,7 +1,8 @@
 //! Gives arbitrary bytes to the decoders of what a NATS server stores: the entries of the bucket, the
 //! metadata of streams, headers and dead letters.
 //!
-//! Run it with `cargo fuzz run -s none nats_entries -- -dict=fuzz/nats_entries.dict`.
+//! Run it with
+//! `cargo fuzz run -s none --features jetstream nats_entries -- -dict=fuzz/nats_entries.dict`.
 #![no_main]
 
 use std::alloc::System;

@@ -7,6 +7,10 @@
 //! scenarios can miss an event by chance, so those tests always use the same scenarios. Only
 //! `random_scenarios_match_model` reads `PROPTEST_RNG_SEED` and `PROPTEST_CASES`.
 //!
+//! The ignored tests search for the rare events of particular features, which takes long.
+//! `.ci/run model` runs them. A plain `cargo test` covers those features through
+//! `random_scenarios_match_model`.
+//!
 //! # Restrictions
 //!
 //! The model cannot predict all timing, so it has these restrictions:
@@ -388,6 +392,7 @@ fn key_order_matches_model() {
 const EXCLUSIONS: [Event; 3] = [Event::Filtered, Event::ConflatedInStage, Event::Withheld];
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn stage_graphs_match_model() {
     let mut runner = Runner::fixed();
 
@@ -411,6 +416,7 @@ fn stage_graphs_match_model() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn exclusions_with_delays_and_byte_limits_match_model() {
     let mut runner = Runner::fixed();
     let delays = [Event::Due, Event::DueWhileFull];
@@ -444,6 +450,7 @@ fn exclusions_with_delays_and_byte_limits_match_model() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn waiting_publishers_are_woken() {
     let mut runner = Runner::fixed();
     let all = combinations(|_| true);
@@ -460,6 +467,7 @@ fn waiting_publishers_are_woken() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn durable_topics_match_model() {
     let mut runner = Runner::fixed();
     let events = [
@@ -514,6 +522,7 @@ fn durable_topics_match_model() {
 const RETRY_ORDERS: [Order; 2] = [Order::Shared, Order::Key];
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn retry_queues_match_model() {
     let mut runner = Runner::fixed();
 
@@ -540,6 +549,7 @@ fn retry_queues_match_model() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn retry_queues_with_other_features_match_model() {
     use Event::*;
 
@@ -578,6 +588,7 @@ fn retry_queues_with_other_features_match_model() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn restarts_with_unsettled_records_match_model() {
     let mut runner = Runner::fixed();
     let in_order = |order| combinations(|other| other.order == order && other.policy.is_none());
@@ -616,6 +627,7 @@ fn restarts_with_unsettled_records_match_model() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn redrives_match_model() {
     use Event::*;
 
@@ -646,6 +658,7 @@ fn redrives_match_model() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn redrives_with_other_features_match_model() {
     use Event::*;
 
@@ -700,6 +713,7 @@ fn redrives_with_other_features_match_model() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn throttles_match_model() {
     let mut runner = Runner::fixed();
     let conditions = [FAILS, SMALL_WINDOW];
