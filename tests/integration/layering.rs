@@ -3,8 +3,12 @@
 mod scan;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use scan::{Library, Module, Target};
+
+/// Scanning the source is slow, so the tests share the result.
+static LIBRARY: LazyLock<Library> = LazyLock::new(Library::read);
 
 /// Every module may import these.
 const BASE: [&str; 4] = ["sync", "time", "types", "trace"];
@@ -109,12 +113,11 @@ fn assert_none(violations: BTreeSet<String>) {
 
 #[test]
 fn modules_import_only_their_lower_layers() {
-    let library = Library::read();
     let rank = |name: &str| LAYERS.iter().position(|(layer, _)| *layer == name);
 
     let mut violations = BTreeSet::new();
     let mut imports = 0;
-    for module in &library.modules {
+    for module in &LIBRARY.modules {
         // The crate root exports everything, `testing` is written against the public API, and
         // `guides` has no code.
         let layer = module.layer();
@@ -123,7 +126,7 @@ fn modules_import_only_their_lower_layers() {
         }
         let own_rank = rank(layer).unwrap_or_else(|| panic!("`{layer}` is not in the table"));
 
-        for target in library.imports(module) {
+        for target in LIBRARY.imports(module) {
             let other = target.module.layer();
             if other == layer {
                 continue;
@@ -144,8 +147,7 @@ fn modules_import_only_their_lower_layers() {
 
 #[test]
 fn files_form_no_import_cycles() {
-    let library = Library::read();
-    let graph = file_graph(&library);
+    let graph = file_graph(&LIBRARY);
 
     let mut modules = BTreeSet::new();
     for (file, imports) in &graph {
@@ -163,11 +165,9 @@ fn files_form_no_import_cycles() {
 /// A glob would hide from the other tests which file defines a name.
 #[test]
 fn no_module_is_imported_with_a_glob() {
-    let library = Library::read();
-
     let mut violations = BTreeSet::new();
-    for module in &library.modules {
-        for target in library.imports(module) {
+    for module in &LIBRARY.modules {
+        for target in LIBRARY.imports(module) {
             if target.item == ["*"] && target.module.file != module.file {
                 violations.insert(describe(module, &target));
             }
@@ -179,18 +179,16 @@ fn no_module_is_imported_with_a_glob() {
 
 #[test]
 fn delivery_state_uses_no_ring_atomic_lock_or_clock() {
-    let library = Library::read();
-
     let mut violations = BTreeSet::new();
     let mut files = 0;
-    for module in library
+    for module in LIBRARY
         .modules
         .iter()
         .filter(|module| is_delivery_state(module))
     {
         files += 1;
 
-        for target in library.dependencies(module) {
+        for target in LIBRARY.dependencies(module) {
             let is_pure = match target.module.layer() {
                 "delivery" => is_delivery_state(target.module),
                 "time" => target.item[0] == "Timestamp",
@@ -218,15 +216,13 @@ fn delivery_state_uses_no_ring_atomic_lock_or_clock() {
 
 #[test]
 fn broker_names_only_the_settings_of_delivery_state() {
-    let library = Library::read();
-
     let mut violations = BTreeSet::new();
-    for module in library
+    for module in LIBRARY
         .modules
         .iter()
         .filter(|module| module.layer() == "broker")
     {
-        for target in library.dependencies(module) {
+        for target in LIBRARY.dependencies(module) {
             let name = target.item[0].as_str();
             let is_setting = name.ends_with("Config") || DELIVERY_SETTINGS.contains(&name);
             if is_delivery_state(target.module) && !is_setting {
@@ -241,7 +237,7 @@ fn broker_names_only_the_settings_of_delivery_state() {
 #[test]
 fn core_modules_have_no_cfg_for_storage() {
     let mut modules = BTreeSet::new();
-    for module in Library::read().modules {
+    for module in &LIBRARY.modules {
         if !STORAGE_INDEPENDENT.contains(&module.layer()) {
             continue;
         }
@@ -260,7 +256,7 @@ fn core_modules_have_no_cfg_for_storage() {
 #[test]
 fn unsafe_code_stays_in_ring_and_sync() {
     let mut modules = BTreeSet::new();
-    for module in Library::read().modules {
+    for module in &LIBRARY.modules {
         // The crate root denies the lint, so any other mention of it makes an exception.
         let denials = module.code.matches("#![deny(unsafe_code)]").count();
         let mentions = module
