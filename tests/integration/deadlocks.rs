@@ -1818,7 +1818,7 @@ fn simulator_panics_in_an_endless_receive_although_a_lease_keeps_its_timer_busy(
             panic
                 .downcast_ref::<&str>()
                 .unwrap()
-                .starts_with("the simulation is")
+                .starts_with("the simulation is livelocked")
         );
         Ok(())
     });

@@ -333,6 +333,7 @@ fn dead_letter_displays_the_causes_of_its_error() -> TestResult {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow; run by `scripts/extended release`")]
 #[should_panic = "the simulation is livelocked"]
 fn simulator_reports_endless_immediate_retries() {
     let simulator = Simulator::new(0);
