@@ -7,9 +7,8 @@
 //! scenarios can miss an event by chance, so those tests always use the same scenarios. Only
 //! `random_scenarios_match_model` reads `PROPTEST_RNG_SEED` and `PROPTEST_CASES`.
 //!
-//! The ignored tests search for the rare events of particular features, which takes long.
-//! `.ci/run model` runs them. A plain `cargo test` covers those features through
-//! `random_scenarios_match_model`.
+//! Searching for those events is slow, so the tests that do it are ignored. `.ci/run model` runs
+//! them. A plain `cargo test` covers the same features through `random_scenarios_match_model`.
 //!
 //! # Restrictions
 //!
@@ -374,16 +373,19 @@ fn check_each_combination(runner: &mut Runner, all: &[Combination]) {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn partition_order_matches_model() {
     check_combinations(Order::Partition);
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn shared_order_matches_model() {
     check_combinations(Order::Shared);
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
 fn key_order_matches_model() {
     check_combinations(Order::Key);
 }
