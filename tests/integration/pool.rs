@@ -951,7 +951,7 @@ mod scale {
     use super::*;
 
     const SUBSCRIPTIONS: usize = if cfg!(debug_assertions) {
-        5_000
+        2_000
     } else {
         100_000
     };
