@@ -25,7 +25,7 @@ use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{
-    CountingWaker, ORDERS, TestResult, WATCHDOG, consume, keyed_topic, millis, secs,
+    CountingWaker, ORDERS, TestResult, WATCHDOG, consume, keyed_topic, millis, scaled, secs,
     threaded_broker, wait_until,
 };
 
@@ -335,7 +335,7 @@ mod cancellation {
     /// Two tasks publish, and two share the records. Half of the calls race with an interruption.
     /// The others have only the library to wake them.
     async fn cancel_at_random() -> TestResult {
-        const PER_PUBLISHER: u64 = if cfg!(miri) { 100 } else { 50_000 };
+        let per_publisher = if cfg!(miri) { 100 } else { scaled(50_000) };
         let broker = threaded_broker();
         let topic = bounded_topic(&broker, "t", 16);
         let group = group_with(&topic, Order::Shared);
@@ -343,7 +343,7 @@ mod cancellation {
             let (topic, mut rng) = (topic.clone(), fastrand::Rng::with_seed(id));
             tokio::spawn(async move {
                 let mut cancelled = 0;
-                for value in id * PER_PUBLISHER..(id + 1) * PER_PUBLISHER {
+                for value in id * per_publisher..(id + 1) * per_publisher {
                     let mut unpublished = Some(value);
                     while let Some(value) = unpublished {
                         let mut publish = topic.publish_async(value);
@@ -385,7 +385,7 @@ mod cancellation {
             cancelled += count;
         }
         all.sort_unstable();
-        assert!(cancelled > 0 && all.into_iter().eq(0..2 * PER_PUBLISHER));
+        assert!(cancelled > 0 && all.into_iter().eq(0..2 * per_publisher));
         Ok(())
     }
 

@@ -16,7 +16,7 @@ use ringlog::testing::Simulator;
 use ringlog::time::ManualClock;
 use ringlog::{Broker, Consumer, Error, GroupConfig, Topic, TopicConfig};
 
-use crate::support::{TestResult, consume, secs, wait_until};
+use crate::support::{TestResult, consume, scaled, secs, wait_until};
 
 /// The value of the records that fill a topic at first.
 const FILLER: u64 = u64::MAX;
@@ -194,7 +194,6 @@ fn tasks_that_publish_in_a_loop_share_the_free_slots() -> TestResult {
 #[test]
 fn random_cancellations_lose_no_wake_up_and_no_record() -> TestResult {
     const WAITERS: usize = 1000;
-    const CANCELLATIONS: usize = 100_000;
     const CAPACITY: usize = 8;
 
     let simulator = Simulator::new(0);
@@ -205,7 +204,8 @@ fn random_cancellations_lose_no_wake_up_and_no_record() -> TestResult {
     let mut cancelled = BTreeSet::new();
     let mut received = Vec::new();
 
-    while cancelled.len() < CANCELLATIONS {
+    let wanted_cancellations = scaled(100_000) as usize;
+    while cancelled.len() < wanted_cancellations {
         while publishers.pending.len() < WAITERS {
             publishers.start(started);
             started += 1;

@@ -337,7 +337,7 @@ fn invalid_selection_names_the_field() -> TestResult {
 
 #[test]
 fn stress_publishers_and_members_check_each_record_once() -> TestResult {
-    const ROUNDS: u64 = if cfg!(miri) { 30 } else { 3000 };
+    let rounds = if cfg!(miri) { 30 } else { scaled(3000) };
     for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
         let broker = threaded_broker();
         let config = TopicConfig::<Box<u64>>::new()
@@ -363,7 +363,7 @@ fn stress_publishers_and_members_check_each_record_once() -> TestResult {
         })?;
         thread::scope(|scope| {
             for keys in [0..5, 5..10] {
-                let values = (0..ROUNDS).flat_map(move |r| keys.clone().map(move |k| r * 10 + k));
+                let values = (0..rounds).flat_map(move |r| keys.clone().map(move |k| r * 10 + k));
                 scope.spawn(|| values.for_each(|value| _ = topic.publish(value.into()).unwrap()));
             }
         });
@@ -372,13 +372,13 @@ fn stress_publishers_and_members_check_each_record_once() -> TestResult {
         let (blocking, conflating) = (blocking.stats().counters, conflating.stats().counters);
         assert_eq!(
             (blocking.acked, blocking.filtered),
-            (ROUNDS * 10 / 3, ROUNDS * 20 / 3)
+            (rounds * 10 / 3, rounds * 20 / 3)
         );
         assert_eq!(
             (conflating.acked + conflating.conflated, conflating.retried),
-            (ROUNDS * 10, 0)
+            (rounds * 10, 0)
         );
-        let last = (0..10).map(|key| (key, (ROUNDS - 1) * 10 + key));
+        let last = (0..10).map(|key| (key, (rounds - 1) * 10 + key));
         assert_eq!(*latest.lock().unwrap(), HashMap::from_iter(last));
     }
     Ok(())

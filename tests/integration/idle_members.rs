@@ -18,7 +18,7 @@ use ringlog::{
 };
 use self_cell::{MutBorrow, self_cell};
 
-use crate::support::{TestResult, WATCHDOG, consume, secs};
+use crate::support::{TestResult, WATCHDOG, consume, scaled, secs};
 
 /// Returns a topic whose values are their own keys, and a group of it.
 fn work_queue(
@@ -355,7 +355,6 @@ fn retry_reaches_a_member_after_the_woken_one_is_cancelled() -> TestResult {
 #[test]
 fn random_cancellations_lose_no_wake_up_and_no_record() -> TestResult {
     const WAITERS: usize = 1000;
-    const CANCELLATIONS: usize = 100_000;
 
     let simulator = Simulator::new(0);
     let (topic, group) = work_queue(simulator.broker(), Order::Shared, 2)?;
@@ -365,7 +364,8 @@ fn random_cancellations_lose_no_wake_up_and_no_record() -> TestResult {
     let mut cancellations = 0;
     let mut received = Vec::new();
 
-    while cancellations < CANCELLATIONS {
+    let wanted_cancellations = scaled(100_000) as usize;
+    while cancellations < wanted_cancellations {
         let mut cancelled = Vec::new();
 
         for _ in 0..rng.usize(..64) {

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{env, thread};
 
 use futures::StreamExt;
 use ringlog::PublishErrorKind::Full;
@@ -26,6 +26,14 @@ pub(crate) type TestResult = Result<(), Error>;
 
 /// The real time after which a test with threads is considered to hang.
 pub(crate) const WATCHDOG: Duration = Duration::from_secs(if cfg!(miri) { 1800 } else { 60 });
+
+/// Returns `count` if `RINGLOG_FULL_LENGTH` is set, and otherwise a tenth of it.
+pub(crate) fn scaled(count: u64) -> u64 {
+    match env::var_os("RINGLOG_FULL_LENGTH") {
+        Some(_) => count,
+        None => count / 10,
+    }
+}
 
 pub(crate) const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
