@@ -1,7 +1,7 @@
 # This workflow has not run yet. It has only been checked with actionlint, so expect to adjust it
 # when the repository is first pushed to GitHub.
 #
-# The checks themselves are the steps of .ci/run, which also run locally.
+# The checks themselves are steps of .ci/run and scripts/extended, which also run locally.
 name: CI
 
 on:
@@ -60,6 +60,15 @@ jobs:
           init-shell: none
       - run: rustup default "$RUST_VERSION" && rustup component add clippy rustfmt
       - run: .ci/run ${{ matrix.steps }}
+
+  # These steps are too slow for .ci/run, but here they run in parallel with it.
+  extended:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup default "$RUST_VERSION" && rustup component add clippy
+      - run: scripts/extended lints jetstream
 
   # These steps take nats-server and Chromium from Debian, and count instructions in its C library.
   debian:

@@ -24,7 +24,8 @@ pub(crate) struct Run {
 }
 
 /// Runs this program with `args` under callgrind. The profile stays in `target/tmp` for
-/// `callgrind_annotate`, in a file that is named after `profile_name`.
+/// `callgrind_annotate`, or in `target/instructions/tmp` under `.ci/run`. The file is named after
+/// `profile_name`.
 pub(crate) fn run_self(profile_name: &str, args: &[&str]) -> Result<Run> {
     let mut words: Vec<&str> = profile_name.split(|c: char| !c.is_alphanumeric()).collect();
     words.retain(|word| !word.is_empty());
