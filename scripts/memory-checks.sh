@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # scripts/steps.sh sets `scratch`.
-# The tools that check the unsafe code. .ci/run runs each briefly, and scripts/extended at length.
+# The tools that check the unsafe code, for .ci/run and scripts/extended.
 # Source scripts/steps.sh first.
 
 # The tests of traces use no unsafe code, and their dependencies would slow down each build.
