@@ -25,7 +25,7 @@ use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{
-    CountingWaker, ORDERS, TestResult, WATCHDOG, consume, keyed_topic, millis, scaled, secs,
+    CountingWaker, ORDERS, TestResult, WATCHDOG, consume, keyed_topic, millis, secs, shortened,
     threaded_broker, wait_until,
 };
 
@@ -335,7 +335,7 @@ mod cancellation {
     /// Two tasks publish, and two share the records. Half of the calls race with an interruption.
     /// The others have only the library to wake them.
     async fn cancel_at_random() -> TestResult {
-        let per_publisher = if cfg!(miri) { 100 } else { scaled(50_000) };
+        let per_publisher = if cfg!(miri) { 100 } else { shortened(50_000) };
         let broker = threaded_broker();
         let topic = bounded_topic(&broker, "t", 16);
         let group = group_with(&topic, Order::Shared);

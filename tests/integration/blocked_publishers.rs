@@ -16,7 +16,7 @@ use ringlog::testing::Simulator;
 use ringlog::time::ManualClock;
 use ringlog::{Broker, Consumer, Error, GroupConfig, Topic, TopicConfig};
 
-use crate::support::{TestResult, consume, scaled, secs, wait_until};
+use crate::support::{TestResult, consume, secs, shortened, wait_until};
 
 /// The value of the records that fill a topic at first.
 const FILLER: u64 = u64::MAX;
@@ -204,7 +204,7 @@ fn random_cancellations_lose_no_wake_up_and_no_record() -> TestResult {
     let mut cancelled = BTreeSet::new();
     let mut received = Vec::new();
 
-    let wanted_cancellations = scaled(100_000) as usize;
+    let wanted_cancellations = shortened(100_000) as usize;
     while cancelled.len() < wanted_cancellations {
         while publishers.pending.len() < WAITERS {
             publishers.start(started);

@@ -337,7 +337,8 @@ fn invalid_selection_names_the_field() -> TestResult {
 
 #[test]
 fn stress_publishers_and_members_check_each_record_once() -> TestResult {
-    let rounds = if cfg!(miri) { 30 } else { scaled(3000) };
+    // The expected counts assume a multiple of 3.
+    let rounds = if cfg!(miri) { 30 } else { shortened(3000) };
     for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
         let broker = threaded_broker();
         let config = TopicConfig::<Box<u64>>::new()

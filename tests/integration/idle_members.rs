@@ -18,7 +18,7 @@ use ringlog::{
 };
 use self_cell::{MutBorrow, self_cell};
 
-use crate::support::{TestResult, WATCHDOG, consume, scaled, secs};
+use crate::support::{TestResult, WATCHDOG, consume, secs, shortened};
 
 /// Returns a topic whose values are their own keys, and a group of it.
 fn work_queue(
@@ -364,7 +364,7 @@ fn random_cancellations_lose_no_wake_up_and_no_record() -> TestResult {
     let mut cancellations = 0;
     let mut received = Vec::new();
 
-    let wanted_cancellations = scaled(100_000) as usize;
+    let wanted_cancellations = shortened(100_000) as usize;
     while cancellations < wanted_cancellations {
         let mut cancelled = Vec::new();
 

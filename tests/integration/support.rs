@@ -28,7 +28,7 @@ pub(crate) type TestResult = Result<(), Error>;
 pub(crate) const WATCHDOG: Duration = Duration::from_secs(if cfg!(miri) { 1800 } else { 60 });
 
 /// Returns `count` if `RINGLOG_FULL_LENGTH` is set, and otherwise a tenth of it.
-pub(crate) fn scaled(count: u64) -> u64 {
+pub(crate) fn shortened(count: u64) -> u64 {
     match env::var_os("RINGLOG_FULL_LENGTH") {
         Some(_) => count,
         None => count / 10,
