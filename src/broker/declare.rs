@@ -311,7 +311,6 @@ pub(super) fn group_settings<T: Send + Sync + 'static>(
     }
 
     let mut settings = GroupSettings {
-        filter: config.combined_filter(),
         batch_filter: config.batch_filter(conflation_keys),
         describe_key: router.describe_key(),
         upstream: upstream.into(),

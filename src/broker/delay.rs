@@ -75,7 +75,6 @@ impl<T: Send + 'static> Payload for Delayed<T> {
         self.shortage = result.is_err().then_some(Shortage::Log {
             partition,
             weight: self.weight,
-            queue: record.needed_queue,
         });
 
         match result? {

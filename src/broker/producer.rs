@@ -1,6 +1,5 @@
 //! The handle that publishes to a single-producer topic.
 
-use std::any::Any;
 use std::fmt;
 use std::time::Duration;
 
@@ -8,8 +7,7 @@ use std::time::Duration;
 use super::publish::future::{self, Publish};
 use super::topic::Topic;
 use crate::log::Pending;
-use crate::ring::{Permit, SingleWriter};
-use crate::sync::unwind;
+use crate::ring::SingleWriter;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::publish_error::PublishError;
@@ -110,8 +108,7 @@ impl<T: Send + Sync + 'static> Producer<T> {
     /// value, or a default value, and must overwrite all of it.
     ///
     /// A topic with a [byte limit](crate::TopicConfig::max_bytes) keeps no old values to reuse, and
-    /// must weigh a record first. There `fill` receives a default value before any wait. The same
-    /// happens while a group with a [filter](crate::GroupConfig::filter) is full.
+    /// must weigh a record first. There `fill` receives a default value before any wait.
     ///
     /// # Errors
     ///
@@ -158,7 +155,6 @@ impl<T: Send + Sync + 'static> Producer<T> {
         let pending = |_| InPlace {
             writer: &mut writers[partition as usize],
             fill: Some(fill),
-            filled: None,
         };
 
         match publisher.append(true, partition, None, Duration::MAX, pending) {
@@ -220,35 +216,12 @@ impl<T: Send + Sync + 'static> Producer<T> {
 struct InPlace<'a, T, F> {
     writer: &'a mut SingleWriter<T>,
     fill: Option<F>,
-    /// The value, if a filter has had to see it before it could have a slot. After the publish,
-    /// this is the value that it has displaced.
-    filled: Option<T>,
 }
 
 impl<T: Default + 'static, F: FnOnce(&mut T)> Pending for InPlace<'_, T, F> {
-    fn value(&mut self) -> Option<&dyn Any> {
-        if let Some(fill) = self.fill.take() {
-            fill(self.filled.insert(T::default()));
-        }
-
-        // There is no value if a join or a seek has interrupted a push that had filled its slot.
-        Some(self.filled.as_ref()?)
-    }
-
     #[inline]
-    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
-        if self.filled.is_some() {
-            return self.writer.push(&mut self.filled, 1, timestamp, permit);
-        }
-
+    fn push(&mut self, timestamp: Option<Timestamp>) -> Option<u64> {
         self.writer.push_in_place(&mut self.fill, timestamp)
-    }
-}
-
-impl<T, F> Drop for InPlace<'_, T, F> {
-    #[inline]
-    fn drop(&mut self) {
-        unwind::drop_contained(self.filled.take());
     }
 }
 

@@ -61,7 +61,7 @@ use crate::wait::CancellationToken;
 /// same partition.
 ///
 /// Each commit wakes all publishers that wait for a [byte limit](crate::TopicConfig::max_bytes) or
-/// for the own capacity of a group that filters or conflates, because any of their records may fit.
+/// for the own capacity of a group that filters or conflates.
 ///
 /// # Examples
 ///

@@ -135,11 +135,9 @@ impl TopicState {
     /// Returns `true` if `shortage` lasts until a member joins.
     fn lasts_until_new_member(&self, shortage: Shortage) -> bool {
         match shortage {
-            Shortage::Log {
-                partition,
-                weight,
-                queue,
-            } => self.waits_for_new_member(partition, Awaited::Capacity { weight, queue }),
+            Shortage::Log { partition, weight } => {
+                self.waits_for_new_member(partition, Awaited::Capacity { weight })
+            }
             Shortage::DelayQueue => {
                 // A record that leaves for any partition makes room in the queue.
                 let shortages = match self.backend.delay_store() {

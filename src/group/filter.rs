@@ -9,12 +9,10 @@
 //!
 //! A member does this before each acquire. If the group has a capacity of its own, so does a
 //! publisher that has reached the group's limit, because filtered records use none of that
-//! capacity. It then waits for the window's lock. If a blocking group is still full, the publisher
-//! applies the filter to its own record, which passes the limit if the filter rejects it.
+//! capacity. It then waits for the window's lock.
 //!
 //! A member filters a long backlog in several steps, so that its task can yield between them.
 
-use std::any::Any;
 use std::iter;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
@@ -27,10 +25,6 @@ use crate::delivery::progress::Progress;
 use crate::log::Log;
 use crate::ring::{Advance, AdvanceSequence, Reader};
 use crate::source::{Fetched, FilterAhead, Source, Upstream, UpstreamState, limit_nesting};
-use crate::sync::unwind;
-
-/// Applies a group's filters to a value of the topic's payload type. It can panic.
-pub(crate) type AnyFilter = dyn Fn(&dyn Any) -> bool + Send + Sync;
 
 /// Appends the filter's results for the records that a reader has borrowed. It does not panic.
 pub(crate) type BatchFilter = dyn Fn(&Reader, &mut Vec<FilterResult>) + Send + Sync;
@@ -38,8 +32,6 @@ pub(crate) type BatchFilter = dyn Fn(&Reader, &mut Vec<FilterResult>) + Send + S
 /// A group's filter and conflation in one partition.
 pub(super) struct PartitionFilter {
     pub(super) batch_filter: Arc<BatchFilter>,
-    /// The group's filter, which a blocked publisher applies to a record that is not published yet.
-    pub(super) early_filter: Option<Arc<AnyFilter>>,
     pub(super) cursor: Arc<Cursor>,
     pub(super) upstream: Upstream,
     /// The log's own source. A group's copies are of no use here, because only the records that
@@ -285,18 +277,5 @@ impl AdvanceSequence for PartitionFilter {
 
     fn skip_expired(&self) {
         self.trim(|effects| self.apply_as_publisher(effects));
-    }
-
-    fn has_exemptions(&self) -> bool {
-        self.early_filter.is_some()
-    }
-
-    fn exempts(&self, value: &dyn Any) -> bool {
-        let Some(filter) = &self.early_filter else {
-            return false;
-        };
-
-        // A record whose filter fails needs a place in the queue, where it is retried.
-        limit_nesting(|may_run| may_run && unwind::contain(|| filter(value)) == Some(false))
     }
 }

@@ -59,7 +59,7 @@ pub(crate) use backpressure::{SuspendedLeases, WaitingDeliveries};
 pub(crate) use create::RestoredGroup;
 pub(crate) use dead_letters::{CopyPayload, CopyToRecord, DeadLetterConfig};
 pub(crate) use exhausted::Payloads;
-pub(crate) use filter::{AnyFilter, BatchFilter};
+pub(crate) use filter::BatchFilter;
 pub(crate) use idle_members::IdleMembers;
 #[cfg(feature = "admin")]
 pub(crate) use inspection::InFlightRecord;

@@ -148,7 +148,6 @@ fn new_cursor<G>(
 
     let filter = Arc::new_cyclic(|this: &Weak<PartitionFilter>| PartitionFilter {
         batch_filter,
-        early_filter: settings.filter.clone(),
         cursor: cursor_with(Some(this.clone())),
         upstream: upstream.clone(),
         source: source.clone(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::dead_letters::DeadLetterConfig;
-use super::filter::{AnyFilter, BatchFilter};
+use super::filter::BatchFilter;
 use super::stored_settings::SettingsOrigin;
 use crate::delivery::config::WindowConfig;
 use crate::log::Log;
@@ -41,8 +41,8 @@ pub(crate) struct Settings<G> {
     pub(crate) hash_keys: Option<Arc<HashKeys>>,
     /// Present if the topic has a key function.
     pub(crate) describe_key: Option<Arc<DescribeKey>>,
-    /// Present if the group filters.
-    pub(crate) filter: Option<Arc<AnyFilter>>,
+    /// Whether `batch_filter` has a filter, and does not only conflate.
+    pub(crate) has_user_filter: bool,
     /// Present if the group filters or conflates.
     pub(crate) batch_filter: Option<Arc<BatchFilter>>,
     /// Present if a durable topic stores the group.
@@ -61,7 +61,7 @@ impl<G> Clone for Settings<G> {
             store: self.store.clone(),
             hash_keys: self.hash_keys.clone(),
             describe_key: self.describe_key.clone(),
-            filter: self.filter.clone(),
+            has_user_filter: self.has_user_filter,
             batch_filter: self.batch_filter.clone(),
             stored: self.stored.clone(),
             histograms: self.histograms.clone(),
@@ -167,7 +167,7 @@ impl<G> Settings<G> {
 
     /// Returns the name of a setting that is user code, and therefore cannot be compared.
     fn user_code(&self) -> Option<&'static str> {
-        if self.filter.is_some() {
+        if self.has_user_filter {
             Some("filter")
         } else if self.dead_letters.hook.is_some() {
             Some("on_dead_letter")

@@ -10,12 +10,11 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::claim_limit::Advanceable;
-use super::new_record::{Limit, NewRecord};
+use super::new_record::{Limit, NewRecord, QueueId};
 use super::retention_clock::{ClockReading, RetentionTime};
 use super::state::Log;
 use crate::ring::{Advance, Capacity, SettledRecords};
 use crate::time::Timestamp;
-use crate::types::refusal::QueueId;
 use crate::wait::{Registration, Sleep};
 
 /// A failure that waiting for capacity does not resolve.
@@ -158,21 +157,14 @@ impl Log {
     fn append_within_limits(&self, record: &mut NewRecord<'_>, synchronize: bool) -> Attempt {
         loop {
             let mut advanceable = None;
-            let capacity = if record.has_exemptions() {
-                // The cached limit applies to every publisher, so this record needs its own.
-                let is_exempt = |sequence: &_| record.is_exempt_from(sequence);
-                self.ring.request_permit(|end| {
-                    self.claim_limit_except(is_exempt, end, synchronize, &mut advanceable)
-                })
-            } else {
-                self.ring
-                    .refresh_limit(|end| self.claim_limit(end, synchronize, &mut advanceable))
-            };
+            let capacity = self
+                .ring
+                .refresh_limit(|end| self.claim_limit(end, synchronize, &mut advanceable));
 
             match capacity {
-                Capacity::Available(permit) => {
+                Capacity::Available => {
                     let failed_allocations = self.ring.failed_allocations();
-                    match self.reserve_and_push(record, permit.as_ref(), synchronize) {
+                    match self.reserve_and_push(record, synchronize) {
                         Ok(Some(offset)) => return Attempt::Appended(offset),
                         Err(sleep) => return Attempt::Full(sleep),
                         // The capacity may be gone already, for example to another publisher.
@@ -184,7 +176,7 @@ impl Log {
                     }
                 }
                 Capacity::Full => {
-                    if let Err(sleep) = self.pass_limit(record, advanceable) {
+                    if let Err(sleep) = self.advance_limit(record, advanceable) {
                         return Attempt::Full(sleep);
                     }
                 }
@@ -193,9 +185,8 @@ impl Log {
         }
     }
 
-    /// Advances the sequence that limits the record, or exempts the record from it. Returns how to
-    /// sleep if neither is possible.
-    fn pass_limit(
+    /// Advances the sequence that limits the record. Returns how to sleep if that is impossible.
+    fn advance_limit(
         &self,
         record: &mut NewRecord<'_>,
         advanceable: Option<Advanceable>,
@@ -204,8 +195,7 @@ impl Log {
             record.reached_limit = Limit::Capacity;
             return Err(Sleep::UNTIL_WOKEN);
         };
-        let queue = QueueId::of_owner(&owner);
-        record.reached_limit = Limit::Queue(queue);
+        record.reached_limit = Limit::Queue(QueueId::of_owner(&owner));
 
         let advance = match owner.upgrade() {
             Some(owner) => owner.advance(end),
@@ -215,25 +205,15 @@ impl Log {
         // The owner's borrow may have kept acknowledged records alive.
         self.reclaim();
 
-        if matches!(advance, Advance::Done) {
-            return Ok(());
-        }
-
-        // A record that the group's filter rejects needs no place in the group's queue.
-        if record.request_exemption(&owner) {
-            return Ok(());
-        }
-
-        if matches!(advance, Advance::InProgress) {
+        match advance {
+            Advance::Done => Ok(()),
             // A thread that is still writing or loading a record does not wake publishers.
-            return Err(Sleep {
+            Advance::InProgress => Err(Sleep {
                 recheck: true,
                 ..Sleep::UNTIL_WOKEN
-            });
+            }),
+            Advance::Full => Err(Sleep::UNTIL_WOKEN),
         }
-
-        record.needed_queue = Some(queue);
-        Err(Sleep::UNTIL_WOKEN)
     }
 
     /// Makes the groups skip their expired records. Returns `false` if no group has any.

@@ -6,7 +6,7 @@
 
 use super::new_record::{Limit, NewRecord};
 use super::state::Log;
-use crate::ring::{GatingSequence, Permit, UNLIMITED};
+use crate::ring::{GatingSequence, UNLIMITED};
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::fence;
 use crate::types::policy::RetentionPolicy;
@@ -37,11 +37,10 @@ impl Log {
     pub(super) fn reserve_and_push(
         &self,
         record: &mut NewRecord<'_>,
-        permit: Option<&Permit>,
         synchronize: bool,
     ) -> Result<Option<u64>, Sleep> {
         let Some((weight, max)) = record.weight.zip(self.config.max_bytes) else {
-            return Ok(record.push(permit));
+            return Ok(record.push());
         };
         debug_assert!(weight <= max);
 
@@ -50,7 +49,7 @@ impl Log {
             return Err(Sleep::UNTIL_WOKEN);
         }
 
-        let offset = record.push(permit);
+        let offset = record.push();
         match offset {
             Some(offset) => {
                 self.ring.set_weight(offset, weight);

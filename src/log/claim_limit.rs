@@ -39,25 +39,10 @@ impl Log {
         synchronize: bool,
         advanceable: &mut Option<Advanceable>,
     ) -> u64 {
-        self.claim_limit_except(|_| false, end, synchronize, advanceable)
-    }
-
-    /// Does what [`claim_limit`](Self::claim_limit) does, without the exempt sequences.
-    pub(super) fn claim_limit_except(
-        &self,
-        is_exempt: impl Fn(&GatingSequence) -> bool,
-        end: u64,
-        synchronize: bool,
-        advanceable: &mut Option<Advanceable>,
-    ) -> u64 {
         let start = self.retention_start();
         let mut backlog_start = end;
 
         let limit = self.gating.min_or_floor(end, &self.limit_scan, |sequence| {
-            if is_exempt(sequence) {
-                return None;
-            }
-
             // Removed records use no capacity, and neither do the settled ones that follow them.
             let start = sequence.settled_end(start).unwrap_or(start);
             let mut offset = sequence.offset().max(start);

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use super::new_record::Limit;
+use super::new_record::{Limit, QueueId};
 use super::state::Log;
 use crate::ring::{GatingRole, GatingSequence, UNLIMITED};
-use crate::types::refusal::QueueId;
 use crate::types::stats::PartitionStatus;
 
 /// The group that keeps publishers waiting.
@@ -20,11 +19,11 @@ pub(crate) struct GatingGroup {
 /// How a gating sequence relates to the record that was refused, from most to least to blame.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Blame {
-    /// It is at a limit that no record can pass.
+    /// It is at a limit that no publisher can raise.
     Full,
     /// It is the full queue of a group that filters, and has refused this record.
     RefusingQueue,
-    /// It is another full queue, which the record might have passed.
+    /// It is another such queue, which may have room once its new records are filtered.
     OtherFullQueue,
     HasRoom,
 }

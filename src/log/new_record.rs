@@ -3,10 +3,9 @@
 use std::any::Any;
 use std::sync::Weak;
 
-use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Permit};
+use crate::ring::{AdvanceSequence, GatingRole, GatingSequence};
 use crate::sync::unwind;
 use crate::time::Timestamp;
-use crate::types::refusal::QueueId;
 
 /// Returns the weight of a value, which must have the topic's payload type.
 pub(crate) type Weigher = dyn Fn(&dyn Any) -> u64 + Send + Sync;
@@ -23,32 +22,24 @@ pub(crate) fn weigh(weigher: &Weigher, value: &dyn Any) -> u64 {
 
 /// A publisher's values with the means to write them to one partition, without their type.
 pub(crate) trait Pending {
-    /// Returns the value that the next push publishes first, unless it is already in its slot.
-    fn value(&mut self) -> Option<&dyn Any>;
-
     /// Does what [`Ring::push`](crate::ring::Ring::push) does.
-    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64>;
+    fn push(&mut self, timestamp: Option<Timestamp>) -> Option<u64>;
 }
 
-/// A record with what the attempts to append it have found out.
+/// A record that is about to be appended.
 pub(crate) struct NewRecord<'a> {
     pending: &'a mut dyn Pending,
     timestamp: Option<Timestamp>,
     /// Present if the log has a byte limit. A push must then publish only one value.
     pub(crate) weight: Option<u64>,
-    /// The owners of the gating sequences that are known not to limit this record.
-    exemptions: Vec<Weak<dyn AdvanceSequence>>,
-    /// The queue whose owner has last refused an exemption, so that the record waits for it.
-    pub(crate) needed_queue: Option<QueueId>,
     /// The limit that has refused the record in the last attempt that found the log full.
     pub(crate) reached_limit: Limit,
 }
 
-/// The limit that keeps a record out of a full log. A record may pass the queue of a group that
-/// filters, so the log alone cannot tell.
+/// The limit that keeps a record out of a full log.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Limit {
-    /// A limit on the number of records that applies to every record.
+    /// A limit on the number of records, which a publisher cannot raise.
     Capacity,
     /// The queue of a group that filters or conflates, or its copies.
     Queue(QueueId),
@@ -56,18 +47,20 @@ pub(crate) enum Limit {
     Bytes,
 }
 
-impl Limit {
-    pub(crate) fn queue(self) -> Option<QueueId> {
-        match self {
-            Self::Queue(queue) => Some(queue),
-            Self::Capacity | Self::Bytes => None,
-        }
-    }
-}
+/// Identifies the queue of a group that filters or conflates, by the address of its owner.
+///
+/// Such a queue can look full only because its newest records have not been filtered yet, so the
+/// gating sequences alone do not show which queue has refused a record.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct QueueId(usize);
 
 impl QueueId {
+    pub(super) fn of_owner(owner: &Weak<dyn AdvanceSequence>) -> Self {
+        Self(owner.as_ptr().addr())
+    }
+
     /// Returns `None` unless `sequence` is that of such a queue.
-    pub(crate) fn of_sequence(sequence: &GatingSequence) -> Option<Self> {
+    pub(super) fn of_sequence(sequence: &GatingSequence) -> Option<Self> {
         let GatingRole::Queue(Some(owner)) = &sequence.role else {
             return None;
         };
@@ -85,46 +78,11 @@ impl<'a> NewRecord<'a> {
             pending,
             timestamp,
             weight,
-            exemptions: Vec::new(),
-            needed_queue: None,
             reached_limit: Limit::Capacity,
         }
     }
 
-    pub(super) fn push(&mut self, permit: Option<&Permit>) -> Option<u64> {
-        self.pending.push(self.timestamp, permit)
-    }
-
-    /// Asks the owner of a gating sequence whether the record may pass that sequence, and remembers
-    /// it if so. This runs the filter of the owner's group.
-    pub(super) fn request_exemption(&mut self, owner: &Weak<dyn AdvanceSequence>) -> bool {
-        let Some(sequence_owner) = owner.upgrade().filter(|owner| owner.has_exemptions()) else {
-            return false;
-        };
-
-        let Some(value) = self.pending.value() else {
-            return false;
-        };
-        if !sequence_owner.exempts(value) {
-            return false;
-        }
-
-        self.exemptions.push(owner.clone());
-        true
-    }
-
-    pub(super) fn has_exemptions(&self) -> bool {
-        !self.exemptions.is_empty()
-    }
-
-    /// Returns `true` if the record has been granted an exemption from `sequence`.
-    pub(super) fn is_exempt_from(&self, sequence: &GatingSequence) -> bool {
-        let GatingRole::Queue(Some(owner)) = &sequence.role else {
-            return false;
-        };
-
-        self.exemptions
-            .iter()
-            .any(|exemption| exemption.ptr_eq(owner))
+    pub(super) fn push(&mut self) -> Option<u64> {
+        self.pending.push(self.timestamp)
     }
 }

@@ -3,7 +3,7 @@
 //! The [parent module](super) has the invariants and the tail handshake.
 
 use super::config::{RingConfig, UNLIMITED};
-use super::limit::{ClaimLimit, Permit};
+use super::limit::ClaimLimit;
 use super::reclaim::{EagerDrop, Reclaimer};
 use super::table::{Missing, PageTable};
 use super::values::{Values, write};
@@ -21,8 +21,8 @@ pub(super) const BUSY: u64 = 1 << 63;
 
 /// The result of [`Ring::refresh_limit`].
 pub(crate) enum Capacity {
-    /// The caller should try to claim again, with the permit if there is one.
-    Available(Option<Permit>),
+    /// The caller should try to claim again.
+    Available,
     Full,
     Sealed,
 }
@@ -134,8 +134,7 @@ impl Ring {
     }
 
     /// Claims up to `max` offsets on one page, publishes that many of `values`, and returns the
-    /// first offset. `max` must be from 1 to the number of values. A `permit` replaces the claim
-    /// limit.
+    /// first offset. `max` must be from 1 to the number of values.
     ///
     /// Returns `None` at the claim limit, after a [failed allocation](Self::failed_allocations), or
     /// on a single-producer ring.
@@ -146,7 +145,6 @@ impl Ring {
         values: &mut impl Values<T>,
         max: u64,
         timestamp: Option<Timestamp>,
-        permit: Option<&Permit>,
     ) -> Option<u64> {
         self.pages.layout().assert_type::<T>();
         debug_assert!(max > 0);
@@ -159,7 +157,7 @@ impl Ring {
             // Acquire: the page table and the claim limit are at least as recent as this tail.
             // Pairs with the claim below, `synchronized_tail` and `seal`.
             let tail = self.tail.load(Acquire);
-            let available = self.limit.available_with(tail, permit)?;
+            let available = self.limit.available(tail)?;
 
             // Find the page before claiming, because installing one may allocate or run destructors
             // (invariants 1 and 2).
@@ -201,27 +199,9 @@ impl Ring {
     /// Recomputes the claim limit after a push has reached it. `scan` receives the end of the log
     /// and returns the limit that the gating sequences allow.
     pub(crate) fn refresh_limit(&self, scan: impl FnOnce(u64) -> u64) -> Capacity {
-        self.scan_limit(scan, |permit, limit| {
-            self.limit.set(permit.token, limit);
-            None
-        })
-    }
-
-    /// Does what [`refresh_limit`](Self::refresh_limit) does for a scan whose result holds only for
-    /// the caller's record. It returns a permit instead of raising the limit.
-    pub(crate) fn request_permit(&self, scan: impl FnOnce(u64) -> u64) -> Capacity {
-        self.scan_limit(scan, |permit, _| Some(permit))
-    }
-
-    /// Runs `scan`, and passes its result to `grant` if that allows a claim.
-    fn scan_limit(
-        &self,
-        scan: impl FnOnce(u64) -> u64,
-        grant: impl FnOnce(Permit, u64) -> Option<Permit>,
-    ) -> Capacity {
         let end = self.end();
         let Some(token) = self.limit.begin_scan(end) else {
-            return Capacity::Available(None);
+            return Capacity::Available;
         };
 
         // This check must follow `begin_scan`, which acquires the flag from the token that `seal`
@@ -235,7 +215,8 @@ impl Ring {
             return Capacity::Full;
         }
 
-        Capacity::Available(grant(Permit { offset: end, token }, limit))
+        self.limit.set(token, limit);
+        Capacity::Available
     }
 
     /// Makes producers scan the gating sequences again, and returns the end of the log.

@@ -3,7 +3,6 @@
 //! A producer may claim offsets below every gating sequence plus its capacity. The [claim
 //! limit](super::limit) caches the lowest of those sums.
 
-use std::any::Any;
 use std::ops::Range;
 // This atomic holds only a hint that orders nothing, so loom does not model it.
 use std::sync::atomic::AtomicU8;
@@ -81,16 +80,6 @@ pub(crate) trait AdvanceSequence: Send + Sync {
 
     /// Makes the group skip its expired records.
     fn skip_expired(&self) {}
-
-    /// Returns `true` if the sequence does not limit every record.
-    fn has_exemptions(&self) -> bool {
-        false
-    }
-
-    /// Returns `true` if the sequence does not limit a record with this value. This runs user code.
-    fn exempts(&self, _value: &dyn Any) -> bool {
-        false
-    }
 }
 
 /// The result of [`AdvanceSequence::advance`].

@@ -14,17 +14,6 @@
 //!
 //! If the producer read the new token, its scan includes the new sequence. Otherwise its
 //! compare-and-swap fails or is overwritten. Tokens are never reused, so there is no ABA problem.
-//!
-//! # Permits
-//!
-//! A record that a group's filter rejects need not respect that group's own capacity. The result of
-//! a scan that leaves out such a sequence must not be cached, because other records would use it.
-//! The producer keeps it as a [`Permit`] instead, which is valid only while the tail and the limit
-//! word are what they were during the scan:
-//!
-//! 1. The tail has not moved, so the permit admits one record, which is the producer's own.
-//! 2. The word still holds the scan's token, so a join, a seek or a seal invalidates the permit
-//!    exactly when it would have invalidated a cached limit.
 
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
@@ -37,12 +26,6 @@ const FIRST_TOKEN: u64 = 1 << 63;
 pub(super) struct ClaimLimit {
     word: AtomicU64,
     next_token: AtomicU64,
-}
-
-/// The right to claim one offset, whatever the cached limit is; see the module's documentation.
-pub(crate) struct Permit {
-    pub(super) offset: u64,
-    pub(super) token: u64,
 }
 
 impl ClaimLimit {
@@ -60,18 +43,6 @@ impl ClaimLimit {
 
         // The signed comparison also rejects a token, without a second branch.
         (limit as i64 > tail as i64).then(|| limit - tail)
-    }
-
-    /// Does what [`available`](Self::available) does, but a `permit` replaces the limit.
-    #[inline]
-    pub(super) fn available_with(&self, tail: u64, permit: Option<&Permit>) -> Option<u64> {
-        let Some(permit) = permit else {
-            return self.available(tail);
-        };
-
-        // Relaxed: this load takes the place of the one in `available`, and is ordered as that is.
-        let is_valid = tail == permit.offset && self.word.load(Relaxed) == permit.token;
-        is_valid.then_some(1)
     }
 
     /// Returns the token that a scan must present to [`set`](Self::set), or `None` if another

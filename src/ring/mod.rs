@@ -71,7 +71,6 @@ pub(crate) use buffer::{Capacity, Ring};
 pub(crate) use config::{RingConfig, UNLIMITED};
 pub(crate) use copy::CopiedRecords;
 pub(crate) use gating::{Advance, AdvanceSequence, GatingRole, GatingSequence, SettledRecords};
-pub(crate) use limit::Permit;
 pub(crate) use memory::is_available;
 #[cfg(all(test, target_os = "linux", not(miri), not(ringlog_loom)))]
 pub(crate) use memory::{INJECTED, Memory};

@@ -7,7 +7,6 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 
 use super::buffer::{BUSY, Ring};
-use super::limit::Permit;
 use super::page::Page;
 use super::values::{Values, write};
 use crate::sync::AsymmetricBarrier;
@@ -60,20 +59,20 @@ impl<T: 'static> SingleWriter<T> {
     /// Makes `self.page` the page of the tail. Returns `None` if that needs a higher claim limit or
     /// more memory.
     #[inline]
-    fn prepare_page(&mut self, permit: Option<&Permit>) -> Option<()> {
+    fn prepare_page(&mut self) -> Option<()> {
         if self.tail < self.page_end {
             Some(())
         } else {
-            self.advance_page(permit)
+            self.advance_page()
         }
     }
 
     #[cold]
-    fn advance_page(&mut self, permit: Option<&Permit>) -> Option<()> {
+    fn advance_page(&mut self) -> Option<()> {
         // Installing a page removes records. Either a join or a seek sees the tail that allows
         // this, or this thread sees that the limit is invalid. Pairs with `synchronized_tail`.
         self.barrier.light();
-        self.ring.limit.available_with(self.tail, permit)?;
+        self.ring.limit.available(self.tail)?;
 
         let pages = &self.ring.pages;
         pages.install(self.tail)?;
@@ -104,7 +103,7 @@ impl<T: 'static> SingleWriter<T> {
         }
 
         // If the ring is full or out of memory, the call after the next publish tries again.
-        let available = match self.prepare_page(None) {
+        let available = match self.prepare_page() {
             Some(()) => self.ring.limit.available(self.tail).unwrap_or(0),
             None => 0,
         };
@@ -113,13 +112,8 @@ impl<T: 'static> SingleWriter<T> {
 
     /// Claims up to `max` offsets and calls `publish` with their page, the first one and the count.
     #[inline]
-    fn claim(
-        &mut self,
-        max: u64,
-        permit: Option<&Permit>,
-        publish: impl FnOnce(&Page, u64, u64),
-    ) -> Option<u64> {
-        self.prepare_page(permit)?;
+    fn claim(&mut self, max: u64, publish: impl FnOnce(&Page, u64, u64)) -> Option<u64> {
+        self.prepare_page()?;
         let ring = &*self.ring;
         let first = self.tail;
         debug_assert!(first < self.page_end, "the page pointer is stale");
@@ -130,7 +124,7 @@ impl<T: 'static> SingleWriter<T> {
         // Either the caller of `synchronized_tail` sees the flag, or this thread sees what that
         // caller has stored. Pairs with the heavy barrier there.
         self.barrier.light();
-        let Some(available) = ring.limit.available_with(first, permit) else {
+        let Some(available) = ring.limit.available(first) else {
             // Release: as above.
             ring.tail.store(first, Release);
             return None;
@@ -159,10 +153,9 @@ impl<T: 'static> SingleWriter<T> {
         values: &mut impl Values<T>,
         max: u64,
         timestamp: Option<Timestamp>,
-        permit: Option<&Permit>,
     ) -> Option<u64> {
         // SAFETY: `new` checked the type, and `claim` passes claimed offsets with their page.
-        self.claim(max, permit, |page, first, count| unsafe {
+        self.claim(max, |page, first, count| unsafe {
             write(page, first, count, values, timestamp);
         })
     }
@@ -180,7 +173,7 @@ impl<T: 'static> SingleWriter<T> {
     {
         // Do not run `fill` while the ring is full.
         self.ring.limit.available(self.tail)?;
-        self.prepare_page(None)?;
+        self.prepare_page()?;
 
         // SAFETY: `new` checked the type, `prepare_page` set the pointer, and the ring keeps the
         // page alive.
@@ -195,7 +188,7 @@ impl<T: 'static> SingleWriter<T> {
             fill(value);
         }
 
-        self.claim(1, None, |page, offset, _| {
+        self.claim(1, |page, offset, _| {
             page.set_timestamps(offset, 1, timestamp);
 
             // SAFETY: This is the slot of the claimed offset, and it contains a value.

@@ -73,20 +73,8 @@ pub(crate) enum Shortage {
         partition: u32,
         /// The record's weight, if the topic has a byte limit.
         weight: Option<u64>,
-        /// Present if the queue of a group that filters or conflates has refused the record.
-        queue: Option<QueueId>,
     },
     DelayQueue,
-}
-
-/// Identifies the queue of a group that filters or conflates, by the address of its owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct QueueId(usize);
-
-impl QueueId {
-    pub(crate) fn of_owner<O: ?Sized>(owner: &Weak<O>) -> Self {
-        Self(owner.as_ptr().addr())
-    }
 }
 
 impl Backpressure {

@@ -1675,46 +1675,6 @@ fn full_queue_of_the_own_group_is_a_deadlock_only_for_a_record_that_its_filter_a
     Ok(())
 }
 
-#[test]
-fn full_queue_of_another_filtering_group_is_no_deadlock() -> TestResult {
-    for names in [["own", "other"], ["other", "own"]] {
-        let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", unlimited(8).block(secs(1)))?;
-        for name in names {
-            let parity = u64::from(name == "other");
-            let config = GroupConfig::<u64>::latest().filter(move |value| value % 2 == parity);
-            topic.group(name, config.overflow(Overflow::Block(1)))?;
-        }
-
-        let own = topic.clone();
-        let (sender, results) = mpsc::channel();
-        topic.find_group("own")?.subscribe("m", move |record| {
-            if *record == 0 {
-                own.publish_batch(&mut vec![2, 3])?;
-                sender.send(own.publish(5))?;
-            }
-            Ok(())
-        })?;
-        topic.publish(0)?;
-        simulator.run_until_idle();
-
-        let result = results.try_recv().unwrap();
-        assert!(
-            matches!(
-                result,
-                Err(PublishError {
-                    kind: Full { .. },
-                    ..
-                })
-            ),
-            "{result:?}"
-        );
-    }
-    Ok(())
-}
-
 #[tokio::test(start_paused = true)]
 async fn cycle_is_found_when_async_handlers_have_reached_max_in_flight() -> TestResult {
     for order in ORDERS {

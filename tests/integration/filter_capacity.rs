@@ -1,4 +1,4 @@
-//! Publishing to a blocking group that is full of records that its filter has accepted.
+//! The capacity of a blocking group that has a filter.
 
 use std::sync::Barrier;
 use std::thread;
@@ -29,61 +29,46 @@ fn is_full<T, V>(result: Result<T, PublishError<V>>) -> bool {
 
 // X35
 #[test]
-fn every_publish_method_passes_a_full_group_that_rejects_the_record() -> TestResult {
+fn full_group_refuses_a_record_that_its_filter_would_reject() -> TestResult {
     let new = TopicConfig::<u64>::new;
 
     for config in [new(), new().max_bytes(100, |_| 1), new().max_age(secs(60))] {
         let simulator = Simulator::new(0);
         let topic = simulator.broker().create_topic("t", config)?;
-        let source = simulator.broker().create_topic("source", new())?;
-        let output = source.group("g", GroupConfig::latest())?.output(&topic)?;
         let group = multiples_of(&topic, 10)?;
-        topic.publish_batch(&mut vec![0, 10])?;
+        topic.publish_batch(&mut vec![1, 2, 0, 3, 4, 10])?;
 
-        topic.try_publish(1)?;
-        topic.publish(2)?;
-        topic.publish_to(0, 3)?;
-        topic.publish_batch(&mut vec![4, 5])?;
-        topic.publish_async(6).now_or_never().unwrap()?;
-        topic
-            .publish_batch_async(&mut vec![7, 8])
-            .now_or_never()
-            .unwrap()?;
-        output.try_publish(9)?;
-        topic.publish_after(11, millis(1))?;
-        simulator.advance(millis(1));
-        assert_eq!(topic.stats().delayed, 0);
-
-        // A matching record gets no place, alone or behind a rejected one in a batch.
-        assert!(is_full(topic.try_publish(20)));
-        let mut batch = vec![12, 20, 13];
-        assert!(is_full(topic.publish_batch(&mut batch)));
-        assert_eq!(batch, [20, 13]);
+        assert!(is_full(topic.try_publish(5)));
+        let mut publish = topic.publish_async(6);
+        assert!((&mut publish).now_or_never().is_none());
 
         assert_eq!(consume(&mut group.consumer("m")?), [0, 10]);
-        assert_eq!(group.stats().counters.filtered, 11);
+        assert_eq!(publish.now_or_never().unwrap()?.offset, 6);
     }
     Ok(())
 }
 
 // X35
 #[test]
-fn single_producer_passes_a_full_group_that_rejects_the_record() -> TestResult {
+fn rejected_records_of_a_single_producer_use_no_capacity() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, mut producer) = simulator
         .broker()
         .create_single_producer("t", TopicConfig::new())?;
     let group = multiples_of(&topic, 10)?;
-    producer.publish_batch(&mut vec![0, 10])?;
+    producer.publish(0)?;
 
     // These records span several pages.
     producer.publish_batch(&mut vec![1; 2500])?;
     producer.try_publish(2)?;
     producer.publish_async(3).now_or_never().unwrap()?;
     producer.publish_in_place(0, |value| *value = 4)?;
+    producer.publish(10)?;
 
-    assert!(is_full(producer.try_publish(20)));
-    assert!(is_full(producer.publish_in_place(0, |value| *value = 20)));
+    assert!(is_full(producer.try_publish(5)));
+    let fill = |_: &mut u64| panic!("the topic is full");
+    assert!(is_full(producer.publish_in_place(0, fill)));
+
     assert_eq!(consume(&mut group.consumer("m")?), [0, 10]);
     assert_eq!(group.stats().counters.filtered, 2503);
     Ok(())
@@ -91,90 +76,28 @@ fn single_producer_passes_a_full_group_that_rejects_the_record() -> TestResult {
 
 // X35
 #[test]
-fn durable_topic_passes_a_full_group_that_rejects_the_record() -> TestResult {
-    let simulator = Simulator::open(0, SimulatedDisk::new(0).storage(), BrokerConfig::new())?;
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::new().durable().capacity(4))?;
-    let group = multiples_of(&topic, 10)?;
-    topic.publish_batch(&mut vec![0, 10])?;
-
-    topic.publish_batch(&mut vec![1; 20])?;
-    topic.flush()?;
-
-    assert!(is_full(topic.try_publish(20)));
-    assert_eq!(consume(&mut group.consumer("m")?), [0, 10]);
-    Ok(())
-}
-
-// X35
-#[test]
-fn record_must_pass_every_other_limit() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::new().capacity(4))?;
-    multiples_of(&topic, 2)?;
-    multiples_of(&topic, 3)?;
-    topic.publish_batch(&mut vec![0, 6])?;
-
-    assert!(is_full(topic.try_publish(2)));
-    assert!(is_full(topic.try_publish(3)));
-    topic.try_publish(1)?;
-    topic.try_publish(5)?;
-    assert!(
-        is_full(topic.try_publish(7)),
-        "the partition itself is full"
-    );
-    Ok(())
-}
-
-// X35
-#[test]
-fn matching_record_never_takes_the_place_of_a_rejected_one() -> TestResult {
-    const ROUNDS: u64 = if cfg!(miri) { 20 } else { 2000 };
+fn rejected_records_of_concurrent_publishers_use_no_capacity() -> TestResult {
+    const ROUNDS: u64 = if cfg!(miri) { 20 } else { 1000 };
     let broker = Broker::new();
-    let topic = broker.create_topic("t", TopicConfig::new())?;
+    let topic = broker.create_topic("t", TopicConfig::new().block(WATCHDOG))?;
     let group = multiples_of(&topic, 10)?;
-    topic.publish_batch(&mut vec![0, 10])?;
+    topic.publish(0)?;
 
-    let start = Barrier::new(3);
-    let publish_all = |value| {
-        start.wait();
-        (0..ROUNDS)
-            .filter(|_| topic.try_publish(value).is_ok())
-            .count() as u64
-    };
-    let accepted = thread::scope(|scope| {
-        let threads = [1, 2, 20].map(|value| scope.spawn(move || publish_all(value)));
-        threads.map(|thread| thread.join().unwrap())
+    let start = Barrier::new(2);
+    thread::scope(|scope| {
+        for _ in 0..2 {
+            scope.spawn(|| {
+                start.wait();
+                for _ in 0..ROUNDS {
+                    topic.publish(1).unwrap();
+                }
+            });
+        }
     });
+    topic.try_publish(10)?;
 
-    assert_eq!(accepted, [ROUNDS, ROUNDS, 0]);
     assert_eq!(consume(&mut group.consumer("m")?), [0, 10]);
-    Ok(())
-}
-
-#[test]
-fn full_error_names_the_group_that_a_rejected_record_waits_for() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    multiples_of(&topic, 10)?;
-    topic.group("all", GroupConfig::latest().overflow(Overflow::Block(3)))?;
-    topic.publish_batch(&mut vec![0, 10, 1])?;
-
-    let Err(PublishError {
-        kind: Full {
-            gating_group,
-            capacity,
-            ..
-        },
-        ..
-    }) = topic.try_publish(2)
-    else {
-        panic!("the topic is not full");
-    };
-    assert_eq!((gating_group.as_deref(), capacity), (Some("all"), 3));
+    assert_eq!(group.stats().counters.filtered, 2 * ROUNDS);
     Ok(())
 }
 
@@ -197,42 +120,17 @@ fn cause<T, V>(result: Result<T, PublishError<V>>) -> (String, u64, bool) {
 }
 
 #[test]
-fn full_error_names_the_filtering_group_that_accepts_the_record() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::new().block(secs(0)))?;
-    multiples_of(&topic, 2)?;
-    multiples_of(&topic, 3)?;
-    topic.publish_batch(&mut vec![0, 6])?;
+fn full_error_names_no_group_whose_records_only_await_the_filter() -> TestResult {
+    // Both groups reach their limits, but only the one that accepts the records is full.
+    for divisor in [2, 3] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+        multiples_of(&topic, 2)?;
+        multiples_of(&topic, 3)?;
+        topic.publish_batch(&mut vec![divisor; 2])?;
 
-    for value in [2, 3] {
-        let expected = (value.to_string(), 2, false);
-        assert_eq!(cause(topic.try_publish(value)), expected);
-        assert_eq!(cause(topic.publish_batch(&mut vec![value])), expected);
-        assert_eq!(
-            cause(topic.publish_async(value).now_or_never().unwrap()),
-            expected
-        );
+        assert_eq!(cause(topic.try_publish(1)), (divisor.to_string(), 2, false));
     }
-    Ok(())
-}
-
-#[test]
-fn full_error_names_the_byte_limit_that_a_rejected_record_waits_for() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::new().max_bytes(10, |_| 5))?;
-    topic.group("slow", GroupConfig::latest())?;
-    topic.publish(1)?;
-
-    let config = GroupConfig::<u64>::latest().filter(|value| *value == 0);
-    topic.group("filter", config.overflow(Overflow::Block(1)))?;
-    topic.publish(0)?;
-
-    assert_eq!(cause(topic.try_publish(1)), ("slow".into(), 10, true));
-    assert_eq!(cause(topic.try_publish(0)), ("filter".into(), 1, false));
     Ok(())
 }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use super::interface::{Codec, CodecError};
 use crate::backend::any_codec::AnyCodec;
-use crate::log::Pending;
-use crate::ring::{CopiedRecords, Permit, Reader, Ring};
+use crate::log::{Pending, Weigher, weigh};
+use crate::ring::{CopiedRecords, Reader, Ring};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 
@@ -33,12 +33,8 @@ struct Decoded<T> {
 }
 
 impl<T: 'static> Pending for Decoded<T> {
-    fn value(&mut self) -> Option<&dyn Any> {
-        self.value.as_ref().map(|value| value as &dyn Any)
-    }
-
-    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
-        self.ring.push(&mut self.value, 1, timestamp, permit)
+    fn push(&mut self, timestamp: Option<Timestamp>) -> Option<u64> {
+        self.ring.push(&mut self.value, 1, timestamp)
     }
 }
 
@@ -94,13 +90,21 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         call(|| Ok(Arc::new(self.codec.decode(bytes)?) as Arc<dyn Any + Send + Sync>))
     }
 
-    fn decode_for_ring(&self, bytes: &[u8], ring: &Arc<Ring>) -> Result<Box<dyn Pending>, String> {
+    fn decode_for_ring(
+        &self,
+        bytes: &[u8],
+        ring: &Arc<Ring>,
+        weigher: Option<&Weigher>,
+    ) -> Result<(Box<dyn Pending>, Option<u64>), String> {
         call(|| {
+            let value = self.codec.decode(bytes)?;
+            let weight = weigher.map(|weigher| weigh(weigher, &value));
+
             let decoded = Decoded {
-                value: Some(self.codec.decode(bytes)?),
+                value: Some(value),
                 ring: ring.clone(),
             };
-            Ok(Box::new(decoded) as Box<dyn Pending>)
+            Ok((Box::new(decoded) as Box<dyn Pending>, weight))
         })
     }
 

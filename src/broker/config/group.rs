@@ -10,8 +10,8 @@ use crate::broker::publish::KeyFunctions;
 use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::intake::FilterResult;
 use crate::group::{
-    AnyFilter, BatchFilter, CopyPayload, CopyToRecord, DeadLetterConfig, GroupSettings,
-    SettingsOrigin, StoredSettings,
+    BatchFilter, CopyPayload, CopyToRecord, DeadLetterConfig, GroupSettings, SettingsOrigin,
+    StoredSettings,
 };
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
@@ -158,7 +158,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             copy_records: None,
             hash_keys: None,
             describe_key: None,
-            filter: None,
+            has_user_filter: false,
             batch_filter: None,
             stored: None,
             histograms: Histograms::default(),
@@ -271,9 +271,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// calls to nest three deep. No handler receives a record that the filter has not accepted.
     ///
     /// A filtered record uses none of the group's [own capacity](Self::overflow) and evicts
-    /// nothing, so publishers also call the filter when they reach that limit. A blocking group
-    /// that is full makes only the publishers of matching records wait. A [stage](Self::after)
-    /// filters a record only after its upstream groups, so it cannot also have
+    /// nothing, so publishers also call the filter when they reach that limit. While a blocking
+    /// group is full, every publisher waits, even if the filter would reject its record. A
+    /// [stage](Self::after) filters a record only after its upstream groups, so it cannot also have
     /// [`Overflow::Block`].
     ///
     /// # Examples
@@ -292,6 +292,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     #[doc(alias = "selector")]
     pub fn filter(mut self, filter: impl Fn(&T) -> bool + Send + Sync + 'static) -> Self {
         Arc::make_mut(&mut self.settings.window).has_filter = true;
+        self.settings.has_user_filter = true;
         self.filters.push(ContainedArc::new(Arc::new(filter)));
         self
     }
@@ -342,21 +343,6 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         window.has_filter = true;
         window.conflates = true;
         self
-    }
-
-    /// Returns the function that applies all filters, if the group has any.
-    pub(in crate::broker) fn combined_filter(&self) -> Option<Arc<AnyFilter>> {
-        if self.filters.is_empty() {
-            return None;
-        }
-
-        let filters = self.filters.clone();
-        Some(Arc::new(move |value: &dyn Any| {
-            let value = value
-                .downcast_ref()
-                .expect("the value has the topic's payload type");
-            filters.iter().all(|filter| filter(value))
-        }))
     }
 
     /// Returns the function that applies the filter and conflation, if the group has either.

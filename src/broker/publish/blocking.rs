@@ -37,7 +37,7 @@ impl Publisher {
 
         if let Some(log) = log.filter(|log| is_open && log.has_fast_append()) {
             let mut pending = Some(value);
-            if let Some(offset) = writer.push((partition, log), &mut pending, 1, None, None) {
+            if let Some(offset) = writer.push((partition, log), &mut pending, 1, None) {
                 log.wake_consumers();
                 writer.prepare_next((partition, log));
 
@@ -134,7 +134,7 @@ impl Publisher {
 
         // Only the log can reserve a weight.
         let pushed = match weight {
-            None => pending.push(timestamp, None),
+            None => pending.push(timestamp),
             Some(_) => None,
         };
         let offset = match pushed {

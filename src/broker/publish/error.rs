@@ -63,11 +63,7 @@ impl Publisher {
             timeout: self.max_wait(log, timeout),
             reason: gating.as_ref().map(|group| group.status),
             gating_group: gating.and_then(|group| group.name),
-            source: self.backpressure(Shortage::Log {
-                partition,
-                weight,
-                queue: limit.queue(),
-            }),
+            source: self.backpressure(Shortage::Log { partition, weight }),
         }
     }
 

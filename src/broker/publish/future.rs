@@ -3,7 +3,6 @@
 //! A future claims a slot and writes its value within one poll. While it waits it holds no claim,
 //! so dropping it leaves no unpublished slot.
 
-use std::any::Any;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -19,7 +18,7 @@ use crate::driver::current::{current_member, running_handlers};
 use crate::executor::{Runtime, TaskWait};
 use crate::group::deadlock::{Hold, RunningHandler};
 use crate::log::{Log, Pending};
-use crate::ring::{Permit, SingleWriter, ValueBatch, Values};
+use crate::ring::{SingleWriter, ValueBatch, Values};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
@@ -236,7 +235,7 @@ impl<T: 'static> Append<'_, T> {
 
         // Only the log can reserve a weight.
         let pushed = match weight {
-            None => pending.push(timestamp, None),
+            None => pending.push(timestamp),
             Some(_) => None,
         };
         let offset = match pushed {
@@ -361,18 +360,11 @@ struct AsyncValues<'a, T, V> {
 }
 
 impl<T: 'static, V: Values<T>> Pending for AsyncValues<'_, T, V> {
-    fn value(&mut self) -> Option<&dyn Any> {
-        Some(self.values.first())
-    }
-
     #[inline]
-    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
+    fn push(&mut self, timestamp: Option<Timestamp>) -> Option<u64> {
         match &mut self.writer {
-            Some(writer) => writer.push(self.values, self.max, timestamp, permit),
-            None => self
-                .log
-                .ring()
-                .push(self.values, self.max, timestamp, permit),
+            Some(writer) => writer.push(self.values, self.max, timestamp),
+            None => self.log.ring().push(self.values, self.max, timestamp),
         }
     }
 }

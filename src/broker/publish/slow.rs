@@ -11,7 +11,6 @@
 //! the first of them arms its waker. A publisher that turns out to have a condition of its own
 //! leaves the queue for good, and is then woken by every commit; see [`Refused::may_queue`].
 
-use std::any::Any;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::task::{Poll, Waker, ready};
@@ -24,7 +23,6 @@ use crate::executor::Runtime;
 use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Deadlock, Hold, until_next_check};
 use crate::group::{Member, SuspendedLeases};
 use crate::log::{Attempt, Limit, Log, NewRecord, Pending};
-use crate::ring::Permit;
 use crate::time::Timestamp;
 use crate::trace;
 use crate::types::refusal::Backpressure;
@@ -276,7 +274,6 @@ impl<'a> Call<'a> {
 
         let awaited = Awaited::Capacity {
             weight: record.weight,
-            queue: record.needed_queue,
         };
         let is_closing = self.publisher.closing.is_cancelled();
         if is_closing && self.would_delay_close(awaited) {
@@ -386,12 +383,8 @@ struct UnblockOnPush<'a> {
 }
 
 impl Pending for UnblockOnPush<'_> {
-    fn value(&mut self) -> Option<&dyn Any> {
-        self.pending.value()
-    }
-
-    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
+    fn push(&mut self, timestamp: Option<Timestamp>) -> Option<u64> {
         self.blocked.set(None);
-        self.pending.push(timestamp, permit)
+        self.pending.push(timestamp)
     }
 }

@@ -1,10 +1,9 @@
 //! Writing values to a partition's ring, for one producer or for several.
 
-use std::any::Any;
 use std::marker::PhantomData;
 
 use crate::log::{Log, Pending};
-use crate::ring::{Permit, SingleWriter, Values};
+use crate::ring::{SingleWriter, Values};
 use crate::time::Timestamp;
 
 /// Claims slots in a partition and writes values to them.
@@ -19,7 +18,6 @@ pub(in crate::broker) trait Writer<T> {
         values: &mut impl Values<T>,
         max: u64,
         timestamp: Option<Timestamp>,
-        permit: Option<&Permit>,
     ) -> Option<u64>;
 
     /// Prepares for the next push, after the consumers have been woken for this one.
@@ -41,9 +39,8 @@ impl<T: 'static> Writer<T> for MultiWriter {
         values: &mut impl Values<T>,
         max: u64,
         timestamp: Option<Timestamp>,
-        permit: Option<&Permit>,
     ) -> Option<u64> {
-        log.ring().push(values, max, timestamp, permit)
+        log.ring().push(values, max, timestamp)
     }
 }
 
@@ -58,9 +55,8 @@ impl<T: 'static> Writer<T> for [SingleWriter<T>] {
         values: &mut impl Values<T>,
         max: u64,
         timestamp: Option<Timestamp>,
-        permit: Option<&Permit>,
     ) -> Option<u64> {
-        self[partition as usize].push(values, max, timestamp, permit)
+        self[partition as usize].push(values, max, timestamp)
     }
 
     #[inline]
@@ -97,14 +93,10 @@ impl<'a, T, W: ?Sized, V> PendingValues<'a, T, W, V> {
 }
 
 impl<T: 'static, W: Writer<T> + ?Sized, V: Values<T>> Pending for PendingValues<'_, T, W, V> {
-    fn value(&mut self) -> Option<&dyn Any> {
-        Some(self.values.first())
-    }
-
     // The dynamic call of the slow path would otherwise keep this out of line for batches too.
     #[inline(always)]
-    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
+    fn push(&mut self, timestamp: Option<Timestamp>) -> Option<u64> {
         self.writer
-            .push(self.position, self.values, self.max, timestamp, permit)
+            .push(self.position, self.values, self.max, timestamp)
     }
 }

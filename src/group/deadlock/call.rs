@@ -9,7 +9,7 @@ use crate::delivery::progress::Progress;
 use crate::group::blocked_calls::address;
 use crate::group::membership::Member;
 use crate::group::{GroupState, TopicLogs};
-use crate::types::refusal::{Backpressure, QueueId};
+use crate::types::refusal::Backpressure;
 use crate::wait::CancellationToken;
 
 /// A cycle is not reported if a `max_age` of at most this length will end it. This is as long as a
@@ -23,9 +23,6 @@ pub(crate) enum Awaited {
     Capacity {
         /// The record's weight, if the topic has a byte limit.
         weight: Option<u64>,
-        /// The full queue of a group that filters, if the record is known to need that queue. The
-        /// record may be able to pass the queues of other such groups.
-        queue: Option<QueueId>,
     },
     /// A group, identified by its address, to commit the records below `end`.
     Commit { group: usize, end: u64 },
@@ -131,9 +128,9 @@ impl BlockedCall {
         stages: &[Arc<GroupState>],
     ) -> Needed {
         match self.awaited {
-            Awaited::Capacity { weight, queue } => Needed {
+            Awaited::Capacity { weight } => Needed {
                 commit: self.capacity_needs_commit(weight, group, progress, stages),
-                acquire: self.capacity_needs_acquire(queue, group, progress),
+                acquire: self.capacity_needs_acquire(group, progress),
             },
             Awaited::Commit { group: target, end } => {
                 // A stage cannot commit past `group`, so a call that waits for it needs `group`
@@ -198,12 +195,7 @@ impl BlockedCall {
 
     /// Returns `true` if there is no capacity until a member of `group` takes a record from the
     /// group's own queue.
-    fn capacity_needs_acquire(
-        &self,
-        needed_queue: Option<QueueId>,
-        group: &GroupState,
-        progress: &Progress,
-    ) -> bool {
+    fn capacity_needs_acquire(&self, group: &GroupState, progress: &Progress) -> bool {
         let log = group.log(self.partition);
 
         let Some(queue) = group.cursor(self.partition).queue_sequence() else {
@@ -221,11 +213,7 @@ impl BlockedCall {
             }
         }
 
-        // If the group filters, the publisher's own record may not need the queue at all.
-        match QueueId::of_sequence(queue) {
-            Some(own_queue) => needed_queue == Some(own_queue),
-            None => true,
-        }
+        true
     }
 }
 

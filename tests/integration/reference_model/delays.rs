@@ -140,7 +140,6 @@ impl Harness {
         self.model
             .append(partition, record)
             .expect("the log must refuse the record");
-        self.model.forget_exemptions(payload);
 
         // The writer stores the record in the same step, without calling the codec again.
         if self.model.spec.is_durable {

@@ -316,33 +316,6 @@ impl Model {
         (0..self.groups.len()).filter(is_at_limit).collect()
     }
 
-    /// Returns whether a capacity is the own capacity of a group whose filter rejects the record.
-    pub(in super::super) fn may_pass(
-        &self,
-        group: Option<usize>,
-        capacity: u64,
-        payload: usize,
-    ) -> bool {
-        let is_own = capacity < self.spec.capacity;
-        is_own && group.is_some_and(|group| !self.groups[group].spec.accepts(payload))
-    }
-
-    /// Lets a record pass a capacity that is used up, if it may. Returns whether it does.
-    pub(super) fn exempt(&mut self, group: Option<usize>, capacity: u64, payload: usize) -> bool {
-        let is_exempt = self.may_pass(group, capacity, payload);
-        if let Some(group) = group.filter(|_| is_exempt) {
-            self.groups[group].exempted.insert(payload);
-        }
-        is_exempt
-    }
-
-    /// Forgets the exemptions of a payload whose calls of the filters have already been replayed.
-    pub(in super::super) fn forget_exemptions(&mut self, payload: usize) {
-        for group in &mut self.groups {
-            group.exempted.remove(&payload);
-        }
-    }
-
     pub(super) fn check_records_as_publisher(&mut self, partition: usize) {
         for group in self.groups_at_limit(partition) {
             self.check_records_ahead(group, partition, u64::MAX);

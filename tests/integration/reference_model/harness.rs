@@ -800,7 +800,6 @@ impl Harness {
             return;
         }
 
-        let id = payload.id;
         let expected = self.publish_in_model(partition, &payload);
         let (topic, mut producer, to) =
             (self.topic.clone(), self.producer.take(), partition as u32);
@@ -829,7 +828,6 @@ impl Harness {
         {
             let group = gating_group.as_ref().map(|name| name[1..].parse().unwrap());
             let mut full = self.model.full_capacities(partition);
-            full.retain(|&(group, capacity)| !self.model.may_pass(group, capacity, id));
             assert_eq!(*is_byte_limit, full.is_empty());
             if let Some(max_bytes) = self.model.spec.max_bytes.filter(|_| *is_byte_limit) {
                 let retainers = self.model.retainers(partition).into_iter();

@@ -271,9 +271,6 @@ pub(super) struct Group {
     pub(super) dead_letters: VecDeque<DeadLetter>,
     next_dead_letter: u64,
     pub(super) evicted: u64,
-    /// The payloads that have passed the group's full capacity, because its filter rejects them.
-    /// Each is removed when the harness replays that call of the filter.
-    pub(super) exempted: HashSet<usize>,
     /// The owner of each partition once the broker is closed. It changes only if that owner leaves.
     final_owners: Option<Vec<Option<usize>>>,
 }
@@ -854,10 +851,8 @@ impl Model {
         if self.spec.max_bytes.is_some_and(|max| weight > max) {
             return Err(Refusal::TooLarge);
         }
-        self.forget_exemptions(record.payload);
         self.check_records_as_publisher(partition);
-        let mut full = self.full_capacities(partition);
-        full.retain(|&(group, capacity)| !self.exempt(group, capacity, record.payload));
+        let full = self.full_capacities(partition);
         if !full.is_empty() {
             for (group, _) in full.into_iter().filter(|full| full.1 < self.spec.capacity) {
                 self.groups[group.expect("a group's capacity")]
@@ -1093,7 +1088,6 @@ impl Model {
             dead_letters: VecDeque::new(),
             next_dead_letter: 0,
             evicted: 0,
-            exempted: HashSet::new(),
             final_owners: None,
         };
         self.groups.push(group);

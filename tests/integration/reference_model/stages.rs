@@ -72,14 +72,8 @@ impl Harness {
     }
 
     pub(super) fn replay_filter(&mut self, group: usize, payload: usize) {
-        // A publisher calls the filter to exempt its own record, which checks nothing. The model
-        // may or may not have appended that record by now.
-        let Some((partition, offset)) = self.model.position_of(payload) else {
-            return;
-        };
-        if self.model.groups[group].exempted.remove(&payload) {
-            return;
-        }
+        let position = self.model.position_of(payload);
+        let (partition, offset) = position.expect("a filter sees only published records");
 
         self.catch_up(group, partition, offset + 1);
         self.model.check_records(group, partition, offset + 1);

@@ -10,7 +10,7 @@ use super::rows::DelayedRows;
 use crate::backend::AnyCodec;
 use crate::backend::redb::format::{DelayKey, DelaySummary, DelayedRow, RemovedRows};
 use crate::backend::redb::store::Change;
-use crate::log::{AppendError, Log, NewRecord, Pending, Weigher, weigh};
+use crate::log::{AppendError, Log, NewRecord, Pending, Weigher};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
@@ -243,11 +243,10 @@ impl DelayedPartition {
         // An earlier read may have failed only because of the disk.
         self.damaged.remove(&key);
 
-        let mut value = match promotion
-            .codec
-            .decode_for_ring(&row.payload, self.log.ring())
-        {
-            Ok(value) => value,
+        let Promotion { codec, weigher, .. } = promotion;
+        let decoded = codec.decode_for_ring(&row.payload, self.log.ring(), *weigher);
+        let (mut value, weight) = match decoded {
+            Ok(decoded) => decoded,
             Err(reason) => {
                 let offset = None;
                 self.promoted.push_back(Promoted { key, row, offset });
@@ -257,7 +256,7 @@ impl DelayedPartition {
             }
         };
 
-        match self.append(&mut *value, promotion).map(Some) {
+        match self.append(&mut *value, weight, promotion).map(Some) {
             Ok(offset) => self.promoted.push_back(Promoted { key, row, offset }),
             Err(sleep) => self.next_attempt = Some(NextAttempt::after(sleep)),
         }
@@ -268,15 +267,17 @@ impl DelayedPartition {
     }
 
     /// Appends a value to the log and returns its offset, or returns how to sleep.
-    fn append(&mut self, value: &mut dyn Pending, promotion: &Promotion<'_>) -> Result<u64, Sleep> {
+    fn append(
+        &mut self,
+        value: &mut dyn Pending,
+        weight: Option<u64>,
+        promotion: &Promotion<'_>,
+    ) -> Result<u64, Sleep> {
         let log = &self.log;
 
         // The record has been accepted, so it is published even if a restart has lowered the limit.
-        let mut weight = None;
-        if let Some((weigher, max_bytes)) = promotion.weigher.zip(log.config().max_bytes) {
-            let value = value.value().expect("the value has not been pushed");
-            weight = Some(weigh(weigher, value).min(max_bytes));
-        }
+        let max_bytes = log.config().max_bytes;
+        let weight = weight.zip(max_bytes).map(|(weight, max)| weight.min(max));
 
         // The waker is armed only if the partition is full.
         let mut record = NewRecord::new(value, log.before_append(), weight);
@@ -288,7 +289,6 @@ impl DelayedPartition {
         self.shortage = appended.is_err().then_some(Shortage::Log {
             partition: self.rows.partition,
             weight,
-            queue: record.needed_queue,
         });
 
         match appended? {
