@@ -55,7 +55,7 @@
 //! | Acknowledge later, or on another thread | [`Receipt`] |
 //! | Take records back from a member that hangs | [`GroupConfig::lease`] |
 //! | Process dead letters again | [`Group::redrive`] |
-//! | Read old records again | [`Group::replay`], [`StartAt`] |
+//! | Read old records again | [`Group::seek_all`], [`StartAt`] |
 //! | Skip duplicates | [`dedup`] |
 //! | Connect topics into a pipeline | [`Group::output`] |
 //! | Run groups one after another on one topic | [`GroupConfig::after`] |

@@ -92,7 +92,7 @@ fn consumer_is_the_last_owner_of_a_copy() -> TestResult {
 fn borrowed_record_outlives_its_slot_and_its_topic() -> TestResult {
     for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
         let broker = Broker::new();
-        let topic = broker.create_topic("t", config(2).drop_oldest().retention(retention))?;
+        let topic = broker.create_topic("t", config(2).overwrite_oldest().retention(retention))?;
         let mut consumer = topic.consumer(GroupConfig::latest())?;
         publish(&topic, [0])?;
 
@@ -109,7 +109,7 @@ fn borrowed_record_outlives_its_slot_and_its_topic() -> TestResult {
 #[test]
 fn byte_limit_drops_the_records_around_a_borrowed_one() -> TestResult {
     let broker = Broker::new();
-    let topic = broker.create_topic("t", config(4).max_bytes(2, |_| 1).drop_oldest())?;
+    let topic = broker.create_topic("t", config(4).max_bytes(2, |_| 1).overwrite_oldest())?;
     let mut consumer = topic.consumer(GroupConfig::latest())?;
     publish(&topic, 0..2)?;
 

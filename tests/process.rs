@@ -700,7 +700,7 @@ mod out_of_memory {
     fn single_producer_fails_only_while_it_cannot_replace_a_borrowed_page() {
         isolated(|| {
             let broker = Broker::new();
-            let config = TopicConfig::<Large>::new().capacity(1).drop_oldest();
+            let config = TopicConfig::<Large>::new().capacity(1).overwrite_oldest();
             let (topic, mut producer) = broker.create_single_producer("t", config).unwrap();
             let mut consumer = topic.consumer(GroupConfig::latest()).unwrap();
             producer.publish(LARGE).unwrap();
@@ -1141,7 +1141,7 @@ mod seccomp {
                         .is_err()
                 );
                 group.subscribe("push", |_| Ok(())).unwrap();
-                group.replay(StartAt::Earliest).unwrap();
+                group.seek_all(StartAt::Earliest).unwrap();
             }
             for value in 0..100 {
                 multi.publish(value).unwrap();

@@ -207,7 +207,7 @@ fn only_first_gap_is_a_warning() -> TestResult {
         let (simulator, group) = (Simulator::new(1), GroupConfig::earliest().order(order));
         let (config, group) = match own_policy {
             true => (TopicConfig::new(), group.overflow(Overflow::DropOldest(2))),
-            false => (TopicConfig::new().capacity(2).drop_oldest(), group),
+            false => (TopicConfig::new().capacity(2).overwrite_oldest(), group),
         };
         let topic = topic(simulator.broker(), config);
         topic.group("g", group)?.subscribe("m", |_| Ok(()))?;

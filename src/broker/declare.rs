@@ -334,7 +334,7 @@ fn retry_payloads(
 
     // These settings bound how many old records are kept, which a queue of copies would undo.
     let discards_records = window.drops_records() || window.conflates;
-    let overwrites_records = log.when_full == WhenFull::DropOldest;
+    let overwrites_records = log.when_full == WhenFull::OverwriteOldest;
 
     if window.is_partition_order() || discards_records {
         RetryPayloads::Ring

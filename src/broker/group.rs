@@ -53,7 +53,7 @@ use crate::types::stats::{DeliveryState, Diagnosis, GroupStats, RedriveReport};
 ///
 /// | Methods | On a remote topic |
 /// |---|---|
-/// | `lag`, `seek`, `replay`, and those for retries and dead letters | concern the whole group |
+/// | `lag`, `seek`, `seek_all`, and those for retries and dead letters | concern the whole group |
 /// | `stats`, `diagnose`, `pause`, `resume` | concern only this process |
 /// | `commit`, `delete`, `delivery_state`, `for_each_unacked`, `save_offsets` | return [`Error::InvalidConfig`] |
 ///
@@ -197,7 +197,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # let broker = Broker::new();
     /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
     /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
-    /// workers.subscribe_with("counter", |partition| {
+    /// workers.subscribe_per_partition("counter", |partition| {
     ///     let mut count = 0;
     ///     move |_| {
     ///         count += 1;
@@ -207,7 +207,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// jobs.publish(7)?;
     /// # Ok::<(), Error>(())
     /// ```
-    pub fn subscribe_with<H>(
+    pub fn subscribe_per_partition<H>(
         &self,
         member: impl Into<MemberConfig>,
         mut factory: impl FnMut(u32) -> H,
@@ -480,17 +480,18 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// jobs.publish(7)?;
     /// consumer.recv(1)?.ack()?;
     ///
-    /// workers.replay(StartAt::Earliest)?;
+    /// workers.seek_all(StartAt::Earliest)?;
     /// assert_eq!(consumer.recv(1)?.offsets(), 0..1);
     /// # Ok::<(), Error>(())
     /// ```
-    pub fn replay(&self, from: StartAt) -> Result<(), Error> {
-        complete(self.replay_in(Mode::Block, from))
+    #[doc(alias = "replay")]
+    pub fn seek_all(&self, to: StartAt) -> Result<(), Error> {
+        complete(self.seek_all_in(Mode::Block, to))
     }
 
-    pub(super) async fn replay_in(&self, mode: Mode, from: StartAt) -> Result<(), Error> {
+    pub(super) async fn seek_all_in(&self, mode: Mode, to: StartAt) -> Result<(), Error> {
         for partition in self.inner.partitions() {
-            self.seek_in(mode, partition, from).await?;
+            self.seek_in(mode, partition, to).await?;
         }
         Ok(())
     }

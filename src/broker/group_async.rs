@@ -23,7 +23,7 @@ use crate::types::stats::{GroupStats, RedriveReport};
 /// jobs.publish_async(7).await?;
 /// let workers = jobs.group("workers", GroupConfig::latest())?;
 ///
-/// workers.replay_async(StartAt::Earliest).await?;
+/// workers.seek_all_async(StartAt::Earliest).await?;
 /// assert_eq!(workers.lag_async().await?, 1);
 /// # Ok(())
 /// # }
@@ -55,17 +55,17 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.seek_in(Mode::Suspend, partition, to).await
     }
 
-    /// Does what [`replay`](Self::replay) does without blocking the thread.
+    /// Does what [`seek_all`](Self::seek_all) does without blocking the thread.
     ///
     /// # Errors
     ///
-    /// See [`replay`](Self::replay).
+    /// See [`seek_all`](Self::seek_all).
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the group may have moved in some partitions.
-    pub async fn replay_async(&self, from: StartAt) -> Result<(), Error> {
-        self.replay_in(Mode::Suspend, from).await
+    pub async fn seek_all_async(&self, to: StartAt) -> Result<(), Error> {
+        self.seek_all_in(Mode::Suspend, to).await
     }
 
     /// Does what [`for_each_unacked`](Self::for_each_unacked) does without blocking the thread.

@@ -426,9 +426,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         self.inner.router.partitions
     }
 
-    /// Returns a number that is the same in all processes, and that changes if a stream of the
-    /// topic is deleted and created again.
-    pub fn log_id(&self) -> u64 {
+    /// Returns the [epoch](crate::Topic::epoch) of the topic's records. It is the same in all
+    /// processes, and changes if a stream of the topic is deleted and created again.
+    pub fn epoch(&self) -> u64 {
         self.inner.state.topic.log_id
     }
 

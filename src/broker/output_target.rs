@@ -54,7 +54,8 @@ impl OutputSource<'_> {
         // A wait spreads to the first topic's publishers only if neither side drops records. The
         // publishers of a remote topic wait only for the server, and never for a group.
         let is_local = !to.backend.is_remote();
-        let target_blocks = is_local && to.topic.logs[0].config().when_full != WhenFull::DropOldest;
+        let target_blocks =
+            is_local && to.topic.logs[0].config().when_full != WhenFull::OverwriteOldest;
         let group_blocks = !group.settings.window.drops_records();
         let edge = OutputEdge {
             from: from.topic.log_id,

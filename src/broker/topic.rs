@@ -133,7 +133,6 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// let idempotency_key = format!("{:x}/{position}", payments.epoch(position));
     /// # Ok::<(), Error>(())
     /// ```
-    #[doc(alias = "log_id")]
     pub fn epoch(&self, position: Position) -> u64 {
         self.state().topic.epoch(position)
     }

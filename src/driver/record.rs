@@ -88,7 +88,7 @@ impl<'a, T> Record<'a, T> {
     /// last reported a gap.
     ///
     /// Records are lost only to an [overflow policy](crate::Overflow), to
-    /// [`drop_oldest`](crate::TopicConfig::drop_oldest), to
+    /// [`overwrite_oldest`](crate::TopicConfig::overwrite_oldest), to
     /// [`max_age`](crate::TopicConfig::max_age), or to the size limit or a purge of a stored log. A
     /// gap is reported once, by the first delivery after it, and not again if that record is
     /// retried. The [counters](crate::stats::Counters) also include a gap that no record has
@@ -99,7 +99,7 @@ impl<'a, T> Record<'a, T> {
     /// ```
     /// # use ringlog::*;
     /// # let broker = Broker::new();
-    /// let config = TopicConfig::<u32>::new().capacity(2).drop_oldest();
+    /// let config = TopicConfig::<u32>::new().capacity(2).overwrite_oldest();
     /// let prices = broker.create_topic("prices", config)?;
     /// let mut consumer = prices.group("chart", GroupConfig::earliest())?.consumer("chart")?;
     /// for price in [10, 11, 12, 13, 14] {

@@ -91,7 +91,7 @@ impl GroupState {
             return None;
         }
 
-        let overwrites = self.log(0).config().when_full == WhenFull::DropOldest;
+        let overwrites = self.log(0).config().when_full == WhenFull::OverwriteOldest;
         if config.drops_records() || config.conflates || overwrites {
             Some(RetryBlocking::DropsRecords)
         } else if self.source(0).is_storage() {

@@ -100,7 +100,7 @@ impl Log {
             counters.expired_end.store(expired_end, Relaxed);
         }
 
-        let drops_oldest = config.when_full == WhenFull::DropOldest;
+        let drops_oldest = config.when_full == WhenFull::OverwriteOldest;
         Ok(Self {
             ring: Arc::new(ring),
             config,

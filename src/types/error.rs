@@ -53,7 +53,7 @@ pub enum Error {
         valid: RangeInclusive<u64>,
     },
     /// The output would complete a cycle of blocking topics, which could deadlock when they fill.
-    /// Make one of the topics [drop its oldest records](crate::TopicConfig::drop_oldest).
+    /// Make one of the topics [overwrite its oldest records](crate::TopicConfig::overwrite_oldest).
     OutputCycle {
         /// The topic that the group reads.
         from: String,

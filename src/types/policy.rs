@@ -126,7 +126,7 @@ pub enum Order {
 #[non_exhaustive]
 pub enum Overflow {
     /// Publishers wait, for as long as [the topic allows](crate::TopicConfig::block). The topic
-    /// must not [drop its oldest records](crate::TopicConfig::drop_oldest), and a stage with this
+    /// must not [overwrite its oldest records](crate::TopicConfig::overwrite_oldest), and a stage with this
     /// policy must not have a filter.
     Block(usize),
     /// The oldest waiting record is dropped, so publishers do not wait for this group to receive
@@ -194,7 +194,7 @@ pub(crate) enum WhenFull {
     /// Waits for at most this long.
     Block(Duration),
     /// Overwrites the oldest record.
-    DropOldest,
+    OverwriteOldest,
 }
 
 /// How a group divides partitions among the members that have no fixed partitions.

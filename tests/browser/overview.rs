@@ -46,7 +46,7 @@ async fn the_graph_lays_out_a_cycle_and_marks_where_backpressure_starts() {
     let broker = Broker::new();
     let config = || TopicConfig::<u32>::new().capacity(2);
     let requests = broker.create_topic("requests", config()).unwrap();
-    let replies = broker.create_topic("replies", config().drop_oldest());
+    let replies = broker.create_topic("replies", config().overwrite_oldest());
     let replies = replies.unwrap();
 
     let check = requests.group("check", GroupConfig::earliest()).unwrap();

@@ -75,7 +75,7 @@ pub(super) const FEATURES: &[Feature] = &[
         probe: conflate,
     },
     Feature {
-        name: "Group::replay",
+        name: "Group::seek_all",
         enable: |s| s.step(Step::Replay),
         probe: replay,
     },
@@ -150,8 +150,8 @@ pub(super) const FEATURES: &[Feature] = &[
         probe: drop_newest,
     },
     Feature {
-        name: "TopicConfig::drop_oldest",
-        enable: |s| s.topic(|t| t.drop_oldest()),
+        name: "TopicConfig::overwrite_oldest",
+        enable: |s| s.topic(|t| t.overwrite_oldest()),
         probe: overwrite,
     },
     Feature {
@@ -311,7 +311,7 @@ fn replay(backend: &Backend<'_>, settings: Settings) -> Result<()> {
     let mut scenario = filled(backend, settings, [1])?;
     scenario.consume(1)?;
 
-    scenario.group.replay(StartAt::Earliest)?;
+    scenario.group.seek_all(StartAt::Earliest)?;
     assert_eq!(scenario.receive()?.id, 1);
     Ok(())
 }

@@ -136,7 +136,7 @@ impl Backend<'_> {
                 .output(&*topic)?;
         }
         if has(Step::Replay) {
-            group.replay(StartAt::Earliest)?;
+            group.seek_all(StartAt::Earliest)?;
         }
 
         Ok(Scenario {

@@ -465,7 +465,7 @@ fn wait_for_a_batch_is_not_a_stall() -> TestResult {
 fn lost_records_are_not_progress() -> TestResult {
     let group = GroupConfig::earliest;
     let cases = [
-        (config(1).drop_oldest(), group()),
+        (config(1).overwrite_oldest(), group()),
         (config(8).max_age(secs(1)), group()),
         (config(8), group().overflow(Overflow::DropOldest(1))),
         (config(8), group().conflate()),
@@ -636,7 +636,7 @@ fn topic_is_full_exactly_when_a_publish_is_refused() -> TestResult {
 
 #[test]
 fn records_are_read_in_pages_and_no_group_moves() -> TestResult {
-    let (_simulator, admin, topic) = setup(config(4).drop_oldest());
+    let (_simulator, admin, topic) = setup(config(4).overwrite_oldest());
     publish(&topic, 100..106);
     let group = topic.group("g", GroupConfig::earliest())?;
     let stats = group.stats();

@@ -17,7 +17,7 @@ fn spawn_error(cpus: &[usize]) -> Arc<io::Error> {
         .unwrap();
     let group = topic.group("risk", GroupConfig::earliest()).unwrap();
     let member = MemberConfig::new("worker").executor(PinnedThreads::new(cpus.iter().copied()));
-    let Err(Error::Spawn(error)) = group.subscribe_with(member, |_| |_| Ok(())) else {
+    let Err(Error::Spawn(error)) = group.subscribe_per_partition(member, |_| |_| Ok(())) else {
         panic!("the CPU set {cpus:?} was not refused");
     };
     assert!(group.stats().members.is_empty());

@@ -709,7 +709,7 @@ mod stream {
         let config = TopicConfig::new()
             .partitions(2)
             .capacity(1)
-            .drop_oldest()
+            .overwrite_oldest()
             .timestamps();
         let topic = broker.create_topic("t", config)?;
         let mut stream = group_with(&topic, Order::Partition)
@@ -919,7 +919,7 @@ mod run {
             sleep(secs(1)).map(Ok)
         }));
         assert!(poll!(&mut run).is_pending());
-        group.replay(StartAt::Earliest)?;
+        group.seek_all(StartAt::Earliest)?;
         finish(future::join(run, broker.close_async())).await.0?;
         assert_eq!(*starts.borrow(), [secs(0), secs(1)]);
         Ok(())

@@ -480,7 +480,7 @@ fn replayed_records_are_due_after_a_first_batch_that_was_a_redelivery() -> TestR
 
     let mut consumer = group.consumer(member(10))?;
     consumer.try_recv(10)?.ack()?;
-    group.replay(StartAt::Earliest)?;
+    group.seek_all(StartAt::Earliest)?;
 
     assert_eq!(consumer.recv_timeout(10, 2 * WAIT)?.offsets(), 0..3);
     Ok(())

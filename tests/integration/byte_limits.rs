@@ -285,7 +285,7 @@ fn waiting_or_failed_publish_holds_no_reservation() -> TestResult {
 #[test]
 fn borrowed_record_neither_blocks_publishers_nor_keeps_later_records_alive() -> TestResult {
     let cases = [
-        (Frame::topic(30).drop_oldest(), Frame::group()),
+        (Frame::topic(30).overwrite_oldest(), Frame::group()),
         (
             Frame::topic(30),
             Frame::group().overflow(Overflow::DropOldest(2)),
@@ -313,7 +313,7 @@ fn borrowed_record_neither_blocks_publishers_nor_keeps_later_records_alive() -> 
 #[test]
 fn drop_oldest_skips_removed_values_that_have_no_destructor() {
     each_driver(|f| {
-        let topic = f.topic(limited(10).drop_oldest());
+        let topic = f.topic(limited(10).overwrite_oldest());
         let group = f.group(&topic, "g", GroupConfig::earliest())?;
         let member = f.join(&group, "m");
         f.run();
@@ -473,7 +473,7 @@ fn concurrent_publishers_leave_an_exact_count() -> TestResult {
         let config = if blocks {
             config.block(WATCHDOG)
         } else {
-            config.drop_oldest()
+            config.overwrite_oldest()
         };
         let topic = broker.create_topic("t", config)?;
         let group = topic.group("g", Frame::group())?;

@@ -119,7 +119,7 @@ fn close_delivers_accepted_records_and_refuses_new_work() {
             topic.group("g", handbook::group().order(order))?,
             RecordingHandler::new(),
         );
-        group.subscribe_with("m", |_| recorder.handler())?;
+        group.subscribe_per_partition("m", |_| recorder.handler())?;
         topic.publish_batch(&mut (0..100).collect())?;
         assert_eq!(broker.state(), BrokerState::Running);
 
@@ -364,7 +364,7 @@ fn finished_partition_does_not_stop_its_member_during_close() -> TestResult {
     let sink = broker.create_topic("sink", TopicConfig::new().partitions(2))?;
     let retry = RetryPolicy::fixed(2, millis(1));
     let group = sink.group("g", GroupConfig::earliest().retry(retry))?;
-    group.subscribe_with("m", |_| FlakyHandler::new(1).handler())?;
+    group.subscribe_per_partition("m", |_| FlakyHandler::new(1).handler())?;
 
     // Sealing the source wakes the stage, which publishes after the first drain has ended.
     let stage = source.group("stage", GroupConfig::earliest())?;

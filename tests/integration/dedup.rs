@@ -46,7 +46,7 @@ fn retry_and_replay_to_another_member_repeat_no_effect() {
 
         first.leave();
         let second = fixture.join_with(&group, "second", handler);
-        group.replay(StartAt::Earliest)?;
+        group.seek_all(StartAt::Earliest)?;
         fixture.advance(20);
         assert_eq!((second.calls().len(), group.stats().counters.acked), (4, 8));
         let mut entries = Vec::from_iter(entries.try_iter());

@@ -214,7 +214,7 @@ fn record_that_the_group_did_not_acknowledge_is_not_reported_as_acked() {
         let simulator = Simulator::new(0);
         let config = TopicConfig::<u64>::new()
             .capacity(3)
-            .drop_oldest()
+            .overwrite_oldest()
             .key_with(|_| 0_u8);
         let topic = simulator.broker().create_topic("t", config)?;
         let earliest = || GroupConfig::earliest().order(order);

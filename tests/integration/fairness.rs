@@ -124,7 +124,7 @@ fn simulation_with_jitter_depends_only_on_the_seed() -> TestResult {
         let (sender, calls) = mpsc::channel();
         for name in ["a", "b"] {
             let group = topic.group(name, GroupConfig::earliest().retry(retry))?;
-            group.subscribe_with("m", |_| {
+            group.subscribe_per_partition("m", |_| {
                 let sender = sender.clone();
                 move |record| {
                     sender.send((name, record.position(), record.attempt()))?;

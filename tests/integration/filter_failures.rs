@@ -202,7 +202,7 @@ fn record_whose_key_function_panics_in_key_order_is_dead_lettered() {
         assert_eq!(dead_letters(&group, "no key"), [(9, 1), (19, 1)]);
 
         // The member has cached the keys that it has computed.
-        group.replay(StartAt::Earliest)?;
+        group.seek_all(StartAt::Earliest)?;
         f.run();
         assert!(member.values().iter().all(|value| value % 10 == 0));
         Ok(())

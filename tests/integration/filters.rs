@@ -189,7 +189,7 @@ fn seek_checks_records_again() {
             (6, 1, 3)
         );
         assert_eq!(consume(&mut consumer), [6, 9]);
-        group.replay(StartAt::Earliest)?;
+        group.seek_all(StartAt::Earliest)?;
         assert_eq!(consume(&mut consumer), [0, 3, 6, 9]);
         assert!(group.stats().is_consistent());
         Ok(())
@@ -199,7 +199,7 @@ fn seek_checks_records_again() {
 #[test]
 fn lost_records_are_never_delivered_unfiltered() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::<u64>::new().capacity(5).drop_oldest();
+    let config = TopicConfig::<u64>::new().capacity(5).overwrite_oldest();
     let topic = simulator.broker().create_topic("t", config)?;
     let group = topic.group("g", multiples_of(2))?;
     topic.publish_batch(&mut (0..20).collect())?;
@@ -325,7 +325,7 @@ fn invalid_selection_names_the_field() -> TestResult {
             .map(drop),
         topic
             .group("g", conflating().overflow(Overflow::DropOldest(1)))?
-            .replay(StartAt::Latest),
+            .seek_all(StartAt::Latest),
     ];
     let fields = errors.map(|result| match result {
         Err(Error::InvalidConfig { field, .. }) => field,
@@ -505,7 +505,10 @@ fn resumed_drop_oldest_group_checks_only_records_in_the_log() -> TestResult {
 fn record_that_is_lost_before_it_is_filtered_is_not_delivered() -> TestResult {
     let clock = OneShotClock::default();
     let broker = clock.broker();
-    let topic = broker.create_topic("t", TopicConfig::<u64>::new().capacity(1024).drop_oldest())?;
+    let topic = broker.create_topic(
+        "t",
+        TopicConfig::<u64>::new().capacity(1024).overwrite_oldest(),
+    )?;
     let on_filter = OneShotClock::default();
     let interrupt = on_filter.clone();
     let config = GroupConfig::latest().order(Order::Shared).filter(move |_| {

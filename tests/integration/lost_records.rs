@@ -50,7 +50,7 @@ fn idle_member_wakes_when_a_record_that_waits_for_its_key_is_overwritten() -> Te
     let simulator = Simulator::new(0);
     let config = TopicConfig::<u64>::new()
         .capacity(2)
-        .drop_oldest()
+        .overwrite_oldest()
         .key_with(|value| value % 10);
     let topic = simulator.broker().create_topic("t", config)?;
     let group = topic.group(
@@ -107,7 +107,7 @@ fn overwritten_record_is_skipped_when_a_member_finds_its_lease_expired() -> Test
     // The seed decides whether the timer or the member, whose retry is due, finds the expiry.
     for seed in 0..16 {
         let simulator = Simulator::new(seed);
-        let config = TopicConfig::<u64>::new().capacity(3).drop_oldest();
+        let config = TopicConfig::<u64>::new().capacity(3).overwrite_oldest();
         let topic = simulator.broker().create_topic("t", config)?;
         let config = GroupConfig::latest().order(Order::Shared).lease(secs(3600));
         let group = topic.group("g", config.retry(RetryPolicy::immediate(2)))?;

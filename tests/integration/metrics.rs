@@ -224,7 +224,7 @@ fn dropped_records_name_their_rule() -> TestResult {
     let (simulator, reporter, registry) = setup();
     let config = TopicConfig::<u64>::new()
         .capacity(4)
-        .drop_oldest()
+        .overwrite_oldest()
         .max_age(secs(10));
     let topic = simulator.broker().create_topic("t", config)?;
     topic.group("g", GroupConfig::earliest())?;
@@ -279,7 +279,7 @@ fn age_is_exact_with_timestamps_and_counts_from_first_report_without() {
             in_flight.ack()?;
             consume(&mut consumer);
             assert_eq!(registry.scrape(&reporter)[AGE], 0.0);
-            group.replay(StartAt::Earliest)?;
+            group.seek_all(StartAt::Earliest)?;
             assert_eq!(registry.scrape(&reporter)[AGE], 28.0 + unseen);
         }
         Ok(())
@@ -323,7 +323,10 @@ fn age_covers_records_that_are_only_on_disk() -> TestResult {
 #[test]
 fn age_keeps_growing_after_a_record_in_flight_is_overwritten() -> TestResult {
     let (simulator, reporter, registry) = setup();
-    let config = TopicConfig::new().capacity(2).drop_oldest().timestamps();
+    let config = TopicConfig::new()
+        .capacity(2)
+        .overwrite_oldest()
+        .timestamps();
     let topic = simulator.broker().create_topic("t", config)?;
     let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
     topic.publish(0)?;

@@ -95,8 +95,8 @@ fn stored_offsets_are_clamped_and_a_missing_one_means_the_earliest() -> TestResu
     let group = store.group(&topic, "g")?;
     let committed = || Vec::from_iter(group.stats().partitions.iter().map(|p| p.committed));
     assert_eq!(committed(), [2, 2, 4, 5]);
-    group.replay(StartAt::Latest)?;
-    group.replay(StartAt::Committed)?;
+    group.seek_all(StartAt::Latest)?;
+    group.seek_all(StartAt::Committed)?;
     assert_eq!(committed(), [2, 2, 4, 5]);
     Ok(())
 }

@@ -574,7 +574,7 @@ fn seek_frees_every_key_and_resets_attempts() {
 #[test]
 fn overwriting_a_failed_record_frees_its_key() {
     each_driver_with(&[Order::Key], &[3], |f| {
-        let topic = f.topic(TopicConfig::new().drop_oldest());
+        let topic = f.topic(TopicConfig::new().overwrite_oldest());
         let group = f.group(&topic, "g", retrying())?;
         let member = f.join_with(&group, "m", zero_fails_once);
         f.publish(&topic, [0, 10, 20]);
@@ -813,7 +813,7 @@ fn idle_consumers_wake_when_a_record_becomes_available() {
         ),
         (
             "seek",
-            |queue, _, _| queue.group.replay(StartAt::Earliest).unwrap(),
+            |queue, _, _| queue.group.seek_all(StartAt::Earliest).unwrap(),
             &[0],
         ),
         (

@@ -315,7 +315,7 @@ fn replay_counts_towards_the_capacity_of_a_blocking_group() -> TestResult {
         log.publish(end - 3..end);
         consume(&mut consumer);
     }
-    group.replay(StartAt::Earliest)?;
+    group.seek_all(StartAt::Earliest)?;
     for offset in 0..6 {
         assert_eq!(log.fill(), u64::from(offset > 3), "at offset {offset}");
         assert_eq!(take_one(&mut consumer), (offset, 0));
@@ -575,7 +575,7 @@ fn drop_newest_redelivers_overwritten_records_after_a_release_or_an_expired_leas
 
 #[test]
 fn drop_newest_keeps_its_backlog_on_a_drop_oldest_topic() {
-    each_case_with(TopicConfig::drop_oldest, |c| {
+    each_case_with(TopicConfig::overwrite_oldest, |c| {
         let (newest, oldest, end) = (c.group(DropNewest)?, c.group(DropOldest)?, 4 * c.capacity);
         c.log.publish(0..end);
         assert_eq!(c.run(&c.join(&newest)), after_gap(0, 0..c.n));
@@ -619,7 +619,7 @@ fn drop_oldest_applies_to_a_start_in_the_past_and_to_a_replay() -> TestResult {
         .group("g", GroupConfig::earliest().overflow(DropOldest(2)))?;
     let mut consumer = group.consumer("m")?;
     assert_eq!(consume(&mut consumer), [8, 9]);
-    group.replay(StartAt::Offset(5))?;
+    group.seek_all(StartAt::Offset(5))?;
     assert_eq!(
         (consume(&mut consumer), depth_and_drops(&group)),
         (vec![8, 9], (0, 8 + 3))
@@ -681,7 +681,7 @@ fn invalid_overflow_settings_are_refused_and_create_no_group() -> TestResult {
     let simulator = Simulator::new(0);
     let broker = simulator.broker();
     let topic = broker.create_topic("t", TopicConfig::<u64>::new().capacity(4))?;
-    let lossy = broker.create_topic("lossy", TopicConfig::<u64>::new().drop_oldest())?;
+    let lossy = broker.create_topic("lossy", TopicConfig::<u64>::new().overwrite_oldest())?;
     let is_invalid = |error| matches!(error, Some(Error::InvalidConfig { .. }));
     let latest = |policy| GroupConfig::latest().overflow(policy);
     for policy in [Block, DropOldest, DropNewest] {
@@ -718,7 +718,7 @@ fn invalid_overflow_settings_are_refused_and_create_no_group() -> TestResult {
     let group = topic.group("g", latest(DropNewest(1)))?;
     topic.publish(0)?;
     assert!(is_invalid(group.seek(0, StartAt::Latest).err()));
-    assert!(is_invalid(group.replay(StartAt::Earliest).err()));
+    assert!(is_invalid(group.seek_all(StartAt::Earliest).err()));
     assert!(is_invalid(group.commit(0, 0, 1).err()));
     assert_eq!(depth_and_drops(&group), (1, 0));
     Ok(())

@@ -919,7 +919,7 @@ fn joins_leaves_pauses_and_seeks_lose_no_record() {
         let events = broker.create_topic("events", config.key(|value| value))?;
         let group = events.group("g", GroupConfig::earliest())?;
         let seen = RecordingHandler::new();
-        group.subscribe_with("permanent", |_| seen.handler())?;
+        group.subscribe_per_partition("permanent", |_| seen.handler())?;
         thread::scope(|scope| {
             let publisher = scope.spawn(|| publish(&events, 0..RECORDS));
             for round in (0..50).take_while(|_| !publisher.is_finished()) {

@@ -75,9 +75,9 @@ fn handbook_order_events_with_three_groups() -> TestResult {
         let group = |name| topic.group(name, handbook::group());
         let (billing, shipping) = (group("billing")?, group("shipping")?);
         let [billed, audited, attempted] = [(); 3].map(|()| RecordingHandler::new());
-        billing.subscribe_with("m", |_| billed.handler())?;
-        group("audit")?.subscribe_with("m", |_| audited.handler())?;
-        shipping.subscribe_with("m", |_| {
+        billing.subscribe_per_partition("m", |_| billed.handler())?;
+        group("audit")?.subscribe_per_partition("m", |_| audited.handler())?;
+        shipping.subscribe_per_partition("m", |_| {
             let mut record_attempt = attempted.handler();
             move |record: Record<'_, Event>| {
                 record_attempt(record)?;
@@ -134,7 +134,7 @@ fn handbook_order_events_with_three_groups() -> TestResult {
         );
         assert_eq!((dead.attempts(), billing.lag().unwrap()), (3, 0));
 
-        billing.replay(StartAt::Offset(0))?;
+        billing.seek_all(StartAt::Offset(0))?;
         let dead_letters: u64 = broker.close().groups.iter().map(|g| g.dead_letters).sum();
         assert_eq!(
             (billed.len(), broker.state(), dead_letters),
@@ -156,7 +156,7 @@ fn handbook_groups_have_their_own_cursors() -> TestResult {
     for (name, recorder) in &groups {
         topic
             .group(name, handbook::group())?
-            .subscribe_with("m", |_| recorder.handler())?;
+            .subscribe_per_partition("m", |_| recorder.handler())?;
     }
     publish(&topic, &["alice:created", "bob:created", "alice:paid"]);
     simulator.broker().drain(secs(1)).unwrap();
@@ -182,7 +182,7 @@ fn handbook_retries_transient_failures_and_dead_letters_poison() -> TestResult {
         .create_topic("orders", handbook::topic())?;
     let group = topic.group("shipping", handbook::group())?;
     let flaky = FlakyHandler::new(1).poison(|&event| event == "bob:cancelled");
-    group.subscribe_with("m", |_| flaky.handler())?;
+    group.subscribe_per_partition("m", |_| flaky.handler())?;
     topic.publish_batch(&mut vec!["alice:paid", "bob:cancelled", "alice:shipped"])?;
     simulator.broker().drain(secs(1)).unwrap();
 
@@ -221,7 +221,7 @@ fn handbook_full_partition_blocks_until_a_group_reads() -> TestResult {
     let recorder = RecordingHandler::new();
     topic
         .group("billing", handbook::group())?
-        .subscribe_with("m", |_| recorder.handler())?;
+        .subscribe_per_partition("m", |_| recorder.handler())?;
     simulator.broker().drain(secs(1)).unwrap();
     assert_eq!(recorder.payloads(), [1, 2]);
     topic.publish(3)?;

@@ -498,7 +498,7 @@ fn process_calls_no_handler_for_a_fenced_batch() -> TestResult {
         let (_simulator, _topic, group, mut consumer) =
             setup(GroupConfig::earliest().order(order), 3);
         let batch = consumer.try_recv(3)?;
-        group.replay(StartAt::Earliest)?;
+        group.seek_all(StartAt::Earliest)?;
 
         let mut calls = 0;
         let result = batch.process(|_| {

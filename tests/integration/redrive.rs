@@ -424,7 +424,10 @@ fn redrive_after_a_close_fails_for_any_ids() -> TestResult {
 
 #[test]
 fn redrive_accepts_a_record_that_the_log_has_lost_since_a_seek() -> TestResult {
-    let mut p = Pull::with(TopicConfig::new().capacity(1).drop_oldest(), retrying())?;
+    let mut p = Pull::with(
+        TopicConfig::new().capacity(1).overwrite_oldest(),
+        retrying(),
+    )?;
     p.reject(1);
     p.group.seek(0, StartAt::Earliest)?;
     p.topic.publish(2)?;

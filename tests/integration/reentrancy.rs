@@ -262,7 +262,7 @@ fn any_call_can_interrupt_any_other_on_a_blocking_topic() {
 
 #[test]
 fn any_call_can_interrupt_any_other_on_a_lossy_topic() {
-    interrupt_every_call(|topic, group| (topic.drop_oldest().max_age(secs(1)), group));
+    interrupt_every_call(|topic, group| (topic.overwrite_oldest().max_age(secs(1)), group));
 }
 
 #[test]
@@ -418,7 +418,9 @@ fn handler_that_controls_its_own_group_gets_no_stale_prefetched_record() {
                 Ok(sender.send(*record)?)
             };
             match per_partition {
-                true => group.subscribe_with("m", |_| handler.clone()).unwrap(),
+                true => group
+                    .subscribe_per_partition("m", |_| handler.clone())
+                    .unwrap(),
                 false => group.subscribe("m", handler).unwrap(),
             };
             topic.publish_batch(&mut vec![0, 1, 2, 3]).unwrap();

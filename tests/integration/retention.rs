@@ -125,7 +125,7 @@ fn unacked_retention_drops_a_payload_at_the_last_ack() -> TestResult {
 #[test]
 fn drop_oldest_overwrites_one_record_per_publish_and_the_slow_group_skips() {
     each_driver_order_and_capacity(|f| {
-        let topic = f.topic(handbook::topic().drop_oldest());
+        let topic = f.topic(handbook::topic().overwrite_oldest());
         let group = f.group(&topic, "slow", handbook::group())?;
         f.publish(&topic, 0..f.capacity);
         for shed in 1..=3 {
@@ -226,7 +226,7 @@ fn age_includes_the_time_that_the_publish_was_blocked() -> TestResult {
 #[test]
 fn overwritten_record_is_skipped_not_expired_under_unacked_retention() {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::<u32>::new().capacity(1).drop_oldest();
+    let config = TopicConfig::<u32>::new().capacity(1).overwrite_oldest();
     let config = config
         .retention(RetentionPolicy::Unacked)
         .max_age(Duration::from_secs(1));
@@ -242,7 +242,7 @@ fn overwritten_record_is_skipped_not_expired_under_unacked_retention() {
 fn payloads_that_leave_the_log_during_a_borrow_are_dropped_after_it() {
     for count in 4..20 {
         let simulator = Simulator::new(0);
-        let config = TopicConfig::new().capacity(4).drop_oldest();
+        let config = TopicConfig::new().capacity(4).overwrite_oldest();
         let config = config.retention(RetentionPolicy::Unacked);
         let topic = simulator.broker().create_topic("topic", config).unwrap();
         let group = topic.group("group", GroupConfig::earliest()).unwrap();
@@ -264,7 +264,7 @@ fn idle_consumer_keeps_no_overwritten_payload_alive() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::new()
         .capacity(2)
-        .drop_oldest()
+        .overwrite_oldest()
         .retention(RetentionPolicy::Unacked);
     let topic = simulator.broker().create_topic("t", config)?;
     let mut idle = topic
@@ -295,7 +295,7 @@ fn backoff_ends_when_its_record_leaves_the_log() -> TestResult {
         let config = if by_age {
             config.max_age(secs(10))
         } else {
-            config.drop_oldest()
+            config.overwrite_oldest()
         };
         let topic = simulator.broker().create_topic("t", config)?;
         let retry = RetryPolicy::fixed(2, secs(3600));
@@ -330,7 +330,7 @@ fn borrowed_records_stay_intact_for_any_number_of_laps() -> TestResult {
             let (broker, counts) = (Broker::new(), LiveCounts::new(2_000));
             let config = TopicConfig::new()
                 .capacity(capacity)
-                .drop_oldest()
+                .overwrite_oldest()
                 .retention(retention);
             let topic = broker.create_topic("t", config)?;
             let groups =
@@ -369,8 +369,10 @@ fn dead_letter_of_an_overwritten_record_never_has_the_payload_of_another() -> Te
     for capacity in [1, 2, 3] {
         for published in 1..20 {
             let broker = Broker::new();
-            let topic =
-                broker.create_topic("t", TopicConfig::new().capacity(capacity).drop_oldest())?;
+            let topic = broker.create_topic(
+                "t",
+                TopicConfig::new().capacity(capacity).overwrite_oldest(),
+            )?;
             let group = topic.group("g", GroupConfig::earliest())?;
             let mut consumer = group.consumer("m")?;
             topic.publish(0)?;
@@ -435,7 +437,9 @@ fn consumer_that_kept_up_skips_exactly_the_overwritten_records() {
     for capacity in [1, 2, 3, 4, 300_u64] {
         for (consumed, lost) in (1..2 * capacity + 2).flat_map(|n| [(n, 0), (n, 1)]) {
             let broker = Broker::new();
-            let config = TopicConfig::new().capacity(capacity as usize).drop_oldest();
+            let config = TopicConfig::new()
+                .capacity(capacity as usize)
+                .overwrite_oldest();
             let topic = broker.create_topic("topic", config).unwrap();
             let group = topic.group("group", GroupConfig::earliest()).unwrap();
             let mut consumer = group.consumer("member").unwrap();

@@ -66,7 +66,7 @@ fn replay_redelivers_every_partition_to_a_running_member() {
         let member = f.join(&group, "m");
         f.publish(&topic, 0..20);
         f.run();
-        group.replay(StartAt::Offset(0))?;
+        group.seek_all(StartAt::Offset(0))?;
         f.run();
 
         let replayed = member.values().split_off(20);
@@ -235,7 +235,7 @@ fn refused_commit_or_seek_fences_nothing() {
         ));
 
         // The topic has no timestamps.
-        let result = group.replay(StartAt::Time(Timestamp::ZERO));
+        let result = group.seek_all(StartAt::Time(Timestamp::ZERO));
         assert!(matches!(result, Err(Error::InvalidConfig { .. })));
 
         Ok(batch.ack()?)

@@ -86,7 +86,7 @@ fn diagnosis_and_position_round_trip() -> TestResult {
 #[test]
 fn close_report_has_errors_as_messages() -> TestResult {
     let simulator = Simulator::new(1);
-    let config = TopicConfig::new().capacity(1).drop_oldest();
+    let config = TopicConfig::new().capacity(1).overwrite_oldest();
     let topic = simulator.broker().create_topic("t", config)?;
     let group = topic.group("g", GroupConfig::earliest())?;
     topic.publish_batch(&mut vec![1, 2, 3])?;

@@ -30,7 +30,7 @@ fn prefetch_is_reached_or_rejected() -> TestResult {
         let results = [
             group.subscribe(too_large(), |_| Ok(())),
             group.subscribe_batch(too_large(), |_| Ok(())),
-            group.subscribe_with(too_large(), |_| |_| Ok(())),
+            group.subscribe_per_partition(too_large(), |_| |_| Ok(())),
         ];
         assert_eq!(results.map(invalid_field), ["prefetch"; 3]);
 

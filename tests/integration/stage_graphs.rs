@@ -162,8 +162,8 @@ fn upstream_seek_withholds_or_delays_records() {
         );
 
         // The replayed stage waits for the replayed upstream group, which now processes everything.
-        first.replay(StartAt::Earliest)?;
-        second.replay(StartAt::Earliest)?;
+        first.seek_all(StartAt::Earliest)?;
+        second.seek_all(StartAt::Earliest)?;
         f.run();
         assert_eq!(member.values(), [2, 3]);
         f.join(&first, "m");
@@ -579,7 +579,7 @@ fn invalid_graphs_name_the_field() -> TestResult {
     }
     let lossy = simulator
         .broker()
-        .create_topic("lossy", TopicConfig::new().drop_oldest())?;
+        .create_topic("lossy", TopicConfig::new().overwrite_oldest())?;
     lossy.group("first", latest())?;
     let config = stage().filter(|_| true).overflow(Overflow::DropOldest(1));
     assert!(matches!(
@@ -661,7 +661,10 @@ fn stress_diamond_sees_the_writes_of_its_upstream_stages() -> TestResult {
 fn stage_never_receives_a_record_that_its_upstream_group_has_lost() -> TestResult {
     let clock = OneShotClock::default();
     let broker = clock.broker();
-    let topic = broker.create_topic("t", TopicConfig::<u64>::new().capacity(4).drop_oldest())?;
+    let topic = broker.create_topic(
+        "t",
+        TopicConfig::<u64>::new().capacity(4).overwrite_oldest(),
+    )?;
     let first = topic.group("first", GroupConfig::earliest())?;
     let second = topic.group("second", after(["first"]))?;
     let mut consumer = second.consumer("m")?;
@@ -681,7 +684,7 @@ fn stage_never_receives_a_record_that_its_upstream_group_has_lost() -> TestResul
 #[test]
 fn stage_is_woken_when_a_publish_overwrites_its_retry() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::<u64>::new().capacity(2).drop_oldest();
+    let config = TopicConfig::<u64>::new().capacity(2).overwrite_oldest();
     let topic = simulator.broker().create_topic("t", config)?;
     let first = topic.group("first", GroupConfig::earliest())?;
     let config = after(["first"]).retry(RetryPolicy::fixed(2, secs(60)));

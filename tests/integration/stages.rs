@@ -238,7 +238,7 @@ fn close_drains_a_pull_pipeline_to_its_end() {
 fn cycle_of_blocking_topics_is_refused() -> TestResult {
     let broker = Broker::new();
     let [a, b, c] = ["a", "b", "c"].map(|name| small_topic(&broker, name).unwrap());
-    let lossy = broker.create_topic("lossy", TopicConfig::new().drop_oldest())?;
+    let lossy = broker.create_topic("lossy", TopicConfig::new().overwrite_oldest())?;
     let connect = |from, to| strict_group(from, Order::Partition)?.output(to);
     let (a_to_b, _b_to_c, _a_to_c) = (connect(&a, &b)?, connect(&b, &c)?, connect(&a, &c)?);
     for (from, to) in [(&a, &a), (&b, &a), (&c, &a), (&c, &b)] {

@@ -334,7 +334,7 @@ fn run(scenario: Scenario) -> TestResult {
         .key_with(move |value: &Tracked| (value.id() % keys) as u64)
         .block(Duration::MAX);
     let config = match disruption {
-        Disruption::DropOldest => config.drop_oldest(),
+        Disruption::DropOldest => config.overwrite_oldest(),
         Disruption::AgeExpiry => config.max_age(LEASE),
         _ => config,
     };
@@ -401,7 +401,7 @@ fn run(scenario: Scenario) -> TestResult {
                 continue;
             }
             match disruption {
-                Disruption::Seeks => group.replay(StartAt::LastN(round as u64 % 7))?,
+                Disruption::Seeks => group.seek_all(StartAt::LastN(round as u64 % 7))?,
                 Disruption::AgeExpiry | Disruption::LeaseExpiry => clock.advance(2 * LEASE),
                 Disruption::None | Disruption::DropOldest => {}
             }
@@ -649,7 +649,7 @@ fn gauges_stay_within_the_capacity_while_publishing() {
         stress(move || {
             let (broker, config) = (parking_broker(), TopicConfig::new().capacity(4));
             let config = if drop_oldest {
-                config.drop_oldest()
+                config.overwrite_oldest()
             } else {
                 config.block(Duration::MAX)
             };

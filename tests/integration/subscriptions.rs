@@ -280,7 +280,12 @@ fn member_that_fails_to_start_does_not_delete_an_ephemeral_group() -> TestResult
             panic!()
         }
     };
-    assert!(catch_unwind(AssertUnwindSafe(|| group.subscribe_with("m", factory))).is_err());
+    assert!(
+        catch_unwind(AssertUnwindSafe(
+            || group.subscribe_per_partition("m", factory)
+        ))
+        .is_err()
+    );
     simulator.run_until_idle();
 
     assert_eq!(consume(&mut group.consumer("m")?), [7]);

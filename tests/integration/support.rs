@@ -381,7 +381,7 @@ impl Fixture {
         let runner = match self.driver {
             Driver::Push => group.subscribe(member, handler).map(Runner::Push),
             Driver::PushPerPartition => group
-                .subscribe_with(member, |_| handler.clone())
+                .subscribe_per_partition(member, |_| handler.clone())
                 .map(Runner::Push),
             Driver::PushBatch => group
                 .subscribe_batch(member, move |batch| {

@@ -69,7 +69,7 @@ fn handlers_run_on_a_named_thread_per_member_or_partition() -> TestResult {
         .subscribe("m", handler.clone())?;
     topic
         .group("b", GroupConfig::earliest())?
-        .subscribe_with("m", |_| handler.clone())?;
+        .subscribe_per_partition("m", |_| handler.clone())?;
     topic.publish_batch(&mut vec![0, 1])?;
     broker.close();
 
@@ -334,7 +334,7 @@ fn eight_publishers_get_unique_positions_and_each_record_is_delivered_once() -> 
         RecordingHandler::new(),
     );
     for name in ["first", "second"] {
-        group.subscribe_with(name, |_| recorder.handler())?;
+        group.subscribe_per_partition(name, |_| recorder.handler())?;
     }
     let event = |number| format!("event-{number:03}");
     let publish = |n| {
@@ -487,7 +487,7 @@ fn stuck_handler_delays_only_its_partition_and_every_close_reports_it() -> TestR
     let group = topic.group("g", GroupConfig::earliest())?;
     let (stuck, started, release) = blocking_handler();
     let mut handlers = [stuck, Box::new(|_| Ok(()))].into_iter();
-    group.subscribe_with("m", |_| handlers.next().unwrap())?;
+    group.subscribe_per_partition("m", |_| handlers.next().unwrap())?;
     topic.publish_batch(&mut (0..6).collect())?;
     assert_eq!(started.recv_timeout(WATCHDOG), Ok(0));
     wait_until(|| group.lag().unwrap() == 3);

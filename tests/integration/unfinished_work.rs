@@ -261,7 +261,9 @@ fn drain_waits_for_a_group_that_a_handler_replays() -> TestResult {
     let topic = keyed_topic(simulator.broker());
     topic.publish(1)?;
     let group = topic.group("g", GroupConfig::latest())?;
-    during_next_wait(&simulator, move || group.replay(StartAt::Earliest).unwrap())?;
+    during_next_wait(&simulator, move || {
+        group.seek_all(StartAt::Earliest).unwrap()
+    })?;
 
     assert!(matches!(
         simulator.broker().drain(secs(1)),

@@ -381,7 +381,7 @@ fn panicking_factory_leaves_no_member_behind() -> TestResult {
             recorder.handler()
         }
     };
-    assert!(panics(|| group.subscribe_with("m", factory)));
+    assert!(panics(|| group.subscribe_per_partition("m", factory)));
     simulator.run_until_idle();
     assert_eq!((group.stats().members.len(), recorder.len()), (0, 0));
 
@@ -450,7 +450,7 @@ fn every_kind_of_user_code_can_call_back_into_the_broker() {
             );
             topic.publish(CallOnDrop(callback("payload")))?;
             drop(consumer);
-            group.subscribe_with("push", |_| {
+            group.subscribe_per_partition("push", |_| {
                 callback("factory").0();
                 let (handler, error) = (CallOnDrop(callback("handler")), error.0.clone());
                 move |_| {

@@ -226,7 +226,7 @@ fn blocking_calls_match_their_async_forms() {
 
         assert_eq!(group.seek(0, StartAt::Offset(2))?, 2);
         assert_eq!(group.lag()?, 1);
-        group.replay(StartAt::Earliest)?;
+        group.seek_all(StartAt::Earliest)?;
         assert_eq!(group.lag()?, 3);
 
         group.resume();
@@ -431,7 +431,7 @@ fn per_partition_delivers() {
                     handler(event)
                 }
             };
-            group.subscribe_with(name, factory).map(drop)
+            group.subscribe_per_partition(name, factory).map(drop)
         })
         .await
     });
@@ -1001,7 +1001,7 @@ fn replay_redelivers_all_partitions() {
         group.subscribe("m", inbox.handler())?;
         publish_all(&*topic, 0..40).await?;
         fixture.drain().await;
-        group.replay_async(StartAt::Earliest).await?;
+        group.seek_all_async(StartAt::Earliest).await?;
         fixture.drain().await;
         assert_once_in_key_order(&inbox.payloads()[..40], 40);
         assert_once_in_key_order(&inbox.payloads()[40..], 40);

@@ -458,7 +458,7 @@ fn rejection_while_the_owner_restarts_leaves_no_dead_letter_without_a_payload() 
         // The owner drops its decoded copy after it has discarded the fetched records, and before
         // it fences their deliveries.
         *REJECT_ON_DROP.lock().unwrap() = Some(receipt);
-        group.replay_async(StartAt::Earliest).await?;
+        group.seek_all_async(StartAt::Earliest).await?;
         consumer.recv_async(1).await?.ack()?;
 
         assert!(REJECT_ON_DROP.lock().unwrap().is_none());

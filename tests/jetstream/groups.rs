@@ -370,7 +370,7 @@ fn seek_from_another_process_moves_and_fences_owner() {
 
         // An ack that the owner makes before it learns of a seek does not overwrite the seek.
         let (_, racing) = receive(&mut consumer).await?;
-        operator.group.replay_async(StartAt::Earliest).await?;
+        operator.group.seek_all_async(StartAt::Earliest).await?;
         racing.ack().ok();
         assert_eq!(owner.group.lag_async().await?, 6);
         while receive(&mut consumer).await?.0 != 0 {}

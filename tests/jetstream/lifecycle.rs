@@ -159,7 +159,7 @@ fn process_with_a_deleted_topic_leaves_the_new_one_to_the_others() {
         }
         let new = connect(&server.url(), settings("new")).await?;
         let topic = open(&new, keyed(2)).await?;
-        assert_ne!(topic.log_id(), old_topic.log_id());
+        assert_ne!(topic.epoch(), old_topic.epoch());
         let group = topic.group_async("g", GroupConfig::earliest()).await?;
         let _old_consumer = old_group.consumer("m")?;
         wait_until("the old process fails", async || {

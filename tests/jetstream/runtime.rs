@@ -28,7 +28,7 @@ fn make_blocking_calls(url: &str) -> TestResult {
     topic.flush()?;
     assert_eq!(group.lag()?, 3);
 
-    group.replay(StartAt::Latest)?;
+    group.seek_all(StartAt::Latest)?;
     assert!(group.dead_letters()?.is_empty());
     broker.drain(WATCHDOG)?;
 

@@ -161,7 +161,7 @@ pub(crate) mod ringlog {
             topic = topic.key_with(|message: &M| message.read(order_key));
         }
         if options.drop_oldest {
-            topic = topic.drop_oldest();
+            topic = topic.overwrite_oldest();
         }
         (Arc::new(CloseOnDrop(Broker::with_config(config))), topic)
     }

@@ -58,7 +58,7 @@ fn wait_against_a_drain() {
 #[test]
 fn batch_on_two_pages_against_overwrite() {
     check(1, [false, true], || {
-        let config = capacity(2).drop_oldest();
+        let config = capacity(2).overwrite_oldest();
         let fixture = Fixture::new(config.retention(RetentionPolicy::Unacked));
         fixture.publish(0);
         let mut consumer = consumer_of_pairs(&fixture);

@@ -52,7 +52,7 @@ fn two_publishers_compete_for_the_last_bytes() {
 #[test]
 fn removal_against_a_reader() {
     check(3, [None, Some(vec![6]), Some(vec![7])], || {
-        let fixture = Fixture::new(limited(4).drop_oldest());
+        let fixture = Fixture::new(limited(4).overwrite_oldest());
         let (_group, mut consumer) = fixture.consumer("group");
         fixture.publish(6);
         let read = || {

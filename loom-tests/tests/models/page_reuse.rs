@@ -78,7 +78,7 @@ fn stale_publisher_in_the_last_slot_against_page_reuse() {
 #[test]
 fn two_publishers_share_a_growing_list_of_spares() {
     check(2, [3, 4, 5], || {
-        let fixture = Fixture::new(capacity(1).drop_oldest());
+        let fixture = Fixture::new(capacity(1).overwrite_oldest());
         let (_group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
         let batch = consumer.try_recv(1).unwrap();
@@ -123,7 +123,7 @@ fn reader_against_overwrite(producers: Producers) {
     // Only with multiple producers can the one retained offset be claimed but not yet published.
     let empty = (producers == Producers::Multi).then_some(None);
     check(2, (0..4).map(Some).chain(empty), move || {
-        let fixture = Fixture::with_producers(producers, capacity(1).drop_oldest());
+        let fixture = Fixture::with_producers(producers, capacity(1).overwrite_oldest());
         let (group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
         let read = || {
@@ -159,7 +159,7 @@ fn reader_against_single_producer_overwrite() {
 #[test]
 fn unpin_against_page_reuse() {
     check(2, [false, true], || {
-        let fixture = Fixture::new(capacity(1).drop_oldest());
+        let fixture = Fixture::new(capacity(1).overwrite_oldest());
         let (_group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
         let read = || {

@@ -119,7 +119,7 @@ fn stage_against_a_seek_that_empties_the_queue() {
         fixture.publish(0);
         fail_next(&mut upstream);
 
-        let replay = || group.replay(StartAt::Earliest).unwrap();
+        let replay = || group.seek_all(StartAt::Earliest).unwrap();
         race(replay, || consume_all(&mut stage)).1
     });
 }

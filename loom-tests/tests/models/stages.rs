@@ -102,7 +102,7 @@ fn stage_against_replay_of_a_dead_letter() {
             .nack(Failure::reject("rejected"))
             .unwrap();
         let (_, ids) = race(
-            || group.replay(StartAt::Earliest).unwrap(),
+            || group.seek_all(StartAt::Earliest).unwrap(),
             || consume_all(&mut stage),
         );
         assert_eq!(ids, [0_u64; 0]);

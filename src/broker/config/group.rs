@@ -693,7 +693,11 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
     fn validate_block(&self, log: &LogConfig) -> Result<(), Error> {
         let reason = "a group cannot block a topic that drops its oldest records";
-        Error::require(log.when_full != WhenFull::DropOldest, "overflow", reason)?;
+        Error::require(
+            log.when_full != WhenFull::OverwriteOldest,
+            "overflow",
+            reason,
+        )?;
 
         // The filter may read what the upstream handlers write to the payload, so it cannot run in
         // time to keep a record from using the group's capacity.
@@ -714,7 +718,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// Checks a group whose overflow policy keeps copies of the records that the ring overwrites.
     fn validate_copies(&self, log: &LogConfig) -> Result<(), Error> {
         // Publishers would have to wait for the upstream groups before they could make copies.
-        let copies_early = self.is_stage() && log.when_full == WhenFull::DropOldest;
+        let copies_early = self.is_stage() && log.when_full == WhenFull::OverwriteOldest;
         let reason = "a stage that filters or conflates cannot have one on a drop-oldest topic";
         Error::require(!copies_early, "overflow", reason)?;
 

@@ -315,7 +315,7 @@ impl<T> TopicConfig<T> {
     }
 
     /// Makes a publish to a full partition wait for the slowest group, for at most `max_wait`.
-    /// [`Duration::MAX`] means no limit. This replaces [`drop_oldest`](Self::drop_oldest).
+    /// [`Duration::MAX`] means no limit. This replaces [`overwrite_oldest`](Self::overwrite_oldest).
     pub fn block(mut self, max_wait: Duration) -> Self {
         self.log.when_full = WhenFull::Block(max_wait);
         self
@@ -324,19 +324,23 @@ impl<T> TopicConfig<T> {
     /// Makes a publish to a full partition overwrite the oldest record, so that publishers never
     /// wait. A group that had not received that record counts it as skipped.
     ///
+    /// This applies to all groups, whereas [`Overflow::DropOldest`](crate::Overflow::DropOldest)
+    /// drops records for one group only.
+    ///
     /// # Examples
     ///
     /// ```
     /// # use ringlog::*;
     /// # let broker = Broker::new();
-    /// let samples = broker.create_topic("samples", TopicConfig::new().capacity(2).drop_oldest())?;
+    /// let config = TopicConfig::new().capacity(2).overwrite_oldest();
+    /// let samples = broker.create_topic("samples", config)?;
     /// let chart = samples.group("chart", GroupConfig::earliest())?;
     /// samples.publish_batch(&mut vec![1, 2, 3])?;
     /// assert_eq!(chart.stats().counters.skipped, 1);
     /// # Ok::<(), Error>(())
     /// ```
-    pub fn drop_oldest(mut self) -> Self {
-        self.log.when_full = WhenFull::DropOldest;
+    pub fn overwrite_oldest(mut self) -> Self {
+        self.log.when_full = WhenFull::OverwriteOldest;
         self
     }
 
@@ -450,9 +454,9 @@ impl<T> TopicConfig<T> {
         Error::require(is_large_enough, "max_disk_bytes", "must be at least 65,536")?;
 
         let reason = "a durable topic must store each record; limit it with `max_disk_bytes`";
-        let drops_oldest = self.log.when_full == WhenFull::DropOldest;
+        let overwrites = self.log.when_full == WhenFull::OverwriteOldest;
         let drops_acked = self.log.retention == RetentionPolicy::Unacked;
-        Error::require(!drops_oldest, "drop_oldest", reason)?;
+        Error::require(!overwrites, "overwrite_oldest", reason)?;
         Error::require(!drops_acked, "retention", reason)
     }
 
@@ -532,7 +536,7 @@ impl<T> TopicConfig<T> {
     ///
     /// It keeps every record unless you set [`max_disk_bytes`](Self::max_disk_bytes) or
     /// [`max_age`](Self::max_age). It has [timestamps](Self::timestamps). It cannot
-    /// [drop its oldest records](Self::drop_oldest) or use [`RetentionPolicy::Unacked`].
+    /// [overwrite its oldest records](Self::overwrite_oldest) or use [`RetentionPolicy::Unacked`].
     ///
     /// # Examples
     ///

@@ -343,7 +343,10 @@ fn settings_that_would_lose_records_are_rejected() -> TestResult {
     };
     let broker = simulator.broker();
     assert_eq!(field(&Broker::new(), config()), "durable");
-    assert_eq!(field(broker, config().drop_oldest()), "drop_oldest");
+    assert_eq!(
+        field(broker, config().overwrite_oldest()),
+        "overwrite_oldest"
+    );
     assert_eq!(
         field(broker, config().retention(RetentionPolicy::Unacked)),
         "retention"

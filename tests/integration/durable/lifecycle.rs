@@ -252,7 +252,10 @@ fn seek_and_commit_fail_after_the_close() -> TestResult {
 
     assert!(matches!(group.commit(0, 0, 1), Err(Error::Closed)));
     assert!(matches!(group.seek(0, StartAt::Latest), Err(Error::Closed)));
-    assert!(matches!(group.replay(StartAt::Latest), Err(Error::Closed)));
+    assert!(matches!(
+        group.seek_all(StartAt::Latest),
+        Err(Error::Closed)
+    ));
     assert_eq!(group.lag().unwrap(), 3);
     Ok(())
 }

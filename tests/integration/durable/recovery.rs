@@ -59,7 +59,7 @@ fn offsets_continue_for_each_capacity_and_producer() -> TestResult {
             let group = topic.group("g", GroupConfig::earliest())?;
             let mut consumer = group.consumer("m")?;
             for _ in 0..2 {
-                group.replay(StartAt::Earliest)?;
+                group.seek_all(StartAt::Earliest)?;
                 assert_eq!(consume(&mut consumer), Vec::from_iter(0..end));
             }
 
@@ -325,7 +325,7 @@ fn stage_cannot_start_or_seek_where_its_upstream_group_has_forgotten_the_dead_le
         assert!(topic.group("stage", too_early).is_err());
 
         let stage = topic.group("stage", stage.start(StartAt::Offset(first)))?;
-        let error = stage.replay(StartAt::Earliest).unwrap_err();
+        let error = stage.seek_all(StartAt::Earliest).unwrap_err();
         assert_eq!(first_known_offset(&error), first);
 
         let even = (first..=LONG_HISTORY).filter(|value| value % 2 == 0);

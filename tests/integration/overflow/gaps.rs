@@ -5,7 +5,7 @@ use super::*;
 // C-5, C-E1
 #[test]
 fn overwritten_records_are_reported_once_to_the_next_member() {
-    each_case_with(TopicConfig::drop_oldest, |c| {
+    each_case_with(TopicConfig::overwrite_oldest, |c| {
         let group = c.log.topic.group("g", c.config())?;
         let mut end = 0;
         for lost in [2, 0, 3 * c.capacity] {
@@ -117,7 +117,7 @@ fn received_records_and_gaps_add_up_to_the_published_records() {
 
 #[test]
 fn record_that_is_overwritten_between_attempts_takes_its_attempts_with_it() {
-    each_case_with(TopicConfig::drop_oldest, |c| {
+    each_case_with(TopicConfig::overwrite_oldest, |c| {
         let mut consumer = c.log.topic.group("g", c.config())?.consumer("m")?;
         c.log.publish(0..1);
         consumer.try_recv(1)?.nack("failed")?;

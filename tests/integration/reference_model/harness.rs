@@ -380,7 +380,7 @@ fn create_topic(
     }
     let max_wait = ms(spec.max_wait.unwrap_or(0));
     config = if spec.drop_oldest {
-        config.drop_oldest()
+        config.overwrite_oldest()
     } else {
         config.block(max_wait)
     };
@@ -1011,7 +1011,8 @@ impl Harness {
                     let handle = handle.clone();
                     move |record: Record<'_, Payload>| handle(&[record])
                 };
-                real.subscribe_with(config, factory).map(Handle::Push)
+                real.subscribe_per_partition(config, factory)
+                    .map(Handle::Push)
             }
             Driver::RecvAsync | Driver::Stream | Driver::Run => real
                 .consumer(config)
