@@ -45,7 +45,7 @@ fn check(seed: u64) -> Result<Duration, Error> {
     assert_eq!(server.payloads().len(), 2);
 
     simulator.advance(2 * MINUTE);
-    let dead_letters = mailer.dead_letters()?;
+    let dead_letters = mailer.dead_letters(None, usize::MAX)?;
     assert_eq!(dead_letters.len(), 1);
     assert_eq!(dead_letters[0].payload().unwrap(), "invalid");
     Ok(dead_letters[0].failed_at().saturating_duration_since(start))

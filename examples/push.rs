@@ -63,7 +63,7 @@ fn main() -> anyhow::Result<()> {
 
     let report = broker.close_timeout(Duration::from_secs(60));
     writeln!(stdout(), "{report}")?;
-    for dead_letter in billing.dead_letters()? {
+    for dead_letter in billing.dead_letters(None, usize::MAX)? {
         writeln!(stdout(), "{dead_letter}")?;
     }
     assert!(report.is_drained());

@@ -93,7 +93,10 @@ fn main() -> anyhow::Result<()> {
     unblock.wait();
     broker.close();
 
-    let (counters, dead_letters) = (workers.stats().counters, workers.dead_letters()?);
+    let (counters, dead_letters) = (
+        workers.stats().counters,
+        workers.dead_letters(None, usize::MAX)?,
+    );
     writeln!(
         stdout(),
         "{JOBS} jobs: {} acknowledged, {} dead-lettered, {} retries",

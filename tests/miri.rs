@@ -64,7 +64,7 @@ fn receipt_rejects_a_copied_record() -> TestResult {
     receipt.nack(Failure::reject("failed"))?;
 
     assert_eq!(
-        group.dead_letters().unwrap()[0].payload(),
+        group.dead_letters(None, usize::MAX).unwrap()[0].payload(),
         Some(&Box::new(0))
     );
     Ok(())
@@ -164,7 +164,7 @@ fn receipt_rejects_a_record_that_was_read_from_disk() -> TestResult {
     receipt.nack(Failure::reject("failed"))?;
 
     assert_eq!(
-        group.dead_letters().unwrap()[0].payload(),
+        group.dead_letters(None, usize::MAX).unwrap()[0].payload(),
         Some(&Box::new(0))
     );
     Ok(())
@@ -267,7 +267,10 @@ mod threads {
         let report = broker.close_timeout(Duration::MAX);
 
         assert_eq!(report.groups[0].counters.acked, 1);
-        assert_eq!(group.dead_letters()?[0].payload(), Some(&Box::new(1)));
+        assert_eq!(
+            group.dead_letters(None, usize::MAX)?[0].payload(),
+            Some(&Box::new(1))
+        );
         Ok(())
     }
 }

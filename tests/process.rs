@@ -915,7 +915,9 @@ mod large_payloads {
             assert!(broker.close_timeout(Duration::MAX).is_drained());
 
             assert_eq!(
-                group.dead_letters().unwrap()[0].payload().unwrap()[SIZE - 1],
+                group.dead_letters(None, usize::MAX).unwrap()[0]
+                    .payload()
+                    .unwrap()[SIZE - 1],
                 7
             );
             Ok(())

@@ -37,7 +37,7 @@ pub async fn run(directory: &Path, workload: Workload, handler: Arc<Handler>) ->
 
     let stats = group.stats();
     ensure!(stats.unacked == 0 && stats.lag == 0, "{stats:?}");
-    ensure!(group.dead_letters_async().await?.is_empty());
+    ensure!(group.dead_letters_async(None, usize::MAX).await?.is_empty());
 
     let report = broker.close_async().await;
     ensure!(report.store_errors.is_empty(), "{report}");

@@ -180,7 +180,7 @@ impl Subscriber {
         let stats = self.group.stats();
         let dead_letters = self
             .group
-            .dead_letters()
+            .dead_letters(None, usize::MAX)
             .expect("a local group has them in memory");
         let latest_dead_letter = dead_letters.last().and_then(|dead_letter| {
             Some(format!(

@@ -619,8 +619,12 @@ impl<T: Send + Sync + 'static> Group<T> {
         result
     }
 
-    /// Returns all of the group's dead letters, oldest first. If there can be many, read them in
-    /// [pages](Self::dead_letter_page). On a durable topic, this can block to read from disk.
+    /// Returns up to `limit` of the group's dead letters, oldest first. They follow the id `after`,
+    /// or are the oldest ones if that is `None`. On a durable topic, this can block to read from
+    /// disk.
+    ///
+    /// For the next page, pass the id of the last result, even if that has been deleted since. Only
+    /// the last page has fewer than `limit`.
     ///
     /// On a remote topic, these are the dead letters of all processes, and each takes one request.
     /// An error keeps its kind and the first 1,024 characters of its message, but not its type. A
@@ -640,50 +644,23 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
     /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
     /// # let mut consumer = workers.consumer("worker")?;
-    /// jobs.publish(7)?;
-    /// consumer.recv(1)?.nack(Failure::reject("unknown job"))?;
-    /// assert_eq!(workers.dead_letters()?[0].payload(), Some(&7));
-    /// # Ok::<(), Error>(())
-    /// ```
-    pub fn dead_letters(&self) -> Result<Vec<DeadLetter<T>>, Error> {
-        self.dead_letter_page(None, usize::MAX)
-    }
-
-    /// Returns up to `limit` of the [dead letters](Self::dead_letters) that follow the id `after`,
-    /// or the oldest ones if `after` is `None`.
-    ///
-    /// For the next page, pass the id of the last result, even if that has been deleted since. Only
-    /// the last page has fewer than `limit`. This blocks as `dead_letters` does.
-    ///
-    /// # Errors
-    ///
-    /// See [`dead_letters`](Self::dead_letters).
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use ringlog::*;
-    /// # let broker = Broker::new();
-    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
-    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
-    /// # let mut consumer = workers.consumer("worker")?;
     /// jobs.publish_batch(&mut vec![7, 8, 9])?;
     /// consumer.recv(3)?.nack(Failure::reject("unknown job"))?;
     ///
-    /// let first = workers.dead_letter_page(None, 2)?;
-    /// let second = workers.dead_letter_page(first[1].id(), 2)?;
+    /// let first = workers.dead_letters(None, 2)?;
+    /// let second = workers.dead_letters(first[1].id(), 2)?;
     /// assert_eq!((second.len(), second[0].payload()), (1, Some(&9)));
     /// # Ok::<(), Error>(())
     /// ```
-    pub fn dead_letter_page(
+    pub fn dead_letters(
         &self,
         after: Option<DeadLetterId>,
         limit: usize,
     ) -> Result<Vec<DeadLetter<T>>, Error> {
-        complete(self.dead_letter_page_in(Mode::Block, after, limit))
+        complete(self.dead_letters_in(Mode::Block, after, limit))
     }
 
-    pub(super) async fn dead_letter_page_in(
+    pub(super) async fn dead_letters_in(
         &self,
         mode: Mode,
         after: Option<DeadLetterId>,
@@ -719,7 +696,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// jobs.publish_batch(&mut vec![0, 7, 0])?;
     /// consumer.recv(3)?.nack(Failure::reject("unknown job"))?;
     ///
-    /// let mut obsolete = workers.dead_letters()?;
+    /// let mut obsolete = workers.dead_letters(None, 10)?;
     /// obsolete.retain(|dead_letter| dead_letter.payload() == Some(&0));
     /// assert_eq!(workers.delete_dead_letters(obsolete.iter().flat_map(DeadLetter::id))?, 2);
     /// # Ok::<(), Error>(())
@@ -764,7 +741,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// the counts of settled and unsettled records, and the stages after this group ignore it.
     ///
     /// The payloads are in memory until they are settled, so redrive very many dead letters one
-    /// [page](Self::dead_letter_page) at a time. On a remote topic, the owner of each partition
+    /// [page](Self::dead_letters) at a time. On a remote topic, the owner of each partition
     /// delivers them, which may be another process.
     ///
     /// # Errors
@@ -785,12 +762,12 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// orders.publish_batch(&mut vec!["ada", "bob"])?;
     /// consumer.recv(2)?.nack(Failure::reject("unknown customer"))?;
     ///
-    /// let mut selected = billing.dead_letters()?;
+    /// let mut selected = billing.dead_letters(None, 10)?;
     /// selected.retain(|dead_letter| dead_letter.payload() == Some(&"bob"));
     /// assert_eq!(billing.redrive(selected.iter().flat_map(DeadLetter::id))?.accepted, 1);
     ///
     /// consumer.recv(1)?.ack()?;
-    /// assert_eq!(billing.dead_letters()?.len(), 1);
+    /// assert_eq!(billing.dead_letters(None, 10)?.len(), 1);
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn redrive(

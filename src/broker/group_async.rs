@@ -93,25 +93,12 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Cancel safety
     ///
     /// Dropping the future has no effect on the group.
-    pub async fn dead_letters_async(&self) -> Result<Vec<DeadLetter<T>>, Error> {
-        self.dead_letter_page_async(None, usize::MAX).await
-    }
-
-    /// Does what [`dead_letter_page`](Self::dead_letter_page) does without blocking the thread.
-    ///
-    /// # Errors
-    ///
-    /// See [`dead_letters`](Self::dead_letters).
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future has no effect on the group.
-    pub async fn dead_letter_page_async(
+    pub async fn dead_letters_async(
         &self,
         after: Option<DeadLetterId>,
         limit: usize,
     ) -> Result<Vec<DeadLetter<T>>, Error> {
-        self.dead_letter_page_in(Mode::Suspend, after, limit).await
+        self.dead_letters_in(Mode::Suspend, after, limit).await
     }
 
     /// Does what [`delete_dead_letters`](Self::delete_dead_letters) does without blocking the

@@ -46,7 +46,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// consumer.try_recv(1)?.nack("connection refused")?;
     ///
     /// assert!(webhooks.dead_letter_now(position)?);
-    /// assert_eq!(webhooks.dead_letters()?[0].attempts(), 2);
+    /// assert_eq!(webhooks.dead_letters(None, 10)?[0].attempts(), 2);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn retries(&self, partition: u32, from: u64, limit: usize) -> Result<Vec<Retry>, Error> {

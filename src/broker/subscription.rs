@@ -11,7 +11,7 @@ use crate::driver::current::{current_member, running_handlers};
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Hold};
 use crate::group::{GroupState, Member};
-use crate::types::dead_letter::DeadLetter;
+use crate::types::dead_letter::{DeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::stats::GroupStats;
 use crate::wait::Sleep;
@@ -70,19 +70,20 @@ impl Subscription {
         self.group.stats()
     }
 
-    /// Returns a copy of the group's dead letters, oldest first, also after the member has stopped.
-    /// Their payloads can be downcast to the topic's type.
+    /// Does what [`Group::dead_letters`](crate::Group::dead_letters) does, also after the member
+    /// has stopped. The payloads can be downcast to the topic's type.
     ///
     /// # Errors
     ///
     /// See [`Group::dead_letters`](crate::Group::dead_letters).
-    pub fn dead_letters(&self) -> Result<Vec<DeadLetter<dyn Any + Send + Sync>>, Error> {
+    pub fn dead_letters(
+        &self,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetter<dyn Any + Send + Sync>>, Error> {
         let waits = self.waits(Mode::Block, Duration::MAX);
 
-        complete(
-            self.backend
-                .dead_letters(&self.group, None, usize::MAX, waits),
-        )
+        complete(self.backend.dead_letters(&self.group, after, limit, waits))
     }
 
     /// Waits until the records published to the member's partitions so far are settled, and then
@@ -354,7 +355,7 @@ impl Subscription {
 /// events.publish_async(1).await?;
 ///
 /// subscription.unsubscribe_async(Duration::from_secs(60)).await?;
-/// assert_eq!(subscription.dead_letters_async().await?.len(), 1);
+/// assert_eq!(subscription.dead_letters_async(None, 10).await?.len(), 1);
 /// # Ok(())
 /// # }
 /// ```
@@ -371,11 +372,13 @@ impl Subscription {
     /// Dropping the future has no effect on the group.
     pub async fn dead_letters_async(
         &self,
+        after: Option<DeadLetterId>,
+        limit: usize,
     ) -> Result<Vec<DeadLetter<dyn Any + Send + Sync>>, Error> {
         let waits = self.waits(Mode::Suspend, Duration::MAX);
 
         self.backend
-            .dead_letters(&self.group, None, usize::MAX, waits)
+            .dead_letters(&self.group, after, limit, waits)
             .await
     }
 

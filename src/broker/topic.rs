@@ -418,7 +418,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// jobs.publish(7)?;
     /// consumer.recv(1)?.nack(Failure::reject("unknown job"))?;
     ///
-    /// jobs.republish(&mut workers.dead_letters()?)?;
+    /// jobs.republish(&mut workers.dead_letters(None, 10)?)?;
     /// assert_eq!(consumer.recv(1)?.offsets(), 1..2);
     /// # Ok::<(), Error>(())
     /// ```

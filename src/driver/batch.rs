@@ -56,7 +56,7 @@ use crate::types::failure::Failure;
 ///     batch.settle(record.offset(), result)?;
 /// }
 /// assert_eq!(billing.stats().counters.acked, 2);
-/// assert_eq!(billing.dead_letters()?.len(), 1);
+/// assert_eq!(billing.dead_letters(None, 10)?.len(), 1);
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 #[must_use = "dropping a batch nacks its records"]

@@ -41,9 +41,9 @@ use crate::time::{Clock, Timestamp};
 /// jobs.publish(1)?;
 ///
 /// simulator.advance(Duration::from_secs(3599));
-/// assert!(workers.dead_letters()?.is_empty());
+/// assert!(workers.dead_letters(None, 10)?.is_empty());
 /// simulator.advance(Duration::from_secs(1));
-/// assert_eq!(workers.dead_letters()?.len(), 1);
+/// assert_eq!(workers.dead_letters(None, 10)?.len(), 1);
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub struct Simulator {

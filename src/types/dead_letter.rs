@@ -31,7 +31,7 @@ use crate::time::Timestamp;
 /// orders.publish(-5)?;
 /// broker.close_timeout(std::time::Duration::from_secs(60));
 ///
-/// let dead_letter = &billing.dead_letters()?[0];
+/// let dead_letter = &billing.dead_letters(None, 10)?[0];
 /// assert_eq!(dead_letter.payload(), Some(&-5));
 /// assert_eq!(dead_letter.error().to_string(), "negative amount");
 /// # Ok::<(), ringlog::Error>(())

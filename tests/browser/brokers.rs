@@ -100,7 +100,7 @@ impl Webhooks {
 
     /// Returns the invoice of each dead letter.
     pub(crate) fn dead_invoices(&self) -> Vec<u64> {
-        let dead_letters = self.deliveries.dead_letters().unwrap();
+        let dead_letters = self.deliveries.dead_letters(None, usize::MAX).unwrap();
         let events = dead_letters.iter().flat_map(|entry| entry.payload());
 
         events.map(|event| event.invoice).collect()

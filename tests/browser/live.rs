@@ -51,7 +51,7 @@ async fn an_update_keeps_the_focus_the_selections_and_what_is_open() {
     browser.evaluate(&select).await;
 
     // The row above the one in use disappears.
-    let first = webhooks.deliveries.dead_letters().unwrap()[0].id();
+    let first = webhooks.deliveries.dead_letters(None, usize::MAX).unwrap()[0].id();
     webhooks.deliveries.delete_dead_letters(first).unwrap();
     webhooks.events.publish(Event::new("globex", 200)).unwrap();
     browser.wait_for_figure("Lag", 4).await;

@@ -102,7 +102,7 @@ async fn dead_letters_are_paged_and_a_refused_redrive_is_reported() {
     browser.click("button", "Redrive").await;
     browser.wait_for("dialog", "Redrive 2 dead letters?").await;
 
-    let last_page = &webhooks.deliveries.dead_letters().unwrap()[25..];
+    let last_page = &webhooks.deliveries.dead_letters(None, usize::MAX).unwrap()[25..];
     let ids: Vec<_> = last_page.iter().flat_map(|entry| entry.id()).collect();
     let admin = Admin::new(&webhooks.broker);
     let deleted = admin.delete_dead_letters("events", "deliveries", &ids);

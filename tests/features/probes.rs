@@ -239,7 +239,7 @@ fn redrive(backend: &Backend<'_>, settings: Settings) -> Result<()> {
         .receipt
         .nack(Failure::reject("invalid"))?;
 
-    let dead_letters = scenario.group.dead_letters()?;
+    let dead_letters = scenario.group.dead_letters(None, usize::MAX)?;
     let ids = dead_letters.iter().filter_map(DeadLetter::id);
     assert_eq!(scenario.group.redrive(ids)?.accepted, 1);
     assert_eq!(scenario.consume(1)?, [1]);
@@ -254,7 +254,7 @@ fn dead_letter_capacity(backend: &Backend<'_>, settings: Settings) -> Result<()>
             .receipt
             .nack(Failure::reject("invalid"))?;
     }
-    assert_eq!(scenario.group.dead_letters()?.len(), 1);
+    assert_eq!(scenario.group.dead_letters(None, usize::MAX)?.len(), 1);
     Ok(())
 }
 

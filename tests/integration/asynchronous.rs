@@ -67,7 +67,7 @@ fn poll_with<F: Future + Unpin>(future: &mut F, waker: &Arc<CountingWaker>) -> P
 }
 
 fn dead_letters(group: &Group<u64>) -> Vec<(u64, u32, &'static str)> {
-    let dead_letters = group.dead_letters().unwrap();
+    let dead_letters = group.dead_letters(None, usize::MAX).unwrap();
     dead_letters
         .iter()
         .map(|d| (*d.payload().unwrap(), d.attempts(), d.kind()))
@@ -699,7 +699,10 @@ mod stream {
         topic.publish_batch(&mut vec![PanicOnClone(true), PanicOnClone(false)])?;
         let mut stream = group.consumer("m")?.into_stream();
         assert_eq!(finish(stream.next()).await.unwrap().offset(), 1);
-        assert_eq!(group.dead_letters().unwrap()[0].kind(), "Panic");
+        assert_eq!(
+            group.dead_letters(None, usize::MAX).unwrap()[0].kind(),
+            "Panic"
+        );
         Ok(())
     }
 

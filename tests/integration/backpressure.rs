@@ -197,7 +197,7 @@ fn other_failure_uses_an_attempt_while_a_topic_is_full() {
 
         f.publish(&topic, 0..3);
         f.run();
-        assert_eq!(group.dead_letters().unwrap().len(), 3);
+        assert_eq!(group.dead_letters(None, usize::MAX).unwrap().len(), 3);
         Ok(())
     });
 }
@@ -246,7 +246,7 @@ fn cycle_of_full_topics_ends_with_a_dead_letter() -> TestResult {
         assert_eq!(
             groups
                 .iter()
-                .map(|group| group.dead_letters().unwrap().len())
+                .map(|group| group.dead_letters(None, usize::MAX).unwrap().len())
                 .sum::<usize>(),
             1
         );
@@ -320,7 +320,7 @@ fn redrive_into_a_full_topic_leaves_the_dead_letter_unchanged() -> TestResult {
     let refusal = target.try_publish(0).unwrap_err();
     group.consumer("m")?.try_recv(1)?.nack(refusal)?;
 
-    let dead_letter = &group.dead_letters().unwrap()[0];
+    let dead_letter = &group.dead_letters(None, usize::MAX).unwrap()[0];
     assert_eq!((dead_letter.attempts(), dead_letter.kind()), (1, "Error"));
     Ok(())
 }
@@ -507,7 +507,7 @@ mod leases {
             });
 
             assert_eq!(group.stats().counters.acked, 1);
-            let dead_letters = group.dead_letters().unwrap();
+            let dead_letters = group.dead_letters(None, usize::MAX).unwrap();
             assert_eq!(dead_letters.len(), 1);
             assert_eq!(dead_letters[0].failed_at(), start.saturating_add(secs(1)));
         }
@@ -598,7 +598,8 @@ mod leases {
             // Only the time outside of the waits counts.
             for _ in 0..3 {
                 assert_eq!(
-                    group.stats().counters.retried + group.dead_letters().unwrap().len() as u64,
+                    group.stats().counters.retried
+                        + group.dead_letters(None, usize::MAX).unwrap().len() as u64,
                     0
                 );
                 let mut publish = output.publish_async(0);
@@ -617,7 +618,7 @@ mod leases {
 
             let mut healthy = group.consumer("healthy")?;
             assert!(healthy.try_recv(1).is_err());
-            assert_eq!(group.dead_letters().unwrap().len(), 1);
+            assert_eq!(group.dead_letters(None, usize::MAX).unwrap().len(), 1);
         }
         Ok(())
     }
@@ -665,7 +666,7 @@ mod leases {
         simulate(&simulator, async { run.await.unwrap() });
 
         assert_eq!(group.stats().counters.acked, 1);
-        let dead_letters = group.dead_letters().unwrap();
+        let dead_letters = group.dead_letters(None, usize::MAX).unwrap();
         assert_eq!(dead_letters.len(), 1);
         assert_eq!(dead_letters[0].failed_at(), start.saturating_add(secs(1)));
         Ok(())
@@ -1015,7 +1016,7 @@ mod shutdown {
             assert_eq!(
                 (
                     group.stats().counters.acked,
-                    group.dead_letters().unwrap().len()
+                    group.dead_letters(None, usize::MAX).unwrap().len()
                 ),
                 (2, 1)
             );
@@ -1040,7 +1041,7 @@ mod shutdown {
                 }
             });
             assert!(is_drained);
-            assert_eq!(group.dead_letters().unwrap().len(), 3);
+            assert_eq!(group.dead_letters(None, usize::MAX).unwrap().len(), 3);
         }
         Ok(())
     }

@@ -374,7 +374,7 @@ fn rejected_batch_keeps_the_payloads_of_all_its_pages() {
         case.join(&group, member(600), |_| Err(Failure::reject("invalid")));
         assert_batches(case.publish(&topic, 0..600), [(0, 600)]);
 
-        let dead_letters = group.dead_letters()?;
+        let dead_letters = group.dead_letters(None, usize::MAX)?;
         let payloads = dead_letters
             .iter()
             .map(|dead_letter| dead_letter.payload().copied());

@@ -275,7 +275,7 @@ fn drain_or_close_in_a_dead_letter_hook_does_not_wait_for_its_record() {
                 (results.try_recv(), f.simulator.now().as_nanos()),
                 (Ok(false), 0)
             );
-            assert_eq!(group.dead_letters().unwrap().len(), 1);
+            assert_eq!(group.dead_letters(None, usize::MAX).unwrap().len(), 1);
             Ok(())
         });
     }

@@ -116,7 +116,7 @@ fn full_topic_uses_no_attempt_of_the_publishing_consumer() -> TestResult {
     let error = full.publish_confirmed(1).unwrap_err();
     group.consumer("m")?.try_recv(1)?.nack(error)?;
 
-    assert!(group.dead_letters().unwrap().is_empty());
+    assert!(group.dead_letters(None, usize::MAX).unwrap().is_empty());
     Ok(())
 }
 
@@ -146,7 +146,10 @@ fn confirmation_that_the_own_close_has_ended_uses_no_attempt() -> TestResult {
             closing.close_timeout(Duration::ZERO);
             batch.nack(failure(output.flush().unwrap_err()))?;
 
-            assert_eq!(group.dead_letters()?.is_empty(), is_own_close);
+            assert_eq!(
+                group.dead_letters(None, usize::MAX)?.is_empty(),
+                is_own_close
+            );
             assert_eq!(group.stats().unacked, u64::from(is_own_close));
         }
     }

@@ -876,7 +876,7 @@ fn dead_letters_inside_stopping_handler(
     outer.publish(0)?;
     simulator.advance(secs(1));
 
-    let dead_letters = group.dead_letters()?;
+    let dead_letters = group.dead_letters(None, usize::MAX)?;
     Ok(Vec::from_iter(
         dead_letters.iter().map(|dead| dead.position().offset),
     ))

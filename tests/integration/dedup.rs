@@ -289,7 +289,7 @@ fn key_that_the_handler_holds_itself_uses_an_attempt() -> TestResult {
     })?;
 
     simulator.run_until_idle();
-    assert_eq!(group.dead_letters()?.len(), 1);
+    assert_eq!(group.dead_letters(None, usize::MAX)?.len(), 1);
     Ok(())
 }
 
@@ -304,8 +304,8 @@ fn key_that_stays_in_progress_uses_attempts_after_five_minutes() -> TestResult {
     let group = group_with_one_attempt(&simulator, move || clone.run(7, || Ok(())))?;
 
     simulator.advance(secs(299));
-    assert!(group.dead_letters()?.is_empty());
+    assert!(group.dead_letters(None, usize::MAX)?.is_empty());
     simulator.advance(secs(2));
-    assert_eq!(group.dead_letters()?.len(), 1);
+    assert_eq!(group.dead_letters(None, usize::MAX)?.len(), 1);
     Ok(())
 }

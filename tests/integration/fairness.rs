@@ -90,7 +90,10 @@ fn blocked_hook_delays_no_lease_on_another_topic() {
         hook.wait();
         handler.wait();
         assert!(broker.close().is_drained());
-        assert_eq!(hooked.dead_letters().unwrap()[0].kind(), "LeaseExpired");
+        assert_eq!(
+            hooked.dead_letters(None, usize::MAX).unwrap()[0].kind(),
+            "LeaseExpired"
+        );
         Ok(())
     });
 }

@@ -22,7 +22,7 @@ fn last_digit_or_panic(value: &u64) -> u64 {
 #[track_caller]
 fn dead_letters(group: &Group<u64>, message: &str) -> Vec<(u64, u32)> {
     let mut found = Vec::new();
-    for dead_letter in group.dead_letters().unwrap() {
+    for dead_letter in group.dead_letters(None, usize::MAX).unwrap() {
         assert_eq!(dead_letter.kind(), "Panic");
         assert!(
             dead_letter.error().to_string().contains(message),
@@ -158,7 +158,10 @@ fn deeply_nested_filters_deliver_no_rejected_record() -> TestResult {
     for group in &groups {
         assert_eq!(consume(&mut group.consumer("m")?), [0; 0]);
         assert_eq!(
-            (group.lag().unwrap(), group.dead_letters().unwrap().len()),
+            (
+                group.lag().unwrap(),
+                group.dead_letters(None, usize::MAX).unwrap().len()
+            ),
             (0, 0)
         );
     }

@@ -265,7 +265,10 @@ fn conflation_keeps_a_record_in_flight_and_records_without_a_key() -> TestResult
     topic.publish_batch(&mut vec![1, 11, 1, 12])?;
     assert_eq!(consume(&mut consumer), [1, 1, 12]);
     receipt.nack(Failure::reject("stale"))?;
-    assert_eq!(group.dead_letters().unwrap()[0].payload(), Some(&10));
+    assert_eq!(
+        group.dead_letters(None, usize::MAX).unwrap()[0].payload(),
+        Some(&10)
+    );
     Ok(())
 }
 

@@ -130,7 +130,7 @@ fn own_topic_at_the_limit_of_the_group_or_its_stage_uses_an_attempt() -> TestRes
         })?;
 
         simulator.broker().drain(secs(5))?;
-        assert_eq!(group.dead_letters().unwrap().len(), 1);
+        assert_eq!(group.dead_letters(None, usize::MAX).unwrap().len(), 1);
     }
     Ok(())
 }

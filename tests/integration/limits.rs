@@ -82,7 +82,9 @@ fn megabyte_payload_is_delivered_and_dead_lettered_on_a_library_thread() {
             topic.publish([0; 1 << 20])?;
             topic.publish([1; 1 << 20])?;
             assert_eq!(broker.close_timeout(WATCHDOG).groups[0].counters.acked, 1);
-            assert!(group.dead_letters().unwrap()[0].payload() == Some(&[1; 1 << 20]));
+            assert!(
+                group.dead_letters(None, usize::MAX).unwrap()[0].payload() == Some(&[1; 1 << 20])
+            );
             Ok(())
         });
     publisher.unwrap().join().unwrap().unwrap();
@@ -178,7 +180,7 @@ fn huge_counts_and_offsets_are_clamped() -> TestResult {
     );
     group.subscribe("push", |_| Err(Failure::reject("failed")))?;
     assert!(simulator.broker().close().is_drained());
-    assert_eq!(group.dead_letters().unwrap().len(), 3);
+    assert_eq!(group.dead_letters(None, usize::MAX).unwrap().len(), 3);
     Ok(())
 }
 

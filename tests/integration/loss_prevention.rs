@@ -45,7 +45,9 @@ fn default_dead_letter_keeps_its_payload() -> TestResult {
     topic.publish(String::from("payload"))?;
     simulator.broker().drain(WATCHDOG).unwrap();
     assert_eq!(
-        group.dead_letters().unwrap()[0].payload().unwrap(),
+        group.dead_letters(None, usize::MAX).unwrap()[0]
+            .payload()
+            .unwrap(),
         "payload"
     );
     Ok(())
@@ -198,7 +200,7 @@ fn record_that_crashes_every_consumer_is_dead_lettered() {
             }));
         }
         assert_eq!(seen, three_attempts_and_a_good_record(order, "poison"));
-        let [dead_letter] = &group.dead_letters().unwrap()[..] else {
+        let [dead_letter] = &group.dead_letters(None, usize::MAX).unwrap()[..] else {
             panic!("expected one dead letter")
         };
         assert_eq!(
@@ -236,7 +238,7 @@ fn record_that_outlasts_every_lease_is_dead_lettered() {
             }
         }
         assert!(consumer.try_recv(1).is_err());
-        let [dead_letter] = &group.dead_letters().unwrap()[..] else {
+        let [dead_letter] = &group.dead_letters(None, usize::MAX).unwrap()[..] else {
             panic!("expected one dead letter")
         };
         assert_eq!(

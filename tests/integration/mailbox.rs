@@ -143,12 +143,12 @@ fn record_that_always_fails_becomes_a_dead_letter_of_its_subscription_only() {
             (parsed.payloads(), healthy.payloads()),
             (vec![1, 2], vec![1, 13, 2])
         );
-        assert_eq!(panicking.dead_letters().unwrap().len(), 3);
+        assert_eq!(panicking.dead_letters(None, usize::MAX).unwrap().len(), 3);
 
         // The first call returns a copy, so the second finds the dead letter again.
         for dead_letters in [
-            failing.dead_letters().unwrap(),
-            failing.dead_letters().unwrap(),
+            failing.dead_letters(None, usize::MAX).unwrap(),
+            failing.dead_letters(None, usize::MAX).unwrap(),
         ] {
             let [dead] = &dead_letters[..] else {
                 panic!("expected one dead letter")
@@ -173,7 +173,12 @@ fn brief_failure_is_retried() {
         orders.publish(1)?;
         broker.close();
         assert_eq!((flaky.payloads(), flaky.attempts(&1)), (vec![1], 2));
-        assert!(subscription.dead_letters().unwrap().is_empty());
+        assert!(
+            subscription
+                .dead_letters(None, usize::MAX)
+                .unwrap()
+                .is_empty()
+        );
         Ok(())
     });
 }
@@ -514,7 +519,10 @@ fn preset_retries_in_place_with_a_linear_backoff_and_close_waits_for_it() -> Tes
         "{report}"
     );
     assert_eq!(
-        (flaky.payloads(), subscription.dead_letters().unwrap().len()),
+        (
+            flaky.payloads(),
+            subscription.dead_letters(None, usize::MAX).unwrap().len()
+        ),
         (vec![20], 20)
     );
     Ok(())

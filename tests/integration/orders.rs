@@ -341,7 +341,10 @@ fn without_clone_failing_key_delays_other_keys_only_once_it_fills_the_window() {
         };
         assert_eq!(member.values()[4..], rest);
         assert_eq!(
-            (group.lag().unwrap(), group.dead_letters().unwrap().len()),
+            (
+                group.lag().unwrap(),
+                group.dead_letters(None, usize::MAX).unwrap().len()
+            ),
             (0, 0)
         );
         Ok(())
@@ -636,7 +639,7 @@ fn last_expired_lease_dead_letters_the_record_and_frees_its_key() -> TestResult 
         assert_eq!(contents(&batch), [expected]);
         receipts.push(batch.detach());
     }
-    let [dead_letter] = &queue.group.dead_letters().unwrap()[..] else {
+    let [dead_letter] = &queue.group.dead_letters(None, usize::MAX).unwrap()[..] else {
         panic!("expected one dead letter")
     };
     assert_eq!(

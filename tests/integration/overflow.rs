@@ -535,7 +535,7 @@ fn failed_record_survives_the_ring_only_under_drop_newest() {
                 c.f.run_members();
             }
             let payloads = group
-                .dead_letters()
+                .dead_letters(None, usize::MAX)
                 .unwrap()
                 .into_iter()
                 .map(|d| d.payload().copied());

@@ -121,7 +121,7 @@ fn handbook_order_events_with_three_groups() -> TestResult {
                 .count(),
             2
         );
-        let dead = &shipping.dead_letters().unwrap()[0];
+        let dead = &shipping.dead_letters(None, usize::MAX).unwrap()[0];
         let line = format!(
             "{} ({}: {})",
             dead.payload().unwrap(),
@@ -188,7 +188,7 @@ fn handbook_retries_transient_failures_and_dead_letters_poison() -> TestResult {
 
     assert_eq!(flaky.payloads(), ["alice:paid", "alice:shipped"]);
     assert_eq!(flaky.attempts(&"alice:paid"), 2);
-    let [dead_letter] = &group.dead_letters().unwrap()[..] else {
+    let [dead_letter] = &group.dead_letters(None, usize::MAX).unwrap()[..] else {
         panic!("expected one dead letter")
     };
     assert_eq!(

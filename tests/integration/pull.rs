@@ -178,7 +178,10 @@ fn dropping_a_delivery_uses_an_attempt_and_releasing_does_not() {
         let batch = consumer.try_recv(1)?;
         assert_eq!(batch.iter().next().unwrap().attempt(), 2);
         drop(batch.detach());
-        assert_eq!(group.dead_letters().unwrap()[0].kind(), "Unsettled");
+        assert_eq!(
+            group.dead_letters(None, usize::MAX).unwrap()[0].kind(),
+            "Unsettled"
+        );
         Ok(())
     });
 }

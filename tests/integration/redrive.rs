@@ -19,7 +19,12 @@ use crate::support::*;
 fn dead(group: &Group<u64>) -> Vec<(u64, String)> {
     let describe = |dead: &DeadLetter<u64>| (*dead.payload().unwrap(), dead.error().to_string());
 
-    group.dead_letters().unwrap().iter().map(describe).collect()
+    group
+        .dead_letters(None, usize::MAX)
+        .unwrap()
+        .iter()
+        .map(describe)
+        .collect()
 }
 
 fn retrying() -> GroupConfig<u64> {
@@ -110,7 +115,8 @@ fn redrive_of_one_customer_leaves_the_other_dead_letters_unchanged() {
 
         is_down.store(false, SeqCst);
         let (mut selected, others): (Vec<_>, Vec<_>) =
-            (group.dead_letters()?.into_iter()).partition(|dead| dead.payload().unwrap() % 10 == 1);
+            (group.dead_letters(None, usize::MAX)?.into_iter())
+                .partition(|dead| dead.payload().unwrap() % 10 == 1);
         selected.extend(selected.clone());
         assert_eq!(
             group
@@ -366,7 +372,7 @@ fn expired_leases_of_a_redriven_record_give_it_a_new_dead_letter() {
         }
         assert!(p.is_empty());
 
-        let [new] = &p.group.dead_letters()?[..] else {
+        let [new] = &p.group.dead_letters(None, usize::MAX)?[..] else {
             panic!("expected one dead letter");
         };
         assert_eq!(

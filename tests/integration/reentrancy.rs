@@ -453,7 +453,7 @@ fn record_whose_hook_seeks_back_is_dead_lettered_once() {
         assert_eq!(member.calls(), [(7, 1), (7, 1)]);
         assert_eq!(
             (
-                group.dead_letters().unwrap().len(),
+                group.dead_letters(None, usize::MAX).unwrap().len(),
                 group.stats().counters.dead_lettered
             ),
             (1, 1)

@@ -252,7 +252,7 @@ fn handles_of_a_deleted_group_do_not_affect_its_successor() -> TestResult {
     assert_eq!(
         (
             old.delete().unwrap().unacked,
-            old.dead_letters().unwrap().len()
+            old.dead_letters(None, usize::MAX).unwrap().len()
         ),
         (2, 0)
     );

@@ -380,7 +380,9 @@ fn dead_letter_of_an_overwritten_record_never_has_the_payload_of_another() -> Te
             topic.publish_batch(&mut (1..published).collect())?;
             receipt.nack(Failure::reject("malformed"))?;
 
-            let payload = group.dead_letters().unwrap()[0].payload().copied();
+            let payload = group.dead_letters(None, usize::MAX).unwrap()[0]
+                .payload()
+                .copied();
             assert!(payload == Some(0) || (payload.is_none() && published > capacity));
             let retained = published.saturating_sub(capacity).max(1)..published;
             assert_eq!(consume(&mut consumer), Vec::from_iter(retained));

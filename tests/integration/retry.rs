@@ -43,7 +43,7 @@ fn failures_are_retried_and_then_dead_lettered() {
             (counters.acked, counters.retried, counters.dead_lettered),
             (3, 3, 1)
         );
-        let [dead_letter] = &group.dead_letters().unwrap()[..] else {
+        let [dead_letter] = &group.dead_letters(None, usize::MAX).unwrap()[..] else {
             panic!("expected one dead letter")
         };
         assert_eq!(
@@ -51,7 +51,10 @@ fn failures_are_retried_and_then_dead_lettered() {
             (Some(&2), 3)
         );
         assert_eq!(
-            (group.lag().unwrap(), healthy.dead_letters().unwrap().len()),
+            (
+                group.lag().unwrap(),
+                healthy.dead_letters(None, usize::MAX).unwrap().len()
+            ),
             (0, 0)
         );
         Ok(())
@@ -84,7 +87,7 @@ fn attempts_follow_the_backoff_schedule() {
                 assert_eq!(member.calls().len(), attempts + 1);
             }
             assert_eq!(
-                group.dead_letters().unwrap()[0].failed_at(),
+                group.dead_letters(None, usize::MAX).unwrap()[0].failed_at(),
                 f.simulator.now()
             );
             Ok(())
@@ -106,7 +109,10 @@ fn failure_can_reject_or_choose_its_delay() {
         f.publish(&topic, 0..3);
         f.advance(2);
         assert_eq!(
-            (member.values(), group.dead_letters().unwrap().len()),
+            (
+                member.values(),
+                group.dead_letters(None, usize::MAX).unwrap().len()
+            ),
             (vec![0, 1], 1)
         );
         f.advance(1);
@@ -125,7 +131,7 @@ fn dead_letter_keeps_the_record_and_the_error() {
         topic.publish_to(1, 256)?;
         f.advance(3);
 
-        let dead_letter = &group.dead_letters().unwrap()[0];
+        let dead_letter = &group.dead_letters(None, usize::MAX).unwrap()[0];
         assert_eq!(
             (dead_letter.topic(), dead_letter.group()),
             ("events", "billing")
@@ -248,7 +254,7 @@ fn hook_sees_dead_letters_that_a_full_queue_evicts() {
 
 fn dead_payloads(group: &Group<u64>) -> Vec<u64> {
     group
-        .dead_letters()
+        .dead_letters(None, usize::MAX)
         .unwrap()
         .iter()
         .filter_map(|dead_letter| dead_letter.payload().copied())
@@ -277,7 +283,7 @@ fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
         .create_topic("t", TopicConfig::new().capacity(2))?;
     let group = rejecting_group(&topic)?;
     let mut other = topic.group("other", GroupConfig::latest())?.consumer("m")?;
-    let mut dead_letters = group.dead_letters()?;
+    let mut dead_letters = group.dead_letters(None, usize::MAX)?;
     assert!(matches!(
         topic.republish(&mut dead_letters),
         Err(PublishError {
@@ -292,7 +298,7 @@ fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
             .eq([None, Some(&3)])
     );
     assert_eq!((consume(&mut other), group.lag().unwrap()), (vec![1, 2], 2));
-    assert_eq!(group.dead_letters()?.len(), 4);
+    assert_eq!(group.dead_letters(None, usize::MAX)?.len(), 4);
     Ok(())
 }
 
@@ -305,7 +311,7 @@ fn subscription_keeps_its_dead_letters_after_close() -> TestResult {
     let subscription = topic.subscribe(|_| Err(Failure::reject("bad")))?;
     topic.publish(7)?;
     simulator.broker().close();
-    let dead_letters = subscription.dead_letters().unwrap();
+    let dead_letters = subscription.dead_letters(None, usize::MAX).unwrap();
     assert_eq!(
         dead_letters[0]
             .payload()
@@ -326,7 +332,7 @@ fn dead_letter_displays_the_causes_of_its_error() -> TestResult {
     topic.publish(7)?;
     simulator.run_until_idle();
     assert_eq!(
-        subscription.dead_letters().unwrap()[0].to_string(),
+        subscription.dead_letters(None, usize::MAX).unwrap()[0].to_string(),
         "t/0@0 failed in s1 after 1 attempt: Error: charging failed: no funds"
     );
     Ok(())
@@ -353,7 +359,7 @@ fn simulator_reports_endless_immediate_retries() {
 fn topic_redrive_that_fails_or_panics_keeps_the_remaining_dead_letters() -> TestResult {
     let broker = Broker::new();
     let group = rejecting_group(&broker.create_topic("t", TopicConfig::new())?)?;
-    let mut dead_letters = group.dead_letters()?;
+    let mut dead_letters = group.dead_letters(None, usize::MAX)?;
     let (single, _producer) = broker.create_single_producer("single", TopicConfig::new())?;
     assert_eq!(
         single.republish(&mut dead_letters),

@@ -112,7 +112,7 @@ fn dead_letter_now_frees_the_records_behind_it() {
         assert!(!group.dead_letter_now(at(0, 0))?);
         f.run();
 
-        let dead_letter = group.dead_letters()?.remove(0);
+        let dead_letter = group.dead_letters(None, usize::MAX)?.remove(0);
         assert_eq!(
             (dead_letter.payload(), dead_letter.attempts()),
             (Some(&100), 1)
@@ -173,7 +173,10 @@ fn dead_letter_now_takes_a_record_from_the_middle_of_its_key() -> TestResult {
     group.pause();
     assert!(group.dead_letter_now(at(0, 1))?);
     assert!(!group.dead_letter_now(at(0, 3))?);
-    assert_eq!(group.dead_letters()?[0].payload(), Some(&10));
+    assert_eq!(
+        group.dead_letters(None, usize::MAX)?[0].payload(),
+        Some(&10)
+    );
 
     group.resume();
     receipt.ack()?;
@@ -332,7 +335,7 @@ fn seek_during_dead_letter_now_leaves_the_record_in_the_order_of_its_key() -> Te
     // The seek fences the dead letter, and keeps the two records that the log no longer has.
     assert!(!group.dead_letter_now(at(0, 1))?);
     assert_eq!(consume(&mut consumer), [2]);
-    assert!(group.dead_letters()?.is_empty());
+    assert!(group.dead_letters(None, usize::MAX)?.is_empty());
 
     simulator.advance(secs(3600));
     assert_eq!(consume(&mut consumer), [100, 10]);

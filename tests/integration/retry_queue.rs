@@ -254,7 +254,7 @@ fn dead_letter_and_unacked_record_have_the_copied_payload() -> TestResult {
     simulator.advance(HOUR);
     let receipt = consumer.try_recv(1)?.detach();
     receipt.nack(Failure::reject("invalid"))?;
-    assert_eq!(group.dead_letters()?[0].payload(), Some(&7));
+    assert_eq!(group.dead_letters(None, usize::MAX)?[0].payload(), Some(&7));
     Ok(())
 }
 

@@ -230,7 +230,7 @@ fn inspect(broker: &Broker, topic: &Topic<Tracked>) {
         );
         let _ = group.diagnose(0);
         let _ = group
-            .dead_letters()
+            .dead_letters(None, usize::MAX)
             .unwrap()
             .last()
             .and_then(|last| last.payload().map(Tracked::id));
@@ -505,7 +505,7 @@ fn check_group(
     ids: &BTreeMap<Position, usize>,
     disruption: Disruption,
 ) {
-    let (stats, dead_letters) = (group.stats(), group.dead_letters().unwrap());
+    let (stats, dead_letters) = (group.stats(), group.dead_letters(None, usize::MAX).unwrap());
     let count = |outcome| history.iter().filter(|d| d.outcome == outcome).count() as u64;
     let is_lossy = matches!(disruption, Disruption::DropOldest | Disruption::AgeExpiry);
     println!(

@@ -484,7 +484,10 @@ fn unsubscribe_async_suspends_until_the_queued_records_are_settled() {
         })?;
         assert_eq!(subscription.stats().counters.acked, 2);
 
-        let dead_letters = subscription.dead_letters_async().now_or_never().unwrap()?;
+        let dead_letters = subscription
+            .dead_letters_async(None, usize::MAX)
+            .now_or_never()
+            .unwrap()?;
         assert_eq!(dead_letters.len(), 1);
         Ok(())
     });

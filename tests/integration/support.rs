@@ -77,7 +77,7 @@ pub(crate) fn consume<T: Clone + Send + Sync + 'static>(consumer: &mut Consumer<
 
 /// Returns the ids of all of a group's dead letters.
 pub(crate) fn dead_letter_ids<T: Send + Sync + 'static>(group: &Group<T>) -> Vec<DeadLetterId> {
-    let all = group.dead_letters().unwrap();
+    let all = group.dead_letters(None, usize::MAX).unwrap();
 
     all.iter().flat_map(DeadLetter::id).collect()
 }

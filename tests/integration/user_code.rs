@@ -128,7 +128,7 @@ fn handler_survives_panics_whose_payloads_panic_on_drop() -> TestResult {
     assert_eq!(
         (
             group.stats().counters.acked,
-            group.dead_letters().unwrap()[0].kind()
+            group.dead_letters(None, usize::MAX).unwrap()[0].kind()
         ),
         (1, "Panic")
     );
@@ -209,7 +209,7 @@ fn panicking_clone_and_hook_still_produce_a_dead_letter() -> TestResult {
     assert_eq!(
         Vec::from_iter(
             group
-                .dead_letters()
+                .dead_letters(None, usize::MAX)
                 .unwrap()
                 .iter()
                 .map(|d| d.payload().is_none())

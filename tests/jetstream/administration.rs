@@ -46,7 +46,14 @@ async fn use_topic(broker: Broker, config: TopicConfig<Event>) -> TestResult {
             .nack(Failure::reject("no"))?;
     }
     assert_eq!(consume(&mut consumer, 1).await?, [2]);
-    let has_both = async || group.dead_letters_async().await.unwrap().len() == 2;
+    let has_both = async || {
+        group
+            .dead_letters_async(None, usize::MAX)
+            .await
+            .unwrap()
+            .len()
+            == 2
+    };
     wait_until("the dead letters are stored", has_both).await;
     assert_eq!(take_dead_letters(&group).await?.len(), 2);
 

@@ -173,7 +173,7 @@ fn quick_start(broker: &Broker, orders: &impl AnyTopic<Purchase>) -> TestResult 
     assert_clean(broker.close_timeout(WATCHDOG));
     assert_eq!(billing.stats().counters.acked, 1);
 
-    let [dead] = &billing.dead_letters()?[..] else {
+    let [dead] = &billing.dead_letters(None, usize::MAX)?[..] else {
         panic!("expected one dead letter")
     };
     assert_eq!(dead.payload().unwrap().customer, "bob");
@@ -215,14 +215,19 @@ fn blocking_calls_match_their_async_forms() {
 
         let subscription = group.subscribe("m", |_| Err(Failure::reject("invalid")))?;
         fixture.drain().await;
-        assert_eq!(subscription.dead_letters()?.len(), 3);
+        assert_eq!(subscription.dead_letters(None, usize::MAX)?.len(), 3);
 
         group.pause();
         assert_eq!(
-            group.delete_dead_letters(group.dead_letters()?.iter().flat_map(DeadLetter::id))?,
+            group.delete_dead_letters(
+                group
+                    .dead_letters(None, usize::MAX)?
+                    .iter()
+                    .flat_map(DeadLetter::id)
+            )?,
             3
         );
-        assert!(group.dead_letters()?.is_empty());
+        assert!(group.dead_letters(None, usize::MAX)?.is_empty());
 
         assert_eq!(group.seek(0, StartAt::Offset(2))?, 2);
         assert_eq!(group.lag()?, 1);
@@ -627,7 +632,7 @@ fn retry_keeps_order() {
         assert_eq!(
             (
                 group.stats().counters.retried,
-                group.dead_letters_async().await?.len()
+                group.dead_letters_async(None, usize::MAX).await?.len()
             ),
             (2, 0)
         );
@@ -667,7 +672,7 @@ fn panic_is_a_failure() {
             Ok(())
         })?;
         fixture.drain().await;
-        let [dead] = &group.dead_letters_async().await?[..] else {
+        let [dead] = &group.dead_letters_async(None, usize::MAX).await?[..] else {
             panic!("expected one dead letter")
         };
         assert_eq!(
@@ -720,7 +725,7 @@ fn dead_letter_has_payload_and_error() {
         })?;
         fixture.drain().await;
 
-        let dead = group.dead_letters_async().await?;
+        let dead = group.dead_letters_async(None, usize::MAX).await?;
         let summary = |dead: &DeadLetter<Event>| {
             assert_eq!((dead.topic(), dead.group()), ("t", "g"));
             assert!((before..=fixture.broker.now()).contains(&dead.failed_at()));
@@ -766,7 +771,7 @@ fn dead_letter_has_payload_and_error() {
                 .collect::<Vec<_>>(),
             expected
         );
-        assert!(group.dead_letters_async().await?.is_empty());
+        assert!(group.dead_letters_async(None, usize::MAX).await?.is_empty());
         Ok(())
     });
 }
@@ -786,7 +791,7 @@ fn hook_receives_dead_letters() {
                 .handler(),
         )?;
         fixture.drain().await;
-        assert_eq!(group.dead_letters_async().await?.len(), 1);
+        assert_eq!(group.dead_letters_async(None, usize::MAX).await?.len(), 1);
         assert_clean(fixture.broker.close_async().await);
         let hooked: Vec<_> = hooked
             .try_iter()
@@ -808,10 +813,15 @@ fn dead_letters_are_read_in_pages_and_deleted_by_id() {
         fixture.drain().await;
 
         let page = async |after, limit| -> TestResult<Vec<u64>> {
-            let page = group.dead_letter_page_async(after, limit).await?;
+            let page = group.dead_letters_async(after, limit).await?;
             Ok(page.iter().map(|dead| dead.position().offset).collect())
         };
-        let ids = Vec::from_iter(group.dead_letters()?.iter().flat_map(DeadLetter::id));
+        let ids = Vec::from_iter(
+            group
+                .dead_letters(None, usize::MAX)?
+                .iter()
+                .flat_map(DeadLetter::id),
+        );
         assert_eq!(page(None, 2).await?, [0, 1]);
         assert_eq!(page(Some(ids[1]), 2).await?, [2, 3]);
         assert_eq!(page(Some(ids[3]), 2).await?, [4]);
@@ -830,9 +840,9 @@ fn dead_letters_are_read_in_pages_and_deleted_by_id() {
         assert!(page(Some(highest), 9).await?.is_empty());
 
         // The groups of a remote topic share one stream.
-        let of_other = other.dead_letters()?;
+        let of_other = other.dead_letters(None, usize::MAX)?;
         group.delete_dead_letters(of_other.iter().flat_map(DeadLetter::id))?;
-        assert_eq!(other.dead_letters()?.len(), 5);
+        assert_eq!(other.dead_letters(None, usize::MAX)?.len(), 5);
         Ok(())
     });
 }
@@ -846,7 +856,12 @@ fn redrive_delivers_the_selected_dead_letters_to_the_members() {
         fixture.drain().await;
         rejecting.stop_async().await;
 
-        let ids = Vec::from_iter(group.dead_letters()?.iter().flat_map(DeadLetter::id));
+        let ids = Vec::from_iter(
+            group
+                .dead_letters(None, usize::MAX)?
+                .iter()
+                .flat_map(DeadLetter::id),
+        );
         for _ in 0..2 {
             let report = group.redrive_async(ids[..3].to_vec()).await?;
             assert_eq!((report.accepted, report.refused), (3, vec![]));
@@ -865,7 +880,7 @@ fn redrive_delivers_the_selected_dead_letters_to_the_members() {
 
         // Each failure replaces the dead letter.
         for _ in 0..2 {
-            let [untouched, new] = &group.dead_letters_async().await?[..] else {
+            let [untouched, new] = &group.dead_letters_async(None, usize::MAX).await?[..] else {
                 panic!("expected two dead letters")
             };
             assert_eq!(untouched.id(), Some(ids[3]));
@@ -895,7 +910,12 @@ fn seek_cancels_a_redrive() {
         fixture.drain().await;
 
         group.pause();
-        let ids = Vec::from_iter(group.dead_letters()?.iter().flat_map(DeadLetter::id));
+        let ids = Vec::from_iter(
+            group
+                .dead_letters(None, usize::MAX)?
+                .iter()
+                .flat_map(DeadLetter::id),
+        );
         assert_eq!(group.redrive(ids.clone())?.accepted, 2);
         group.seek_async(0, StartAt::Offset(1)).await?;
         let refused = group.redrive([ids[1]])?.refused;
@@ -904,7 +924,7 @@ fn seek_cancels_a_redrive() {
         group.resume();
         fixture.drain().await;
         assert!(received.try_iter().eq([0, 1, 1]));
-        assert_eq!(group.dead_letters()?.len(), 3);
+        assert_eq!(group.dead_letters(None, usize::MAX)?.len(), 3);
         Ok(())
     });
 }

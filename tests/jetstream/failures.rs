@@ -39,7 +39,7 @@ fn unreachable_server_fails_setup_and_queries() {
             async { storage_kind(topic.group_async("h", GroupConfig::earliest()).await) },
             async { storage_kind(group.lag_async().await) },
             async { storage_kind(group.seek_async(0, StartAt::Earliest).await) },
-            async { storage_kind(group.dead_letters_async().await) },
+            async { storage_kind(group.dead_letters_async(None, usize::MAX).await) },
         );
         assert_eq!(<[Kind; 7]>::from(kinds), [Kind::Unreachable; 7]);
 
@@ -244,7 +244,10 @@ fn oversized_record_is_returned() {
         let group = topic.group_async("g", GroupConfig::earliest()).await?;
         group.subscribe("m", |_| Err(ringlog::Failure::reject("x".repeat(10_000))))?;
         broker.drain_async(WATCHDOG).await.unwrap();
-        assert_eq!(group.dead_letters_async().await?[0].position(), at(0, 0));
+        assert_eq!(
+            group.dead_letters_async(None, usize::MAX).await?[0].position(),
+            at(0, 0)
+        );
         Ok(())
     });
 }
@@ -462,7 +465,7 @@ fn rejection_while_the_owner_restarts_leaves_no_dead_letter_without_a_payload() 
         consumer.recv_async(1).await?.ack()?;
 
         assert!(REJECT_ON_DROP.lock().unwrap().is_none());
-        assert_eq!(group.dead_letters_async().await?.len(), 0);
+        assert_eq!(group.dead_letters_async(None, usize::MAX).await?.len(), 0);
         Ok(())
     });
 }

@@ -454,7 +454,12 @@ fn redelivered_record_is_dead_lettered_once() {
                 .collect::<Vec<_>>(),
             ["from a"]
         );
-        assert!(a.group.dead_letters_async().await?.is_empty());
+        assert!(
+            a.group
+                .dead_letters_async(None, usize::MAX)
+                .await?
+                .is_empty()
+        );
 
         // A failure after a seek is a new dead letter.
         b.group.seek_async(0, StartAt::Offset(1)).await?;
@@ -463,7 +468,7 @@ fn redelivered_record_is_dead_lettered_once() {
             .1
             .nack(Failure::reject("after the seek"))?;
         b.drain().await;
-        assert_eq!(a.group.dead_letters_async().await?.len(), 1);
+        assert_eq!(a.group.dead_letters_async(None, usize::MAX).await?.len(), 1);
         Ok(())
     });
 }
@@ -643,7 +648,12 @@ async fn unsubscribe_async_works_on_a_current_thread_runtime() -> anyhow::Result
     subscription.unsubscribe_async(WATCHDOG).await?;
 
     assert_once_in_key_order(&inbox.payloads(), 50);
-    assert!(subscription.dead_letters_async().await?.is_empty());
+    assert!(
+        subscription
+            .dead_letters_async(None, usize::MAX)
+            .await?
+            .is_empty()
+    );
 
     process.broker.close_timeout_async(WATCHDOG).await;
     Ok(())
@@ -748,7 +758,10 @@ fn group_keeps_all_dead_letters_or_none_with_a_capacity_of_zero() {
                 .unsubscribe(WATCHDOG)?;
 
             assert_eq!(group.stats().counters.dead_lettered, 3);
-            assert_eq!(group.dead_letters_async().await?.len(), kept);
+            assert_eq!(
+                group.dead_letters_async(None, usize::MAX).await?.len(),
+                kept
+            );
         }
         Ok(())
     });
@@ -786,7 +799,13 @@ fn owner_carries_out_the_redrive_of_another_process() {
         b.join(&inbox)?;
         operator.drain().await;
         assert_eq!(inbox.payloads(), events([1]));
-        assert!(operator.group.dead_letters_async().await?.is_empty());
+        assert!(
+            operator
+                .group
+                .dead_letters_async(None, usize::MAX)
+                .await?
+                .is_empty()
+        );
         assert!(admin.entry("g.0").await?.get("requests").is_none());
         Ok(())
     });
@@ -822,7 +841,7 @@ fn takeover_from_a_failed_owner_cancels_the_redrives() {
         b.join(&inbox)?;
         b.drain().await;
         assert_eq!(inbox.payloads(), []);
-        assert_eq!(b.group.dead_letters_async().await?.len(), 1);
+        assert_eq!(b.group.dead_letters_async(None, usize::MAX).await?.len(), 1);
         Ok(())
     });
 }
@@ -848,7 +867,13 @@ fn new_owner_redrives_a_dead_letter_above_a_waiting_record() {
 
         assert_eq!(redrive_all(&b.group).await?.accepted, 1);
         assert_eq!(consume(&mut b.group.consumer("m")?, 1).await?, [1]);
-        let is_removed = async || b.group.dead_letters_async().await.unwrap().is_empty();
+        let is_removed = async || {
+            b.group
+                .dead_letters_async(None, usize::MAX)
+                .await
+                .unwrap()
+                .is_empty()
+        };
         wait_until("the dead letter is removed", is_removed).await;
         Ok(())
     });

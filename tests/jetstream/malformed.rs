@@ -68,7 +68,8 @@ fn malformed_headers_become_dead_letters_and_break_the_connection_only_once() {
         })
         .await;
 
-        let dead_letters = retry_timeouts(async || group.dead_letters_async().await).await?;
+        let dead_letters =
+            retry_timeouts(async || group.dead_letters_async(None, usize::MAX).await).await?;
         assert_eq!(dead_letters.len(), MALFORMED.len());
         for dead_letter in dead_letters {
             assert_eq!(dead_letter.bytes(), Some(&b"body"[..]));
@@ -152,7 +153,8 @@ fn malformed_headers_do_not_hide_dead_letters_or_entries() {
         let group = declare_group(&topic).await?;
 
         publish_raw(&server, "ringlog.t.dead.g", NOT_UTF_8, "body")?;
-        let dead_letters = retry_timeouts(async || group.dead_letters_async().await).await?;
+        let dead_letters =
+            retry_timeouts(async || group.dead_letters_async(None, usize::MAX).await).await?;
         assert_eq!(dead_letters[0].bytes(), Some(&b"body"[..]));
 
         publish_raw(&server, "$KV.ringlog_t.g.sessions", NOT_UTF_8, "{}")?;

@@ -296,7 +296,8 @@ fn record_whose_output_has_failed_is_delivered_again() {
         publish(&fixture.input, [0]).await?;
         fixture.wait_for_commit("g", 1).await;
 
-        let dead_letters = retry_timeouts(async || group.dead_letters_async().await).await?;
+        let dead_letters =
+            retry_timeouts(async || group.dead_letters_async(None, usize::MAX).await).await?;
         assert_eq!(dead_letters.len(), 1);
         assert!(dead_letters[0].to_string().contains("deleted"));
 
@@ -328,7 +329,10 @@ fn redriven_record_whose_output_has_failed_is_delivered_again() {
         _ = retry_timeouts(async || group.redrive_async(["1".parse().unwrap()]).await).await?;
 
         wait_until("the third call has replaced the dead letter", async || {
-            let all = group.dead_letters_async().await.unwrap_or_default();
+            let all = group
+                .dead_letters_async(None, usize::MAX)
+                .await
+                .unwrap_or_default();
             all.iter().map(|dead| dead.error().to_string()).eq(["3"])
         })
         .await;

@@ -128,7 +128,7 @@ fn three_workers_finish_all_records_but_the_one_that_aborts_them() {
         let expected = (0..RECORDS).filter(|&id| id != FATAL);
         assert!(processed.into_iter().eq(expected));
 
-        let dead_letters = group.dead_letters_async().await?;
+        let dead_letters = group.dead_letters_async(None, usize::MAX).await?;
         let [dead_letter] = &dead_letters[..] else {
             panic!("expected one dead letter: {dead_letters:?}");
         };

@@ -50,7 +50,7 @@ fn recreated_group_stores_dead_letter_of_same_record() {
                 .await?
                 .1
                 .nack(Failure::reject("invalid"))?;
-            assert_eq!(group.dead_letters_async().await?.len(), 1);
+            assert_eq!(group.dead_letters_async(None, usize::MAX).await?.len(), 1);
             drop(consumer);
             broker.close_async().await;
 
@@ -263,7 +263,7 @@ fn empty_message_of_another_client_can_become_a_dead_letter() {
         })
         .await;
 
-        let dead_letters = group.dead_letters_async().await?;
+        let dead_letters = group.dead_letters_async(None, usize::MAX).await?;
         let bytes = Vec::from_iter(dead_letters.iter().map(DeadLetter::bytes));
         assert_eq!(bytes, [Some(&b""[..]), Some(b"not JSON")]);
         Ok(())

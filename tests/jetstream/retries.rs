@@ -341,7 +341,14 @@ fn new_owner_fetches_and_repeats_only_the_waiting_record() {
             service.clock.advance(HOUR);
             process.broker.drain_async(WATCHDOG).await?;
             assert_eq!(service.take_calls(&process, 1).await, [(0, 2)]);
-            assert_eq!(process.group.dead_letters_async().await?.len(), 1);
+            assert_eq!(
+                process
+                    .group
+                    .dead_letters_async(None, usize::MAX)
+                    .await?
+                    .len(),
+                1
+            );
 
             let statistics = process.topic.client().statistics();
             assert!(statistics.in_messages.load(Relaxed) < COUNT);
@@ -424,7 +431,13 @@ fn summarize(retries: &[Retry]) -> Vec<(u64, u32, u64)> {
 
 /// Waits until the group has a dead letter, and checks that only a request for `id` has made one.
 async fn expect_requested_dead_letter(group: &Group<Event>, id: u64) -> TestResult {
-    let has_any = async || !group.dead_letters_async().await.unwrap().is_empty();
+    let has_any = async || {
+        !group
+            .dead_letters_async(None, usize::MAX)
+            .await
+            .unwrap()
+            .is_empty()
+    };
     wait_until("the dead letter", has_any).await;
 
     let dead_letters = take_dead_letters(group).await?;
@@ -533,13 +546,13 @@ fn owner_ends_the_wait_of_a_redriven_record() {
 
         store(&admin, 0..1, |_| 0).await?;
         dead_letter_when_waiting().await?;
-        let first = group.dead_letters_async().await?[0].id();
+        let first = group.dead_letters_async(None, usize::MAX).await?[0].id();
 
         assert_eq!(group.redrive_async(first).await?.accepted, 1);
         dead_letter_when_waiting().await?;
         wait_until_no_requests(&admin).await;
 
-        assert!(group.dead_letters_async().await?[0].id() > first);
+        assert!(group.dead_letters_async(None, usize::MAX).await?[0].id() > first);
         expect_requested_dead_letter(group, 0).await
     });
 }
@@ -635,7 +648,13 @@ fn dead_letter_of_a_record_that_the_owner_has_not_fetched_has_its_payload() {
 
         assert!(process.group.dead_letter_now(at(0, 99))?);
         assert_eq!(process.group.lag_async().await?, 100);
-        assert!(process.group.dead_letters_async().await?.is_empty());
+        assert!(
+            process
+                .group
+                .dead_letters_async(None, usize::MAX)
+                .await?
+                .is_empty()
+        );
 
         // It has fetched the first record, although no member has reached that.
         assert!(process.group.dead_letter_now(at(0, 0))?);

@@ -29,7 +29,7 @@ fn make_blocking_calls(url: &str) -> TestResult {
     assert_eq!(group.lag()?, 3);
 
     group.seek_all(StartAt::Latest)?;
-    assert!(group.dead_letters()?.is_empty());
+    assert!(group.dead_letters(None, usize::MAX)?.is_empty());
     broker.drain(WATCHDOG)?;
 
     assert_clean(broker.close());
@@ -213,7 +213,7 @@ fn suspended_read_of_dead_letters_does_not_stop_commits() {
             .1
             .nack(Failure::reject("invalid"))?;
 
-        let mut dead_letters = pin!(group.dead_letters_async());
+        let mut dead_letters = pin!(group.dead_letters_async(None, usize::MAX));
         let _ = futures::poll!(&mut dead_letters);
         let is_committed = async || admin.committed("g").await.unwrap() == 1;
         wait_until("the record is committed", is_committed).await;

@@ -102,7 +102,7 @@ fn record_that_hangs_becomes_a_dead_letter(order: Order) {
         .await;
 
         assert_eq!(*calls.lock().unwrap(), [("a", 1), ("b", 2)]);
-        let dead_letters = a.group.dead_letters_async().await?;
+        let dead_letters = a.group.dead_letters_async(None, usize::MAX).await?;
         let [dead] = &dead_letters[..] else {
             panic!("{dead_letters:?}");
         };

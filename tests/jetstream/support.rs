@@ -334,7 +334,7 @@ impl Admin {
 
 /// Deletes all of a group's dead letters, and returns them.
 pub(crate) async fn take_dead_letters(group: &Group<Event>) -> TestResult<Vec<DeadLetter<Event>>> {
-    let all = group.dead_letters_async().await?;
+    let all = group.dead_letters_async(None, usize::MAX).await?;
     let ids = all.iter().flat_map(DeadLetter::id);
 
     assert_eq!(group.delete_dead_letters_async(ids).await?, all.len());
@@ -346,7 +346,7 @@ pub(crate) async fn redrive_all<T>(group: &Group<T>) -> TestResult<RedriveReport
 where
     T: Send + Sync + 'static,
 {
-    let all = group.dead_letters_async().await?;
+    let all = group.dead_letters_async(None, usize::MAX).await?;
 
     Ok(group
         .redrive_async(all.iter().flat_map(DeadLetter::id))

@@ -144,7 +144,7 @@ fn each_retry_and_redrive_continues_the_trace() -> TestResult {
             simulator.advance(LEASE);
             driver(simulator, &group, Box::new(|_| Err(std::fmt::Error.into())))?;
 
-            let dead_letters = group.dead_letters()?;
+            let dead_letters = group.dead_letters(None, usize::MAX)?;
             _ = group.redrive(dead_letters[0].id())?;
             driver(simulator, &group, succeed())?;
 

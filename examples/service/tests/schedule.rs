@@ -74,7 +74,10 @@ async fn twelve_hours_of_retries_continue_across_a_restart() -> anyhow::Result<(
 
     let (broker, webhooks) = start(directory.path(), &calls)?;
     broker.drain_async(24 * HOUR).await?;
-    assert_eq!(webhooks.group.dead_letters_async().await?[0].attempts(), 23);
+    assert_eq!(
+        webhooks.group.dead_letters_async(None, usize::MAX).await?[0].attempts(),
+        23
+    );
 
     let calls = calls.lock().unwrap();
     let (failing, healthy): (Vec<_>, Vec<_>) = calls.iter().partition(|(offset, ..)| *offset == 0);

@@ -459,7 +459,10 @@ fn new_group_against_erasing_of_a_saved_group_with_its_name() {
             run_until_idle(&mut writer);
             let has_resumed = group.lag().unwrap() == 0;
             let expected = if has_resumed { 2 } else { 0 };
-            assert_eq!(group.dead_letters().unwrap().len(), expected);
+            assert_eq!(
+                group.dead_letters(None, usize::MAX).unwrap().len(),
+                expected
+            );
             has_resumed
         })
     });

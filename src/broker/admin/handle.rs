@@ -186,7 +186,7 @@ impl Admin {
         self.0.delayed_keys(GroupName { topic, group }, limit)
     }
 
-    /// Does what [`Group::dead_letter_page`](crate::Group::dead_letter_page) does.
+    /// Does what [`Group::dead_letters`](crate::Group::dead_letters) does.
     pub fn dead_letters(
         &self,
         topic: &str,

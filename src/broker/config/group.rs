@@ -526,7 +526,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// let ids = broker.create_topic("ids", TopicConfig::<u64>::new().durable())?;
     /// let group = ids.group("index", GroupConfig::earliest().dead_letter_undecodable())?;
     /// assert!(group.consumer("indexer")?.try_recv(1).is_err());
-    /// assert!(group.dead_letters()?[0].bytes().is_some());
+    /// assert!(group.dead_letters(None, 10)?[0].bytes().is_some());
     /// # }
     /// # Ok::<(), Error>(())
     /// ```

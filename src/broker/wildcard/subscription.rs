@@ -70,7 +70,7 @@ impl WildcardSubscription {
         }
     }
 
-    /// Returns a copy of the groups' dead letters, ordered by topic, also after the subscription
+    /// Returns all dead letters of all the groups, ordered by topic, also after the subscription
     /// has stopped. Their payloads can be downcast to the topics' type.
     ///
     /// # Errors

@@ -81,7 +81,7 @@ fn close_waits_for_the_dead_letter_of_a_consumer_that_has_left() {
         let (_broker, topic) = open(&disk)?;
         let group = topic.group("g", shared())?;
         assert_eq!(group.lag()?, 0);
-        assert_eq!(group.dead_letters()?[0].payload(), Some(&0));
+        assert_eq!(group.dead_letters(None, usize::MAX)?[0].payload(), Some(&0));
         Ok(())
     });
 }

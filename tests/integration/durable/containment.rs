@@ -108,7 +108,10 @@ fn input_whose_output_cannot_be_encoded_becomes_a_dead_letter() -> TestResult {
 
     let stored = consume(&mut paths.consumer(GroupConfig::earliest())?);
     assert_eq!(stored, ["a", "b"].map(PathBuf::from));
-    assert_eq!(group.dead_letters()?[0].payload(), Some(&0xff));
+    assert_eq!(
+        group.dead_letters(None, usize::MAX)?[0].payload(),
+        Some(&0xff)
+    );
     Ok(())
 }
 
@@ -127,7 +130,7 @@ fn value_that_only_the_writer_fails_to_encode_reads_as_undecodable() -> TestResu
 
     let group = topic.group("g", GroupConfig::earliest().dead_letter_undecodable())?;
     assert_eq!(consume(&mut group.consumer("m")?), [0, 1, 2, 4, 5, 6, 7, 8]);
-    let dead_letter = &group.dead_letters()?[0];
+    let dead_letter = &group.dead_letters(None, usize::MAX)?[0];
     assert_eq!(
         (dead_letter.position(), dead_letter.bytes()),
         (at(0, 3), None)
@@ -152,7 +155,9 @@ fn dead_letter_whose_payload_cannot_be_encoded_is_stored_without_it() -> TestRes
 
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config)?;
-    let dead_letter = &topic.group("g", GroupConfig::earliest())?.dead_letters()?[0];
+    let dead_letter = &topic
+        .group("g", GroupConfig::earliest())?
+        .dead_letters(None, usize::MAX)?[0];
     assert_eq!(dead_letter.payload(), None);
     assert_eq!(
         dead_letter.error().to_string(),
@@ -184,7 +189,7 @@ fn undecodable_record_becomes_a_dead_letter_with_its_bytes() {
                 assert_eq!(values, [0, 1, 2, 4, 5, 6, 7, 8]);
             }
 
-            let [dead_letter] = &group.dead_letters()?[..] else {
+            let [dead_letter] = &group.dead_letters(None, usize::MAX)?[..] else {
                 panic!("there must be one dead letter");
             };
             assert_eq!(
@@ -215,7 +220,7 @@ fn dead_letter_of_an_undecodable_record_can_be_redriven_by_a_later_version() -> 
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config())?;
     let group = topic.group("g", GroupConfig::earliest())?;
-    assert_eq!(group.dead_letters()?[0].payload(), Some(&3));
+    assert_eq!(group.dead_letters(None, usize::MAX)?[0].payload(), Some(&3));
     _ = group.redrive(dead_letter_ids(&group))?;
     assert_eq!(consume(&mut group.consumer("m")?), [3]);
     Ok(())
@@ -439,7 +444,10 @@ fn async_nack_does_not_read_the_disk() -> TestResult {
         // The record is committed together with its dead letter.
         wait_until(|| group.stats().dead_letters == 1);
         assert_eq!(group.lag()?, 99);
-        assert_eq!(group.dead_letters()?[0].payload(), Some(&2000));
+        assert_eq!(
+            group.dead_letters(None, usize::MAX)?[0].payload(),
+            Some(&2000)
+        );
         Ok(())
     });
     Ok(())

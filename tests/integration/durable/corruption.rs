@@ -60,7 +60,7 @@ fn verify(broker: &Broker) -> TestResult {
     let topic = declare(broker)?;
     assert_eq!(topic.stats().partitions[0].end, RECORDS);
     let group = topic.group("g", GroupConfig::latest())?;
-    let dead_letters = group.dead_letters()?;
+    let dead_letters = group.dead_letters(None, usize::MAX)?;
     let found = dead_letters
         .iter()
         .map(|dead| (dead.position().offset, dead.payload().cloned()));

@@ -481,7 +481,7 @@ impl Checker {
                 _ => vec![0; PARTITIONS],
             };
             let (group, mut dead) = (group_id.declare(inputs)?, HashSet::new());
-            for dead_letter in group.dead_letters().unwrap() {
+            for dead_letter in group.dead_letters(None, usize::MAX).unwrap() {
                 let position = dead_letter.position();
                 let id = self.inputs[position.partition as usize].get(position.offset as usize);
                 let id =

@@ -64,7 +64,7 @@ impl Run {
 
     fn payloads(&self) -> Vec<u64> {
         self.group
-            .dead_letters()
+            .dead_letters(None, usize::MAX)
             .unwrap()
             .iter()
             .map(|dead| *dead.payload().unwrap())
@@ -96,12 +96,10 @@ fn pages_join_the_dead_letters_on_disk_and_in_memory() -> TestResult {
 
     let expected = Vec::from_iter((0..1200).filter(|value| value % 3 != 0));
     for limit in [1, 7, 800, 801] {
-        let mut page = run.group.dead_letter_page(None, limit)?;
+        let mut page = run.group.dead_letters(None, limit)?;
         for chunk in expected.chunks(limit) {
             assert!(page.iter().flat_map(|dead| dead.payload()).eq(chunk));
-            page = run
-                .group
-                .dead_letter_page(page[chunk.len() - 1].id(), limit)?;
+            page = run.group.dead_letters(page[chunk.len() - 1].id(), limit)?;
         }
         assert!(page.is_empty());
     }
@@ -207,7 +205,7 @@ fn stored_dead_letters_leave_memory_and_are_not_read_at_a_start() -> TestResult 
         (1500, 0)
     );
 
-    assert_eq!(group.dead_letter_page(None, 10)?.len(), 10);
+    assert_eq!(group.dead_letters(None, 10)?.len(), 10);
     assert_eq!(codec.calls.load(SeqCst), 10);
     Ok(())
 }
@@ -291,7 +289,7 @@ fn declaring_with_fewer_fields_keeps_the_stored_payloads() -> TestResult {
     assert_eq!(
         topic
             .group("g", GroupConfig::earliest())?
-            .dead_letters()
+            .dead_letters(None, usize::MAX)
             .unwrap()[0]
             .payload(),
         Some(&1)
@@ -303,7 +301,10 @@ fn declaring_with_fewer_fields_keeps_the_stored_payloads() -> TestResult {
         .broker()
         .create_topic("t", TopicConfig::<(u8, u8)>::new().durable_with(Postcard))?;
     let group = topic.group("g", GroupConfig::earliest())?;
-    assert_eq!(group.dead_letters().unwrap()[0].payload(), Some(&(1, 2)));
+    assert_eq!(
+        group.dead_letters(None, usize::MAX).unwrap()[0].payload(),
+        Some(&(1, 2))
+    );
     Ok(())
 }
 
@@ -349,7 +350,7 @@ fn removing_dead_letters_fails_after_a_close() {
             .iter()
             .all(|error| matches!(error, Error::Closed))
     );
-    assert_eq!(run.group.dead_letters().unwrap().len(), 2);
+    assert_eq!(run.group.dead_letters(None, usize::MAX).unwrap().len(), 2);
 }
 
 #[test]
@@ -365,7 +366,7 @@ fn removing_dead_letters_fails_after_a_write_error() -> TestResult {
     for error in removal_errors(&run.group) {
         assert_eq!(storage_kind::<()>(Err(error)), StorageErrorKind::DiskFull);
     }
-    assert_eq!(run.group.dead_letters().unwrap().len(), 2);
+    assert_eq!(run.group.dead_letters(None, usize::MAX).unwrap().len(), 2);
     Ok(())
 }
 
@@ -391,7 +392,7 @@ fn removing_dead_letters_fails_after_their_wildcard_has_stopped() -> TestResult 
     assert_eq!(
         topic
             .group("g", GroupConfig::earliest())?
-            .dead_letters()?
+            .dead_letters(None, usize::MAX)?
             .len(),
         2
     );
@@ -494,9 +495,13 @@ fn close_cancels_a_redrive() {
     assert!(run.simulator.broker().close().is_drained());
 
     assert!(receipt.ack().is_err());
-    assert_eq!(run.group.dead_letters().unwrap().len(), 1);
+    assert_eq!(run.group.dead_letters(None, usize::MAX).unwrap().len(), 1);
     assert_eq!(
-        Run::start(&disk, None).group.dead_letters().unwrap().len(),
+        Run::start(&disk, None)
+            .group
+            .dead_letters(None, usize::MAX)
+            .unwrap()
+            .len(),
         1
     );
 }
@@ -532,7 +537,9 @@ fn failed_redrive_keeps_the_fields_that_its_payload_type_ignores() -> TestResult
 
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config)?;
-    let dead_letter = &topic.group("g", GroupConfig::earliest())?.dead_letters()?[0];
+    let dead_letter = &topic
+        .group("g", GroupConfig::earliest())?
+        .dead_letters(None, usize::MAX)?[0];
     assert_eq!(
         (&*dead_letter.error().to_string(), dead_letter.payload()),
         ("again", Some(&whole))
@@ -598,7 +605,7 @@ fn salvage_does_not_return_deleted_dead_letters() -> TestResult {
     // The ids are stored in blocks, of which some become empty before and between these.
     let kept = [550, 551, 1100];
     let run = Run::in_directory(directory.path());
-    let mut deleted = run.group.dead_letters()?;
+    let mut deleted = run.group.dead_letters(None, usize::MAX)?;
     deleted.retain(|dead| !kept.contains(&dead.position().offset));
     run.group
         .delete_dead_letters(deleted.iter().flat_map(|dead| dead.id()))?;
@@ -627,7 +634,7 @@ fn dead_letter_that_is_only_on_disk_is_never_reported_as_acked() -> TestResult {
         for is_closed in [false, true] {
             if is_closed {
                 run.simulator.broker().close();
-                let result = run.group.dead_letters();
+                let result = run.group.dead_letters(None, usize::MAX);
                 let message = result.as_ref().unwrap_err().to_string();
 
                 assert_eq!(storage_kind(result), StorageErrorKind::Closed);

@@ -296,7 +296,7 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
 
     let (group, _, simulator) = open_group(config().durable_with(Checked(accept, refuse_3)));
     let group = group?;
-    let dead_letter = &group.dead_letters().unwrap()[0];
+    let dead_letter = &group.dead_letters(None, usize::MAX).unwrap()[0];
     assert_eq!(dead_letter.payload(), None);
     assert_eq!(
         dead_letter.error().to_string(),
@@ -306,7 +306,11 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
     assert_eq!(refused[0].1, ringlog::stats::RedriveRefusal::NoPayload);
     simulator.broker().close();
     assert_eq!(
-        open_group(config()).0?.dead_letters().unwrap()[0].payload(),
+        open_group(config())
+            .0?
+            .dead_letters(None, usize::MAX)
+            .unwrap()[0]
+            .payload(),
         Some(&3)
     );
     Ok(())

@@ -146,7 +146,7 @@ fn fixture_is_readable() -> TestResult {
         Vec::from_iter((10..=100).map(payment))
     );
 
-    let dead_letter = billing.dead_letters()?.remove(0);
+    let dead_letter = billing.dead_letters(None, usize::MAX)?.remove(0);
     assert_eq!(dead_letter.payload(), Some(&payment(0)));
     assert_eq!(dead_letter.error().to_string(), "declined");
 

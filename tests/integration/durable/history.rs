@@ -65,7 +65,7 @@ fn old_records_are_filtered_retried_and_dead_lettered() {
         assert_eq!(sorted(member.values()), [1, 2, 4, 4, 5, 7, 8, 10, 11]);
         assert_eq!(
             (
-                group.dead_letters().unwrap()[0].payload(),
+                group.dead_letters(None, usize::MAX).unwrap()[0].payload(),
                 group.lag().unwrap()
             ),
             (Some(&4), 0)

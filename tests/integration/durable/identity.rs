@@ -426,11 +426,17 @@ fn stored_dead_letter_has_the_wall_time_of_its_failure() -> TestResult {
 
     let mut consumer = group.consumer("m")?;
     consumer.try_recv(1)?.nack(Failure::reject("no"))?;
-    assert_eq!(group.dead_letters()?[0].failed_at(), clock.wall_time());
+    assert_eq!(
+        group.dead_letters(None, usize::MAX)?[0].failed_at(),
+        clock.wall_time()
+    );
 
     clock.set_wall_time(11);
     _ = group.redrive(dead_letter_ids(&group))?;
     consumer.try_recv(1)?.nack(Failure::reject("no"))?;
-    assert_eq!(group.dead_letters()?[0].failed_at(), clock.wall_time());
+    assert_eq!(
+        group.dead_letters(None, usize::MAX)?[0].failed_at(),
+        clock.wall_time()
+    );
     Ok(())
 }

@@ -159,7 +159,10 @@ fn wildcard_group_is_saved_when_it_unsubscribes() -> TestResult {
         let topic = restarted.broker().create_topic("t", config())?;
         let group = topic.group("g", GroupConfig::earliest())?;
         assert_eq!(
-            (group.lag().unwrap(), group.dead_letters().unwrap().len()),
+            (
+                group.lag().unwrap(),
+                group.dead_letters(None, usize::MAX).unwrap().len()
+            ),
             (0, 3)
         );
     }
@@ -523,7 +526,7 @@ fn new_group_resumes_from_state_that_is_saved_during_its_creation() -> TestResul
     let group = create_around(&topic, save)?;
     topic.flush()?;
 
-    assert_eq!(group.dead_letters()?.len(), 1);
+    assert_eq!(group.dead_letters(None, usize::MAX)?.len(), 1);
     assert_eq!(broker.stored_topics()?[0].groups[0].order, Order::Shared);
     Ok(())
 }
@@ -542,7 +545,7 @@ fn deletion_spares_the_state_that_a_later_group_has_saved_meanwhile() -> TestRes
     earlier.delete()?;
 
     let group = topic.group("g", GroupConfig::earliest())?;
-    assert_eq!(group.dead_letters()?.len(), 1);
+    assert_eq!(group.dead_letters(None, usize::MAX)?.len(), 1);
     Ok(())
 }
 
@@ -629,7 +632,7 @@ fn deletion_of_an_ephemeral_group_spares_the_state_stored_under_its_name() -> Te
     assert!(upstream.delete_async().now_or_never().is_none());
 
     let group = topic.group("g", GroupConfig::earliest())?;
-    assert_eq!(group.dead_letters()?.len(), 1);
+    assert_eq!(group.dead_letters(None, usize::MAX)?.len(), 1);
     Ok(())
 }
 
@@ -708,7 +711,7 @@ fn group_resumes_after_a_deletion_and_a_stop_that_could_not_wait() -> TestResult
     assert!(matches!(stopped, Err(Error::TimedOut)));
 
     let third = topic.group("g", GroupConfig::earliest())?;
-    assert_eq!(third.dead_letters()?.len(), 1);
+    assert_eq!(third.dead_letters(None, usize::MAX)?.len(), 1);
     Ok(())
 }
 

@@ -212,7 +212,7 @@ impl Program {
         let group = topic.group(group, self.group.clone())?;
 
         let mut found = Vec::new();
-        for dead_letter in group.dead_letters()? {
+        for dead_letter in group.dead_letters(None, usize::MAX)? {
             assert_eq!(dead_letter.kind(), "ProcessCrashed");
             assert_eq!(dead_letter.payload(), None);
 
@@ -418,7 +418,7 @@ fn error_type_with_the_name_of_a_crash_keeps_its_payload() -> TestResult {
     process.topic.flush()?;
 
     let process = process.crash()?;
-    let dead_letters = process.groups[0].dead_letters()?;
+    let dead_letters = process.groups[0].dead_letters(None, usize::MAX)?;
     assert_eq!(dead_letters[0].kind(), "ProcessCrashed");
     assert_eq!(dead_letters[0].payload(), Some(&0));
     Ok(())
@@ -848,7 +848,7 @@ fn process_that_aborts_on_one_record_finishes_the_others() -> anyhow::Result<()>
     assert!(processed.into_iter().eq(expected));
 
     let (_broker, _, group) = open(&directory)?;
-    let dead_letters = group.dead_letters()?;
+    let dead_letters = group.dead_letters(None, usize::MAX)?;
     let positions = Vec::from_iter(dead_letters.iter().map(|found| found.position()));
     assert_eq!(positions, [at(0, FATAL)]);
     Ok(())

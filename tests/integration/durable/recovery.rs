@@ -185,7 +185,7 @@ fn dead_letters_are_restored_until_they_are_taken() -> TestResult {
             .nack(Failure::reject("x".parse::<u8>().unwrap_err()))?;
     }
     let describe = |group: &ringlog::Group<u64>| -> Vec<_> {
-        let all = group.dead_letters().unwrap().into_iter();
+        let all = group.dead_letters(None, usize::MAX).unwrap().into_iter();
         all.map(|dead| (dead.to_string(), dead.payload().copied(), dead.failed_at()))
             .collect()
     };
@@ -231,7 +231,10 @@ fn crash_during_redrive_keeps_the_dead_letter() -> TestResult {
     let group = broker
         .create_topic("t", config())?
         .group("g", GroupConfig::earliest())?;
-    assert_eq!(group.dead_letters().unwrap()[0].payload(), Some(&7));
+    assert_eq!(
+        group.dead_letters(None, usize::MAX).unwrap()[0].payload(),
+        Some(&7)
+    );
     assert!(group.consumer("m")?.try_recv(1).is_err());
     Ok(())
 }

@@ -162,7 +162,7 @@ fn restart_leaves_only_the_waiting_record() -> TestResult {
         process.process([5_000]);
         process.simulator.advance(2 * HOUR);
         assert_eq!(process.calls(), [(5_000, 1, 0), (0, 2, 3600)]);
-        assert_eq!(process.group.dead_letters()?.len(), 1);
+        assert_eq!(process.group.dead_letters(None, usize::MAX)?.len(), 1);
 
         // The dead letter above the waiting record is still withheld from a stage.
         let mut stage = process
@@ -198,7 +198,10 @@ fn attempts_and_due_time_survive_a_restart_in_every_order() {
 
             process.simulator.advance(HOUR);
             assert_eq!(process.calls(), [(0, 5, 30)]);
-            assert_eq!(process.group.dead_letters()?[0].attempts(), 5);
+            assert_eq!(
+                process.group.dead_letters(None, usize::MAX)?[0].attempts(),
+                5
+            );
         }
         Ok(())
     });
@@ -477,7 +480,10 @@ fn exhausted_record_becomes_a_dead_letter_without_another_attempt() {
 
         process.subscribe(|_| Ok(()))?;
         assert_eq!(process.calls(), []);
-        assert_eq!(process.group.dead_letters()?[0].attempts(), 1);
+        assert_eq!(
+            process.group.dead_letters(None, usize::MAX)?[0].attempts(),
+            1
+        );
         Ok(())
     });
 }
@@ -536,7 +542,7 @@ fn restored_record_can_be_dead_lettered_before_a_member_reaches_it() -> TestResu
             assert!(stats.is_consistent());
             assert_eq!(stats.unacked, unacked - 1);
 
-            let dead_letters = process.group.dead_letters()?;
+            let dead_letters = process.group.dead_letters(None, usize::MAX)?;
             assert_eq!(dead_letters.len(), 1);
             assert_eq!(dead_letters[0].payload(), Some(&offset));
             assert_eq!(dead_letters[0].attempts(), 1);
@@ -618,7 +624,7 @@ fn member_passes_a_restored_record_whose_dead_letter_is_being_built() {
 
         assert!(process.group.dead_letter_now(at(0, 0))?);
         assert_eq!(*received.lock().unwrap(), [2]);
-        assert_eq!(process.group.dead_letters()?.len(), 1);
+        assert_eq!(process.group.dead_letters(None, usize::MAX)?.len(), 1);
         assert_eq!(process.group.lag()?, 0);
         Ok(())
     });

@@ -139,7 +139,7 @@ fn group_keeps_the_stored_settings_that_its_declaration_does_not_set() -> TestRe
         broker.drain(secs(1))?;
 
         let attempts = group
-            .dead_letters()?
+            .dead_letters(None, usize::MAX)?
             .into_iter()
             .map(|dead| dead.attempts());
         assert_eq!(Vec::from_iter(attempts), [1, 1]);

@@ -374,7 +374,9 @@ fn megabyte_payload_reaches_a_drop_newest_subscriber_on_a_library_thread() {
             topic.publish([16; 1 << 20])?;
             assert!(broker.close().is_drained());
             assert_eq!(Vec::from_iter(received), [0, 16]);
-            assert!(group.dead_letters().unwrap()[0].payload() == Some(&[1; 1 << 20]));
+            assert!(
+                group.dead_letters(None, usize::MAX).unwrap()[0].payload() == Some(&[1; 1 << 20])
+            );
             Ok(())
         });
     publisher.unwrap().join().unwrap().unwrap();

@@ -1384,7 +1384,7 @@ impl Harness {
 
         // The restored dead letters are only on disk, and a deletion erases them.
         let has_restored = expected.iter().any(|dead_letter| dead_letter.is_restored);
-        let mut actual = match self.groups[index].dead_letters() {
+        let mut actual = match self.groups[index].dead_letters(None, usize::MAX) {
             Err(Error::Storage(_)) if self.model.closed && has_restored => return Vec::new(),
             result => result.unwrap(),
         };

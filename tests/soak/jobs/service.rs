@@ -119,7 +119,7 @@ impl Service {
             let committed = Vec::from_iter(stats.partitions.iter().map(|p| p.committed));
 
             // The list is read after the offsets, so it has every dead letter below them.
-            let listed = group.dead_letters().unwrap();
+            let listed = group.dead_letters(None, usize::MAX).unwrap();
             let dead_letters = BTreeSet::from_iter(listed.iter().map(|d| d.position()));
             assert_eq!(dead_letters.len(), listed.len(), "duplicates: {listed:?}");
 

@@ -165,7 +165,7 @@ fn page_of_a_million_dead_letters_takes_under_3_percent_of_a_core() {
         let mut middle = None;
         for _ in 0..COUNT / 2 / 1000 {
             middle = group
-                .dead_letter_page(middle, 1000)
+                .dead_letters(middle, 1000)
                 .unwrap()
                 .last()
                 .and_then(|last| last.id());
