@@ -63,7 +63,7 @@
 //! | Publish after a delay | [`Topic::publish_after`] |
 //! | Limit memory in bytes | [`TopicConfig::max_bytes`] |
 //! | Keep records across a restart | The `durable` module (needs the `durable` feature) |
-//! | Wait until a record is safe, on any kind of topic | [`ConfirmedPublisher`] |
+//! | Wait until a record is safe, on any kind of topic | [`AnyTopic::publish_confirmed`] |
 //! | Write code that runs on any kind of topic | [`AnyTopic`], [`Group`] |
 //! | Spread a group over several processes | The `jetstream` module (needs the `jetstream` feature) |
 //! | Shut down gracefully | [`Broker::close_timeout`], [`CloseReport`] |
@@ -187,7 +187,6 @@ mod wait;
 pub use broker::Broker;
 pub use broker::any_topic::AnyTopic;
 pub use broker::config::{GroupConfig, TopicConfig};
-pub use broker::confirmed::{ConfirmError, ConfirmedPublisher};
 pub use broker::group::Group;
 pub use broker::output_target::OutputTarget;
 pub use broker::producer::Producer;
@@ -200,6 +199,7 @@ pub use driver::receipt::Receipt;
 pub use driver::record::Record;
 #[cfg(feature = "async")]
 pub use driver::stream::Delivery;
+pub use types::confirm_error::ConfirmError;
 pub use types::dead_letter::{DeadLetter, DeadLetterId};
 pub use types::error::{Error, RecvError, SettleError};
 pub use types::failure::Failure;

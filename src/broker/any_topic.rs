@@ -1,23 +1,39 @@
 //! What local and remote topics have in common.
 
+#[cfg(feature = "async")]
+use std::pin::Pin;
 use std::sync::Arc;
 
+pub(crate) use self::sealed::Sealed;
 use super::config::GroupConfig;
-use super::confirmed::ConfirmedPublisher;
 use super::group::Group;
 use super::output_target::{OutputSource, OutputTarget};
 use super::topic::Topic;
 #[cfg(feature = "async")]
 use crate::backend::Operation;
+use crate::executor::mode::{Mode, complete};
 #[cfg(feature = "async")]
-use crate::executor::{mode::Mode, offload};
+use crate::executor::offload;
+use crate::types::Position;
+use crate::types::confirm_error::ConfirmError;
 use crate::types::error::Error;
+
+mod sealed {
+    /// Features add required methods to the trait, which would break other crates' implementations.
+    #[allow(unreachable_pub, reason = "it is a bound of a public trait")]
+    pub trait Sealed {}
+}
+
+/// The future is boxed so that the trait can be used as `dyn AnyTopic<T>`.
+#[cfg(feature = "async")]
+pub(crate) type ConfirmFuture<'a, T> =
+    Pin<Box<dyn Future<Output = Result<Position, ConfirmError<T>>> + Send + 'a>>;
 
 /// A topic in memory, on disk or on a server.
 ///
 /// Code that is written for this trait can publish and declare groups on all three, and each
-/// [`Group`] has the same methods. The trait can be used as `dyn AnyTopic<T>`. Other crates cannot
-/// implement it.
+/// [`Group`] has the same methods. Such code can therefore be tested in memory. The trait can be
+/// used as `dyn AnyTopic<T>`. Other crates cannot implement it.
 ///
 /// # Examples
 ///
@@ -35,7 +51,7 @@ use crate::types::error::Error;
 /// start_billing(&broker.create_topic("orders", TopicConfig::new())?)?;
 /// # Ok::<(), Error>(())
 /// ```
-pub trait AnyTopic<T>: ConfirmedPublisher<T> {
+pub trait AnyTopic<T>: Sealed + Send + Sync {
     /// Returns the topic's name.
     fn name(&self) -> &str;
 
@@ -44,6 +60,39 @@ pub trait AnyTopic<T>: ConfirmedPublisher<T> {
 
     /// Returns the partition that a publish would choose; see [`Topic::partition_for`].
     fn partition_for(&self, value: &T) -> Option<u32>;
+
+    /// Publishes a record, blocks until it is safe, and returns its position.
+    ///
+    /// | Topic | The call returns when |
+    /// |---|---|
+    /// | In memory | the record is in its partition |
+    /// | Durable | the record is on disk |
+    /// | Remote | the server has confirmed the record |
+    ///
+    /// This waits for capacity as the topic's `publish` does. It then waits for the disk or the
+    /// server without a time limit. Concurrent callers share syncs and round trips.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ConfirmError::NotPublished`], with the value, if the topic has refused the record.
+    /// Returns [`ConfirmError::Unconfirmed`] if the storage fails or the broker closes before the
+    /// record is safe. That is also the result on a thread that would have to store the record
+    /// itself: with [`Error::WouldDeadlock`] on the thread of a connection to NATS, and with
+    /// [`Error::TimedOut`] in a durable topic's codec.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key function or the partitioner panics.
+    fn publish_confirmed(&self, value: T) -> Result<Position, ConfirmError<T>>;
+
+    /// Does what [`publish_confirmed`](Self::publish_confirmed) does without blocking the thread.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped while it waits for capacity, nothing is published and the value is
+    /// dropped with it. If it is dropped later, the record is still stored.
+    #[cfg(feature = "async")]
+    fn publish_confirmed_async(&self, value: T) -> ConfirmFuture<'_, T>;
 
     /// Returns the group with this name, creating it if there is none. On a remote topic, this
     /// blocks until the server has the group.
@@ -96,6 +145,8 @@ impl<T> OutputTarget<T> for dyn AnyTopic<T> + '_ {
     }
 }
 
+impl<T> Sealed for Topic<T> {}
+
 impl<T: Send + Sync + 'static> AnyTopic<T> for Topic<T> {
     fn name(&self) -> &str {
         self.name()
@@ -107,6 +158,21 @@ impl<T: Send + Sync + 'static> AnyTopic<T> for Topic<T> {
 
     fn partition_for(&self, value: &T) -> Option<u32> {
         self.partition_for(value)
+    }
+
+    fn publish_confirmed(&self, value: T) -> Result<Position, ConfirmError<T>> {
+        let position = self.publish(value)?;
+
+        complete(until_safe(self, Mode::Block, position))
+    }
+
+    #[cfg(feature = "async")]
+    fn publish_confirmed_async(&self, value: T) -> ConfirmFuture<'_, T> {
+        Box::pin(async move {
+            let position = self.publish_async(value).await?;
+
+            until_safe(self, Mode::Suspend, position).await
+        })
     }
 
     fn declare_group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
@@ -142,4 +208,19 @@ impl<T: Send + Sync + 'static> AnyTopic<T> for Topic<T> {
     fn to_dyn_output(&self, source: OutputSource<'_>) -> Result<Arc<dyn AnyTopic<T>>, Error> {
         Ok(Arc::new(self.to_output(source)?))
     }
+}
+
+/// Waits until the record at `position` is stored, if the topic stores its records.
+async fn until_safe<T: Send + Sync + 'static>(
+    topic: &Topic<T>,
+    mode: Mode,
+    position: Position,
+) -> Result<Position, ConfirmError<T>> {
+    let state = topic.state();
+    if state.backend.is_durable() {
+        let confirmed = state.confirm(position, state.context.waits(mode)).await;
+        confirmed.map_err(ConfirmError::Unconfirmed)?;
+    }
+
+    Ok(position)
 }

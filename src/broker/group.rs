@@ -368,7 +368,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// `topic` can be any [`AnyTopic`](crate::AnyTopic), local or remote. A commit waits until
     /// the published records are stored only if this group's topic and `topic` are both durable or
     /// both remote. Between a durable and a remote topic, use the output's
-    /// [`publish_confirmed`](crate::ConfirmedPublisher::publish_confirmed), or a crash can lose
+    /// [`publish_confirmed`](crate::AnyTopic::publish_confirmed), or a crash can lose
     /// records that the group has acknowledged.
     ///
     /// A pull consumer keeps its leases, and can publish during a close, through any handle. It

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use async_nats::ToServerAddrs;
 
-use super::any_topic::AnyTopic;
+use super::any_topic::{AnyTopic, ConfirmFuture, Sealed};
 use super::config::{GroupConfig, TopicConfig};
-use super::confirmed::{ConfirmError, ConfirmFuture, ConfirmedPublisher, Sealed};
 use super::declare::{declare_group, find_group, group_settings};
 use super::group::Group;
 use super::handle::Broker;
@@ -31,6 +30,7 @@ use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::TopicLogs;
 use crate::sync::unwind;
 use crate::types::Position;
+use crate::types::confirm_error::ConfirmError;
 use crate::types::error::Error;
 use crate::types::message::Message;
 use crate::types::policy::{StartAt, WhenFull};
@@ -369,7 +369,7 @@ impl Broker {
 /// the record until the server has confirmed it or the broker has closed, and the server stores it
 /// once. Until then, a crash of the process loses the record. To rule that out, await its
 /// [`Confirmation`], [`flush`](Self::flush) the topic, or use
-/// [`publish_confirmed`](ConfirmedPublisher::publish_confirmed).
+/// [`publish_confirmed`](AnyTopic::publish_confirmed).
 ///
 /// The records that one process publishes with the same key are stored in order, because each is
 /// sent only after the previous one is confirmed. Records without a key are ordered in the same
@@ -884,21 +884,6 @@ impl<P: Send + Sync + 'static> RemoteTopic<Message<P>> {
 
 impl<T> Sealed for RemoteTopic<T> {}
 
-impl<T: Send + Sync + 'static> ConfirmedPublisher<T> for RemoteTopic<T> {
-    fn publish_confirmed(&self, value: T) -> Result<Position, ConfirmError<T>> {
-        let confirmation = self.publish(value)?;
-        complete(self.until_confirmed(Mode::Block, confirmation)).map_err(ConfirmError::Unconfirmed)
-    }
-
-    fn publish_confirmed_async(&self, value: T) -> ConfirmFuture<'_, T> {
-        Box::pin(async move {
-            let confirmation = self.publish_async(value).await?;
-            let confirmed = self.until_confirmed(Mode::Suspend, confirmation).await;
-            confirmed.map_err(ConfirmError::Unconfirmed)
-        })
-    }
-}
-
 impl<T: Send + Sync + 'static> AnyTopic<T> for RemoteTopic<T> {
     fn name(&self) -> &str {
         self.name()
@@ -910,6 +895,19 @@ impl<T: Send + Sync + 'static> AnyTopic<T> for RemoteTopic<T> {
 
     fn partition_for(&self, value: &T) -> Option<u32> {
         self.partition_for(value)
+    }
+
+    fn publish_confirmed(&self, value: T) -> Result<Position, ConfirmError<T>> {
+        let confirmation = self.publish(value)?;
+        complete(self.until_confirmed(Mode::Block, confirmation)).map_err(ConfirmError::Unconfirmed)
+    }
+
+    fn publish_confirmed_async(&self, value: T) -> ConfirmFuture<'_, T> {
+        Box::pin(async move {
+            let confirmation = self.publish_async(value).await?;
+            let confirmed = self.until_confirmed(Mode::Suspend, confirmation).await;
+            confirmed.map_err(ConfirmError::Unconfirmed)
+        })
     }
 
     fn declare_group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {

@@ -9,7 +9,6 @@ mod close;
 mod close_async;
 mod collectors;
 pub(crate) mod config;
-pub(crate) mod confirmed;
 mod context;
 mod declare;
 mod delay;

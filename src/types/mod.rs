@@ -1,6 +1,7 @@
 //! Plain data that several layers share: positions, policies, errors and stats.
 
 pub(crate) mod causes;
+pub(crate) mod confirm_error;
 pub(crate) mod dead_letter;
 #[cfg(feature = "serde")]
 pub(crate) mod envelope;

@@ -1,4 +1,4 @@
-//! Publishing through `ConfirmedPublisher`, in memory and on disk.
+//! Publishing through `AnyTopic`, in memory and on disk.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -9,13 +9,12 @@ use ringlog::config::{BrokerConfig, WaitStrategy};
 use ringlog::executor::Pool;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Broker, ConfirmError, ConfirmedPublisher, Error, Failure, GroupConfig, Position, RetryPolicy,
-    TopicConfig,
+    AnyTopic, Broker, ConfirmError, Error, Failure, GroupConfig, Position, RetryPolicy, TopicConfig,
 };
 
 use crate::support::{TestResult, WATCHDOG, at};
 
-type Publish = fn(&dyn ConfirmedPublisher<u64>, u64) -> Result<Position, ConfirmError<u64>>;
+type Publish = fn(&dyn AnyTopic<u64>, u64) -> Result<Position, ConfirmError<u64>>;
 
 const BLOCKING_AND_ASYNC: [Publish; 2] = [
     |topic, value| topic.publish_confirmed(value),

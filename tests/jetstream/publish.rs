@@ -192,7 +192,7 @@ fn cut_connections_keep_partition_order_without_keys() {
 
 #[test]
 fn confirmed_publish_returns_the_position_or_the_value() {
-    use ringlog::{ConfirmError, ConfirmedPublisher};
+    use ringlog::{AnyTopic, ConfirmError};
 
     run(async {
         let fixture = Fixture::new(keyed(1).capacity(1).block(millis(20))).await?;

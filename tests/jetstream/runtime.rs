@@ -8,7 +8,7 @@ use futures::executor::block_on;
 use ringlog::config::MemberConfig;
 use ringlog::durable::{Codec, CodecError};
 use ringlog::executor::Pool;
-use ringlog::{AnyTopic, Broker, ConfirmedPublisher, Error, Failure, Group, GroupConfig};
+use ringlog::{AnyTopic, Broker, Error, Failure, Group, GroupConfig};
 use ringlog::{StartAt, TopicConfig};
 use tokio::runtime::{Builder, Runtime};
 

@@ -9,7 +9,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use metrics_exporter_prometheus::PrometheusHandle;
 use ringlog::metrics::Reporter;
-use ringlog::{Broker, ConfirmedPublisher};
+use ringlog::{AnyTopic, Broker};
 use serde_json::{Value, json};
 
 use crate::client::is_local;

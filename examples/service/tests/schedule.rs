@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ringlog::config::BrokerConfig;
 use ringlog::durable::StorageConfig;
-use ringlog::{Broker, ConfirmedPublisher};
+use ringlog::{AnyTopic, Broker};
 use service::webhooks::{Event, RETRY, Webhooks};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};

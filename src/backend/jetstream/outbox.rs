@@ -52,7 +52,7 @@ const MAX_IN_FLIGHT_BYTES: usize = 2 << 20;
 /// [can never store it](crate::jetstream::RemoteTopic#failed-records).
 ///
 /// Code that is not async gets the position from
-/// [`publish_confirmed`](crate::ConfirmedPublisher::publish_confirmed).
+/// [`publish_confirmed`](crate::AnyTopic::publish_confirmed).
 #[derive(Debug)]
 pub struct Confirmation(oneshot::Receiver<Result<Position, StorageError>>);
 
