@@ -723,6 +723,9 @@ impl<T: Send + Sync + 'static> Group<T> {
 
     /// Delivers the records of the dead letters with these ids to the group's members again.
     ///
+    /// A redrive concerns only this group, whereas [`Topic::republish`](crate::Topic::republish)
+    /// makes new records that all groups receive.
+    ///
     /// This blocks while it reads them from a disk or a server. It does not wait for the
     /// deliveries, but [`Broker::drain`](crate::Broker::drain) does.
     ///

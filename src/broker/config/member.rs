@@ -92,6 +92,9 @@ impl MemberConfig {
 
     /// Sets the most records that a push member acquires at once.
     ///
+    /// A prefetch only limits the records that are already there, whereas [`batch`](Self::batch)
+    /// waits for more to arrive.
+    ///
     /// It must be at least 1, and at most the group's
     /// [`max_in_flight`](crate::GroupConfig::max_in_flight) and the length of the topic's
     /// [pages](crate::Consumer::recv). A consumer passes a limit to each receive instead, and
