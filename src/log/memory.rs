@@ -6,7 +6,7 @@ use crate::types::error::Error;
 
 /// The most bytes that the page tables of a topic with several producers may take.
 ///
-/// Such a topic allocates its pages as it fills, but writes its tables at once.
+/// Such a topic allocates its pages as it fills, but writes its page tables at once.
 const MAX_TABLE_BYTES: usize = 1 << 30;
 
 /// A topic of up to this size is checked only as its pages are allocated.

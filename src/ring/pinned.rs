@@ -33,7 +33,7 @@ impl<'a> PinnedPage<'a> {
         }
     }
 
-    /// Pins a page that is in no table, and so is never reused.
+    /// Pins a page that is in no page table, and so is never reused.
     pub(super) fn detached(page: &'a Page) -> Self {
         // No thread reads this count. It only balances the decrement when the guard is dropped.
         page.pins.fetch_add(1, Relaxed);

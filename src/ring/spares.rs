@@ -10,11 +10,12 @@ use super::page::Page;
 use crate::sync::atomic::AtomicPtr;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-/// A page that is neither in the table nor in a spare cell. Its holder must put it in one of them.
+/// A page that is neither in the page table nor in a spare cell. Its holder must put it in one of
+/// them.
 pub(super) struct SparePage(NonNull<Page>);
 
 impl SparePage {
-    /// Takes over a boxed page that the caller has allocated, or has removed from the table.
+    /// Takes over a boxed page that the caller has allocated, or has removed from the page table.
     pub(super) fn new(page: NonNull<Page>) -> Self {
         Self(page)
     }
@@ -24,12 +25,12 @@ impl SparePage {
     }
 
     pub(super) fn get(&self) -> &Page {
-        // SAFETY: Pages are freed only with the table.
+        // SAFETY: Pages are freed only with the page table.
         unsafe { self.0.as_ref() }
     }
 }
 
-/// The spare pages of a table. Dropping this frees them.
+/// The spare pages of a page table. Dropping this frees them.
 pub(super) struct Spares {
     first: Cell,
 }
@@ -106,7 +107,7 @@ impl Drop for Spares {
         for cell in self.cells() {
             let page = cell.page.load(Relaxed);
             if !page.is_null() {
-                // SAFETY: The table boxed the page. No producer is running, so each page is in
+                // SAFETY: The page table boxed the page. No producer is running, so each page is in
                 // exactly one entry or one spare cell.
                 drop(unsafe { Box::from_raw(page) });
             }

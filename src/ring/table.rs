@@ -1,10 +1,10 @@
 //! The page table, which maps offsets to pages, and the pins that keep a page from being reused.
 //!
-//! The table has one more entry than the capacity needs, and page number `p` goes in entry
+//! The page table has one more entry than the capacity needs, and page number `p` goes in entry
 //! `p % entries`. Installing a page retires the one that it replaces. A retired page becomes a
 //! spare, and is installed again once it is unpinned and all of its slots are published. If no
 //! spare is reusable the producer allocates one, so a suspended thread costs one page of memory and
-//! stops no other thread. Pages are freed only with the table.
+//! stops no other thread. Pages are freed only with the page table.
 //!
 //! # Pinning
 //!
@@ -80,7 +80,7 @@ pub(super) enum Missing {
     Replaced,
 }
 
-/// Returns the number of slots on each page, and the number of entries in the table.
+/// Returns the number of slots on each page, and the number of entries in the page table.
 fn dimensions(layout: &SlotLayout, capacity: usize, single_producer: bool) -> (usize, usize) {
     let max_slots = if single_producer {
         MAX_SINGLE_PRODUCER_PAGE_SLOTS
@@ -214,7 +214,7 @@ impl PageTable {
         // `install`.
         let page = entry.load(Acquire);
 
-        // SAFETY: Pages are freed only with the table.
+        // SAFETY: Pages are freed only with the page table.
         unsafe { page.as_ref() }
     }
 

@@ -3,8 +3,8 @@
 //! Run them with `scripts/loom`. `scripts/mutate-orderings` checks that they fail when a memory
 //! ordering is weakened.
 //!
-//! A capacity of 1 gives a ring pages of one slot and a table of two entries, so the third publish
-//! retires a page and the fourth reuses it. A capacity of 2 gives pages of two slots.
+//! A capacity of 1 gives a ring pages of one slot and a page table of two entries, so the third
+//! publish retires a page and the fourth reuses it. A capacity of 2 gives pages of two slots.
 
 #[cfg(not(ringlog_loom))]
 compile_error!("the loom models need `--cfg ringlog_loom`; run them with `scripts/loom`");
