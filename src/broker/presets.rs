@@ -2,7 +2,8 @@
 
 /// A log that keeps its backlog, with quick retries and dead letters.
 ///
-/// Use it with [`Group::subscribe_per_partition`](crate::Group::subscribe_per_partition) for a thread per partition.
+/// Use it with [`Group::subscribe_per_partition`](crate::Group::subscribe_per_partition) for a
+/// thread per partition.
 ///
 /// # Examples
 ///

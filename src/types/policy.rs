@@ -126,8 +126,8 @@ pub enum Order {
 #[non_exhaustive]
 pub enum Overflow {
     /// Publishers wait, for as long as [the topic allows](crate::TopicConfig::block). The topic
-    /// must not [overwrite its oldest records](crate::TopicConfig::overwrite_oldest), and a stage with this
-    /// policy must not have a filter.
+    /// must not [overwrite its oldest records](crate::TopicConfig::overwrite_oldest), and a stage
+    /// with this policy must not have a filter.
     Block(usize),
     /// The oldest waiting record is dropped, so publishers do not wait for this group to receive
     /// records. A record that waits for a retry or for its key is also dropped if the topic
