@@ -104,8 +104,7 @@
 //! - `durable`: topics that survive a crash; see the `durable` module. It needs Rust 1.90.
 //! - `jetstream`: topics on a NATS server, with groups that span processes; see the `jetstream`
 //!   module. It includes `tokio`, and needs Rust 1.90.
-//! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time. It also
-//!   lets [deadlock detection](PublishErrorKind::WouldDeadlock) tell tokio's tasks apart.
+//! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time.
 //! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
 //! - `serde`: serialization of [`stats`], [`CloseReport`], [`Position`] and
 //!   [`Message`](message::Message). `admin`, `durable` and `jetstream` include it.

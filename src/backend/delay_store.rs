@@ -6,7 +6,6 @@ use super::operation::BoxFuture;
 use crate::executor::mode::Waits;
 use crate::time::Timestamp;
 use crate::types::Extent;
-use crate::types::refusal::Shortage;
 use crate::types::storage::StorageError;
 
 /// The delayed records of one topic. The backend appends each to its log when it is due.
@@ -22,10 +21,6 @@ pub(crate) trait DelayStore: Send + Sync {
     ) -> Result<(), DelayRefusal>;
 
     fn status(&self) -> DelayStatus;
-
-    /// Returns what keeps the first record of each partition out of its log. Returns `None` if there
-    /// is no record, or if one may still leave without waiting for capacity.
-    fn shortages(&self) -> Option<Vec<Shortage>>;
 
     /// Refuses later records. The backend still stores the earlier ones.
     fn seal(&self);

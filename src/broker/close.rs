@@ -7,56 +7,55 @@
 //! 3. It stops the push members.
 //! 4. It makes the stored groups read-only, and closes the directory.
 //! 5. It writes the offset stores, and closes the connection to a server.
+//! 6. It tells the consumers to stop waiting for records.
 //!
 //! No step waits beyond the deadline, except that offset stores and backends get a minimum time.
 
-use std::collections::HashSet;
 use std::mem;
+use std::ptr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use super::catch_up::{add_distinct, append_delayed, catch_up, groups_of, storage_errors};
-use super::collectors::wait_and_stop_stalled;
 use super::context::Context;
 use super::save_offsets::save_offsets;
 use super::topic_state::TopicState;
-use crate::driver::current::{current_members, running_handlers};
 use crate::executor::mode::{Mode, Waits};
-use crate::group::deadlock::{self, Blocked, Hold};
-use crate::group::{GroupState, Member, MemberKind};
+use crate::group::current::{HandlerKind, RunningHandler};
+use crate::group::{ClosePhase, GroupState, Member, MemberKind};
 use crate::time::Timestamp;
 use crate::types::Extent;
 use crate::types::error::Error;
 use crate::types::stats::CloseReport;
 use crate::types::storage::StorageError;
 
+/// The longest timeout of a close that a handler calls. Other groups may be waiting for that
+/// handler, and the close cannot tell which.
+const MAX_TIMEOUT_IN_HANDLER: Duration = Duration::from_secs(30);
+
 /// Drains, seals and stops the topics. The caller has already cancelled `context.closing`. Calling
 /// this again completes a call whose future was dropped.
 pub(super) async fn close(
     context: &Context,
     topics: &[Arc<TopicState>],
-    mut waits: Waits<'_>,
-    wait_for_consumers: bool,
+    mode: Mode,
+    mut timeout: Duration,
+    waits_for_consumers: bool,
 ) -> CloseReport {
-    let groups = groups_of(topics);
-    let caller = Caller {
-        members: current_members(&context.runtime),
-        mode: waits.mode,
-        waits_for_consumers: wait_for_consumers,
-        deadline: waits.deadline(),
-    };
-
-    // A publisher may begin to wait for the caller's record, and nothing reports when it does.
-    if !caller.holds().is_empty() {
-        waits = waits.with_rechecks();
+    let handler = RunningHandler::of_broker(&context.runtime);
+    if handler.is_some() {
+        timeout = timeout.min(MAX_TIMEOUT_IN_HANDLER);
     }
 
-    let is_stuck = |group: &GroupState, partition| caller.cannot_wait_for(group, partition);
-    let drain = |waits| drain_for_close(context, topics, waits, is_stuck);
-    let has_drained = wait_and_stop_stalled(context, topics, waits, drain)
-        .await
-        .is_ok();
+    let waits = Waits::new(&context.runtime, mode, timeout);
+    let caller = Caller {
+        handler,
+        waits_for_consumers,
+        deadline: waits.deadline(),
+    };
+    let groups = groups_of(topics);
+
+    let has_drained = drain(context, topics, waits, &caller).await.is_ok();
 
     // These failures may be over when the backends close, but they explain the unsettled records.
     let mut delays = Vec::new();
@@ -65,12 +64,10 @@ pub(super) async fn close(
     }
 
     // From now on, an ephemeral group that has unsettled records outlives its members.
-    for group in groups.iter().filter(|group| group.settings.ephemeral) {
-        group.membership.end_drain();
-    }
+    set_phase(topics, ClosePhase::Sealing);
 
-    wait_for_dead_letter_jobs(context, waits).await;
-    seal_in_order(context, topics, waits, is_stuck).await;
+    wait_for_dead_letter_jobs(context, waits, &caller).await;
+    seal_in_order(context, topics, waits, &caller).await;
     context.runtime.sealed.cancel();
 
     let running_members = stop_push_members(&groups, &caller, waits).await;
@@ -85,6 +82,7 @@ pub(super) async fn close(
     }
 
     let store_errors = close_backends(context, topics, &groups, waits, delays).await;
+    set_phase(topics, ClosePhase::Finished);
 
     CloseReport {
         dropped: count_dropped(topics),
@@ -97,37 +95,30 @@ pub(super) async fn close(
     }
 }
 
-/// The caller of a close, which cannot wait for anything that waits for it.
+fn set_phase(topics: &[Arc<TopicState>], phase: ClosePhase) {
+    for group in groups_of(topics) {
+        group.membership.set_close_phase(phase);
+    }
+}
+
+/// The caller of a close, which decides what the close can wait for.
 struct Caller {
-    /// The members whose handlers are closing the broker.
-    members: Vec<Arc<Member>>,
-    mode: Mode,
+    /// Present if a handler is closing its own broker.
+    handler: Option<Arc<RunningHandler>>,
     waits_for_consumers: bool,
     deadline: Timestamp,
 }
 
 impl Caller {
-    fn is(&self, member: &Arc<Member>) -> bool {
-        self.members.iter().any(|own| Arc::ptr_eq(own, member))
-    }
-
-    /// Returns what the handler or hook that is making the call holds up, if there is one.
-    fn holds(&self) -> Vec<Hold> {
-        match self.mode {
-            Mode::Block => Hold::of_thread(running_handlers()),
-            #[cfg(feature = "async")]
-            Mode::Suspend => Hold::of_async_handlers(running_handlers()),
-            #[cfg(feature = "async")]
-            Mode::NoWait => Hold::of_thread(running_handlers()),
-        }
+    fn is(&self, member: &Member) -> bool {
+        let own = self.handler.as_deref().and_then(RunningHandler::member);
+        own.is_some_and(|own| ptr::eq(own, member))
     }
 
     /// Returns `true` if a group will not advance in a partition while the caller waits.
     fn cannot_wait_for(&self, group: &GroupState, partition: u32) -> bool {
-        let readers = group.membership.readers(partition);
-
-        let is_in_hook = deadlock::partitions_in_hook(group).contains(&partition);
-        if is_in_hook || group.storage_error(partition).is_some() {
+        let is_own_group = self.handler.iter().any(|handler| handler.belongs_to(group));
+        if is_own_group || group.storage_error(partition).is_some() {
             return true;
         }
 
@@ -136,61 +127,50 @@ impl Caller {
             return true;
         }
 
-        // The receipts come first, because one that is settled meanwhile can start a job.
-        let has_only_receipts = readers.is_empty() && self.waits_for_consumers;
-        if has_only_receipts && self.awaits_receipts(group, partition) {
-            return false;
-        }
-        if group.has_dead_letter_job(partition) {
-            return Blocked::commit_waits_for(self.holds(), group, partition);
-        }
-        if has_only_receipts {
-            return true;
-        }
-
-        let is_own = readers.iter().any(|reader| self.is(&reader.member));
-        let only_consumers = readers
-            .iter()
-            .all(|reader| reader.member.kind == MemberKind::Pull);
-        if is_own || (only_consumers && !self.waits_for_consumers) {
-            return true;
-        }
-
-        Blocked::commit_waits_for(self.holds(), group, partition)
+        !self.waits_for_settling(group, partition)
     }
 
-    /// Returns `true` if a consumer that has ended still holds records of a partition. It reads no
-    /// partition, but its receipts can still be settled.
-    fn awaits_receipts(&self, group: &GroupState, partition: u32) -> bool {
-        let holders: Vec<_> = group
-            .cursor(partition)
-            .inspect(|progress| progress.window.holders().collect());
+    /// Returns `true` if a member or a job that the caller waits for can settle records of a
+    /// partition.
+    fn waits_for_settling(&self, group: &GroupState, partition: u32) -> bool {
+        let readers = group.membership.readers(partition);
+        let is_awaited = |member: &Member| self.waits_for_consumers || !member.is_consumer();
 
-        group.membership.members().iter().any(|member| {
-            let has_ended = member.kind == MemberKind::Pull && member.stopping.is_cancelled();
-            has_ended && !self.is(member) && holders.contains(&member.id)
-        })
+        // The job comes last, because a member or a receipt can start one just before it is gone.
+        readers.iter().any(|reader| is_awaited(&reader.member))
+            || (self.waits_for_consumers && has_receipts(group, partition))
+            || group.has_dead_letter_job(partition)
     }
 }
 
-/// Drains the topics before a close seals them. It does not wait for a partition of a group that
-/// `is_stuck`, nor for the stages behind it.
+/// Returns `true` if a consumer that has ended still holds records of a partition. It reads no
+/// partition, but its receipts can still be settled.
+fn has_receipts(group: &GroupState, partition: u32) -> bool {
+    let cursor = group.cursor(partition);
+    let is_holder = |id| cursor.inspect(|progress| progress.window.is_holder(id));
+
+    let members = group.membership.members();
+    members
+        .iter()
+        .any(|member| member.is_consumer() && member.is_stopping() && is_holder(member.id))
+}
+
+/// Waits until the groups have caught up, except for those that cannot.
 ///
 /// A consumer that collects records settles the last ones only when it is closed, which needs its
-/// topic to be sealed. Handlers may still publish to that topic, so it is sealed only when nothing
-/// else is left to wait for. The other topics stay open for what the consumer then publishes.
-async fn drain_for_close(
+/// topic to be sealed. [`seal_in_order`] waits for that consumer instead.
+async fn drain(
     context: &Context,
     topics: &[Arc<TopicState>],
     waits: Waits<'_>,
-    is_stuck: impl Fn(&GroupState, u32) -> bool,
+    caller: &Caller,
 ) -> Result<(), Error> {
-    for group in groups_of(topics) {
-        group.membership.begin_close();
+    set_phase(topics, ClosePhase::Draining);
 
-        // The groups are awaited in turn, and a slow one must not delay the batches of the others.
+    // No batch waits to fill, because the records that it lacks may never be published.
+    for group in groups_of(topics) {
         for partition in group.partitions() {
-            group.make_due(partition, group.log(partition).ring().end());
+            group.make_due(partition, u64::MAX);
         }
     }
 
@@ -199,100 +179,26 @@ async fn drain_for_close(
         state.topic.wake_commit_waiters();
     }
 
-    loop {
-        // This is atomic only so that the future is `Send`.
-        let has_skipped = AtomicBool::new(false);
-        let cannot_advance = |group: &GroupState, partition| {
-            let waits_for_seal = group.waits_for_seal(partition);
-            has_skipped.fetch_or(waits_for_seal, Relaxed);
-            waits_for_seal || is_stuck(group, partition)
-        };
-        let skip = |group: &GroupState, partition| {
-            cannot_advance(group, partition)
-                || group.is_stalled_by_upstream(partition, &|up| cannot_advance(up, partition))
-        };
-
-        catch_up_for_close(context, topics, waits, skip).await?;
-        if !has_skipped.load(Relaxed) {
-            return Ok(());
-        }
-
-        for topic in topics_to_seal_first(context, topics) {
-            topic.seal();
-        }
-    }
-}
-
-/// Calls [`catch_up`]. The records that handlers publish meanwhile may fill batches for half of the
-/// timeout. After that, a group that never finishes could keep them from being delivered at all.
-async fn catch_up_for_close(
-    context: &Context,
-    topics: &[Arc<TopicState>],
-    waits: Waits<'_>,
-    skip: impl Fn(&GroupState, u32) -> bool,
-) -> Result<(), Error> {
-    if let Some(first_half) = waits.shortened_to(waits.timeout / 2) {
-        let result = catch_up(context, topics, first_half, Extent::Close, &skip).await;
-        if result.is_ok() || !first_half.has_expired() {
-            return result;
-        }
-
-        for group in groups_of(topics) {
-            for partition in group.partitions() {
-                group.make_due(partition, u64::MAX);
-            }
-        }
-    }
-
+    let skip = with_stages(|group, partition| {
+        group.waits_for_seal(partition) || caller.cannot_wait_for(group, partition)
+    });
     catch_up(context, topics, waits, Extent::Close, skip).await
 }
 
-/// Returns the topics that must be sealed for consumers to settle their collected records.
-fn topics_to_seal_first(context: &Context, topics: &[Arc<TopicState>]) -> Vec<Arc<TopicState>> {
-    let groups = groups_of(topics);
-
-    let mut needed = HashSet::new();
-    let mut waiters = HashSet::new();
-    for group in &groups {
-        if group
-            .partitions()
-            .any(|partition| group.waits_for_seal(partition))
-        {
-            needed.insert(group.topic.log_id);
-            waiters.extend(group.membership.waiter_ids());
-        }
+/// Extends `is_stuck` to the stages that have caught up with a group for which it is true.
+fn with_stages(is_stuck: impl Fn(&GroupState, u32) -> bool) -> impl Fn(&GroupState, u32) -> bool {
+    move |group, partition| {
+        is_stuck(group, partition)
+            || group.is_stalled_by_upstream(partition, &|upstream| is_stuck(upstream, partition))
     }
-
-    // A task that merges several consumers continues only when all of them are closed.
-    for group in &groups {
-        if group.log(0).ring().is_sealed() {
-            continue;
-        }
-
-        let ids = group.membership.waiter_ids();
-        if ids.iter().any(|id| waiters.contains(id)) {
-            needed.insert(group.topic.log_id);
-        }
-    }
-
-    // A topic that another of them feeds waits for a later round, unless they form a cycle.
-    let upstream = &needed - &context.outputs.downstream_of(&needed);
-    let ids = if upstream.is_empty() {
-        needed
-    } else {
-        upstream
-    };
-
-    let mut chosen = topics.to_vec();
-    chosen.retain(|state| ids.contains(&state.topic.log_id));
-    chosen
 }
 
 /// Waits for the dead-letter hooks that jobs have yet to call, because those may publish. The drain
 /// has not waited for the job of a group that is gone.
-async fn wait_for_dead_letter_jobs(context: &Context, waits: Waits<'_>) {
+async fn wait_for_dead_letter_jobs(context: &Context, waits: Waits<'_>, caller: &Caller) {
     // The caller may be one of those hooks.
-    if deadlock::is_building_dead_letter() {
+    let kind = caller.handler.as_ref().map(|handler| handler.kind);
+    if kind == Some(HandlerKind::DeadLetterHook) {
         return;
     }
 
@@ -304,17 +210,15 @@ async fn wait_for_dead_letter_jobs(context: &Context, waits: Waits<'_>) {
 /// Seals and drains the topics, each after those that feed it.
 ///
 /// A publish that began before the broker was closing can still succeed until its topic is sealed.
-/// In this order, the groups that publish can still forward such a record.
+/// In this order, outputs can still forward such a record, and the last ones that a consumer has
+/// collected.
 async fn seal_in_order(
     context: &Context,
     topics: &[Arc<TopicState>],
     waits: Waits<'_>,
-    is_stuck: impl Fn(&GroupState, u32) -> bool,
+    caller: &Caller,
 ) {
-    let skip = |group: &GroupState, partition| {
-        is_stuck(group, partition)
-            || group.is_stalled_by_upstream(partition, &|upstream| is_stuck(upstream, partition))
-    };
+    let skip = with_stages(|group, partition| caller.cannot_wait_for(group, partition));
 
     let mut open = topics.to_vec();
     while !open.is_empty() {
@@ -334,10 +238,8 @@ async fn seal_in_order(
             topic.seal();
         }
 
-        // A record that was accepted after the drain can stall a consumer too. The report shows
-        // what is left after a timeout.
-        let drain = |waits| catch_up(context, &now, waits, Extent::Close, &skip);
-        let _ = wait_and_stop_stalled(context, topics, waits, drain).await;
+        // The report shows what is left after a timeout.
+        let _ = catch_up(context, &now, waits, Extent::Close, &skip).await;
         open = later;
     }
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::outputs::OutputGraph;
 use crate::backend::{Backend, Memory};
-use crate::driver::caller::Consumers;
 use crate::executor::Runtime;
 use crate::executor::mode::{Mode, Waits};
 use crate::types::error::Error;
@@ -18,7 +17,6 @@ pub(super) struct Context {
     /// Cancelled when the broker begins to close.
     pub(super) closing: CancellationToken,
     pub(super) outputs: OutputGraph,
-    pub(super) consumers: Consumers,
     /// Set if the broker was opened on a directory.
     pub(super) local_backend: OnceLock<Box<dyn Backend>>,
     /// Set if the broker is connected to a server.
@@ -32,7 +30,6 @@ impl Context {
             runtime,
             ids,
             outputs: OutputGraph::default(),
-            consumers: Consumers::default(),
             local_backend: OnceLock::new(),
             remote_backend: OnceLock::new(),
         }

@@ -21,7 +21,6 @@ use crate::log::{AppendError, Log, NewRecord};
 use crate::sync::{Mutex, try_box, unwind};
 use crate::time::{Clock, Timestamp};
 use crate::trace::DELAY_THREAD;
-use crate::types::refusal::Shortage;
 use crate::wait::{Parker, Registration, Sleep, Wait, WaitList};
 
 thread_local! {
@@ -42,16 +41,12 @@ trait Payload: Send {
 
     /// Returns the `Option` that contains the value.
     fn value(&mut self) -> &mut dyn Any;
-
-    /// Returns what had no room in the last attempt to append the record, if there has been one.
-    fn shortage(&self) -> Option<Shortage>;
 }
 
 struct Delayed<T> {
     /// The value to publish, or after a successful push the value that it has displaced, if any.
     value: Option<T>,
     weight: Option<u64>,
-    shortage: Option<Shortage>,
 }
 
 impl<T: Send + 'static> Payload for Delayed<T> {
@@ -72,11 +67,6 @@ impl<T: Send + 'static> Payload for Delayed<T> {
             Err(_) => log.poll_append(&mut record, registration, waker),
         };
 
-        self.shortage = result.is_err().then_some(Shortage::Log {
-            partition,
-            weight: self.weight,
-        });
-
         match result? {
             Ok(_) => Ok(()),
             // Nothing reports that memory has become available.
@@ -91,10 +81,6 @@ impl<T: Send + 'static> Payload for Delayed<T> {
 
     fn value(&mut self) -> &mut dyn Any {
         &mut self.value
-    }
-
-    fn shortage(&self) -> Option<Shortage> {
-        self.shortage
     }
 }
 
@@ -191,20 +177,6 @@ impl DelayQueue {
         state.firsts().any(|key| key.due <= now)
     }
 
-    /// Returns what keeps the first record of each partition out of its log. Returns `None` if the
-    /// queue is empty, or if a record may still leave it without waiting for capacity.
-    pub(super) fn shortages(&self) -> Option<Vec<Shortage>> {
-        let state = self.state.lock();
-        if state.in_pass || state.records.is_empty() {
-            return None;
-        }
-
-        state
-            .firsts()
-            .map(|key| state.records[&key].shortage())
-            .collect()
-    }
-
     /// Moves the value from `value` to the queue, unless that has `capacity` records or is sealed.
     pub(super) fn insert<T: Send + 'static>(
         &self,
@@ -226,7 +198,6 @@ impl DelayQueue {
         let record = try_box(|| Delayed {
             value: value.take(),
             weight,
-            shortage: None,
         });
         let record = record.ok_or(ErrorCode::OutOfMemory)?;
 

@@ -54,8 +54,8 @@ impl Broker {
     }
 
     pub(super) async fn drain_in(&self, mode: Mode, mut timeout: Duration) -> Result<(), Error> {
-        // A handler or a hook would wait for its own record.
-        if self.is_called_for_a_record() {
+        // A handler would wait for its own record.
+        if self.is_in_handler() {
             timeout = Duration::ZERO;
         }
 

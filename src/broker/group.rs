@@ -244,10 +244,6 @@ impl<T: Send + Sync + 'static> Group<T> {
         config.validate_for_consumer()?;
 
         let fetcher = self.join(&config, MemberKind::Pull)?.remove(0);
-        if self.topic.context.consumers.is_closing() {
-            // The close would refuse the publishes of a consumer that it does not know.
-            return Err(Error::Closed);
-        }
         self.confirm_join();
 
         Ok(Consumer::new(fetcher, config.strategy))
@@ -270,9 +266,6 @@ impl<T: Send + Sync + 'static> Group<T> {
             .membership
             .join(config.name.clone(), kind, config.partitions.clone())
             .map_err(|error| self.topic.explain_closed(error))?;
-        if group.settings.window.lease.is_some() {
-            context.consumers.add(group, &workers);
-        }
         if let (Some(batch), Some(worker)) = (config.batch, workers.first()) {
             worker.member.batch_wait.get_or_init(|| batch.max_wait);
         }
@@ -371,13 +364,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// [`publish_confirmed`](crate::AnyTopic::publish_confirmed), or a crash can lose
     /// records that the group has acknowledged.
     ///
-    /// A pull consumer keeps its leases, and can publish during a close, through any handle. It
-    /// needs an output in these cases:
-    ///
-    /// - It publishes on another thread or task, or inside an adapter that has wakers of its own,
-    ///   such as `buffered`. The stream's own `for_each_concurrent` needs none.
-    /// - It collects records until it is closed, and so does a consumer of the topic that it
-    ///   publishes to. The output tells a close which of the two must end first.
+    /// A pull consumer needs an output to publish during a close, and to keep its leases while it
+    /// waits. So does any thread or task to which a handler passes its work.
     ///
     /// # Errors
     ///

@@ -11,10 +11,10 @@ use super::context::Context;
 use super::registry::Registry;
 use super::save_offsets::is_saving_offsets;
 use super::topic_state::{TopicState, storage_stats};
-use crate::driver::current::current_member;
 use crate::executor::Runtime;
 use crate::executor::mode::{Mode, Waits, complete};
-use crate::group::{GroupState, deadlock};
+use crate::group::GroupState;
+use crate::group::current::RunningHandler;
 use crate::sync::{ArcCell, Mutex};
 use crate::time::Timestamp;
 use crate::trace;
@@ -130,35 +130,32 @@ impl Broker {
 
     /// Stops accepting records, delivers those already accepted, and stops all push members.
     ///
-    /// 1. Publishes fail with `Closed`, except from a push handler, a handler of `Consumer::run` or
-    ///    a dead-letter hook, or through an [output](crate::Group::output). A pull consumer can
-    ///    publish while it has records in flight: on the thread that receives them, or with an
-    ///    async call on the task that does. [`Group::output`](crate::Group::output) lists the cases
-    ///    that this excludes. A task that a handler spawns needs an output.
+    /// 1. Publishes fail with `Closed`, except through an [output](crate::Group::output) or from a
+    ///    *handler*: a push handler, the closure of `Consumer::run` or
+    ///    [`Batch::process`](crate::Batch::process), or a dead-letter hook.
     /// 2. The call waits until the members have settled all records of their partitions, for at
     ///    most `timeout` on the broker's clock.
     /// 3. All publishes fail, push members stop, and offsets are saved. Offset stores get at least
     ///    100 ms, and the storage of durable topics at least 30 seconds, even if the timeout has
     ///    passed.
     ///
-    /// Pull consumers can still read their backlog afterwards, and then get
-    /// [`RecvError::Closed`](crate::RecvError::Closed). A paused group stays paused, so resume it
-    /// first. A group that a durable topic stores delivers nothing more, and its deliveries in
-    /// flight are [fenced](crate::SettleError::Fenced). It receives its backlog after a restart.
+    /// After the call has returned, a receive never waits: it returns the records that can be
+    /// delivered, or [`RecvError::Closed`](crate::RecvError::Closed). A paused group stays paused,
+    /// so resume it first. A group that a durable topic stores delivers nothing more, and its
+    /// deliveries in flight are [fenced](crate::SettleError::Fenced). It receives its backlog after
+    /// a restart.
     ///
-    /// A consumer that holds records and asks for more may be waiting for its own acks. It counts
-    /// as stalled if it neither receives nor settles a record for 30 seconds or half of the
-    /// timeout, whichever is less. Within 15 more seconds it is closed, so that it can settle what
-    /// it has. The idle consumers are closed with it, because one task may be reading from them
-    /// all. If the timeout is below a second, or the stall begins too late, the stalled consumer is
-    /// closed when the timeout ends.
+    /// A consumer that has received every record and asks for more, such as a stream behind
+    /// `chunks`, is closed so that it can settle the last ones. Their results travel only through
+    /// outputs, so a later handler's plain publish may get `Closed`. A consumer that waits for more
+    /// records before it acknowledges any must be able to receive them, or the close times out.
     ///
-    /// That applies even to a timeout of [`Duration::MAX`], but not to one of zero, nor to
-    /// `Consumer::run`. If other threads can take that long to settle a consumer's records, exempt
-    /// it with [`Consumer::until_settled`](crate::Consumer::until_settled).
+    /// Called from a handler, it does not wait for the handler's group or for that group's stages,
+    /// and waits for at most 30 seconds.
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
-    /// records as unacknowledged. A publish that waits for such a group fails with `Closed`. The
+    /// records as unacknowledged. A publish that waits for such a group fails with `Closed`, but a
+    /// handler that gets `Full` from `try_publish` is called again until the timeout. The
     /// call also does not wait for a retry that is due after the timeout, or for the records that
     /// wait behind such a retry.
     ///
@@ -189,22 +186,15 @@ impl Broker {
         }
     }
 
-    /// Returns `true` if this thread is running a handler or a dead-letter hook of this broker.
-    pub(super) fn is_called_for_a_record(&self) -> bool {
-        if current_member(&self.0.context.runtime).is_some() {
-            return true;
-        }
-
-        let groups = self.0.groups();
-        groups
-            .iter()
-            .any(|group| !deadlock::partitions_in_hook(group).is_empty())
+    /// Returns `true` if this thread is running a handler of this broker.
+    pub(super) fn is_in_handler(&self) -> bool {
+        RunningHandler::of_broker(&self.0.context.runtime).is_some()
     }
 
     /// Waits for the call that has begun to close the broker, and returns its report.
     pub(super) async fn wait_for_report(&self, mode: Mode, timeout: Duration) -> CloseReport {
-        // The first call may be waiting for the handler, hook or offset store that makes this one.
-        if !self.is_called_for_a_record() && !is_saving_offsets() {
+        // The first call may be waiting for the handler or the offset store that makes this one.
+        if !self.is_in_handler() && !is_saving_offsets() {
             let waits = Waits::new(&self.0.context.runtime, mode, timeout);
             waits.until_cancelled(&self.0.stopped).await;
         }
@@ -302,12 +292,6 @@ impl Inner {
             (new, !old.closed)
         });
 
-        // This precedes the cancellation, so that no publish of a consumer is refused in between.
-        if !self.context.closing.is_cancelled() {
-            self.context
-                .consumers
-                .begin_close(self.groups().into_iter());
-        }
         self.context.closing.cancel();
 
         if is_first {
@@ -322,9 +306,8 @@ impl Inner {
         timeout: Duration,
         wait_for_consumers: bool,
     ) -> CloseReport {
-        let waits = Waits::new(&self.context.runtime, mode, timeout);
-        let report = close::close(&self.context, &self.topics(), waits, wait_for_consumers).await;
-        self.context.consumers.clear();
+        let topics = self.topics();
+        let report = close::close(&self.context, &topics, mode, timeout, wait_for_consumers).await;
 
         // Later calls wait for the token and then read the report, so the report comes first.
         self.report.get_or_init(|| report.clone());

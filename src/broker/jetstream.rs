@@ -2,7 +2,6 @@
 
 use std::any::{Any, TypeId, type_name};
 use std::fmt;
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -16,18 +15,16 @@ use super::group::Group;
 use super::handle::Broker;
 use super::output_target::OutputSource;
 use super::outputs::OutputEdge;
-use super::publish::{Router, is_processing};
+use super::publish::Router;
 use super::topic_state::{Entry, TopicState};
 use crate::backend::jetstream::{
-    Confirmation, Connection, JetStreamConfig, Layout, NotAccepted, OutgoingRecord, PartitionOwner,
-    RemoteTopicInfo, ServerTopic, unsupported,
+    Confirmation, Connection, Dependents, JetStreamConfig, Layout, NotAccepted, OutgoingRecord,
+    PartitionOwner, RemoteTopicInfo, ServerTopic, unsupported,
 };
 use crate::backend::{Backend, Operation, TopicBackend};
-use crate::driver::attribution::Publishers;
-use crate::driver::caller;
-use crate::driver::current::{current_member, running_handlers};
 use crate::executor::mode::{Mode, Waits, complete};
-use crate::group::TopicLogs;
+use crate::group::current::RunningHandler;
+use crate::group::{BlockedCaller, TopicLogs};
 use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::confirm_error::ConfirmError;
@@ -35,7 +32,7 @@ use crate::types::error::Error;
 use crate::types::message::Message;
 use crate::types::policy::{StartAt, WhenFull};
 use crate::types::publish_error::{PublishError, PublishErrorKind};
-use crate::types::refusal::Backpressure;
+use crate::types::refusal::{Backpressure, Closed};
 use crate::types::stats::PartitionStatus;
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{Interrupted, Registration, Sleep};
@@ -218,7 +215,6 @@ impl Broker {
             logs: Arc::new([]),
             priority_weights: Box::default(),
             max_age: backend.max_age(),
-            blocked_calls: Default::default(),
             tracer: config.tracer.clone(),
         };
         let state = TopicState::new(context.clone(), logs, false, 0, backend.clone());
@@ -226,7 +222,6 @@ impl Broker {
             state: state.clone(),
             server,
             router: config.router(),
-            commits_wait_only_for_outputs: config.commits_wait_only_for_outputs,
         });
         let topic = RemoteTopic {
             inner,
@@ -384,8 +379,13 @@ impl Broker {
 /// until [`take_unconfirmed`](Self::take_unconfirmed) returns it. Further such publishes fail at once,
 /// until the cause is removed.
 ///
-/// The remote groups whose commits [wait for the record](TopicConfig::commits_wait_only_for_outputs)
-/// receive their uncommitted records again.
+/// The remote groups whose commits wait for the record receive their uncommitted records again.
+///
+/// # Commits
+///
+/// A remote group's commit waits for all earlier publishes of its broker, except those through
+/// another group's [output](Group::output). A plain publish to an unavailable stream therefore
+/// delays the commits of every remote group.
 ///
 /// # Examples
 ///
@@ -412,7 +412,6 @@ struct TopicInner<T> {
     /// The same backend as that of `state`.
     server: Arc<ServerTopic>,
     router: Router<T>,
-    commits_wait_only_for_outputs: bool,
 }
 
 impl<T: Send + Sync + 'static> RemoteTopic<T> {
@@ -575,12 +574,10 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let context = &self.inner.state.context;
         let server = &self.inner.server;
 
-        // The waker identifies the task of an async consumer.
-        let task = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        let task = (mode != Mode::Block).then_some(&task);
-        let is_member = || self.output.is_some() || is_processing(context, task);
-        if context.closing.is_cancelled() && !is_member() {
-            return Err(caller::refuse_for_shutdown(&context.runtime));
+        let handler = RunningHandler::of_broker(&context.runtime);
+        let is_member = self.output.is_some() || handler.is_some();
+        if context.closing.is_cancelled() && !is_member {
+            return Err(self.closed());
         }
 
         let mut pushed = self.try_push(record, &mut None, None);
@@ -590,7 +587,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
 
         // A group's member waits without the topic's limit.
         if let WhenFull::Block(limit) = server.log.when_full {
-            if !is_member() {
+            if !is_member {
                 timeout = timeout.min(limit);
             }
         }
@@ -600,23 +597,13 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             timeout = Duration::ZERO;
         }
 
-        let _leases = if timeout.is_zero() {
-            None
-        } else {
-            let topic = Backpressure::UNKNOWN_TOPIC;
-            let group = self
-                .output
-                .as_ref()
-                .and_then(|output| output.group.upgrade());
-            Some(
-                context
-                    .consumers
-                    .suspend_leases(running_handlers(), task, group, &topic),
-            )
-        };
+        let _caller = (!timeout.is_zero()).then(|| {
+            let group = self.output.as_ref().and_then(|edge| edge.group.upgrade());
+            BlockedCaller::new(&Backpressure::UNKNOWN_TOPIC, group, mode != Mode::Block)
+        });
 
         let mut registration = None;
-        let mut try_push = |waker: Option<&Waker>| {
+        let try_push = |waker: Option<&Waker>| {
             pushed = self.try_push(record, &mut registration, waker);
             match pushed {
                 Poll::Ready(_) => Ok(()),
@@ -624,34 +611,19 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             }
         };
 
-        // The tokens depend on the caller, which can change during the wait: a future can outlive
-        // the handler that first polled it.
-        let waits = Waits::new(&context.runtime, mode, timeout);
-        let waited = loop {
-            let member = current_member(&context.runtime);
-            let stopping = member.as_ref().map(|member| &member.stopping);
-
-            // A group's member continues to wait during a close.
-            let shutdown = match &self.output {
-                Some(output) => Some(&output.group_deleted),
-                None if is_member() => None,
-                None => Some(&context.closing),
-            };
-
-            let tokens = [None, shutdown, stopping];
-            if tokens.iter().flatten().any(|token| token.is_cancelled()) {
-                // Capacity that is already free is still used.
-                break try_push(None).map_err(|_| Interrupted::Cancelled);
-            }
-
-            let waited = waits
-                .cancelled_by(tokens)
-                .until_backend(&mut try_push)
-                .await;
-            if waited != Err(Interrupted::Cancelled) {
-                break waited;
-            }
+        // A group's member continues to wait during a close.
+        let shutdown = match &self.output {
+            Some(output) => Some(&output.group_deleted),
+            None if is_member => None,
+            None => Some(&context.closing),
         };
+        let member = handler.as_deref().and_then(RunningHandler::member);
+        let stopping = member.map(|member| &member.stopping);
+
+        let waited = Waits::new(&context.runtime, mode, timeout)
+            .cancelled_by([None, shutdown, stopping])
+            .until_backend(try_push)
+            .await;
 
         match (waited, pushed) {
             (_, Poll::Ready(Ok(confirmation))) => Ok(confirmation),
@@ -660,30 +632,29 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             }
             (Err(Interrupted::TimedOut), _) => Err(self.full(record.partition, timeout)),
             _ => {
-                self.inner.state.interrupt_handlers();
-                Err(caller::refuse_for_shutdown(&context.runtime))
+                self.inner.state.interrupt_handler();
+                Err(self.closed())
             }
         }
     }
 
-    /// Offers a record to the outbox, on behalf of the groups that are publishing now.
+    /// Offers a record to the outbox.
     fn try_push(
         &self,
         record: &OutgoingRecord,
         registration: &mut Option<Registration>,
         waker: Option<&Waker>,
     ) -> Poll<Result<Confirmation, NotAccepted>> {
-        let server = &self.inner.server;
+        let group = self.output.as_ref().map(|output| &output.group);
+        let outbox = &self.inner.server.outbox;
 
-        let output_group = self.output.as_ref().map(|output| &output.group);
-        let dependents = server.dependents(
-            &Publishers::of_caller(output_group),
-            self.inner.commits_wait_only_for_outputs,
-        );
+        outbox.try_push(record, Dependents::of_output(group), registration, waker)
+    }
 
-        server
-            .outbox
-            .try_push(record, dependents, registration, waker)
+    /// Returns the error of a publish that a shutdown has refused.
+    fn closed(&self) -> PublishErrorKind {
+        let source = Closed::by_shutdown(&self.inner.state.context.runtime);
+        PublishErrorKind::Closed { source }
     }
 
     /// Returns the error of a publish that has waited for `timeout`.

@@ -7,7 +7,6 @@ mod catch_up;
 mod close;
 #[cfg(feature = "async")]
 mod close_async;
-mod collectors;
 pub(crate) mod config;
 mod context;
 mod declare;

@@ -7,7 +7,6 @@ use super::topic_state::TopicState;
 use crate::group::GroupState;
 use crate::types::error::Error;
 use crate::types::policy::WhenFull;
-use crate::types::refusal::Backpressure;
 
 /// A topic that [`Group::output`](crate::Group::output) accepts.
 ///
@@ -64,17 +63,10 @@ impl OutputSource<'_> {
             group: Arc::downgrade(group),
             group_deleted: group.deleted.clone(),
         };
-        let Some(edge) = from.context.outputs.add(edge) else {
-            return Err(Error::OutputCycle {
-                from: from.topic.name.to_string(),
-                to: to.topic.name.to_string(),
-            });
+        let cycle = || Error::OutputCycle {
+            from: from.topic.name.to_string(),
+            to: to.topic.name.to_string(),
         };
-
-        // An output waits without a time limit, so no failure would show this dependency.
-        if is_local {
-            group.await_topic(&Backpressure::new(to), None);
-        }
-        Ok(edge)
+        from.context.outputs.add(edge).ok_or_else(cycle)
     }
 }

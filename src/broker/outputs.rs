@@ -51,20 +51,6 @@ impl OutputGraph {
         }
         fed
     }
-
-    /// Returns the topics that groups feed from one of `topics`, directly or not.
-    pub(super) fn downstream_of(&self, topics: &HashSet<u64>) -> HashSet<u64> {
-        let mut reached = HashSet::new();
-
-        loop {
-            let count = reached.len();
-            reached.extend(self.fed_by(&(topics | &reached)));
-
-            if reached.len() == count {
-                return reached;
-            }
-        }
-    }
 }
 
 /// Returns `true` if blocking edges lead from one topic to another, or if both are the same.

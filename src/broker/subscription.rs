@@ -3,18 +3,15 @@
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
-use std::task::Waker;
 use std::time::Duration;
 
 use crate::backend::TopicBackend;
-use crate::driver::current::{current_member, running_handlers};
 use crate::executor::mode::{Mode, Waits, complete};
-use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Hold};
+use crate::group::current::RunningHandler;
 use crate::group::{GroupState, Member};
 use crate::types::dead_letter::{DeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::stats::GroupStats;
-use crate::wait::Sleep;
 
 /// A handle to a push member.
 ///
@@ -100,12 +97,10 @@ impl Subscription {
     /// call.
     ///
     /// Returns [`Error::Incomplete`] if records remain because the group is deleted, the broker has
-    /// closed, the member has been stopped or their retries are due after the timeout. So does a
-    /// call from the member's own handler, which cannot wait for its own record; use
-    /// [`stop`](Self::stop) there.
+    /// closed, the member has been stopped or their retries are due after the timeout.
     ///
-    /// Called from another handler, it returns [`Error::WouldDeadlock`] if the member is waiting
-    /// for that handler, for example as a later stage.
+    /// Called from a handler of the same broker, it stops the member without waiting, and returns
+    /// [`Error::Incomplete`] if records remain.
     ///
     /// On a remote topic, the call first waits until the process has claimed its share of the
     /// partitions, and succeeds only once the server has their offsets. A partition that moves to
@@ -117,7 +112,7 @@ impl Subscription {
 
     async fn unsubscribe_in(&self, mode: Mode, timeout: Duration) -> Result<(), Error> {
         let waits = self.waits(mode, timeout);
-        if !self.backend.is_remote() || self.is_current() {
+        if !self.backend.is_remote() || self.is_in_handler() {
             return self.settle_and_stop(waits).await;
         }
 
@@ -167,14 +162,8 @@ impl Subscription {
         let mut failure = None;
         let mut unfinished = Vec::new();
         for (partition, &end) in (0..).zip(self.backlog_ends()) {
-            if in_time && !self.is_current() {
-                match self.wait_for_commit(partition, end, waits).await {
-                    Err(Error::WouldDeadlock) => {
-                        group.stop_member(&self.member);
-                        return Err(Error::WouldDeadlock);
-                    }
-                    result => in_time = result.is_ok(),
-                }
+            if in_time && !self.is_in_handler() {
+                in_time = self.wait_for_commit(partition, end, waits).await;
             }
 
             if group.committed(partition) < end && self.is_responsible_for(partition) {
@@ -204,12 +193,8 @@ impl Subscription {
     }
 
     /// Waits until the group has committed `end`, or the member can no longer make it do so.
-    async fn wait_for_commit(
-        &self,
-        partition: u32,
-        end: u64,
-        waits: Waits<'_>,
-    ) -> Result<(), Error> {
+    /// Returns `false` on timeout.
+    async fn wait_for_commit(&self, partition: u32, end: u64, waits: Waits<'_>) -> bool {
         let group = &self.group;
         let give_up = || {
             !self.reads(partition)
@@ -218,8 +203,7 @@ impl Subscription {
         };
 
         let has_committed = group.has_committed(partition, end, give_up);
-        let call = self.blocked_call(partition, Awaited::commit(group, end), waits);
-        Blocked::wait_for(call, waits, has_committed).await
+        waits.until(has_committed).await.is_ok()
     }
 
     /// Returns the end of the records that `unsubscribe` waits for in each partition.
@@ -281,61 +265,23 @@ impl Subscription {
     }
 
     async fn stop_in(&self, mode: Mode) {
-        // Two handlers that stop each other would wait forever.
-        let in_handler = current_member(self.group.runtime()).is_some();
-        let timeout = if in_handler {
-            Duration::ZERO
-        } else {
-            Duration::MAX
-        };
-
-        let _ = self.stop_and_wait(self.waits(mode, timeout)).await;
+        // Only a pool that cannot let this thread block makes the wait fail.
+        let _ = self.stop_and_wait(self.waits(mode, Duration::MAX)).await;
     }
 
-    /// Returns `true` if the caller is the member's own handler.
-    fn is_current(&self) -> bool {
-        current_member(self.group.runtime())
-            .is_some_and(|current| Arc::ptr_eq(&current, &self.member))
+    /// Returns `true` if the caller is a handler of the same broker. It must not wait for the
+    /// member, which may be waiting for that handler in turn.
+    fn is_in_handler(&self) -> bool {
+        RunningHandler::of_broker(self.group.runtime()).is_some()
     }
 
     async fn stop_and_wait(&self, waits: Waits<'_>) -> Result<(), Error> {
         self.group.stop_member(&self.member);
-        if self.is_current() {
-            return Ok(());
-        }
 
-        let mut registration = None;
-        let call = self.blocked_call(0, Awaited::exit(&self.member), waits);
-        let has_finished = |waker: Option<&Waker>| {
-            let is_finished = self.member.finished.check(&mut registration, waker);
-            if is_finished {
-                Ok(())
-            } else {
-                Err(Sleep::UNTIL_WOKEN)
-            }
-        };
-        Blocked::wait_for(call, waits, has_finished).await
-    }
-
-    /// Describes a wait of the caller, which the member may be waiting for in turn.
-    fn blocked_call(&self, partition: u32, awaited: Awaited, waits: Waits<'_>) -> BlockedCall {
-        let holds = match waits.mode {
-            Mode::Block => Hold::of_thread(running_handlers()),
-            // A pending future holds a record up only in an async handler. Any other caller can
-            // settle its records in the meantime.
-            #[cfg(feature = "async")]
-            Mode::Suspend | Mode::NoWait => Hold::of_async_handlers(running_handlers()),
-        };
-        let topic = self.group.topic.clone();
-
-        BlockedCall {
-            topic,
-            partition,
-            awaited,
-            time_limit: waits.timeout,
-            holds,
-            cancelled_by: None,
-            backpressure: None,
+        if self.is_in_handler() || waits.until_cancelled(&self.member.finished).await {
+            Ok(())
+        } else {
+            Err(Error::TimedOut)
         }
     }
 }
@@ -386,8 +332,7 @@ impl Subscription {
     ///
     /// # Errors
     ///
-    /// See [`unsubscribe`](Self::unsubscribe). It returns [`Error::WouldDeadlock`] only in a
-    /// handler of [`Consumer::run`](crate::Consumer::run) that the member is waiting for.
+    /// See [`unsubscribe`](Self::unsubscribe).
     ///
     /// # Cancel safety
     ///

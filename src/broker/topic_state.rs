@@ -3,23 +3,20 @@
 use std::any::{Any, TypeId};
 use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use super::context::Context;
 use super::delay::DelayQueue;
 use super::group_set::{CreationAttempt, GroupSet};
 use super::publish::ErrorCode;
 use crate::backend::{NewGroup, TopicBackend, TopicHost};
-use crate::driver::current::current_members;
 use crate::executor::mode::{Mode, Waits, complete};
-use crate::group::deadlock::{Awaited, BlockedCall};
+use crate::group::current::RunningHandler;
 use crate::group::{GroupList, GroupSettings, GroupState, StoredSettings, TopicLogs};
+use crate::log::Limit;
 use crate::sync::Mutex;
-use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
 use crate::types::error::Error;
 use crate::types::message::{MESSAGE_PREFIX, Message};
-use crate::types::refusal::{Backpressure, Shortage};
 use crate::types::stats::{PartitionStats, StorageStats, TopicStats};
 use crate::types::storage::{StorageError, StorageErrorKind};
 
@@ -95,59 +92,35 @@ impl TopicState {
         }
     }
 
-    /// Notes that a publish has been refused or cancelled. Each member whose handler this thread is
-    /// running is marked as interrupted if it is stopping, or if the broker is.
-    pub(super) fn interrupt_handlers(&self) {
+    /// Tells the running handler, if there is one, that its publish has been refused or cancelled.
+    pub(super) fn interrupt_handler(&self) {
         // The handler may still be able to publish to other topics.
         if self.deletion.get().is_some() {
             return;
         }
 
-        // The stop of a member also interrupts the handlers that its own handler has called.
-        let mut is_enclosing_stopping = false;
-
-        for member in current_members(&self.context.runtime).iter().rev() {
-            if member.is_stopping() || self.context.closing.is_cancelled() {
-                member.interrupted.store(true, Relaxed);
-                is_enclosing_stopping = true;
-            } else if is_enclosing_stopping {
-                member.call_interrupted.store(true, Relaxed);
-            }
+        if let Some(handler) = RunningHandler::of_broker(&self.context.runtime) {
+            handler.note_interruption();
         }
     }
 
-    /// Returns `true` if a record that has found a partition full cannot be appended until a member
-    /// joins.
-    pub(super) fn waits_for_new_member(&self, partition: u32, awaited: Awaited) -> bool {
-        let call = BlockedCall {
-            topic: self.topic.clone(),
-            partition,
-            awaited,
-            time_limit: Duration::MAX,
-            holds: Vec::new(),
-            cancelled_by: None,
-            backpressure: None,
+    /// Returns `true` if a record that has reached `limit` in a partition cannot be appended until
+    /// a member joins.
+    pub(super) fn waits_for_new_member(&self, partition: u32, limit: Limit) -> bool {
+        let log = &self.topic.logs[partition as usize];
+
+        // A durable topic frees its ring by storing the records, which needs no group.
+        if log.keeps_backlog_without_groups() && log.external().is_none() {
+            return true;
+        }
+
+        let name = log.gating_group(limit).and_then(|gating| gating.name);
+        let Some(group) = name.and_then(|name| self.find_group(&name)) else {
+            return false;
         };
 
-        call.waits_for_new_member(&self.groups())
-    }
-
-    /// Returns `true` if `shortage` lasts until a member joins.
-    fn lasts_until_new_member(&self, shortage: Shortage) -> bool {
-        match shortage {
-            Shortage::Log { partition, weight } => {
-                self.waits_for_new_member(partition, Awaited::Capacity { weight })
-            }
-            Shortage::DelayQueue => {
-                // A record that leaves for any partition makes room in the queue.
-                let shortages = match self.backend.delay_store() {
-                    Some(store) => store.shortages(),
-                    None => self.delay_queue().and_then(DelayQueue::shortages),
-                };
-                shortages
-                    .is_some_and(|all| all.into_iter().all(|one| self.lasts_until_new_member(one)))
-            }
-        }
+        let is_unattended = |group: &GroupState| group.is_unattended(partition);
+        is_unattended(&group) || group.is_stalled_by_upstream(partition, &is_unattended)
     }
 
     pub(super) fn delay_queue(&self) -> Option<&DelayQueue> {
@@ -598,26 +571,6 @@ impl TopicHost for TopicState {
 }
 
 impl GroupList for TopicState {
-    fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<GroupState>> {
-        topic
-            .topic::<Self>()
-            .map_or_else(Vec::new, |state| state.groups())
-    }
-
-    fn needs_new_member(&self, topic: &Backpressure) -> bool {
-        let Some(shortage) = topic.shortage() else {
-            return false;
-        };
-
-        topic
-            .topic::<Self>()
-            .is_some_and(|state| state.lasts_until_new_member(shortage))
-    }
-
-    fn downstream_of(&self, group: &GroupState) -> Vec<Arc<GroupState>> {
-        self.groups.lock().downstream_of(group)
-    }
-
     fn delete_group(&self, group: &Arc<GroupState>) {
         let removed = self.groups.lock().remove(group);
         self.finish_deletions(&removed);

@@ -114,11 +114,6 @@ impl Broker {
         let waits = context.waits(Mode::Block);
 
         validate_name("topic name", name)?;
-        Error::require(
-            !config.commits_wait_only_for_outputs,
-            "commits_wait_only_for_outputs",
-            "applies only to a remote topic",
-        )?;
 
         let new = self.describe_topic(name, &config)?;
         let random = new.random;
@@ -138,7 +133,6 @@ impl Broker {
                 None => Box::default(),
             },
             max_age: backend.max_age().or(config.log.max_age),
-            blocked_calls: Default::default(),
             tracer: config.tracer.clone(),
         };
         let state = TopicState::new(

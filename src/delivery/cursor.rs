@@ -59,17 +59,10 @@
 //!
 //! The groups that run after this one read its committed offset and `withheld_end` without the
 //! lock. `source::upstream` has that protocol.
-//!
-//! # Closing
-//!
-//! During a close, a consumer may publish only while it has records in flight, and a publish takes
-//! no lock. [`Cursor::begin_close`] therefore gives each consumer a [`Holding`], which every locked
-//! operation updates. The consumer has acquired its records before it publishes, so it sees that
-//! update or a later one without any further ordering.
 
 use std::mem;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 
 use crate::delivery::acquire::{Acquired, Available};
 use crate::delivery::config::WindowConfig;
@@ -78,8 +71,8 @@ use crate::delivery::window::{
     DeliveryId, ExpiredLease, FailedAttempts, Moment, ReadAhead, RecordCopy, Version, Window,
 };
 use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Reader, SettledRecords, UNLIMITED};
+use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
-use crate::sync::atomic::{AtomicU8, AtomicU64};
 use crate::sync::{ArcCell, Mutex, preemption_point};
 use crate::time::Timestamp;
 use crate::trace;
@@ -105,8 +98,6 @@ pub(crate) struct Cursor {
     queue: QueueLimit,
     /// No committed record from this offset on is withheld. It is raised under the lock.
     withheld_end: AtomicU64,
-    /// What each consumer has in flight. It is set when the broker begins to close.
-    holdings: OnceLock<Box<[Holding]>>,
     state: Mutex<State>,
 }
 
@@ -118,42 +109,6 @@ pub(crate) struct CursorLimits {
     pub(crate) has_max_age: bool,
     /// The length of the longest chain of groups that this one runs after.
     pub(crate) depth: usize,
-}
-
-/// Whether a member has records in flight.
-struct Holding {
-    member: MemberId,
-    /// A [`Held`]. It is written under the lock.
-    held: AtomicU8,
-}
-
-#[derive(Clone, Copy)]
-enum Held {
-    Nothing,
-    Records,
-    /// The member is on the fast path, so the cursor's word has the answer.
-    FastPath,
-}
-
-impl Holding {
-    fn new(member: MemberId) -> Self {
-        Self {
-            member,
-            held: AtomicU8::new(Held::Nothing as u8),
-        }
-    }
-
-    fn set(&self, held: Held) {
-        self.held.store(held as u8, Relaxed);
-    }
-
-    fn get(&self) -> Held {
-        match self.held.load(Relaxed) {
-            held if held == Held::Records as u8 => Held::Records,
-            held if held == Held::FastPath as u8 => Held::FastPath,
-            _ => Held::Nothing,
-        }
-    }
 }
 
 /// What publishers know about a group's own queue. It is updated under the lock.
@@ -350,7 +305,6 @@ impl Cursor {
             batch_time: AtomicU64::new(0),
             queue,
             withheld_end: AtomicU64::new(start),
-            holdings: OnceLock::new(),
             state: Mutex::new(state),
         }
     }
@@ -604,7 +558,6 @@ impl Cursor {
         let mut effects = self.finish(&mut state, committed);
         if effects.stalled == Some(caller.member) {
             effects.stalled = None;
-            state.progress.window.finish_stall(caller.member);
         }
 
         (Some(acquired), effects)
@@ -623,10 +576,6 @@ impl Cursor {
         state.fast_path = Some((id, member));
         state.permit_taken = true;
         self.sequence.word.fetch_or(FAST, Relaxed);
-
-        if state.is_closing {
-            self.update_holdings(state);
-        }
 
         // The fast path sets no timer, so one check is scheduled now for the first possible expiry.
         let deadline = state.progress.window.deadline(now);
@@ -649,7 +598,8 @@ impl Cursor {
         let committed = self.revoke(&mut state);
 
         state.progress.window.mark_collected(member);
-        state.begin_close();
+        state.is_closing = true;
+        state.shares_state = true;
         self.finish(&mut state, committed)
     }
 
@@ -675,56 +625,6 @@ impl Cursor {
 
         let result = operation(&mut state.progress);
         (result, self.finish(&mut state, committed))
-    }
-
-    /// Makes [`may_have_in_flight`](Self::may_have_in_flight) recognize these members.
-    pub(crate) fn begin_close(&self, consumers: &[MemberId]) {
-        let holdings = consumers.iter().copied().map(Holding::new).collect();
-
-        let mut state = self.state.lock();
-        self.holdings.get_or_init(|| holdings);
-        state.progress.window.count_holders();
-        state.begin_close();
-        self.update_holdings(&state);
-    }
-
-    #[cold]
-    fn update_holdings(&self, state: &State) {
-        let Some(holdings) = self.holdings.get() else {
-            return;
-        };
-        let window = &state.progress.window;
-
-        for holding in holdings {
-            let held = match state.fast_path {
-                Some((_, member)) if member == holding.member => Held::FastPath,
-                _ if window.is_holder(holding.member) => Held::Records,
-                _ => Held::Nothing,
-            };
-            holding.set(held);
-        }
-    }
-
-    /// Returns `false` if `member` has no record in flight, or was not passed to
-    /// [`begin_close`](Self::begin_close). This takes no lock.
-    pub(crate) fn may_have_in_flight(&self, member: MemberId) -> bool {
-        let mut holdings = self.holdings.get().into_iter().flatten();
-        let Some(holding) = holdings.find(|holding| holding.member == member) else {
-            return false;
-        };
-
-        match holding.get() {
-            Held::Nothing => false,
-            Held::Records => true,
-            // If `fast` is clear, a revoke has not updated the holding yet, and may find a batch.
-            // Relaxed: the result matters only to the thread or the task that sets `busy`.
-            Held::FastPath => self.sequence.word.load(Relaxed) & (FAST | BUSY) != FAST,
-        }
-    }
-
-    /// Notes that the caller has marked the member of [`Effects::stalled`] as stalled.
-    pub(crate) fn finish_stall(&self, member: MemberId) {
-        self.state.lock().progress.window.finish_stall(member);
     }
 
     /// Returns `true` if the retry queue has redriven records. The fast path is off while it does.
@@ -853,7 +753,6 @@ impl Cursor {
         if !state.is_closing {
             return false;
         }
-        self.update_holdings(state);
         state.update_collected_end()
     }
 
@@ -982,11 +881,6 @@ impl State {
             self.permit_taken = false;
         }
         had_permit
-    }
-
-    fn begin_close(&mut self) {
-        self.is_closing = true;
-        self.shares_state = true;
     }
 
     /// Returns `true` if `collected_end` has changed.

@@ -4,17 +4,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use super::handler::{
-    action_for, call, defers_failure, poll_call, span_for_record, watch_for_interruption,
-};
+use super::handler::{action_for, call, poll_call, span_for_record};
 use super::owned_record::OwnedRecord;
 use super::partition_reader::PartitionReader;
-use super::presence::Presence;
 use super::receipt::Receipt;
 use super::record::Record;
 use crate::executor::Alarm;
-use crate::group::deadlock::{self, HeldRecord};
-use crate::group::{Action, GroupState, Member};
+use crate::group::current::{self, CallId};
+use crate::group::{Action, GroupState};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
@@ -33,21 +30,15 @@ pub(super) struct AsyncCall<Fut> {
     /// Wakes the call at its deadline.
     alarm: Alarm,
     span: trace::Span,
-    /// The most calls that the member runs at once.
-    concurrency: usize,
-    /// Whether the stop of an enclosing handler has interrupted a publish of this call.
-    is_interrupted: bool,
 }
 
 impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
-    pub(super) fn new(concurrency: usize) -> Self {
+    pub(super) fn new() -> Self {
         Self {
             future: Box::pin(None),
             deadline: NO_DEADLINE,
             alarm: Alarm::default(),
             span: trace::Span::default(),
-            concurrency,
-            is_interrupted: false,
         }
     }
 
@@ -67,7 +58,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
         let member = &*reader.worker.member;
 
         if group.settings.window.lease.is_some() {
-            self.deadline = deadline_of(reader.held_record(record.offset()), group);
+            self.deadline = deadline_of(reader.delivery.call_id(), group);
         }
         self.span = span_for_record(group, member, record);
 
@@ -76,13 +67,11 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
             self.future.set(Some(handler(record)));
             Ok(())
         };
-        let (result, is_interrupted) =
-            watch_for_interruption(member, || self.span.trace_call(|| call(create_future)));
-        self.is_interrupted = is_interrupted;
+        let result = self.span.trace_call(|| call(create_future));
 
         if result.is_err() {
             self.clear();
-            return Err(CallEnd::returned(result, member, is_interrupted));
+            return Err(CallEnd::Returned(result));
         }
         Ok(())
     }
@@ -92,25 +81,21 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
     #[inline(always)]
     pub(super) fn poll(
         &mut self,
-        record: HeldRecord,
-        Presence { group, worker, .. }: &Presence,
+        id: CallId,
+        group: &GroupState,
         cx: &mut Context<'_>,
     ) -> Poll<CallEnd> {
-        if self.deadline != NO_DEADLINE && self.has_expired(record, group) {
+        if self.deadline != NO_DEADLINE && self.has_expired(id, group) {
             self.span.mark_expired();
             self.clear();
             return Poll::Ready(CallEnd::LeaseExpired);
         }
 
-        // A publish that waits must be able to find out which record it holds up.
+        // A publish that waits must know whose lease to suspend.
         let future = self.future.as_mut().as_pin_mut();
         let future = future.expect("the call has begun");
-        let poll = || deadlock::while_handling(record, self.concurrency, || poll_call(future, cx));
-
-        let member = &*worker.member;
-        let (progress, is_interrupted) =
-            watch_for_interruption(member, || self.span.in_scope(poll));
-        self.is_interrupted |= is_interrupted;
+        let poll = || current::while_polling(id, || poll_call(future, cx));
+        let progress = self.span.in_scope(poll);
 
         if progress.is_pending() {
             let sleep = Sleep::until(self.deadline);
@@ -124,17 +109,16 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
             self.span.mark_failed(failure);
         }
 
-        let end = CallEnd::returned(result, member, self.is_interrupted);
         self.clear();
-        Poll::Ready(end)
+        Poll::Ready(CallEnd::Returned(result))
     }
 
-    fn has_expired(&mut self, record: HeldRecord, group: &GroupState) -> bool {
+    fn has_expired(&mut self, id: CallId, group: &GroupState) -> bool {
         let now = group.runtime().clock.now();
 
         // A wait for capacity may have suspended or renewed the lease.
         if now >= self.deadline {
-            self.deadline = deadline_of(record, group);
+            self.deadline = deadline_of(id, group);
         }
         now >= self.deadline
     }
@@ -186,7 +170,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Future for CallSlot<Fut> {
         let Self { call, receipt } = &mut *self;
 
         let held = receipt.as_ref().expect("the call is waiting");
-        let end = ready!(call.poll(held.first_record(), held.presence(), cx));
+        let end = ready!(call.poll(held.call_id(), held.group(), cx));
 
         Poll::Ready((receipt.take().expect("the call was waiting"), end))
     }
@@ -206,12 +190,12 @@ impl<Fut> Drop for CallSlot<Fut> {
 
 /// Returns the earliest time at which the lease of a record can end. It is in the past if the
 /// delivery is fenced.
-fn deadline_of(record: HeldRecord, group: &GroupState) -> Timestamp {
-    let cursor = group.cursor(record.position.partition);
+fn deadline_of(id: CallId, group: &GroupState) -> Timestamp {
+    let cursor = group.cursor(id.partition);
     let now = group.runtime().clock.now();
 
     cursor
-        .inspect(|progress| progress.window.deadline_of(record.id, now))
+        .inspect(|progress| progress.window.deadline_of(id.delivery, now))
         .unwrap_or(Timestamp::ZERO)
 }
 
@@ -243,31 +227,14 @@ fn settle_expired(receipt: &Receipt) {
 pub(super) enum CallEnd {
     /// The handler has returned this result, or has panicked.
     Returned(Result<(), Failure>),
-    /// The handler has failed after the stop of an enclosing handler had interrupted its publish.
-    Deferred,
     LeaseExpired,
 }
 
 impl CallEnd {
-    #[inline]
-    fn returned(result: Result<(), Failure>, member: &Member, is_interrupted: bool) -> Self {
-        match result {
-            Err(failure) if defers_failure(member, is_interrupted) => {
-                unwind::drop_contained(failure);
-                Self::Deferred
-            }
-            result => Self::Returned(result),
-        }
-    }
-
     pub(super) fn settle(self, receipt: &Receipt) {
         match self {
             Self::Returned(result) => {
                 settle(receipt, result);
-            }
-            Self::Deferred => {
-                // If the receipt is fenced, the group has already decided.
-                let _ = receipt.settle_rest(Action::Defer);
             }
             Self::LeaseExpired => settle_expired(receipt),
         }

@@ -3,19 +3,17 @@
 use std::any::Any;
 use std::marker::PhantomData;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, mem};
 
-use super::current::{Current, Scope};
 use super::handler;
 use super::in_flight::InFlightBatch;
 use super::partition_reader::PartitionReader;
 use super::receipt::Receipt;
 use super::record::Record;
 use crate::delivery::cursor::{Cursor, FastBatch};
-use crate::group::deadlock;
-use crate::group::{Action, GroupWorker, Payloads};
+use crate::group::current::{HandlerKind, HandlerScope, RunningHandler};
+use crate::group::{Action, Payloads};
 use crate::log::Log;
 use crate::ring::Records;
 use crate::sync::atomic::Ordering::Relaxed;
@@ -32,9 +30,9 @@ use crate::types::failure::Failure;
 /// thread after [`detach`](Self::detach). **Dropping a batch nacks the records that are not
 /// settled.**
 ///
-/// That nack uses an attempt, unless a close has refused a publish of the same thread. If a publish
-/// fails, pass its error to `nack` instead of dropping the batch, because backpressure
-/// [uses no attempt](Failure#backpressure-and-shutdown).
+/// That nack uses an attempt. During a close, the records are released instead, and the consumer
+/// is closed. If a publish fails, pass its error to `nack` instead of dropping the batch, because
+/// backpressure [uses no attempt](Failure#backpressure-and-shutdown).
 ///
 /// Every method that settles records fails with [`SettleError::Fenced`] if the group has taken them
 /// back, for example because their lease expired. They stay readable until the batch is dropped.
@@ -239,9 +237,9 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// Calls `handler` for each record of [`iter`](Self::iter) that is not settled yet, and
     /// [settles](Self::settle) the record with the result. A panic fails the record.
     ///
-    /// Use this if the handler publishes. A publish that needs this batch to be settled first then
-    /// fails with [`WouldDeadlock`](crate::PublishErrorKind::WouldDeadlock), as in a push handler,
-    /// instead of waiting for the topic's time limit.
+    /// Use this if `handler` publishes. Like a push handler, it can then do so during a close, keeps
+    /// its lease while it waits, and gets [`WouldDeadlock`](crate::PublishErrorKind::WouldDeadlock)
+    /// instead of waiting for its own topic.
     ///
     /// # Errors
     ///
@@ -270,38 +268,20 @@ impl<'a, T: 'static> Batch<'a, T> {
         self,
         mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>,
     ) -> Result<(), SettleError> {
-        let mut worker = Some(Current::nested(GroupWorker {
-            group: Arc::downgrade(&self.partition_reader.group),
-            worker: self.partition_reader.worker.clone(),
-        }));
-
-        let member = &self.partition_reader.worker.member;
+        let PartitionReader { group, worker, .. } = &*self.partition_reader;
+        let mut running = Some(RunningHandler::new(group, worker, HandlerKind::Blocking));
+        let _scope = HandlerScope::enter(&mut running);
 
         for record in &self {
             if !self.is_in_flight(record.offset()) {
                 continue;
             }
 
-            let held = self.partition_reader.held_record(record.offset());
+            let span = handler::span_for_record(group, &worker.member, record);
+            let result = span.trace_call(|| handler::call(|| handler(record)));
+            drop(span);
 
-            // The scope must not include the settle, in which a dead-letter hook can run.
-            let (result, is_interrupted) =
-                deadlock::while_handling(held, deadlock::BLOCKING, || {
-                    let _scope = Scope::enter(&mut worker);
-                    let span =
-                        handler::span_for_record(&self.partition_reader.group, member, record);
-                    let call = || span.trace_call(|| handler::call(|| handler(record)));
-
-                    handler::watch_for_interruption(member, call)
-                });
-
-            match result {
-                Err(failure) if handler::defers_failure(member, is_interrupted) => {
-                    unwind::drop_contained(failure);
-                    self.defer(held.position.offset)?;
-                }
-                result => self.settle(held.position.offset, result)?,
-            }
+            self.settle(record.offset(), result)?;
         }
 
         // Nothing is left to release. The call only reports whether the batch has been fenced.
@@ -531,18 +511,6 @@ impl<T: 'static> Batch<'_, T> {
         partition_reader
             .delivery
             .settle_rest(&partition_reader.group, payloads, action)
-    }
-
-    /// Has the record at `offset` delivered again after a delay, without using an attempt.
-    #[cold]
-    fn defer(&self, offset: u64) -> Result<(), SettleError> {
-        let PartitionReader {
-            delivery, group, ..
-        } = &*self.partition_reader;
-        let end = delivery.end_after(group, offset)?;
-
-        self.settle_locked(offset..end, Action::Defer)?;
-        Ok(())
     }
 
     /// Returns the action for a failure that is passed to [`settle`](Self::settle).

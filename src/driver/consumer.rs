@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::attribution;
 use super::batch::Batch;
 use super::fetch::Fetcher;
 use super::no_records::NoRecords;
@@ -145,25 +144,27 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     ///
     /// Otherwise a [close](crate::Broker::close_timeout) must assume that the consumer collects
     /// receipts until it is [closed](RecvError::Closed). After this call, it is closed only when
-    /// they are settled, however long that takes, so it also receives the retries of the last ones.
+    /// they are settled or the close has returned, so it also receives the retries of the last ones.
     ///
     /// # Examples
     ///
     /// ```
     /// # use ringlog::*;
+    /// # use std::thread;
     /// # use std::time::Duration;
     /// # let broker = Broker::new();
     /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
     /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
     /// let mut consumer = workers.consumer("dispatcher")?.until_settled();
+    /// thread::spawn(move || {
+    ///     while let Ok(batch) = consumer.recv(1) {
+    ///         let receipt = batch.detach();
+    ///         thread::spawn(move || receipt.ack());
+    ///     }
+    /// });
+    ///
     /// jobs.publish(7)?;
-    /// let receipt = consumer.recv(1)?.detach();
-    ///
-    /// broker.close_timeout(Duration::ZERO);
-    /// assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
-    ///
-    /// receipt.ack()?;
-    /// assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+    /// assert!(broker.close_timeout(Duration::from_secs(60)).is_drained());
     /// # Ok::<(), Error>(())
     /// ```
     #[must_use]
@@ -457,8 +458,6 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn ack_through(&self, position: Position) -> Result<(), SettleError> {
-        attribution::note_use(&self.fetcher.group);
-
         let group = &self.fetcher.group;
         let ack = || group.ack_through(self.fetcher.member().id, position);
 
@@ -582,13 +581,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
             return Poll::Pending;
         }
 
-        let fetch = |fetcher: &mut Fetcher| {
-            let result = fetcher.in_poll(|fetcher| fetch(fetcher, waker));
-
-            // The fetch may have noted this thread as the receiver, which is wrong for a task.
-            super::caller::note_async_receive(fetcher.worker());
-            result
-        };
+        let fetch = |fetcher: &mut Fetcher| fetcher.in_poll(|fetcher| fetch(fetcher, waker));
 
         let result = match NextStep::after(fetch(&mut self.fetcher)) {
             NextStep::Return(result) => result,

@@ -9,7 +9,8 @@
 //! A consumer is closed when its partitions are sealed and settled. One that holds receipts may be
 //! collecting records, and would then wait for its own acks. It is therefore closed as soon as all
 //! records have been delivered. Its receipts can also belong to other threads, so they stay valid
-//! if it is dropped after that.
+//! if it is dropped after that. Once the broker's close has finished, a consumer is closed whenever
+//! it would have to wait.
 
 use std::mem;
 use std::num::NonZeroU64;
@@ -18,14 +19,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::Waker;
 
 use super::active_partitions::ActivePartitions;
-use super::caller;
 use super::no_records::NoRecords;
 use super::partition_reader::{PartitionReader, SCAN_BUDGET};
 use super::presence::Presence;
 use super::priorities::FairQueue;
 use crate::delivery::wake_on::WakeOn;
 use crate::executor::Scheduler;
-use crate::group::{GroupState, GroupWorker, Member, Worker};
+use crate::group::current::{HandlerKind, RunningHandler};
+use crate::group::{GroupState, Member, Worker};
 use crate::source::BatchLimits;
 use crate::time::Timestamp;
 #[cfg(feature = "async")]
@@ -58,10 +59,10 @@ pub(crate) struct Fetcher {
     is_final: bool,
     /// Whether each fetch must renew the worker's poll deadline.
     has_poll_deadline: bool,
-    /// Whether each fetch must call [`note_fetch`](Self::note_fetch).
-    notes_fetches: bool,
     /// Whether the broker is closing, and the caller may hold records until it is closed.
     may_collect: bool,
+    /// Whether the broker's close has finished, after which a receive never waits.
+    has_close_finished: bool,
     /// Whether the worker stays in the group, after this is dropped, until its receipts are gone.
     pub(super) keeps_receipts: bool,
     pub(super) presence: Arc<Presence>,
@@ -92,8 +93,8 @@ impl Fetcher {
             is_waiting_with_others: false,
             is_final: false,
             has_poll_deadline: false,
-            notes_fetches: false,
             may_collect: false,
+            has_close_finished: false,
             keeps_receipts: false,
             presence: Presence::new(group.clone(), worker.clone()),
             ends_at_failure: false,
@@ -115,12 +116,9 @@ impl Fetcher {
         &self.worker
     }
 
-    /// Returns what identifies this worker to the calls that its handlers make.
-    pub(super) fn group_worker(&self) -> GroupWorker {
-        GroupWorker {
-            group: Arc::downgrade(&self.group),
-            worker: self.worker.clone(),
-        }
+    /// Returns what identifies this worker to the calls that its handler makes.
+    pub(super) fn running_handler(&self, kind: HandlerKind) -> Arc<RunningHandler> {
+        RunningHandler::new(&self.group, &self.worker, kind)
     }
 
     /// Runs a `fetch` for a task, so that it does not read the disk itself.
@@ -250,7 +248,8 @@ impl Fetcher {
         // Skipping the loop for one healthy partition saves a fifth of the instructions.
         if let [only] = &mut self.partitions[..] {
             if !self.worker.has_changed()
-                && (only.needs_no_checks || (!self.notes_fetches && !only.may_be_out_of_bounds()))
+                && (only.needs_no_checks
+                    || (!self.has_poll_deadline && !only.may_be_out_of_bounds()))
             {
                 if let Some(result) = only.acquire_fast(max, 0) {
                     return result.map(|()| 0);
@@ -285,8 +284,8 @@ impl Fetcher {
     fn try_partitions(&mut self, max: u64, is_busy: &[bool]) -> Result<usize, NoRecords> {
         if self.worker.has_changed() {
             self.update_assignment();
-        } else if self.notes_fetches {
-            self.note_fetch();
+        } else if self.has_poll_deadline {
+            self.renew_poll_deadline();
         }
 
         if !self.levels.is_empty() {
@@ -426,6 +425,7 @@ impl Fetcher {
             return Err(NoRecords::Storage(kind));
         }
 
+        is_closed |= self.has_close_finished;
         if !is_closed && self.may_collect {
             is_closed = self.mark_collected();
         }
@@ -470,8 +470,13 @@ impl Fetcher {
     fn close(&mut self) -> NoRecords {
         self.stop_waiting();
 
-        self.keeps_receipts |= self.may_collect && !self.group.deleted.is_cancelled();
+        self.keeps_receipts |= self.may_end_with_records() && !self.group.deleted.is_cancelled();
         NoRecords::Closed
+    }
+
+    /// Returns `true` if the consumer can be closed while records are in flight.
+    fn may_end_with_records(&self) -> bool {
+        self.may_collect || self.has_close_finished
     }
 
     /// Calls `fetch`, which acquires up to `max` records, and arranges for `waker` to be woken if
@@ -568,15 +573,16 @@ impl Fetcher {
                 .cursor(partition)
                 .inspect(|progress| progress.window.is_deleted());
             let is_cut_short = is_deleted
+                || self.has_close_finished
                 || member.stopping.is_cancelled()
                 || group.has_abandoned_upstream(partition);
             if !is_cut_short {
                 continue;
             }
 
-            // A close ends a consumer that collects records so that they can then be settled.
+            // The records in flight can still be settled after a close has ended the consumer.
             let stats = group.partition_stats(partition);
-            let to_be_settled = if self.may_collect && !is_deleted {
+            let to_be_settled = if self.may_end_with_records() && !is_deleted {
                 stats.in_flight
             } else {
                 0
@@ -591,17 +597,6 @@ impl Fetcher {
         Error::require_settled(unacked)
     }
 
-    /// Records when and on which thread a member of a group with a lease asks for records.
-    fn note_fetch(&self) {
-        if self.has_poll_deadline {
-            self.renew_poll_deadline();
-        }
-
-        if self.worker.member.is_consumer() {
-            caller::note_receive(&self.worker);
-        }
-    }
-
     fn renew_poll_deadline(&self) {
         if let Some(deadline) = &self.worker.poll_deadline {
             deadline.renew();
@@ -613,19 +608,10 @@ impl Fetcher {
         // The worker may be stalled, and would be stalled again at once with its old deadline.
         self.renew_poll_deadline();
 
-        // The consumer may have moved to another thread. A close always makes it come here.
-        let is_consumer = self.worker.member.is_consumer();
-        if is_consumer {
-            caller::note_receive(&self.worker);
-        }
-
-        // A publish that waits must find the leases of the consumer, even if that has just moved.
-        let must_note_thread = is_consumer && self.group.settings.window.lease.is_some();
-
         let assignment = self.group.membership.assignment(&self.worker);
         self.is_final = assignment.is_final;
         self.has_poll_deadline = assignment.has_poll_deadline;
-        self.notes_fetches = assignment.has_poll_deadline || must_note_thread;
+        self.has_close_finished = assignment.has_close_finished;
         self.may_collect = assignment.is_closing && self.worker.member.may_collect();
 
         self.update_readers(&assignment.partitions);
@@ -679,7 +665,7 @@ impl Fetcher {
         for reader in &mut self.partitions {
             reader.read_ahead = NonZeroU64::new(prefetch).filter(|_| self.reads_ahead);
             reader.limit_batches(max_batch, self.batch_limits.as_deref());
-            reader.needs_no_checks = !reader.has_bounds && !self.notes_fetches;
+            reader.needs_no_checks = !reader.has_bounds && !self.has_poll_deadline;
         }
     }
 }
@@ -690,8 +676,6 @@ impl Drop for Fetcher {
         self.partitions.clear();
 
         if self.keeps_receipts {
-            // The waker stays until the worker leaves, because it identifies the task that may
-            // still publish for the receipts.
             self.group.stop_member(&self.worker.member);
         } else {
             self.presence.leave();

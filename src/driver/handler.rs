@@ -68,26 +68,6 @@ pub(super) fn describe<'a, T>(
     }
 }
 
-/// Calls or polls the handler of a consumer. Also returns `true` if the stop of an enclosing
-/// handler has interrupted a publish meanwhile. Pass that to [`defers_failure`].
-// Inlined for the same reason as `AsyncCall::poll`.
-#[inline(always)]
-pub(super) fn watch_for_interruption<R>(member: &Member, handle: impl FnOnce() -> R) -> (R, bool) {
-    // A consumer runs the code of one call at a time, so no other call can set the flag.
-    member.call_interrupted.store(false, Relaxed);
-    let result = handle();
-
-    (result, member.call_interrupted.load(Relaxed))
-}
-
-/// Returns `true` if the record of a call that has failed is to be deferred.
-///
-/// The record has not caused an interruption. Unless the consumer is interrupted itself, it
-/// continues, so releasing the record could make it spin.
-pub(super) fn defers_failure(member: &Member, is_interrupted: bool) -> bool {
-    is_interrupted && !member.interrupted.load(Relaxed)
-}
-
 /// Decides what happens to the records for which a handler has failed.
 ///
 /// They are nacked, unless a publish of the handler has been interrupted because its member or the

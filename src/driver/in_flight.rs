@@ -8,8 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use portable_atomic::{AtomicBool, AtomicU64};
 
 use super::stopwatch::Stopwatch;
-use super::{attribution, caller};
 use crate::delivery::window::{DeliveryId, SettleErrorKind};
+#[cfg(feature = "async")]
+use crate::group::current::CallId;
 use crate::group::{Action, GroupState, Payloads};
 use crate::sync::unwind;
 use crate::types::Position;
@@ -62,6 +63,16 @@ impl InFlightBatch {
         self.offsets = offsets;
     }
 
+    /// Identifies a call of an async handler for this delivery.
+    #[cfg(feature = "async")]
+    #[inline]
+    pub(super) fn call_id(&self) -> CallId {
+        CallId {
+            partition: self.partition,
+            delivery: self.id,
+        }
+    }
+
     /// Records that nothing is left to settle.
     #[inline]
     pub(super) fn close(&self) {
@@ -88,11 +99,9 @@ impl InFlightBatch {
         let end = offsets.end;
         let is_nack = match &action {
             Action::Fail(failure) => failure.disposition() != Disposition::Reject,
-            Action::Defer => true,
             _ => false,
         };
 
-        attribution::note_use(group);
         let result = if self.stopwatch.is_running() {
             self.stopwatch.settle(group, offsets, action, payloads)
         } else {
@@ -179,10 +188,10 @@ impl InFlightBatch {
 
     #[cold]
     fn nack_unsettled(&self, group: &GroupState, payloads: Payloads<'_>) {
-        // A consumer that returns the error of a publish with `?` drops its records. If a close has
-        // caused that error, they should not use an attempt.
-        let action = if caller::was_refused(group.runtime()) {
-            group.action_after_refusal(self.position(self.offsets.start))
+        // A consumer that returns the error of a publish with `?` drops its records. A close may
+        // have caused that error, so the records then use no attempt, and the consumer ends.
+        let action = if group.runtime().closing.is_cancelled() {
+            Action::Fail(group.shutdown_failure())
         } else {
             let message = "the record was dropped without being settled";
             Action::Fail(Failure::internal("Unsettled", message))

@@ -12,11 +12,8 @@
 mod active_partitions;
 #[cfg(feature = "async")]
 mod async_call;
-pub(crate) mod attribution;
 pub(crate) mod batch;
-pub(crate) mod caller;
 pub(crate) mod consumer;
-pub(crate) mod current;
 mod fetch;
 pub(crate) mod handler;
 mod in_flight;

@@ -21,7 +21,6 @@ use super::in_flight::InFlightBatch;
 use super::no_records::NoRecords;
 use super::presence::Presence;
 use super::wakeups::Wakeups;
-use super::{attribution, caller};
 use crate::delivery::acquire::Acquired;
 use crate::delivery::cursor::{Cursor, MemberState};
 use crate::delivery::intake::Check;
@@ -29,7 +28,6 @@ use crate::delivery::progress::Progress;
 use crate::delivery::wake_on::WakeOn;
 use crate::delivery::window::{DeliveryId, Exhausted, Moment, ReadAhead};
 use crate::executor::Scheduler;
-use crate::group::deadlock::HeldRecord;
 use crate::group::{Action, AfterMiss, DiskAccess, GroupState, Payloads, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
@@ -202,17 +200,6 @@ impl PartitionReader {
 
         let committed = self.cursor.committed();
         self.log.ring().may_have_overwritten(committed)
-    }
-
-    /// Identifies the record at `offset` in the current batch.
-    #[inline]
-    pub(super) fn held_record(&self, offset: u64) -> HeldRecord {
-        let partition = self.partition;
-
-        HeldRecord {
-            position: Position { partition, offset },
-            id: self.delivery.id,
-        }
     }
 
     /// Returns `true` if `run` may keep records in a batch during the earlier calls: they use up no
@@ -409,12 +396,6 @@ impl PartitionReader {
     fn acquire_locked(&mut self, max: u64, log_start: LogStart) -> Result<(), NoRecords> {
         // If this partition is closed, the worker may still sleep for its other ones.
         self.wake_on = WakeOn::WINDOW;
-
-        // A consumer's publishes are recognized by their thread, and it may have moved to this one.
-        if self.worker.member.is_consumer() {
-            caller::note_receive(&self.worker);
-            attribution::note_use(&self.group);
-        }
 
         self.log.check_session();
 
@@ -674,11 +655,10 @@ impl PartitionReader {
     /// Builds the dead letter of a record whose last lease has expired.
     fn dead_letter_expired(&self, record: Exhausted) {
         let failure = Failure::lease_expired();
-        let receiver = Some(self.worker.member.id);
         let payloads = Payloads::Released(&self.worker);
 
         self.group
-            .dead_letter(self.partition, &[record], failure, payloads, receiver);
+            .dead_letter(self.partition, &[record], failure, payloads);
     }
 
     /// Fails a record whose filter or key function has panicked, or calls the filter again.

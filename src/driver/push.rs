@@ -6,12 +6,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::Waker;
 
 use super::batch::Batch;
-use super::current::{Current, Scope};
 use super::fetch::Fetcher;
 use super::handler::{action_for, call, span_for_record};
 use super::no_records::NoRecords;
 use super::record::Record;
 use crate::executor::{Alarm, Job, Scheduler, Step, Turn};
+use crate::group::current::{HandlerKind, HandlerScope, RunningHandler};
 use crate::group::{Action, GroupState, Member};
 use crate::sync::unwind;
 use crate::types::failure::Failure;
@@ -220,8 +220,8 @@ pub(crate) struct PushJob<T, H> {
     handler: Option<H>,
     fetcher: Fetcher,
     context: HandlerContext,
-    /// The worker, which [`Scope`] moves into a thread-local variable during each poll.
-    scope: Option<Arc<Current>>,
+    /// The handler, which [`HandlerScope`] moves into a thread-local variable during each poll.
+    scope: Option<Arc<RunningHandler>>,
     payload: PhantomData<fn(&T)>,
 }
 
@@ -235,7 +235,7 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
                 group: fetcher.group.clone(),
                 member: fetcher.member().clone(),
             },
-            scope: Some(Current::new(fetcher.group_worker())),
+            scope: Some(fetcher.running_handler(HandlerKind::Blocking)),
             fetcher,
             payload: PhantomData,
         }
@@ -250,7 +250,7 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
 
         // The scope includes the fetch, which can run a dead-letter hook. Like the handler, that
         // must not wait for its own member.
-        let _scope = Scope::enter(&mut self.scope);
+        let _scope = HandlerScope::enter(&mut self.scope);
 
         // A member that is stopping acquires nothing, and so calls no user code.
         let is_working = !self.context.member.is_stopping();
@@ -298,7 +298,7 @@ impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
 impl<T, H> Drop for PushJob<T, H> {
     fn drop(&mut self) {
         // Drop the handler before the member leaves, so that it is gone when `stop` returns.
-        let _scope = Scope::enter(&mut self.scope);
+        let _scope = HandlerScope::enter(&mut self.scope);
         unwind::drop_contained(self.handler.take());
     }
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use super::in_flight::InFlightBatch;
 use super::presence::Presence;
+#[cfg(feature = "async")]
+use crate::group::Worker;
+#[cfg(feature = "async")]
+use crate::group::current::CallId;
 use crate::group::{Action, GroupState, Payloads};
-#[cfg(feature = "async")]
-use crate::group::{Worker, deadlock::HeldRecord};
-#[cfg(feature = "async")]
-use crate::types::Position;
 use crate::types::error::SettleError;
 use crate::types::failure::Failure;
 
@@ -19,7 +19,7 @@ use crate::types::failure::Failure;
 ///
 /// The methods behave as those of [`Batch`](crate::Batch) do. An ack covers only the receipt's own
 /// records, so receipts can be settled in any order. **Dropping a receipt nacks the records that
-/// are not settled.** Dropping the consumer releases them, which fences the receipt, unless the
+/// are not settled**, or during a close releases them and closes the consumer. Dropping the consumer releases them, which fences the receipt, unless the
 /// consumer has been [closed](crate::RecvError::Closed).
 ///
 /// In partition order, a nack or a release fences every later receipt of the partition, and their
@@ -212,24 +212,12 @@ impl Receipt {
 
 #[cfg(feature = "async")]
 impl Receipt {
-    pub(super) fn presence(&self) -> &Presence {
-        &self.presence
-    }
-
     pub(super) fn worker(&self) -> &Arc<Worker> {
         &self.presence.worker
     }
 
-    pub(super) fn first_record(&self) -> HeldRecord {
-        let position = Position {
-            partition: self.partition(),
-            offset: self.offsets().start,
-        };
-
-        HeldRecord {
-            position,
-            id: self.delivery.id,
-        }
+    pub(super) fn call_id(&self) -> CallId {
+        self.delivery.call_id()
     }
 }
 

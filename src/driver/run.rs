@@ -25,11 +25,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use super::async_call::{AsyncCall, CallEnd, CallSlot};
 use super::batch::Batch;
 use super::consumer::Consumer;
-use super::current::{Current, Scope};
 use super::owned_record::OwnedRecord;
 use super::receipt::Receipt;
-use crate::group::deadlock;
-use crate::types::error::Error;
+use crate::group::current::{HandlerKind, HandlerScope};
+use crate::types::error::{Error, RecvError};
 use crate::types::failure::Failure;
 use crate::wait::CancellationToken;
 
@@ -121,20 +120,14 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         let has_priorities = !self.fetcher.group.topic.priority_weights.is_empty();
         self.fetcher.prefetch = has_priorities.then_some(1);
 
-        let mut scope = Some(Current::new(self.fetcher.group_worker()));
+        let mut scope = Some(self.fetcher.running_handler(HandlerKind::Async));
         let mut calls = Calls::new(concurrency, &self);
 
         // The reason why the consumer receives no more records, once there is one.
         let mut end = None;
 
         let end = poll_fn(|cx| {
-            // Each poll can be made by another handler, which then waits for these calls.
-            let mut nested = scope.as_deref().and_then(Current::nested_if_enclosed);
-            let _scope = match nested {
-                Some(_) => Scope::enter(&mut nested),
-                None => Scope::enter(&mut scope),
-            };
-            let _call = deadlock::CallScope::between_calls();
+            let _scope = HandlerScope::enter(&mut scope);
 
             // Otherwise the loop polls the direct call together with the overlapping ones.
             if calls.overlapping.is_empty() {
@@ -155,6 +148,9 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
 
                 match ready!(self.poll_records(cx.waker(), calls.prefetch, calls.busy())) {
                     Ok(batch) => calls.start(batch, &mut handler, cx),
+                    // After a close, a receive does not wait for the calls that hold up the next
+                    // record. The end of one of those wakes the task.
+                    Err(RecvError::Closed) if !calls.is_empty() => return Poll::Pending,
                     Err(error) => end = Some(error),
                 }
             }
@@ -187,7 +183,7 @@ struct Calls<Fut> {
 impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
     fn new<T: Send + Sync + 'static>(concurrency: usize, consumer: &Consumer<T>) -> Self {
         Self {
-            direct: CallSlot::new(AsyncCall::new(concurrency)),
+            direct: CallSlot::new(AsyncCall::new()),
             overlapping: FuturesUnordered::new(),
             concurrency,
             is_busy: vec![false; consumer.fetcher.group.partitions().len()],
@@ -256,7 +252,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
             let offset = record.offset();
             let call = &mut self.direct.call;
             let progress = match call.begin(reader, record, &self.topic, &mut *handler) {
-                Ok(()) => call.poll(reader.held_record(offset), &reader.presence, cx),
+                Ok(()) => call.poll(reader.delivery.call_id(), &reader.group, cx),
                 Err(end) => Poll::Ready(end),
             };
 
@@ -292,7 +288,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
         debug_assert_eq!(batch.len(), 1);
 
         let record = batch.iter().next().expect("a batch is never empty");
-        let mut slot = CallSlot::new(AsyncCall::new(self.concurrency));
+        let mut slot = CallSlot::new(AsyncCall::new());
         let reader = batch.partition_reader();
         let begun = slot.call.begin(reader, record, &self.topic, handler);
 

@@ -65,7 +65,7 @@ impl Stopwatch {
 
         // With the other actions, the member has not processed the records or has not finished.
         let is_ack = matches!(action, Action::Ack);
-        let is_processed = is_ack || matches!(action, Action::Fail(_) | Action::Defer);
+        let is_processed = is_ack || matches!(action, Action::Fail(_));
 
         let reading = is_processed.then(|| running.read(group, offsets.clone()));
         let result = group.settle(running.partition, running.id, offsets, action, payloads);

@@ -1,15 +1,13 @@
 //! A stream of owned records, each with its own receipt.
 
 use std::fmt;
-use std::future::poll_fn;
 use std::ops::Deref;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use futures_util::stream::{FusedStream, Stream, StreamExt};
+use futures_util::stream::{FusedStream, Stream};
 
-use super::caller;
 use super::consumer::Consumer;
 use super::handler;
 use super::owned_record::OwnedRecord;
@@ -31,6 +29,9 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// [`Deliveries::error`] tells whether it has ended normally. It yields to other tasks as
     /// [`recv_async`](Self::recv_async) does. If `T::clone` panics, the stream nacks
     /// that record and continues.
+    ///
+    /// Code that publishes for a delivery needs an [output](crate::Group::output) to keep its lease
+    /// while it waits, and to publish during a close.
     ///
     /// During a close, the stream ends without waiting for its last deliveries to be settled, so
     /// that an adapter such as `chunks` yields what it has collected. One that fails after that is
@@ -163,13 +164,11 @@ impl<T> Deliveries<T> {
     /// # let broker = Broker::new();
     /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
     /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
-    /// let mut deliveries = workers.consumer("worker")?.into_stream().until_settled();
-    /// jobs.publish_async(7).await?;
-    /// let job = deliveries.next().await.unwrap();
+    /// let deliveries = workers.consumer("worker")?.into_stream().until_settled();
+    /// tokio::spawn(deliveries.for_each_concurrent(8, async |job| job.ack().unwrap()));
     ///
-    /// broker.close_timeout_async(std::time::Duration::ZERO).await;
-    /// job.ack()?;
-    /// assert!(deliveries.next().await.is_none());
+    /// jobs.publish_async(7).await?;
+    /// assert!(broker.close_timeout_async(std::time::Duration::from_secs(60)).await.is_drained());
     /// # Ok(())
     /// # }
     /// ```
@@ -179,60 +178,6 @@ impl<T> Deliveries<T> {
         }
 
         self
-    }
-}
-
-impl<T: Clone + Send + Sync + 'static> Deliveries<T> {
-    /// Calls `process` for each delivery, with up to `limit` calls running at once. `None` and 0
-    /// mean no limit.
-    ///
-    /// This takes the place of the `StreamExt` method of the same name, and differs only in that a
-    /// publish knows which delivery its caller is processing. That delivery alone keeps its lease
-    /// while the publish waits for capacity, and the call can publish while the broker drains.
-    /// Behind another adapter, such as `take`, the calls need an [output](crate::Group::output).
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use ringlog::*;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Error> {
-    /// # let broker = Broker::new();
-    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
-    /// let workers = jobs.group("workers", GroupConfig::earliest().order(Order::Shared))?;
-    /// let deliveries = workers.consumer("worker")?.into_stream().until_settled();
-    /// tokio::spawn(deliveries.for_each_concurrent(8, |job| async move {
-    ///     println!("job {}", job.value());
-    ///     job.ack().unwrap();
-    /// }));
-    ///
-    /// jobs.publish_async(7).await?;
-    /// assert!(broker.close_timeout_async(std::time::Duration::from_secs(60)).await.is_drained());
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn for_each_concurrent<F, Fut>(
-        self,
-        limit: impl Into<Option<usize>>,
-        mut process: F,
-    ) -> impl Future<Output = ()>
-    where
-        F: FnMut(Delivery<T>) -> Fut,
-        Fut: Future<Output = ()>,
-    {
-        StreamExt::for_each_concurrent(self, limit, move |delivery| {
-            let worker = delivery.receipt.worker().clone();
-            let record = delivery.receipt.first_record();
-
-            // `process` can publish both before it returns its future and while that is polled.
-            let call = caller::while_processing(&worker, record, || process(delivery));
-
-            async move {
-                let mut call = pin!(call);
-                poll_fn(|cx| caller::while_processing(&worker, record, || call.as_mut().poll(cx)))
-                    .await;
-            }
-        })
     }
 }
 
@@ -275,7 +220,7 @@ impl<T> fmt::Debug for Deliveries<T> {
 /// A delivery dereferences to its [`OwnedRecord`]. Its methods behave as those of a [`Receipt`] do,
 /// and fail with [`SettleError::Fenced`] if the group has taken the record back. **Dropping a
 /// delivery nacks its record**, so a record whose processing always times out becomes a
-/// dead letter.
+/// dead letter. During a close, it releases the record and ends the stream instead.
 ///
 /// # Examples
 ///

@@ -40,11 +40,7 @@ pub(crate) fn complete<F: Future>(future: F) -> F::Output {
 pub(crate) struct Waits<'a> {
     pub(crate) runtime: &'a Arc<Runtime>,
     pub(crate) mode: Mode,
-    /// The timeout that the caller has given.
-    pub(crate) timeout: Duration,
     wait: Wait<'a>,
-    /// Whether a blocking wait checks its condition at intervals, even if nothing wakes it.
-    recheck: bool,
 }
 
 impl<'a> Waits<'a> {
@@ -52,9 +48,7 @@ impl<'a> Waits<'a> {
         Self {
             runtime,
             mode,
-            timeout,
             wait: runtime.wait(timeout),
-            recheck: false,
         }
     }
 
@@ -66,26 +60,9 @@ impl<'a> Waits<'a> {
         self.wait.deadline
     }
 
-    /// Returns waits that end after `time`, or `None` if that would not be before the deadline.
-    pub(crate) fn shortened_to(mut self, time: Duration) -> Option<Self> {
-        let deadline = self.runtime.wait(time).deadline;
-        if deadline >= self.wait.deadline {
-            return None;
-        }
-
-        self.wait.deadline = deadline;
-        Some(self)
-    }
-
     /// Extends the deadline if less than `time` is left.
     pub(crate) fn for_at_least(mut self, time: Duration) -> Self {
         self.wait.deadline = self.wait.deadline.max(self.runtime.wait(time).deadline);
-        self
-    }
-
-    /// Sets [`Sleep::recheck`] in each sleep of a blocking wait.
-    pub(crate) fn with_rechecks(mut self) -> Self {
-        self.recheck = true;
         self
     }
 
@@ -138,14 +115,9 @@ impl<'a> Waits<'a> {
 
     fn block(
         self,
-        mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
+        check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
     ) -> Result<(), Interrupted> {
-        self.wait.block_on(&mut Parker::default(), |waker| {
-            check(waker).map_err(|sleep| Sleep {
-                recheck: sleep.recheck || self.recheck,
-                ..sleep
-            })
-        })
+        self.wait.block_on(&mut Parker::default(), check)
     }
 
     /// Waits for `token` to be cancelled. Returns `false` if the deadline passes first.

@@ -32,8 +32,6 @@ pub(crate) struct Runtime {
     watchdog: Watchdog,
     /// Cancelled when the broker begins to close.
     pub(crate) closing: CancellationToken,
-    /// Cancelled when a consumer first asks for more during a close, while it holds records.
-    pub(crate) collecting: CancellationToken,
     /// Cancelled when the close has sealed all topics, before it closes the backends.
     pub(crate) sealed: CancellationToken,
     /// A token for each job that builds dead letters. Such a job can outlive its group.
@@ -58,7 +56,6 @@ impl Runtime {
             strategy,
             seed,
             closing: CancellationToken::new(),
-            collecting: CancellationToken::new(),
             sealed: CancellationToken::new(),
             dead_letter_jobs: Mutex::default(),
             suspects: SuspectQueue::default(),

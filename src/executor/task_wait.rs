@@ -32,12 +32,6 @@ impl TaskWait {
         }
     }
 
-    /// Replaces the tokens that end the wait.
-    pub(crate) fn set_tokens(&mut self, tokens: [Option<&CancellationToken>; 3]) {
-        self.tokens = tokens.map(|token| token.cloned());
-        self.registrations = Default::default();
-    }
-
     /// Continues the wait after the caller has checked its condition with `waker`.
     pub(crate) fn poll<R>(
         &mut self,

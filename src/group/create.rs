@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Weak};
 
-use super::awaited_topics::AwaitedTopics;
 use super::dead_letters::{DeadLetterQueue, RestoredDeadLetters};
+use super::full_topics::FullTopics;
 use super::idle_members::IdleMembersMap;
 use super::membership::Membership;
 use super::offset_store::OffsetSaver;
@@ -83,13 +83,11 @@ impl GroupState {
             list,
             this: this.clone(),
             paused: AtomicBool::new(false),
-            shares_results: AtomicBool::new(false),
             is_detached: Mutex::new(false),
             checkpoint_lock: Mutex::new(()),
             offset_saver: OffsetSaver::default(),
-            awaited_topics: AwaitedTopics::default(),
+            full_topics: FullTopics::default(),
             idle_members: IdleMembersMap::default(),
-            dropped_after_refusal: Mutex::default(),
         }))
     }
 }

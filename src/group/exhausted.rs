@@ -8,19 +8,19 @@
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::deadlock::{self, HeldRecord};
+use super::current::{HandlerScope, RunningHandler};
 use super::exhausted_queue::{Cause, ExhaustedQueue};
 use super::loading::{DiskAccess, READ_THREAD};
 use super::membership::Worker;
 use super::state::GroupState;
-use crate::delivery::window::{Exhausted, Window};
+use crate::delivery::window::Exhausted;
 use crate::executor::{Job, Step};
 use crate::ring::Reader;
 use crate::source::{Fetched, Redriven};
 use crate::trace;
-use crate::types::dead_letter::{Details, Undecodable};
+use crate::types::Position;
+use crate::types::dead_letter::{AnyDeadLetter, Details, Undecodable};
 use crate::types::failure::Failure;
-use crate::types::{MemberId, Position};
 use crate::wait::CancellationToken;
 
 /// Where the dead letters of a delivery get their payloads.
@@ -53,34 +53,14 @@ impl GroupState {
         !self.exhausted(partition).is_empty()
     }
 
-    /// Returns `true` if the job is building the dead letter of `building`, and `window` cannot
-    /// pass `oldest` until the job has continued with a later one.
-    pub(super) fn commit_waits_behind(
-        &self,
-        building: HeldRecord,
-        oldest: u64,
-        window: &Window,
-    ) -> bool {
-        let Position { partition, offset } = building.position;
-        let Some(id) = window.delivery_of(oldest) else {
-            return false;
-        };
-
-        self.exhausted(partition)
-            .is_behind((offset, building.id), (oldest, id))
-    }
-
     /// Builds and stores the dead letters of exhausted records, and commits those records. This
     /// must not unwind, because no other thread would finish them.
-    ///
-    /// `receiver` is the member that cannot receive until this returns, if there is one.
     pub(crate) fn dead_letter(
         &self,
         partition: u32,
         records: &[Exhausted],
         failure: Failure,
         payloads: Payloads<'_>,
-        receiver: Option<MemberId>,
     ) {
         let cause = self.cause_of(partition, failure);
 
@@ -88,14 +68,14 @@ impl GroupState {
             Payloads::Borrowed(reader) => {
                 for &record in records {
                     let reader = reader.part_with(record.offset);
-                    self.store_dead_letter(record, &cause, reader, receiver);
+                    self.store_dead_letter(record, &cause, reader);
                 }
             }
             Payloads::Released(worker) => {
                 let may_read_disk = !worker.polls.has_task();
 
                 for (index, &record) in records.iter().enumerate() {
-                    let built = self.fetch_and_store(record, &cause, may_read_disk, receiver);
+                    let built = self.fetch_and_store(record, &cause, may_read_disk);
                     if built == Built::NeedsDisk {
                         return self.store_in_background(&records[index..], cause);
                     }
@@ -115,7 +95,7 @@ impl GroupState {
         let cause = self.cause_of(partition, failure);
         let may_read_disk = true;
 
-        self.fetch_and_store(record, &cause, may_read_disk, None) == Built::Stored
+        self.fetch_and_store(record, &cause, may_read_disk) == Built::Stored
     }
 
     fn cause_of(&self, partition: u32, failure: Failure) -> Cause {
@@ -130,13 +110,7 @@ impl GroupState {
     }
 
     /// Fetches a record and stores its dead letter.
-    fn fetch_and_store(
-        &self,
-        record: Exhausted,
-        cause: &Cause,
-        may_read_disk: bool,
-        receiver: Option<MemberId>,
-    ) -> Built {
+    fn fetch_and_store(&self, record: Exhausted, cause: &Cause, may_read_disk: bool) -> Built {
         let log = self.log(cause.partition);
         let mut reader = Reader::new(log.ring().clone());
         let position = cause.position_of(record);
@@ -146,7 +120,7 @@ impl GroupState {
             // A remote partition has discarded its records, and is about to fence this one.
             Fetched::NotYet => Built::Fenced,
             // If the record is gone, its dead letter has no payload.
-            _ => self.store_dead_letter(record, cause, &reader, receiver),
+            _ => self.store_dead_letter(record, cause, &reader),
         };
 
         let must_reclaim = reader.release();
@@ -199,30 +173,14 @@ impl GroupState {
     }
 
     /// Builds and stores one dead letter, unless the record has been fenced meanwhile.
-    fn store_dead_letter(
-        &self,
-        record: Exhausted,
-        cause: &Cause,
-        reader: &Reader,
-        receiver: Option<MemberId>,
-    ) -> Built {
+    fn store_dead_letter(&self, record: Exhausted, cause: &Cause, reader: &Reader) -> Built {
         let position = cause.position_of(record);
-        let held = HeldRecord {
-            position,
-            id: record.id,
-        };
-
         let details = self.describe_failure(record, cause, reader);
         let cursor = self.cursor(position.partition);
         let copy = cursor.retry_copy(record.offset);
         let redriven = copy.as_ref().and_then(Redriven::of);
 
-        let config = &self.settings.dead_letters;
-        let build = || match redriven {
-            Some(redriven) => config.rebuild(&redriven.dead_letter, details),
-            None => config.build(reader, details),
-        };
-        let dead_letter = deadlock::while_building(self, held, receiver, build);
+        let dead_letter = self.build_dead_letter(redriven, reader, details);
 
         // The dead letter is stored in the critical section that commits the record, so a thread
         // that sees the commit also finds the dead letter. The checkpoint lock makes a durable
@@ -253,6 +211,23 @@ impl GroupState {
         let Cause { kind, error, .. } = cause;
         trace::dead_letter(origin, record.offset, record.attempts, kind, &**error);
         Built::Stored
+    }
+
+    /// Copies the payload and calls the group's hook, which counts as a handler.
+    fn build_dead_letter(
+        &self,
+        redriven: Option<&Redriven>,
+        reader: &Reader,
+        details: Details,
+    ) -> AnyDeadLetter {
+        let mut hook = self.this.upgrade().map(RunningHandler::hook);
+        let _scope = HandlerScope::enter(&mut hook);
+
+        let config = &self.settings.dead_letters;
+        match redriven {
+            Some(redriven) => config.rebuild(&redriven.dead_letter, details),
+            None => config.build(reader, details),
+        }
     }
 
     fn describe_failure(&self, record: Exhausted, cause: &Cause, reader: &Reader) -> Details {
@@ -294,8 +269,7 @@ impl StoreDeadLetters {
         loop {
             let (record, cause) = queue.first();
 
-            // No member waits for this job, so there is no receiver.
-            let built = group.fetch_and_store(record, &cause, may_read_disk, None);
+            let built = group.fetch_and_store(record, &cause, may_read_disk);
             debug_assert!(built != Built::NeedsDisk);
 
             if queue.finish_first() {

@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 use std::error::Error;
 
-use crate::delivery::window::{DeliveryId, Exhausted};
+use crate::delivery::window::Exhausted;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
@@ -64,13 +64,5 @@ impl ExhaustedQueue {
 
     pub(super) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
-    }
-
-    /// Returns `true` if the job is at the record `first`, and has the record `later` still to do.
-    pub(super) fn is_behind(&self, first: (u64, DeliveryId), later: (u64, DeliveryId)) -> bool {
-        let queue = self.0.lock();
-        let mut records = queue.iter().map(|(record, _)| (record.offset, record.id));
-
-        records.next() == Some(first) && records.any(|record| record == later)
     }
 }

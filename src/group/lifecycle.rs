@@ -3,7 +3,7 @@
 use std::mem;
 use std::sync::Arc;
 
-use super::membership::{Member, Worker};
+use super::membership::{ClosePhase, Member, Worker};
 use super::state::GroupState;
 use crate::delivery::cursor::Effects;
 
@@ -71,12 +71,12 @@ impl GroupState {
         }
 
         let has_unacked = |partition| self.partition_stats(partition).unacked > 0;
-        self.membership.has_drain_ended() && self.partitions().any(has_unacked)
+        self.membership.close_phase() >= ClosePhase::Sealing && self.partitions().any(has_unacked)
     }
 
     /// Returns `true` if the group has no member and no job for a partition, and is not about to be
     /// deleted.
-    pub(super) fn is_unattended(&self, partition: u32) -> bool {
+    pub(crate) fn is_unattended(&self, partition: u32) -> bool {
         let is_retained = !self.settings.ephemeral || self.is_kept();
 
         let is_attended =

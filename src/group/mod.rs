@@ -19,21 +19,22 @@
 //! - [`recovery`]: searching for a record that kills the process.
 //! - [`control`]: seeking, pausing and saving offsets.
 //! - [`retries`]: listing the waiting records, and ending the wait of one.
-//! - [`progress`] and [`deadlock`]: whether the group can still advance, for those who wait for it.
-//! - [`diagnosis`] and `inspection`: stats and explanations.
+//! - [`progress`]: whether the group can still advance, for those who wait for it.
+//! - [`diagnosis`], [`full_topics`] and `inspection`: stats and explanations.
+//!
+//! [`current`] says which group's handler a thread is running.
 
 mod arrivals;
-mod awaited_topics;
 mod backpressure;
-mod blocked_calls;
 mod control;
 mod create;
+pub(crate) mod current;
 pub(crate) mod dead_letters;
-pub(crate) mod deadlock;
 mod diagnosis;
 mod exhausted;
 mod exhausted_queue;
 mod filter;
+mod full_topics;
 mod history_guard;
 mod idle_members;
 #[cfg(feature = "admin")]
@@ -55,7 +56,7 @@ mod stored_settings;
 mod target;
 mod topic;
 
-pub(crate) use backpressure::{SuspendedLeases, WaitingDeliveries};
+pub(crate) use backpressure::BlockedCaller;
 pub(crate) use create::RestoredGroup;
 pub(crate) use dead_letters::{CopyPayload, CopyToRecord, DeadLetterConfig};
 pub(crate) use exhausted::Payloads;
@@ -64,12 +65,11 @@ pub(crate) use idle_members::IdleMembers;
 #[cfg(feature = "admin")]
 pub(crate) use inspection::InFlightRecord;
 pub(crate) use loading::DiskAccess;
-pub(crate) use membership::{Member, MemberKind, Worker};
-pub(crate) use progress::Collected;
+pub(crate) use membership::{ClosePhase, Member, MemberKind, Worker};
 pub(crate) use records::AfterMiss;
 pub(crate) use redrive::PreparedRedrive;
 pub(crate) use settings::{DescribeKey, HashKeys};
 pub(crate) use settling::Action;
-pub(crate) use state::{GroupList, GroupSettings, GroupState, GroupWorker};
+pub(crate) use state::{GroupList, GroupSettings, GroupState};
 pub(crate) use stored_settings::{SettingsOrigin, StoredSettings};
 pub(crate) use topic::TopicLogs;

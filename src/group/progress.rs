@@ -6,19 +6,10 @@ use std::task::Waker;
 
 use super::state::GroupState;
 use crate::delivery::progress::Progress;
-use crate::delivery::window::DeliveryId;
 use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::storage::StorageError;
 use crate::wait::Sleep;
-
-/// Consecutive records of one delivery that a consumer has collected.
-#[derive(PartialEq)]
-pub(crate) struct Collected {
-    partition: u32,
-    id: DeliveryId,
-    len: u64,
-}
 
 impl GroupState {
     /// Returns a condition for a wait. It holds when the group has committed everything below `end`
@@ -280,25 +271,7 @@ impl GroupState {
             }
         }
 
-        // The close now begins to watch for consumers that wait for their own acks.
-        let collecting = &self.runtime().collecting;
-        if has_records && !collecting.is_cancelled() {
-            collecting.cancel();
-        }
         has_records
-    }
-
-    /// Returns what a member has in flight, or `None` if it has not collected all of that.
-    pub(crate) fn collected_by(&self, member: MemberId) -> Option<Vec<Collected>> {
-        let mut records = Vec::new();
-
-        for partition in self.partitions() {
-            let cursor = self.cursor(partition);
-            for (id, len) in cursor.inspect(|progress| progress.window.collected_by(member))? {
-                records.push(Collected { partition, id, len });
-            }
-        }
-        Some(records)
     }
 
     /// Returns `true` if the group has delivered all that it can of a partition which is not

@@ -14,16 +14,11 @@ use crate::types::error::SettleError;
 use crate::types::failure::Failure;
 use crate::types::{MemberId, Position};
 
-/// The delay of a deferred record whose failure has none.
-pub(super) const DEFAULT_DELAY: Duration = Duration::from_millis(100);
-
 /// What a member does with records that it has received.
 pub(crate) enum Action {
     Ack,
     Fail(Failure),
     Release,
-    /// Retries after a pause, without using an attempt.
-    Defer,
     Extend(Duration),
 }
 
@@ -40,7 +35,6 @@ impl GroupState {
         let outcome = match action {
             Action::Ack => Outcome::Ack,
             Action::Release => Outcome::Release,
-            Action::Defer => Outcome::Defer(DEFAULT_DELAY),
             Action::Extend(by) => Outcome::Extend(by),
             Action::Fail(failure) => return self.fail(partition, id, offsets, failure, payloads),
         };
@@ -50,7 +44,7 @@ impl GroupState {
             progress.window.settle(id, offsets, outcome, moment)
         });
 
-        if matches!(outcome, Outcome::Release | Outcome::Defer(_)) {
+        if matches!(outcome, Outcome::Release) {
             self.after_return(partition);
         }
 
@@ -82,18 +76,17 @@ impl GroupState {
         let error = LastError::of(&failure);
 
         let moment = self.membership.moment(partition);
-        let (receiver, has_queue, result) = self.update(partition, |progress| {
-            // A member cannot receive while its reader is in use, which a hook's publish must know.
-            let receiver = match payloads {
-                Payloads::Borrowed(_) => progress.window.holder_of(id),
-                Payloads::Released(_) => None,
-            };
-
+        let (has_queue, result) = self.update(partition, |progress| {
             let result = progress.window.fail(id, offsets, outcome, moment, &error);
-            (receiver, progress.window.has_retry_queue(), result)
+            (progress.window.has_retry_queue(), result)
         });
 
         if let Some(member) = member_to_stop {
+            // Handlers may still publish to the topic. If an ephemeral group ended with this member,
+            // their records would be missing from the close's report.
+            if self.runtime().closing.is_cancelled() {
+                self.membership.outlive_members();
+            }
             self.stop_member(&member);
         }
 
@@ -106,7 +99,7 @@ impl GroupState {
         // The failure owns the user's error, whose destructor may panic.
         match &result {
             Ok(Settled { exhausted, .. }) if !exhausted.is_empty() => {
-                self.dead_letter(partition, exhausted, failure, payloads, receiver);
+                self.dead_letter(partition, exhausted, failure, payloads);
             }
             Ok(_) if matches!(outcome, Outcome::Nack(_)) => {
                 trace::retry(self.membership.origin(partition), first, &failure);
@@ -119,9 +112,8 @@ impl GroupState {
 
     /// Wakes the publishers whose wait can end because a record has been released or has failed.
     fn after_return(&self, partition: u32) {
-        // A record that has left the log can be skipped now that it is no longer in flight. And if
-        // only a blocked member can receive the record again, that may complete a deadlock.
-        if self.is_lossy() || !self.topic.blocked_calls.is_empty() {
+        // A record that has left the log can be skipped now that it is no longer in flight.
+        if self.is_lossy() {
             self.log(partition).wake_commit_waiters();
         }
     }

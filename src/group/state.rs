@@ -1,13 +1,12 @@
 //! The state that all handles and members of a group share.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use super::awaited_topics::AwaitedTopics;
 use super::dead_letters::DeadLetterQueue;
+use super::full_topics::FullTopics;
 use super::idle_members::{IdleMembers, IdleMembersMap};
-use super::membership::{Membership, Worker};
+use super::membership::Membership;
 use super::offset_store::OffsetSaver;
 use super::partition::GroupPartition;
 use super::settings::Settings;
@@ -19,10 +18,7 @@ use crate::log::Log;
 use crate::source::{Source, Upstream};
 use crate::sync::Mutex;
 use crate::sync::atomic::AtomicBool;
-use crate::sync::atomic::Ordering::Relaxed;
-use crate::types::Position;
 use crate::types::error::Error;
-use crate::types::refusal::Backpressure;
 use crate::wait::CancellationToken;
 
 pub(crate) type GroupSettings = Settings<GroupState>;
@@ -35,23 +31,6 @@ pub(crate) trait GroupList: Send + Sync {
     /// Learns that a deleted group's state is no longer stored. From now on, a new group with its
     /// name resumes from whatever a later group has stored.
     fn end_erasing(&self, group: &Arc<GroupState>);
-
-    /// Returns the groups of any topic that has applied backpressure, if that topic is local.
-    fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<GroupState>>;
-
-    /// Returns `true` if `topic` has refused a record during a close, and will have no room for it
-    /// until a member joins. It can be any topic, not only the one that has these groups.
-    fn needs_new_member(&self, topic: &Backpressure) -> bool;
-
-    /// Returns the groups that run after `group`, directly or not.
-    fn downstream_of(&self, group: &GroupState) -> Vec<Arc<GroupState>>;
-}
-
-/// A worker and its group. The worker itself does not refer to the group, which contains it.
-#[derive(Clone)]
-pub(crate) struct GroupWorker {
-    pub(crate) group: Weak<GroupState>,
-    pub(crate) worker: Arc<Worker>,
 }
 
 pub(crate) struct GroupState {
@@ -68,9 +47,6 @@ pub(crate) struct GroupState {
     pub(super) list: Weak<dyn GroupList>,
     pub(super) this: Weak<Self>,
     pub(super) paused: AtomicBool,
-    /// It is set before a settle locks the window, and read after a commit has locked it, so it
-    /// needs no ordering of its own.
-    pub(super) shares_results: AtomicBool,
     /// Whether a deletion has fenced the windows and removed the gating sequences. It is locked
     /// before a window.
     pub(super) is_detached: Mutex<bool>,
@@ -78,10 +54,8 @@ pub(crate) struct GroupState {
     /// then the dead letters. It is locked before a window.
     pub(crate) checkpoint_lock: Mutex<()>,
     pub(super) offset_saver: OffsetSaver,
-    pub(super) awaited_topics: AwaitedTopics,
+    pub(crate) full_topics: FullTopics,
     pub(super) idle_members: IdleMembersMap,
-    /// The first record of each delivery that was dropped after a close had refused a publish.
-    pub(super) dropped_after_refusal: Mutex<BTreeSet<Position>>,
 }
 
 impl GroupState {
@@ -89,27 +63,9 @@ impl GroupState {
         &self.membership.runtime
     }
 
-    /// Returns the groups that run after this one, directly or not.
-    pub(super) fn stages(&self) -> Vec<Arc<Self>> {
-        match self.list.upgrade() {
-            Some(list) => list.downstream_of(self),
-            None => Vec::new(),
-        }
-    }
-
     #[inline]
     pub(crate) fn is_remote(&self) -> bool {
         self.log(0).is_remote()
-    }
-
-    /// Returns `true` if the handler of another remote group has ever received or settled records of
-    /// this one, so that the other group's outputs may be their results.
-    pub(crate) fn shares_results(&self) -> bool {
-        self.shares_results.load(Relaxed)
-    }
-
-    pub(crate) fn share_results(&self) {
-        self.shares_results.store(true, Relaxed);
     }
 
     pub(crate) fn partitions(&self) -> Range<u32> {

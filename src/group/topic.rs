@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::blocked_calls::BlockedCalls;
 use crate::log::Log;
 use crate::trace::Tracer;
 use crate::types::Position;
@@ -17,7 +16,6 @@ pub(crate) struct TopicLogs {
     pub(crate) priority_weights: Box<[u32]>,
     /// The age above which no record is delivered, even if its log has not removed it yet.
     pub(crate) max_age: Option<Duration>,
-    pub(crate) blocked_calls: BlockedCalls,
     pub(crate) tracer: Tracer,
 }
 

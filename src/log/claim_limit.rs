@@ -94,6 +94,17 @@ impl Log {
         self.limit_of(sequence) <= end
     }
 
+    /// Returns `true` if the log is stored and no group limits its claims. A publisher that finds
+    /// it full then waits only for the storage.
+    pub(crate) fn waits_only_for_storage(&self) -> bool {
+        let mut has_full_group = false;
+        self.gating.for_each(|sequence| {
+            has_full_group |= sequence.group.is_some() && self.is_limited_by(sequence);
+        });
+
+        self.external().is_some() && !has_full_group
+    }
+
     /// Returns `false` if `sequence`, which is a group's committed offset, is certainly not the
     /// first one that must advance for the log to have capacity.
     pub(crate) fn may_wait_for(&self, sequence: &GatingSequence) -> bool {

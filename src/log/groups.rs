@@ -165,7 +165,7 @@ mod tests {
         log.add_sequence(&group);
         log.refresh_limit();
 
-        let offset = log.ring().push::<u64>(&mut Some(7_u64), 1, None, None);
+        let offset = log.ring().push::<u64>(&mut Some(7_u64), 1, None);
         assert_eq!(offset, Some(0));
         log.counters.removing_end.store(1, Relaxed);
         (log, group)

@@ -40,13 +40,9 @@ type BoxError = Box<dyn Error + Send + Sync>;
 /// processing a duplicate of the record. The second also applies to a confirmation or a flush that
 /// the broker's close has ended.
 ///
-/// During a close, the second row replaces the first if the topic will stay full until a member
-/// joins one of its groups.
-///
 /// The error is also recognized as the [`source`](Error::source) of another, but not after a
-/// conversion to a string. Backpressure does use an attempt if the full topic is itself waiting for
-/// the record's group, directly or through other groups, because only a dead letter can then free
-/// capacity. The same applies to `WouldDeadlock`.
+/// conversion to a string. [`WouldDeadlock`](crate::PublishErrorKind::WouldDeadlock) does use an
+/// attempt, because only a dead letter may be able to free capacity.
 ///
 /// # Examples
 ///

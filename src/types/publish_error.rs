@@ -109,24 +109,17 @@ pub enum PublishErrorKind {
         /// The topic's byte limit.
         max_bytes: u64,
     },
-    /// The partition stays full until the calling handler or dead-letter hook returns. Either the
-    /// caller's own group fills it, or a group whose handler is waiting for the caller's group in
-    /// turn. One publish in such a cycle fails, and the others continue to wait. None fails if a
-    /// [`max_age`](crate::TopicConfig::max_age) of at most 30 seconds will free the capacity.
+    /// A handler has published to a full partition of its own topic. Such a publish never waits,
+    /// because the partition may stay full until the handler returns. It also fails if another
+    /// group has filled the partition. It does wait for the storage of a durable or remote topic.
     ///
-    /// To break the cycle, give one of its groups an [overflow policy](crate::Overflow) that drops
-    /// records.
+    /// A *handler* is a push handler, the closure of `Consumer::run` or
+    /// [`Batch::process`](crate::Batch::process), or a dead-letter hook. If they are nested, only
+    /// the innermost one counts. An async publish belongs to the handler that first polls it.
     ///
-    /// A consumer gets this error in [`Batch::process`](crate::Batch::process) and `Consumer::run`.
-    /// Elsewhere, another thread could settle its batch or receipt, so a publish waits for the
-    /// topic's [time limit](crate::TopicConfig::block). An [output](crate::Group::output) rules out
-    /// a cycle for every kind of member.
-    ///
-    /// An async publish belongs to the innermost handler in whose call it is polled, so a handler
-    /// also gets this error if it blocks on the future. With the `tokio` feature, a publish in
-    /// another tokio task does not get it, and waits for the time limit even if the handler awaits
-    /// that task. The tasks of other executors cannot be told from the handler's own futures, so
-    /// they get the error if the handler's thread polls them.
+    /// Any other cycle of full topics stalls, as one of bounded channels does. Declare it with
+    /// [`Group::output`](crate::Group::output) to have it refused, and give one of its groups an
+    /// [overflow policy](crate::Overflow) that drops records to break it.
     #[non_exhaustive]
     WouldDeadlock {
         /// The topic's name.
@@ -237,10 +230,7 @@ impl fmt::Display for PublishErrorKind {
                 ..
             } => {
                 write!(f, "publish would deadlock: {topic}/{partition} is full, ")?;
-                write!(
-                    f,
-                    "and stays full until the calling handler of group `{group}` returns"
-                )
+                write!(f, "and a handler of its group `{group}` cannot wait for it")
             }
             Self::DelayQueueFull {
                 topic,
@@ -265,8 +255,12 @@ impl fmt::Display for PublishErrorKind {
             Self::OutOfMemory => {
                 f.write_str("publish failed: there is not enough memory to store the record")
             }
+            Self::Closed { source } if source.is_deletion() => {
+                f.write_str("publish failed: the topic is deleted")
+            }
             Self::Closed { .. } => f.write_str(
-                "publish failed: the broker is closed or dropped, or the topic is deleted",
+                "publish failed: the broker is closed or dropped, or the member is stopping \
+                 (a pull consumer needs `Group::output` to publish during a close)",
             ),
             Self::Cancelled { .. } => f.write_str("publish was cancelled: the partition is full"),
             Self::PartitionNotFound { partition } => {

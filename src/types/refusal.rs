@@ -54,70 +54,29 @@ impl Refusal {
     unreachable_pub,
     reason = "it is the type of a hidden field of `PublishErrorKind`"
 )]
-pub struct Backpressure(Origin);
-
-/// The state of a local topic. Its type belongs to a higher layer.
-type WeakTopic = Weak<dyn Any + Send + Sync>;
-
-#[derive(Clone, Debug)]
-enum Origin {
-    Topic(WeakTopic),
-    /// Only a close needs the details. They are on the heap to keep every publish error small.
-    Detailed(Arc<(WeakTopic, Shortage)>),
-}
-
-/// The part of a topic that had no room for a record.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Shortage {
-    Log {
-        partition: u32,
-        /// The record's weight, if the topic has a byte limit.
-        weight: Option<u64>,
-    },
-    DelayQueue,
+pub struct Backpressure {
+    /// The state of the topic, for the diagnosis of a stall. Its type belongs to a higher layer.
+    topic: Weak<dyn Any + Send + Sync>,
 }
 
 impl Backpressure {
     /// Backpressure that no local group is known to cause.
-    pub(crate) const UNKNOWN_TOPIC: Self = Self(Origin::Topic(Weak::<()>::new()));
+    pub(crate) const UNKNOWN_TOPIC: Self = Self {
+        topic: Weak::<()>::new(),
+    };
 
     pub(crate) fn new<S: Any + Send + Sync>(topic: &Arc<S>) -> Self {
         let topic: Weak<S> = Arc::downgrade(topic);
-        Self(Origin::Topic(topic))
+        Self { topic }
     }
 
-    /// Unlike [`new`](Self::new), this allocates.
-    pub(crate) fn with_shortage<S: Any + Send + Sync>(topic: &Arc<S>, shortage: Shortage) -> Self {
-        let topic: Weak<S> = Arc::downgrade(topic);
-        Self(Origin::Detailed(Arc::new((topic, shortage))))
-    }
-
-    /// Returns what had no room, if the topic's broker was closing at the time.
-    pub(crate) fn shortage(&self) -> Option<Shortage> {
-        match &self.0 {
-            Origin::Topic(_) => None,
-            Origin::Detailed(details) => Some(details.1),
-        }
-    }
-
-    fn weak_topic(&self) -> &WeakTopic {
-        match &self.0 {
-            Origin::Topic(topic) => topic,
-            Origin::Detailed(details) => &details.0,
-        }
-    }
-
+    #[cfg(feature = "admin")]
     pub(crate) fn topic<S: Any + Send + Sync>(&self) -> Option<Arc<S>> {
-        self.weak_topic().upgrade()?.downcast().ok()
-    }
-
-    /// Returns `true` if the topic is local, known, and still exists.
-    pub(crate) fn has_topic(&self) -> bool {
-        self.weak_topic().strong_count() > 0
+        self.topic.upgrade()?.downcast().ok()
     }
 
     pub(crate) fn is_same_topic(&self, other: &Self) -> bool {
-        self.weak_topic().ptr_eq(other.weak_topic())
+        self.topic.ptr_eq(&other.topic)
     }
 }
 
@@ -159,6 +118,10 @@ impl Closed {
         Self {
             runtime: Some(runtime),
         }
+    }
+
+    pub(crate) fn is_deletion(&self) -> bool {
+        self.runtime.is_none()
     }
 
     /// Returns `true` if the cause is a shutdown in the broker that has `runtime`.

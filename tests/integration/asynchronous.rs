@@ -645,7 +645,11 @@ mod stream {
                 })
                 .await;
             });
-            let ((), report) = finish(future::join(process, broker.close_async())).await;
+            let close = async {
+                broker.drain_async(secs(60)).await.unwrap();
+                broker.close_async().await
+            };
+            let ((), report) = finish(future::join(process, close)).await;
             assert_eq!(dead_letters(&group), [(2, 3, "Unsettled")]);
             assert_eq!(report.groups[0].counters.acked, 2);
         }

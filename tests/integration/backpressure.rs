@@ -9,7 +9,7 @@ use std::{io, thread};
 use futures::executor::LocalPool;
 use futures::task::LocalSpawnExt;
 use futures::{FutureExt, StreamExt};
-use ringlog::PublishErrorKind::{Closed, Full};
+use ringlog::PublishErrorKind::Full;
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, handbook};
 use ringlog::executor::Pool;
 use ringlog::stats::BrokerState;
@@ -223,60 +223,6 @@ fn batch_that_exceeds_the_capacity_of_its_target_is_forwarded() -> TestResult {
 }
 
 #[test]
-fn cycle_of_full_topics_ends_with_a_dead_letter() -> TestResult {
-    for length in 1..=3 {
-        let simulator = Simulator::new(0);
-        let mut topics = Vec::new();
-        for index in 0..length {
-            topics.push(full_topic(simulator.broker(), &index.to_string())?);
-        }
-
-        let mut groups = Vec::new();
-        for (index, topic) in topics.iter().enumerate() {
-            let next = topics[(index + 1) % length].clone();
-            let group = topic.group("forward", strict())?;
-            group.subscribe("m", move |record| match *record {
-                FILLER => Ok(next.try_publish(0).map(drop)?),
-                _ => Ok(()),
-            })?;
-            groups.push(group);
-        }
-
-        simulator.broker().drain(secs(5))?;
-        assert_eq!(
-            groups
-                .iter()
-                .map(|group| group.dead_letters(None, usize::MAX).unwrap().len())
-                .sum::<usize>(),
-            1
-        );
-    }
-    Ok(())
-}
-
-#[test]
-fn own_topic_that_another_group_has_filled_uses_no_attempt() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::new().capacity(2))?;
-    let mut slow = topic.consumer(GroupConfig::earliest())?;
-    topic.publish_batch(&mut vec![0, 1])?;
-    let group = topic.group("forward", strict())?;
-    let output = topic.clone();
-    group.subscribe("m", move |record| match *record {
-        1 => Ok(output.try_publish(2).map(drop)?),
-        _ => Ok(()),
-    })?;
-
-    simulator.advance(secs(1));
-    consume(&mut slow);
-    simulator.advance(secs(1));
-    assert_no_attempt_used(&group, 3);
-    Ok(())
-}
-
-#[test]
 fn pool_at_its_thread_limit_uses_no_attempt() -> TestResult {
     const STAGES: usize = 30;
     let clock = ManualClock::new();
@@ -404,12 +350,19 @@ mod leases {
         let config = GroupConfig::earliest().lease(secs(1));
         let group = source(simulator.broker(), config, 1)?;
         let mut consumer = group.consumer("m")?;
-        let _batch = consumer.recv(1)?;
+        let batch = consumer.recv(1)?;
 
-        target.publish(0)?;
-        simulator.advance(millis(999));
-        assert_eq!(group.stats().counters.retried, 0);
-        simulator.advance(millis(1));
+        let result = batch.process(|_| {
+            // Half of the lease has passed when the wait begins.
+            simulator.advance(millis(500));
+            target.publish(0)?;
+            simulator.advance(millis(999));
+            assert_eq!(group.stats().counters.retried, 0);
+            simulator.advance(millis(1));
+            Ok(())
+        });
+
+        assert_eq!(result, Err(ringlog::SettleError::Fenced));
         assert_eq!(group.stats().counters.retried, 1);
         Ok(())
     }
@@ -440,23 +393,6 @@ mod leases {
     }
 
     #[test]
-    fn lease_of_a_task_outlasts_a_pending_publish() -> TestResult {
-        let simulator = Simulator::new(0);
-        let (target, _) = slow_topic(simulator.broker())?;
-        let group = source(simulator.broker(), strict().lease(secs(1)), 3)?;
-        let mut deliveries = group.consumer("m")?.into_stream();
-
-        simulate(&simulator, async move {
-            while let Some(delivery) = deliveries.next().await {
-                target.publish_async(**delivery).await.unwrap();
-                delivery.ack().unwrap();
-            }
-        });
-        assert_no_attempt_used(&group, 3);
-        Ok(())
-    }
-
-    #[test]
     fn leases_of_a_concurrent_stream_outlast_a_pending_output() -> TestResult {
         let simulator = Simulator::new(0);
         let (target, _) = slow_topic(simulator.broker())?;
@@ -484,54 +420,6 @@ mod leases {
     }
 
     #[test]
-    fn for_each_concurrent_keeps_only_the_leases_of_calls_that_wait_to_publish() -> TestResult {
-        for uses_output in [false, true] {
-            let simulator = Simulator::new(0);
-            let (target, _) = slow_topic(simulator.broker())?;
-            let config = strict().order(Order::Shared).lease(secs(1));
-            let group = source(simulator.broker(), config, 2)?;
-            let output = group.output(&target)?;
-            let deliveries = group.consumer("m")?.into_stream();
-            let start = simulator.now();
-
-            simulate(&simulator, async move {
-                let forward = async |delivery: ringlog::Delivery<u64>| {
-                    match **delivery {
-                        0 => pending().await,
-                        value if uses_output => output.publish_async(value).await.unwrap(),
-                        value => target.publish_async(value).await.unwrap(),
-                    };
-                    delivery.ack().unwrap();
-                };
-                deliveries.for_each_concurrent(3, forward).await;
-            });
-
-            assert_eq!(group.stats().counters.acked, 1);
-            let dead_letters = group.dead_letters(None, usize::MAX).unwrap();
-            assert_eq!(dead_letters.len(), 1);
-            assert_eq!(dead_letters[0].failed_at(), start.saturating_add(secs(1)));
-        }
-        Ok(())
-    }
-
-    #[test]
-    fn lease_of_a_consumer_that_has_changed_threads_outlasts_a_blocked_publish() -> TestResult {
-        let simulator = Simulator::new(0);
-        let (target, _) = slow_topic(simulator.broker())?;
-        let group = source(simulator.broker(), strict().lease(secs(1)), 3)?;
-        let mut consumer = group.consumer("m")?;
-        thread::scope(|scope| {
-            scope.spawn(|| (0..2).for_each(|_| consumer.try_recv(1).unwrap().ack().unwrap()));
-        });
-
-        let batch = consumer.try_recv(1)?;
-        target.publish(0)?;
-        batch.ack()?;
-        assert_no_attempt_used(&group, 3);
-        Ok(())
-    }
-
-    #[test]
     fn extension_of_a_lease_outlasts_a_blocked_publish() -> TestResult {
         let simulator = Simulator::new(0);
         let (target, _) = slow_topic(simulator.broker())?;
@@ -540,7 +428,7 @@ mod leases {
         let batch = consumer.recv(1)?;
         batch.extend(secs(10))?;
 
-        target.publish(0)?;
+        group.output(&target)?.publish(0)?;
         simulator.advance(secs(9));
         batch.ack()?;
         assert_no_attempt_used(&group, 1);
@@ -633,7 +521,7 @@ mod leases {
         let is_stalled = || group.stats().members.iter().any(|member| member.stalled);
 
         let batch = consumer.recv(1)?;
-        target.publish(0)?;
+        group.output(&target)?.publish(0)?;
         batch.ack()?;
         simulator.advance(millis(999));
         assert!(!is_stalled());
@@ -674,13 +562,9 @@ mod leases {
 }
 
 mod shutdown {
-    use std::collections::HashSet;
-    use std::sync::Mutex;
-    use std::thread::ThreadId;
     use std::time::Duration;
 
     use ringlog::Overflow;
-    use ringlog::time::{Clock, Timestamp};
 
     use super::*;
     use crate::fixtures::HandleOwner;
@@ -762,131 +646,6 @@ mod shutdown {
         Ok(())
     }
 
-    /// Creates a topic that is full until a member joins, for each limit that can have that effect.
-    fn unattended_topics(broker: &Broker) -> Result<Vec<Topic<u64>>, Error> {
-        let queue = || strict().overflow(Overflow::Block(1));
-        let limits = [
-            (TopicConfig::new().capacity(1), strict()),
-            (TopicConfig::new().max_bytes(3, |_| 2), strict()),
-            (TopicConfig::new(), queue()),
-            (TopicConfig::new(), queue().filter(|_| true)),
-        ];
-
-        let mut topics = vec![full_topic(broker, "backlog")?];
-        for (index, (topic_config, sink_config)) in limits.into_iter().enumerate() {
-            let name = format!("target-{index}");
-            let topic = broker.create_topic(&name, topic_config.delay_capacity(1))?;
-            topic.group("sink", sink_config)?;
-            topic.publish(FILLER)?;
-            topics.push(topic);
-        }
-        Ok(topics)
-    }
-
-    #[test]
-    fn close_does_not_wait_for_a_record_deferred_behind_a_group_without_members() -> TestResult {
-        type Forward = fn(&Topic<u64>) -> Result<(), Failure>;
-        let ways: [Forward; 3] = [
-            |target| Ok(target.try_publish(0).map(drop)?),
-            |target| Ok(target.publish_after(0, Duration::ZERO)?),
-            |target| {
-                let token = CancellationToken::new();
-                token.cancel();
-                Ok(target
-                    .clone()
-                    .with_cancellation(token)
-                    .publish(0)
-                    .map(drop)?)
-            },
-        ];
-
-        for (way, forward) in ways.into_iter().enumerate() {
-            for is_deferred_before in [false, true] {
-                let simulator = Simulator::new(0);
-                let broker = simulator.broker();
-                let targets = unattended_topics(broker)?;
-                for target in &targets {
-                    target.publish_after(FILLER, Duration::ZERO)?;
-                }
-                simulator.advance(Duration::ZERO);
-
-                let topic = broker.create_topic("source", TopicConfig::<u64>::new())?;
-                topic.publish_batch(&mut vec![0, 1])?;
-                let mut groups = Vec::new();
-                for (index, target) in targets.into_iter().enumerate() {
-                    let group = topic.group(&format!("forward-{index}"), strict())?;
-                    group.subscribe("m", move |_| forward(&target))?;
-                    groups.push(group);
-                }
-
-                // A record that is already deferred is decided at its next delivery.
-                let mut end = simulator.now();
-                if is_deferred_before {
-                    simulator.advance(Duration::ZERO);
-                    end = end.saturating_add(millis(100));
-                }
-                let report = broker.close_timeout(secs(1));
-
-                assert_eq!(simulator.now(), end, "way {way}");
-
-                // One filler in each of the four sinks, and both records in each forwarding group.
-                assert_eq!(report.unacked(), 4 + 2 * 5, "{report}");
-                for group in &groups {
-                    assert_no_attempt_used(group, 0);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    #[test]
-    fn async_close_releases_a_record_deferred_behind_a_group_without_members() {
-        each_driver_and_order(|f| {
-            let broker = f.simulator.broker();
-            let target = full_topic(broker, "target")?;
-            let topic = f.topic(TopicConfig::new());
-            let group = f.group(&topic, "forward", strict())?;
-            let _member = f.join_with(&group, "m", move |r| {
-                Ok(target.try_publish(*r).map(drop)?)
-            });
-            f.publish(&topic, 0..3);
-
-            let mut close = pin!(broker.close_timeout_async(Duration::MAX));
-            let mut report = None;
-            for _ in 0..5 {
-                report = report.or_else(|| close.as_mut().now_or_never());
-                f.run();
-            }
-
-            assert_eq!(report.expect("the close has ended").unacked(), 3);
-            assert_no_attempt_used(&group, 0);
-            Ok(())
-        });
-    }
-
-    #[test]
-    fn close_waits_for_a_deferred_record_that_a_group_without_members_has_room_for() -> TestResult {
-        let simulator = Simulator::new(0);
-        let broker = simulator.broker();
-        let target = broker.create_topic("target", TopicConfig::new().max_bytes(3, |&n| n))?;
-        let retry = RetryPolicy::fixed(2, secs(1));
-        let slow = target.group("slow", GroupConfig::earliest().retry(retry))?;
-        slow.subscribe("m", |record| match record.attempt() {
-            1 => Err("busy".into()),
-            _ => Ok(()),
-        })?;
-        target.publish(2)?;
-        target.group("unattended", GroupConfig::latest())?;
-        target.publish(1)?;
-
-        let group = source(broker, strict(), 1)?;
-        group.subscribe("m", move |_| Ok(target.try_publish(2).map(drop)?))?;
-        broker.close_timeout(secs(100));
-
-        assert_no_attempt_used(&group, 1);
-        Ok(())
-    }
-
     #[test]
     fn close_reports_the_records_of_a_cycle_through_a_collecting_consumer() -> TestResult {
         let broker = Broker::new();
@@ -911,81 +670,6 @@ mod shutdown {
         stage.for_each_unacked(|record| left.push(*record))?;
         assert_eq!((is_drained, left), (false, vec![7]));
         assert_no_attempt_used(&stage, 0);
-        Ok(())
-    }
-
-    #[test]
-    fn pull_consumer_forwards_its_records_during_a_close() -> TestResult {
-        let broker = Broker::new();
-        let (target, recorder) = recorded_topic(&broker)?;
-        let group = source(&broker, strict(), 100)?;
-        let mut consumer = group.consumer("m")?;
-        consumer.recv(1)?.release()?;
-
-        let is_drained = close_during(&broker, || {
-            // The thread may publish only while it has records.
-            assert!(matches!(
-                target.publish(0),
-                Err(PublishError {
-                    kind: Closed { .. },
-                    ..
-                })
-            ));
-            while let Ok(batch) = consumer.recv(7) {
-                if batch.iter().all(|record| target.publish(*record).is_ok()) {
-                    batch.ack().unwrap();
-                }
-            }
-        });
-        assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
-        assert!(is_drained);
-        Ok(())
-    }
-
-    #[test]
-    fn task_forwards_its_records_during_a_close() -> TestResult {
-        let broker = Broker::new();
-        let (target, recorder) = recorded_topic(&broker)?;
-        let mut consumer = source(&broker, strict(), 100)?.consumer("m")?;
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .build()
-            .unwrap();
-
-        let task = runtime.spawn(async move {
-            while let Ok(batch) = consumer.recv_async(1).await {
-                // Another task of this thread may not publish.
-                let other = target.clone();
-                let refused = tokio::spawn(async move { other.publish_async(FILLER).await });
-                assert!(refused.await.unwrap().is_err());
-
-                if target.publish_async(batch.offsets().start).await.is_ok() {
-                    batch.ack().unwrap();
-                }
-            }
-        });
-        let is_drained = close_during(&broker, || runtime.block_on(task).unwrap());
-        assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
-        assert!(is_drained);
-        Ok(())
-    }
-
-    #[test]
-    fn for_each_concurrent_forwards_its_records_during_a_close() -> TestResult {
-        let broker = Broker::new();
-        let (target, recorder) = recorded_topic(&broker)?;
-        let deliveries = source(&broker, strict(), 15)?.consumer("m")?.into_stream();
-
-        let forward = deliveries.for_each_concurrent(4, async |delivery| {
-            crate::tasks::yield_now().await;
-            let result = target.publish_async(**delivery).await;
-            let _ = delivery.settle(result.map(drop).map_err(Failure::from));
-        });
-        let is_drained = close_during(&broker, || futures::executor::block_on(forward));
-
-        let mut payloads = recorder.payloads();
-        payloads.sort_unstable();
-        assert_eq!(payloads, Vec::from_iter(0..15));
-        assert!(is_drained);
         Ok(())
     }
 
@@ -1026,7 +710,7 @@ mod shutdown {
 
     #[test]
     fn closed_from_an_unavailable_topic_does_not_stop_a_consumer_during_a_close() -> TestResult {
-        for (index, drops_batch) in [(0, false), (0, true), (1, false), (1, true)] {
+        for index in 0..2 {
             let broker = Broker::new();
             let target = unavailable_topics(&broker)?[index].clone();
             let group = source(&broker, strict(), 3)?;
@@ -1035,9 +719,7 @@ mod shutdown {
             let is_drained = close_during(&broker, || {
                 while let Ok(batch) = consumer.recv(1) {
                     let error = target.publish(0).unwrap_err();
-                    if !drops_batch {
-                        batch.nack(error).unwrap();
-                    }
+                    batch.nack(error).unwrap();
                 }
             });
             assert!(is_drained);
@@ -1047,50 +729,17 @@ mod shutdown {
     }
 
     #[test]
-    fn collector_whose_target_has_been_sealed_for_another_uses_no_attempt() -> TestResult {
-        let broker = Broker::new();
-        let target = broker.create_topic("target", TopicConfig::new())?;
-        let sink = target.group("sink", strict())?.consumer("m")?.into_stream();
-        target.publish(FILLER)?;
-        let group = source(&broker, strict(), 3)?;
-        let deliveries = group.consumer("m")?.into_stream();
-
-        let forward = async {
-            for delivery in deliveries.collect::<Vec<_>>().await {
-                let result = target.publish_async(**delivery).await;
-                let _ = delivery.settle(result.map(drop).map_err(Failure::from));
-            }
-        };
-        let acknowledge = async {
-            for delivery in sink.collect::<Vec<_>>().await {
-                delivery.ack().unwrap();
-            }
-        };
-
-        // Without an output, nothing tells the close which of the two must end first.
-        let close = broker.close_timeout_async(WATCHDOG);
-        let ((), (), report) =
-            futures::executor::block_on(async { futures::join!(forward, acknowledge, close) });
-
-        assert!(!report.is_drained(), "{report}");
-        assert_no_attempt_used(&group, 0);
-        assert_eq!(group.stats().unacked, 3);
-        Ok(())
-    }
-
-    #[test]
     fn stream_forwards_its_last_chunk_during_a_close() -> TestResult {
         let broker = Broker::new();
         let (target, recorder) = recorded_topic(&broker)?;
-        let mut chunks = source(&broker, strict(), 15)?
-            .consumer("m")?
-            .into_stream()
-            .chunks(10);
+        let group = source(&broker, strict(), 15)?;
+        let output = group.output(&target)?;
+        let mut chunks = group.consumer("m")?.into_stream().chunks(10);
 
         let forward = async move {
             while let Some(chunk) = chunks.next().await {
                 for delivery in chunk {
-                    let result = target.publish_async(**delivery).await;
+                    let result = output.publish_async(**delivery).await;
                     delivery
                         .settle(result.map(drop).map_err(Failure::from))
                         .unwrap();
@@ -1104,119 +753,17 @@ mod shutdown {
     }
 
     #[test]
-    fn consumer_that_has_changed_threads_forwards_its_records_during_a_close() -> TestResult {
-        let broker = Broker::new();
-        let (target, recorder) = recorded_topic(&broker)?;
-        let mut consumer = source(&broker, strict(), 10)?.consumer("m")?;
-        thread::scope(|scope| {
-            scope.spawn(|| consumer.recv(1).unwrap().ack().unwrap());
-        });
-
-        let mut close = pin!(broker.close_timeout_async(WATCHDOG));
-        assert!(close.as_mut().now_or_never().is_none());
-        for value in 1..10 {
-            let batch = consumer.recv(1)?;
-            target.publish(value)?;
-            batch.ack()?;
-        }
-
-        assert!(futures::executor::block_on(close).is_drained());
-        assert_eq!(recorder.payloads(), Vec::from_iter(1..10));
-        Ok(())
-    }
-
-    #[test]
-    fn refusal_of_another_task_does_not_stop_a_consumer_that_drops_a_record() -> TestResult {
-        let broker = Broker::new();
-        let (target, _) = recorded_topic(&broker)?;
-        let group = source(&broker, strict(), 3)?;
-        let mut deliveries = group.consumer("m")?.into_stream();
-
-        let consume = async {
-            let first = deliveries.next().await;
-            assert!(target.publish_async(0).now_or_never().unwrap().is_err());
-            drop(first);
-
-            while let Some(delivery) = deliveries.next().await {
-                delivery.ack().unwrap();
-            }
-        };
-        assert!(close_during(&broker, || futures::executor::block_on(
-            consume
-        )));
-        assert_no_attempt_used(&group, 3);
-        Ok(())
-    }
-
-    /// A clock that stands still, and records which threads have begun and ended a timed wait.
-    #[derive(Clone, Default)]
-    struct SleepTracker(Arc<Mutex<Sleeps>>);
-
-    #[derive(Default)]
-    struct Sleeps {
-        begun: HashSet<ThreadId>,
-        ended: HashSet<ThreadId>,
-    }
-
-    impl Clock for SleepTracker {
-        fn now(&self) -> Timestamp {
-            Timestamp::from_nanos(0)
-        }
-
-        fn wake_at(&self, _: Timestamp, _: &Waker) -> Option<Duration> {
-            self.0.lock().unwrap().begun.insert(thread::current().id());
-            None
-        }
-
-        fn cancel_wake(&self, _: &Waker) {
-            self.0.lock().unwrap().ended.insert(thread::current().id());
-        }
-    }
-
-    #[test]
-    fn blocked_publish_of_a_pull_consumer_continues_during_a_close() -> TestResult {
-        let clock = SleepTracker::default();
-        let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
-        let target = full_topic(&broker, "target")?;
-        let mut sink = target.consumer(GroupConfig::earliest())?;
-        let group = source(&broker, strict(), 1)?;
-        let mut consumer = group.consumer("m")?;
-
-        thread::scope(|scope| {
-            let publisher = scope.spawn(|| {
-                let batch = consumer.recv(1).unwrap();
-                batch
-                    .settle(0, target.publish(0).map(drop).map_err(Failure::from))
-                    .unwrap();
-            });
-            let publisher = publisher.thread().id();
-            wait_until(|| clock.0.lock().unwrap().begun.contains(&publisher));
-
-            close_during(&broker, || {
-                // The close ends the first wait. The consumer then fails or continues to wait.
-                wait_until(|| clock.0.lock().unwrap().ended.contains(&publisher));
-                while let Ok(batch) = sink.recv(1) {
-                    batch.ack().unwrap();
-                }
-            });
-        });
-
-        assert_no_attempt_used(&group, 1);
-        assert_eq!(target.stats().partitions[0].blocked, 1);
-        Ok(())
-    }
-
-    #[test]
-    fn suspended_publish_of_a_consumer_continues_during_a_close() -> TestResult {
+    fn suspended_publish_through_an_output_continues_during_a_close() -> TestResult {
         let broker = Broker::with_config(BrokerConfig::new().clock(ManualClock::new()));
         let target = full_topic(&broker, "target")?;
         let mut sink = target.consumer(GroupConfig::earliest())?;
         let group = source(&broker, strict(), 1)?;
+        let output = group.output(&target)?;
         let mut deliveries = group.consumer("m")?.into_stream();
 
         futures::executor::block_on(async {
             let delivery = deliveries.next().await.unwrap();
-            let mut publish = target.publish_async(0);
+            let mut publish = output.publish_async(0);
             assert!(futures::poll!(&mut publish).is_pending());
 
             let mut close = pin!(broker.close_timeout_async(WATCHDOG));
@@ -1300,24 +847,19 @@ mod shutdown {
 }
 
 #[test]
-fn cancelled_publish_to_the_own_full_topic_ends_with_a_dead_letter() {
-    each_driver(|f| {
-        let topic = f
-            .simulator
-            .broker()
-            .create_topic("t", TopicConfig::new().capacity(1))?;
-        let group = topic.group("g", strict())?;
-        let token = CancellationToken::new();
-        token.cancel();
+fn cancelled_publish_to_the_own_full_topic_ends_with_a_dead_letter() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = full_topic(simulator.broker(), "t")?;
+    let group = topic.group("g", strict())?;
+    let token = CancellationToken::new();
+    token.cancel();
 
-        let own = topic.clone().with_cancellation(token);
-        f.join_with(&group, "m", move |_| Ok(own.publish(1).map(drop)?));
-        topic.publish(0)?;
-        f.run();
+    let own = topic.with_cancellation(token);
+    group.subscribe("m", move |_| Ok(own.publish(1).map(drop)?))?;
+    simulator.run_until_idle();
 
-        assert_eq!(group.stats().counters.dead_lettered, 1);
-        Ok(())
-    });
+    assert_eq!(group.stats().counters.dead_lettered, 1);
+    Ok(())
 }
 
 #[test]

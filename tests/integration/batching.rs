@@ -447,30 +447,6 @@ fn wait_counts_from_the_oldest_record_even_if_it_was_overtaken() {
 }
 
 #[test]
-fn close_that_times_out_delivers_the_batches_that_handlers_have_begun() {
-    each_case(|case| {
-        let source = case.topic(TopicConfig::new());
-        let target = case.topic(TopicConfig::new());
-        case.group(&target, GroupConfig::earliest(), 5);
-        let group = source.group("g", GroupConfig::earliest())?;
-        let output = group.output(&target)?;
-        let mut consumer = group.consumer("m")?;
-        source.publish(0)?;
-        let _batch = consumer.try_recv(1)?;
-
-        // The default timeout is two seconds, which is less than the wait of the batch.
-        let mut close = Box::pin(case.simulator.broker().close_async());
-        assert!(close.as_mut().now_or_never().is_none());
-        assert_eq!(case.publish(&output, 0..2), NO_BATCHES);
-
-        case.simulator.advance(secs(1));
-        assert!(close.as_mut().now_or_never().is_none());
-        assert_batches(case.run(), [(0, 2)]);
-        Ok(())
-    });
-}
-
-#[test]
 fn replayed_records_are_due_after_a_first_batch_that_was_a_redelivery() -> TestResult {
     let simulator = Simulator::new(1);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
@@ -515,7 +491,7 @@ fn batches_of_two_stages_do_not_wait_for_each_other_on_a_full_topic() {
 }
 
 #[test]
-fn output_of_a_draining_group_still_fills_batches_during_a_close() {
+fn batch_does_not_wait_to_fill_during_a_close() {
     each_case(|case| {
         let source = case.topic(TopicConfig::new());
         let target = case.topic(TopicConfig::new());
@@ -528,7 +504,7 @@ fn output_of_a_draining_group_still_fills_batches_during_a_close() {
 
         let mut close = Box::pin(case.simulator.broker().close_async());
         assert!(close.as_mut().now_or_never().is_none());
-        assert_batches(case.publish(&output, 0..7), [(0, 5)]);
+        assert_batches(case.publish(&output, 0..2), [(0, 1), (1, 2)]);
         Ok(())
     });
 }

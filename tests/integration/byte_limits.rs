@@ -367,23 +367,19 @@ fn each_retention_rule_refunds_what_it_removes() -> TestResult {
 fn handler_that_waits_for_its_own_bytes_gets_would_deadlock() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", limited(10))?;
-    // This group is further behind, but the handler's own record is in the way too.
     topic.group("idle", GroupConfig::earliest())?;
     topic.publish(3)?;
     let (output, errors) = (topic.clone(), Arc::new(OnceLock::new()));
     let result = errors.clone();
     topic.subscribe(move |_| {
-        result.get_or_init(|| [6, 5].map(|value| output.publish(value).unwrap_err()));
+        result.get_or_init(|| [6].map(|value| output.publish(value).unwrap_err()));
         Ok(())
     })?;
     topic.publish(5)?;
     while simulator.step() {}
     let errors = errors.get().unwrap();
     let kinds = errors.each_ref().map(|error| &error.kind);
-    assert!(
-        matches!(kinds, [WouldDeadlock { .. }, Full { .. }]),
-        "{errors:?}"
-    );
+    assert!(matches!(kinds, [WouldDeadlock { .. }]), "{errors:?}");
     Ok(())
 }
 

@@ -1,9 +1,11 @@
 //! Draining and closing a broker.
 
+use std::pin::pin;
 use std::sync::{Arc, Barrier, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
+use futures::FutureExt;
 use ringlog::PublishErrorKind::Closed;
 use ringlog::config::{BrokerConfig, MemberConfig, handbook};
 use ringlog::stats::BrokerState;
@@ -80,24 +82,22 @@ fn async_drain_and_close_wait_for_the_last_retry_of_every_driver() {
 }
 
 #[test]
-fn consumer_of_a_paused_group_is_woken_when_its_last_record_expires_after_close() -> TestResult {
-    let (simulator, waker) = (Simulator::new(0), Arc::<CountingWaker>::default());
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::new().max_age(secs(10)))?;
+fn waiting_consumer_of_a_paused_group_is_woken_and_closed_when_the_close_returns() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
     let group = topic.group("g", GroupConfig::earliest())?;
     let mut consumer = group.consumer("m")?;
     group.pause();
     topic.publish(0)?;
-    assert!(
-        !simulator
-            .broker()
-            .close_timeout(Duration::ZERO)
-            .is_drained()
-    );
+
+    let mut close = pin!(simulator.broker().close_timeout_async(secs(1)));
+    assert!(close.as_mut().now_or_never().is_none());
+    let waker = Arc::<CountingWaker>::default();
     assert!(waker.poll(&mut consumer).is_pending());
     waker.take();
-    simulator.advance(secs(11));
+
+    simulator.advance(secs(1));
+    assert_eq!(close.now_or_never().unwrap().unacked(), 1);
     assert!(waker.take());
     assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
     Ok(())

@@ -1,10 +1,11 @@
 //! Consumers that collect records, and acknowledge them when they have enough or no more can come.
 
-use std::task::Poll;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt, stream};
+use futures::{FutureExt, Stream, StreamExt, stream};
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::select::Select;
 use ringlog::testing::{SimulatedDisk, Simulator};
@@ -16,6 +17,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
+use crate::fixtures::with_watchdog;
 use crate::support::*;
 
 fn paused_broker() -> Broker {
@@ -49,6 +51,14 @@ async fn close_at_once(broker: &Broker) {
 
     assert!(report.is_drained(), "{report}");
     assert_eq!(start.elapsed(), Duration::ZERO);
+}
+
+/// Starts a close, and runs it until it waits.
+fn begin_close(broker: &Broker) -> impl Future + Unpin {
+    let mut close = Box::pin(broker.close_timeout_async(secs(3600)));
+    assert!(close.as_mut().now_or_never().is_none());
+
+    close
 }
 
 #[tokio::test(start_paused = true)]
@@ -174,29 +184,28 @@ async fn last_chunk_can_be_forwarded_to_a_topic_whose_consumer_also_holds_a_chun
     Ok(())
 }
 
-#[test]
-fn stage_that_holds_receipts_is_closed_when_its_upstream_group_has_no_member() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = topic(simulator.broker(), "t", 1);
+#[tokio::test(start_paused = true)]
+async fn stage_that_holds_a_chunk_is_closed_when_its_upstream_group_has_no_member() -> TestResult {
+    let broker = paused_broker();
+    let topic = topic(&broker, "t", 1);
     let mut upstream = topic
         .group("first", GroupConfig::earliest())?
         .consumer("m")?;
     let stage = topic.group("second", GroupConfig::earliest().after(["first"]))?;
-    let mut consumer = stage.consumer("m")?;
+    let task = ack_in_chunks(stage.consumer("m")?.into_stream());
 
     topic.publish_batch(&mut vec![0, 1])?;
     upstream.try_recv(1)?.ack()?;
-    let receipt = consumer.try_recv(1)?.detach();
-    simulator.broker().close_timeout(Duration::ZERO);
 
-    let waker = std::sync::Arc::<CountingWaker>::default();
-    assert_eq!(waker.poll(&mut consumer), Poll::Pending);
-    waker.take();
-    drop(upstream);
+    let start = Instant::now();
+    let (report, ()) = tokio::join!(broker.close_timeout_async(secs(60)), async {
+        sleep(secs(1)).await;
+        drop(upstream);
+    });
 
-    assert!(waker.take());
-    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
-    Ok(receipt.ack()?)
+    assert_eq!((task.await.unwrap(), report.unacked()), (1, 2));
+    assert_eq!(start.elapsed(), secs(1));
+    Ok(())
 }
 
 #[test]
@@ -212,7 +221,13 @@ fn members_that_hold_records_of_different_partitions_are_both_closed() -> TestRe
         topic.publish_to(partition, 7)?;
         receipts.push(holder.try_recv(1)?.detach());
     }
-    simulator.broker().close_timeout(Duration::ZERO);
+
+    // The close seals the topic once both members have asked for more.
+    let mut close = begin_close(simulator.broker());
+    for holder in &mut holders {
+        assert_eq!(holder.try_recv(1).unwrap_err(), RecvError::Empty);
+    }
+    assert!((&mut close).now_or_never().is_none());
 
     for holder in &mut holders {
         assert_eq!(holder.try_recv(1).unwrap_err(), RecvError::Closed);
@@ -245,27 +260,28 @@ fn receipts_stay_valid_when_a_closed_consumer_is_dropped() -> TestResult {
 }
 
 #[test]
-fn consumer_is_not_closed_while_a_record_waits_for_its_ack_or_for_a_retry() {
+fn receive_after_a_close_returns_what_is_deliverable_and_never_waits() {
     each_order(|order| {
         let simulator = Simulator::new(0);
         let topic = topic(simulator.broker(), "t", 1);
         let config = GroupConfig::earliest().order(order).max_in_flight(2);
-        let mut consumer = topic.group("g", config)?.consumer("m")?;
+        let mut consumer = topic.group("g", config)?.consumer("m")?.until_settled();
 
         topic.publish_batch(&mut vec![0, 1, 2])?;
         let first = consumer.try_recv(1)?.detach();
         let second = consumer.try_recv(1)?.detach();
         simulator.broker().close_timeout(Duration::ZERO);
-        assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
+        assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
 
         first.ack()?;
-        let third = consumer.try_recv(1)?.detach();
-        assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+        let third = consumer.recv(1)?.detach();
+        second.ack()?;
 
         third.nack(Failure::retry_after(secs(1), "busy"))?;
-        assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
-        consumer.recv(1)?.ack()?;
-        Ok(second.ack()?)
+        assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
+
+        simulator.advance(secs(1));
+        Ok(consumer.recv(1)?.ack()?)
     });
 }
 
@@ -297,57 +313,6 @@ async fn run_retries_a_call_that_fails_during_the_close() -> TestResult {
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_ends_a_stream_whose_next_record_waits_for_its_partial_chunk() -> TestResult {
-    let earliest = GroupConfig::earliest;
-    let configs = [
-        earliest().order(Order::Key),
-        earliest().order(Order::Key).ephemeral(),
-        earliest().order(Order::Shared).max_in_flight(2),
-        earliest().max_in_flight(2),
-    ];
-
-    for config in configs {
-        let broker = paused_broker();
-        let topic = topic(&broker, "t", 1);
-        let group = topic.group("g", config)?;
-        let task = ack_in_chunks(group.consumer("m")?.into_stream());
-        topic.publish_batch(&mut vec![0, 1, 0])?;
-
-        let start = Instant::now();
-        let report = broker.close_timeout_async(secs(60)).await;
-
-        assert!(start.elapsed() < secs(60));
-        assert!(!report.is_drained(), "{report}");
-        assert_eq!((task.await.unwrap(), group.stats().unacked), (2, 1));
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn close_ends_a_stream_whose_partial_chunk_blocks_an_upstream_handler() -> TestResult {
-    let broker = paused_broker();
-    let source = topic(&broker, "source", 1);
-    let small = broker.create_topic("small", TopicConfig::new().capacity(2))?;
-    let task = ack_in_chunks(small.consumer(GroupConfig::earliest())?.into_stream());
-
-    let forwarders = source.group("g", GroupConfig::earliest())?;
-    let output = forwarders.output(&small)?;
-    tokio::spawn(forwarders.consumer("m")?.run(1, move |record| {
-        let output = output.clone();
-        async move { Ok(output.publish_async(*record).await.map(drop)?) }
-    }));
-    source.publish_batch(&mut vec![0, 1, 2])?;
-
-    let start = Instant::now();
-    let report = broker.close_timeout_async(secs(60)).await;
-
-    assert!(start.elapsed() < secs(60));
-    assert!(!report.is_drained(), "{report}");
-    assert_eq!(task.await.unwrap(), 2);
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
 async fn close_ends_streams_that_select_all_has_merged() -> TestResult {
     let broker = paused_broker();
     let topics = ["busy", "quiet"].map(|name| topic(&broker, name, 1));
@@ -367,7 +332,7 @@ async fn close_ends_streams_that_select_all_has_merged() -> TestResult {
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_does_not_end_a_stream_that_keeps_settling_its_records() -> TestResult {
+async fn close_waits_for_a_stream_whose_next_record_needs_a_slow_ack() -> TestResult {
     let broker = paused_broker();
     let topic = topic(&broker, "t", 1);
     let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
@@ -389,94 +354,37 @@ async fn close_does_not_end_a_stream_that_keeps_settling_its_records() -> TestRe
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_that_times_out_ends_a_stream_that_waits_for_its_partial_chunk() -> TestResult {
-    // Either the timeout is too short for an earlier check, or the stream stalls too late for it.
-    for (timeout, start) in [(millis(400), Duration::ZERO), (secs(60), secs(20))] {
+async fn chunk_that_can_never_fill_blocks_the_close_until_its_timeout() -> TestResult {
+    let earliest = GroupConfig::earliest;
+    let configs = [
+        earliest().order(Order::Key),
+        earliest().order(Order::Key).ephemeral(),
+        earliest().order(Order::Shared).max_in_flight(2),
+        earliest().max_in_flight(2),
+    ];
+
+    for config in configs {
         let broker = paused_broker();
         let topic = topic(&broker, "t", 1);
-        let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
-        let deliveries = group.consumer("m")?.into_stream();
+        let group = topic.group("g", config)?;
+        let task = ack_in_chunks(group.consumer("m")?.into_stream());
         topic.publish_batch(&mut vec![0, 1, 0])?;
 
-        let task = tokio::spawn(async move {
-            sleep(start).await;
-            ack_in_chunks(deliveries).await.unwrap()
-        });
-        let report = broker.close_timeout_async(timeout).await;
-        assert!(!report.is_drained(), "{report}");
+        let start = Instant::now();
+        let report = broker.close_timeout_async(secs(60)).await;
+        assert_eq!((start.elapsed(), report.unacked()), (secs(60), 3));
 
+        // The stream ends instead of waiting, so the chunk is settled after all.
         let acked = tokio::time::timeout(secs(1), task)
             .await
             .expect("the stream has ended");
-        assert_eq!(acked.unwrap(), 2);
+        assert_eq!((acked.unwrap(), group.stats().unacked), (2, 1));
     }
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_does_not_stop_an_idle_run_because_another_consumer_is_slow() -> TestResult {
-    let broker = paused_broker();
-    let [slow, source, sink] = ["slow", "source", "sink"].map(|name| topic(&broker, name, 1));
-
-    let deliveries = slow.consumer(GroupConfig::earliest())?.into_stream();
-    tokio::spawn(deliveries.for_each_concurrent(8, async |delivery| {
-        sleep(secs(50)).await;
-        delivery.ack().unwrap();
-    }));
-
-    let results = sink.group("g", GroupConfig::earliest())?;
-    tokio::spawn(results.consumer("m")?.run(1, async |_| Ok(())));
-    tokio::spawn(
-        source
-            .consumer(GroupConfig::earliest())?
-            .run(1, move |record| {
-                let sink = sink.clone();
-                async move {
-                    sleep(secs(50)).await;
-                    Ok(sink.publish_async(*record).await.map(drop)?)
-                }
-            }),
-    );
-
-    slow.publish(0)?;
-    source.publish(0)?;
-    let report = broker.close_timeout_async(secs(60)).await;
-
-    assert!(report.is_drained(), "{report}");
-    assert_eq!(results.stats().counters.acked, 1);
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn close_does_not_stop_a_slow_consumer_that_receives_until_settled() -> TestResult {
-    let broker = paused_broker();
-    let topic = topic(&broker, "t", 1);
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
-    let mut consumer = group.consumer("m")?.until_settled();
-
-    tokio::spawn(async move {
-        while let Ok(batch) = consumer.recv_async(1).await {
-            let time = if batch.offsets().start == 0 {
-                secs(50)
-            } else {
-                secs(1)
-            };
-            let receipt = batch.detach();
-            tokio::spawn(async move {
-                sleep(time).await;
-                receipt.ack().unwrap();
-            });
-        }
-    });
-    topic.publish_batch(&mut vec![7; 3])?;
-
-    let report = broker.close_timeout_async(secs(60)).await;
-    assert!(report.is_drained(), "{report}");
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn error_of_a_stalled_stream_counts_only_undelivered_records() -> TestResult {
+async fn error_of_a_stream_that_outlasts_the_close_counts_only_undelivered_records() -> TestResult {
     let earliest = GroupConfig::earliest;
     let cases = [
         (earliest().order(Order::Key), 1),
@@ -499,12 +407,10 @@ async fn error_of_a_stalled_stream_counts_only_undelivered_records() -> TestResu
         let (report, ()) = tokio::join!(broker.close_timeout_async(secs(60)), async {
             let ends = tokio::join!(first.next(), second.next());
             assert!(matches!(ends, (None, None)));
-            collected
-                .into_iter()
-                .for_each(|delivery| delivery.ack().unwrap());
         });
 
-        assert_eq!(report.unacked(), 1);
+        assert_eq!(report.unacked(), 3);
+        collected.into_iter().try_for_each(Delivery::ack)?;
         for error in [first.error(), second.error()] {
             assert!(
                 matches!(error, Some(Error::Incomplete { unacked: 1 })),
@@ -512,113 +418,6 @@ async fn error_of_a_stalled_stream_counts_only_undelivered_records() -> TestResu
             );
         }
     }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn stalled_stream_that_has_yielded_every_record_has_no_error() -> TestResult {
-    let broker = paused_broker();
-    let topics = ["busy", "quiet"].map(|name| topic(&broker, name, 1));
-    let mut busy = topics[0].consumer(GroupConfig::earliest())?.into_stream();
-    let mut quiet = topics[1].consumer(GroupConfig::earliest())?.into_stream();
-
-    // The first record of this key holds up the second, so the close seals no topic.
-    let keyed = topic(&broker, "keyed", 1);
-    let mut slow = keyed
-        .consumer(GroupConfig::earliest().order(Order::Key))?
-        .until_settled();
-    keyed.publish_batch(&mut vec![7, 7])?;
-    let receipt = slow.try_recv(1)?.detach();
-    topics[0].publish(0)?;
-
-    let (report, result) = tokio::join!(broker.close_timeout_async(secs(60)), async {
-        let chunk: Vec<_> = stream::select(&mut busy, &mut quiet).collect().await;
-        chunk.into_iter().try_for_each(Delivery::ack)?;
-
-        receipt.ack()?;
-        slow.try_recv(1)?.ack()?;
-        TestResult::Ok(())
-    });
-    result?;
-
-    assert!(report.is_drained(), "{report}");
-    assert!(
-        busy.error().or(quiet.error()).is_none(),
-        "{:?}",
-        busy.error()
-    );
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn collector_at_max_in_flight_is_closed_when_the_last_records_expire() -> TestResult {
-    for order in ORDERS {
-        let broker = paused_broker();
-        let config = TopicConfig::<u64>::new()
-            .key_with(|value| *value)
-            .max_age(secs(10));
-        let topic = broker.create_topic("t", config)?;
-        let mut consumer = topic.consumer(GroupConfig::earliest().order(order).max_in_flight(1))?;
-
-        topic.publish_batch(&mut vec![0, 1])?;
-        let receipt = consumer.try_recv(1)?.detach();
-        broker.close_timeout_async(Duration::ZERO).await;
-
-        let start = Instant::now();
-        let received = tokio::time::timeout(secs(60), consumer.recv_async(1)).await;
-        assert!(
-            matches!(received, Ok(Err(RecvError::Closed))),
-            "{order:?} order"
-        );
-        assert!(start.elapsed() < secs(11), "{order:?} order");
-        receipt.ack()?;
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn time_until_a_stalled_stream_ends_does_not_grow_with_the_timeout() -> TestResult {
-    for timeout in [secs(3600), Duration::MAX] {
-        let broker = paused_broker();
-        let topic = topic(&broker, "t", 1);
-        let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
-        let task = ack_in_chunks(group.consumer("m")?.into_stream());
-        topic.publish_batch(&mut vec![0, 1, 0])?;
-
-        let close = tokio::time::timeout(secs(31), broker.close_timeout_async(timeout));
-        let report = close.await.expect("the close has ended");
-
-        assert_eq!((task.await.unwrap(), report.unacked()), (2, 1));
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn close_without_a_timeout_ends_a_stream_only_when_it_stops_settling() -> TestResult {
-    let broker = paused_broker();
-    let topic = topic(&broker, "t", 1);
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
-    let mut deliveries = group.consumer("m")?.into_stream();
-    topic.publish_batch(&mut vec![7; 12])?;
-
-    // Other tasks settle the first ten records, slowly. The eleventh is collected.
-    let task = tokio::spawn(async move {
-        for _ in 0..10 {
-            let delivery = deliveries.next().await.unwrap();
-            tokio::spawn(async move {
-                sleep(secs(29)).await;
-                delivery.ack().unwrap();
-            });
-        }
-        ack_in_chunks(deliveries).await.unwrap()
-    });
-
-    // The ten acks take 290 s of paused time, and the close finds the stall within 45 s more.
-    let close = broker.close_timeout_async(Duration::MAX);
-    let report = tokio::time::timeout(secs(290 + 46), close).await;
-
-    assert_eq!(report.expect("the close has ended").unacked(), 1);
-    assert_eq!(task.await.unwrap(), 1);
     Ok(())
 }
 
@@ -631,4 +430,29 @@ fn simulator_detects_a_close_that_can_never_end() {
     topic.publish(0).unwrap();
 
     simulator.broker().close_timeout(Duration::MAX);
+}
+
+#[test]
+fn simulator_panics_in_an_endless_receive_although_a_lease_keeps_its_timer_busy() {
+    with_watchdog(WATCHDOG, || {
+        let simulator = Simulator::new(0);
+        let topic = topic(simulator.broker(), "t", 1);
+        let group = topic.group("g", GroupConfig::latest().lease(secs(1)))?;
+        let mut blocked = group.consumer("blocked")?;
+        let mut sleeping = group.consumer("sleeping")?;
+        assert!(
+            Arc::<CountingWaker>::default()
+                .poll(&mut sleeping)
+                .is_pending()
+        );
+
+        let panic = catch_unwind(AssertUnwindSafe(|| blocked.recv(1).is_ok())).unwrap_err();
+        assert!(
+            panic
+                .downcast_ref::<&str>()
+                .unwrap()
+                .starts_with("the simulation is livelocked")
+        );
+        Ok(())
+    });
 }

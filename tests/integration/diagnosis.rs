@@ -2,7 +2,7 @@
 
 use std::sync::mpsc;
 
-use ringlog::Overflow::{Block, DropNewest, DropOldest};
+use ringlog::Overflow::{Block, DropNewest};
 use ringlog::PublishErrorKind::{Full, WouldDeadlock};
 use ringlog::StartAt;
 use ringlog::config::{MemberConfig, RetentionPolicy, mailbox};
@@ -214,13 +214,7 @@ fn handler_that_would_wait_for_itself_gets_an_error_at_once() -> TestResult {
             let ([accepted, blocking, non_blocking], batch, values) = results.try_recv().unwrap();
             assert_eq!((accepted, simulator.now()), (Ok(at(0, 1)), Timestamp::ZERO));
             assert_deadlock(blocking, 0);
-            assert!(matches!(
-                non_blocking,
-                Err(PublishError {
-                    kind: Full { .. },
-                    ..
-                })
-            ));
+            assert_deadlock(non_blocking, 0);
             assert!(
                 matches!(
                     batch,
@@ -265,122 +259,4 @@ fn handler_on_a_thread_avoids_the_deadlock_by_publishing_to_another_topic() {
         );
         Ok(())
     });
-}
-
-#[test]
-fn deadlock_on_another_partition_depends_on_the_member_that_reads_it() -> TestResult {
-    for has_second_member in [false, true] {
-        let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", keyed(1).partitions(2))?;
-        let (group, own) = (topic.group("g", GroupConfig::latest())?, topic.clone());
-        let results = publish_in_handler(&group, "m", move || {
-            own.publish_to(1, 1).and(own.publish_to(1, 2))
-        });
-        if has_second_member {
-            group.subscribe("second", |_| Ok(()))?;
-        }
-        topic.publish_to(0, 0)?;
-        simulator.run_until_idle();
-        match results.try_recv().unwrap() {
-            result if has_second_member => assert_eq!(result, Ok(at(1, 1))),
-            result => assert_deadlock(result, 1),
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn deadlock_during_a_handover_depends_on_how_the_old_member_settles() {
-    with_watchdog(WATCHDOG, || {
-        for acks in [true, false] {
-            let broker = threaded_broker();
-            let topic = broker.create_topic("t", keyed(1).partitions(2).block(2 * WATCHDOG))?;
-            let (group, own) = (topic.group("g", GroupConfig::latest())?, topic.clone());
-            let mut old = group.consumer("old")?;
-            topic.publish_to(0, 0)?;
-            let batch = old.try_recv(1)?;
-            let new = MemberConfig::new("new").partitions([0, 1]);
-            let results = publish_in_handler(&group, new, move || own.publish_to(0, 2));
-            topic.publish_to(1, 0)?;
-            wait_until(|| topic.stats().partitions[0].blocked == 1);
-
-            if acks { batch.ack() } else { batch.release() }?;
-            match results.recv().unwrap() {
-                result if acks => assert_eq!(result, Ok(at(0, 1))),
-                result => assert_deadlock(result, 0),
-            }
-            group.delete().unwrap();
-        }
-        Ok(())
-    });
-}
-
-#[test]
-fn waiting_handler_gets_a_deadlock_error_when_the_other_member_leaves() {
-    with_watchdog(WATCHDOG, || {
-        for order in ORDERS {
-            let broker = threaded_broker();
-            let topic = broker.create_topic("t", keyed(1).partitions(2).block(2 * WATCHDOG))?;
-            let group = topic.group("g", GroupConfig::latest().order(order))?;
-            let other = group.consumer(MemberConfig::new("other").partitions([1]))?;
-
-            // Only the other member is free to read partition 1 once the handler has started.
-            let own = topic.clone();
-            let results = publish_in_handler(&group, "m", move || {
-                own.publish_to(1, 1).and(own.publish_to(1, 2))
-            });
-            topic.publish_to(0, 0)?;
-            wait_until(|| topic.stats().partitions[1].blocked == 1);
-
-            drop(other);
-            assert_deadlock(results.recv().unwrap(), 1);
-        }
-        Ok(())
-    });
-}
-
-#[test]
-fn handler_that_fills_the_window_cannot_wait_for_an_idle_member() -> TestResult {
-    for order in [Order::Shared, Order::Key] {
-        let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", keyed(8))?;
-        let config = GroupConfig::latest()
-            .order(order)
-            .max_in_flight(1)
-            .overflow(Block(1));
-        let (group, own) = (topic.group("g", config)?, topic.clone());
-        let _idle = group.consumer("idle")?;
-        let results = publish_in_handler(&group, "m", move || own.publish(1).and(own.publish(2)));
-        topic.publish(0)?;
-        simulator.run_until_idle();
-        assert_deadlock(results.try_recv().unwrap(), 0);
-    }
-    Ok(())
-}
-
-#[test]
-fn handler_waits_when_another_member_or_group_can_free_the_capacity() -> TestResult {
-    let latest = GroupConfig::latest;
-    for (name, config) in [
-        ("g", latest().order(Order::Shared).overflow(Block(1))),
-        ("other", latest()),
-        ("other", latest().overflow(DropOldest(1))),
-        ("other", latest().overflow(DropNewest(1))),
-    ] {
-        let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", keyed(8))?;
-        let (group, own) = (topic.group("g", config)?, topic.clone());
-        let results = publish_in_handler(&group, "m", move || {
-            let create = |_| own.group(name, latest().overflow(Block(1)));
-            let helper = own.find_group(name).or_else(create).unwrap();
-            helper.subscribe("second", |_| Ok(())).unwrap();
-            own.publish_batch(&mut vec![1, 2, 3, 4])
-        });
-        topic.publish(0)?;
-        simulator.run_until_idle();
-        assert_eq!(results.try_recv(), Ok(Ok(())), "{name}");
-    }
-    Ok(())
 }

@@ -447,42 +447,6 @@ fn expired_records_free_the_blocking_capacity_of_a_filtered_group() -> TestResul
 }
 
 #[test]
-fn records_that_await_the_filter_cause_no_deadlock_error() -> TestResult {
-    // The order of creation decides which of the two limits the publisher finds first.
-    for names in [["own", "other"], ["other", "own"]] {
-        let simulator = Simulator::new(0);
-        let topic = by_digit(&simulator, 100)?;
-        for name in names {
-            let config = if name == "own" {
-                multiples_of(100)
-            } else {
-                GroupConfig::latest()
-            };
-            let capacity = if name == "own" { 2 } else { 3 };
-            topic.group(name, config.overflow(Overflow::Block(capacity)))?;
-        }
-        let (own, (sender, results)) = (topic.clone(), mpsc::channel());
-        topic.find_group("own")?.subscribe("m", move |_| {
-            Ok(sender.send((1..=3).try_for_each(|value| own.publish(value).map(drop)))?)
-        })?;
-        topic.publish(0)?;
-        simulator.run_until_idle();
-        let result = results.try_recv().unwrap();
-        assert!(
-            matches!(
-                result,
-                Err(PublishError {
-                    value: 3,
-                    kind: Full { .. }
-                })
-            ),
-            "{result:?}"
-        );
-    }
-    Ok(())
-}
-
-#[test]
 fn resumed_drop_oldest_group_checks_only_records_in_the_log() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = by_digit(&simulator, 4)?;

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 
+use futures::FutureExt;
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
@@ -212,7 +213,8 @@ fn consumer_is_closed_only_when_its_idle_partitions_are_finished() -> TestResult
 
     topic.publish_to(LAST, 7)?;
     let receipt = consumer.try_recv(1)?.detach();
-    assert!(!broker.close_timeout(secs(0)).is_drained());
+    let mut close = Box::pin(broker.close_timeout_async(secs(60)));
+    assert!(close.as_mut().now_or_never().is_none());
 
     let waker = Arc::<CountingWaker>::default();
     for _ in 0..2 {
@@ -220,6 +222,7 @@ fn consumer_is_closed_only_when_its_idle_partitions_are_finished() -> TestResult
     }
 
     receipt.ack()?;
+    assert!(close.now_or_never().unwrap().is_drained());
     assert!(waker.take());
     assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Closed));
     Ok(())

@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Barrier, Mutex, OnceLock, mpsc};
 
+use futures::FutureExt;
 use ringlog::PublishErrorKind::Full;
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::stats::DeliveryState;
@@ -878,7 +879,8 @@ fn consumer_is_not_closed_while_another_can_still_return_a_record() {
         let (queue, mut a, mut b) = Queue::new(immediate(order), &[0, 1]);
         let held = a.try_recv(1)?;
         assert_eq!(consume(&mut b), [1]);
-        assert_eq!(queue.simulator.broker().close().unacked(), 1);
+        let mut close = Box::pin(queue.simulator.broker().close_async());
+        assert!(close.as_mut().now_or_never().is_none());
         assert_eq!(b.try_recv(1).unwrap_err(), RecvError::Empty);
         held.nack("failed")?;
 
@@ -886,6 +888,7 @@ fn consumer_is_not_closed_while_another_can_still_return_a_record() {
         assert!(waker.poll(&mut a).is_pending());
         waker.take();
         held.ack()?;
+        assert!(close.now_or_never().unwrap().is_drained());
         assert!(waker.take());
         assert_eq!(a.try_recv(1).unwrap_err(), RecvError::Closed);
         Ok(())

@@ -710,20 +710,17 @@ mod blocking_calls {
     }
 
     #[test]
-    fn handler_can_unsubscribe_drain_and_close_on_the_only_thread() -> TestResult {
+    fn handler_can_close_on_the_only_thread() -> TestResult {
         let (broker, total) = (pooled_broker(1), Arc::default());
         let (control, events) = (topic(&broker, "control", 1), topic(&broker, "events", 8));
-        let leaving = events.subscribe(count_in_order(&total))?;
         events.subscribe(count_in_order(&total))?;
         let ((sender, results), handle) = (mpsc::channel(), broker.clone());
         control.subscribe(move |_| {
-            publish(&events, 0..4);
-            leaving.unsubscribe(WATCHDOG)?;
-            publish(&events, 4..8);
+            publish(&events, 0..16);
             Ok(sender.send(handle.close().running_members.len())?)
         })?;
         control.publish(0)?;
-        assert_eq!((next(&results), total.load(SeqCst)), (1, 12));
+        assert_eq!((next(&results), total.load(SeqCst)), (1, 16));
         Ok(())
     }
 

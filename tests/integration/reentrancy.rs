@@ -172,7 +172,10 @@ impl World {
 
     /// Checks that no record is stuck, miscounted, leaked or dropped twice.
     fn finish(self) {
-        self.receipts.take();
+        // Dropping a receipt after a close would end the consumer.
+        for receipt in self.receipts.take() {
+            _ = receipt.release();
+        }
         if let Ok(consumer) = self.pull.consumer("last") {
             self.consumer.set(Some(consumer));
         }

@@ -308,7 +308,7 @@ fn close_ends_a_stage_whose_upstream_group_has_no_members() -> TestResult {
 }
 
 #[test]
-fn consumer_of_a_closed_broker_ends_when_its_upstream_member_leaves() -> TestResult {
+fn stages_of_a_closed_broker_receive_what_their_upstream_groups_commit() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, first, second) = chain(&simulator);
     let mut third = topic.group("third", after(["second"]))?.consumer("m")?;
@@ -321,31 +321,8 @@ fn consumer_of_a_closed_broker_ends_when_its_upstream_member_leaves() -> TestRes
         (vec![0], vec![0])
     );
 
-    let waker = Arc::<CountingWaker>::default();
-    assert_eq!(waker.poll(&mut third), Poll::Pending);
-    waker.take();
-    drop(first);
-    assert!(waker.take());
     assert_eq!(second.try_recv(1).unwrap_err(), RecvError::Closed);
     assert_eq!(third.try_recv(1).unwrap_err(), RecvError::Closed);
-    Ok(())
-}
-
-#[test]
-fn paused_stage_of_a_closed_broker_is_woken_when_its_upstream_member_leaves() -> TestResult {
-    let simulator = Simulator::new(0);
-    let (topic, first, second) = chain(&simulator);
-    let (upstream, mut consumer) = (first.consumer("m")?, second.consumer("m")?);
-    topic.publish(0)?;
-    second.pause();
-    simulator.broker().close_timeout(Duration::ZERO);
-
-    let waker = Arc::<CountingWaker>::default();
-    assert_eq!(waker.poll(&mut consumer), Poll::Pending);
-    waker.take();
-    drop(upstream);
-    assert!(waker.take());
-    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
     Ok(())
 }
 
@@ -699,28 +676,6 @@ fn stage_is_woken_when_a_publish_overwrites_its_retry() -> TestResult {
     topic.publish(2)?;
     assert!(waker.take());
     assert_eq!(consume(&mut consumer), [1]);
-    Ok(())
-}
-
-#[test]
-fn filtering_stage_of_a_closed_broker_ends_when_its_records_expire() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::new().max_age(secs(1)))?;
-    let _idle = topic
-        .group("first", GroupConfig::earliest())?
-        .consumer("m")?;
-    let mut consumer = topic.consumer(after(["first"]).filter(|_| true))?;
-    topic.publish(0)?;
-    simulator.broker().close_timeout(Duration::ZERO);
-
-    let waker = Arc::<CountingWaker>::default();
-    assert_eq!(waker.poll(&mut consumer), Poll::Pending);
-    waker.take();
-    simulator.advance(secs(2));
-    assert!(waker.take());
-    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
     Ok(())
 }
 

@@ -83,7 +83,7 @@ fn commit_does_not_wait_for_the_outputs_of_other_groups() {
         publish(&fixture.input, [0]).await?;
 
         let handler = fixture.group("handler").await?;
-        let results = fixture.results.clone();
+        let results = handler.output(&fixture.results)?;
         handler.subscribe("m", move |event| Ok(results.publish(*event).map(drop)?))?;
         wait_until("the ack", async || handler.stats().counters.acked == 1).await;
 
@@ -136,27 +136,29 @@ fn commit_waits_for_a_publish_that_may_be_its_output() {
 }
 
 #[test]
-fn topic_can_make_commits_wait_only_for_outputs() {
+fn commit_waits_for_the_plain_publishes_of_a_handler() {
     run(async {
-        let config = keyed(1).commits_wait_only_for_outputs();
-        let fixture = Fixture::new(config.clone()).await?;
-        assert!(fixture.broker.create_topic("local", config).is_err());
-
-        fixture.admin.disable(RESULTS).await?;
-        drop(fixture.results.publish(event(0))?);
-        publish(&fixture.input, 0..2).await?;
+        let fixture = Fixture::new(keyed(1)).await?;
+        let enabled = fixture.admin.disable(RESULTS).await?;
+        publish(&fixture.input, [0]).await?;
 
         let group = fixture.group("g").await?;
-        let mut consumer = group.consumer("m")?;
-        consume(&mut consumer, 1).await?;
+        let results = fixture.results.clone();
+        group.subscribe("m", move |event| Ok(results.publish(*event).map(drop)?))?;
+        wait_until("the ack", async || group.stats().counters.acked == 1).await;
+
+        // Nothing says whose result the publish is, so another group waits for it too.
+        let other = fixture.group("other").await?;
+        consume(&mut other.consumer("m")?, 1).await?;
+
+        fixture.wait_for_heartbeats("other").await;
+        assert_eq!(fixture.admin.committed("g").await?, 0);
+        assert_eq!(fixture.admin.committed("other").await?, 0);
+
+        fixture.admin.context.update_stream(enabled).await?;
         fixture.wait_for_commit("g", 1).await;
-
-        drop(group.output(&fixture.results)?.publish(event(1))?);
-        consume(&mut consumer, 1).await?;
-        fixture.wait_for_heartbeats("g").await;
-        assert_eq!(fixture.admin.committed("g").await?, 1);
-
-        fixture.broker.close_timeout_async(millis(0)).await;
+        assert_eq!(fixture.admin.events(RESULTS).await?, events([0]));
+        fixture.wait_for_commit("other", 1).await;
         Ok(())
     });
 }

@@ -4,10 +4,9 @@ use std::pin::Pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use ringlog::stats::BrokerState;
-use ringlog::{Error, GroupConfig, Order, PublishErrorKind, RecvError, StartAt, TopicConfig};
+use ringlog::{GroupConfig, PublishErrorKind, RecvError, TopicConfig};
 
-use crate::fixture::{Fixture, Producers, capacity, consume, consume_all, start_at};
+use crate::fixture::{Fixture, Producers, capacity, consume, consume_all};
 use crate::harness::{check, race};
 
 fn publish_against_close(producers: Producers) {
@@ -132,97 +131,19 @@ fn publisher_behind_a_group_without_members_against_close() {
     });
 }
 
-/// What happens to the publish of a consumer that has settled its records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum LatePublish {
-    AcceptedBeforeClose,
-    AcceptedDuringClose,
-    Refused,
-}
-
-/// What another thread does while the consumer runs.
-enum Rival {
-    BeginClose,
-    /// The close has already begun, and the thread takes the consumer off the fast path.
-    Revoke,
-}
-
-/// A consumer publishes before and after its ack. The first publish must succeed.
-fn publish_around_ack(order: Order, rival: Rival) -> LatePublish {
-    let fixture = Fixture::new(capacity(4));
-    let group = fixture
-        .topic
-        .group("group", start_at(StartAt::Earliest).order(order))
-        .unwrap();
-    let mut consumer = group.consumer("first").unwrap();
-
-    // The second record is never received, so the close keeps waiting.
-    fixture.publish_batch([0, 1]);
-    let mut close = Box::pin(fixture.broker.close_timeout_async(Duration::MAX));
-
-    let process = || {
-        let batch = consumer.try_recv(1).unwrap();
-        assert!(
-            fixture.try_publish(2).is_some(),
-            "refused a consumer with a record in flight"
-        );
-        batch.ack().unwrap();
-
-        let was_running = fixture.broker.state() == BrokerState::Running;
-        match fixture.try_publish(3) {
-            Some(_) if was_running => LatePublish::AcceptedBeforeClose,
-            Some(_) => LatePublish::AcceptedDuringClose,
-            None => LatePublish::Refused,
-        }
-    };
-
-    match rival {
-        Rival::BeginClose => race(process, || begin_close(close.as_mut())).0,
-        Rival::Revoke => {
-            begin_close(close.as_mut());
-            race(process, || group.resume()).0
-        }
-    }
-}
-
+/// The record can never be delivered, so only the end of the close can end the receive. Loom reports
+/// a lost wake-up as a deadlock.
 #[test]
-fn consumer_publishes_during_close_only_with_a_record_in_flight() {
-    for order in [Order::Partition, Order::Shared] {
-        let expected = [LatePublish::AcceptedBeforeClose, LatePublish::Refused];
-        check(1, expected, move || {
-            publish_around_ack(order, Rival::BeginClose)
-        });
-    }
-}
-
-/// In the middle of a revoke, a publish cannot tell whether the consumer has a record, and is
-/// accepted.
-#[test]
-fn consumer_publishes_during_close_against_revoke() {
-    let expected = [LatePublish::AcceptedDuringClose, LatePublish::Refused];
-    check(2, expected, || {
-        publish_around_ack(Order::Partition, Rival::Revoke)
-    });
-}
-
-/// Either the join fails, or the close knows the consumer and accepts its publish.
-#[test]
-fn consumer_joins_against_close() {
-    check(2, [Err(Error::Closed.to_string()), Ok(true)], || {
-        let fixture = Fixture::new(capacity(2));
-        let group = fixture.group("group");
-
-        // This consumer never receives the record, so the close keeps waiting.
-        let _idle = fixture.consumer("idle");
+fn receive_of_a_paused_group_against_the_end_of_a_close() {
+    check(1, [false, true], || {
+        let fixture = Fixture::new(capacity(1));
+        let (group, mut consumer) = fixture.consumer("group");
+        group.pause();
         fixture.publish(0);
-        let mut close = Box::pin(fixture.broker.close_timeout_async(Duration::MAX));
 
-        let join_and_publish = || {
-            let mut consumer = group.consumer("late").map_err(|error| error.to_string())?;
-            let _batch = consumer.try_recv(1).unwrap();
-            Ok(fixture.try_publish(1).is_some())
-        };
+        let receive = || assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
+        race(receive, || fixture.broker.close_timeout(Duration::ZERO));
 
-        race(join_and_publish, || begin_close(close.as_mut())).0
+        fixture.sleeps() > 0
     });
 }

@@ -2,13 +2,13 @@
 
 use std::any::Any;
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::buffer::{Buffer, MAX_WAITING_BYTES};
 use super::connection::Connection;
 use super::control::Action;
-use super::dependents::{Dependents, GroupId, Publishes};
+use super::dependents::Publishes;
 use super::group::{Coordinator, PartitionOwner};
 #[cfg(feature = "admin")]
 use super::inspection::Inspector;
@@ -18,7 +18,6 @@ use super::streams::{Streams, delete_topic};
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, Backend, Backlog, Capability, NewGroup, NewTopic, TopicBackend};
-use crate::driver::attribution::Publishers;
 use crate::executor::mode::Waits;
 use crate::group::{GroupState, Member, RestoredGroup, TopicLogs};
 use crate::log::{Log, LogConfig};
@@ -147,31 +146,6 @@ pub(crate) struct ServerTopic {
 impl ServerTopic {
     pub(crate) fn client(&self) -> async_nats::Client {
         self.connection.server.client.clone()
-    }
-
-    /// Returns the groups whose commits must wait for a publish that `publishers` make.
-    pub(crate) fn dependents(
-        &self,
-        publishers: &Publishers,
-        commits_wait_only_for_outputs: bool,
-    ) -> Dependents {
-        let id_of = |group: &Weak<GroupState>| GroupId::of(group.as_ptr());
-
-        // A local group's record can be the result of any remote one.
-        let mut groups = Vec::new();
-        let mut is_attributed = !publishers.may_hold_others;
-        for id in publishers.groups.iter().map(id_of) {
-            if !self.connection.has_group(id) {
-                is_attributed = false;
-            } else if !groups.contains(&id) {
-                groups.push(id);
-            }
-        }
-
-        Dependents {
-            groups,
-            includes_all: !is_attributed && !commits_wait_only_for_outputs,
-        }
     }
 
     /// Creates the entries of a group, unless the server has them.
@@ -320,7 +294,6 @@ impl TopicBackend for ServerTopic {
             logs: logs.into(),
             priority_weights: Box::default(),
             max_age: group.topic.max_age,
-            blocked_calls: Default::default(),
             tracer: group.topic.tracer.clone(),
         });
         let group = group.build(RestoredGroup::default())?;

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use super::catalog::{self, RemoteTopicInfo};
 use super::config::JetStreamConfig;
-use super::dependents::{GroupId, Publishes};
+use super::dependents::Publishes;
 use super::group::Coordinator;
 use super::outbox::{Outbox, Outboxes};
 use super::server::{Server, connect_failed};
@@ -105,10 +105,6 @@ impl Connection {
 
     pub(super) fn groups(&self) -> Vec<Arc<Coordinator>> {
         self.groups.lock().clone()
-    }
-
-    pub(super) fn has_group(&self, id: GroupId) -> bool {
-        self.groups.lock().iter().any(|group| group.id() == id)
     }
 
     /// Returns an operation that waits for the publishes so far, and then synchronizes the groups.

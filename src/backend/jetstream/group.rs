@@ -13,7 +13,6 @@ use tokio::time::{sleep, timeout};
 use super::buffer::{Buffer, SessionDeadline};
 use super::control::Action;
 use super::dead_letters::DeadLetterStream;
-use super::dependents::GroupId;
 use super::outbox::Outboxes;
 use super::partition::{Partition, Placement, Shared};
 use super::redrive::Candidate;
@@ -153,10 +152,6 @@ impl Coordinator {
     #[cfg(feature = "admin")]
     pub(super) fn group(&self) -> &GroupState {
         &self.shared.group
-    }
-
-    pub(super) fn id(&self) -> GroupId {
-        self.shared.group_id()
     }
 
     pub(crate) fn is_owned(&self, partition: u32) -> bool {

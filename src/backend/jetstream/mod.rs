@@ -71,6 +71,7 @@ pub(crate) use backend::{ServerTopic, unsupported};
 pub use catalog::{RemoteGroupInfo, RemoteTopicInfo};
 pub use config::JetStreamConfig;
 pub(crate) use connection::Connection;
+pub(crate) use dependents::Dependents;
 #[cfg(feature = "testing")]
 pub use fuzzing::decode_for_fuzzing;
 pub use group::PartitionOwner;

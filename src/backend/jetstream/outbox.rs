@@ -329,7 +329,7 @@ impl Outbox {
             }
 
             let mut records = state.records.range(remaining.clone());
-            let awaited = records.find(|(_, record)| publishes.include(&record.dependents));
+            let awaited = records.find(|(_, record)| publishes.include(record.dependents));
             let Some((&id, _)) = awaited else {
                 return Poll::Ready(Ok(()));
             };
@@ -497,7 +497,7 @@ impl Outbox {
 
         let is_first = state.failed.is_empty();
         state.failed.insert(id, unconfirmed.record);
-        state.failure_counts.add(&unconfirmed.dependents);
+        state.failure_counts.add(unconfirmed.dependents);
         state.last_failure = Some(error.clone());
         drop(state);
 

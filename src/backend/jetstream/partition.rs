@@ -108,17 +108,8 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn group_id(&self) -> GroupId {
-        GroupId::of(Arc::as_ptr(&self.group))
-    }
-
-    /// The set can grow. Its earlier failures then cause one needless redelivery, but hide none.
     fn needed_publishes(&self) -> Publishes {
-        if self.group.shares_results() {
-            Publishes::NeededByAnyGroup
-        } else {
-            Publishes::NeededBy(self.group_id())
-        }
+        Publishes::NeededBy(GroupId::of(Arc::as_ptr(&self.group)))
     }
 
     fn failed_publishes(&self) -> u64 {

@@ -23,7 +23,6 @@ use crate::sync::atomic::Ordering::Relaxed;
 use crate::time::Timestamp;
 use crate::types::dead_letter::DeadLetterId;
 use crate::types::error::Error;
-use crate::types::refusal::Shortage;
 use crate::types::stats::{RedriveReport, StorageStats};
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::types::{Extent, Position};
@@ -283,10 +282,6 @@ impl DelayStore for StoredTopic {
 
     fn status(&self) -> DelayStatus {
         self.inbox.status()
-    }
-
-    fn shortages(&self) -> Option<Vec<Shortage>> {
-        self.inbox.shortages()
     }
 
     fn seal(&self) {

@@ -1,6 +1,6 @@
 //! Describing the topics and groups of a running broker, for one call of the admin API.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +15,10 @@ use super::views::{
 use crate::broker::context::Context;
 use crate::broker::registry::Registry;
 use crate::broker::topic_state::{Entry, TopicState};
-use crate::group::{GroupState, deadlock};
+use crate::group::GroupState;
 use crate::time::Timestamp;
 use crate::types::error::Error;
+use crate::types::refusal::Backpressure;
 use crate::types::stats::{Diagnosis, GroupStats, Limit, PartitionStatus};
 
 pub(super) struct Survey<'a> {
@@ -26,12 +27,15 @@ pub(super) struct Survey<'a> {
     pub(super) server: ServerAnswers,
     pub(super) now: Timestamp,
     /// The topics of each group's outputs, by the group's address.
-    outputs: HashMap<usize, BTreeSet<String>>,
+    outputs: HashMap<usize, Outputs>,
     /// Whether the topics that have been looked at are full, by log id.
     is_full: HashMap<u64, bool>,
     /// The health in each partition of the groups that have been looked at, by the group's address.
     health: HashMap<usize, Vec<Health>>,
 }
+
+/// The topics of a group's outputs, by name.
+type Outputs = BTreeMap<String, Arc<TopicState>>;
 
 /// What the partitions of a group have in common.
 struct GroupFacts<'a> {
@@ -195,7 +199,11 @@ impl<'a> Survey<'a> {
         let summary = GroupSummary {
             unchanged_for,
             after: facts.upstream,
-            outputs: outputs.into_iter().flatten().cloned().collect(),
+            outputs: outputs
+                .into_iter()
+                .flat_map(Outputs::keys)
+                .cloned()
+                .collect(),
             starts_backpressure,
             ..summarize(&stats, &partitions)
         };
@@ -224,7 +232,7 @@ impl<'a> Survey<'a> {
             stats,
             upstream: upstream.map(|group| group.name.to_string()).collect(),
             full_topic: self.full_topic_of(group),
-            is_blocked_in_publish: !deadlock::full_topics_of(group).is_empty(),
+            is_blocked_in_publish: !group.full_topics.waiting().is_empty(),
             processed: processed_by_members(stats),
             batch_wait: group.batch_wait(),
             stall_threshold: self.stall_threshold.max(lease),
@@ -339,17 +347,21 @@ impl<'a> Survey<'a> {
     }
 
     /// Returns the name of a full topic to which a group publishes.
-    fn full_topic_of(&mut self, group: &GroupState) -> Option<Arc<str>> {
-        for awaited in group.listed_and_blocking_topics() {
-            let Some(topic) = awaited.topic::<TopicState>() else {
-                continue;
-            };
-
-            if self.is_full(&topic) {
-                return Some(topic.topic.name.clone());
+    fn full_topic_of(&mut self, group: &Arc<GroupState>) -> Option<Arc<str>> {
+        let mut sources = group.full_topics.waiting();
+        if let Some((record, source)) = group.full_topics.last_deferral() {
+            if group.committed(record.partition) <= record.offset {
+                sources.push(source);
             }
         }
-        None
+
+        let mut topics: Vec<_> = sources.iter().filter_map(Backpressure::topic).collect();
+        if let Some(outputs) = self.outputs.get(&address(group)) {
+            topics.extend(outputs.values().cloned());
+        }
+
+        let full = topics.into_iter().find(|topic| self.is_full(topic))?;
+        Some(full.topic.name.clone())
     }
 }
 
@@ -415,8 +427,8 @@ fn summarize(stats: &GroupStats, partitions: &[PartitionDescription]) -> GroupSu
     }
 }
 
-fn outputs_by_group(context: &Context, registry: &Registry) -> HashMap<usize, BTreeSet<String>> {
-    let mut outputs = HashMap::<_, BTreeSet<_>>::new();
+fn outputs_by_group(context: &Context, registry: &Registry) -> HashMap<usize, Outputs> {
+    let mut outputs = HashMap::<_, Outputs>::new();
 
     let edges = context.outputs.edges();
     if edges.is_empty() {
@@ -424,15 +436,19 @@ fn outputs_by_group(context: &Context, registry: &Registry) -> HashMap<usize, BT
     }
 
     let topics = registry.by_name.iter();
-    let names: HashMap<_, _> = topics
-        .map(|(name, entry)| (entry.state.topic.log_id, name))
+    let by_id: HashMap<_, _> = topics
+        .map(|(_, entry)| (entry.state.topic.log_id, &entry.state))
         .collect();
 
     for edge in edges {
         // The output's topic may have been deleted.
-        if let Some(name) = names.get(&edge.to) {
+        if let Some(&state) = by_id.get(&edge.to) {
             let group = edge.group.as_ptr().addr();
-            outputs.entry(group).or_default().insert(name.to_string());
+            let name = state.topic.name.to_string();
+            outputs
+                .entry(group)
+                .or_default()
+                .insert(name, state.clone());
         }
     }
     outputs

@@ -139,8 +139,8 @@ impl MemberConfig {
     ///
     /// A shorter batch is delivered without waiting in these cases:
     ///
-    /// - A close, a drain or an `unsubscribe` waits for its records, or a receive of this or a
-    ///   later group is cancelled by its [token](crate::Consumer::with_cancellation).
+    /// - The broker is closing, a drain or an `unsubscribe` waits for its records, or a receive of
+    ///   this or a later group is cancelled by its [token](crate::Consumer::with_cancellation).
     /// - Its records have failed or were released.
     /// - Other batches leave no room for more under the group's
     ///   [`max_in_flight`](crate::GroupConfig::max_in_flight).

@@ -79,7 +79,6 @@ pub struct TopicConfig<T> {
     pub(in crate::broker) codec: Option<ContainedArc<dyn AnyCodec>>,
     pub(in crate::broker) max_disk_bytes: Option<u64>,
     pub(in crate::broker) declaration: Declaration,
-    pub(in crate::broker) commits_wait_only_for_outputs: bool,
     pub(in crate::broker) tracer: Tracer,
     #[cfg(feature = "admin")]
     formatter: Option<ContainedArc<Formatter<T>>>,
@@ -113,7 +112,6 @@ impl<T> TopicConfig<T> {
             codec: None,
             max_disk_bytes: None,
             declaration: Declaration::default(),
-            commits_wait_only_for_outputs: false,
             tracer: Tracer::default(),
             #[cfg(feature = "admin")]
             formatter: None,
@@ -504,7 +502,6 @@ impl<T> TopicConfig<T> {
             codec: None,
             max_disk_bytes: self.max_disk_bytes,
             declaration: self.declaration.clone(),
-            commits_wait_only_for_outputs: self.commits_wait_only_for_outputs,
             tracer: Tracer::default(),
         })
     }
@@ -678,31 +675,6 @@ impl<T> TopicConfig<T> {
     /// ```
     pub fn replace_stored_settings(mut self) -> Self {
         self.declaration.replaces_settings = true;
-        self
-    }
-
-    /// Makes a remote group's commits wait only for that group's own outputs to this remote topic.
-    /// Those are the records that its handlers or its dead-letter hook publish, or that go through
-    /// its [`output`](crate::Group::output). Once another group's handler has received or settled a
-    /// group's records, that group waits for the outputs of all groups.
-    ///
-    /// By default, any other publish delays the commits of all remote groups of the broker until it
-    /// is confirmed, because it may be the result of one of their records. That includes a publish
-    /// in [`Batch::process`](crate::Batch::process) without an output. Use this setting if the topic
-    /// receives no such results. A local topic rejects it.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # fn example(broker: ringlog::Broker) -> Result<(), ringlog::Error> {
-    /// let config = ringlog::TopicConfig::<u64>::new().durable();
-    /// let samples = broker.remote_topic("samples", config.commits_wait_only_for_outputs())?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[cfg(feature = "jetstream")]
-    pub fn commits_wait_only_for_outputs(mut self) -> Self {
-        self.commits_wait_only_for_outputs = true;
         self
     }
 }

@@ -10,16 +10,15 @@ use super::router::Router;
 use super::slow::{Call, SlowAppend, Waiter};
 use super::writer::{PendingValues, Writer};
 use crate::backend::DelayRefusal;
-use crate::driver::current::{current_member, running_handlers};
 use crate::executor::Runtime;
-use crate::group::deadlock::Hold;
+use crate::group::current::RunningHandler;
 use crate::log::{Log, Pending};
 use crate::ring::ValueBatch;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::publish_error::{PublishError, PublishErrorKind};
-use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait};
+use crate::wait::{Interrupted, Parker, Sleep, Wait};
 
 impl Publisher {
     /// Publishes one value. The common case is tried inline, where the value can stay in registers,
@@ -128,7 +127,7 @@ impl Publisher {
         timeout: Duration,
         pending: impl FnOnce(&'a Log) -> P,
     ) -> Result<u64, ErrorCode> {
-        let log = self.open_log(is_single_writer, partition, None)?;
+        let log = self.open_log(is_single_writer, partition)?;
         let timestamp = log.before_append();
         let mut pending = pending(log);
 
@@ -156,12 +155,12 @@ impl Publisher {
         timestamp: Option<Timestamp>,
         pending: &mut dyn Pending,
     ) -> Result<u64, ErrorCode> {
-        let member = current_member(self.runtime());
+        let handler = RunningHandler::of_broker(self.runtime());
         let call = Call {
             publisher: self,
             partition,
             timeout,
-            member: member.as_deref(),
+            handler: handler.as_deref(),
             task: None,
         };
 
@@ -202,13 +201,13 @@ impl Publisher {
 
         let fail = |code| {
             if matches!(code, ErrorCode::Closed) {
-                self.state.interrupt_handlers();
+                self.state.interrupt_handler();
             }
             self.error(code, partition, weight, Duration::ZERO)
         };
 
         // When the record is due, there is no caller to return it to.
-        let log = self.open_log(false, partition, None).map_err(fail)?;
+        let log = self.open_log(false, partition).map_err(fail)?;
         if log.is_too_large(weight) {
             return Err(fail(ErrorCode::TooLarge));
         }
@@ -233,14 +232,6 @@ impl Publisher {
 impl<'a> Waiter<'a> for Wait<'a> {
     fn begin(_: &Arc<Runtime>, wait: Wait<'a>) -> Self {
         wait
-    }
-
-    fn holds() -> Vec<Hold> {
-        Hold::of_thread(running_handlers())
-    }
-
-    fn set_tokens(&mut self, tokens: [Option<&'a CancellationToken>; 3]) {
-        self.tokens = tokens;
     }
 
     fn until<R>(

@@ -1,16 +1,12 @@
 //! Expanding an [`ErrorCode`] into the error that the caller gets.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::error_code::ErrorCode;
 use super::publisher::Publisher;
-use crate::driver::caller;
-use crate::driver::current::running_handlers;
-use crate::group::deadlock::Hold;
 use crate::log::Limit;
 use crate::types::publish_error::PublishErrorKind;
-use crate::types::refusal::{Backpressure, Closed, Shortage};
+use crate::types::refusal::{Backpressure, Closed};
 
 impl Publisher {
     /// Describes the failure of a publish that had this `weight` and this `timeout`.
@@ -23,10 +19,10 @@ impl Publisher {
         timeout: Duration,
     ) -> PublishErrorKind {
         match code {
-            ErrorCode::Full(limit) => self.full(partition, limit, weight, timeout),
+            ErrorCode::Full(limit) => self.full(partition, limit, timeout),
             ErrorCode::TooLarge => self.too_large(weight),
             ErrorCode::WouldDeadlock => self.would_deadlock(partition),
-            ErrorCode::DelayQueueFull => self.delay_queue_full(),
+            ErrorCode::DelayQueueFull => self.delay_queue_full(partition),
             ErrorCode::Closed => self.closed(),
             ErrorCode::Cancelled => PublishErrorKind::Cancelled {
                 source: Backpressure::new(&self.state),
@@ -38,13 +34,7 @@ impl Publisher {
         }
     }
 
-    fn full(
-        &self,
-        partition: u32,
-        limit: Limit,
-        weight: Option<u64>,
-        timeout: Duration,
-    ) -> PublishErrorKind {
+    fn full(&self, partition: u32, limit: Limit, timeout: Duration) -> PublishErrorKind {
         let log = &self.logs[partition as usize];
         let gating = log.gating_group(limit);
 
@@ -63,17 +53,7 @@ impl Publisher {
             timeout: self.max_wait(log, timeout),
             reason: gating.as_ref().map(|group| group.status),
             gating_group: gating.and_then(|group| group.name),
-            source: self.backpressure(Shortage::Log { partition, weight }),
-        }
-    }
-
-    /// Returns the source of an error. During a close, the caller's group needs the `shortage` to
-    /// decide whether to defer the caller's record. That takes locks, so it cannot be decided here.
-    fn backpressure(&self, shortage: Shortage) -> Backpressure {
-        if self.closing.is_cancelled() {
-            Backpressure::with_shortage(&self.state, shortage)
-        } else {
-            Backpressure::new(&self.state)
+            source: Backpressure::new(&self.state),
         }
     }
 
@@ -85,25 +65,24 @@ impl Publisher {
     }
 
     fn would_deadlock(&self, partition: u32) -> PublishErrorKind {
-        let holds = Hold::of_thread(running_handlers());
-
-        // Among nested handlers, one that reads this topic is the likely cause. There is no hold
-        // only if the group has been deleted since the check.
-        let reads_topic = |hold: &&Hold| Arc::ptr_eq(&hold.group.topic, &self.state.topic);
-        let hold = holds.iter().find(reads_topic).or(holds.first());
-        let group = hold.map(|hold| hold.group.name.clone());
+        let handler = self.own_handler().expect("only a handler gets this error");
 
         PublishErrorKind::WouldDeadlock {
             topic: self.state.topic.name.clone(),
             partition,
-            group: group.unwrap_or_default(),
+            group: handler.group.name.clone(),
         }
     }
 
-    fn delay_queue_full(&self) -> PublishErrorKind {
+    fn delay_queue_full(&self, partition: u32) -> PublishErrorKind {
         // Until one of its records is due, the queue waits for the clock and for no group.
-        let source = if self.state.has_due_delayed_record() {
-            self.backpressure(Shortage::DelayQueue)
+        let waits_for_groups = self.state.has_due_delayed_record();
+        if waits_for_groups && self.own_handler().is_some() {
+            return self.would_deadlock(partition);
+        }
+
+        let source = if waits_for_groups {
+            Backpressure::new(&self.state)
         } else {
             Backpressure::UNKNOWN_TOPIC
         };
@@ -139,6 +118,8 @@ impl Publisher {
             return PublishErrorKind::Closed { source };
         }
 
-        caller::refuse_for_shutdown(self.runtime())
+        PublishErrorKind::Closed {
+            source: Closed::by_shutdown(self.runtime()),
+        }
     }
 }

@@ -14,16 +14,15 @@ use super::error_code::ErrorCode;
 use super::publisher::Publisher;
 use super::router::Router;
 use super::slow::{Call, SlowAppend, Waiter};
-use crate::driver::current::{current_member, running_handlers};
 use crate::executor::{Runtime, TaskWait};
-use crate::group::deadlock::{Hold, RunningHandler};
+use crate::group::current::RunningHandler;
 use crate::log::{Log, Pending};
 use crate::ring::{SingleWriter, ValueBatch, Values};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::publish_error::{PublishError, PublishErrorKind};
-use crate::wait::{CancellationToken, Interrupted, Sleep, Wait};
+use crate::wait::{Interrupted, Sleep, Wait};
 
 /// A publish yields to other tasks once each time that its partition has grown by this many
 /// records. The offset serves as the counter, because a future lasts for only one publish.
@@ -198,8 +197,8 @@ impl<T: 'static> Append<'_, T> {
         let partition = self.partition;
 
         // Any return that does not put this back ends the wait.
-        let mut suspended = self.suspended.take();
-        let log = publisher.open_log(self.writers.is_some(), partition, Some(waker));
+        let suspended = self.suspended.take();
+        let log = publisher.open_log(self.writers.is_some(), partition);
         let log = log.map_err(|code| self.error(code))?;
 
         // A future that has waited for capacity has yielded too.
@@ -210,12 +209,8 @@ impl<T: 'static> Append<'_, T> {
             return Poll::Pending;
         }
 
-        let (timestamp, weight) = match &mut suspended {
-            Some(suspended) => {
-                // A call that may be storing its record must not count as blocked.
-                suspended.unblock();
-                (suspended.timestamp, self.weight)
-            }
+        let (timestamp, weight) = match &suspended {
+            Some(suspended) => (suspended.timestamp, self.weight),
             None if log.has_fast_append() => (None, None),
             None => {
                 publisher.check_value(values.first())?;
@@ -281,12 +276,12 @@ fn poll_slow(
     weight: Option<u64>,
     pending: &mut dyn Pending,
 ) -> Poll<Result<u64, ErrorCode>> {
-    let member = current_member(publisher.runtime());
+    let handler = RunningHandler::of_broker(publisher.runtime());
     let call = Call {
         publisher,
         partition,
         timeout: Duration::MAX,
-        member: member.as_deref(),
+        handler: handler.as_deref(),
         task: Some(waker),
     };
 
@@ -299,11 +294,6 @@ fn poll_slow(
         return Poll::Ready(result);
     }
 
-    // Code other than an async handler can return while this future is pending.
-    if RunningHandler::count_async(&running_handlers()) == 0 {
-        append.unblock();
-    }
-
     if suspended.is_none() {
         *suspended = Some(Box::new(new));
     }
@@ -313,14 +303,6 @@ fn poll_slow(
 impl<'a> Waiter<'a> for TaskWait {
     fn begin(runtime: &Arc<Runtime>, wait: Wait<'a>) -> Self {
         Self::new(runtime, wait)
-    }
-
-    fn holds() -> Vec<Hold> {
-        Hold::of_future(running_handlers())
-    }
-
-    fn set_tokens(&mut self, tokens: [Option<&'a CancellationToken>; 3]) {
-        TaskWait::set_tokens(self, tokens);
     }
 
     fn until<R>(

@@ -20,7 +20,5 @@ mod writer;
 
 pub(super) use error_code::ErrorCode;
 pub(super) use publisher::Publisher;
-#[allow(unused_imports, reason = "only remote topics need it")]
-pub(super) use publisher::is_processing;
 pub(super) use router::{KeyFunctions, RouteByKey, Router, partition_of};
 pub(super) use writer::{MultiWriter, PendingValues};

@@ -2,36 +2,18 @@
 
 use std::any::Any;
 use std::sync::Arc;
-use std::task::Waker;
 use std::time::Duration;
 
 use super::error_code::ErrorCode;
-use crate::broker::context::Context;
 use crate::broker::outputs::OutputEdge;
 use crate::broker::topic_state::TopicState;
-use crate::driver::current::current_member;
 use crate::executor::Runtime;
-use crate::group::{Member, deadlock};
+use crate::group::current::RunningHandler;
 use crate::log::{Log, Weigher, weigh};
 use crate::sync::unwind::ContainedArc;
 use crate::types::policy::WhenFull;
 use crate::types::publish_error::PublishErrorKind;
 use crate::wait::{CancellationToken, Wait};
-
-/// Returns `true` if this thread is running a dead-letter hook, or a handler of this broker.
-fn is_in_handler(runtime: &Arc<Runtime>) -> bool {
-    deadlock::is_building_dead_letter() || current_member(runtime).is_some()
-}
-
-/// Returns `true` if the caller is processing a record, and may therefore publish while the broker
-/// drains. `task` is present if the publish is async.
-pub(in crate::broker) fn is_processing(context: &Context, task: Option<&Waker>) -> bool {
-    if is_in_handler(&context.runtime) {
-        return true;
-    }
-
-    context.closing.is_cancelled() && context.consumers.caller_has_records(task)
-}
 
 /// A topic, and the rules under which one handle waits for it.
 #[derive(Clone)]
@@ -95,14 +77,12 @@ impl Publisher {
         self.is_durable || self.weigher.is_some()
     }
 
-    /// Returns a partition's log if the caller may publish to it. `task` is present if the publish
-    /// is async.
+    /// Returns a partition's log if the caller may publish to it.
     #[inline]
     pub(super) fn open_log(
         &self,
         is_single_writer: bool,
         partition: u32,
-        task: Option<&Waker>,
     ) -> Result<&Log, ErrorCode> {
         let Some(log) = self.logs.get(partition as usize) else {
             return Err(ErrorCode::PartitionNotFound);
@@ -111,7 +91,7 @@ impl Publisher {
         if !is_single_writer && self.single_producer {
             return Err(ErrorCode::SingleProducer);
         }
-        if self.closing.is_cancelled() && !self.may_publish_while_closing(task) {
+        if self.closing.is_cancelled() && !self.may_publish_while_closing() {
             return Err(ErrorCode::Closed);
         }
 
@@ -119,8 +99,15 @@ impl Publisher {
     }
 
     #[cold]
-    fn may_publish_while_closing(&self, task: Option<&Waker>) -> bool {
-        self.output.is_some() || is_processing(&self.state.context, task)
+    fn may_publish_while_closing(&self) -> bool {
+        self.output.is_some() || RunningHandler::of_broker(self.runtime()).is_some()
+    }
+
+    /// Returns the handler that this thread is running, if that handler reads this topic.
+    pub(super) fn own_handler(&self) -> Option<Arc<RunningHandler>> {
+        let handler = RunningHandler::of_broker(self.runtime())?;
+
+        Arc::ptr_eq(&handler.group.topic, &self.state.topic).then_some(handler)
     }
 
     /// Returns `true` if the handle's own token has been cancelled.
@@ -143,40 +130,30 @@ impl Publisher {
         }
     }
 
-    /// Returns the settings of a wait for capacity, or `None` if the call may not wait. `member` is
-    /// the member whose handler is publishing, if any.
+    /// Returns the settings of a wait for capacity, or `None` if the call may not wait.
     pub(super) fn wait<'a>(
         &'a self,
         log: &Log,
         timeout: Duration,
-        member: Option<&'a Member>,
-        task: Option<&Waker>,
+        handler: Option<&'a RunningHandler>,
     ) -> Option<Wait<'a>> {
         let max_wait = self.max_wait(log, timeout);
         if max_wait.is_zero() {
             return None;
         }
 
-        Some(Wait {
-            tokens: self.tokens(member, task),
-            ..self.runtime().wait(max_wait)
-        })
-    }
-
-    /// Returns the tokens that end the caller's wait for capacity.
-    pub(super) fn tokens<'a>(
-        &'a self,
-        member: Option<&'a Member>,
-        task: Option<&Waker>,
-    ) -> [Option<&'a CancellationToken>; 3] {
         // The start of a close does not end the wait of a caller that the close has to drain.
-        let shutdown = match &self.output {
-            Some(output) => Some(&output.group_deleted),
-            None if self.may_publish_while_closing(task) => None,
-            None => Some(&self.closing),
+        let shutdown = match (&self.output, handler) {
+            (Some(output), _) => Some(&output.group_deleted),
+            (None, Some(_)) => None,
+            (None, None) => Some(&self.closing),
         };
+        let member = handler.and_then(RunningHandler::member);
         let member_stopping = member.map(|member| &member.stopping);
 
-        [self.token.as_ref(), shutdown, member_stopping]
+        Some(Wait {
+            tokens: [self.token.as_ref(), shutdown, member_stopping],
+            ..self.runtime().wait(max_wait)
+        })
     }
 }

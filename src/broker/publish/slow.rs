@@ -1,42 +1,35 @@
 //! The rest of a publish whose plain push has failed, for threads and for tasks.
 //!
-//! The log first gets a chance to raise its claim limit. If it is really full, the publisher
+//! The log first gets a chance to raise its claim limit. If it is really full, a handler of this
+//! topic gets `WouldDeadlock`, and a call that may not wait gets `Full`. Any other publisher
 //! suspends the leases of its caller, and then repeats these steps:
 //!
 //! 1. It arms its waker and tries again, in [`Log::poll_append`].
-//! 2. It checks whether it is waiting for itself, or during a close for a group without members.
+//! 2. During a close, it gives up if it is waiting for a group without members.
 //! 3. It sleeps. This is the only step in which a thread and a task differ; see [`Waiter`].
 //!
 //! Publishers that wait for the same thing share the log's [queue](crate::wait::WaitQueue), so only
 //! the first of them arms its waker. A publisher that turns out to have a condition of its own
 //! leaves the queue for good, and is then woken by every commit; see [`Refused::may_queue`].
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::task::{Poll, Waker, ready};
 use std::time::Duration;
 
 use super::error_code::ErrorCode;
 use super::publisher::Publisher;
-use crate::driver::current::running_handlers;
 use crate::executor::Runtime;
-use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Deadlock, Hold, until_next_check};
-use crate::group::{Member, SuspendedLeases};
+use crate::group::BlockedCaller;
+use crate::group::current::RunningHandler;
 use crate::log::{Attempt, Limit, Log, NewRecord, Pending};
 use crate::time::Timestamp;
 use crate::trace;
 use crate::types::refusal::Backpressure;
-use crate::wait::{CancellationToken, Interrupted, Place, Registration, Sleep, Wait};
+use crate::wait::{Interrupted, Place, Registration, Sleep, Wait};
 
 /// The way in which a publisher waits: by blocking its thread, or by suspending its task.
 pub(super) trait Waiter<'a> {
     fn begin(runtime: &Arc<Runtime>, wait: Wait<'a>) -> Self;
-
-    /// Returns what cannot proceed while the publisher waits.
-    fn holds() -> Vec<Hold>;
-
-    /// Replaces the tokens that end the wait.
-    fn set_tokens(&mut self, tokens: [Option<&'a CancellationToken>; 3]);
 
     /// Waits until `check` succeeds, as [`Wait::block_on`] does. Only a task gets `Pending`.
     fn until<R>(
@@ -51,8 +44,8 @@ pub(super) struct Call<'a> {
     pub(super) publisher: &'a Publisher,
     pub(super) partition: u32,
     pub(super) timeout: Duration,
-    /// The member whose handler is publishing, if any.
-    pub(super) member: Option<&'a Member>,
+    /// Present if the caller is a handler of the topic's broker.
+    pub(super) handler: Option<&'a RunningHandler>,
     /// Present if the publish is async.
     pub(super) task: Option<&'a Waker>,
 }
@@ -68,9 +61,7 @@ pub(super) struct SlowAppend<W> {
 struct Waiting<W> {
     waiter: W,
     entries: PublisherEntries,
-    /// The entry for deadlock detection, while the task is suspended.
-    blocked: Option<Blocked>,
-    _leases: SuspendedLeases,
+    _caller: BlockedCaller,
 }
 
 /// The entries through which a commit wakes a publisher.
@@ -85,7 +76,7 @@ struct PublisherEntries {
 struct Refused {
     sleep: Sleep,
     /// Whether another publisher can watch the log for this one. It cannot if the limit depends on
-    /// the record, or if a commit could make this call fail, as in a close or a deadlock.
+    /// the record, or if a commit could make this call fail, as in a close.
     may_queue: bool,
 }
 
@@ -98,14 +89,6 @@ impl<W> SlowAppend<W> {
         }
     }
 
-    /// Makes deadlock detection ignore this publish until it is polled again.
-    #[cfg(feature = "async")]
-    pub(super) fn unblock(&mut self) {
-        if let Some(waiting) = &mut self.waiting {
-            waiting.blocked = None;
-        }
-    }
-
     /// Appends what is `pending`, waiting for capacity if the call may, and returns its offset.
     pub(super) fn poll<'a>(
         &mut self,
@@ -115,17 +98,12 @@ impl<W> SlowAppend<W> {
     where
         W: Waiter<'a>,
     {
-        let blocked = Cell::new(None);
-        let mut pending = UnblockOnPush {
-            pending,
-            blocked: &blocked,
-        };
-        let mut record = NewRecord::new(&mut pending, self.timestamp, self.weight);
+        let mut record = NewRecord::new(pending, self.timestamp, self.weight);
 
         let result = match call.log().try_append(&mut record) {
             Attempt::Appended(offset) => Ok(offset),
             Attempt::Failed(error) => Err(error.into()),
-            Attempt::Full(_) => ready!(self.poll_capacity(call, &mut record, &blocked)),
+            Attempt::Full(_) => ready!(self.poll_capacity(call, &mut record)),
         };
 
         if let Err(code) = result {
@@ -139,50 +117,26 @@ impl<W> SlowAppend<W> {
         &mut self,
         call: &Call<'a>,
         record: &mut NewRecord<'_>,
-        blocked: &Cell<Option<Blocked>>,
     ) -> Poll<Result<u64, ErrorCode>>
     where
         W: Waiter<'a>,
     {
-        if self.waiting.is_none() {
-            self.waiting = call.begin_wait(record.reached_limit);
-        }
-        let Some(waiting) = &mut self.waiting else {
-            return Poll::Ready(Err(ErrorCode::Full(record.reached_limit)));
+        let waiting = match &mut self.waiting {
+            Some(waiting) => waiting,
+            None => self.waiting.insert(call.begin_wait(record.reached_limit)?),
         };
-        debug_assert!(waiting.blocked.is_none(), "the caller has unblocked");
 
-        loop {
-            let check = |waker: Option<&Waker>| {
-                call.check_capacity::<W>(record, &mut waiting.entries, waker, blocked)
-            };
+        let check =
+            |waker: Option<&Waker>| call.check_capacity(record, &mut waiting.entries, waker);
 
-            let Poll::Ready(waited) = waiting.waiter.until(call.task, check) else {
-                waiting.blocked = blocked.take();
-                return Poll::Pending;
-            };
-
-            // The token may no longer apply. A close looks for consumers without a lease only after
-            // it has begun, and a future can outlive the handler that first polled it.
-            if matches!(waited, Err(Interrupted::Cancelled)) {
-                let tokens = call.publisher.tokens(call.member, call.task);
-                if !tokens.iter().flatten().any(|token| token.is_cancelled()) {
-                    // The same wait continues, with its deadline and its suspended leases.
-                    waiting.waiter.set_tokens(tokens);
-                    continue;
-                }
+        Poll::Ready(match ready!(waiting.waiter.until(call.task, check)) {
+            Ok(result) => result,
+            Err(Interrupted::TimedOut) => Err(ErrorCode::Full(record.reached_limit)),
+            Err(Interrupted::Cancelled) if call.publisher.is_cancelled() => {
+                Err(ErrorCode::Cancelled)
             }
-
-            let code = match waited {
-                Ok(result) => return Poll::Ready(result),
-                Err(Interrupted::TimedOut) => ErrorCode::Full(record.reached_limit),
-                Err(Interrupted::Cancelled) if call.publisher.is_cancelled() => {
-                    ErrorCode::Cancelled
-                }
-                Err(Interrupted::Cancelled) => ErrorCode::Closed,
-            };
-            return Poll::Ready(Err(code));
-        }
+            Err(Interrupted::Cancelled) => Err(ErrorCode::Closed),
+        })
     }
 }
 
@@ -191,38 +145,44 @@ impl<'a> Call<'a> {
         &self.publisher.logs[self.partition as usize]
     }
 
-    /// Prepares to wait for capacity. Returns `None` if the call may not wait.
-    fn begin_wait<W: Waiter<'a>>(&self, limit: Limit) -> Option<Waiting<W>> {
+    /// Prepares to wait for capacity. Fails if the call may not wait.
+    fn begin_wait<W: Waiter<'a>>(&self, limit: Limit) -> Result<Waiting<W>, ErrorCode> {
         let publisher = self.publisher;
         let log = self.log();
-        let wait = publisher.wait(log, self.timeout, self.member, self.task)?;
+
+        // The partition may stay full until the handler has returned.
+        if publisher.own_handler().is_some() && !log.waits_only_for_storage() {
+            return Err(ErrorCode::WouldDeadlock);
+        }
+
+        let Some(wait) = publisher.wait(log, self.timeout, self.handler) else {
+            return Err(ErrorCode::Full(limit));
+        };
 
         trace::publisher_blocked(&publisher.state.topic.name, self.partition, || {
             let group = log.gating_group(limit)?;
             Some((group.name, group.status))
         });
-        let leases = self.suspend_leases();
+        let caller = self.block_caller();
         log.count_blocked();
 
-        Some(Waiting {
+        Ok(Waiting {
             waiter: W::begin(publisher.runtime(), wait),
             entries: PublisherEntries {
                 registration: None,
                 place: (limit == Limit::Capacity).then(|| log.publisher_queue().place()),
             },
-            blocked: None,
-            _leases: leases,
+            _caller: caller,
         })
     }
 
     /// Tries to append the record. If the call has to go on waiting, `waker` will be woken when it
     /// should try again.
-    fn check_capacity<W: Waiter<'a>>(
+    fn check_capacity(
         &self,
         record: &mut NewRecord<'_>,
         entries: &mut PublisherEntries,
         waker: Option<&Waker>,
-        blocked: &Cell<Option<Blocked>>,
     ) -> Result<Result<u64, ErrorCode>, Sleep> {
         let registration = &mut entries.registration;
 
@@ -234,7 +194,7 @@ impl<'a> Call<'a> {
                 *registration = None;
             }
 
-            let refused = match self.attempt::<W>(record, registration, leader_waker, blocked) {
+            let refused = match self.attempt(record, registration, leader_waker) {
                 Ok(result) => return Ok(result),
                 Err(refused) => refused,
             };
@@ -255,68 +215,41 @@ impl<'a> Call<'a> {
             entries.place = None;
         }
 
-        self.attempt::<W>(record, registration, waker, blocked)
+        self.attempt(record, registration, waker)
             .map_err(|refused| refused.sleep)
     }
 
     /// Arms `waker` in the log's wait list, and returns the result of the call if it has one now.
-    fn attempt<W: Waiter<'a>>(
+    fn attempt(
         &self,
         record: &mut NewRecord<'_>,
         registration: &mut Option<Registration>,
         waker: Option<&Waker>,
-        blocked: &Cell<Option<Blocked>>,
     ) -> Result<Result<u64, ErrorCode>, Refused> {
         let sleep = match self.log().poll_append(record, registration, waker) {
             Ok(result) => return Ok(result.map_err(ErrorCode::from)),
             Err(sleep) => sleep,
         };
 
-        let awaited = Awaited::Capacity {
-            weight: record.weight,
-        };
-        let is_closing = self.publisher.closing.is_cancelled();
-        if is_closing && self.would_delay_close(awaited) {
+        // A close does not wait for a group without members, but it would wait for the caller.
+        let Publisher { state, closing, .. } = self.publisher;
+        let is_closing = closing.is_cancelled();
+        if is_closing && state.waits_for_new_member(self.partition, record.reached_limit) {
             return Ok(self.append_or_refuse(record));
         }
 
-        match self.check_deadlock::<W>(awaited, blocked) {
-            Deadlock::No => Err(Refused {
-                sleep,
-                may_queue: record.reached_limit == Limit::Capacity && !is_closing,
-            }),
-            Deadlock::Possible => {
-                let next_check = until_next_check(self.publisher.runtime(), self.task.is_some());
-                Err(Refused {
-                    sleep: sleep.earlier(next_check),
-                    may_queue: false,
-                })
-            }
-            Deadlock::Certain => Ok(Err(ErrorCode::WouldDeadlock)),
-        }
+        Err(Refused {
+            sleep,
+            may_queue: record.reached_limit == Limit::Capacity && !is_closing,
+        })
     }
 
     /// Suspends the leases of the records that the caller is processing.
-    fn suspend_leases(&self) -> SuspendedLeases {
+    fn block_caller(&self) -> BlockedCaller {
         let Publisher { state, output, .. } = self.publisher;
         let group = output.as_ref().and_then(|output| output.group.upgrade());
 
-        let consumers = &state.context.consumers;
-        consumers.suspend_leases(
-            running_handlers(),
-            self.task,
-            group,
-            &Backpressure::new(state),
-        )
-    }
-
-    /// Returns `true` if the call waits for a group without members.
-    ///
-    /// A close does not wait for such a group, but it would wait for the caller's record.
-    fn would_delay_close(&self, awaited: Awaited) -> bool {
-        let state = &self.publisher.state;
-
-        state.waits_for_new_member(self.partition, awaited)
+        BlockedCaller::new(&Backpressure::new(state), group, self.task.is_some())
     }
 
     /// Makes a last attempt, because a group may have freed capacity just before it was deleted.
@@ -328,63 +261,12 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Checks whether the call waits for itself, and leaves it registered in `blocked`.
-    fn check_deadlock<W: Waiter<'a>>(
-        &self,
-        awaited: Awaited,
-        blocked: &Cell<Option<Blocked>>,
-    ) -> Deadlock {
-        // An earlier registration is outdated if the record now waits for another queue.
-        let mut entry = blocked.take().filter(|entry| entry.awaited() == awaited);
-        if entry.is_none() {
-            entry = self.register_blocked(awaited, W::holds());
-        }
-        let Some(entry) = entry else {
-            return Deadlock::No;
-        };
-
-        let deadlock = entry.check();
-        blocked.set(Some(entry));
-        deadlock
-    }
-
-    /// Registers the call as blocked, if it has `holds` and so could deadlock.
-    fn register_blocked(&self, awaited: Awaited, holds: Vec<Hold>) -> Option<Blocked> {
-        if holds.is_empty() {
-            return None;
-        }
-
-        let state = &self.publisher.state;
-        Some(Blocked::register(BlockedCall {
-            topic: state.topic.clone(),
-            partition: self.partition,
-            awaited,
-            time_limit: self.publisher.max_wait(self.log(), self.timeout),
-            holds,
-            cancelled_by: self.member.map(|member| member.stopping.clone()),
-            backpressure: Some(Backpressure::new(state)),
-        }))
-    }
-
-    /// Records a failure in the log's stats, or in the members whose handlers are publishing.
+    /// Records a failure in the log's stats, or in the member whose handler is publishing.
     fn note_failure(&self, code: ErrorCode) {
         match code {
             ErrorCode::Full(_) | ErrorCode::WouldDeadlock => self.log().count_rejected(),
-            ErrorCode::Closed | ErrorCode::Cancelled => self.publisher.state.interrupt_handlers(),
+            ErrorCode::Closed | ErrorCode::Cancelled => self.publisher.state.interrupt_handler(),
             _ => {}
         }
-    }
-}
-
-/// Unregisters a blocked call before each push, because the push may succeed.
-struct UnblockOnPush<'a> {
-    pending: &'a mut dyn Pending,
-    blocked: &'a Cell<Option<Blocked>>,
-}
-
-impl Pending for UnblockOnPush<'_> {
-    fn push(&mut self, timestamp: Option<Timestamp>) -> Option<u64> {
-        self.blocked.set(None);
-        self.pending.push(timestamp)
     }
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 use super::attach::Wildcard;
 use super::state::{DeadLetters, Outcome, Shared, State, TopicGroup, WeakGroup};
 use crate::broker::registry::Registry;
-use crate::driver::current::current_member;
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::executor::offload;
 use crate::group::GroupState;
+use crate::group::current::RunningHandler;
 use crate::sync::ArcCell;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
@@ -150,7 +150,9 @@ impl WildcardSubscription {
 
         // A handler could be waiting for its own record.
         let runtime = groups.first().map(|(_, group)| group.runtime());
-        if let Some(runtime) = runtime.filter(|runtime| current_member(runtime).is_none()) {
+        if let Some(runtime) =
+            runtime.filter(|runtime| RunningHandler::of_broker(runtime).is_none())
+        {
             let waits = Waits::new(runtime, mode, timeout);
             for (_, group) in &groups {
                 let logs = group.topic.logs.iter();

@@ -24,26 +24,3 @@ pub(super) struct DeliveryInfo {
     /// Whether the member has waited for more records, during a close, instead of settling these.
     pub(super) is_collected: bool,
 }
-
-/// The number of deliveries of each member that has any.
-#[derive(Clone, Debug, Default)]
-pub(super) struct HolderCounts(FxHashMap<MemberId, usize>);
-
-impl HolderCounts {
-    pub(super) fn contains(&self, member: MemberId) -> bool {
-        self.0.contains_key(&member)
-    }
-
-    pub(super) fn add(&mut self, member: MemberId) {
-        *self.0.entry(member).or_default() += 1;
-    }
-
-    pub(super) fn remove(&mut self, member: MemberId) {
-        let count = self.0.get_mut(&member).expect("the member has a delivery");
-        *count -= 1;
-
-        if *count == 0 {
-            self.0.remove(&member);
-        }
-    }
-}

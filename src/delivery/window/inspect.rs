@@ -1,4 +1,4 @@
-//! Questions about a window, for the stats, the diagnosis, a close and the detection of deadlocks.
+//! Questions about a window, for the stats, the diagnosis and a close.
 //! Nothing here changes the window.
 
 use std::iter;
@@ -14,11 +14,11 @@ use crate::types::stats::{DeliveryState, Diagnosis, PartitionStatus};
 
 /// The records and the deliveries.
 impl Window {
-    /// Returns the id, the member and the last offset of each span in flight.
-    pub(crate) fn deliveries(&self) -> impl Iterator<Item = (DeliveryId, MemberId, u64)> {
+    /// Returns the id and the member of each span in flight.
+    pub(crate) fn deliveries(&self) -> impl Iterator<Item = (DeliveryId, MemberId)> {
         self.spans
             .in_flight()
-            .map(|(offsets, delivery)| (delivery.id, delivery.member, offsets.end - 1))
+            .map(|(_, delivery)| (delivery.id, delivery.member))
     }
 
     /// Returns the member of each span in flight.
@@ -51,13 +51,6 @@ impl Window {
             State::Exhausted(id) => id,
             _ => None,
         }
-    }
-
-    /// Returns `true` if a record is exhausted, and some thread has to build its dead letter.
-    pub(crate) fn is_building_dead_letter(&self, offset: u64) -> bool {
-        let span = self.span_of(offset);
-
-        span.is_some_and(|span| matches!(span.state, State::Exhausted(Some(_))))
     }
 
     /// Returns `true` if no record is in flight, and no thread is building a dead letter.
@@ -166,20 +159,6 @@ impl Window {
         }
         Some(deadline)
     }
-
-    /// Returns `true` if a lease of `member` will expire unless it settles the records.
-    pub(crate) fn has_running_lease(&self, member: MemberId) -> bool {
-        let mut own = self.spans.of_member(member);
-
-        own.any(|(_, delivery)| self.is_lease_running(delivery.id))
-    }
-
-    /// Returns `true` if the group has a lease, and that of this delivery is not suspended.
-    pub(crate) fn is_lease_running(&self, id: DeliveryId) -> bool {
-        let leases = self.leases.as_deref();
-
-        leases.is_some_and(|leases| !leases.is_suspended(id))
-    }
 }
 
 /// What a close waits for.
@@ -194,21 +173,6 @@ impl Window {
             .all(|delivery| delivery.is_collected);
 
         (has_in_flight && are_collected).then(|| self.first_undelivered())
-    }
-
-    /// Returns the id and the length of each span that `member` has in flight, or `None` if one of
-    /// them is not collected.
-    pub(crate) fn collected_by(&self, member: MemberId) -> Option<Vec<(DeliveryId, u64)>> {
-        let mut collected = Vec::new();
-
-        for (offsets, delivery) in self.spans.of_member(member) {
-            if !self.deliveries[&delivery.id].is_collected {
-                return None;
-            }
-            collected.push((delivery.id, offsets.end - offsets.start));
-        }
-
-        Some(collected)
     }
 
     /// Returns the lowest offset that a member has yet to acquire, if no delivery fails. Redriven
@@ -249,50 +213,6 @@ impl Window {
     pub(crate) fn has_delivered_all(&self) -> bool {
         self.final_end
             .is_some_and(|end| self.first_undelivered() >= end)
-    }
-}
-
-/// Which member the window waits for.
-impl Window {
-    /// Returns `true` if the record at `oldest` cannot be settled until `member` settles its
-    /// records.
-    pub(crate) fn commit_waits_for(&self, member: MemberId, oldest: u64) -> bool {
-        let mut own = self.spans.of_member(member);
-
-        own.any(|(offsets, _)| self.config.is_partition_order() || offsets.start == oldest)
-    }
-
-    /// Returns `true` if no other member can acquire until `member` settles its records.
-    pub(crate) fn acquire_waits_for(&self, member: MemberId) -> bool {
-        let has_partition = self.config.is_partition_order() && self.is_holder(member);
-
-        has_partition || self.is_filled_by(|_, holder| holder == member)
-    }
-
-    /// Returns `true` if no record can enter the window until one of the deliveries for which
-    /// `is_held` returns `true` is settled.
-    pub(crate) fn is_filled_by(&self, is_held: impl Fn(DeliveryId, MemberId) -> bool) -> bool {
-        if self.room() > 0 || self.spans.unsettled() == 0 {
-            return false;
-        }
-
-        // Another member could clone or settle a record of the retry queue, which may make room.
-        if let Some(retries) = &self.retries {
-            let has_retry = retries.has_due() || retries.next_due() != Timestamp::MAX;
-            let is_only_spans = self.spans.unsettled() >= self.config.max_in_flight;
-
-            if (has_retry || retries.has_arrivals()) && !is_only_spans {
-                return false;
-            }
-        }
-
-        let mut spans = self.spans.below_cursor().chain(self.spans.iter());
-        spans.all(|span| match span.state {
-            State::InFlight(delivery) => is_held(delivery.id, delivery.member),
-            State::Blocked | State::Done => true,
-            // Another member could settle these records, which would make room.
-            State::Pending | State::Retry(_) | State::Exhausted(_) => false,
-        })
     }
 }
 

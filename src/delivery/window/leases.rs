@@ -43,8 +43,6 @@ pub(super) struct Leases {
     common_deadline: Option<Timestamp>,
     /// The records that an expiry has exhausted, and that no member has claimed yet.
     pub(super) unclaimed: BTreeSet<u64>,
-    /// The members whose leases have expired, and that have not been marked as stalled yet.
-    pub(super) pending_stalls: Vec<MemberId>,
 }
 
 impl Leases {
@@ -55,7 +53,6 @@ impl Leases {
             suspended: BTreeMap::new(),
             common_deadline: is_partition_order.then_some(Timestamp::ZERO),
             unclaimed: BTreeSet::new(),
-            pending_stalls: Vec::new(),
         }
     }
 

@@ -69,7 +69,7 @@ use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::policy::Order;
 use crate::types::stats::Counters;
-use deliveries::{DeliveryInfo, DeliveryMap, HolderCounts};
+use deliveries::{DeliveryInfo, DeliveryMap};
 pub(super) use eligible::Eligible;
 use failures::Failures;
 pub(crate) use failures::LastError;
@@ -115,8 +115,6 @@ pub(crate) struct Window {
     config: Arc<WindowConfig>,
     spans: Spans,
     deliveries: DeliveryMap,
-    /// Present during a close, which asks after each operation which members have deliveries.
-    holder_counts: Option<Box<HolderCounts>>,
     /// Present in key order.
     keys: Option<Box<Keys>>,
     /// Present if the group has a lease.
@@ -155,7 +153,6 @@ impl Window {
         Self {
             spans: Spans::new(start),
             deliveries: DeliveryMap::default(),
-            holder_counts: None,
             keys: (config.order == Order::Key).then(Box::default),
             leases: config.lease.map(new_leases),
             retries: None,
@@ -525,9 +522,6 @@ impl Window {
         if let Some(leases) = &mut self.leases {
             leases.start(id, &mut delivery, self.deliveries.is_empty());
         }
-        if let Some(counts) = &mut self.holder_counts {
-            counts.add(member);
-        }
         self.deliveries.insert(id, delivery);
     }
 
@@ -887,9 +881,6 @@ impl Window {
         if let Some(leases) = &mut self.leases {
             leases.end(id, &delivery);
         }
-        if let Some(counts) = &mut self.holder_counts {
-            counts.remove(delivery.member);
-        }
         false
     }
 
@@ -1076,25 +1067,7 @@ impl Window {
         // In the other orders, the other members can already acquire the records.
         if self.config.is_partition_order() {
             self.notifications.stalled = Some(member);
-            leases.pending_stalls.push(member);
         }
-    }
-
-    /// Notes that the notification of a stalled member has been handled.
-    pub(super) fn finish_stall(&mut self, member: MemberId) {
-        if let Some(leases) = &mut self.leases {
-            leases.pending_stalls.retain(|&pending| pending != member);
-        }
-    }
-
-    /// Returns `true` if a lease of `member` is running, or has expired and the thread that was
-    /// notified has yet to mark the member as stalled.
-    pub(crate) fn may_stall(&self, member: MemberId) -> bool {
-        let Some(leases) = &self.leases else {
-            return false;
-        };
-
-        leases.pending_stalls.contains(&member) || self.has_running_lease(member)
     }
 
     /// Keeps the leases of `ids`, which must be distinct, from expiring until the result is passed
@@ -1152,22 +1125,9 @@ impl Window {
         }
     }
 
-    /// Makes [`is_holder`](Self::is_holder) take constant time from now on.
-    pub(super) fn count_holders(&mut self) {
-        let mut counts = HolderCounts::default();
-        for delivery in self.deliveries.values() {
-            counts.add(delivery.member);
-        }
-
-        self.holder_counts = Some(Box::new(counts));
-    }
-
     /// Returns `true` if `member` has records in flight.
     pub(crate) fn is_holder(&self, member: MemberId) -> bool {
-        match &self.holder_counts {
-            Some(counts) => counts.contains(member),
-            None => self.holders().any(|holder| holder == member),
-        }
+        self.holders().any(|holder| holder == member)
     }
 
     pub(crate) fn set_paused(&mut self, paused: bool) {
@@ -1253,9 +1213,6 @@ impl Window {
     fn fence_all(&mut self) {
         self.deliveries.clear();
 
-        if let Some(counts) = &mut self.holder_counts {
-            **counts = HolderCounts::default();
-        }
         if let Some(keys) = &mut self.keys {
             **keys = Keys::default();
         }

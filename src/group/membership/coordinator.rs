@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::member::{Member, MemberKind};
 use super::poll_deadline::PollDeadline;
-use super::state::{Move, State};
+use super::state::{ClosePhase, Move, State};
 use super::worker::Worker;
 use crate::delivery::cursor::{Cursor, Effects};
 use crate::delivery::window::{ExpiredLease, Moment};
@@ -33,6 +33,8 @@ pub(crate) struct Assignment {
     pub(crate) is_final: bool,
     /// Whether the broker is closing or the topic is sealed.
     pub(crate) is_closing: bool,
+    /// Whether the close has finished, after which a receive never waits.
+    pub(crate) has_close_finished: bool,
     /// Whether each fetch must renew the worker's [`PollDeadline`].
     pub(crate) has_poll_deadline: bool,
 }
@@ -127,11 +129,6 @@ impl Membership {
         state.members().find(|member| member.id == id).cloned()
     }
 
-    /// Returns the workers of the pull consumers.
-    pub(crate) fn consumers(&self) -> Vec<Arc<Worker>> {
-        self.state.lock().consumers().cloned().collect()
-    }
-
     /// Returns `true` if one of a push member's workers may be running user code.
     pub(crate) fn is_working(&self, member: &Member) -> bool {
         let state = self.state.lock();
@@ -143,48 +140,6 @@ impl Membership {
     /// Returns the workers that may acquire from a partition.
     pub(crate) fn readers(&self, partition: u32) -> Vec<Arc<Worker>> {
         self.state.lock().readers(partition)
-    }
-
-    /// Returns the workers that read a partition, or may come to read it while its owner waits.
-    pub(crate) fn candidates(&self, partition: u32) -> Vec<Arc<Worker>> {
-        let state = self.state.lock();
-        let mut candidates = state.candidates(partition);
-
-        let Some(owner) = state.exclusive_owner(partition) else {
-            return candidates;
-        };
-
-        // A stalled worker takes its own partitions back when it asks for records again.
-        if !self.may_stall(owner) {
-            candidates.retain(|worker| Arc::ptr_eq(worker, owner) || worker.is_stalled());
-        }
-        candidates
-    }
-
-    /// Returns `false` if `worker` is not stalled, and cannot become so while it waits in a
-    /// publish. The caller has locked the membership, and this locks windows.
-    fn may_stall(&self, worker: &Worker) -> bool {
-        let deadline = worker.poll_deadline.as_deref().and_then(PollDeadline::get);
-        if worker.is_stalled() || deadline.is_some() {
-            return true;
-        }
-
-        // A window remembers a stall until it has been marked, which needs the caller's lock.
-        (0..).zip(&self.cursors).any(|(partition, cursor)| {
-            worker.covers(partition)
-                && cursor.inspect(|progress| progress.window.may_stall(worker.member.id))
-        })
-    }
-
-    /// Returns a number for each task or thread that waits for one of the consumers.
-    pub(crate) fn waiter_ids(&self) -> Vec<usize> {
-        // This works on a copy of the list. Reading a waker can drop an earlier one, which runs
-        // user code and must not happen under the lock.
-        self.consumers()
-            .iter()
-            .filter(|worker| !worker.member.is_stopping())
-            .filter_map(|worker| worker.waiter_id())
-            .collect()
     }
 
     pub(crate) fn stats(&self) -> Vec<MemberStats> {
@@ -300,7 +255,8 @@ impl Membership {
         Assignment {
             partitions: state.partitions_of(slice::from_ref(worker)),
             is_final: is_closed || worker.member.is_stopping(),
-            is_closing: state.is_closing || state.is_closed,
+            is_closing: state.is_closing(),
+            has_close_finished: is_consumer && state.close_phase == ClosePhase::Finished,
             has_poll_deadline: may_have_deadline && state.can_move_partitions(),
         }
     }
@@ -420,8 +376,6 @@ impl Membership {
                 }
             }
         });
-
-        self.cursors[partition as usize].finish_stall(member);
     }
 
     fn report_expired_lease(&self, partition: u32, lease: ExpiredLease) {
@@ -569,7 +523,7 @@ impl Membership {
         let now = self.runtime.clock.now();
 
         let mut state = self.state.lock();
-        if state.is_closing || state.is_closed {
+        if state.is_closing() {
             return false;
         }
 
@@ -607,10 +561,10 @@ impl Membership {
 
 /// The end of a group.
 impl Membership {
-    /// Tells the consumers that the broker is closing.
-    pub(crate) fn begin_close(&self) {
+    /// Tells the consumers how far the broker's close has got.
+    pub(crate) fn set_close_phase(&self, phase: ClosePhase) {
         let mut state = self.state.lock();
-        state.is_closing = true;
+        state.close_phase = state.close_phase.max(phase);
 
         let consumers: Vec<_> = state.consumers().cloned().collect();
         for worker in &consumers {
@@ -623,13 +577,8 @@ impl Membership {
         }
     }
 
-    /// Records that a close has stopped waiting for the group to catch up.
-    pub(crate) fn end_drain(&self) {
-        self.state.lock().has_drain_ended = true;
-    }
-
-    pub(crate) fn has_drain_ended(&self) -> bool {
-        self.state.lock().has_drain_ended
+    pub(crate) fn close_phase(&self) -> ClosePhase {
+        self.state.lock().close_phase
     }
 
     /// Keeps an ephemeral group from being deleted when its last member leaves.

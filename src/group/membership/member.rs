@@ -51,10 +51,6 @@ pub(crate) struct Member {
     /// record has not caused the failure that follows, so it is released.
     pub(crate) interrupted: AtomicBool,
 
-    /// Set when a handler's publish has failed because a handler that encloses it is stopping. It
-    /// is cleared before each call or poll, by the same thread, so loom need not see it.
-    pub(crate) call_interrupted: std::sync::atomic::AtomicBool,
-
     /// Set if a consumer has declared that it settles its records while it waits for more. It
     /// synchronizes nothing, so loom need not see it.
     pub(crate) never_collects: std::sync::atomic::AtomicBool,
@@ -84,7 +80,6 @@ impl Member {
             stopping: CancellationToken::new(),
             finished: CancellationToken::new(),
             interrupted: AtomicBool::new(false),
-            call_interrupted: false.into(),
             never_collects: false.into(),
         }
     }

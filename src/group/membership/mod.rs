@@ -28,4 +28,5 @@ mod worker;
 pub(crate) use coordinator::Membership;
 pub(crate) use member::{Member, MemberKind};
 pub(crate) use polls::Polls;
+pub(crate) use state::ClosePhase;
 pub(crate) use worker::Worker;

@@ -19,6 +19,18 @@ pub(super) struct Move {
     pub(super) to: Option<Arc<Worker>>,
 }
 
+/// How far the broker's close has got.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ClosePhase {
+    NotBegun,
+    /// The close waits for the groups to catch up.
+    Draining,
+    /// It seals the topics, which can make members stop.
+    Sealing,
+    /// It is about to return. No receive waits any more.
+    Finished,
+}
+
 pub(super) struct State {
     /// The members in the order they joined. Each has at least one worker.
     members: Vec<MemberEntry>,
@@ -39,8 +51,7 @@ pub(super) struct State {
     /// The workers that have not asked for records since a probe, each with the time of that probe.
     pub(super) probes: Vec<(Arc<Worker>, Timestamp)>,
 
-    /// Set when the broker begins to close.
-    pub(super) is_closing: bool,
+    pub(super) close_phase: ClosePhase,
 
     /// Set when no member can join any more: the topic is sealed, the group is deleted, or an
     /// ephemeral group is losing its last member.
@@ -51,9 +62,6 @@ pub(super) struct State {
     /// Set when a call that adds a member has succeeded. A push member joins before its tasks are
     /// started, and leaves again if that fails.
     pub(super) has_had_member: bool,
-
-    /// Set when a close is about to seal the topics, which can make members stop.
-    pub(super) has_drain_ended: bool,
 
     /// Set when a close stops a member while records can still be published.
     pub(super) outlives_members: bool,
@@ -69,11 +77,10 @@ impl State {
             last_id: 0,
             has_poll_check: false,
             probes: Vec::new(),
-            is_closing: false,
+            close_phase: ClosePhase::NotBegun,
             is_closed: false,
             is_deleted: false,
             has_had_member: false,
-            has_drain_ended: false,
             outlives_members: false,
         }
     }
@@ -81,6 +88,11 @@ impl State {
     /// Returns `true` if only the owner of a partition reads it.
     pub(super) fn is_partition_order(&self) -> bool {
         self.assignor.is_some()
+    }
+
+    /// Returns `true` if the broker is closing or the topic is sealed.
+    pub(super) fn is_closing(&self) -> bool {
+        self.close_phase != ClosePhase::NotBegun || self.is_closed
     }
 
     pub(super) fn members(&self) -> impl Iterator<Item = &Arc<Member>> {
@@ -244,22 +256,11 @@ impl State {
         if self.is_partition_order() {
             Vec::from_iter(self.owners[partition as usize].clone())
         } else {
-            self.candidates(partition)
+            self.workers()
+                .filter(|worker| worker.is_candidate_for(partition))
+                .cloned()
+                .collect()
         }
-    }
-
-    /// Returns the workers that read a partition, or could if its owner were stalled.
-    pub(super) fn candidates(&self, partition: u32) -> Vec<Arc<Worker>> {
-        self.workers()
-            .filter(|worker| worker.is_candidate_for(partition))
-            .cloned()
-            .collect()
-    }
-
-    /// Returns the worker that reads a partition in partition order, if there is one.
-    pub(super) fn exclusive_owner(&self, partition: u32) -> Option<&Arc<Worker>> {
-        let owner = self.owners[partition as usize].as_ref();
-        owner.filter(|_| self.is_partition_order())
     }
 
     /// Makes a member remember its current partitions as its last ones, unless it has left.

@@ -42,10 +42,6 @@ pub(crate) struct Worker {
     /// The waker to which wake-ups are forwarded.
     waker: ArcCell<Option<Waker>>,
 
-    /// The id of the thread that receives the worker's records, or zero if a task does. It is a
-    /// hint that synchronizes nothing, so loom need not see it.
-    pub(crate) thread: std::sync::atomic::AtomicUsize,
-
     /// Set when a push worker looks for records, and cleared when it finds none. Only the report of
     /// a close reads it, so loom need not see it.
     pub(crate) is_working: std::sync::atomic::AtomicBool,
@@ -71,7 +67,6 @@ impl Worker {
             poll_deadline: poll_deadline.map(Box::new),
             ready: has_many.then(|| Box::new(ReadySet::new(partition_count))),
             waker: ArcCell::default(),
-            thread: Default::default(),
             is_working: false.into(),
             polls: Polls::default(),
         }
@@ -114,19 +109,6 @@ impl Worker {
 
         // Either `notify` sees the waker, or the caller sees the change that it reports.
         fence(SeqCst);
-    }
-
-    /// Returns a number that is equal for workers that the same task or `Select` waits for.
-    pub(super) fn waiter_id(&self) -> Option<usize> {
-        self.waker.read(|waker| Some(waker.as_ref()?.data().addr()))
-    }
-
-    /// Returns `true` if the worker is known to run on the task of `waker`.
-    pub(crate) fn is_woken_by(&self, waker: &Waker) -> bool {
-        self.waker.read(|own| match own {
-            Some(own) => own.will_wake(waker),
-            None => false,
-        })
     }
 
     /// Returns the waker for the worker's entries in the wait lists of `partition`.

@@ -12,7 +12,6 @@ use crate::backend::{DelayRefusal, DelayStatus};
 use crate::sync::Mutex;
 use crate::time::Timestamp;
 use crate::types::Extent;
-use crate::types::refusal::Shortage;
 use crate::types::storage::StorageError;
 use crate::wait::{Sleep, WaitList};
 
@@ -54,8 +53,6 @@ pub(super) struct Report {
     /// The latest failure of one of those, if this broker has seen one.
     pub(super) error: Option<StorageError>,
     pub(super) has_full_partition: bool,
-    /// Present if every partition that has rows is full.
-    pub(super) shortages: Option<Vec<Shortage>>,
 }
 
 #[derive(Default)]
@@ -140,14 +137,6 @@ impl Inbox {
             has_full_partition: state.report.has_full_partition,
             error: state.report.error.clone(),
         }
-    }
-
-    pub(crate) fn shortages(&self) -> Option<Vec<Shortage>> {
-        let state = self.state.lock();
-
-        // Nothing is known about the records that are not rows yet.
-        let is_known = state.unstored() == 0 && state.report.rows > 0;
-        state.report.shortages.clone().filter(|_| is_known)
     }
 
     pub(crate) fn seal(&self) {

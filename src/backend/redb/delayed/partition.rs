@@ -14,7 +14,6 @@ use crate::log::{AppendError, Log, NewRecord, Pending, Weigher};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
-use crate::types::refusal::Shortage;
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{Registration, Sleep};
 
@@ -105,8 +104,8 @@ pub(super) struct DelayedPartition {
     damaged: BTreeSet<DelayKey>,
     /// Present if the first row is due, and could not be read or has found the log full.
     pub(super) next_attempt: Option<NextAttempt>,
-    /// What had no room in the last attempt to append a record, if that has failed.
-    shortage: Option<Shortage>,
+    /// Whether the last attempt to append a record has found the log full.
+    was_full: bool,
     commit_waiter: Option<Registration>,
 }
 
@@ -123,7 +122,7 @@ impl DelayedPartition {
             removed_rows: RemovedRows::default(),
             damaged: BTreeSet::new(),
             next_attempt: None,
-            shortage: None,
+            was_full: false,
             commit_waiter: None,
         }
     }
@@ -144,9 +143,9 @@ impl DelayedPartition {
         !self.promoted.is_empty()
     }
 
-    /// Returns what keeps the first record out of the log, if it is due and the log is full.
-    pub(super) fn shortage(&self) -> Option<Shortage> {
-        self.next_attempt.and(self.shortage)
+    /// Returns `true` if the first record is due, and the log is full.
+    pub(super) fn waits_for_capacity(&self) -> bool {
+        self.next_attempt.is_some() && self.was_full
     }
 
     /// Returns the number of rows that are postponed or damaged.
@@ -286,10 +285,7 @@ impl DelayedPartition {
             Err(_) => log.poll_append(&mut record, &mut self.commit_waiter, Some(promotion.waker)),
         };
 
-        self.shortage = appended.is_err().then_some(Shortage::Log {
-            partition: self.rows.partition,
-            weight,
-        });
+        self.was_full = appended.is_err();
 
         match appended? {
             Ok(offset) => {

@@ -284,7 +284,9 @@ impl DelayWriter {
     }
 
     fn has_full_partition(&self) -> bool {
-        self.partitions.values().any(|p| p.shortage().is_some())
+        self.partitions
+            .values()
+            .any(DelayedPartition::waits_for_capacity)
     }
 
     fn find_next_round(&mut self) {
@@ -314,14 +316,12 @@ impl DelayWriter {
             self.error = None;
         }
 
-        let waiting = self.partitions.values().filter(|p| p.summary.len > 0);
         self.inbox.report(Report {
             completed: self.completed,
             rows,
             failed_rows,
             error: self.error.clone(),
             has_full_partition: self.has_full_partition(),
-            shortages: waiting.map(DelayedPartition::shortage).collect(),
         });
     }
 }

@@ -686,14 +686,18 @@ impl Checker {
             _ => 0..0,
         };
 
+        let is_lease_running = |id| {
+            let leases = before.window().leases.as_deref();
+            leases.is_some_and(|leases| !leases.is_suspended(id))
+        };
         let has_expired = |id| {
-            let is_running = before.window().is_lease_running(id);
+            let is_running = is_lease_running(id);
             may_expire && is_running && before.deadline(id) <= moment.now
         };
         let follows_expiry = |offset| {
-            let mut deliveries = before.window().deliveries();
+            let mut in_flight = before.window().spans.in_flight();
             self.config.order == Order::Partition
-                && deliveries.any(|(id, _, last)| last < offset && has_expired(id))
+                && in_flight.any(|(offsets, d)| offsets.end <= offset && has_expired(d.id))
         };
 
         for (offset, (old, new)) in (0..).zip(zip(before.records(), self.fixture.records())) {
@@ -729,7 +733,7 @@ impl Checker {
                 }
                 // That expiry releases a later delivery even if its own lease is suspended.
                 (State::InFlight(old_delivery), _) if follows_expiry(offset) => {
-                    !before.window().is_lease_running(old_delivery.id) && new.1 == old.1
+                    !is_lease_running(old_delivery.id) && new.1 == old.1
                 }
                 (State::InFlight(old_delivery), state) if may_expire => {
                     matches!(state, State::InFlight(d) if d.id == old_delivery.id) && new.1 == old.1

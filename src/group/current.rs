@@ -1,0 +1,180 @@
+//! The handler that this thread is running.
+//!
+//! A *handler* is a push handler, the closure of `Consumer::run` or `Batch::process`, or a
+//! dead-letter hook. The library calls those itself, so it knows whose record they are processing.
+//! It knows nothing about any other caller, which must use an [output](crate::Group::output).
+//!
+//! If handlers are nested, only the innermost one counts.
+
+use std::cell::Cell;
+use std::mem::ManuallyDrop;
+use std::ptr;
+use std::sync::Arc;
+
+use super::membership::{Member, Worker};
+use super::state::GroupState;
+use crate::delivery::window::DeliveryId;
+use crate::executor::Runtime;
+use crate::sync::atomic::Ordering::Relaxed;
+
+/// A handler, and the group for which it runs.
+pub(crate) struct RunningHandler {
+    pub(crate) group: Arc<GroupState>,
+    pub(crate) kind: HandlerKind,
+    /// The worker that cannot continue until the handler returns. A hook has one only if it
+    /// follows the failure of another handler.
+    pub(super) worker: Option<Arc<Worker>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HandlerKind {
+    /// A push handler, or the closure of `Batch::process`.
+    Blocking,
+    /// The closure of `Consumer::run`, whose calls can wait independently of each other.
+    #[cfg_attr(not(feature = "async"), allow(dead_code))]
+    Async,
+    DeadLetterHook,
+}
+
+/// The delivery for which an async handler has been called.
+#[derive(Clone, Copy)]
+pub(crate) struct CallId {
+    pub(crate) partition: u32,
+    pub(crate) delivery: DeliveryId,
+}
+
+/// This has no destructor, so an access need not check whether the thread-local variable has been
+/// destroyed, and a thread can still use it while it is exiting.
+struct Current {
+    handler: Cell<ManuallyDrop<Option<Arc<RunningHandler>>>>,
+    /// The call that is being polled, if the handler is async.
+    call: Cell<Option<CallId>>,
+}
+
+impl Current {
+    const fn new() -> Self {
+        Self {
+            handler: Cell::new(ManuallyDrop::new(None)),
+            call: Cell::new(None),
+        }
+    }
+}
+
+#[cfg(not(ringlog_loom))]
+thread_local! {
+    static CURRENT: Current = const { Current::new() };
+}
+
+#[cfg(ringlog_loom)]
+loom::thread_local! {
+    static CURRENT: Current = Current::new();
+}
+
+#[inline]
+fn replace_current(handler: Option<Arc<RunningHandler>>) -> Option<Arc<RunningHandler>> {
+    let old = CURRENT.with(|current| current.handler.replace(ManuallyDrop::new(handler)));
+    ManuallyDrop::into_inner(old)
+}
+
+impl RunningHandler {
+    pub(crate) fn new(
+        group: &Arc<GroupState>,
+        worker: &Arc<Worker>,
+        kind: HandlerKind,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            group: group.clone(),
+            kind,
+            worker: Some(worker.clone()),
+        })
+    }
+
+    /// Returns the dead-letter hook of `group`, which this thread is about to call.
+    pub(super) fn hook(group: Arc<GroupState>) -> Arc<Self> {
+        // A worker that has exhausted a record waits for the hook as it does for its handler.
+        let caller = Self::current().filter(|caller| caller.belongs_to(&group));
+
+        Arc::new(Self {
+            group,
+            kind: HandlerKind::DeadLetterHook,
+            worker: caller.and_then(|caller| caller.worker.clone()),
+        })
+    }
+
+    /// Returns the handler that this thread is running, whichever broker it belongs to.
+    pub(super) fn current() -> Option<Arc<Self>> {
+        // A `Cell` cannot be borrowed, so this takes the value out and puts a copy back.
+        let current = replace_current(None);
+        replace_current(current.clone());
+
+        current
+    }
+
+    /// Returns the handler that this thread is running, if it belongs to the broker of `runtime`.
+    pub(crate) fn of_broker(runtime: &Arc<Runtime>) -> Option<Arc<Self>> {
+        Self::current().filter(|handler| Arc::ptr_eq(handler.group.runtime(), runtime))
+    }
+
+    pub(crate) fn belongs_to(&self, group: &GroupState) -> bool {
+        ptr::eq(&*self.group, group)
+    }
+
+    /// Returns the member that waits for the handler to return.
+    pub(crate) fn member(&self) -> Option<&Member> {
+        self.worker.as_ref().map(|worker| &*worker.member)
+    }
+
+    /// Returns the call of an async handler that this thread is polling.
+    pub(super) fn polled_call(&self) -> Option<CallId> {
+        let call = CURRENT.with(|current| current.call.get());
+
+        call.filter(|_| self.kind == HandlerKind::Async)
+    }
+
+    /// Notes that a publish has been refused or cancelled. If the member or the broker is stopping,
+    /// the handler's record is not to blame for the failure that follows.
+    pub(crate) fn note_interruption(&self) {
+        let Some(member) = self.member() else {
+            return;
+        };
+
+        if member.is_stopping() || member.runtime.closing.is_cancelled() {
+            member.interrupted.store(true, Relaxed);
+        }
+    }
+}
+
+/// Makes a handler the current one for as long as it lives.
+///
+/// It swaps the caller's variable with the thread's, and swaps them back when it is dropped. Scopes
+/// can therefore nest, and entering one changes no reference count.
+pub(crate) struct HandlerScope<'a> {
+    outer: &'a mut Option<Arc<RunningHandler>>,
+}
+
+impl<'a> HandlerScope<'a> {
+    #[inline]
+    pub(crate) fn enter(handler: &'a mut Option<Arc<RunningHandler>>) -> Self {
+        *handler = replace_current(handler.take());
+
+        Self { outer: handler }
+    }
+}
+
+impl Drop for HandlerScope<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        *self.outer = replace_current(self.outer.take());
+    }
+}
+
+/// Runs `poll`, which polls one call of the current handler and must not unwind.
+#[cfg(feature = "async")]
+#[inline]
+pub(crate) fn while_polling<R>(call: CallId, poll: impl FnOnce() -> R) -> R {
+    let outer = CURRENT.with(|current| current.call.replace(Some(call)));
+    let result = poll();
+    CURRENT.with(|current| current.call.set(outer));
+
+    result
+}

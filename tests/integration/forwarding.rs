@@ -1,0 +1,210 @@
+//! Pull consumers that publish for their records, with and without an output.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use ringlog::config::BrokerConfig;
+use ringlog::{
+    Broker, Consumer, Error, GroupConfig, Order, RecvError, RetryPolicy, SettleError, Topic,
+    TopicConfig,
+};
+use tokio::runtime::Handle;
+use tokio::time::sleep;
+
+use crate::support::*;
+
+/// A broker on paused time, with a topic to read and a topic to publish to.
+struct Pipeline {
+    broker: Broker,
+    source: Topic<u64>,
+    target: Topic<u64>,
+}
+
+impl Pipeline {
+    fn new(target_capacity: usize) -> Result<Self, Error> {
+        let broker = Broker::with_config(BrokerConfig::new().tokio_clock(Handle::current()));
+        let source = TopicConfig::<u64>::new().key_with(|value| *value);
+        let target = TopicConfig::new()
+            .capacity(target_capacity)
+            .block(Duration::MAX);
+
+        Ok(Self {
+            source: broker.create_topic("source", source)?,
+            target: broker.create_topic("target", target)?,
+            broker,
+        })
+    }
+}
+
+/// Returns the settings of a group that dead-letters a record at its first failure.
+fn strict(order: Order) -> GroupConfig<u64> {
+    GroupConfig::earliest()
+        .order(order)
+        .retry(RetryPolicy::immediate(1))
+}
+
+/// Publishes each record to `target`, and drops its batch if that fails.
+async fn forward(consumer: &mut Consumer<u64>, target: &Topic<u64>) -> TestResult {
+    while let Ok(batch) = consumer.recv_async(3).await {
+        for record in &batch {
+            target.publish_async(*record).await?;
+        }
+        batch.ack()?;
+    }
+    Ok(())
+}
+
+// X17
+#[tokio::test(start_paused = true)]
+async fn pull_loop_with_an_output_finishes_its_backlog_during_a_close() -> TestResult {
+    for order in ORDERS {
+        let Pipeline {
+            broker,
+            source,
+            target,
+        } = Pipeline::new(2)?;
+        let sink = target.group("sink", GroupConfig::earliest())?;
+        tokio::spawn(sink.consumer("m")?.run(1, async |_| Ok(())));
+
+        let group = source.group("g", strict(order))?;
+        let output = group.output(&target)?;
+        let mut consumer = group.consumer("m")?;
+        source.publish_batch(&mut (0..10).collect())?;
+
+        // The close is polled first, so it has begun before the first receive.
+        let close = broker.close_timeout_async(secs(60));
+        let (report, result) = futures::join!(close, forward(&mut consumer, &output));
+        result?;
+
+        assert!(report.is_drained(), "{report}");
+        assert_eq!(sink.stats().counters.acked, 10);
+    }
+    Ok(())
+}
+
+// X17
+#[tokio::test(start_paused = true)]
+async fn pull_loop_without_an_output_gets_closed_and_uses_no_attempt() -> TestResult {
+    for order in ORDERS {
+        for config in [strict(order), strict(order).ephemeral()] {
+            let Pipeline {
+                broker,
+                source,
+                target,
+            } = Pipeline::new(100)?;
+            let group = source.group("g", config)?;
+            let mut consumer = group.consumer("m")?;
+            source.publish_batch(&mut (0..10).collect())?;
+
+            let close = broker.close_timeout_async(secs(60));
+            let (report, ()) = futures::join!(close, async move {
+                let error = forward(&mut consumer, &target).await.unwrap_err();
+                assert!(error.to_string().contains("`Group::output`"), "{error}");
+
+                assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+            });
+
+            let counters = group.stats().counters;
+            assert_eq!((counters.retried, counters.dead_lettered), (0, 0));
+            assert_eq!(report.unacked(), 10, "{report}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn report_counts_the_records_that_reach_an_ephemeral_group_after_its_consumer_was_refused()
+-> TestResult {
+    let Pipeline {
+        broker,
+        source,
+        target,
+    } = Pipeline::new(100)?;
+    let mut consumer = target.consumer(GroupConfig::earliest())?;
+    target.publish(0)?;
+
+    tokio::spawn(
+        source
+            .consumer(GroupConfig::earliest())?
+            .run(1, move |record| {
+                let target = target.clone();
+                async move {
+                    sleep(secs(1)).await;
+                    Ok(target.publish_async(*record).await.map(drop)?)
+                }
+            }),
+    );
+    source.publish(1)?;
+
+    let close = broker.close_timeout_async(secs(60));
+    let (report, ()) = futures::join!(close, async move { drop(consumer.try_recv(1)) });
+
+    assert_eq!(report.unacked(), 2, "{report}");
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_of_a_waiting_pull_loop_is_suspended_only_by_an_output() -> TestResult {
+    for has_output in [false, true] {
+        let Pipeline {
+            broker: _broker,
+            source,
+            target,
+        } = Pipeline::new(1)?;
+        let mut sink = target.consumer(GroupConfig::earliest())?;
+        target.publish(0)?;
+
+        let group = source.group("g", GroupConfig::earliest().lease(secs(1)))?;
+        let handle = if has_output {
+            group.output(&target)?
+        } else {
+            target
+        };
+        let mut consumer = group.consumer("m")?;
+        source.publish(1)?;
+
+        let batch = consumer.try_recv(1)?;
+        let (published, ()) = tokio::join!(handle.publish_async(1), async {
+            sleep(secs(10)).await;
+            consume(&mut sink);
+        });
+        published?;
+
+        let expected = if has_output {
+            Ok(())
+        } else {
+            Err(SettleError::Fenced)
+        };
+        assert_eq!(batch.ack(), expected);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_calls_of_a_stream_keep_their_leases_through_an_output() -> TestResult {
+    let Pipeline {
+        broker,
+        source,
+        target,
+    } = Pipeline::new(1)?;
+    let sink = target.group("sink", GroupConfig::earliest())?;
+    tokio::spawn(sink.consumer("m")?.run(1, async |_| {
+        sleep(secs(10)).await;
+        Ok(())
+    }));
+
+    let group = source.group("g", strict(Order::Shared).lease(secs(1)))?;
+    let output = group.output(&target)?;
+    let deliveries = group.consumer("m")?.into_stream();
+    source.publish_batch(&mut (0..10).collect())?;
+
+    let forward = deliveries.for_each_concurrent(4, async |delivery| {
+        output.publish_async(*delivery.value()).await.unwrap();
+        delivery.ack().unwrap();
+    });
+    let (report, ()) = futures::join!(broker.close_timeout_async(secs(600)), forward);
+
+    assert!(report.is_drained(), "{report}");
+    assert_eq!(sink.stats().counters.acked, 10);
+    Ok(())
+}
