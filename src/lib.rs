@@ -126,7 +126,6 @@
 //! | `ringlog::publish` | `DEBUG` | A blocking or async publish begins to wait for capacity. | `topic`, `partition`, and the gating `group` and its `reason`, if any |
 //! | `ringlog::storage` | `ERROR` | The storage of durable topics has failed, a group cannot read a stored record, or a request to a NATS server has begun to fail. | `error` |
 //! | `ringlog::storage` | `WARN` | Opening has discarded the last transaction, or a group resumes below its saved offset because its [epoch](Topic::epoch) ends there. | for the second, `topic`, `group`, `partition`, `saved` and `offset` |
-//! | `ringlog::storage` | `WARN` | A partition begins to search for a record that [crashes](RetryPolicy#crashes) the process. | `topic`, `group`, `partition` |
 //! | `ringlog::close` | `INFO` | The broker begins to close, and when it has closed cleanly. | |
 //! | `ringlog::close` | `WARN` | The broker has closed with unfinished work. | the counts `unacked`, `delayed`, `running_members` and `store_errors` |
 //!

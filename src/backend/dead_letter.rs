@@ -12,7 +12,7 @@ use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::causes::WithCauses;
-use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId, Details, RestoredError, Undecodable};
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId, Details, RestoredError};
 
 /// The most distinct kinds of error that restored dead letters can have.
 const MAX_KINDS: usize = 4096;
@@ -29,20 +29,6 @@ pub(super) struct DeadLetterRow {
     pub(super) error: String,
     pub(super) failed_at: u64,
     pub(super) payload: Option<Vec<u8>>,
-}
-
-#[cfg(feature = "admin")]
-impl DeadLetterRow {
-    /// Returns the position of the record if it has killed a process.
-    pub(super) fn poison(&self) -> Option<Position> {
-        // No record has the last offset, but any NATS client can write a dead letter.
-        let is_poison = Undecodable::describes_poison(&self.kind, &self.error);
-
-        (is_poison && self.offset < u64::MAX).then_some(Position {
-            partition: self.partition,
-            offset: self.offset,
-        })
-    }
 }
 
 /// Returns the row of a dead letter. If its payload cannot be encoded, the row's error says so.
@@ -84,10 +70,7 @@ pub(super) fn decode_dead_letter(
     topic: &Arc<str>,
     group: &Arc<str>,
 ) -> AnyDeadLetter {
-    // Decoding may be what has killed the process.
-    let is_poison = Undecodable::describes_poison(&row.kind, &row.error);
-    let bytes = row.payload.as_ref().filter(|_| !is_poison);
-
+    let bytes = row.payload.as_ref();
     let (payload, decode_error) = match bytes.map(|bytes| codec.decode(bytes)) {
         Some(Ok(payload)) => (Some(payload.into()), None),
         // The record may have become a dead letter for this very reason.

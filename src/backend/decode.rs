@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::any_codec::AnyCodec;
-use crate::log::{Decode, Read};
+use crate::log::Read;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::Undecodable;
@@ -15,13 +15,8 @@ pub(super) fn decode_records(
     topic: &str,
     first: Position,
     records: &[(Timestamp, &[u8])],
-    decode: Decode,
 ) -> Result<Read, StorageError> {
     let (timestamp, bytes) = records[0];
-    let records = match decode {
-        Decode::AtMost(max) => &records[..max.min(records.len() as u64) as usize],
-        Decode::Nothing => return Ok(poison(topic, first, timestamp, bytes)),
-    };
 
     match codec.decode_records(first.offset, records) {
         Ok(Some(copies)) => Ok(Read::Records(Arc::new(copies))),
@@ -32,17 +27,6 @@ pub(super) fn decode_records(
         }
         Err(reason) => Ok(undecodable(topic, first, timestamp, Some(bytes), &reason)),
     }
-}
-
-fn poison(topic: &str, position: Position, timestamp: Timestamp, bytes: &[u8]) -> Read {
-    let details = format!("{topic}/{position}: {}", Undecodable::POISON_MESSAGE);
-
-    Read::Undecodable(Arc::new(Undecodable {
-        error: StorageError::new(StorageErrorKind::Decode, details),
-        bytes: Some(bytes.to_vec()),
-        timestamp,
-        is_poison: true,
-    }))
 }
 
 pub(super) fn undecodable(
@@ -58,6 +42,5 @@ pub(super) fn undecodable(
         error: StorageError::new(StorageErrorKind::Decode, details),
         bytes: bytes.map(<[u8]>::to_vec),
         timestamp,
-        is_poison: false,
     }))
 }

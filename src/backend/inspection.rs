@@ -4,8 +4,6 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use rangemap::RangeSet;
-
 use super::any_codec::AnyCodec;
 use super::encoded::EncodedRecords;
 use super::operation::{BoxFuture, Operation};
@@ -25,10 +23,6 @@ pub(crate) trait Inspect: Sync {
         offsets: Range<u64>,
         _: Waits<'a>,
     ) -> Operation<'a, EncodedRecords>;
-
-    /// Returns the records of a partition that have [killed](crate::delivery::recovery) a process,
-    /// or that some group suspects of it. A reader must not give them to user code.
-    fn suspects<'a>(&'a self, partition: u32, _: Waits<'a>) -> Operation<'a, RangeSet<u64>>;
 
     /// Returns the envelope and the encoded payload of a `Message`, if the backend keeps them apart.
     fn split_envelope<'b>(&self, _bytes: &'b [u8]) -> Option<(Envelope, &'b [u8])> {

@@ -210,10 +210,6 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         group.build(RestoredGroup::default())
     }
 
-    /// Learns that the topic has accepted a group that [`open_group`](Self::open_group) has
-    /// returned. The caller holds the lock of the topic's groups.
-    fn group_added(&self, _group: &GroupState) {}
-
     /// Erases the stored state of deleted groups. Dropping the operation does not cancel that.
     /// Each stage in the slice comes after its upstream groups.
     ///

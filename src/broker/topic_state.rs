@@ -272,7 +272,7 @@ impl TopicState {
         };
 
         // Another thread may have created the group, or sealed the topic, in the meantime.
-        let added = self.add_group(&new, attempt);
+        let added = self.groups.lock().insert(&new, attempt);
         let is_added = matches!(added, Ok(true));
         if is_added {
             history.keep();
@@ -287,25 +287,7 @@ impl TopicState {
 
         added.map_err(|error| self.explain_closed(error))?;
 
-        // A crash must be counted on disk before a delivery can cause the next one. If this fails,
-        // the group's members report the failure of the storage.
-        if is_stored && is_added && new.is_recovering() {
-            let waits = self.context.waits(Mode::Block);
-            let _ = complete(self.backend.flush(waits));
-        }
-
         Ok(is_added.then_some(new))
-    }
-
-    /// [Inserts](GroupSet::insert) a group. The backend learns of it before it can be removed.
-    fn add_group(&self, new: &Arc<GroupState>, attempt: &CreationAttempt) -> Result<bool, Error> {
-        let mut groups = self.groups.lock();
-
-        let is_added = groups.insert(new, attempt)?;
-        if is_added {
-            self.backend.group_added(new);
-        }
-        Ok(is_added)
     }
 
     /// Deletes a group and everything downstream of it, and waits until their state is erased.

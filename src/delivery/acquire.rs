@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use super::intake::Check;
 use super::progress::Progress;
-use super::recovery::{Candidate, Permission};
 use super::wake_on::WakeOn;
 use super::window::{DeliveryId, Eligible, Exhausted, FailedAttempts, Moment, RecordCopy};
 use crate::time::Timestamp;
@@ -110,9 +109,6 @@ pub(crate) enum Acquired {
     },
     /// The record that the caller could not decode is now in flight, and the caller must reject it.
     Undecodable(DeliveryId),
-    /// The partition is searching for a poison record. The caller must advance that search, and try
-    /// again.
-    Searching,
     /// The caller asked for no records, and at least one could be delivered.
     Ready,
     /// The caller must build the dead letter of a record whose last lease expired.
@@ -175,10 +171,6 @@ impl Progress {
 
         if let Some(exhausted) = self.window.claim_exhausted() {
             return Acquired::Exhausted(exhausted);
-        }
-
-        if self.is_searching() {
-            return self.acquire_suspect(member, available, max, moment.now, failed);
         }
 
         // The retries that have just had a turn go again only if nothing else can be delivered.
@@ -244,13 +236,6 @@ impl Progress {
             }
         }
 
-        if self.is_searching() {
-            if let Some(acquired) = self.check_suspect(&eligible, available, now) {
-                return acquired;
-            }
-            eligible.max_len = 1;
-        }
-
         let wanted = eligible.offsets.end - first + new;
         let max = max.min(eligible.max_len);
 
@@ -306,66 +291,6 @@ impl Progress {
 
         available.truncate(end);
         self.deliver(first..end, member, now, failed)
-    }
-
-    /// Does the work of [`acquire`](Self::acquire) during a [search](super::recovery). The retries
-    /// do not take turns here, so that the next record stays the same while its attempt is stored.
-    #[cold]
-    fn acquire_suspect(
-        &mut self,
-        member: MemberId,
-        available: &mut impl Available,
-        max: u64,
-        now: Timestamp,
-        failed: &mut FailedAttempts,
-    ) -> Acquired {
-        let acquired = self.acquire_from(0, member, available, max, now, failed);
-
-        let is_delivered = matches!(
-            acquired,
-            Acquired::Records { .. } | Acquired::Unchecked { .. } | Acquired::Undecodable(_)
-        );
-        if !is_delivered {
-            return acquired;
-        }
-
-        // The attempts that have crashed count as failed.
-        let suspect = self.search().and_then(|search| search.failed_attempts());
-        let (offset, attempts) = suspect.expect("only a running suspect is delivered");
-
-        if attempts > self.window.failed_attempts(offset) {
-            self.window.set_failed_attempts(offset, attempts);
-            *failed = vec![(offset..offset + 1, attempts)];
-        }
-        acquired
-    }
-
-    /// Returns `None` if the search lets the acquire fetch the first `eligible` record. Otherwise it
-    /// returns the result of the acquire.
-    #[cold]
-    fn check_suspect(
-        &mut self,
-        eligible: &Eligible,
-        available: &impl Available,
-        now: Timestamp,
-    ) -> Option<Acquired> {
-        let first = eligible.offsets.start;
-        let candidate = if eligible.offsets.is_empty() && eligible.room == 0 {
-            Candidate::None
-        } else if first < available.end() {
-            Candidate::Available(first)
-        } else {
-            Candidate::Awaited(first)
-        };
-
-        let recovery = self.recovery.as_mut().expect("the partition is searching");
-        let wake_on = match recovery.check(candidate, &mut self.window, &self.intake, now) {
-            Permission::Granted => return None,
-            Permission::AskGroup => return Some(Acquired::Searching),
-            Permission::Wait(until) => WakeOn::at(until),
-            Permission::NoSuspect => self.begin_wait(eligible, candidate != Candidate::None),
-        };
-        Some(Acquired::Empty(wake_on))
     }
 
     /// Returns what will end the wait for a batch of new records, unless that batch is due.
@@ -570,7 +495,7 @@ impl Progress {
         if !self.window.config().is_plain() || self.intake.has_gap() || self.queued() > 0 {
             return None;
         }
-        if self.window.is_read_only() || self.is_searching() {
+        if self.window.is_read_only() {
             return None;
         }
 

@@ -16,7 +16,6 @@ use rangemap::RangeSet;
 use rustc_hash::FxHashMap;
 
 use super::progress::Progress;
-use super::recovery::Crashes;
 use super::window::{Version, WaitingRecord};
 use super::withheld::Withheld;
 
@@ -37,8 +36,6 @@ pub(crate) struct Checkpoint {
     /// The number of settled records between `committed` and the end of `unsettled`.
     pub(crate) settled: u64,
     pub(crate) version: Version,
-    /// Present while the partition is recovering. The backend must report when it has stored this.
-    pub(crate) crashes: Option<Crashes>,
 }
 
 /// Which records below an end are not settled. A record can be in both lists.
@@ -104,7 +101,6 @@ impl Progress {
             settled: unsettled.end - committed - count,
             unsettled,
             version: self.window.version(),
-            crashes: self.crashes(),
         }
     }
 

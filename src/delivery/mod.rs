@@ -11,7 +11,7 @@
 //!
 //! The [`intake`] decides which new records enter the [`window`], and the window tracks them until
 //! they are settled. [`progress`] holds those parts, and [`acquire`] chooses a delivery from them.
-//! After repeated crashes, [`recovery`] restricts that choice. All of that is pure.
+//! All of that is pure.
 //!
 //! The [`cursor`] has the lock, and the word that lets a healthy member bypass it. An acquire that
 //! finds nothing states what will end the wait; see [`wake_on`].
@@ -22,7 +22,6 @@ pub(crate) mod config;
 pub(crate) mod cursor;
 pub(crate) mod intake;
 pub(crate) mod progress;
-pub(crate) mod recovery;
 mod stats;
 pub(crate) mod wake_on;
 pub(crate) mod window;

@@ -15,10 +15,8 @@ use std::sync::Arc;
 
 use super::config::WindowConfig;
 use super::intake::{FilterResult, Intake, SkipReason};
-use super::recovery::{Crashes, Decoding, Recovery, Restart};
 use super::window::{DeliveryId, Exhausted, Moment, RedrivenRecord, Window};
 use super::withheld::Withheld;
-use crate::time::Timestamp;
 use crate::types::LogStart;
 use crate::types::stats::Counters;
 
@@ -38,8 +36,6 @@ pub(crate) struct Progress {
     pub(super) due_end: u64,
     /// Whether a member has waited for a batch to fill since `due_end` was last raised.
     pub(super) has_batch_waiter: bool,
-    /// Present after a crash, until the backend has stored that the partition has made progress.
-    pub(super) recovery: Option<Box<Recovery>>,
 }
 
 impl Progress {
@@ -52,7 +48,6 @@ impl Progress {
             withheld: Withheld::new(start),
             due_end: 0,
             has_batch_waiter: false,
-            recovery: None,
         }
     }
 
@@ -101,10 +96,6 @@ impl Progress {
     pub(crate) fn unfiltered(&self, end: u64) -> Option<Range<u64>> {
         let first = self.first_unfiltered()?;
 
-        // Decoding a suspect, or filtering it, can be what kills the process.
-        if let Some(search) = self.search() {
-            return (search.running() == Some(first)).then_some(first..first + 1);
-        }
         Some(first..end.min(self.window.limit()))
     }
 
@@ -344,94 +335,5 @@ impl Progress {
             self.start + acked + dead_lettered + lost + excluded + unsettled,
             "invariant 2"
         );
-    }
-}
-
-/// [Recovering](super::recovery) from crashes.
-impl Progress {
-    /// Applies the crashes of a partition that has just resumed.
-    pub(crate) fn begin_recovery(&mut self, restart: Restart, now: Timestamp) {
-        debug_assert!(self.recovery.is_none());
-
-        // No record can be to blame if the group had settled all of them.
-        if restart.crashes.is_empty() || self.window.committed() >= restart.log_end {
-            return;
-        }
-
-        let waiting_end = self.window.next() + self.window.waiting();
-        let recovery = Recovery::new(restart, self.resumed_end.max(waiting_end), now);
-
-        // A suspect is delivered alone, so it could never fill a batch.
-        if recovery.is_searching() {
-            self.due_end = self.due_end.max(restart.log_end);
-        }
-        self.recovery = Some(Box::new(recovery));
-    }
-
-    pub(crate) fn end_recovery(&mut self) {
-        self.recovery = None;
-    }
-
-    pub(crate) fn is_recovering(&self) -> bool {
-        self.recovery.is_some()
-    }
-
-    #[inline]
-    pub(super) fn search(&self) -> Option<&Recovery> {
-        let recovery = self.recovery.as_deref();
-
-        recovery.filter(|recovery| recovery.is_searching())
-    }
-
-    #[inline]
-    pub(crate) fn is_searching(&self) -> bool {
-        self.search().is_some()
-    }
-
-    /// Returns what a checkpoint has about crashes, if the partition is recovering.
-    pub(super) fn crashes(&self) -> Option<Crashes> {
-        let recovery = self.recovery.as_deref()?;
-
-        Some(recovery.to_stored(&self.window, &self.intake))
-    }
-
-    pub(crate) fn note_crashes_stored(&mut self, crashes: Crashes) {
-        if crashes.is_empty() && !self.is_searching() {
-            self.recovery = None;
-        }
-
-        if let Some(recovery) = &mut self.recovery {
-            recovery.note_stored(crashes, &mut self.window, &self.intake);
-        }
-    }
-
-    pub(crate) fn decoding(&self) -> Decoding {
-        match &self.recovery {
-            Some(recovery) => recovery.decoding(&self.window.config().retry),
-            None => Decoding::Ahead,
-        }
-    }
-
-    /// Returns the number of the current or next suspect. The lower ones have finished.
-    pub(crate) fn suspect_number(&self) -> u64 {
-        self.search().map_or(u64::MAX, Recovery::suspect_number)
-    }
-
-    /// Returns the number of the suspect that waits for those of other partitions, if one does.
-    pub(crate) fn queued_suspect(&self) -> Option<u64> {
-        let search = self.search()?;
-
-        search.is_queued().then(|| search.suspect_number())
-    }
-
-    /// Lets the suspect with this number continue, because it is first in the broker's queue.
-    pub(crate) fn begin_storing_suspect(&mut self, number: u64) {
-        if let Some(recovery) = &mut self.recovery {
-            recovery.begin_storing(number, &mut self.window);
-        }
-    }
-
-    pub(crate) fn search_waits_for_save(&self) -> bool {
-        self.search().is_some_and(Recovery::waits_for_save)
     }
 }

@@ -3,7 +3,7 @@
 use super::progress::Progress;
 use crate::time::Timestamp;
 use crate::types::MemberId;
-use crate::types::stats::{DeliveryState, Diagnosis, GroupPartitionStats, Limit};
+use crate::types::stats::{DeliveryState, Diagnosis, GroupPartitionStats};
 
 impl Progress {
     /// Returns the stats, given an end of the log that was read before the cursor was locked.
@@ -35,9 +35,7 @@ impl Progress {
         let end = self.end(log_end);
         let (mut diagnosis, member) = self.window.diagnose(end);
 
-        diagnosis.limit = if self.is_searching() {
-            Some(Limit::CrashRecovery)
-        } else if self.window.next() < end {
+        diagnosis.limit = if self.window.next() < end {
             self.window.reached_limit(now)
         } else {
             self.window.limit_on_own_records(now)

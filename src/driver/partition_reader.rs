@@ -470,11 +470,6 @@ impl PartitionReader {
                         return Err(NoRecords::Unfinished);
                     }
                 }
-                Acquired::Searching => {
-                    if let Err(until) = self.group.advance_search(self.partition) {
-                        return Err(self.wait_for(WakeOn::at(until)));
-                    }
-                }
                 Acquired::Lost(offset) => self.load_or_skip(offset, call),
                 Acquired::Undecodable(id) => {
                     self.reject_undecodable(id, call);
@@ -643,7 +638,7 @@ impl PartitionReader {
     fn reject_undecodable(&self, id: DeliveryId, call: &mut LockedAcquire) {
         let undecodable = call.undecodable.take();
         let (offset, record) = undecodable.expect("the member has named the record");
-        let action = Action::Fail(Arc::unwrap_or_clone(record).into_failure());
+        let action = Action::Fail(Failure::reject(Arc::unwrap_or_clone(record)));
         let payloads = Payloads::Borrowed(&self.reader);
 
         // If this is fenced, the next acquire finds the record again.

@@ -6,7 +6,7 @@ use crate::delivery::progress::Progress;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
 use crate::group::{DiskAccess, GroupState};
-use crate::log::{Decode, Read};
+use crate::log::Read;
 use crate::ring::Reader;
 use crate::source::UpstreamState;
 use crate::types::Position;
@@ -103,13 +103,9 @@ impl Borrow<'_> {
 
             // This bypasses the group's source, in which a failed read would stop delivery.
             let log = self.group.topic.logs[self.partition as usize].clone();
-            let decode = match self.group.source(self.partition).on_disk() {
-                Some(stored) => stored.decode_ahead_of(offset),
-                None => Decode::AtMost(u64::MAX),
-            };
             let read = move || {
                 let external = log.external().expect("the log is stored");
-                Ok(external.records.read(offset, decode)?)
+                Ok(external.records.read(offset, usize::MAX)?)
             };
             match offload(waits, size_of::<T>(), read).await? {
                 Read::Records(copies) => self.reader.set_copies(Some(copies)),

@@ -43,7 +43,6 @@ mod runtime;
 mod scheduler;
 mod spawn;
 mod stack;
-mod suspects;
 mod task;
 #[cfg(feature = "async")]
 mod task_wait;
@@ -66,7 +65,6 @@ pub(crate) use offload::offload;
 pub(crate) use runtime::Runtime;
 pub(crate) use scheduler::Scheduler;
 pub(crate) use stack::with_stack_for;
-pub(crate) use suspects::SuspectId;
 pub(crate) use task::Job;
 #[cfg(feature = "async")]
 pub(crate) use task_wait::TaskWait;

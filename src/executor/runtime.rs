@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::alarm::Alarm;
 use super::spawn::Executor;
-use super::suspects::SuspectQueue;
 use super::task::{Job, Task};
 use super::timer::Timer;
 use super::watchdog::Watchdog;
@@ -36,7 +35,6 @@ pub(crate) struct Runtime {
     pub(crate) sealed: CancellationToken,
     /// A token for each job that builds dead letters. Such a job can outlive its group.
     dead_letter_jobs: Mutex<Vec<CancellationToken>>,
-    pub(crate) suspects: SuspectQueue,
 }
 
 impl Runtime {
@@ -58,7 +56,6 @@ impl Runtime {
             closing: CancellationToken::new(),
             sealed: CancellationToken::new(),
             dead_letter_jobs: Mutex::default(),
-            suspects: SuspectQueue::default(),
         }
     }
 

@@ -154,7 +154,6 @@ impl GroupState {
     /// what the last owner has stored about the records from `offset` on.
     pub(crate) fn restart(&self, partition: u32, offset: u64, unsettled: Unsettled, is_seek: bool) {
         self.source(partition).before_seek();
-        self.end_recovery(partition);
 
         self.update(partition, |progress| {
             if is_seek {

@@ -16,7 +16,6 @@
 //! - [`settling`], [`backpressure`] and [`exhausted`]: acks, failures and building dead letters.
 //! - [`arrivals`]: cloning the records that have moved to the retry queue.
 //! - [`redrive`]: returning dead letters to the members.
-//! - [`recovery`]: searching for a record that kills the process.
 //! - [`control`]: seeking, pausing and saving offsets.
 //! - [`retries`]: listing the waiting records, and ending the wait of one.
 //! - [`progress`]: whether the group can still advance, for those who wait for it.
@@ -46,7 +45,6 @@ mod offset_store;
 mod partition;
 mod progress;
 mod records;
-mod recovery;
 mod redrive;
 mod retries;
 mod settings;

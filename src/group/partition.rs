@@ -2,7 +2,6 @@
 
 use std::iter;
 use std::sync::{Arc, OnceLock, Weak};
-use std::task::Waker;
 
 use super::exhausted_queue::ExhaustedQueue;
 use super::filter::PartitionFilter;
@@ -35,8 +34,6 @@ pub(super) struct GroupPartition {
     /// In a remote group, the redriven dead letters that the backend has yet to remove. It is
     /// locked after the window.
     pub(super) settled_redrives: Mutex<Vec<DeadLetterId>>,
-    /// Makes the backend save the partition soon. It is set when a recovery begins.
-    pub(super) save: OnceLock<Waker>,
     /// The log's key of the gating sequence that holds the committed offset.
     committed_key: usize,
     /// The log's key of the gating sequence that a blocking policy or the copies add.
@@ -69,7 +66,6 @@ impl GroupPartition {
             let (cursor, filter) =
                 new_cursor(name, settings, partition, log, &upstream, &source, start);
             skip_to(offset, &cursor, resumed, log);
-            avoid_withheld(&source, &cursor);
 
             // Storage has every record that the group may need, so only a ring needs copies.
             let needs_copies = settings.window.keeps_copies() && !source.is_storage();
@@ -90,7 +86,6 @@ impl GroupPartition {
                 filter,
                 exhausted: ExhaustedQueue::default(),
                 settled_redrives: Mutex::default(),
-                save: OnceLock::new(),
                 committed_key,
                 overflow_key,
             }
@@ -100,20 +95,6 @@ impl GroupPartition {
     /// Removes the gating sequences from the partition's log. This runs no user code.
     pub(super) fn detach_from(&self, log: &Log) {
         log.remove_group(iter::once(self.committed_key).chain(self.overflow_key));
-    }
-}
-
-/// Keeps a group that has resumed from decoding ahead into its dead letters, because any of those
-/// may be a record that kills the codec.
-fn avoid_withheld(source: &Source, cursor: &Cursor) {
-    let Some(stored) = source.on_disk() else {
-        return;
-    };
-
-    let mut offset = cursor.committed();
-    while let (_, Some(withheld)) = cursor.next_withheld(offset) {
-        stored.stop_decoding_before(withheld.start);
-        offset = withheld.end;
     }
 }
 

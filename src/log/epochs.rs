@@ -16,11 +16,6 @@ impl Epochs {
         self.0.push((start, id));
     }
 
-    /// Returns the first offset that this broker appends.
-    pub(crate) fn current_start(&self) -> u64 {
-        self.0.last().map_or(0, |&(start, _)| start)
-    }
-
     /// Returns the id of the epoch that has the record at `offset`, or will append it.
     pub(crate) fn of(&self, offset: u64) -> Option<u64> {
         let later = self.0.partition_point(|&(start, _)| start <= offset);

@@ -43,20 +43,12 @@ pub(crate) enum Read {
     Lost(u64),
 }
 
-/// How many records [`ReadStored::read`] decodes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Decode {
-    /// As many as is efficient, but no more than this, which is not zero.
-    AtMost(u64),
-    /// The record has killed the process, so the result has only its bytes.
-    Nothing,
-}
-
 /// Reads the stored records of one partition. The methods block and may run user code, but they do
 /// not panic.
 pub(crate) trait ReadStored: Send + Sync {
-    /// Reads and decodes the record at `offset`.
-    fn read(&self, offset: u64, decode: Decode) -> Result<Read, StorageError>;
+    /// Reads and decodes the records from `offset` on: as many as is efficient, but at most `max`,
+    /// which is not zero.
+    fn read(&self, offset: u64, max: usize) -> Result<Read, StorageError>;
 
     /// Returns the size of a decoded value, which `read` keeps on its stack.
     fn payload_size(&self) -> usize;

@@ -35,7 +35,7 @@ mod stats;
 
 pub(crate) use append::{AppendError, Attempt};
 pub(crate) use config::LogConfig;
-pub(crate) use external::{Decode, ExternalLog, Read};
+pub(crate) use external::{ExternalLog, Read};
 pub(crate) use memory::check_memory;
 pub(crate) use new_record::{Limit, NewRecord, Pending, Weigher, weigh};
 pub(crate) use retention_clock::{ClockReading, expiry};

@@ -7,7 +7,6 @@ use super::copies::Copies;
 use super::fetched::Fetched;
 use super::stored::StoredRecords;
 use crate::delivery::cursor::Cursor;
-use crate::delivery::recovery::Decoding;
 use crate::log::{Log, expiry};
 use crate::ring::{GatingSequence, Reader};
 use crate::time::Timestamp;
@@ -145,13 +144,6 @@ impl Source {
                 false
             }
             Self::Storage(stored) => stored.after_commit(cursor.sequence().offset()),
-        }
-    }
-
-    /// Limits what later reads from storage decode.
-    pub(crate) fn set_decoding(&self, decoding: Decoding) {
-        if let Self::Storage(stored) = self {
-            stored.set_decoding(decoding);
         }
     }
 

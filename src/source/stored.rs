@@ -4,14 +4,13 @@
 //! gives that reader decoded copies of it and of the following records. The reader tries the ring
 //! first for each batch, so a group that catches up returns to the ring without any handover.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::fetched::Fetched;
-use crate::delivery::recovery::Decoding;
-use crate::log::{Decode, ExternalLog, Log, Read};
+use crate::log::{ExternalLog, Log, Read};
 use crate::ring::Reader;
 use crate::sync::Mutex;
 use crate::trace;
@@ -35,10 +34,6 @@ struct State {
     unreadable: BTreeMap<u64, StorageError>,
     /// Whether a job is reading in the background.
     is_loading: bool,
-    decoding: Decoding,
-    /// The settled records that may have killed the process. The retry of an earlier record must not
-    /// decode ahead into one of them.
-    possible_poison: BTreeSet<u64>,
 }
 
 impl StoredRecords {
@@ -96,12 +91,7 @@ impl StoredRecords {
     /// Gives `reader` a copy of the record at `offset`, if it can be read. Unlike
     /// [`fetch`](Self::fetch), this keeps neither the copy nor a failure.
     pub(super) fn peek(&self, offset: u64, reader: &mut Reader) {
-        // During a search, only a member that has stored its attempt may decode a record.
-        if self.state.lock().decoding != Decoding::Ahead {
-            return;
-        }
-
-        if let Ok(read) = self.external().records.read(offset, Decode::AtMost(1)) {
+        if let Ok(read) = self.external().records.read(offset, 1) {
             supply(read, reader);
         }
     }
@@ -109,29 +99,16 @@ impl StoredRecords {
     /// Reads the record at `offset`, and keeps the result for all members. Returns `None` if the
     /// group cannot pass the record, or if it has been removed.
     pub(crate) fn load(&self, offset: u64) -> Option<Read> {
-        let decoding = self.state.lock().decoding;
-        let decode = match decoding {
-            Decoding::Ahead => self.decode_ahead_of(offset),
-            Decoding::Singly { poison } if poison == Some(offset) => {
-                self.stop_decoding_before(offset);
-                Decode::Nothing
+        let read = match self.external().records.read(offset, usize::MAX) {
+            Ok(Read::Undecodable(record)) if !self.takes_undecodable => {
+                self.stop_at(offset, record.error.clone());
+                return None;
             }
-            Decoding::Singly { .. } => Decode::AtMost(1),
-        };
-
-        let read = match self.external().records.read(offset, decode) {
-            Ok(Read::Undecodable(record)) if !(self.takes_undecodable || record.is_poison) => {
-                Err(record.error.clone())
-            }
-            result => result,
-        };
-
-        let read = match read {
-            Ok(read) => read,
             Err(error) => {
                 self.stop_at(offset, error);
                 return None;
             }
+            Ok(read) => read,
         };
 
         let offsets = match &read {
@@ -144,23 +121,6 @@ impl StoredRecords {
         let old = self.state.lock().last.replace((offsets, read.clone()));
         drop(old);
         Some(read)
-    }
-
-    /// Keeps the read of an earlier record from decoding the one at `offset`.
-    pub(crate) fn stop_decoding_before(&self, offset: u64) {
-        self.state.lock().possible_poison.insert(offset);
-    }
-
-    /// Returns how many records a read at `offset` may decode.
-    pub(crate) fn decode_ahead_of(&self, offset: u64) -> Decode {
-        let state = self.state.lock();
-        let end = state.possible_poison.range(offset + 1..).next();
-
-        Decode::AtMost(end.map_or(u64::MAX, |end| end - offset))
-    }
-
-    pub(super) fn set_decoding(&self, decoding: Decoding) {
-        self.state.lock().decoding = decoding;
     }
 
     fn stop_at(&self, offset: u64, error: StorageError) {
@@ -223,14 +183,6 @@ impl StoredRecords {
     pub(super) fn after_commit(&self, committed: u64) -> bool {
         let mut state = self.state.lock();
         let old = state.last.take_if(|(offsets, _)| offsets.end <= committed);
-
-        while state
-            .possible_poison
-            .first()
-            .is_some_and(|&offset| offset < committed)
-        {
-            state.possible_poison.pop_first();
-        }
 
         let first_unreadable = state.unreadable.keys().next();
         let is_reached = first_unreadable.is_some_and(|&offset| offset <= committed);

@@ -50,20 +50,6 @@ pub(crate) fn dead_letter(
     });
 }
 
-/// Reports that a partition delivers one record at a time, because the process keeps crashing.
-#[inline]
-pub(crate) fn search_started(origin: Origin<'_>) {
-    #[cfg(feature = "tracing")]
-    emit(|| {
-        partition_event!(
-            warn,
-            "ringlog::storage",
-            origin,
-            "searching for a record that crashes the process"
-        );
-    });
-}
-
 #[inline]
 pub(crate) fn storage_failed(error: &StorageError) {
     #[cfg(feature = "tracing")]

@@ -27,7 +27,7 @@ mod subscriber;
 pub(crate) use events::rolled_back;
 pub(crate) use events::{
     Gaps, closed, closing, dead_letter, lease_expired, offset_lowered, partition_assigned,
-    publisher_blocked, retry, search_started, storage_failed,
+    publisher_blocked, retry, storage_failed,
 };
 #[cfg(feature = "metrics")]
 pub(crate) use histograms::Histogram;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use super::Position;
 use super::causes::WithCauses;
-use super::failure::Failure;
 use super::storage::StorageError;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
@@ -122,29 +121,6 @@ pub(crate) struct Undecodable {
     /// `None` if the record was stored without its payload.
     pub(crate) bytes: Option<Vec<u8>>,
     pub(crate) timestamp: Timestamp,
-    /// Whether the codec has not been tried, because the record has killed the process.
-    pub(crate) is_poison: bool,
-}
-
-impl Undecodable {
-    /// The kind of a poison record's error, and the end of its message.
-    const POISON_KIND: &str = "ProcessCrashed";
-    pub(crate) const POISON_MESSAGE: &str = "the process has crashed repeatedly on this record";
-
-    /// Returns `true` if a stored error is that of a poison record. The kind alone could also be the
-    /// name of one of the user's types.
-    pub(crate) fn describes_poison(kind: &str, message: &str) -> bool {
-        kind == Self::POISON_KIND && message.ends_with(Self::POISON_MESSAGE)
-    }
-
-    /// Returns the failure that dead-letters the record.
-    pub(crate) fn into_failure(self) -> Failure {
-        if self.is_poison {
-            Failure::reject(self).with_kind(Self::POISON_KIND)
-        } else {
-            Failure::reject(self)
-        }
-    }
 }
 
 impl fmt::Debug for Undecodable {
@@ -201,8 +177,7 @@ impl<T: ?Sized> DeadLetter<T> {
     ///
     /// This is `None` if the group was configured to omit it, if copying it panicked, if the
     /// topic had already dropped the record by its age or overflow rule, or if its
-    /// [bytes](Self::bytes) cannot be decoded or have [crashed](crate::RetryPolicy#crashes) the
-    /// process.
+    /// [bytes](Self::bytes) cannot be decoded.
     pub fn payload(&self) -> Option<&T> {
         self.payload.as_deref()
     }
@@ -243,9 +218,9 @@ impl<T: ?Sized> DeadLetter<T> {
     }
 
     /// Returns the short type name of the error, or `Error` for a string or a boxed error. Failures
-    /// that the broker detects have the kinds `Panic`, `LeaseExpired`, `Undecodable`,
-    /// [`ProcessCrashed`](crate::RetryPolicy#crashes) and `Unsettled`, the last for a dropped batch
-    /// or receipt. The kind is `Requested` after [`dead_letter_now`](crate::Group::dead_letter_now).
+    /// that the broker detects have the kinds `Panic`, `LeaseExpired`, `Undecodable` and
+    /// `Unsettled`, the last for a dropped batch or receipt. The kind is `Requested` after
+    /// [`dead_letter_now`](crate::Group::dead_letter_now).
     pub fn kind(&self) -> &'static str {
         self.details.kind
     }

@@ -148,11 +148,6 @@ impl Failure {
         self
     }
 
-    pub(super) fn with_kind(mut self, kind: &'static str) -> Failure {
-        self.0.kind = kind;
-        self
-    }
-
     pub(crate) fn kind(&self) -> &'static str {
         self.0.kind
     }

@@ -15,23 +15,9 @@ use std::time::Duration;
 ///
 /// # Crashes
 ///
-/// A record can kill the process, for example with `panic = "abort"`, a stack overflow or a lack of
-/// memory. On a durable or remote topic, such a record becomes a dead letter too, unless its group
-/// is ephemeral.
-///
-/// After two crashes in a row without progress, a partition searches for the cause. It delivers its
-/// backlog one record at a time, and stores each attempt before it decodes the record, so a crash
-/// counts as a failed attempt. The next attempt follows the restart, without a backoff. A record is
-/// dead-lettered once it has used all its attempts and has crashed at least twice, or has crashed
-/// ten times under any policy. Its dead letter has the kind `ProcessCrashed`, and has
-/// [`bytes`](crate::DeadLetter::bytes) instead of a payload, because decoding may be the cause.
-///
-/// A search ends with that dead letter, with the backlog, or after a minute. That time doubles with
-/// each further crash. Meanwhile `try_recv` can find no record although the group has a lag. The
-/// partitions of one broker take turns, and wait at most 10 seconds for each other's records.
-///
-/// A group cannot tell why its process has died. If you kill the process repeatedly while one slow
-/// record is running, that record can become a dead letter although it is healthy.
+/// A crash uses no attempt. On a durable or remote topic, a record that aborts the process is
+/// therefore delivered after every start, until an operator seeks past it; see the
+/// [durability guide](crate::guides::durability#a-record-that-aborts-the-process).
 ///
 /// # Examples
 ///

@@ -62,9 +62,6 @@ pub enum Limit {
     /// Every recent attempt has failed, so the group starts only this many records a second until
     /// one succeeds.
     Throttle(u64),
-    /// The process has crashed repeatedly, so the group delivers one record at a time, to find out
-    /// whether a record is the cause. See [`RetryPolicy`](crate::RetryPolicy#crashes).
-    CrashRecovery,
 }
 
 impl fmt::Display for Limit {
@@ -83,9 +80,6 @@ impl fmt::Display for Limit {
                     f,
                     "every attempt fails, so at most {rate} records start each second"
                 )
-            }
-            Self::CrashRecovery => {
-                f.write_str("records are delivered one at a time after repeated crashes")
             }
         }
     }

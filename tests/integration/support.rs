@@ -297,16 +297,6 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    /// Returns the same case on another broker.
-    pub(crate) fn with_simulator(&self, simulator: Simulator) -> Self {
-        Self {
-            simulator,
-            members: RefCell::default(),
-            tasks: RefCell::new(Tasks::new(LOCAL_POOL, self.capacity)),
-            ..*self
-        }
-    }
-
     /// Creates the topic `events` with this case's capacity. In key order, the key of a value is
     /// its last decimal digit.
     pub(crate) fn topic(&self, config: TopicConfig<u64>) -> Topic<u64> {

@@ -7,7 +7,7 @@ use ringlog::admin::{self, BackendKind, Health, Payload};
 use ringlog::durable::{Json, MessagePack};
 use ringlog::message::Message;
 use ringlog::{Error, Failure, GroupConfig, Order, RetryPolicy, StorageErrorKind, TopicConfig};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
@@ -107,7 +107,7 @@ fn message_looks_as_it_does_on_disk() {
 }
 
 #[test]
-fn formatter_gets_neither_undecodable_records_nor_those_that_kill_a_process() {
+fn formatter_gets_no_undecodable_records() {
     run(async {
         let server = Server::start();
         let client = Admin::connect(&server).await?;
@@ -125,44 +125,8 @@ fn formatter_gets_neither_undecodable_records_nor_those_that_kill_a_process() {
             .await?;
 
         let admin = admin::Admin::new(&broker);
-        let shown = |raw: &[u64]| {
-            let show = |id| {
-                if raw.contains(&id) {
-                    json!(event(id))
-                } else {
-                    json!(id)
-                }
-            };
-            let values = (0..3).map(show).chain([json!([])]);
-            Vec::from_iter(values.map(Payload::Json))
-        };
-        assert_eq!(payloads(&admin, "t")?, shown(&[]));
-
-        // Another group has many dead letters, of which the last is that of a poison record.
-        for kind in ["Error"; 40].into_iter().chain(["ProcessCrashed"]) {
-            let mut headers = async_nats::HeaderMap::new();
-            headers.insert("Ringlog-Offset", if kind == "Error" { "1" } else { "0" });
-            headers.insert("Ringlog-Error-Kind", kind);
-            headers.insert(
-                "Ringlog-Error",
-                "the process has crashed repeatedly on this record",
-            );
-
-            let subject = "ringlog.t.dead.other";
-            client
-                .context
-                .publish_with_headers(subject, headers, "".into())
-                .await?
-                .await?;
-        }
-        assert_eq!(payloads(&admin, "t")?, shown(&[0]));
-
-        // Its owners keep dying, so it suspects its unsettled records.
-        let mut entry = client.entry("g.0").await?;
-        entry["committed"] = 2.into();
-        entry["crashes"] = json!({ "count": 2, "running": Value::Null, "blamed": Value::Null });
-        client.write_entry("other.0", &entry).await?;
-        assert_eq!(payloads(&admin, "t")?, shown(&[0, 2]));
+        let expected = [json!(0), json!(1), json!(2), json!([])].map(Payload::Json);
+        assert_eq!(payloads(&admin, "t")?, expected);
         Ok(())
     });
 }

@@ -5,6 +5,7 @@
 //!
 //! Each test starts its own server, and each broker in a test represents one process.
 
+mod aborts;
 mod admin;
 mod administration;
 mod backends;
@@ -22,7 +23,6 @@ mod monitoring;
 #[path = "../../examples/cluster/nats.rs"]
 mod nats;
 mod outputs;
-mod poison;
 mod proxy;
 mod publish;
 mod recovery;

@@ -753,7 +753,7 @@ fn checkpoint_that_is_too_large_is_cut_and_loses_nothing() {
         let entry = admin.entry("g.0").await?;
         let size = entry.to_string().len();
         assert!((32_000..33_500).contains(&size), "{size}");
-        assert_eq!(entry["checkpoint"]["is_cut"], true);
+        assert_eq!(entry["checkpoint"]["end"], cut);
 
         let process = service.replace(process, Move::Restart).await?;
         let calls = service.take_calls(&process, (COUNT - cut) as usize).await;

@@ -19,7 +19,7 @@ use crate::backend::AnyCodec;
 use crate::backend::decode::{decode_records, undecodable};
 use crate::delivery::window::Window;
 use crate::group::GroupState;
-use crate::log::{Decode, ExternalLog, Log, Read, ReadStored};
+use crate::log::{ExternalLog, Log, Read, ReadStored};
 use crate::ring::GatingSequence;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
@@ -369,9 +369,9 @@ impl Buffer {
 }
 
 impl ReadStored for Arc<Buffer> {
-    fn read(&self, offset: u64, decode: Decode) -> Result<Read, StorageError> {
+    fn read(&self, offset: u64, max: usize) -> Result<Read, StorageError> {
         let slot_size = self.codec.payload_size() + SLOT_OVERHEAD;
-        let max_records = (MAX_SLOT_BYTES / slot_size).clamp(1, MAX_READ_RECORDS);
+        let max_records = (MAX_SLOT_BYTES / slot_size).clamp(1, max.min(MAX_READ_RECORDS));
 
         // The codec is user code, so it must not run under the lock.
         let state = self.state.lock();
@@ -405,7 +405,7 @@ impl ReadStored for Arc<Buffer> {
             .take_while(|record| record.defect.is_none())
             .map(|record| (record.timestamp, &*record.payload))
             .collect();
-        decode_records(&*self.codec, &self.topic, first, &records, decode)
+        decode_records(&*self.codec, &self.topic, first, &records)
     }
 
     fn payload_size(&self) -> usize {

@@ -4,7 +4,7 @@
 //! with its distance from the previous one, which keeps the numbers short. Errors and keys are left
 //! out. The usual state, in which nothing has failed or is settled out of order, needs no list.
 
-use std::ops::{Not, Range};
+use std::ops::Range;
 use std::time::Duration;
 
 use rangemap::RangeSet;
@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::progress::Progress;
-use crate::delivery::recovery::Crashes;
 use crate::delivery::window::WaitingRecord;
 use crate::log::ClockReading;
 use crate::ring::UNLIMITED;
@@ -71,18 +70,11 @@ pub(super) struct StoredCheckpoint {
     /// The wall-clock time from which the waits count.
     saved_at: Timestamp,
     unsettled: Vec<Item>,
-    /// Whether the owner had gone beyond `end`, but the list would have been too long.
-    #[serde(default, skip_serializing_if = "Not::not")]
-    is_cut: bool,
 }
 
 impl StoredCheckpoint {
     pub(super) fn end(&self) -> u64 {
         self.end
-    }
-
-    pub(super) fn is_cut(&self) -> bool {
-        self.is_cut
     }
 
     pub(super) fn has_failed_records(&self) -> bool {
@@ -155,7 +147,6 @@ pub(super) struct Snapshot {
     pub(super) committed: u64,
     /// The window's [number of changes](crate::delivery::window::Version::changes).
     pub(super) changes: u64,
-    pub(super) crashes: Option<Crashes>,
     unsettled: Unsettled,
     is_cut: bool,
 }
@@ -210,7 +201,6 @@ impl Snapshot {
         Self {
             committed: checkpoint.committed,
             changes: checkpoint.version.changes(),
-            crashes: checkpoint.crashes,
             unsettled,
             is_cut,
         }
@@ -254,7 +244,6 @@ impl Snapshot {
             end,
             saved_at: clock.timestamp,
             unsettled: items,
-            is_cut,
         });
         debug_assert!(checkpoint.iter().all(|new| new.is_valid(self.committed)));
 
@@ -302,7 +291,6 @@ pub(super) fn check_round_trip(stored: &StoredCheckpoint, committed: u64) {
     let snapshot = Snapshot {
         committed,
         changes: 0,
-        crashes: None,
         unsettled: stored.restore(clock),
         is_cut: false,
     };

@@ -3,22 +3,20 @@
 //! This only queries streams and requests single messages. It thus creates no consumer, needs no
 //! permission that a member lacks, and cannot be disturbed by malformed [headers](super::headers).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::TryStreamExt;
 use futures_util::future::{try_join_all, try_join3};
-use rangemap::RangeSet;
 use tokio::time::timeout;
 
 use super::connection::Connection;
-use super::dead_letters::{self, to_row};
+use super::dead_letters;
 use super::group::{Coordinator, process_name};
 use super::layout::{Layout, split_envelope};
 use super::partition::Entry;
 use super::server::request_failed;
-use super::stored_message::{Lookup, StoredMessage};
 use super::streams::Streams;
 use super::tasks::AbortOnDrop;
 use crate::backend::AnyCodec;
@@ -30,7 +28,6 @@ use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::executor::mode::Waits;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
-use crate::types::Position;
 use crate::types::envelope::Envelope;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
@@ -38,23 +35,12 @@ use crate::types::storage::{StorageError, StorageErrorKind};
 /// The most messages that one read requests at the same time.
 const READ_LEN: u64 = 32;
 
-/// The most reads with which one call searches the dead letters for poison records.
-const MAX_SEARCH_READS: usize = 64;
-
 pub(super) struct Inspector {
     connection: Arc<Connection>,
     streams: Arc<Streams>,
     codec: ContainedArc<dyn AnyCodec>,
     /// The offsets of each partition in the last answer.
     last_bounds: Mutex<Vec<Range<u64>>>,
-    poison: Arc<tokio::sync::Mutex<KnownPoison>>,
-}
-
-/// The poison records among the dead letters that have been searched. Each dead letter is read once.
-#[derive(Default)]
-struct KnownPoison {
-    positions: BTreeSet<Position>,
-    last_sequence: u64,
 }
 
 type Groups = HashMap<Arc<str>, GroupOnServer>;
@@ -67,7 +53,6 @@ impl Inspector {
     ) -> Self {
         Self {
             last_bounds: Mutex::new(vec![0..0; streams.partitions.len()]),
-            poison: Arc::default(),
             connection,
             streams,
             codec,
@@ -122,14 +107,6 @@ impl Inspect for Inspector {
     ) -> Operation<'a, EncodedRecords> {
         self.run(waits, async move |streams| {
             read_records(&streams, partition, offsets).await
-        })
-    }
-
-    fn suspects<'a>(&'a self, partition: u32, waits: Waits<'a>) -> Operation<'a, RangeSet<u64>> {
-        let poison = self.poison.clone();
-
-        self.run(waits, async move |streams| {
-            read_suspects(&streams, partition, &mut *poison.lock().await).await
         })
     }
 
@@ -215,74 +192,6 @@ async fn read_records(
         });
     }
     Ok(EncodedRecords { records, next })
-}
-
-/// This includes the groups that this process has not opened.
-async fn read_suspects(
-    streams: &Streams,
-    partition: u32,
-    poison: &mut KnownPoison,
-) -> Result<RangeSet<u64>, StorageError> {
-    let pattern = streams.key("*", partition);
-    let keys = streams.server.subjects(&streams.bucket, &pattern).await?;
-    let read = async |key: String| streams.read::<Entry>(&key.into()).await;
-
-    // A record stays among the crashes until its dead letter is stored, so they come first.
-    let mut suspects = RangeSet::new();
-    for (_, entry) in try_join_all(keys.into_iter().map(read)).await? {
-        if let Some(entry) = entry {
-            suspects.extend(entry.crashes.suspects(entry.committed));
-        }
-    }
-
-    // Until later calls have finished the search, any record may be a poison record.
-    if !search_dead_letters(streams, poison).await? {
-        suspects.insert(0..u64::MAX);
-    }
-
-    for position in &poison.positions {
-        if position.partition == partition {
-            suspects.insert(position.offset..position.offset + 1);
-        }
-    }
-    Ok(suspects)
-}
-
-/// Continues the search for poison records. Returns `true` if it has reached the last dead letter.
-async fn search_dead_letters(
-    streams: &Streams,
-    poison: &mut KnownPoison,
-) -> Result<bool, StorageError> {
-    let subjects = dead_letters::subject(&streams.topic, "*");
-    let get = |lookup| StoredMessage::get(&streams.server, &streams.dead_letters, lookup);
-
-    for _ in 0..MAX_SEARCH_READS {
-        // This one request skips any number of deleted dead letters.
-        let Some(first) = get(Lookup::Next(&subjects, poison.last_sequence + 1)).await? else {
-            return Ok(true);
-        };
-
-        let following = (1..READ_LEN).map(|distance| first.sequence.saturating_add(distance));
-        let following = try_join_all(following.map(Lookup::Sequence).map(get)).await?;
-
-        // A dead letter can be added between two of these requests, so the next read must start
-        // at the first one that was missing.
-        let mut is_consecutive = true;
-        for message in [Some(first)].into_iter().chain(following) {
-            let Some(message) = message else {
-                is_consecutive = false;
-                continue;
-            };
-
-            if is_consecutive {
-                poison.last_sequence = message.sequence;
-            }
-
-            let row = to_row(message, streams.layout);
-            poison.positions.extend(row.poison());
-        }
-    }
-    Ok(false)
 }
 
 /// Sends all requests at once: one for the dead letters, one for each partition, and one for each

@@ -31,8 +31,7 @@
 //!    received or passed over. A start, a seek and a commit each name that record in the entry, so
 //!    this also holds after a takeover. A commit names none before the last one that it settles.
 //! 7. The next owner continues with the checkpoint's attempts and due times. A record that stalls
-//!    each of its owners therefore becomes a dead letter. So does one that kills them, because the
-//!    claim that replaces a failed owner [counts that](crate::delivery::recovery) in the same write.
+//!    each of its owners therefore becomes a dead letter.
 //! 8. The buffer has every unsettled record below the high watermark. The reader skips a record that
 //!    the stream has lost before it appends a later one.
 

@@ -2,18 +2,14 @@
 
 use std::mem;
 use std::ops::Range;
-use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
-use std::task::{Wake, Waker};
 use std::time::{Duration, Instant};
 
 use async_nats::Subject;
-use futures_util::future::select;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::buffer::{Buffer, Generation, SessionDeadline};
@@ -30,7 +26,6 @@ use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{AbortOnDrop, BackgroundError, POLL_INTERVAL, unique_id};
 use crate::backend::Backlog;
 use crate::delivery::checkpoint::Unsettled;
-use crate::delivery::recovery::{Crashes, Restart};
 use crate::delivery::window::WaitingRecord;
 use crate::group::GroupState;
 use crate::log::Log;
@@ -58,9 +53,6 @@ pub(super) struct Entry {
     /// What processes have [asked](super::requests) the owner to do.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     requests: Vec<Request>,
-    /// The failures of earlier owners, for the search for a record that kills them.
-    #[serde(default, skip_serializing_if = "Crashes::is_empty")]
-    pub(super) crashes: Crashes,
     /// A random id, which each seek replaces.
     epoch: String,
     /// The stream that the offset refers to.
@@ -91,9 +83,7 @@ impl Entry {
     }
 
     fn has(&self, commit: &Commit) -> bool {
-        self.committed == commit.offset
-            && self.checkpoint == commit.checkpoint
-            && self.crashes == commit.crashes.unwrap_or_default()
+        self.committed == commit.offset && self.checkpoint == commit.checkpoint
     }
 }
 
@@ -129,8 +119,6 @@ struct Commit {
     offset: u64,
     last_record: Option<RecordId>,
     checkpoint: Option<StoredCheckpoint>,
-    /// Present if the group is recovering.
-    crashes: Option<Crashes>,
     version: CommitVersion,
 }
 
@@ -146,10 +134,7 @@ struct CommitVersion {
 /// The reason why an owner starts to deliver from its entry.
 #[derive(Clone, Copy, PartialEq)]
 enum Start {
-    Claim {
-        /// The end of the stream, if the entry has crashes.
-        suspects_end: u64,
-    },
+    Claim,
     Seek,
 }
 
@@ -188,16 +173,6 @@ struct State {
     must_verify: bool,
 }
 
-/// Ends a partition's wait for its next step.
-#[derive(Default)]
-struct StepRequest(Notify);
-
-impl Wake for StepRequest {
-    fn wake(self: Arc<Self>) {
-        self.0.notify_one();
-    }
-}
-
 pub(super) struct Partition {
     shared: Arc<Shared>,
     index: u32,
@@ -211,7 +186,6 @@ pub(super) struct Partition {
     stored: Mutex<Option<CommitVersion>>,
     /// Set when a heartbeat has reported a seek. Only the connection's thread uses it.
     has_seek: AtomicBool,
-    step_request: Arc<StepRequest>,
     commit_error: BackgroundError,
     fetch_error: Arc<BackgroundError>,
     /// Set when another process has moved the group to a new stream with the same name.
@@ -229,7 +203,6 @@ impl Partition {
             state: tokio::sync::Mutex::default(),
             stored: Mutex::default(),
             has_seek: AtomicBool::new(false),
-            step_request: Arc::default(),
             commit_error: BackgroundError::default(),
             fetch_error: Arc::default(),
             obsolete: OnceLock::new(),
@@ -332,7 +305,6 @@ impl Partition {
                 last_record: stream.record_before(committed).await?,
                 checkpoint: None,
                 requests: Vec::new(),
-                crashes: Crashes::default(),
                 epoch: unique_id(),
                 log_id: stream.log_id().into(),
             };
@@ -394,7 +366,6 @@ impl Partition {
                 last_record,
                 checkpoint: None,
                 requests: Vec::new(),
-                crashes: Crashes::default(),
                 epoch: unique_id(),
                 ..entry
             };
@@ -508,9 +479,7 @@ impl Partition {
             // A step that gives up the partition can fail, and only another one clears its error.
             let has_failed = self.reconcile(false).await.is_err();
             if is_assigned || has_failed || self.is_owned() {
-                let changed = pin!(assignment.changed());
-                let requested = pin!(self.step_request.0.notified());
-                let _ = timeout(POLL_INTERVAL, select(changed, requested)).await;
+                let _ = timeout(POLL_INTERVAL, assignment.changed()).await;
             } else {
                 let _ = assignment.changed().await;
             }
@@ -625,22 +594,10 @@ impl Partition {
             entry
                 .requests
                 .retain(|request| request.as_redrive().is_none());
-            entry.crashes = entry.crashes.after_crash();
-        } else {
-            entry.crashes = entry.crashes.after_clean_stop();
-        }
-
-        // Only the records that exist already can have caused the crashes.
-        let mut suspects_end = 0;
-        if !entry.crashes.is_empty() {
-            suspects_end = self.stream().bounds().await?.end;
-        }
-        if entry.committed >= suspects_end {
-            entry.crashes = Crashes::default();
         }
 
         if let Some(revision) = streams.write(&self.key, revision, &entry).await? {
-            self.start(state, revision, entry, Start::Claim { suspects_end });
+            self.start(state, revision, entry, Start::Claim);
             state.handover_start = None;
         }
         Ok(())
@@ -667,19 +624,6 @@ impl Partition {
         };
         log.ring().extend(offset.max(unsettled.end));
         group.restart(self.index, offset, unsettled, cause == Start::Seek);
-
-        let mut crashes = None;
-        if let Start::Claim { suspects_end } = cause {
-            let restart = Restart {
-                crashes: entry.crashes,
-                log_end: suspects_end,
-                repeats_settled: entry.checkpoint().is_some_and(StoredCheckpoint::is_cut),
-            };
-            let save = Waker::from(self.step_request.clone());
-
-            group.begin_recovery(self.index, restart, &save);
-            crashes = Some(entry.crashes).filter(|crashes| !crashes.is_empty());
-        }
         dead_letters.set_epoch(self.index, entry.epoch.clone());
 
         // No record can be delivered until the buffer is open, so the entry is still up to date.
@@ -692,7 +636,6 @@ impl Partition {
             offset,
             last_record,
             checkpoint: entry.checkpoint().cloned(),
-            crashes,
             version,
         };
 
@@ -781,7 +724,6 @@ impl Partition {
         own.redrives.remove_finished(&mut new.requests);
         own.control
             .remove_finished(&mut new.requests, own.committable.version.changes);
-        new.crashes = own.committable.crashes.unwrap_or_default();
 
         if is_release || self.has_lost_publish(own) {
             new.owner = None;
@@ -883,13 +825,8 @@ impl Partition {
 
     /// Notes that `own.committable` is stored, if the entry has it.
     fn note_if_stored(&self, own: &Ownership) {
-        if !own.entry.has(&own.committable) {
-            return;
-        }
-        *self.stored.lock() = Some(own.committable.version);
-
-        if let Some(crashes) = own.committable.crashes {
-            self.shared.group.note_crashes_stored(self.index, crashes);
+        if own.entry.has(&own.committable) {
+            *self.stored.lock() = Some(own.committable.version);
         }
     }
 
@@ -940,7 +877,6 @@ impl Partition {
             offset: snapshot.committed,
             last_record: RecordId::later(self.buffer.last_record(end), previous.last_record),
             checkpoint: encoded.checkpoint,
-            crashes: snapshot.crashes,
             version: CommitVersion {
                 changes: snapshot.changes,
                 cut_at: encoded.is_cut.then_some(end),

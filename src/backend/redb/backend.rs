@@ -14,7 +14,6 @@ use crate::backend::{
     Backend, DelayRefusal, DelayStatus, DelayStore, Memory, NewGroup, NewTopic, TopicBackend,
     TopicHost,
 };
-use crate::delivery::recovery::Restart;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
 use crate::group::{GroupState, RestoredGroup, StoredSettings, TopicLogs};
@@ -209,29 +208,7 @@ impl TopicBackend for StoredTopic {
         }
 
         let restored = self.restore_group(&group)?;
-        let crashes = self.restore_crashes(&group)?;
-        let group = group.build(restored)?;
-
-        let save = self.storage.flush_on_wake();
-        for (partition, crashes) in crashes {
-            let external = group.log(partition).external();
-            let epochs = &external
-                .expect("a durable topic has an external log")
-                .epochs;
-
-            // The records that this process has published cannot have caused earlier crashes.
-            let restart = Restart {
-                crashes,
-                log_end: epochs.current_start(),
-                repeats_settled: false,
-            };
-            group.begin_recovery(partition, restart, &save);
-        }
-        Ok(group)
-    }
-
-    fn group_added(&self, group: &GroupState) {
-        self.mark_crash_counted(group);
+        group.build(restored)
     }
 
     fn redrive<'a>(

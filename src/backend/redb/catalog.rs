@@ -181,7 +181,7 @@ pub(super) fn describe_topic(store: &dyn Store, row: &TopicRow) -> Result<TopicI
 }
 
 /// Returns the names of a topic's groups, including the deleted ones.
-pub(super) fn group_names(store: &dyn Store, log_id: u64) -> Result<Vec<String>, StorageError> {
+fn group_names(store: &dyn Store, log_id: u64) -> Result<Vec<String>, StorageError> {
     let mut names = Vec::new();
     let Range { mut start, end } = Key::of_topic(log_id, TopicField::Group).prefixed();
 

@@ -9,7 +9,7 @@ use crate::backend::AnyCodec;
 use crate::backend::decode::{decode_records, undecodable};
 #[cfg(feature = "admin")]
 use crate::backend::encoded::{EncodedRecord, EncodedRecords};
-use crate::log::{Decode, Read, ReadStored};
+use crate::log::{Read, ReadStored};
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
 use crate::types::Position;
@@ -239,7 +239,7 @@ pub(super) struct DecodedChunks {
 }
 
 impl ReadStored for DecodedChunks {
-    fn read(&self, offset: u64, decode: Decode) -> Result<Read, StorageError> {
+    fn read(&self, offset: u64, max: usize) -> Result<Read, StorageError> {
         let Chunks {
             topic, partition, ..
         } = &self.chunks;
@@ -270,7 +270,7 @@ impl ReadStored for DecodedChunks {
             return Err(self.chunks.missing(offset));
         };
 
-        let max_records = (MAX_SLOT_BYTES / (self.payload_size() + SLOT_OVERHEAD)).max(1);
+        let max_records = (MAX_SLOT_BYTES / (self.payload_size() + SLOT_OVERHEAD)).clamp(1, max);
 
         // The read ends before a record that is lost or that was stored without its payload.
         let mut payloads = Vec::new();
@@ -292,7 +292,7 @@ impl ReadStored for DecodedChunks {
                 UNENCODABLE,
             ));
         }
-        decode_records(&*self.codec, topic, position, &payloads, decode)
+        decode_records(&*self.codec, topic, position, &payloads)
     }
 
     fn payload_size(&self) -> usize {

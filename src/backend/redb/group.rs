@@ -316,12 +316,6 @@ impl GroupWriter {
     /// Tells the group what the store has, now that the last save is on disk.
     pub(super) fn finish_save(&self, group: &GroupState) {
         group.dead_letters.mark_stored(self.dead_letters.end());
-
-        for (partition, saved) in (0..).zip(&self.partitions) {
-            if let Some(crashes) = saved.checkpoint.crashes {
-                group.note_crashes_stored(partition, crashes);
-            }
-        }
     }
 
     /// Adds the rows in which `new` differs from what is stored for a partition.
@@ -339,7 +333,7 @@ impl GroupWriter {
     }
 }
 
-/// Adds the offset, the crashes and the withheld records of `new` where they differ from `old`.
+/// Adds the offset and the withheld records of `new` where they differ from `old`.
 pub(super) fn save_checkpoint(
     group: &Key,
     partition: u32,
@@ -351,15 +345,6 @@ pub(super) fn save_checkpoint(
 
     if old.is_none_or(|old| old.offset() != new.offset()) {
         changes.push(key(GroupField::Offset).put(&new.offset()));
-    }
-
-    let crashes = new.crashes.unwrap_or_default();
-    if old.and_then(|old| old.crashes).unwrap_or_default() != crashes {
-        changes.push(if crashes.is_empty() {
-            Change::Remove(key(GroupField::Crashes).prefixed())
-        } else {
-            key(GroupField::Crashes).put(&crashes)
-        });
     }
 
     if old.is_none_or(|old| old.withheld != new.withheld) {

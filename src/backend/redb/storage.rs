@@ -1,8 +1,8 @@
 //! The state that a broker shares with the writer: the names of the stored topics, and requests.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
-use std::task::{Wake, Waker};
+use std::sync::Arc;
+use std::task::Waker;
 use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -228,21 +228,6 @@ impl Storage {
     /// Requests that everything which has happened so far is stored.
     pub(crate) fn flush(&self) -> Ticket {
         self.request(Request::Flush)
-    }
-
-    /// Returns a waker that requests a flush.
-    pub(super) fn flush_on_wake(self: &Arc<Self>) -> Waker {
-        struct Flush(Weak<Storage>);
-
-        impl Wake for Flush {
-            fn wake(self: Arc<Self>) {
-                if let Some(storage) = self.0.upgrade() {
-                    storage.flush();
-                }
-            }
-        }
-
-        Waker::from(Arc::new(Flush(Arc::downgrade(self))))
     }
 
     /// Requests a last transaction, after which the writer closes the store.

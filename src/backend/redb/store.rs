@@ -45,11 +45,6 @@ pub(crate) trait Store: Send + Sync {
     /// Returns the counters of the store's file.
     fn stats(&self) -> StorageStats;
 
-    /// Returns `true` if the last process that has written to the store did not close it.
-    fn was_left_open(&self) -> bool {
-        false
-    }
-
     /// Waits for the calls in progress, and releases the file. Later scans and commits fail with
     /// `cause`, or with `Closed` if there is none.
     fn close(&self, cause: Option<&StorageError>) -> Result<(), StorageError>;

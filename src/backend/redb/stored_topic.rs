@@ -1,12 +1,11 @@
 //! A durable topic, as the broker's threads see it.
 
 use std::any::Any;
-use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use super::activity::Activity;
-use super::catalog::{backlog, read_group, read_partition, read_row, read_rows};
+use super::catalog::{backlog, read_group, read_partition, read_rows};
 use super::chunks::{Chunks, DecodedChunks};
 use super::dead_letters::{DeadLetterReader, new_ids};
 use super::delayed::{DelayWriter, Inbox};
@@ -19,10 +18,8 @@ use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewGroup, NewTopic, TopicHost};
-use crate::delivery::recovery::Crashes;
-use crate::group::{GroupState, RestoredGroup, StoredSettings, TopicLogs};
+use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
 use crate::log::{Epochs, ExternalLog, Weigher};
-use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 use crate::types::LogStart;
 use crate::types::error::Error;
@@ -48,8 +45,6 @@ pub(crate) struct StoredTopic {
     epoch: u64,
     /// The settings that were stored before this declaration.
     previous: Option<TopicRow>,
-    /// If the last process has crashed, the names of the groups that have counted that.
-    recovered_groups: Mutex<BTreeSet<Arc<str>>>,
 }
 
 impl StoredTopic {
@@ -76,7 +71,6 @@ impl StoredTopic {
             weigher: topic.weigher.clone(),
             inbox: Inbox::new(storage.writer.clone()),
             previous,
-            recovered_groups: Mutex::default(),
         })
     }
 
@@ -245,41 +239,5 @@ impl StoredTopic {
             group: group.name.clone(),
         }));
         Ok(restored)
-    }
-
-    /// Returns the partitions of a stored group that have had crashes, including the last process's.
-    pub(super) fn restore_crashes(
-        &self,
-        group: &NewGroup,
-    ) -> Result<Vec<(u32, Crashes)>, StorageError> {
-        if !group.resumes {
-            return Ok(Vec::new());
-        }
-
-        // A group that has no rows counts the crash too, because that may have preceded its first
-        // save. A group that is declared a second time does not.
-        let store = &*self.storage.store;
-        let has_crashed =
-            store.was_left_open() && !self.recovered_groups.lock().contains(&group.name);
-
-        let prefix = Key::group(self.row.log_id, &group.name).field(GroupField::Crashes);
-        let mut partitions = Vec::new();
-
-        for partition in 0..self.row.settings.partitions {
-            let stored: Crashes = read_row(store, &prefix.number(partition))?.unwrap_or_default();
-            let crashes = stored.after_stop(has_crashed);
-
-            if !crashes.is_empty() {
-                partitions.push((partition, crashes));
-            }
-        }
-        Ok(partitions)
-    }
-
-    /// Keeps later groups with this name from counting the last process's crash again.
-    pub(super) fn mark_crash_counted(&self, group: &GroupState) {
-        if self.storage.store.was_left_open() && group.settings.is_stored() {
-            self.recovered_groups.lock().insert(group.name.clone());
-        }
     }
 }

@@ -144,8 +144,7 @@ impl Admin {
     /// storage has lost or cannot read appear as one [unavailable](crate::admin::Payload) record.
     /// A page can thus have fewer records than `limit`, although more follow it.
     ///
-    /// A stored record is decoded only for a formatter, and not if it is suspected of
-    /// [killing the process](crate::RetryPolicy#crashes).
+    /// A stored record is decoded only for a formatter.
     pub fn records(
         &self,
         topic: &str,

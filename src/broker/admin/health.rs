@@ -236,7 +236,7 @@ impl Symptoms<'_> {
             describe_waiting(stats.waiting, stats.delayed_keys)
         };
 
-        if let Some(limit @ (Limit::Throttle(_) | Limit::CrashRecovery)) = diagnosis.limit {
+        if let Some(limit @ Limit::Throttle(_)) = diagnosis.limit {
             reason = format!("{reason}, and {limit}");
         }
         reason + "."

@@ -52,12 +52,12 @@ impl PageBuilder {
     }
 
     /// Adds the result of a read. `convert` receives the offset and the bytes of each record.
-    pub(super) fn extend(&mut self, read: EncodedRecords, convert: impl Fn(u64, &[u8]) -> Payload) {
+    pub(super) fn extend(&mut self, read: EncodedRecords, convert: impl Fn(&[u8]) -> Payload) {
         debug_assert!(read.next > self.page.next, "a read makes progress");
 
         for record in read.records {
             self.push(record.offset, record.timestamp, || match record.bytes {
-                Ok(bytes) => convert(record.offset, &bytes),
+                Ok(bytes) => convert(&bytes),
                 Err(reason) => Payload::Unavailable(reason),
             });
         }

@@ -1,11 +1,8 @@
 //! Reading the records and the dead letters of a running broker.
 
-use std::cell::OnceCell;
 use std::fmt::{self, Write};
 use std::ops::Range;
 use std::time::Duration;
-
-use rangemap::RangeSet;
 
 use super::formatter::Formatted;
 use super::page::PageBuilder;
@@ -50,7 +47,6 @@ pub(super) fn read_page(
         topic,
         partition,
         stored: topic.state.backend.inspect(),
-        suspects: OnceCell::new(),
     };
 
     match reader.stored.and_then(Inspect::server) {
@@ -64,8 +60,6 @@ struct PageReader<'a> {
     topic: &'a Entry,
     partition: u32,
     stored: Option<&'a dyn Inspect>,
-    /// The records that must not be decoded. Only a topic with a formatter needs them.
-    suspects: OnceCell<RangeSet<u64>>,
 }
 
 impl PageReader<'_> {
@@ -112,7 +106,7 @@ impl PageReader<'_> {
                 let ring_start = log.ring().start(log.ring().end());
                 if start < ring_start {
                     let lost = EncodedRecords::unavailable(start..ring_start, failure.details());
-                    page.extend(lost, |_, _| unreachable!("it has no bytes"));
+                    page.extend(lost, |_| unreachable!("it has no bytes"));
                 }
                 storage = None;
                 continue;
@@ -183,18 +177,8 @@ impl PageReader<'_> {
 
         let read = complete(stored.read(self.partition, offsets, waits))?;
 
-        // If the suspects cannot be read, any record may be one.
-        let read_suspects = || {
-            let suspects = complete(stored.suspects(self.partition, waits));
-            suspects.unwrap_or_else(|_| RangeSet::from_iter(Some(0..u64::MAX)))
-        };
-        let may_format = |offset| {
-            self.topic.presenter.has_formatter()
-                && !self.suspects.get_or_init(read_suspects).contains(&offset)
-        };
-
-        page.extend(read, |offset, bytes| {
-            if may_format(offset) {
+        page.extend(read, |bytes| {
+            if self.topic.presenter.has_formatter() {
                 if let Some(payload) = decode_and_format(self.topic, stored, bytes) {
                     return payload;
                 }

@@ -149,7 +149,7 @@ impl Target for Stopped {
 
             while let Some(offsets) = page.missing() {
                 let read = topic.read(partition, offsets)?;
-                page.extend(read, |_, bytes| Payload::from_stored(topic.codec(), bytes));
+                page.extend(read, |bytes| Payload::from_stored(topic.codec(), bytes));
             }
             Ok(page.finish())
         })

@@ -67,24 +67,6 @@ impl Window {
         !spans.any(|span| matches!(span.state, State::InFlight(_) | State::Exhausted(Some(_))))
     }
 
-    /// Returns `true` if each record below `end` is settled or waits because of a failure, and no
-    /// retry that was due at `time` is still waiting.
-    pub(in crate::delivery) fn has_tried_all(&self, end: u64, time: Timestamp) -> bool {
-        let retries = self.retries.as_deref();
-        if retries.is_some_and(|retries| retries.has_due() || retries.next_due() <= time) {
-            return false;
-        }
-
-        let spans = self.spans.below_cursor().chain(self.spans.iter());
-
-        match spans.map(|span| (span.offsets.start, span.state)).next() {
-            // Only partition order has such a span, and there all later records wait for it.
-            Some((_, State::Retry(due))) => due > time,
-            Some((first, _)) => first >= end,
-            None => self.next() >= end,
-        }
-    }
-
     /// Returns the lowest and the highest offset in flight.
     pub(crate) fn in_flight_bounds(&self) -> Option<RangeInclusive<u64>> {
         let (first, _) = self.spans.in_flight().next()?;

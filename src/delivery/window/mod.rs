@@ -231,12 +231,7 @@ impl Window {
         self.needs_checks = self.paused || self.is_sealed() || self.has_retry_queue();
     }
 
-    /// Changes the [version](Self::version), because a backend has something else to save.
-    pub(super) fn note_change(&mut self) {
-        self.failures.get_or_insert_default().changes += 1;
-    }
-
-    pub(super) fn wake(&mut self) {
+    fn wake(&mut self) {
         self.notifications.wake = true;
         self.awaiting_ack = false;
     }
@@ -484,18 +479,6 @@ impl Window {
 
         self.debug_assert_invariants();
         id
-    }
-
-    /// Replaces the failed attempts of a record that has just been delivered alone.
-    pub(super) fn set_failed_attempts(&mut self, offset: u64, attempts: u32) {
-        let span = self
-            .spans
-            .take(Class::InFlight, offset..offset + 1, |_| true);
-
-        self.spans.put(Span {
-            attempts,
-            ..span.expect("the record is in flight")
-        });
     }
 
     fn new_id(&mut self) -> DeliveryId {

@@ -15,7 +15,7 @@ use ringlog::durable::{
     Codec, CodecError, Directory, Json, MessagePack, Postcard, RawBytes, StorageConfig,
 };
 use ringlog::message::Message;
-use ringlog::stats::{BrokerState, Limit};
+use ringlog::stats::BrokerState;
 use ringlog::store::MemoryOffsetStore;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::{ManualClock, Timestamp};
@@ -347,12 +347,10 @@ fn stopped_directory_pages_through_dead_letters_and_makes_a_backup() -> TestResu
     Ok(())
 }
 
-/// What a group does in the next runs of its program.
+/// What a group does in the next run of its program.
 #[derive(Debug, PartialEq)]
 struct Future {
     group: String,
-    /// The partitions that look for a poison record after one more crash.
-    searches: Vec<u32>,
     /// The position, the attempt and the gap of each delivery.
     deliveries: Vec<(Position, u32, u64)>,
     dead_letters: u64,
@@ -377,18 +375,14 @@ fn deliveries(
 }
 
 fn futures(directory: TempDir) -> Result<Vec<Future>, Error> {
-    let sample = Sample::open(Sample::open(directory)?.stop(Stop::Crash)?)?;
+    let sample = Sample::open(directory)?;
     let simulator = &sample.program.simulator;
     simulator.advance(HOUR * 2);
 
     let mut futures = Vec::new();
     for group in &sample.groups {
-        let is_searching =
-            |&p: &u32| group.diagnose(p).unwrap().limit == Some(Limit::CrashRecovery);
-
         futures.push(Future {
             group: group.name().into(),
-            searches: (0..2).filter(is_searching).collect(),
             deliveries: deliveries(group, simulator)?,
             dead_letters: group.stats().dead_letters,
         });
@@ -410,13 +404,8 @@ fn offline_seek_leaves_what_a_running_seek_and_a_close_leave() -> TestResult {
 
     let closed = Sample::with_failures()?.stop(Stop::Close)?;
     let crashed = Sample::with_failures()?.stop(Stop::Crash)?;
-    let crashed_twice = Sample::open(copy_of(&crashed))?.stop(Stop::Crash)?;
 
-    for (crashes, original, seeks) in [
-        (0, closed, &seeks[..]),
-        (1, crashed, &seeks[..4]),
-        (2, crashed_twice, &seeks[1..3]),
-    ] {
+    for (crashes, original, seeks) in [(0, closed, &seeks[..]), (1, crashed, &seeks[..4])] {
         for &(partition, to) in seeks {
             let seek_all = |admin: Admin| {
                 GROUPS.map(|(group, _)| admin.seek("t", group, partition, to).unwrap())
@@ -431,24 +420,8 @@ fn offline_seek_leaves_what_a_running_seek_and_a_close_leave() -> TestResult {
 
             let actual = futures(offline)?;
             assert_eq!(actual, futures(reference)?, "{crashes} crashes, {to:?}");
-
-            // The first crash is still counted for a group that the seek has not moved.
-            let other = actual.last().unwrap();
-            assert_eq!(other.searches.is_empty(), crashes == 0);
         }
     }
-    Ok(())
-}
-
-#[test]
-fn offline_deletion_of_delayed_records_keeps_the_count_of_crashes() -> TestResult {
-    let crashed = Sample::with_failures()?.stop(Stop::Crash)?;
-    let changed = copy_of(&crashed);
-    Directory::delete_undecodable_delayed(&changed, "t")?;
-
-    let expected = futures(crashed)?;
-    assert!(expected.iter().any(|future| !future.searches.is_empty()));
-    assert_eq!(futures(changed)?, expected);
     Ok(())
 }
 
@@ -928,60 +901,5 @@ fn ring_can_be_read_after_the_disk_has_failed() -> TestResult {
     let admin = Admin::new(simulator.broker());
     let expected = [vec![(0, false)], with_values(6..10)].concat();
     assert_eq!(walk(&admin, 3)?, expected);
-    Ok(())
-}
-
-#[test]
-fn record_that_kills_the_process_is_not_decoded_for_an_operator() -> TestResult {
-    let codec = Watched::default();
-    let declare = |disk: &SimulatedDisk| {
-        let simulator = simulator_on(disk);
-        let config = config().durable_with(codec.clone());
-        let config = config.format_with(|&value| [value]);
-
-        let topic = simulator.broker().create_topic("t", config)?;
-        Ok::<_, Error>((simulator, topic))
-    };
-
-    let mut disk = SimulatedDisk::new(0);
-    for start in 0.. {
-        let (simulator, topic) = declare(&disk)?;
-        let retry = RetryPolicy::immediate(2);
-        let group = topic.group("g", GroupConfig::earliest().retry(retry))?;
-        if start == 0 {
-            topic.publish_batch(&mut vec![0, 1, 2])?;
-        }
-        topic.flush()?;
-
-        // From the second crash on, the group suspects its unsettled records.
-        codec.take_decoded();
-        payloads(&Admin::new(simulator.broker()))?;
-        assert_eq!(codec.take_decoded().contains(&1), start < 2, "{start}");
-
-        let power = disk.clone();
-        group.subscribe("m", move |record: Record<'_, u64>| {
-            if *record == 1 {
-                power.cut_power();
-            }
-            Ok::<_, Failure>(())
-        })?;
-        simulator.run_until_idle();
-
-        let has_survived = topic.flush().is_ok() && group.stats().dead_letters == 1;
-        simulator.broker().close_timeout(Duration::ZERO);
-        disk = disk.restart();
-        if has_survived {
-            break;
-        }
-        assert!(start < 10, "the program keeps crashing");
-    }
-
-    // Only the dead letter of a group that is not even declared still tells of the record.
-    let (simulator, _) = declare(&disk)?;
-    codec.take_decoded();
-
-    let expected = json_values([json!([0]), json!(1), json!([2])]);
-    assert_eq!(payloads(&Admin::new(simulator.broker()))?, expected);
-    assert_eq!(codec.take_decoded(), [0, 2]);
     Ok(())
 }

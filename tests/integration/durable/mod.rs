@@ -1,5 +1,6 @@
 //! Durable topics.
 
+mod aborts;
 mod admin;
 mod background;
 mod codecs;
@@ -16,7 +17,6 @@ mod identity;
 mod large_logs;
 mod lifecycle;
 mod outage;
-mod poison;
 mod recovery;
 mod retries;
 mod settings;

@@ -63,8 +63,6 @@ fn offsets_continue_for_each_capacity_and_producer() -> TestResult {
                 assert_eq!(consume(&mut consumer), Vec::from_iter(0..end));
             }
 
-            // Without stored progress, the second crash would start a search for a poison record.
-            topic.flush()?;
             broker = crash(broker, &mut disk);
         }
     }

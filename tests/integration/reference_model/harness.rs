@@ -307,8 +307,6 @@ struct Harness {
     producer: Option<Producer<Payload>>,
     /// The disk, if the topic is durable.
     storage: Option<Storage>,
-    /// Whether the broker has ever restarted without a close.
-    has_crashed: bool,
     calls: Calls,
     /// The model's delayed records, in the order of their times and then of their calls.
     delayed: Vec<delays::Delayed>,
@@ -525,7 +523,6 @@ impl Harness {
             topic,
             producer,
             storage,
-            has_crashed: false,
             calls,
             delayed: Vec::new(),
             running: Vec::new(),

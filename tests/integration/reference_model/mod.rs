@@ -19,9 +19,9 @@
 //! - A topic with delayed records has no age limit, and its groups do not both conflate and have a
 //!   lease. A group has only pull members there if an empty receive could change the next append.
 //! - A durable topic has no retention limit and no wildcard subscriptions. It does not crash with
-//!   unsaved changes, and crashes at most once, so it never searches for a poison record. In key
-//!   order, or with a lease and a limit on attempts, its groups neither conflate nor both filter
-//!   and drop. In key order, each of its async members reads only one partition.
+//!   unsaved changes. In key order, or with a lease and a limit on attempts, its groups neither
+//!   conflate nor both filter and drop. In key order, each of its async members reads only one
+//!   partition.
 //! - In partition order with a lease, only push and async members wait for records.
 //! - A publish is omitted if it would reach both a limit that makes it filter records and another
 //!   limit, because the broker may check either one first.

@@ -109,8 +109,7 @@ impl Harness {
             }
         }
 
-        // A second crash could start a search for a poison record, which the model does not have.
-        if closes || mem::replace(&mut self.has_crashed, true) {
+        if closes {
             self.close();
             self.check_waiters();
         } else {

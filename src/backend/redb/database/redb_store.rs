@@ -17,7 +17,7 @@ use crate::types::stats::StorageStats;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The version of the format, which includes the contents of the rows.
-pub(super) const FORMAT_VERSION: u32 = 2;
+pub(super) const FORMAT_VERSION: u32 = 3;
 pub(super) const VERSION: TableDefinition<'_, (), u32> = TableDefinition::new("ringlog.version");
 pub(super) const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("ringlog.rows");
 
@@ -28,18 +28,10 @@ pub(crate) struct RedbStore {
     access: Access,
     cache_bytes: usize,
     stats: Arc<FileStats>,
-    /// What the first opening has found.
-    last_stop: LastStop,
+    /// Whether the first opening has discarded a transaction.
+    rolled_back: bool,
     /// Scans and commits share this lock. Opening the database again and closing it do not.
     state: RwLock<State>,
-}
-
-/// How the file was left when it was last in use.
-#[derive(Clone, Copy)]
-struct LastStop {
-    was_left_open: bool,
-    /// Whether opening has discarded a transaction.
-    rolled_back: bool,
 }
 
 /// The fields are in the order in which they must be dropped.
@@ -104,13 +96,13 @@ impl RedbStore {
         cache_bytes: usize,
     ) -> Result<Self, StorageError> {
         let stats = Arc::default();
-        let (database, last_stop) = OpenDatabase::open(&file, access, cache_bytes, &stats, 0)?;
+        let (database, rolled_back) = OpenDatabase::open(&file, access, cache_bytes, &stats, 0)?;
 
         Ok(Self {
             access,
             cache_bytes,
             stats,
-            last_stop,
+            rolled_back,
             state: RwLock::new(State {
                 database: Ok(database),
                 file: Some(file),
@@ -210,7 +202,7 @@ impl OpenDatabase {
         cache_bytes: usize,
         stats: &Arc<FileStats>,
         committed: u64,
-    ) -> Result<(Self, LastStop), StorageError> {
+    ) -> Result<(Self, bool), StorageError> {
         let file = DataFile::new(locked.name.clone(), locked.backend.clone(), stats.clone());
 
         let len = file.len()?;
@@ -245,12 +237,9 @@ impl OpenDatabase {
             return Err(open.file.error(StorageErrorKind::Corrupt, details));
         }
 
-        let last_stop = LastStop {
-            was_left_open: header.was_left_open,
-            rolled_back: header.transaction > history.last,
-        };
+        let rolled_back = header.transaction > history.last;
         if access == Access::Read {
-            return Ok((open, last_stop));
+            return Ok((open, rolled_back));
         }
 
         open.file.apply_deferred_writes()?;
@@ -264,7 +253,7 @@ impl OpenDatabase {
         if header.was_left_open {
             open.commit(&[])?;
         }
-        Ok((open, last_stop))
+        Ok((open, rolled_back))
     }
 
     fn check_version(&self) -> Result<(), StorageError> {
@@ -422,13 +411,9 @@ impl Store for RedbStore {
 
     fn stats(&self) -> StorageStats {
         StorageStats {
-            rolled_back: self.last_stop.rolled_back,
+            rolled_back: self.rolled_back,
             ..self.stats.read()
         }
-    }
-
-    fn was_left_open(&self) -> bool {
-        self.last_stop.was_left_open
     }
 
     fn close(&self, cause: Option<&StorageError>) -> Result<(), StorageError> {

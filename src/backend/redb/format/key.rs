@@ -25,7 +25,6 @@ pub(crate) enum TopicField {
 #[repr(u8)]
 pub(crate) enum GroupField {
     Row = 0,
-    Crashes = b'c',
     DeadLetter = b'd',
     DeadLetterBounds = b'e',
     DeadLetterIds = b'f',

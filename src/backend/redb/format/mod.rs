@@ -6,7 +6,6 @@
 //! 0 topic 'd' partition                   DelaySummary
 //! 0 topic 'e' partition start             the id of the epoch that begins at `start`
 //! 0 topic 'g' group 0 0                   Option<GroupRow>; `None` once the group is deleted
-//! 0 topic 'g' group 0 'c' partition       Crashes, unless there have been none
 //! 0 topic 'g' group 0 'd' id              DeadLetterRow
 //! 0 topic 'g' group 0 'e'                 the lowest id of a dead letter, and the next id
 //! 0 topic 'g' group 0 'f' block           the ids of the dead letters in a block, as ranges

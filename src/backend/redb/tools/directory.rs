@@ -11,7 +11,7 @@ use super::progress::{Progress, Reporter, with_progress};
 use super::salvage::{SalvageReport, salvage};
 use crate::backend::dead_letter::DeadLetterRow;
 use crate::backend::redb::catalog::{
-    Catalog, TopicInfo, describe_topic, group_names, read_group, read_partition, read_row,
+    Catalog, TopicInfo, describe_topic, read_group, read_partition,
 };
 use crate::backend::redb::chunks::Chunks;
 use crate::backend::redb::database::{Access, RedbStore};
@@ -20,7 +20,6 @@ use crate::backend::redb::format::{
     Chunk, DelayKey, DelayedRow, GroupField, Key, TopicRow, corrupt, parse,
 };
 use crate::backend::redb::store::{Change, Store};
-use crate::delivery::recovery::Crashes;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetterId;
@@ -451,9 +450,6 @@ impl Directory {
     }
 
     /// Locks a directory for writing, and commits the changes that `plan` adds unless it fails.
-    ///
-    /// Closing the file marks it as stopped cleanly. If the last broker has crashed, the same
-    /// transaction therefore counts that crash for every group, as the next broker would have.
     pub(super) fn change<R>(
         path: &Path,
         plan: impl FnOnce(&Self, &mut Vec<Change>) -> Result<R, Error>,
@@ -461,39 +457,13 @@ impl Directory {
         let directory = Self::open_with(path, Access::Write)?;
 
         let mut changes = Vec::new();
-        if directory.store.was_left_open() {
-            directory.count_crash(&mut changes)?;
-        }
-
-        let counted = changes.len();
         let result = plan(&directory, &mut changes);
-        if result.is_err() {
-            changes.truncate(counted);
+        if result.is_ok() {
+            directory.store.commit(&changes)?;
         }
 
-        directory.store.commit(&changes)?;
         directory.store.close(None)?;
         result
-    }
-
-    fn count_crash(&self, changes: &mut Vec<Change>) -> Result<(), StorageError> {
-        let store = &*self.store;
-
-        for topic in &self.catalog.topics {
-            for name in group_names(store, topic.log_id)? {
-                let group = Key::group(topic.log_id, &name);
-                if read_group(store, &group)?.is_none() {
-                    continue;
-                }
-
-                for partition in 0..topic.settings.partitions {
-                    let key = group.field(GroupField::Crashes).number(partition);
-                    let stored: Crashes = read_row(store, &key)?.unwrap_or_default();
-                    changes.push(key.put(&stored.after_crash()));
-                }
-            }
-        }
-        Ok(())
     }
 }
 

@@ -6,11 +6,10 @@
 //!    changes no byte.
 //! 2. It releases that directory. [`Directory::seek`] locks it for writing, and plans the seek
 //!    again, because a broker may have run in between.
-//! 3. For each partition, the plan resumes a `Progress` from the rows, applies the crashes, seeks
-//!    and takes a checkpoint. These are the calls that a broker makes. The checkpoint replaces the
-//!    group's rows for that partition.
-//! 4. One transaction stores all partitions, together with the crash that the file may show; see
-//!    [`Directory::change`].
+//! 3. For each partition, the plan resumes a `Progress` from the rows, seeks and takes a
+//!    checkpoint. These are the calls that a broker makes. The checkpoint replaces the group's rows
+//!    for that partition.
+//! 4. One transaction stores all partitions.
 //!
 //! # Invariants
 //!
@@ -29,7 +28,6 @@ use crate::backend::redb::catalog::read_row;
 use crate::backend::redb::format::GroupField;
 use crate::backend::redb::group::save_checkpoint;
 use crate::backend::redb::store::Change;
-use crate::delivery::recovery::{Crashes, Restart};
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::error::Error;
@@ -97,30 +95,16 @@ impl StoppedGroup<'_> {
 
     /// Step 3.
     fn move_to(&self, partition: u32, offset: u64, changes: &mut Vec<Change>) -> Result<(), Error> {
-        let store = &*self.topic.directory.store;
-        let key = |field| self.key.field(field).number(partition);
-
-        let stored: Crashes = read_row(store, &key(GroupField::Crashes))?.unwrap_or_default();
-        let restart = Restart {
-            crashes: stored.after_stop(store.was_left_open()),
-            log_end: self.topic.retained(partition)?.end,
-            repeats_settled: false,
-        };
-
         let mut progress = self.resume(partition)?;
-        progress.begin_recovery(restart, self.topic.now);
         progress.seek(offset, false);
 
         // No record is waiting, and none is settled above the offset.
         let checkpoint = progress.checkpoint();
         debug_assert!(progress.window.waiting() == 0 && checkpoint.settled == 0);
 
-        for field in [
-            GroupField::Crashes,
-            GroupField::Waiting,
-            GroupField::Unsettled,
-        ] {
-            changes.push(Change::Remove(key(field).prefixed()));
+        for field in [GroupField::Waiting, GroupField::Unsettled] {
+            let key = self.key.field(field).number(partition);
+            changes.push(Change::Remove(key.prefixed()));
         }
         save_checkpoint(&self.key, partition, None, &checkpoint, changes);
         Ok(())

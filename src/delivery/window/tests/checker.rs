@@ -479,7 +479,6 @@ impl Checker {
                 )
             }
             Acquired::Unchecked { .. } => unreachable!("no filter or key function fails"),
-            Acquired::Searching => unreachable!("no process crashes"),
         }
     }
 

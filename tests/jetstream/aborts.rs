@@ -1,6 +1,5 @@
-//! A record that kills each of its owners becomes a dead letter.
+//! A record that aborts each of its owners uses no attempts.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::unix::process::ExitStatusExt;
@@ -8,34 +7,33 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::{env, io, thread};
 
-use ringlog::{GroupConfig, Order, RetryPolicy};
+use ringlog::{GroupConfig, RetryPolicy, StartAt};
 
 use crate::nats::Server;
 use crate::support::*;
 
-const WORKER_VARIABLE: &str = "RINGLOG_POISON_WORKER";
-const RECORDS: u64 = 1000;
-const FATAL: u64 = 100;
+const WORKER_VARIABLE: &str = "RINGLOG_ABORTING_WORKER";
+const RECORDS: u64 = 10;
+const FATAL: u64 = 7;
 
 fn group_config() -> GroupConfig<Event> {
-    let retry = RetryPolicy::immediate(2);
-
-    GroupConfig::earliest().order(Order::Key).retry(retry)
+    GroupConfig::earliest().retry(RetryPolicy::immediate(1))
 }
 
-/// Appends the id of each event to the file `log`, until the standard input is closed.
+/// Appends the id and the attempt of each event to the file `log`, until the standard input is closed.
 async fn work(url: &str, log: &str) -> TestResult {
     let name = std::process::id().to_string();
     let broker = connect(url, short_timeouts(&name)).await?;
-    let topic = open(&broker, keyed(3)).await?;
+    let topic = open(&broker, keyed(1)).await?;
     let group = retry_timeouts(async || topic.group_async("g", group_config()).await).await?;
 
     let mut log = File::options().append(true).open(log)?;
     group.subscribe("m", move |event| {
+        log.write_all(format!("{} in attempt {}\n", event.id, event.attempt()).as_bytes())?;
         if event.id == FATAL {
             std::process::abort();
         }
-        Ok(log.write_all(&event.id.to_le_bytes())?)
+        Ok(())
     })?;
 
     io::stdin().read_to_end(&mut Vec::new())?;
@@ -79,7 +77,7 @@ impl Drop for Worker {
 }
 
 #[test]
-fn three_workers_finish_all_records_but_the_one_that_aborts_them() {
+fn record_that_aborts_its_owners_is_delivered_until_an_operator_seeks() {
     run(async {
         if let Ok(arguments) = env::var(WORKER_VARIABLE) {
             let (url, log): (String, String) = serde_json::from_str(&arguments)?;
@@ -88,53 +86,33 @@ fn three_workers_finish_all_records_but_the_one_that_aborts_them() {
 
         let server = Server::start();
         let directory = tempfile::tempdir()?;
-        File::create(directory.path().join("log"))?;
 
         // This process has no member, so it owns no partition.
         let broker = connect(&server.url(), settings("operator")).await?;
-        let topic = open(&broker, keyed(3)).await?;
+        let topic = open(&broker, keyed(1)).await?;
         let group = topic.group_async("g", group_config()).await?;
         publish(&topic, 0..RECORDS).await?;
 
-        let start_worker = || Worker::start(&server, directory.path());
-        let mut workers = [start_worker()?, start_worker()?, start_worker()?];
-        let mut crashes = 0;
+        let read_log = || fs::read_to_string(directory.path().join("log"));
+        for _ in 0..4 {
+            File::create(directory.path().join("log"))?;
+            let mut worker = Worker::start(&server, directory.path())?;
 
-        loop {
-            let mut is_done = false;
-            wait_until("a worker aborts or the group is done", async || {
-                is_done = matches!(group.lag_async().await, Ok(0));
-                is_done || workers.iter_mut().any(Worker::has_aborted)
-            })
-            .await;
-
-            if is_done {
-                break;
-            }
-
-            for worker in &mut workers {
-                if worker.has_aborted() {
-                    *worker = start_worker()?;
-                    crashes += 1;
-                }
-            }
-            assert!(crashes <= 12, "the workers keep aborting");
+            wait_until("the worker aborts", async || worker.has_aborted()).await;
+            assert_eq!(read_log()?.lines().last(), Some("7 in attempt 1"));
         }
-        println!("{crashes} crashes");
 
-        let log = fs::read(directory.path().join("log"))?;
-        let ids = log.chunks_exact(8).map(|bytes| bytes.try_into().unwrap());
-        let processed = BTreeSet::from_iter(ids.map(u64::from_le_bytes));
-        let expected = (0..RECORDS).filter(|&id| id != FATAL);
-        assert!(processed.into_iter().eq(expected));
+        group.seek_async(0, StartAt::Offset(FATAL + 1)).await?;
 
-        let dead_letters = group.dead_letters_async(None, usize::MAX).await?;
-        let [dead_letter] = &dead_letters[..] else {
-            panic!("expected one dead letter: {dead_letters:?}");
-        };
-        let stored: Event = serde_json::from_slice(dead_letter.bytes().unwrap())?;
-        assert_eq!(stored, event(FATAL));
-        assert_eq!(dead_letter.kind(), "ProcessCrashed");
+        File::create(directory.path().join("log"))?;
+        let _worker = Worker::start(&server, directory.path())?;
+        wait_until("the group is done", async || {
+            matches!(group.lag_async().await, Ok(0))
+        })
+        .await;
+
+        assert_eq!(read_log()?, "8 in attempt 1\n9 in attempt 1\n");
+        assert!(group.dead_letters_async(None, 1).await?.is_empty());
         Ok(())
     });
 }
