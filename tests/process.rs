@@ -687,7 +687,6 @@ mod out_of_memory {
             let topic = broker.create_topic("t", TopicConfig::new()).unwrap();
             let is_refused = |_| topic.try_publish([0_u8; 200]).unwrap_err().kind == OutOfMemory;
 
-            // These pages would exhaust the allowance, and asking the kernel for more allocates.
             MAX_ALLOCATION.set(0);
             let are_all_refused = (0..2000).all(is_refused);
             MAX_ALLOCATION.set(usize::MAX);

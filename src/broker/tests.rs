@@ -180,67 +180,6 @@ fn group_without_stages_keeps_a_limited_number_of_withheld_ranges() {
     assert_eq!(ranges_after_rejecting(1), 512);
 }
 
-#[cfg(all(target_os = "linux", not(miri)))]
-#[test]
-fn topics_that_together_outgrow_the_control_group_refuse_a_publish() {
-    use std::fs;
-
-    use crate::ring::{INJECTED, Memory};
-    use crate::types::publish_error::PublishErrorKind;
-
-    type Payload = [u8; 16 << 10];
-    const LIMIT: usize = 16 << 20;
-
-    let root = tempfile::tempdir().unwrap();
-    let write = |path: &str, text: String| {
-        let path = root.path().join(path);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, text).unwrap();
-    };
-    let set_usage = |bytes: usize| write("sys/fs/cgroup/memory.stat", format!("anon {bytes}"));
-    write("proc/self/cgroup", "0::/".into());
-    write("sys/fs/cgroup/memory.max", LIMIT.to_string());
-
-    let memory = Memory::new(root.path().to_str().unwrap().to_owned().leak());
-    INJECTED.set(Some(Box::leak(Box::new(memory))));
-
-    // Each topic would fit alone, and costs nothing while it is idle.
-    let broker = Broker::new();
-    let config = || TopicConfig::<Payload>::new().capacity(640);
-    let topics = ["a", "b"].map(|name| broker.create_topic(name, config()).unwrap());
-    let small = broker
-        .create_topic("small", TopicConfig::new().capacity(1))
-        .unwrap();
-    for value in 0..10_u64 {
-        small.try_publish(value).unwrap();
-    }
-
-    let mut used = 0;
-    let (topic, error) = loop {
-        let topic = &topics[used / size_of::<Payload>() % 2];
-        if let Err(error) = topic.try_publish([0; size_of::<Payload>()]) {
-            break (topic, error);
-        }
-
-        used += size_of::<Payload>();
-        assert!(used < LIMIT, "the process would be killed");
-        set_usage(used);
-    };
-    assert_eq!(error.kind, PublishErrorKind::OutOfMemory);
-    assert!(used > LIMIT / 2);
-
-    // A topic that has all of its pages is not affected, but a new one is.
-    for value in 0..10 {
-        small.try_publish(value).unwrap();
-    }
-    let single = broker.create_single_producer("c", config().capacity(64));
-    assert!(single.is_err());
-
-    set_usage(0);
-    topic.try_publish(error.into_value()).unwrap();
-    INJECTED.set(None);
-}
-
 #[test]
 #[cfg_attr(miri, ignore = "too slow")]
 fn idle_work_queues_on_a_pool_share_its_relay() {

@@ -36,8 +36,6 @@ use crate::wait::CancellationToken;
 ///   the destructors of old values, the wakers of consumers and the global allocator. Waking a
 ///   tokio task may take a lock, and with `BrokerConfig::tokio_clock` the writer of durable topics
 ///   and the [watchdog](Self#waiting-for-capacity) are such tasks.
-/// - **Growth.** On Linux, a publish that allocates a page may read from the kernel how much memory
-///   is left. That happens once for every 64 MiB allocated, and more often when memory is short.
 /// - **The limit of a group that filters or keeps copies.** A publisher that reaches the own
 ///   capacity of a group that [filters](crate::GroupConfig::filter) or conflates runs the filter
 ///   for it. If such a group keeps the partition full, the publisher also skips the group's expired

@@ -1,7 +1,7 @@
-//! Checking that the memory which a new topic takes at once is available.
+//! Checking that the allocator can provide the memory which a new topic takes at once.
 
 use super::config::LogConfig;
-use crate::ring::{SlotLayout, initial_bytes, is_available};
+use crate::ring::{SlotLayout, initial_bytes};
 use crate::types::error::Error;
 
 /// The most bytes that the page tables of a topic with several producers may take.
@@ -9,10 +9,7 @@ use crate::types::error::Error;
 /// Such a topic allocates its pages as it fills, but writes its page tables at once.
 const MAX_TABLE_BYTES: usize = 1 << 30;
 
-/// A topic of up to this size is checked only as its pages are allocated.
-const MAX_UNCHECKED_BYTES: usize = 4 << 20;
-
-/// Checks that the memory which the logs of a new topic allocate in advance is available.
+/// Checks that the memory which the logs of a new topic take in advance can be allocated.
 pub(crate) fn check_memory(
     config: &LogConfig,
     layout: &SlotLayout,
@@ -26,10 +23,6 @@ pub(crate) fn check_memory(
     let reason = "the page tables of all partitions would take more than 1 GiB";
     let has_small_tables = single_producer || bytes <= MAX_TABLE_BYTES;
     Error::require(has_small_tables, "capacity", reason)?;
-
-    if bytes > MAX_UNCHECKED_BYTES && !is_available(bytes) {
-        return Err(not_enough_memory());
-    }
 
     // One request for all of it fails at once and touches nothing. Allocating pages until one fails
     // would exhaust the memory, so that an allocation on any other thread could abort the process.

@@ -16,7 +16,7 @@
 //! | `stats` | Counting what has happened to the records |
 //!
 //! `external` is the part of a durable or remote log that is outside the ring. `memory` checks that
-//! a new topic fits in the available memory.
+//! a new topic can be allocated.
 
 mod append;
 mod byte_limit;

@@ -46,7 +46,6 @@
 //! | [`buffer`], [`single_writer`], [`values`] | The ring itself, and claiming and publishing |
 //! | [`reader`], [`records`], [`copy`] | Borrowing records |
 //! | [`reclaim`], [`weights`] | Dropping records early, and byte limits |
-//! | [`memory`] | Refusing an allocation for which the process would be killed |
 #![allow(unsafe_code)]
 
 mod buffer;
@@ -54,7 +53,6 @@ mod config;
 mod copy;
 mod gating;
 mod limit;
-mod memory;
 mod page;
 mod pinned;
 mod reader;
@@ -71,9 +69,6 @@ pub(crate) use buffer::{Capacity, Ring};
 pub(crate) use config::{RingConfig, UNLIMITED};
 pub(crate) use copy::CopiedRecords;
 pub(crate) use gating::{Advance, AdvanceSequence, GatingRole, GatingSequence, SettledRecords};
-pub(crate) use memory::is_available;
-#[cfg(all(test, target_os = "linux", not(miri), not(ringlog_loom)))]
-pub(crate) use memory::{INJECTED, Memory};
 pub(crate) use page::SlotLayout;
 pub(crate) use reader::Reader;
 pub(crate) use records::Records;

@@ -28,7 +28,6 @@ use std::ptr::{self, NonNull};
 use std::sync::atomic::AtomicUsize;
 
 use super::config::RingConfig;
-use super::memory;
 use super::page::{Page, SlotLayout, UNUSED, zeroed_words};
 use super::pinned::PinnedPage;
 use super::spares::{SparePage, Spares};
@@ -42,15 +41,6 @@ const MAX_PAGE_SLOTS: usize = 256;
 /// A single-producer ring allocates its pages in advance. Larger ones are replaced less often.
 const MAX_SINGLE_PRODUCER_PAGE_SLOTS: usize = 1024;
 const MAX_PAGE_BYTES: usize = 64 * 1024;
-
-/// The most bytes that creating a page writes: the header of each slot, its timestamp and its
-/// weight. A page that exceeds [`MAX_PAGE_BYTES`] has only one slot, and thus only one header.
-const MAX_INITIALIZED_BYTES: usize =
-    MAX_PAGE_BYTES + MAX_SINGLE_PRODUCER_PAGE_SLOTS * 2 * size_of::<u64>();
-
-// A page is created before its memory is reserved, so the headroom must cover those writes, also
-// when 32 threads create pages at once.
-const _: () = assert!(32 * MAX_INITIALIZED_BYTES as u64 <= memory::HEADROOM);
 
 pub(super) struct PageTable {
     entries: Box<[AtomicPtr<Page>]>,
@@ -131,7 +121,6 @@ impl PageTable {
         let (slots, len) = dimensions(&layout, capacity, single_producer);
         let shift = slots.ilog2();
 
-        memory::reserve(len.saturating_mul(size_of::<*mut Page>()))?;
         let mut entries = Vec::new();
         entries.try_reserve_exact(len).ok()?;
         entries.resize_with(len, || AtomicPtr::new(ptr::null_mut()));
@@ -377,12 +366,6 @@ impl PageTable {
         }
 
         let page = try_box(|| page)?;
-
-        // Asking the kernel allocates too, and would abort the process if the allocator were
-        // exhausted, so it comes last. At most `MAX_INITIALIZED_BYTES` have been written so far.
-        let words_per_slot = usize::from(self.timestamps) + usize::from(self.bytes.is_some());
-        memory::reserve(page_bytes(&self.layout, words_per_slot, len))?;
-
         Some(SparePage::new(NonNull::from(Box::leak(page))))
     }
 

@@ -185,9 +185,8 @@ impl<T> TopicConfig<T> {
     ///
     /// Memory is allocated as a partition first fills, or at once for a single-producer topic. If
     /// the allocator fails, creating the topic returns [`Error::InvalidConfig`], and a publish
-    /// returns [`PublishErrorKind::OutOfMemory`](crate::PublishErrorKind::OutOfMemory). On Linux,
-    /// both calls also fail if they would leave less than 4 MiB of the available memory, or of the
-    /// limit of the process's control group. Swap does not count.
+    /// returns [`PublishErrorKind::OutOfMemory`](crate::PublishErrorKind::OutOfMemory). As with a
+    /// `Vec`, the kernel can instead grant the allocation, and kill the process when that uses it.
     ///
     /// With several producers, only a pointer for each page of up to 256 records is allocated at
     /// once. Creating the topic fails if those exceed 1 GiB over all partitions.
