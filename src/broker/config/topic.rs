@@ -202,7 +202,8 @@ impl<T> TopicConfig<T> {
     /// The limit includes acknowledged records that are kept for replay. If a record does not fit,
     /// the publisher drops the oldest records, up to the first one that a blocking group has not
     /// committed. If that frees too little, the partition is full. Waiting publishers are not
-    /// served in order, so lighter records can overtake a heavy one.
+    /// served in order, so lighter records can overtake a heavy one. A publisher that is suspended
+    /// while it refunds a weight can make another one find the partition full.
     ///
     /// A record that leaves the log while a member borrows it no longer counts, but stays in memory
     /// until the borrow ends. This happens if the member's group does not block publishers, if its
