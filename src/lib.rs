@@ -159,6 +159,7 @@ compile_error!("ringlog supports only Unix and Windows, because it needs threads
 pub mod admin;
 mod backend;
 mod broker;
+pub mod config;
 pub mod dedup;
 mod delivery;
 mod driver;
@@ -168,12 +169,13 @@ pub mod executor;
 mod group;
 #[cfg(doc)]
 pub mod guides;
+#[cfg(feature = "jetstream")]
+pub mod jetstream;
 mod log;
 #[cfg(feature = "metrics")]
 pub mod metrics;
 mod ring;
 pub mod select;
-mod source;
 mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -184,13 +186,14 @@ mod wait;
 
 pub use broker::Broker;
 pub use broker::any_topic::AnyTopic;
-pub use broker::config::{GroupConfig, TopicConfig};
 pub use broker::group::Group;
 pub use broker::output_target::OutputTarget;
 pub use broker::producer::Producer;
 pub use broker::subscription::Subscription;
 pub use broker::topic::Topic;
 pub use broker::wildcard::WildcardSubscription;
+pub use config::group::GroupConfig;
+pub use config::topic::TopicConfig;
 pub use driver::batch::{Batch, BatchIter};
 pub use driver::consumer::Consumer;
 pub use driver::receipt::Receipt;
@@ -218,19 +221,6 @@ pub fn preemption_point() {
     sync::preemption_point();
 }
 
-/// Less common settings: brokers, members, partitioners, wait strategies and presets.
-pub mod config {
-    pub use crate::broker::config::{BrokerConfig, MemberConfig};
-    pub use crate::broker::partitioner::{
-        Crc32, JavaString, KeyHash, Partitioner, RecordKey, RoundRobin, Sticky,
-    };
-    pub use crate::broker::presets::{handbook, lease, mailbox};
-    #[cfg(feature = "tracing")]
-    pub use crate::trace::Propagator;
-    pub use crate::types::policy::{Assignor, RetentionPolicy};
-    pub use crate::wait::WaitStrategy;
-}
-
 /// The futures, streams and records of the `async` feature.
 ///
 /// They work on any executor, and you spawn the tasks. Threads and tasks can publish to one topic
@@ -253,66 +243,6 @@ pub mod future {
     pub use crate::broker::publish::future::Publish;
     pub use crate::driver::owned_record::OwnedRecord;
     pub use crate::driver::stream::Deliveries;
-}
-
-/// Topics on a NATS JetStream server, with consumer groups that span processes.
-///
-/// Handlers, consumers, records and settings are those of local topics. The server, which must be
-/// version 2.10.27 or later, stores and replicates the records, the offsets and the dead letters.
-/// For TLS and credentials, add the `async-nats` crate, version 0.53, to your own dependencies, and
-/// set the [options](jetstream::JetStreamConfig::connect_options) of the client.
-/// [Scaling out](guides::scaling_out) lists the guarantees that differ from those of a local topic,
-/// and the layout on the server.
-///
-/// ```no_run
-/// use ringlog::jetstream::JetStreamConfig;
-/// use ringlog::{Broker, GroupConfig, TopicConfig};
-///
-/// #[tokio::main]
-/// async fn main() -> Result<(), ringlog::Error> {
-///     let broker = Broker::new();
-///     broker.connect_async("localhost:4222", JetStreamConfig::new()).await?;
-///
-///     let config = TopicConfig::<String>::new().partitions(8).key(|name| name).durable();
-///     let names = broker.remote_topic_async("names", config).await?;
-///     let greeters = names.group_async("greeters", GroupConfig::earliest()).await?;
-///     greeters.subscribe("worker", |name| Ok(println!("hello, {name}")))?;
-///
-///     names.publish_async("world".into()).await?;
-///     println!("{}", broker.close_async().await);
-///     Ok(())
-/// }
-/// ```
-///
-/// # Draining and closing
-///
-/// [`Broker::drain_async`] waits until the server has confirmed this process's publishes, and until
-/// its groups have committed the records that the server has by then, in whichever process.
-///
-/// [`Broker::close_async`] waits for the publishes and for the partitions that this process owns,
-/// up to its timeout. It then commits and releases those partitions, for which it takes at most
-/// twice the [request timeout](jetstream::JetStreamConfig::request_timeout). Consumers receive no
-/// more records after that. [`CloseReport::store_errors`] lists the publishes and commits that the
-/// server has not confirmed.
-///
-/// The blocking versions, and dropping the broker, do the same.
-///
-/// # Failures
-///
-/// The broker retries publishes, fetches and commits for as long as it is open, and
-/// [`Broker::storage_errors`] returns the failures in the meantime. A record that cannot be decoded
-/// stops its partition, [as on a durable topic](durable#failures), until the group seeks past it.
-/// Records that the server's retention has removed are reported as a [gap](Record::gap).
-#[cfg(feature = "jetstream")]
-pub mod jetstream {
-    pub use crate::backend::codec::{Codec, CodecError, Json, MessagePack, Postcard, RawBytes};
-    #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub use crate::backend::jetstream::decode_for_fuzzing;
-    pub use crate::backend::jetstream::{
-        Confirmation, JetStreamConfig, PartitionOwner, RemoteGroupInfo, RemoteTopicInfo,
-    };
-    pub use crate::broker::jetstream::RemoteTopic;
 }
 
 #[cfg(all(doctest, feature = "tokio"))]

@@ -19,20 +19,20 @@ const MAX_KINDS: usize = 4096;
 
 /// A dead letter as plain data. The fields and their order are part of the file format.
 #[derive(Serialize, Deserialize)]
-pub(super) struct DeadLetterRow {
-    pub(super) partition: u32,
-    pub(super) offset: u64,
-    pub(super) timestamp: Option<u64>,
-    pub(super) attempts: u32,
-    pub(super) kind: String,
+pub(crate) struct DeadLetterRow {
+    pub(crate) partition: u32,
+    pub(crate) offset: u64,
+    pub(crate) timestamp: Option<u64>,
+    pub(crate) attempts: u32,
+    pub(crate) kind: String,
     /// The messages of the error and its causes.
-    pub(super) error: String,
-    pub(super) failed_at: u64,
-    pub(super) payload: Option<Vec<u8>>,
+    pub(crate) error: String,
+    pub(crate) failed_at: u64,
+    pub(crate) payload: Option<Vec<u8>>,
 }
 
 /// Returns the row of a dead letter. If its payload cannot be encoded, the row's error says so.
-pub(super) fn encode_dead_letter(
+pub(crate) fn encode_dead_letter(
     dead_letter: &AnyDeadLetter,
     codec: &dyn AnyCodec,
 ) -> DeadLetterRow {
@@ -63,7 +63,7 @@ pub(super) fn encode_dead_letter(
     }
 }
 
-pub(super) fn decode_dead_letter(
+pub(crate) fn decode_dead_letter(
     id: u64,
     row: DeadLetterRow,
     codec: &dyn AnyCodec,

@@ -10,7 +10,7 @@ use crate::types::dead_letter::Undecodable;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// Decodes consecutive `records` of `topic` up to the first that fails. There must be at least one.
-pub(super) fn decode_records(
+pub(crate) fn decode_records(
     codec: &dyn AnyCodec,
     topic: &str,
     first: Position,
@@ -29,7 +29,7 @@ pub(super) fn decode_records(
     }
 }
 
-pub(super) fn undecodable(
+pub(crate) fn undecodable(
     topic: &str,
     position: Position,
     timestamp: Timestamp,

@@ -23,23 +23,19 @@ mod any_codec;
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 pub(crate) mod codec;
 #[cfg(any(feature = "durable", feature = "jetstream"))]
-mod dead_letter;
+pub(crate) mod dead_letter;
 #[cfg(any(feature = "durable", feature = "jetstream"))]
-mod decode;
+pub(crate) mod decode;
 mod delay_store;
 #[cfg(feature = "admin")]
 pub(crate) mod encoded;
 #[cfg(feature = "admin")]
 pub(crate) mod inspection;
-#[cfg(feature = "jetstream")]
-pub(crate) mod jetstream;
 mod memory;
-mod operation;
-#[cfg(feature = "durable")]
-pub(crate) mod redb;
-mod redrive;
+pub(crate) mod operation;
+pub(crate) mod redrive;
 #[cfg(any(feature = "durable", feature = "jetstream"))]
-mod topic_settings;
+pub(crate) mod topic_settings;
 mod traits;
 
 pub(crate) use any_codec::AnyCodec;

@@ -8,9 +8,9 @@ use crate::types::error::Error;
 /// given say, so one implementation serves the blocking and the async form of a public method.
 pub(crate) type Operation<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
-pub(super) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Returns an operation that has already finished.
-pub(super) fn ready<'a, T: Send + 'a>(result: Result<T, Error>) -> Operation<'a, T> {
+pub(crate) fn ready<'a, T: Send + 'a>(result: Result<T, Error>) -> Operation<'a, T> {
     Box::pin(std::future::ready(result))
 }

@@ -7,7 +7,7 @@ use crate::types::error::Error;
 use crate::types::redrive::{RedriveRefusal, RedriveReport};
 
 /// Makes the record of a dead letter. This runs user code.
-pub(super) fn prepare(
+pub(crate) fn prepare(
     group: &GroupState,
     codec: Option<&dyn AnyCodec>,
     dead_letter: AnyDeadLetter,
@@ -32,7 +32,7 @@ pub(super) fn prepare(
 }
 
 /// Redrives dead letters of the group's own queue. This may read the disk.
-pub(super) fn redrive_local(
+pub(crate) fn redrive_local(
     group: &GroupState,
     codec: Option<&dyn AnyCodec>,
     ids: &[DeadLetterId],

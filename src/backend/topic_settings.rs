@@ -19,7 +19,7 @@ pub(crate) struct TopicSettings {
 }
 
 impl TopicSettings {
-    pub(super) fn declared(topic: &NewTopic<'_>, codec: &dyn AnyCodec) -> Self {
+    pub(crate) fn declared(topic: &NewTopic<'_>, codec: &dyn AnyCodec) -> Self {
         Self {
             partitions: topic.partitions,
             codec: codec.name().into(),
@@ -31,7 +31,7 @@ impl TopicSettings {
 
     /// Combines these stored settings with the `declared` ones. Unless `replaces` is set, this
     /// fails for a change that could remove records or make them unreadable.
-    pub(super) fn combine(
+    pub(crate) fn combine(
         &self,
         topic: &str,
         declared: Self,

@@ -374,7 +374,7 @@ pub(crate) enum Capability {
 
 impl Capability {
     /// Returns the name that the setting or the method has in the public API.
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::UpstreamGroups => "after",
             Self::Overflow => "overflow",
@@ -435,7 +435,7 @@ pub(crate) struct NewGroup {
 }
 
 impl NewGroup {
-    pub(super) fn build(self, restored: RestoredGroup) -> Result<Arc<GroupState>, Error> {
+    pub(crate) fn build(self, restored: RestoredGroup) -> Result<Arc<GroupState>, Error> {
         GroupState::new(
             self.name,
             self.topic,

@@ -5,12 +5,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 pub(crate) use self::sealed::Sealed;
-use super::config::GroupConfig;
 use super::group::Group;
 use super::output_target::{OutputSource, OutputTarget};
 use super::topic::Topic;
 #[cfg(feature = "async")]
 use crate::backend::Operation;
+use crate::config::GroupConfig;
 use crate::executor::mode::{Mode, complete};
 #[cfg(feature = "async")]
 use crate::executor::offload;

@@ -11,20 +11,20 @@ use crate::types::error::Error;
 use crate::types::message::IdGenerator;
 use crate::wait::CancellationToken;
 
-pub(super) struct Context {
-    pub(super) runtime: Arc<Runtime>,
-    pub(super) ids: Arc<dyn IdGenerator>,
+pub(crate) struct Context {
+    pub(crate) runtime: Arc<Runtime>,
+    pub(crate) ids: Arc<dyn IdGenerator>,
     /// Cancelled when the broker begins to close.
-    pub(super) closing: CancellationToken,
-    pub(super) outputs: OutputGraph,
+    pub(crate) closing: CancellationToken,
+    pub(crate) outputs: OutputGraph,
     /// Set if the broker was opened on a directory.
-    pub(super) local_backend: OnceLock<Box<dyn Backend>>,
+    pub(crate) local_backend: OnceLock<Box<dyn Backend>>,
     /// Set if the broker is connected to a server.
-    pub(super) remote_backend: OnceLock<Box<dyn Backend>>,
+    pub(crate) remote_backend: OnceLock<Box<dyn Backend>>,
 }
 
 impl Context {
-    pub(super) fn new(runtime: Arc<Runtime>, ids: Arc<dyn IdGenerator>) -> Self {
+    pub(crate) fn new(runtime: Arc<Runtime>, ids: Arc<dyn IdGenerator>) -> Self {
         Self {
             closing: runtime.closing.clone(),
             runtime,
@@ -35,7 +35,7 @@ impl Context {
         }
     }
 
-    pub(super) fn check_running(&self) -> Result<(), Error> {
+    pub(crate) fn check_running(&self) -> Result<(), Error> {
         if self.closing.is_cancelled() {
             Err(Error::Closed)
         } else {
@@ -44,7 +44,7 @@ impl Context {
     }
 
     /// Returns the backend of the topics that only this process uses.
-    pub(super) fn local_backend(&self) -> &dyn Backend {
+    pub(crate) fn local_backend(&self) -> &dyn Backend {
         match self.local_backend.get() {
             Some(backend) => &**backend,
             None => &Memory,
@@ -61,7 +61,7 @@ impl Context {
     }
 
     /// Returns the waits of a call that has no time limit.
-    pub(super) fn waits(&self, mode: Mode) -> Waits<'_> {
+    pub(crate) fn waits(&self, mode: Mode) -> Waits<'_> {
         Waits::new(&self.runtime, mode, Duration::MAX)
     }
 }

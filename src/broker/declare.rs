@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::config::{GroupConfig, validate_name};
 use super::group::Group;
 use super::group_set::unknown_upstream;
 use super::publish::Router;
@@ -10,6 +9,7 @@ use super::subscription::Subscription;
 use super::topic::Topic;
 use super::topic_state::TopicState;
 use crate::backend::{Capability, TopicBackend};
+use crate::config::{GroupConfig, validate_name};
 use crate::delivery::config::RetryPayloads;
 use crate::driver::consumer::Consumer;
 use crate::driver::record::Record;
@@ -250,7 +250,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
 }
 
 /// Returns the group with this name if it has these settings, or creates it.
-pub(super) fn declare_group<T>(
+pub(crate) fn declare_group<T>(
     topic: &Arc<TopicState>,
     name: &str,
     settings: impl Fn() -> Result<GroupSettings, Error>,
@@ -270,7 +270,7 @@ pub(super) fn declare_group<T>(
     }
 }
 
-pub(super) fn find_group<T>(topic: &Arc<TopicState>, name: &str) -> Result<Group<T>, Error> {
+pub(crate) fn find_group<T>(topic: &Arc<TopicState>, name: &str) -> Result<Group<T>, Error> {
     match topic.find_group(name) {
         Some(group) => Ok(Group::new(topic.clone(), group)),
         None => Err(Error::GroupNotFound(name.into())),
@@ -279,7 +279,7 @@ pub(super) fn find_group<T>(topic: &Arc<TopicState>, name: &str) -> Result<Group
 
 /// Checks a group's settings against those of its topic and its logs, and completes them. `history`
 /// is the number of offsets for which the group remembers the records that it has withheld.
-pub(super) fn group_settings<T: Send + Sync + 'static>(
+pub(crate) fn group_settings<T: Send + Sync + 'static>(
     topic: &TopicState,
     router: &Router<T>,
     log: &LogConfig,

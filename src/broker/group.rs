@@ -7,11 +7,11 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use super::config::MemberConfig;
 use super::output_target::{OutputSource, OutputTarget};
 use super::subscription::Subscription;
 use super::topic_state::TopicState;
 use crate::backend::Capability;
+use crate::config::MemberConfig;
 use crate::driver::Fetcher;
 use crate::driver::batch::Batch;
 use crate::driver::consumer::Consumer;
@@ -77,13 +77,13 @@ use crate::types::stats::{DeliveryState, Diagnosis, GroupStats, RedriveReport};
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub struct Group<T> {
-    pub(super) topic: Arc<TopicState>,
-    pub(super) inner: Arc<GroupState>,
+    pub(crate) topic: Arc<TopicState>,
+    pub(crate) inner: Arc<GroupState>,
     payload: PhantomData<fn() -> T>,
 }
 
 impl<T> Group<T> {
-    pub(super) fn new(topic: Arc<TopicState>, inner: Arc<GroupState>) -> Self {
+    pub(crate) fn new(topic: Arc<TopicState>, inner: Arc<GroupState>) -> Self {
         Self {
             topic,
             inner,
@@ -91,7 +91,7 @@ impl<T> Group<T> {
         }
     }
 
-    pub(super) fn waits(&self, mode: Mode) -> Waits<'_> {
+    pub(crate) fn waits(&self, mode: Mode) -> Waits<'_> {
         self.topic.context.waits(mode)
     }
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use super::catch_up;
 use super::close;
-use super::config::{BrokerConfig, TopicConfig};
 use super::context::Context;
 use super::registry::Registry;
 use super::save_offsets::is_saving_offsets;
 use super::topic_state::{TopicState, storage_stats};
+use crate::config::{BrokerConfig, TopicConfig};
 use crate::executor::Runtime;
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::GroupState;
@@ -48,18 +48,18 @@ static GLOBAL: std::sync::Mutex<Option<Broker>> = std::sync::Mutex::new(None);
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct Broker(pub(super) Arc<Inner>);
+pub struct Broker(pub(crate) Arc<Inner>);
 
-pub(super) struct Inner {
-    pub(super) context: Arc<Context>,
+pub(crate) struct Inner {
+    pub(crate) context: Arc<Context>,
     /// A metrics reporter refers to this instead of the broker, so that it never closes the broker.
-    pub(super) topics: Arc<ArcCell<Registry>>,
+    pub(crate) topics: Arc<ArcCell<Registry>>,
     pub(super) log_ids: Mutex<fastrand::Rng>,
     pub(super) close_timeout: Duration,
     pub(super) auto_create: Option<TopicConfig<()>>,
     report: OnceLock<CloseReport>,
     /// Cancelled when `report` is set.
-    pub(super) stopped: CancellationToken,
+    pub(crate) stopped: CancellationToken,
 }
 
 impl Broker {
@@ -275,7 +275,7 @@ impl Broker {
 }
 
 impl Inner {
-    pub(super) fn topics(&self) -> Vec<Arc<TopicState>> {
+    pub(crate) fn topics(&self) -> Vec<Arc<TopicState>> {
         self.topics.read(Registry::topics)
     }
 

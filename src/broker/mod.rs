@@ -1,35 +1,26 @@
 //! The broker, its registry of topics, and the public handles.
 
-#[cfg(feature = "admin")]
-pub(crate) mod admin;
 pub(crate) mod any_topic;
 mod catch_up;
 mod close;
 #[cfg(feature = "async")]
 mod close_async;
-pub(crate) mod config;
-mod context;
-mod declare;
+pub(crate) mod context;
+pub(crate) mod declare;
 mod delay;
 mod drain;
-#[cfg(feature = "durable")]
-mod durable;
 pub(crate) mod group;
 #[cfg(feature = "async")]
 mod group_async;
 mod group_set;
-mod handle;
-#[cfg(feature = "jetstream")]
-pub(crate) mod jetstream;
+pub(crate) mod handle;
 #[cfg(feature = "metrics")]
 pub(crate) mod monitor;
 pub(crate) mod output_target;
-mod outputs;
-pub(crate) mod partitioner;
-pub(crate) mod presets;
+pub(crate) mod outputs;
 pub(crate) mod producer;
 pub(crate) mod publish;
-mod registry;
+pub(crate) mod registry;
 mod retries;
 mod rollback;
 mod save_offsets;
@@ -37,7 +28,7 @@ pub(crate) mod subscription;
 #[cfg(all(test, not(ringlog_loom)))]
 mod tests;
 pub(crate) mod topic;
-mod topic_state;
+pub(crate) mod topic_state;
 mod topics;
 pub(crate) mod wildcard;
 

@@ -27,13 +27,13 @@ pub trait OutputTarget<T> {
     reason = "only hidden methods take it"
 )]
 pub struct OutputSource<'a> {
-    pub(super) topic: &'a TopicState,
-    pub(super) group: &'a Arc<GroupState>,
+    pub(crate) topic: &'a TopicState,
+    pub(crate) group: &'a Arc<GroupState>,
 }
 
 impl OutputSource<'_> {
     /// Adds the edge from the group to a topic to the broker's graph.
-    pub(super) fn add_edge(self, to: &Arc<TopicState>) -> Result<Arc<OutputEdge>, Error> {
+    pub(crate) fn add_edge(self, to: &Arc<TopicState>) -> Result<Arc<OutputEdge>, Error> {
         let Self { topic: from, group } = self;
 
         let is_same_broker = Arc::ptr_eq(&from.context, &to.context);

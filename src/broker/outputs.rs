@@ -8,18 +8,18 @@ use crate::sync::Mutex;
 use crate::wait::CancellationToken;
 
 /// A group that reads one topic and publishes to another. Topics are identified by their log ids.
-pub(super) struct OutputEdge {
-    pub(super) from: u64,
-    pub(super) to: u64,
+pub(crate) struct OutputEdge {
+    pub(crate) from: u64,
+    pub(crate) to: u64,
     /// Whether the second topic makes publishers wait when it is full.
     pub(super) blocks: bool,
-    pub(super) group: Weak<GroupState>,
-    pub(super) group_deleted: CancellationToken,
+    pub(crate) group: Weak<GroupState>,
+    pub(crate) group_deleted: CancellationToken,
 }
 
 /// The edges whose outputs are in use. An edge ends when its last handle is dropped.
 #[derive(Default)]
-pub(super) struct OutputGraph(Mutex<Vec<Weak<OutputEdge>>>);
+pub(crate) struct OutputGraph(Mutex<Vec<Weak<OutputEdge>>>);
 
 impl OutputGraph {
     /// Adds an edge, unless it would complete a cycle of blocking edges.
@@ -37,7 +37,7 @@ impl OutputGraph {
     }
 
     #[cfg(feature = "admin")]
-    pub(super) fn edges(&self) -> Vec<Arc<OutputEdge>> {
+    pub(crate) fn edges(&self) -> Vec<Arc<OutputEdge>> {
         live(&self.0.lock()).collect()
     }
 

@@ -11,10 +11,10 @@ use super::topic_state::{Entry, TopicState};
 use super::wildcard::Wildcard;
 
 #[derive(Clone, Default)]
-pub(super) struct Registry {
-    pub(super) by_name: RedBlackTreeMap<Arc<str>, Entry, ArcK>,
+pub(crate) struct Registry {
+    pub(crate) by_name: RedBlackTreeMap<Arc<str>, Entry, ArcK>,
     /// The wildcard subscriptions, in the order of their ids.
-    pub(super) wildcards: Vec<Wildcard>,
+    pub(crate) wildcards: Vec<Wildcard>,
     /// The id of the last wildcard that was added.
     pub(super) last_wildcard: u64,
     /// Set by the first call to close. No topic or wildcard is added afterwards.
@@ -23,7 +23,7 @@ pub(super) struct Registry {
 
 impl Registry {
     /// Returns the topics in name order.
-    pub(super) fn topics(&self) -> Vec<Arc<TopicState>> {
+    pub(crate) fn topics(&self) -> Vec<Arc<TopicState>> {
         self.by_name
             .values()
             .map(|entry| entry.state.clone())

@@ -5,8 +5,8 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::Broker;
-use super::config::{GroupConfig, MemberConfig, TopicConfig};
 use super::topic::Topic;
+use crate::config::{GroupConfig, MemberConfig, TopicConfig};
 use crate::executor::{Pool, Step};
 use crate::sync::LOCKS_TAKEN;
 use crate::time::ManualClock;
@@ -75,7 +75,7 @@ fn healthy_publish_and_delivery_take_no_lock() {
 #[test]
 fn try_publish_to_a_full_partition_with_expired_records_takes_no_lock() {
     let clock = ManualClock::new();
-    let broker = Broker::with_config(super::config::BrokerConfig::new().clock(clock.clone()));
+    let broker = Broker::with_config(crate::config::BrokerConfig::new().clock(clock.clone()));
     let max_age = Duration::from_secs(1);
     let topic = broker
         .create_topic("t", TopicConfig::new().capacity(1).max_age(max_age))
@@ -115,7 +115,7 @@ fn withheld_ranges_do_not_grow_with_a_durable_log() {
     use crate::types::failure::Failure;
 
     let (storage, age) = (SimulatedDisk::new(1).storage(), Duration::from_secs(1));
-    let simulator = Simulator::open(1, storage, super::config::BrokerConfig::new()).unwrap();
+    let simulator = Simulator::open(1, storage, crate::config::BrokerConfig::new()).unwrap();
     let config = TopicConfig::<u64>::new().durable().capacity(4).max_age(age);
     let topic = simulator.broker().create_topic("t", config).unwrap();
     let groups = [
@@ -155,7 +155,7 @@ fn group_without_stages_keeps_a_limited_number_of_withheld_ranges() {
     use crate::types::failure::Failure;
 
     let storage = SimulatedDisk::new(1).storage();
-    let simulator = Simulator::open(1, storage, super::config::BrokerConfig::new()).unwrap();
+    let simulator = Simulator::open(1, storage, crate::config::BrokerConfig::new()).unwrap();
     let config = TopicConfig::<u64>::new().durable().capacity(4096);
     let topic = simulator.broker().create_topic("t", config).unwrap();
 

@@ -81,7 +81,7 @@ use crate::wait::CancellationToken;
 /// ```
 pub struct Topic<T> {
     pub(super) publisher: Publisher,
-    pub(super) router: Router<T>,
+    pub(crate) router: Router<T>,
 }
 
 impl<T: Send + Sync + 'static> Topic<T> {
@@ -95,11 +95,11 @@ impl<T: Send + Sync + 'static> Topic<T> {
         self
     }
 
-    pub(super) fn state(&self) -> &Arc<TopicState> {
+    pub(crate) fn state(&self) -> &Arc<TopicState> {
         &self.publisher.state
     }
 
-    pub(super) fn router(&self) -> &Router<T> {
+    pub(crate) fn router(&self) -> &Router<T> {
         &self.router
     }
 

@@ -22,23 +22,23 @@ use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// A topic with its typed handle, as the registry keeps it.
 #[derive(Clone)]
-pub(super) struct Entry {
-    pub(super) state: Arc<TopicState>,
+pub(crate) struct Entry {
+    pub(crate) state: Arc<TopicState>,
     /// A `Topic<T>` or a `RemoteTopic<T>`.
-    pub(super) handle: Arc<dyn Any + Send + Sync>,
-    pub(super) payload_type: &'static str,
-    pub(super) payload_type_id: TypeId,
+    pub(crate) handle: Arc<dyn Any + Send + Sync>,
+    pub(crate) payload_type: &'static str,
+    pub(crate) payload_type_id: TypeId,
     #[cfg(feature = "admin")]
-    pub(super) presenter: Arc<dyn super::admin::formatter::Presenter>,
+    pub(crate) presenter: Arc<dyn crate::config::formatter::Presenter>,
 }
 
-pub(super) struct TopicState {
-    pub(super) context: Arc<Context>,
+pub(crate) struct TopicState {
+    pub(crate) context: Arc<Context>,
     /// A remote topic has no logs here, because each of its groups has its own.
-    pub(super) topic: Arc<TopicLogs>,
+    pub(crate) topic: Arc<TopicLogs>,
     pub(super) single_producer: bool,
-    pub(super) delay_capacity: usize,
-    pub(super) backend: Arc<dyn TopicBackend>,
+    pub(crate) delay_capacity: usize,
+    pub(crate) backend: Arc<dyn TopicBackend>,
     /// Set before a deletion seals the topic. Publishers read it, so it needs no lock.
     pub(super) deletion: OnceLock<()>,
     /// It is set under the lock on `groups`, so that `seal` cannot miss it.
@@ -47,7 +47,7 @@ pub(super) struct TopicState {
 }
 
 impl TopicState {
-    pub(super) fn new(
+    pub(crate) fn new(
         context: Arc<Context>,
         topic: TopicLogs,
         single_producer: bool,
@@ -93,7 +93,7 @@ impl TopicState {
     }
 
     /// Tells the running handler, if there is one, that its publish has been refused or cancelled.
-    pub(super) fn interrupt_handler(&self) {
+    pub(crate) fn interrupt_handler(&self) {
         // The handler may still be able to publish to other topics.
         if self.deletion.get().is_some() {
             return;
@@ -143,7 +143,7 @@ impl TopicState {
     }
 
     /// Returns the number of delayed records.
-    pub(super) fn delayed(&self) -> u64 {
+    pub(crate) fn delayed(&self) -> u64 {
         match self.backend.delay_store() {
             Some(store) => store.status().len,
             None => self.unstored_delayed(),
@@ -171,7 +171,7 @@ impl TopicState {
         self.backend.delay_store()?.status().error
     }
 
-    pub(super) fn find_group(&self, name: &str) -> Option<Arc<GroupState>> {
+    pub(crate) fn find_group(&self, name: &str) -> Option<Arc<GroupState>> {
         self.groups.lock().get(name)
     }
 
@@ -183,7 +183,7 @@ impl TopicState {
     }
 
     /// Returns the groups in name order.
-    pub(super) fn groups(&self) -> Vec<Arc<GroupState>> {
+    pub(crate) fn groups(&self) -> Vec<Arc<GroupState>> {
         self.groups.lock().all()
     }
 
@@ -397,7 +397,7 @@ impl TopicState {
     }
 
     /// Waits until the record at `position` is stored, if the topic stores its records.
-    pub(super) async fn confirm(&self, position: Position, waits: Waits<'_>) -> Result<(), Error> {
+    pub(crate) async fn confirm(&self, position: Position, waits: Waits<'_>) -> Result<(), Error> {
         let Position { partition, offset } = position;
         let log = self.topic.logs.get(partition as usize);
         let log = log.ok_or(Error::PartitionNotFound(partition))?;
@@ -413,7 +413,7 @@ impl TopicState {
     }
 
     /// Creates a message with the broker's next id and the current time.
-    pub(super) fn message<P>(&self, payload: P) -> Message<P> {
+    pub(crate) fn message<P>(&self, payload: P) -> Message<P> {
         let id = self.context.ids.next_id(MESSAGE_PREFIX);
         let now = self.context.runtime.clock.now();
 
@@ -422,7 +422,7 @@ impl TopicState {
     }
 
     /// Waits until the backend has stored everything so far.
-    pub(super) async fn flush(&self, waits: Waits<'_>) -> Result<(), Error> {
+    pub(crate) async fn flush(&self, waits: Waits<'_>) -> Result<(), Error> {
         self.backend.flush(waits).await?;
 
         // A topic that has been deleted has lost its records.
@@ -495,7 +495,7 @@ impl TopicState {
         self.topic.logs.iter().map(|log| log.stats()).collect()
     }
 
-    pub(super) fn stats(&self) -> TopicStats {
+    pub(crate) fn stats(&self) -> TopicStats {
         TopicStats {
             name: self.topic.name.to_string(),
             delayed: self.delayed(),
@@ -505,7 +505,7 @@ impl TopicState {
     }
 
     /// Returns one line with the offsets of a partition and of its groups.
-    pub(super) fn describe(&self, partition: u32) -> Result<String, Error> {
+    pub(crate) fn describe(&self, partition: u32) -> Result<String, Error> {
         let log = self.topic.logs.get(partition as usize);
         let stats = log.ok_or(Error::PartitionNotFound(partition))?.stats();
 
@@ -564,7 +564,7 @@ impl GroupList for TopicState {
 }
 
 /// Returns the stats of the broker's directory, if it has one.
-pub(super) fn storage_stats(context: &Context, topics: &[Arc<TopicState>]) -> Option<StorageStats> {
+pub(crate) fn storage_stats(context: &Context, topics: &[Arc<TopicState>]) -> Option<StorageStats> {
     let mut stats = context.local_backend().stats()?;
 
     for log in topics.iter().flat_map(|state| &*state.topic.logs) {

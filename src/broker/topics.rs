@@ -3,7 +3,6 @@
 use std::any::{TypeId, type_name};
 use std::sync::Arc;
 
-use super::config::{TopicConfig, validate_name};
 use super::handle::Broker;
 use super::producer::Producer;
 use super::publish::Publisher;
@@ -12,6 +11,7 @@ use super::topic::Topic;
 use super::topic_state::{Entry, TopicState};
 use super::wildcard::{self, Wildcard};
 use crate::backend::{Capability, NewTopic, TopicBackend};
+use crate::config::{TopicConfig, validate_name};
 use crate::executor::mode::{Mode, complete};
 use crate::group::TopicLogs;
 use crate::log::{Log, check_memory};
@@ -163,7 +163,7 @@ impl Broker {
     }
 
     /// Checks that a topic can be created, and returns what its backend must know.
-    pub(super) fn describe_topic<'a, T: Send + Sync + 'static>(
+    pub(crate) fn describe_topic<'a, T: Send + Sync + 'static>(
         &self,
         name: &'a str,
         config: &TopicConfig<T>,
@@ -224,7 +224,7 @@ impl Broker {
     }
 
     /// Attaches the matching wildcards to a new topic, and then makes the topic visible.
-    pub(super) fn register(&self, entry: Entry) -> Result<(), Error> {
+    pub(crate) fn register(&self, entry: Entry) -> Result<(), Error> {
         let rollback = Rollback(Some(|| {
             // A topic that was stored before stays on disk, but must not gain groups there.
             if entry.state.backend.is_durable() {

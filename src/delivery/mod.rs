@@ -22,6 +22,7 @@ pub(crate) mod config;
 pub(crate) mod cursor;
 pub(crate) mod intake;
 pub(crate) mod progress;
+pub(crate) mod source;
 mod stats;
 pub(crate) mod wake_on;
 pub(crate) mod window;

@@ -23,11 +23,11 @@ use super::no_records::NoRecords;
 use super::partition_reader::{PartitionReader, SCAN_BUDGET};
 use super::presence::Presence;
 use super::priorities::FairQueue;
+use crate::delivery::source::BatchLimits;
 use crate::delivery::wake_on::WakeOn;
 use crate::executor::Scheduler;
 use crate::group::current::{HandlerKind, RunningHandler};
 use crate::group::{GroupState, Member, Worker};
-use crate::source::BatchLimits;
 use crate::time::Timestamp;
 #[cfg(feature = "async")]
 use crate::types::error::{Error, RecvError};

@@ -25,15 +25,15 @@ use crate::delivery::acquire::Acquired;
 use crate::delivery::cursor::{Cursor, MemberState};
 use crate::delivery::intake::Check;
 use crate::delivery::progress::Progress;
+use crate::delivery::source::{
+    BacklogLimits, BatchLimits, Batcher, KeyHashes, Supply, Upstream, UpstreamState,
+};
 use crate::delivery::wake_on::WakeOn;
 use crate::delivery::window::{DeliveryId, Exhausted, Moment, ReadAhead};
 use crate::executor::Scheduler;
 use crate::group::{Action, AfterMiss, DiskAccess, GroupState, Payloads, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
-use crate::source::{
-    BacklogLimits, BatchLimits, Batcher, KeyHashes, Supply, Upstream, UpstreamState,
-};
 use crate::time::{Clock, Timestamp};
 use crate::trace;
 use crate::types::dead_letter::Undecodable;

@@ -3,12 +3,12 @@
 use super::record::Record;
 use crate::delivery::intake::FilterResult;
 use crate::delivery::progress::Progress;
+use crate::delivery::source::UpstreamState;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
 use crate::group::{DiskAccess, GroupState};
 use crate::log::Read;
 use crate::ring::Reader;
-use crate::source::UpstreamState;
 use crate::types::Position;
 use crate::types::error::Error;
 

@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
+use crate::delivery::source::Upstream;
 use crate::executor::{Runtime, Scheduler, Waiter};
 use crate::log::Log;
-use crate::source::Upstream;
 use crate::sync::Mutex;
 use crate::types::error::Error;
 use crate::wait::{ExclusiveList, Registration};

@@ -12,9 +12,9 @@ use std::task::Waker;
 
 use super::membership::{Membership, Polls};
 use crate::delivery::cursor::Effects;
+use crate::delivery::source::{Fetched, Source, StoredRecords};
 use crate::executor::{Job, Step};
 use crate::ring::Reader;
-use crate::source::{Fetched, Source, StoredRecords};
 
 /// The name of the threads that read stored records.
 pub(super) const READ_THREAD: &str = "ringlog-read";

@@ -18,9 +18,9 @@ use std::task::Waker;
 
 use super::state::GroupState;
 use crate::delivery::progress::Progress;
+use crate::delivery::source::{KeyHashes, Redriven};
 use crate::delivery::window::{RecordCopy, RedrivenRecord};
 use crate::ring::{CopiedRecords, Reader};
-use crate::source::{KeyHashes, Redriven};
 use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};

@@ -5,8 +5,8 @@ use std::{fmt, io, mem};
 
 use redb::{BackendError, StorageBackend};
 
-use crate::backend::redb::StorageConfig;
-use crate::backend::redb::database::RedbStore;
+use crate::durable::StorageConfig;
+use crate::durable::database::RedbStore;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The unit that a power failure keeps or loses as a whole.

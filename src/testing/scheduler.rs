@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Wake, Waker};
 use std::{io, mem};
 
-use crate::broker::config::BrokerConfig;
+use crate::config::BrokerConfig;
 use crate::executor::{Executor, Step, Task};
 use crate::sync::Mutex;
 use crate::time::{Clock, ManualClock, Timestamp};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::scheduler::Scheduler;
 use crate::broker::Broker;
-use crate::broker::config::BrokerConfig;
+use crate::config::BrokerConfig;
 use crate::time::{Clock, Timestamp};
 
 /// Runs a broker's handlers and its timer on the calling thread, in an order that depends only on
@@ -77,7 +77,7 @@ impl Simulator {
     #[cfg(feature = "durable")]
     pub fn open(
         seed: u64,
-        storage: crate::backend::redb::StorageConfig,
+        storage: crate::durable::StorageConfig,
         mut config: BrokerConfig,
     ) -> Result<Self, crate::types::error::Error> {
         let scheduler = Scheduler::install(seed, &mut config);

@@ -22,18 +22,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("ring", &[]),
     ("wait", &[]),
     ("log", &["ring", "wait"]),
-    ("delivery", &["ring"]),
-    ("source", &["ring", "wait", "log", "delivery"]),
+    ("delivery", &["ring", "wait", "log"]),
     ("executor", &["wait"]),
-    (
-        "group",
-        &["ring", "wait", "log", "delivery", "source", "executor"],
-    ),
+    ("group", &["ring", "wait", "log", "delivery", "executor"]),
     (
         "driver",
-        &[
-            "ring", "wait", "log", "delivery", "source", "executor", "group",
-        ],
+        &["ring", "wait", "log", "delivery", "executor", "group"],
     ),
     (
         "backend",
@@ -42,21 +36,45 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "broker",
+        "config",
         &[
-            "ring", "wait", "log", "delivery", "source", "executor", "group", "driver", "backend",
+            "ring", "wait", "log", "delivery", "executor", "group", "backend",
         ],
     ),
-    ("admin", &["broker"]),
-    ("durable", &["backend"]),
+    (
+        "broker",
+        &[
+            "ring", "wait", "log", "delivery", "executor", "group", "driver", "backend", "config",
+        ],
+    ),
     ("select", &["wait", "driver"]),
-    ("metrics", &["broker"]),
     ("dedup", &[]),
+    (
+        "durable",
+        &[
+            "ring", "wait", "log", "delivery", "executor", "group", "driver", "backend", "config",
+            "broker",
+        ],
+    ),
+    (
+        "jetstream",
+        &[
+            "ring", "wait", "log", "delivery", "executor", "group", "driver", "backend", "config",
+            "broker",
+        ],
+    ),
+    (
+        "admin",
+        &[
+            "ring", "log", "executor", "group", "backend", "config", "broker", "durable",
+        ],
+    ),
+    ("metrics", &["broker"]),
     ("testing", &[]),
 ];
 
 /// The modules that do not know where records are stored.
-const STORAGE_INDEPENDENT: [&str; 6] = ["delivery", "driver", "group", "log", "ring", "source"];
+const STORAGE_INDEPENDENT: [&str; 5] = ["delivery", "driver", "group", "log", "ring"];
 
 /// The settings of the delivery state machines, apart from the types named `...Config`.
 const DELIVERY_SETTINGS: &[&str] = &["FilterResult", "RetryPayloads"];
@@ -98,7 +116,9 @@ fn reaches(graph: &FileGraph<'_>, from: &str, to: &str) -> bool {
 
 /// Whether the module is part of the state machines that the cursor's lock covers.
 fn is_delivery_state(module: &Module) -> bool {
-    module.layer() == "delivery" && !module.is_within(&["delivery", "cursor"])
+    module.layer() == "delivery"
+        && !module.is_within(&["delivery", "cursor"])
+        && !module.is_within(&["delivery", "source"])
 }
 
 fn describe(module: &Module, target: &Target<'_>) -> String {
@@ -135,7 +155,11 @@ fn modules_import_only_their_lower_layers() {
 
             let is_listed = BASE.contains(&other) || LAYERS[own_rank].1.contains(&other);
             let is_lower = rank(other) < Some(own_rank);
-            if !(is_listed && is_lower) {
+
+            // The settings of a topic build its router, which is still part of the publish path.
+            let is_router = layer == "config" && target.module.is_within(&["broker", "publish"]);
+
+            if !(is_listed && is_lower || is_router) {
                 violations.insert(describe(module, &target));
             }
         }
@@ -220,7 +244,7 @@ fn broker_names_only_the_settings_of_delivery_state() {
     for module in LIBRARY
         .modules
         .iter()
-        .filter(|module| module.layer() == "broker")
+        .filter(|module| ["broker", "config"].contains(&module.layer()))
     {
         for target in LIBRARY.dependencies(module) {
             let name = target.item[0].as_str();

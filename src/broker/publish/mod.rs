@@ -14,11 +14,11 @@ mod error_code;
 #[cfg(feature = "async")]
 pub(crate) mod future;
 mod publisher;
-pub(super) mod router;
+pub(crate) mod router;
 mod slow;
 mod writer;
 
 pub(super) use error_code::ErrorCode;
 pub(super) use publisher::Publisher;
-pub(super) use router::{KeyFunctions, RouteByKey, Router, partition_of};
+pub(crate) use router::{KeyFunctions, RouteByKey, Router, partition_of};
 pub(super) use writer::{MultiWriter, PendingValues};

@@ -2,35 +2,35 @@
 
 use std::sync::Arc;
 
-use crate::broker::partitioner::{Partitioner, RecordKey, xxh3_partition};
+use crate::config::partitioner::{Partitioner, RecordKey, xxh3_partition};
+use crate::delivery::source::KeyHashes;
 use crate::group::{DescribeKey, HashKeys};
 use crate::ring::Reader;
-use crate::source::KeyHashes;
 use crate::sync::unwind::{self, ContainedArc};
 
 /// The most characters of a key that a waiting record keeps.
 const MAX_KEY_NAME_LEN: usize = 128;
 
 /// Extracts a value's key and passes it to [`partition_of`].
-pub(in crate::broker) type RouteByKey<T> =
+pub(crate) type RouteByKey<T> =
     dyn Fn(&T, Option<&dyn Partitioner>, u32) -> Option<u32> + Send + Sync;
 
 /// Returns something about a value's key, or `None` if the value has no key.
 type FromKey<T, R> = Box<dyn Fn(&T) -> Option<R> + Send + Sync>;
 
 /// What groups need to know about keys. Each function is compiled for the key's type.
-pub(in crate::broker) struct KeyFunctions<T> {
+pub(crate) struct KeyFunctions<T> {
     /// For key order, where a collision makes two keys wait for each other.
-    pub(in crate::broker) hash: FromKey<T, u64>,
+    pub(crate) hash: FromKey<T, u64>,
     /// For conflation, where a collision would lose a record.
-    pub(in crate::broker) digest: FromKey<T, u128>,
-    pub(in crate::broker) describe: FromKey<T, String>,
+    pub(crate) digest: FromKey<T, u128>,
+    pub(crate) describe: FromKey<T, String>,
 }
 
 /// Returns the partition of a key. Without a partitioner this uses the default hash, which can
 /// then be inlined for the key's type.
 #[inline]
-pub(in crate::broker) fn partition_of(
+pub(crate) fn partition_of(
     key: &(impl RecordKey + ?Sized),
     partitioner: Option<&dyn Partitioner>,
     partitions: u32,
@@ -42,20 +42,20 @@ pub(in crate::broker) fn partition_of(
 }
 
 /// Chooses the partition of a value.
-pub(in crate::broker) struct Router<T> {
-    pub(in crate::broker) partitions: u32,
+pub(crate) struct Router<T> {
+    pub(crate) partitions: u32,
     /// The level function if the topic has priorities, and otherwise the key function.
-    pub(in crate::broker) route: Option<ContainedArc<RouteByKey<T>>>,
-    pub(in crate::broker) keys: Option<ContainedArc<KeyFunctions<T>>>,
-    pub(in crate::broker) partitioner: ContainedArc<dyn Partitioner>,
+    pub(crate) route: Option<ContainedArc<RouteByKey<T>>>,
+    pub(crate) keys: Option<ContainedArc<KeyFunctions<T>>>,
+    pub(crate) partitioner: ContainedArc<dyn Partitioner>,
     /// Whether the user has chosen the partitioner. If not, it is a `KeyHash`.
-    pub(in crate::broker) has_custom_partitioner: bool,
+    pub(crate) has_custom_partitioner: bool,
 }
 
 impl<T> Router<T> {
     /// Returns the value's partition, if that depends only on the value.
     #[inline]
-    pub(in crate::broker) fn by_key(&self, value: &T) -> Option<u32> {
+    pub(crate) fn by_key(&self, value: &T) -> Option<u32> {
         if self.partitions == 1 {
             return Some(0);
         }
@@ -68,7 +68,7 @@ impl<T> Router<T> {
     /// Returns the value with its partition. Taking it by value lets it stay in registers when
     /// there is one partition, because only the other branch needs its address.
     #[inline]
-    pub(in crate::broker) fn route_owned(&self, value: T) -> (u32, T) {
+    pub(crate) fn route_owned(&self, value: T) -> (u32, T) {
         if self.partitions == 1 {
             return (0, value);
         }
@@ -78,14 +78,14 @@ impl<T> Router<T> {
     }
 
     #[inline]
-    pub(in crate::broker) fn route(&self, value: &T) -> u32 {
+    pub(crate) fn route(&self, value: &T) -> u32 {
         self.by_key(value)
             .unwrap_or_else(|| self.partitioner.without_key(self.partitions))
     }
 
     /// Returns the partition of the first of `len` values, and how many values may go with it.
     #[inline]
-    pub(in crate::broker) fn route_batch(&self, first: &T, len: u64) -> (u32, u64) {
+    pub(crate) fn route_batch(&self, first: &T, len: u64) -> (u32, u64) {
         let partition = self.route(first);
         let count = if self.partitions == 1 { len } else { 1 };
 
@@ -95,7 +95,7 @@ impl<T> Router<T> {
 
 impl<T: 'static> Router<T> {
     /// Returns the function that key order needs, if the topic has keys.
-    pub(in crate::broker) fn hash_keys(&self) -> Option<Arc<HashKeys>> {
+    pub(crate) fn hash_keys(&self) -> Option<Arc<HashKeys>> {
         let functions = self.keys.clone()?;
 
         Some(Arc::new(move |reader: &Reader, keys: &mut KeyHashes| {
@@ -104,7 +104,7 @@ impl<T: 'static> Router<T> {
     }
 
     /// Returns the function that names the keys of waiting records, if the topic has keys.
-    pub(in crate::broker) fn describe_key(&self) -> Option<Arc<DescribeKey>> {
+    pub(crate) fn describe_key(&self) -> Option<Arc<DescribeKey>> {
         let functions = self.keys.clone()?;
 
         Some(Arc::new(move |reader: &Reader, offset| {
@@ -116,7 +116,7 @@ impl<T: 'static> Router<T> {
 }
 
 /// Returns the start of a value's key as text, unless it has none or the key function panics.
-pub(in crate::broker) fn key_name<T>(functions: &KeyFunctions<T>, value: &T) -> Option<String> {
+pub(crate) fn key_name<T>(functions: &KeyFunctions<T>, value: &T) -> Option<String> {
     let name = unwind::contain(|| (functions.describe)(value))??;
 
     Some(name.chars().take(MAX_KEY_NAME_LEN).collect())

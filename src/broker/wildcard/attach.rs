@@ -5,11 +5,11 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use super::state::{Shared, State};
-use crate::broker::config::GroupConfig;
 use crate::broker::group::Group;
 use crate::broker::rollback::Rollback;
 use crate::broker::topic::Topic;
 use crate::broker::topic_state::Entry;
+use crate::config::GroupConfig;
 use crate::group::{GroupList, GroupSettings, GroupState};
 use crate::sync::unwind::ContainedArc;
 use crate::types::error::Error;
@@ -63,7 +63,7 @@ fn downcast<T: 'static>(entry: &Entry) -> &Topic<T> {
 
 /// The registry's entry for a subscription.
 #[derive(Clone)]
-pub(in crate::broker) struct Wildcard {
+pub(crate) struct Wildcard {
     /// Increases in the order of subscription, from 1.
     pub(in crate::broker) id: u64,
     pub(super) shared: Arc<Shared>,
@@ -91,7 +91,7 @@ impl Wildcard {
     }
 
     /// Fails if the subscription is running, and matches a remote topic with this name and type.
-    pub(in crate::broker) fn check_remote_topic(
+    pub(crate) fn check_remote_topic(
         &self,
         name: &str,
         payload_type_id: TypeId,

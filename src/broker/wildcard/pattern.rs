@@ -1,6 +1,6 @@
 //! Patterns of topic names.
 
-use crate::broker::config::validate_name;
+use crate::config::validate_name;
 use crate::types::error::Error;
 
 /// Tokens that are separated by dots. `*` stands for one token, and a final `>` for one or more.

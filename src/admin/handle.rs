@@ -1,0 +1,322 @@
+//! The handle of the admin API.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::running::Running;
+use super::target::{GroupName, Target};
+use super::views::{
+    DeadLetterView, DelayedKey, GroupDescription, Overview, RecordPage, TopicDescription,
+};
+use crate::broker::handle::Broker;
+use crate::types::Position;
+use crate::types::dead_letter::DeadLetterId;
+use crate::types::error::Error;
+use crate::types::policy::StartAt;
+use crate::types::stats::{Diagnosis, RedriveReport, Retry};
+
+/// Inspects and controls the topics and groups of a broker by name.
+///
+/// See the [module](crate::admin) for an example. Clones are cheap, and share what they have
+/// observed. A handle does not keep its broker open.
+///
+/// # Blocking
+///
+/// Every method can block, because it can read the disk, ask a server or run user code such as a
+/// formatter. Async code calls them through `spawn_blocking` or its equivalent.
+///
+/// # Errors
+///
+/// Every method returns [`Error::Closed`] once the broker has been dropped, and
+/// [`Error::TopicNotFound`], [`Error::GroupNotFound`] or [`Error::PartitionNotFound`] for an
+/// unknown name or index. A `limit`, or a number of ids, above [`MAX_PAGE`](Self::MAX_PAGE) or
+/// [`MAX_PAYLOADS`](Self::MAX_PAYLOADS) is an [`Error::InvalidConfig`]. A method that refers to a
+/// method of [`Group`](crate::Group) also returns the errors of that one.
+#[derive(Clone)]
+pub struct Admin(Arc<dyn Target>);
+
+/// Reading.
+impl Admin {
+    /// The most retries, keys or ids in one call.
+    pub const MAX_PAGE: usize = 1000;
+
+    /// The most records or dead letters in one call. Each of their payloads can take a few hundred
+    /// kilobytes of memory.
+    pub const MAX_PAYLOADS: usize = 100;
+
+    /// The default time without progress after which a partition counts as stalled.
+    pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
+
+    /// Creates a handle for a running broker.
+    pub fn new(broker: &Broker) -> Self {
+        Self::with_stall_threshold(broker, Self::STALL_THRESHOLD)
+    }
+
+    /// Creates a handle for a broker whose handlers may take up to `threshold` for a record. A group
+    /// with a longer [lease](crate::GroupConfig::lease) gets that time instead.
+    pub fn with_stall_threshold(broker: &Broker, threshold: Duration) -> Self {
+        Self(Arc::new(Running::new(broker, threshold)))
+    }
+
+    /// Opens the directory of a program that is not running.
+    ///
+    /// The results are what a broker would find if it started now, so they leave out the records
+    /// that are older than their topic's [`max_age`](crate::TopicConfig::max_age). They lack what
+    /// only the program knows: formatters, the keys of dead letters, counters, stages and outputs.
+    /// Reading changes no byte. As with a [`Directory`](crate::durable::Directory), a broker cannot
+    /// open the directory while a handle is reading it.
+    ///
+    /// [`seek`](Self::seek) has the effect that it has in a running broker, and changes all
+    /// partitions in one transaction. It refuses [`StartAt::Committed`], a group that
+    /// [drops records](crate::Overflow), and one that resumes from its own offset store. The other
+    /// changes and [`diagnose`](Self::diagnose) return [`Error::InvalidConfig`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Directory::open`](crate::durable::Directory::open).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::admin::Admin;
+    /// use ringlog::{Broker, GroupConfig, StartAt, TopicConfig};
+    ///
+    /// # let path = tempfile::tempdir().unwrap();
+    /// let broker = Broker::open(&path)?;
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new().durable())?;
+    /// jobs.group("workers", GroupConfig::earliest())?;
+    /// jobs.publish(7)?;
+    /// broker.close();
+    ///
+    /// let admin = Admin::open(&path)?;
+    /// assert_eq!(admin.group("jobs", "workers")?.summary.lag, 1);
+    /// admin.seek("jobs", "workers", None, StartAt::Latest)?;
+    /// assert_eq!(admin.group("jobs", "workers")?.summary.lag, 0);
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[cfg(all(feature = "durable", not(ringlog_loom)))]
+    pub fn open(directory: impl AsRef<std::path::Path>) -> Result<Self, Error> {
+        let stopped = super::stopped::Stopped::open(directory.as_ref())?;
+
+        Ok(Self(Arc::new(stopped)))
+    }
+
+    /// Returns the totals of all topics and groups, with the stalled groups first.
+    ///
+    /// Deliveries do not read the clock, so a handler that hangs is recognized by comparing calls.
+    /// Its group is stalled once this handle has seen no progress for the
+    /// [stall threshold](Self::STALL_THRESHOLD). A missing member and a failure of the storage show
+    /// in the first call.
+    ///
+    /// For a remote topic, this sends one request for the dead letters, one for each partition, and
+    /// one for each partition of a group that this process does not own. All are sent at once. If
+    /// the server does not answer within one request timeout, the result has this process's own
+    /// figures, and says so among its [problems](Overview::problems).
+    pub fn overview(&self) -> Result<Overview, Error> {
+        let mut overview = self.0.overview()?;
+
+        let groups = &mut overview.groups;
+        groups.sort_by(|a, b| (a.health, &a.topic, &a.name).cmp(&(b.health, &b.topic, &b.name)));
+        Ok(overview)
+    }
+
+    /// Returns a topic's totals and the offsets of its partitions.
+    pub fn topic(&self, topic: &str) -> Result<TopicDescription, Error> {
+        self.0.topic(topic)
+    }
+
+    /// Returns a group's totals, its members, and its health in each partition.
+    pub fn group(&self, topic: &str, group: &str) -> Result<GroupDescription, Error> {
+        self.0.group(GroupName { topic, group })
+    }
+
+    /// Does what [`Group::diagnose`](crate::Group::diagnose) does.
+    pub fn diagnose(&self, topic: &str, group: &str, partition: u32) -> Result<Diagnosis, Error> {
+        self.0.diagnose(GroupName { topic, group }, partition)
+    }
+
+    /// Returns up to `limit` records of a partition from an offset on, or its last `limit` records
+    /// if `from` is `None`. An offset outside the log stands for its start or its end.
+    ///
+    /// This moves no group and retains no record. A record that is removed during the call is left
+    /// out, and so is one that is older than the topic's `max_age`. Consecutive records that the
+    /// storage has lost or cannot read appear as one [unavailable](crate::admin::Payload) record.
+    /// A page can thus have fewer records than `limit`, although more follow it.
+    ///
+    /// A stored record is decoded only for a formatter.
+    pub fn records(
+        &self,
+        topic: &str,
+        partition: u32,
+        from: Option<u64>,
+        limit: usize,
+    ) -> Result<RecordPage, Error> {
+        check_page("limit", limit, Self::MAX_PAYLOADS)?;
+
+        self.0.records(topic, partition, from, limit)
+    }
+
+    /// Returns up to `limit` of a group's [waiting records](crate::Group::retries) from a position
+    /// on. After the last one of a partition, it continues with the next partition.
+    pub fn retries(
+        &self,
+        topic: &str,
+        group: &str,
+        from: Position,
+        limit: usize,
+    ) -> Result<Vec<Retry>, Error> {
+        check_page("limit", limit, Self::MAX_PAGE)?;
+
+        self.0.retries(GroupName { topic, group }, from, limit)
+    }
+
+    /// Returns up to `limit` of the keys whose records wait for a retry, starting with the key that
+    /// has the most records. Only a group in key order has any. On a remote topic, these are the
+    /// keys of the partitions that this process owns.
+    pub fn delayed_keys(
+        &self,
+        topic: &str,
+        group: &str,
+        limit: usize,
+    ) -> Result<Vec<DelayedKey>, Error> {
+        check_page("limit", limit, Self::MAX_PAGE)?;
+
+        self.0.delayed_keys(GroupName { topic, group }, limit)
+    }
+
+    /// Does what [`Group::dead_letters`](crate::Group::dead_letters) does.
+    pub fn dead_letters(
+        &self,
+        topic: &str,
+        group: &str,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetterView>, Error> {
+        check_page("limit", limit, Self::MAX_PAYLOADS)?;
+
+        self.0
+            .dead_letters(GroupName { topic, group }, after, limit)
+    }
+}
+
+/// Changing.
+///
+/// # Examples
+///
+/// This redrives the oldest dead letters of a group:
+///
+/// ```
+/// use ringlog::admin::Admin;
+/// # use ringlog::*;
+///
+/// # let broker = Broker::new();
+/// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// # let mut worker = jobs.group("workers", GroupConfig::earliest())?.consumer("worker")?;
+/// # jobs.publish(7)?;
+/// # worker.recv(1)?.nack(Failure::reject("invalid job"))?;
+/// let admin = Admin::new(&broker);
+/// let page = admin.dead_letters("jobs", "workers", None, 100)?;
+/// let ids: Vec<_> = page.iter().map(|dead_letter| dead_letter.id).collect();
+///
+/// let report = admin.redrive("jobs", "workers", &ids)?;
+/// assert_eq!(report.accepted, 1);
+/// # Ok::<(), Error>(())
+/// ```
+impl Admin {
+    /// Does what [`Group::pause`](crate::Group::pause) does. On a remote topic, the members of
+    /// other processes continue.
+    pub fn pause(&self, topic: &str, group: &str) -> Result<(), Error> {
+        self.0.set_paused(GroupName { topic, group }, true)
+    }
+
+    /// Does what [`Group::resume`](crate::Group::resume) does.
+    pub fn resume(&self, topic: &str, group: &str) -> Result<(), Error> {
+        self.0.set_paused(GroupName { topic, group }, false)
+    }
+
+    /// Does what [`Group::seek`](crate::Group::seek) does, in one partition or in all of them.
+    /// Returns the positions at which the group continues.
+    ///
+    /// An offset belongs to one partition, so [`StartAt::Offset`] without a partition is an
+    /// [`Error::InvalidConfig`] unless the topic has only one. A running broker moves one partition
+    /// after another, and returns [`Error::PartialSeek`] if any but the first fails.
+    pub fn seek(
+        &self,
+        topic: &str,
+        group: &str,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<Vec<Position>, Error> {
+        if partition.is_none() && matches!(to, StartAt::Offset(_)) {
+            let has_one = self.topic(topic)?.summary.partitions == 1;
+            Error::require(has_one, "partition", "a seek to an offset needs one")?;
+        }
+
+        self.0.seek(GroupName { topic, group }, partition, to)
+    }
+
+    /// Does what [`Group::retry_now`](crate::Group::retry_now) does.
+    pub fn retry_now(&self, topic: &str, group: &str, position: Position) -> Result<bool, Error> {
+        self.0.retry_now(GroupName { topic, group }, position)
+    }
+
+    /// Does what [`Group::dead_letter_now`](crate::Group::dead_letter_now) does.
+    pub fn dead_letter_now(
+        &self,
+        topic: &str,
+        group: &str,
+        position: Position,
+    ) -> Result<bool, Error> {
+        self.0.dead_letter_now(GroupName { topic, group }, position)
+    }
+
+    /// Does what [`Group::redrive`](crate::Group::redrive) does.
+    pub fn redrive(
+        &self,
+        topic: &str,
+        group: &str,
+        ids: &[DeadLetterId],
+    ) -> Result<RedriveReport, Error> {
+        check_page("ids", ids.len(), Self::MAX_PAGE)?;
+
+        self.0.redrive(GroupName { topic, group }, ids)
+    }
+
+    /// Does what [`Group::delete_dead_letters`](crate::Group::delete_dead_letters) does.
+    pub fn delete_dead_letters(
+        &self,
+        topic: &str,
+        group: &str,
+        ids: &[DeadLetterId],
+    ) -> Result<usize, Error> {
+        check_page("ids", ids.len(), Self::MAX_PAGE)?;
+
+        self.0.delete_dead_letters(GroupName { topic, group }, ids)
+    }
+
+    /// Does what [`Broker::backup`] does.
+    #[cfg(all(feature = "durable", not(ringlog_loom)))]
+    pub fn backup(
+        &self,
+        target: impl AsRef<std::path::Path>,
+        mut progress: impl FnMut(crate::durable::tools::Progress),
+    ) -> Result<(), Error> {
+        self.0.backup(target.as_ref(), &mut progress)
+    }
+}
+
+fn check_page(field: &'static str, len: usize, max: usize) -> Result<(), Error> {
+    if len <= max {
+        return Ok(());
+    }
+
+    let reason = format!("{len} exceeds the maximum of {max}");
+    Err(Error::invalid(field, reason))
+}
+
+impl fmt::Debug for Admin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Admin").finish_non_exhaustive()
+    }
+}

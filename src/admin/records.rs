@@ -1,0 +1,299 @@
+//! Reading the records and the dead letters of a running broker.
+
+use std::fmt::{self, Write};
+use std::ops::Range;
+use std::time::Duration;
+
+use super::page::PageBuilder;
+use super::payload::Payload;
+use super::views::{DeadLetterView, RecordPage};
+use crate::backend::encoded::EncodedRecords;
+use crate::backend::inspection::{Inspect, InspectServer};
+use crate::broker::topic_state::Entry;
+use crate::config::formatter::Formatted;
+use crate::executor::mode::{Mode, complete};
+use crate::executor::with_stack_for;
+use crate::log::Log;
+use crate::ring::Reader;
+use crate::sync::unwind;
+use crate::time::Timestamp;
+use crate::types::causes::WithCauses;
+use crate::types::dead_letter::AnyDeadLetter;
+use crate::types::error::Error;
+
+/// The most bytes of a dead letter's error that its view has.
+const MAX_ERROR_LEN: usize = 4096;
+
+/// Returns the offsets of the records that each partition of a local topic retains.
+pub(super) fn retained_offsets(topic: &Entry) -> Vec<Range<u64>> {
+    let logs = &topic.state.topic.logs;
+
+    logs.iter().map(|log| retained(log)).collect()
+}
+
+fn retained(log: &Log) -> Range<u64> {
+    let (start, end) = log.bounds();
+
+    start.offset..end
+}
+
+pub(super) fn read_page(
+    topic: &Entry,
+    partition: u32,
+    from: Option<u64>,
+    limit: usize,
+) -> Result<RecordPage, Error> {
+    let reader = PageReader {
+        topic,
+        partition,
+        stored: topic.state.backend.inspect(),
+    };
+
+    match reader.stored.and_then(Inspect::server) {
+        Some(server) => reader.read_remote(server, from, limit),
+        None => reader.read_local(from, limit),
+    }
+}
+
+/// Reads one page of a partition.
+struct PageReader<'a> {
+    topic: &'a Entry,
+    partition: u32,
+    stored: Option<&'a dyn Inspect>,
+}
+
+impl PageReader<'_> {
+    fn read_remote(
+        &self,
+        server: &dyn InspectServer,
+        from: Option<u64>,
+        limit: usize,
+    ) -> Result<RecordPage, Error> {
+        let context = &self.topic.state.context;
+        let retained = complete(server.retained(self.partition, context.waits(Mode::Block)))?;
+
+        let oldest_time = self.oldest_time(|_| context.runtime.clock.wall_time());
+        let mut page = PageBuilder::new(self.partition, retained, from, limit, oldest_time);
+
+        while let Some(offsets) = page.missing() {
+            self.read_stored(offsets, &mut page)?;
+        }
+        Ok(page.finish())
+    }
+
+    fn read_local(&self, from: Option<u64>, limit: usize) -> Result<RecordPage, Error> {
+        let log = self.topic.state.topic.logs.get(self.partition as usize);
+        let log = log.ok_or(Error::PartitionNotFound(self.partition))?;
+
+        let oldest_time = self.oldest_time(|max_age| log.retention_time(max_age).time);
+        let mut page = PageBuilder::new(self.partition, retained(log), from, limit, oldest_time);
+
+        // The storage comes first, because a reader of the ring pins a page, which publishers then
+        // have to replace.
+        let mut storage = log.external();
+
+        while let Some(Range { start, end }) = page.missing() {
+            let stored_end = || storage.map_or(0, |storage| storage.high_watermark.offset());
+
+            if start < stored_end() {
+                let Err(error) = self.read_stored(start..end.min(stored_end()), &mut page) else {
+                    continue;
+                };
+
+                // After a failed write, no read will succeed again, but the ring still has the
+                // latest records. Any other failure may be temporary, so it is returned instead.
+                let failure = log.storage_failure().ok_or(error)?;
+                let ring_start = log.ring().start(log.ring().end());
+                if start < ring_start {
+                    let lost = EncodedRecords::unavailable(start..ring_start, failure.details());
+                    page.extend(lost, |_| unreachable!("it has no bytes"));
+                }
+                storage = None;
+                continue;
+            }
+
+            match self.read_ring(log, start, &mut page) {
+                InRing::Read => page.advance(),
+                // The next page must start with this record.
+                InRing::BeingPublished => break,
+                // The ring overwrites only records that are stored, if the topic stores any.
+                InRing::Gone if start < stored_end() => {}
+                InRing::Gone => page.advance(),
+            }
+        }
+        Ok(page.finish())
+    }
+
+    /// Returns the timestamp below which a record has expired. `now` receives the maximum age.
+    fn oldest_time(&self, now: impl FnOnce(Duration) -> Timestamp) -> Timestamp {
+        match self.topic.state.topic.max_age {
+            Some(max_age) => now(max_age).saturating_sub(max_age),
+            None => Timestamp::ZERO,
+        }
+    }
+
+    fn read_ring(&self, log: &Log, offset: u64, page: &mut PageBuilder) -> InRing {
+        // A borrow keeps memory from being reused, so each reader borrows a single record, and only
+        // until the formatter or the codec returns.
+        let mut reader = Reader::new(log.ring().clone());
+        let record = match reader.fetch(offset, 1) {
+            Some(0) => Err(InRing::BeingPublished),
+            Some(_) => Ok((
+                reader.timestamp(offset),
+                self.copy_borrowed(&reader, offset),
+            )),
+            None => Err(InRing::Gone),
+        };
+
+        // The borrow may have kept a record alive that was acknowledged in the meantime.
+        if reader.release() {
+            log.reclaim();
+        }
+        drop(reader);
+
+        match record {
+            Ok((timestamp, copy)) => {
+                page.push(offset, timestamp, || copy.into_payload());
+                InRing::Read
+            }
+            Err(reason) => reason,
+        }
+    }
+
+    fn copy_borrowed(&self, reader: &Reader, offset: u64) -> Copied<'_> {
+        let presenter = &self.topic.presenter;
+
+        match self.stored {
+            Some(stored) if !presenter.has_formatter() => Copied::encode(stored, |bytes| {
+                stored.codec().encode_record(reader, offset, bytes)
+            }),
+            _ => Copied::Formatted(presenter.format_record(reader, offset)),
+        }
+    }
+
+    fn read_stored(&self, offsets: Range<u64>, page: &mut PageBuilder) -> Result<(), Error> {
+        let stored = self.stored.expect("the topic stores its records");
+        let waits = self.topic.state.context.waits(Mode::Block);
+
+        let read = complete(stored.read(self.partition, offsets, waits))?;
+
+        page.extend(read, |bytes| {
+            if self.topic.presenter.has_formatter() {
+                if let Some(payload) = decode_and_format(self.topic, stored, bytes) {
+                    return payload;
+                }
+            }
+            show_bytes(stored, bytes)
+        });
+        Ok(())
+    }
+}
+
+/// The result of looking for a record in the ring.
+enum InRing {
+    Read,
+    BeingPublished,
+    Gone,
+}
+
+/// What user code has made of a value. It does not borrow that value.
+enum Copied<'a> {
+    Formatted(Formatted),
+    Encoded(&'a dyn Inspect, Result<Vec<u8>, String>),
+}
+
+impl<'a> Copied<'a> {
+    /// Encodes a value that is not stored yet, so that it looks as it will then.
+    fn encode(
+        stored: &'a dyn Inspect,
+        encode: impl FnOnce(&mut Vec<u8>) -> Result<(), String>,
+    ) -> Self {
+        let mut bytes = Vec::new();
+        let result = encode(&mut bytes);
+
+        Self::Encoded(stored, result.map(|()| bytes))
+    }
+
+    fn into_payload(self) -> Payload {
+        match self {
+            Self::Formatted(formatted) => formatted.into_payload(),
+            Self::Encoded(stored, Ok(bytes)) => show_bytes(stored, &bytes),
+            Self::Encoded(_, Err(reason)) => {
+                let reason = shorten_error(reason);
+                Payload::Unavailable(format!("the value cannot be encoded: {reason}"))
+            }
+        }
+    }
+}
+
+/// Returns `None` if the bytes cannot be decoded.
+fn decode_and_format(topic: &Entry, stored: &dyn Inspect, bytes: &[u8]) -> Option<Payload> {
+    let codec = stored.codec();
+    let presenter = &topic.presenter;
+
+    with_stack_for(codec.payload_size(), || {
+        let value = codec.decode(bytes).ok()?;
+        let formatted = presenter.format(&*value);
+
+        unwind::contain(|| drop(value));
+        Some(formatted.into_payload())
+    })
+}
+
+/// Converts stored bytes without running user code.
+fn show_bytes(stored: &dyn Inspect, bytes: &[u8]) -> Payload {
+    let codec = stored.codec().name();
+
+    let message = stored
+        .split_envelope(bytes)
+        .and_then(|(envelope, body)| Payload::from_stored(codec, body).with_envelope(&envelope));
+    message.unwrap_or_else(|| Payload::from_stored(codec, bytes))
+}
+
+pub(super) fn view_dead_letter(topic: &Entry, dead_letter: &AnyDeadLetter) -> DeadLetterView {
+    let presenter = &topic.presenter;
+    let stored = topic.state.backend.inspect();
+
+    // Without a formatter, a stored topic shows the value in the form that its codec writes.
+    let payload = match (dead_letter.payload(), dead_letter.bytes(), stored) {
+        (Some(value), ..) if presenter.has_formatter() => presenter.format(value).into_payload(),
+        (_, Some(bytes), Some(stored)) => show_bytes(stored, bytes),
+        (Some(value), _, Some(stored)) => {
+            Copied::encode(stored, |bytes| stored.codec().encode(value, bytes)).into_payload()
+        }
+        (Some(value), _, None) => presenter.format(value).into_payload(),
+        (None, ..) => Payload::of_empty_dead_letter(),
+    };
+
+    DeadLetterView {
+        id: dead_letter.id().expect("a listed dead letter has an id"),
+        position: dead_letter.position(),
+        key: dead_letter.payload().and_then(|value| presenter.key(value)),
+        attempts: dead_letter.attempts(),
+        error_kind: dead_letter.kind().into(),
+        error: shorten_error(WithCauses(dead_letter.error())),
+        failed_at: dead_letter.failed_at(),
+        payload,
+    }
+}
+
+/// Returns the start of an error's text. Its `Display` is user code, which may panic or never end.
+pub(super) fn shorten_error(error: impl fmt::Display) -> String {
+    struct Limited(String);
+
+    impl Write for Limited {
+        fn write_str(&mut self, text: &str) -> fmt::Result {
+            for character in text.chars() {
+                if self.0.len() + character.len_utf8() > MAX_ERROR_LEN {
+                    return Err(fmt::Error);
+                }
+                self.0.push(character);
+            }
+            Ok(())
+        }
+    }
+
+    let mut text = Limited(String::new());
+    unwind::contain(|| write!(text, "{error}"));
+    text.0
+}

@@ -1,0 +1,253 @@
+//! The admin API of a running broker.
+
+use std::iter;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::health::{report_damage, storage_problem};
+use super::page::{collect_delayed_keys, collect_retries};
+use super::records::{read_page, view_dead_letter};
+use super::remote::ServerAnswers;
+use super::stalls::Stalls;
+use super::survey::Survey;
+use super::target::{GroupName, Target};
+use super::views::{
+    DeadLetterView, DelayedKey, GroupDescription, Overview, RecordPage, TopicDescription,
+};
+use crate::broker::declare::find_group;
+use crate::broker::group::Group;
+use crate::broker::handle::{Broker, Inner};
+use crate::broker::registry::Registry;
+use crate::broker::topic_state::{Entry, TopicState, storage_stats};
+use crate::executor::mode::{Mode, complete};
+use crate::types::Position;
+use crate::types::dead_letter::DeadLetterId;
+use crate::types::error::Error;
+use crate::types::policy::StartAt;
+use crate::types::stats::{Diagnosis, RedriveReport, Retry};
+
+/// A handle of a group for the methods that do not use the payload type.
+type UntypedGroup = Group<()>;
+
+pub(super) struct Running {
+    broker: Weak<Inner>,
+    stalls: Stalls,
+    stall_threshold: Duration,
+}
+
+impl Running {
+    pub(super) fn new(broker: &Broker, stall_threshold: Duration) -> Self {
+        Self {
+            broker: Arc::downgrade(&broker.0),
+            stalls: Stalls::default(),
+            stall_threshold,
+        }
+    }
+
+    fn broker(&self) -> Result<Broker, Error> {
+        self.broker.upgrade().map(Broker).ok_or(Error::Closed)
+    }
+
+    fn registry(&self) -> Result<Registry, Error> {
+        Ok(self.broker()?.0.topics.read(Registry::clone))
+    }
+
+    fn survey(&self, registry: &Registry, server: ServerAnswers) -> Result<Survey<'_>, Error> {
+        let broker = self.broker()?;
+        let context = &broker.0.context;
+
+        Ok(Survey::new(
+            context,
+            registry,
+            server,
+            &self.stalls,
+            self.stall_threshold,
+        ))
+    }
+
+    fn find_topic(&self, name: &str) -> Result<Entry, Error> {
+        let broker = self.broker()?;
+        let entry = broker.0.topics.read(|all| all.by_name.get(name).cloned());
+
+        entry.ok_or_else(|| Error::TopicNotFound(name.into()))
+    }
+
+    fn find_group(&self, name: GroupName<'_>) -> Result<UntypedGroup, Error> {
+        find_group(&self.find_topic(name.topic)?.state, name.group)
+    }
+}
+
+fn group_names(topic: &TopicState) -> Vec<Arc<str>> {
+    let groups = topic.groups();
+
+    groups.iter().map(|group| group.name.clone()).collect()
+}
+
+impl Target for Running {
+    fn overview(&self) -> Result<Overview, Error> {
+        let registry = self.registry()?;
+        let topics = registry.by_name.values().map(|entry| &*entry.state);
+        let server = ServerAnswers::query(topics.map(|topic| (topic, group_names(topic))));
+        let mut survey = self.survey(&registry, server)?;
+
+        let mut topics = Vec::new();
+        let mut groups = Vec::new();
+        for entry in registry.by_name.values() {
+            topics.push(survey.topic(entry)?.summary);
+
+            for group in entry.state.groups() {
+                groups.push(survey.group(&entry.state, &group)?.summary);
+            }
+        }
+
+        let broker = self.broker()?;
+        let mut problems = Vec::from_iter(broker.storage_errors().iter().map(storage_problem));
+
+        let storage = storage_stats(&broker.0.context, &registry.topics());
+        if storage.as_ref().is_some_and(|stats| stats.damaged) {
+            report_damage(&mut problems);
+        }
+        problems.extend(survey.server.problems());
+
+        Ok(Overview {
+            time: survey.now,
+            state: broker.state(),
+            storage,
+            problems,
+            topics,
+            groups,
+        })
+    }
+
+    fn topic(&self, topic: &str) -> Result<TopicDescription, Error> {
+        let topic = self.find_topic(topic)?;
+
+        // Unlike an overview, a description has no list of problems. It must therefore fail if the
+        // server does not answer.
+        let server = ServerAnswers::query(iter::once((&*topic.state, Vec::new()))).check()?;
+
+        self.survey(&self.registry()?, server)?.topic(&topic)
+    }
+
+    fn group(&self, name: GroupName<'_>) -> Result<GroupDescription, Error> {
+        let group = self.find_group(name)?;
+        let server = ServerAnswers::query(iter::once((&*group.topic, vec![name.group.into()])));
+
+        let mut survey = self.survey(&self.registry()?, server)?;
+        survey.group(&group.topic, &group.inner)
+    }
+
+    fn diagnose(&self, name: GroupName<'_>, partition: u32) -> Result<Diagnosis, Error> {
+        self.find_group(name)?.diagnose(partition)
+    }
+
+    fn records(
+        &self,
+        topic: &str,
+        partition: u32,
+        from: Option<u64>,
+        limit: usize,
+    ) -> Result<RecordPage, Error> {
+        read_page(&self.find_topic(topic)?, partition, from, limit)
+    }
+
+    fn retries(
+        &self,
+        name: GroupName<'_>,
+        from: Position,
+        limit: usize,
+    ) -> Result<Vec<Retry>, Error> {
+        let group = self.find_group(name)?;
+
+        collect_retries(group.inner.partitions(), from, limit, |from, limit| {
+            group.retries(from.partition, from.offset, limit)
+        })
+    }
+
+    fn delayed_keys(&self, name: GroupName<'_>, limit: usize) -> Result<Vec<DelayedKey>, Error> {
+        let group = self.find_group(name)?;
+
+        collect_delayed_keys(group.inner.partitions(), limit, |partition| {
+            Ok(group.inner.delayed_keys(partition, limit))
+        })
+    }
+
+    fn dead_letters(
+        &self,
+        name: GroupName<'_>,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetterView>, Error> {
+        let topic = self.find_topic(name.topic)?;
+        let group: UntypedGroup = find_group(&topic.state, name.group)?;
+
+        let backend = &topic.state.backend;
+        let waits = group.waits(Mode::Block);
+        let page = complete(backend.dead_letters(&group.inner, after, limit, waits))?;
+
+        let view = |dead_letter| view_dead_letter(&topic, dead_letter);
+        Ok(page.iter().map(view).collect())
+    }
+
+    fn set_paused(&self, name: GroupName<'_>, paused: bool) -> Result<(), Error> {
+        self.find_group(name)?.inner.set_paused(paused);
+        Ok(())
+    }
+
+    fn seek(
+        &self,
+        name: GroupName<'_>,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<Vec<Position>, Error> {
+        let group = self.find_group(name)?;
+        let partitions = match partition {
+            Some(partition) => vec![partition],
+            None => group.inner.partitions().collect(),
+        };
+
+        let mut positions = Vec::new();
+        for partition in partitions {
+            match group.seek(partition, to) {
+                Ok(offset) => positions.push(Position { partition, offset }),
+                Err(error) if positions.is_empty() => return Err(error),
+                Err(error) => {
+                    let cause = Arc::new(error);
+                    return Err(Error::PartialSeek { partition, cause });
+                }
+            }
+        }
+        Ok(positions)
+    }
+
+    fn retry_now(&self, name: GroupName<'_>, position: Position) -> Result<bool, Error> {
+        self.find_group(name)?.retry_now(position)
+    }
+
+    fn dead_letter_now(&self, name: GroupName<'_>, position: Position) -> Result<bool, Error> {
+        self.find_group(name)?.dead_letter_now(position)
+    }
+
+    fn redrive(&self, name: GroupName<'_>, ids: &[DeadLetterId]) -> Result<RedriveReport, Error> {
+        self.find_group(name)?.redrive(ids.iter().copied())
+    }
+
+    fn delete_dead_letters(
+        &self,
+        name: GroupName<'_>,
+        ids: &[DeadLetterId],
+    ) -> Result<usize, Error> {
+        let group = self.find_group(name)?;
+
+        group.delete_dead_letters(ids.iter().copied())
+    }
+
+    #[cfg(all(feature = "durable", not(ringlog_loom)))]
+    fn backup(
+        &self,
+        target: &std::path::Path,
+        progress: &mut dyn FnMut(crate::durable::tools::Progress),
+    ) -> Result<(), Error> {
+        self.broker()?.backup(target, progress)
+    }
+}

@@ -1,0 +1,89 @@
+//! Showing the values of a topic without knowing their type.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use crate::admin::Payload;
+use crate::broker::publish::router::{KeyFunctions, key_name};
+use crate::ring::Reader;
+use crate::sync::unwind::{self, ContainedArc};
+
+/// The result of a user's formatter. It borrows nothing, so it can be converted after the record has
+/// been released.
+pub(crate) struct Formatted(Box<dyn FnOnce() -> Payload>);
+
+impl Formatted {
+    pub(crate) fn new(value: impl Serialize + 'static) -> Self {
+        Self(Box::new(move || Payload::from_value(&value)))
+    }
+
+    fn unavailable(reason: String) -> Self {
+        Self(Box::new(|| Payload::Unavailable(reason)))
+    }
+
+    pub(crate) fn into_payload(self) -> Payload {
+        unwind::contain_with_message(self.0)
+            .unwrap_or_else(|message| Payload::Unavailable(describe_panic(&message)))
+    }
+}
+
+pub(crate) type Formatter<T> = dyn Fn(&T) -> Formatted + Send + Sync;
+
+/// A topic's formatter and key function. The methods run user code, and contain its panics.
+pub(crate) trait Presenter: Send + Sync {
+    fn has_formatter(&self) -> bool;
+
+    /// Formats a value of the topic's type.
+    fn format(&self, value: &dyn Any) -> Formatted;
+
+    /// Formats a record that `reader` has borrowed.
+    fn format_record(&self, reader: &Reader, offset: u64) -> Formatted;
+
+    fn key(&self, value: &dyn Any) -> Option<String>;
+}
+
+pub(crate) fn presenter<T: 'static>(
+    formatter: Option<ContainedArc<Formatter<T>>>,
+    keys: Option<ContainedArc<KeyFunctions<T>>>,
+) -> Arc<dyn Presenter> {
+    Arc::new(TypedPresenter { formatter, keys })
+}
+
+struct TypedPresenter<T> {
+    formatter: Option<ContainedArc<Formatter<T>>>,
+    keys: Option<ContainedArc<KeyFunctions<T>>>,
+}
+
+impl<T: 'static> Presenter for TypedPresenter<T> {
+    fn has_formatter(&self) -> bool {
+        self.formatter.is_some()
+    }
+
+    fn format(&self, value: &dyn Any) -> Formatted {
+        let Some(formatter) = &self.formatter else {
+            let reason = "the topic has no formatter; see `TopicConfig::format_with`";
+            return Formatted::unavailable(reason.into());
+        };
+        let value = value.downcast_ref().expect("the topic has this type");
+
+        unwind::contain_with_message(|| formatter(value))
+            .unwrap_or_else(|message| Formatted::unavailable(describe_panic(&message)))
+    }
+
+    fn format_record(&self, reader: &Reader, offset: u64) -> Formatted {
+        let records = reader.records::<T>().expect("the record is borrowed");
+        let (value, _) = records.get(offset).expect("the record is borrowed");
+
+        self.format(value)
+    }
+
+    fn key(&self, value: &dyn Any) -> Option<String> {
+        key_name(self.keys.as_ref()?, value.downcast_ref()?)
+    }
+}
+
+fn describe_panic(message: &str) -> String {
+    format!("the formatter has panicked: {message}")
+}

@@ -1,0 +1,827 @@
+//! The settings of a group.
+
+use std::any::{Any, TypeId};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::checks::validate_capacity;
+use crate::broker::publish::KeyFunctions;
+use crate::delivery::config::{RetryPayloads, WindowConfig};
+use crate::delivery::intake::FilterResult;
+use crate::group::{
+    BatchFilter, CopyPayload, CopyToRecord, DeadLetterConfig, GroupSettings, SettingsOrigin,
+    StoredSettings,
+};
+use crate::log::LogConfig;
+use crate::ring::{CopiedRecords, Reader};
+use crate::sync::unwind::{self, ContainedArc};
+#[cfg(feature = "metrics")]
+use crate::trace::Histogram;
+use crate::trace::Histograms;
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
+use crate::types::error::Error;
+use crate::types::policy::{Assignor, Order, Overflow, StartAt, WhenFull};
+use crate::types::retry::RetryPolicy;
+use crate::types::store::OffsetStore;
+
+/// The settings of a [`Group`](crate::Group) on a topic whose payload type is `T`.
+///
+/// The settings are checked when the group is created. The usual constructors need `T: Clone`,
+/// because a dead letter keeps a copy of its payload. For other types, use
+/// [`without_clone`](Self::without_clone).
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use ringlog::{Broker, GroupConfig, RetryPolicy, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let orders = broker.create_topic("orders", TopicConfig::<String>::new())?;
+/// let config = GroupConfig::earliest()
+///     .retry(RetryPolicy::exponential(3, Duration::from_millis(10)))
+///     .lease(Duration::from_secs(30));
+/// let billing = orders.group("billing", config)?;
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[must_use]
+pub struct GroupConfig<T> {
+    pub(crate) settings: GroupSettings,
+    pub(crate) after: Vec<String>,
+    filters: Vec<ContainedArc<Filter<T>>>,
+    /// The settings that the user has chosen, which take precedence over stored ones.
+    pub(crate) declared: StoredSettings,
+    pub(crate) replaces_settings: bool,
+}
+
+type Filter<T> = dyn Fn(&T) -> bool + Send + Sync;
+
+impl<T: Clone + Send + Sync + 'static> GroupConfig<T> {
+    /// Returns the default settings for a group that starts at `start`.
+    pub fn new(start: StartAt) -> Self {
+        let mut config = Self::with_payload_copy(start, |value| Some(value.clone()));
+        config.settings.copy_records = Some(|reader| CopiedRecords::new(reader.records::<T>()?));
+        config
+    }
+
+    /// Returns the default settings for a group that starts at the oldest retained record.
+    pub fn earliest() -> Self {
+        Self::new(StartAt::Earliest)
+    }
+
+    /// Returns the default settings for a group that receives only records published later.
+    pub fn latest() -> Self {
+        Self::new(StartAt::Latest)
+    }
+}
+
+impl<T: Send + Sync + 'static> GroupConfig<T> {
+    /// Returns the default settings for a payload type that is not `Clone`. The group's
+    /// dead letters have no payload.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let files = broker.create_topic("files", TopicConfig::<std::fs::File>::new())?;
+    /// files.subscribe_with_config(GroupConfig::without_clone(StartAt::Latest), |file| {
+    ///     Ok(file.sync_all()?)
+    /// })?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn without_clone(start: StartAt) -> Self {
+        Self::with_payload_copy(start, |_| None)
+    }
+
+    /// Does what [`without_clone`](Self::without_clone) does, but calls `copy` to make the payload
+    /// of a dead letter. `None` omits it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let files = broker.create_topic("files", TopicConfig::<std::fs::File>::new())?;
+    /// let copy = |file: &std::fs::File| file.try_clone().ok();
+    /// files.group("indexer", GroupConfig::with_payload_copy(StartAt::Earliest, copy))?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn with_payload_copy<F>(start: StartAt, copy: F) -> Self
+    where
+        F: Fn(&T) -> Option<T> + Send + Sync + 'static,
+    {
+        // A function without state is identified by its type, so two declarations of the group can
+        // be compared.
+        let copy_type = (size_of::<F>() == 0).then(TypeId::of::<F>);
+        let copy = Arc::new(copy);
+        let copy_to_record = copy_to_record(copy.clone());
+        let copy_payload = Arc::new(move |reader: &Reader, offset| {
+            let (value, _) = reader.records::<T>()?.get(offset)?;
+            Some(Arc::new(copy(value)?) as Arc<dyn Any + Send + Sync>)
+        });
+
+        let window = WindowConfig {
+            order: Order::Partition,
+            overflow: None,
+            lease: None,
+            retry: RetryPolicy::default(),
+            max_in_flight: 1024,
+            max_waiting: 65_536,
+            max_waiting_bytes: u64::MAX,
+            retry_payloads: RetryPayloads::Ring,
+            tracks_unsaved: false,
+            has_filter: false,
+            conflates: false,
+            history: 0,
+        };
+
+        let dead_letters = DeadLetterConfig {
+            capacity: 1024,
+            takes_undecodable: false,
+            copy_payload: ContainedArc::<CopyPayload>::new(copy_payload),
+            copy_to_record: ContainedArc::new(copy_to_record),
+            copy_type,
+            hook: None,
+        };
+
+        let settings = GroupSettings {
+            start,
+            window: Arc::new(window),
+            assignor: None,
+            dead_letters,
+            store: None,
+            prefetch: None,
+            ephemeral: false,
+            has_generated_name: false,
+            copy_records: None,
+            hash_keys: None,
+            describe_key: None,
+            has_user_filter: false,
+            batch_filter: None,
+            stored: None,
+            histograms: Histograms::default(),
+            upstream: Box::default(),
+        };
+
+        Self {
+            settings,
+            after: Vec::new(),
+            filters: Vec::new(),
+            declared: StoredSettings::default(),
+            replaces_settings: false,
+        }
+    }
+
+    /// Sets where the group starts.
+    pub fn start(mut self, start: StartAt) -> Self {
+        self.settings.start = start;
+        self
+    }
+
+    /// Sets how the members share the records. The default is [`Order::Partition`].
+    pub fn order(mut self, order: Order) -> Self {
+        Arc::make_mut(&mut self.settings.window).order = order;
+        self.declared.order = Some(order);
+        self
+    }
+
+    /// Gives the group a capacity and an overflow policy of its own. By default the topic's apply.
+    pub fn overflow(mut self, overflow: Overflow) -> Self {
+        Arc::make_mut(&mut self.settings.window).overflow = Some(overflow);
+        self.declared.overflow = Some(overflow);
+        self
+    }
+
+    /// Makes the group a stage that receives a record only after each of these groups has committed
+    /// it. All of them read the same slot, as in the LMAX Disruptor's dependency graphs.
+    /// On a durable topic, a stage that falls behind decodes its own copy instead, which lacks
+    /// anything that upstream handlers have written to the payload. Each call adds to the upstream
+    /// groups.
+    ///
+    /// A group commits in offset order, so one unsettled upstream record delays the rest of its
+    /// partition for the stage, even in shared order. Records that wait for an upstream group count
+    /// towards the stage's [`Overflow::Block`] limit.
+    ///
+    /// The stage skips a record that an upstream group has dead-lettered, or has passed over by a
+    /// seek or by its start, and counts it as [`withheld`](crate::stats::Counters::withheld). A
+    /// [redrive](crate::Group::redrive) in that group does not change this. The stage does receive
+    /// a record that an upstream group has [filtered](Self::filter), or has acknowledged with
+    /// [`commit`](crate::Group::commit).
+    ///
+    /// On a durable topic, a group that has never had a stage remembers only its last 512 to 1,024
+    /// ranges of dead-lettered offsets in each partition. A stage that is added later cannot start
+    /// or seek before those ranges, even with `Earliest`. The error, `InvalidConfig`, has the first
+    /// offset that the stage can read. To read older records, first seek the upstream group back,
+    /// which makes it process them again. A stored stage can get the same error if a crash or a
+    /// salvage has lost state of its upstream group. The same seek lets it resume.
+    ///
+    /// A stage that is added to a topic in use starts like any other group: `Latest` omits the
+    /// upstream groups' backlog. To give it that backlog, [`seek`](crate::Group::seek) once in each
+    /// partition to the upstream group's
+    /// [`committed`](crate::stats::GroupPartitionStats::committed) offset, before that group has
+    /// members. The list of upstream groups is not stored, so declare it on every start.
+    ///
+    /// | If an upstream group | The stage |
+    /// |---|---|
+    /// | pauses or has no members | receives what is committed, and then waits |
+    /// | seeks back | keeps its own offset, and waits until that group has passed it again |
+    /// | is deleted | is deleted too |
+    /// | is left behind by a close | ends at that group's offset; the rest stays unacknowledged |
+    ///
+    /// The upstream groups must exist on the same topic. They must not be
+    /// [ephemeral](Self::ephemeral), conflate, or have an overflow policy that drops records. A
+    /// stage cannot drop its newest records, or combine [`Overflow::Block`] with a filter. On a
+    /// topic that drops its oldest records, it cannot combine any overflow policy with a filter or
+    /// conflation.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let orders = broker.create_topic("orders", TopicConfig::<u32>::new())?;
+    /// let mut risk = orders.group("risk", GroupConfig::earliest())?.consumer("checker")?;
+    /// let config = GroupConfig::earliest().after(["risk"]);
+    /// let mut matching = orders.group("matching", config)?.consumer("engine")?;
+    ///
+    /// orders.publish(7)?;
+    /// assert_eq!(matching.try_recv(1).unwrap_err(), RecvError::Empty);
+    /// risk.recv(1)?.ack()?;
+    /// matching.recv(1)?.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[doc(alias = "depends_on", alias = "then")]
+    pub fn after(mut self, groups: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.after.extend(groups.into_iter().map(Into::into));
+        self
+    }
+
+    /// Delivers only the records for which `filter` returns `true`. The others are counted as
+    /// [`filtered`](crate::stats::Counters::filtered), and are not reported as a gap. After several
+    /// calls, a record must match every filter.
+    ///
+    /// Members call the filter when they ask for records, and a record counts as unacknowledged
+    /// until then. The filter can be called more than once for a record, so it should be a pure
+    /// function. A batch ends at a filtered record.
+    ///
+    /// If the filter panics, the record fails as if its handler had panicked: it uses an attempt,
+    /// and each retry calls the filter again. The same happens if filters that publish cause filter
+    /// calls to nest three deep. No handler receives a record that the filter has not accepted.
+    ///
+    /// A filtered record uses none of the group's [own capacity](Self::overflow) and evicts
+    /// nothing, so publishers also call the filter when they reach that limit. While a blocking
+    /// group is full, every publisher waits, even if the filter would reject its record. A
+    /// [stage](Self::after) filters a record only after its upstream groups, so it cannot also have
+    /// [`Overflow::Block`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let amounts = broker.create_topic("amounts", TopicConfig::<u32>::new())?;
+    /// // Name the payload type, so that the compiler knows the filter's argument.
+    /// let config = GroupConfig::<u32>::latest().filter(|amount| *amount >= 1000);
+    /// let mut audit = amounts.consumer(config)?;
+    /// amounts.publish_batch(&mut vec![5, 2000, 7])?;
+    /// assert_eq!(audit.recv(10)?.offsets(), 1..2);
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[doc(alias = "selector")]
+    pub fn filter(mut self, filter: impl Fn(&T) -> bool + Send + Sync + 'static) -> Self {
+        Arc::make_mut(&mut self.settings.window).has_filter = true;
+        self.settings.has_user_filter = true;
+        self.filters.push(ContainedArc::new(Arc::new(filter)));
+        self
+    }
+
+    /// Skips a waiting record when a newer one with the same [key](crate::TopicConfig::key) arrives
+    /// in its partition, and counts it as [`conflated`](crate::stats::Counters::conflated). A slow
+    /// member then gets the latest value of each key. The topic must have a key function. If it has
+    /// [priorities](crate::TopicConfig::priorities), the level must depend only on the key, or an
+    /// older value can arrive last.
+    ///
+    /// The group applies its [filter](Self::filter) first, and conflates on the same threads. It
+    /// also replaces a record that waits for a retry, but keeps one that is in flight at that
+    /// moment. Records whose key is `None` are all delivered, and keys are compared by a 128-bit
+    /// hash. A batch contains only consecutive records, so reading the latest value of every key
+    /// usually takes several receives.
+    ///
+    /// The newer record goes to the back of the queue, so a frequently updated key could starve.
+    /// The group therefore stops replacing a key's record once it has delivered about one record
+    /// for each other waiting key. A member then receives that outdated record, and the latest one
+    /// afterwards.
+    ///
+    /// After a restart, or when a remote partition moves, the group reads all records from its
+    /// committed offset on again. In shared and key order, that can repeat records that it had
+    /// acknowledged or dead-lettered while an earlier one was unsettled.
+    ///
+    /// Publishers still wait if the group's oldest record is a full partition behind. To prevent
+    /// that, add [`Overflow::DropOldest`]. Each key can have two waiting records, so a limit of
+    /// twice the number of keys drops nothing. A topic with a [byte
+    /// limit](crate::TopicConfig::max_bytes) does not allow that, and [`Overflow::DropNewest`] is
+    /// never allowed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let config = TopicConfig::<(&str, u32)>::new().key(|(symbol, _)| *symbol);
+    /// let prices = broker.create_topic("prices", config)?;
+    /// let mut screen = prices.consumer(GroupConfig::latest().conflate())?;
+    /// prices.publish_batch(&mut vec![("ABC", 10), ("ABC", 11), ("XYZ", 50), ("ABC", 12)])?;
+    ///
+    /// let latest: Vec<_> = screen.recv(10)?.iter().map(|price| *price).collect();
+    /// assert_eq!(latest, [("XYZ", 50), ("ABC", 12)]);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn conflate(mut self) -> Self {
+        let window = Arc::make_mut(&mut self.settings.window);
+        window.has_filter = true;
+        window.conflates = true;
+        self
+    }
+
+    /// Returns the function that applies the filter and conflation, if the group has either.
+    /// `keys` is present if it conflates.
+    pub(crate) fn batch_filter(
+        &self,
+        keys: Option<ContainedArc<KeyFunctions<T>>>,
+    ) -> Option<Arc<BatchFilter>> {
+        if !self.settings.window.has_filter {
+            return None;
+        }
+
+        let filters = self.filters.clone();
+        let filter_one = move |value: &T| {
+            if !filters.iter().all(|filter| filter(value)) {
+                return FilterResult::Filtered;
+            }
+
+            let key = keys.as_ref().and_then(|keys| (keys.digest)(value));
+            key.map_or(FilterResult::Accept, FilterResult::Conflate)
+        };
+
+        let filter_batch = move |reader: &Reader, results: &mut Vec<FilterResult>| {
+            let records = reader.records::<T>();
+            let records = records.expect("the caller has fetched records");
+
+            for (value, _) in records.offsets().filter_map(|offset| records.get(offset)) {
+                // A panic fails only the record that has caused it.
+                let result = match unwind::contain_with_message(|| filter_one(value)) {
+                    Ok(result) => result,
+                    Err(message) => FilterResult::Failed(message.into()),
+                };
+                results.push(result);
+            }
+        };
+        Some(Arc::new(filter_batch))
+    }
+
+    /// Makes the group [delete](crate::Group::delete) itself when its last member leaves, unless a
+    /// close has left it with [unacknowledged records](crate::Group::for_each_unacked).
+    pub fn ephemeral(mut self) -> Self {
+        self.settings.ephemeral = true;
+        self
+    }
+
+    /// Sets how failed records are retried. The default is 5 attempts with an exponential backoff
+    /// from 100 ms.
+    ///
+    /// In partition order, a record that waits for a retry holds its slot, by default for up to 1.5
+    /// seconds. With a backoff that approaches the topic's [wait](crate::TopicConfig::block),
+    /// lengthen that wait too.
+    pub fn retry(mut self, retry: RetryPolicy) -> Self {
+        Arc::make_mut(&mut self.settings.window).retry = retry;
+        self.declared.retry = Some(retry);
+        self
+    }
+
+    /// Limits how long a member may hold records. By default there is no limit.
+    ///
+    /// When a lease expires, the records use an attempt and are redelivered. The member's late ack
+    /// fails with [`SettleError::Fenced`](crate::SettleError::Fenced). A handler that always
+    /// returns too late therefore turns its records into dead letters, even if it returns `Ok`. A
+    /// per-record handler cannot extend its lease, so choose one that is longer than the slowest
+    /// call. `Consumer::run` drops a call whose lease has expired.
+    ///
+    /// A lease cannot expire while the handler waits for capacity in a publish, and is renewed when
+    /// that wait ends. For a pull consumer, this applies to publishes on the thread that receives,
+    /// and async publishes on the task that does. Any other publish through an
+    /// [output](crate::Group::output) could be for any record, so it pauses all of the group's
+    /// leases while it waits, and renews none. A lease keeps running if the full topic is itself
+    /// waiting for the group.
+    ///
+    /// In shared and key order each batch has its own deadline. In partition order an expiry also
+    /// moves the member's partitions to other members until it asks for records again, and a
+    /// partition has one deadline, which each successful receive renews. A consumer that keeps
+    /// receiving therefore keeps its older receipts too. Watch
+    /// [`oldest_unacked_age`](crate::stats::GroupPartitionStats::oldest_unacked_age) to find a
+    /// receipt that is never settled.
+    ///
+    /// In partition order, the partitions also move if a consumer does not ask for records for this
+    /// long, as with Kafka's `max.poll.interval.ms`. A consumer that is waiting for records counts
+    /// as asking, and extending or suspending a lease does the same to this limit.
+    ///
+    /// On a remote topic, in any order, the same limit applies to a whole process. If all of its
+    /// members that could read some partition miss it, other processes take over its partitions
+    /// until one of those members asks again.
+    #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
+    pub fn lease(mut self, lease: Duration) -> Self {
+        Arc::make_mut(&mut self.settings.window).lease = Some(lease);
+        self.declared.lease = Some(lease);
+        self
+    }
+
+    /// Sets how many records of a partition may be in flight or waiting, apart from those that have
+    /// left for the [retry queue](Self::max_waiting). The default is 1,024, and the minimum is 1.
+    ///
+    /// After this many failed attempts without an ack, a partition starts only this many records a
+    /// second until one succeeds. Retries are not limited, and rejections do not count.
+    pub fn max_in_flight(mut self, max_in_flight: usize) -> Self {
+        Arc::make_mut(&mut self.settings.window).max_in_flight = max_in_flight as u64;
+        self.declared.max_in_flight = Some(max_in_flight);
+        self
+    }
+
+    /// Limits the retry queue of each partition. The limit must be at least 1, and is 65,536 by
+    /// default.
+    ///
+    /// In shared and key order, a record that waits for a retry moves to that queue, and so do the
+    /// later records of its key. It then delays neither other records nor publishers. At this
+    /// limit, or when the queue weighs as much as the topic's
+    /// [`max_bytes`](crate::TopicConfig::max_bytes), the group receives no new records until one is
+    /// settled. Records that it has already received can still exceed the limit, so none is lost.
+    /// On a remote topic, the limit for the queue's encoded records is 64 MiB.
+    ///
+    /// On an in-memory topic, the queue has a clone of each record.
+    /// [`RetryBlocking`](crate::stats::RetryBlocking) lists the cases in which a waiting record
+    /// still delays others. A group in partition order rejects this setting.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new().capacity(1))?;
+    /// let config = GroupConfig::earliest()
+    ///     .order(Order::Shared)
+    ///     .retry(RetryPolicy::fixed(3, Duration::from_secs(3600)))
+    ///     .max_waiting(1_000_000);
+    /// let mut consumer = jobs.group("workers", config)?.consumer("a")?;
+    ///
+    /// jobs.publish(1)?;
+    /// consumer.try_recv(1)?.nack("the service is down")?;
+    ///
+    /// // The failed job no longer needs the only slot.
+    /// jobs.try_publish(2)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn max_waiting(mut self, max_waiting: usize) -> Self {
+        Arc::make_mut(&mut self.settings.window).max_waiting = max_waiting as u64;
+        self.declared.max_waiting = Some(max_waiting);
+        self
+    }
+
+    /// Sets how partitions are divided among the members in partition order. The default is
+    /// [`Assignor::RoundRobin`]. The other orders assign no partitions, and reject this setting.
+    pub fn assignor(mut self, assignor: Assignor) -> Self {
+        self.settings.assignor = Some(assignor);
+        self
+    }
+
+    /// Sets how many dead letters the group keeps. A full queue evicts its oldest dead letter and
+    /// counts the eviction. The default is 1,024, or no limit if a durable or remote topic stores
+    /// the group.
+    ///
+    /// The dead letters that a group restores from a durable topic do not count towards the
+    /// capacity. They stay until they are deleted or redriven.
+    pub fn dead_letter_capacity(mut self, capacity: usize) -> Self {
+        self.settings.dead_letters.capacity = capacity;
+        self.declared.dead_letter_capacity = Some(capacity);
+        self
+    }
+
+    /// Dead-letters the stored records that the topic's codec cannot decode. Such a dead letter has
+    /// the record's [bytes](DeadLetter::bytes) and no payload. The topic must be durable or remote.
+    ///
+    /// By default, the group stops at such a record, in that partition only. That is safer if the
+    /// cause may be a wrong payload type, which would turn every record into a dead letter.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let directory = tempfile::tempdir().unwrap();
+    /// # #[cfg(feature = "durable")] {
+    /// let broker = Broker::open(&directory)?;
+    /// broker.create_topic("ids", TopicConfig::new().durable())?.publish(String::from("seven"))?;
+    /// broker.close();
+    ///
+    /// let broker = Broker::open(&directory)?;
+    /// let ids = broker.create_topic("ids", TopicConfig::<u64>::new().durable())?;
+    /// let group = ids.group("index", GroupConfig::earliest().dead_letter_undecodable())?;
+    /// assert!(group.consumer("indexer")?.try_recv(1).is_err());
+    /// assert!(group.dead_letters(None, 10)?[0].bytes().is_some());
+    /// # }
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[cfg(any(feature = "durable", feature = "jetstream"))]
+    pub fn dead_letter_undecodable(mut self) -> Self {
+        self.settings.dead_letters.takes_undecodable = true;
+        self
+    }
+
+    /// Replaces the settings that a durable topic has stored for the group. This needs the
+    /// `durable` feature.
+    ///
+    /// Without this, the stored [order](Self::order), [overflow policy](Self::overflow),
+    /// [retry policy](Self::retry), [lease](Self::lease), [`max_in_flight`](Self::max_in_flight),
+    /// [`max_waiting`](Self::max_waiting) and
+    /// [`dead_letter_capacity`](Self::dead_letter_capacity) apply unless you set them. Changing the
+    /// order or the overflow policy of a group that has a backlog then fails with
+    /// [`SettingsMismatch`](crate::StorageErrorKind::SettingsMismatch).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let directory = tempfile::tempdir().unwrap();
+    /// # #[cfg(feature = "durable")] {
+    /// let broker = Broker::open(&directory)?;
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u64>::new().durable())?;
+    ///
+    /// // Whatever an earlier version of the program has declared, use the defaults.
+    /// jobs.group("workers", GroupConfig::earliest().replace_stored_settings())?;
+    /// # }
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[cfg(feature = "durable")]
+    pub fn replace_stored_settings(mut self) -> Self {
+        self.replaces_settings = true;
+        self
+    }
+
+    /// Applies those of the `stored` settings that the user has not chosen.
+    pub(crate) fn inherit(mut self, stored: StoredSettings) -> Self {
+        let origin = SettingsOrigin {
+            declared: self.declared,
+            inherited: stored,
+        };
+        let combined = origin.combined();
+        self.settings.stored = Some(Arc::new(origin));
+
+        let window = Arc::make_mut(&mut self.settings.window);
+        window.order = combined.order.unwrap_or(window.order);
+        window.overflow = combined.overflow;
+        window.retry = combined.retry.unwrap_or(window.retry);
+        window.lease = combined.lease;
+
+        if let Some(max_in_flight) = combined.max_in_flight {
+            window.max_in_flight = max_in_flight as u64;
+        }
+        if let Some(max_waiting) = combined.max_waiting {
+            window.max_waiting = max_waiting as u64;
+        }
+        self.settings.dead_letters.capacity = combined.dead_letter_capacity.unwrap_or(usize::MAX);
+        self
+    }
+
+    /// Calls `hook` with each dead letter, for example to log it or to publish it to another topic.
+    ///
+    /// The hook runs on the thread that settles the record, before the record is committed, so a
+    /// drain waits for it and it can publish while the broker closes. The dead letter is queued
+    /// afterwards, even if the hook panics. If tasks settle the group's records, the hook must not
+    /// block, so publish from it with [`try_publish`](crate::Topic::try_publish).
+    ///
+    /// If a task settles a record that is only on disk by then, a thread of the broker reads the
+    /// payload and calls the hook, after the task's call has returned. Until then, the record is
+    /// in flight: a flush does not wait for it, and a seek discards its dead letter.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let failures = broker.create_topic("failures", TopicConfig::<DeadLetter<u32>>::new())?;
+    /// let config = GroupConfig::earliest().on_dead_letter(move |dead_letter| {
+    ///     if let Err(error) = failures.publish(dead_letter) {
+    ///         eprintln!("{error}");
+    ///     }
+    /// });
+    /// jobs.group("workers", config)?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn on_dead_letter(mut self, hook: impl Fn(DeadLetter<T>) + Send + Sync + 'static) -> Self {
+        let hook = move |dead_letter: AnyDeadLetter| hook(dead_letter.downcast());
+        self.settings.dead_letters.hook = Some(ContainedArc::new(Arc::new(hook)));
+        self
+    }
+
+    /// Sets the store that [`StartAt::Committed`] reads, and that
+    /// [`Group::save_offsets`](crate::Group::save_offsets) and closing the broker write. On a
+    /// durable topic, the store is not written once the directory has failed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// use ringlog::store::MemoryOffsetStore;
+    ///
+    /// let config = GroupConfig::new(StartAt::Committed).offset_store(MemoryOffsetStore::new());
+    /// let workers = jobs.group("workers", config.clone())?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// workers.consumer("worker")?.recv(2)?.ack()?;
+    /// workers.save_offsets()?;
+    /// workers.delete();
+    ///
+    /// assert_eq!(jobs.group("workers", config)?.lag()?, 1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn offset_store(mut self, store: impl OffsetStore) -> Self {
+        self.settings.store = Some(ContainedArc::new(Arc::new(store)));
+        self
+    }
+
+    pub(crate) fn validate(&self, log: &LogConfig) -> Result<(), Error> {
+        let window = &self.settings.window;
+
+        // Every member holds at least one record in addition to the group's queue.
+        validate_capacity(window.overflow, 1, log)?;
+
+        match window.overflow {
+            Some(Overflow::Block(_)) => self.validate_block(log)?,
+            Some(Overflow::DropNewest(_)) => self.validate_drop_newest()?,
+            Some(Overflow::DropOldest(_)) | None => {}
+        }
+        if window.keeps_copies() {
+            self.validate_copies(log)?;
+        }
+
+        if self.settings.assignor.is_some() {
+            let reason = "only a group in partition order assigns partitions";
+            Error::require(window.is_partition_order(), "assignor", reason)?;
+        }
+
+        if self.declared.max_waiting.is_some() {
+            let reason = "a group in partition order has no retry queue";
+            Error::require(!window.is_partition_order(), "max_waiting", reason)?;
+        }
+        Error::require(window.max_waiting > 0, "max_waiting", "must be at least 1")?;
+
+        if let Err((field, reason)) = window.retry.validate() {
+            return Err(Error::invalid(field, reason));
+        }
+
+        let lacks_timestamps = self.settings.histograms.needs_timestamps() && !log.timestamps;
+        let reason = "needs a topic with `timestamps`";
+        Error::require(!lacks_timestamps, "publish_to_ack_histogram", reason)?;
+
+        let has_time = window.lease != Some(Duration::ZERO);
+        Error::require(has_time, "lease", "must not be zero")?;
+
+        let can_deliver = window.max_in_flight > 0;
+        Error::require(can_deliver, "max_in_flight", "must be at least 1")
+    }
+
+    fn validate_block(&self, log: &LogConfig) -> Result<(), Error> {
+        let reason = "a group cannot block a topic that drops its oldest records";
+        Error::require(
+            log.when_full != WhenFull::OverwriteOldest,
+            "overflow",
+            reason,
+        )?;
+
+        // The filter may read what the upstream handlers write to the payload, so it cannot run in
+        // time to keep a record from using the group's capacity.
+        let is_filtering_stage = self.is_stage() && !self.filters.is_empty();
+        let reason = "a group that runs after another group cannot both filter and block";
+        Error::require(!is_filtering_stage, "overflow", reason)
+    }
+
+    fn validate_drop_newest(&self) -> Result<(), Error> {
+        let reason = "a drop-newest group must start at `StartAt::Latest`";
+        Error::require(self.settings.start == StartAt::Latest, "start", reason)?;
+
+        let is_supported = !self.settings.window.conflates && !self.is_stage();
+        let reason = "a drop-newest group cannot conflate or run after another group";
+        Error::require(is_supported, "overflow", reason)
+    }
+
+    /// Checks a group whose overflow policy keeps copies of the records that the ring overwrites.
+    fn validate_copies(&self, log: &LogConfig) -> Result<(), Error> {
+        // Publishers would have to wait for the upstream groups before they could make copies.
+        let copies_early = self.is_stage() && log.when_full == WhenFull::OverwriteOldest;
+        let reason = "a stage that filters or conflates cannot have one on a drop-oldest topic";
+        Error::require(!copies_early, "overflow", reason)?;
+
+        let reason = "the policy clones records, so it needs `GroupConfig::new` and `Clone`";
+        Error::require(self.settings.copy_records.is_some(), "overflow", reason)?;
+
+        let reason =
+            "`max_bytes` excludes `DropNewest`, and `DropOldest` with a filter or conflation";
+        Error::require(log.max_bytes.is_none(), "overflow", reason)
+    }
+
+    fn is_stage(&self) -> bool {
+        !self.after.is_empty()
+    }
+}
+
+/// These methods need the `metrics` feature.
+///
+/// A group that has a histogram takes its lock and reads the broker's clock for each settle, so it
+/// is slower than others. The histogram is called on the thread that settles, with no lock held,
+/// and its panics are caught. Install the recorder before you create the histogram.
+#[cfg(feature = "metrics")]
+impl<T> GroupConfig<T> {
+    /// Records how long the group's members take to process records, in seconds.
+    ///
+    /// Each ack, nack or rejection adds one sample: the time since the member received the batch,
+    /// or since it last settled a part of that batch. For a handler, that is the duration of each
+    /// call. A settle that is fenced counts too, and a release does not.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let orders = broker.create_topic("orders", TopicConfig::<u32>::new())?;
+    /// let histogram = ::metrics::histogram!("ringlog_handler_seconds", "group" => "billing");
+    /// orders.group("billing", GroupConfig::earliest().handler_time_histogram(histogram))?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn handler_time_histogram(mut self, histogram: metrics::Histogram) -> Self {
+        self.settings.histograms.handler_time = Some(Histogram::new(histogram));
+        self
+    }
+
+    /// Records the time from the [timestamp](crate::Record::timestamp) of each record to its ack,
+    /// in seconds. The topic must have [timestamps](crate::TopicConfig::timestamps).
+    ///
+    /// The time includes retries and restarts, and for a redriven record its time as a dead letter.
+    /// For a [delayed](crate::Topic::publish_after) record, it starts when that enters its
+    /// partition. Durable and remote topics use the wall clock, and a time that would be negative
+    /// counts as 0.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let orders = broker.create_topic("orders", TopicConfig::<u32>::new().timestamps())?;
+    /// let histogram = ::metrics::histogram!("ringlog_time_to_ack_seconds", "group" => "billing");
+    /// orders.group("billing", GroupConfig::earliest().publish_to_ack_histogram(histogram))?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn publish_to_ack_histogram(mut self, histogram: metrics::Histogram) -> Self {
+        self.settings.histograms.publish_to_ack = Some(Histogram::new(histogram));
+        self
+    }
+}
+
+impl<T> Clone for GroupConfig<T> {
+    fn clone(&self) -> Self {
+        Self {
+            settings: self.settings.clone(),
+            after: self.after.clone(),
+            filters: self.filters.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<T> fmt::Debug for GroupConfig<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupConfig")
+            .field("start", &self.settings.start)
+            .field("order", &self.settings.window.order)
+            .field("overflow", &self.settings.window.overflow)
+            .field("retry", &self.settings.window.retry)
+            .field("lease", &self.settings.window.lease)
+            .field("after", &self.after)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Returns the function that makes the record of a redrive with the user's `copy` function.
+fn copy_to_record<T: Send + Sync + 'static>(
+    copy: Arc<impl Fn(&T) -> Option<T> + Send + Sync + 'static>,
+) -> Arc<CopyToRecord> {
+    Arc::new(move |dead_letter: &AnyDeadLetter| {
+        let payload = dead_letter.payload()?.downcast_ref()?;
+        let offset = dead_letter.position().offset;
+        let timestamp = dead_letter.details.timestamp;
+
+        let mut records = CopiedRecords::empty::<T>(offset..offset + 1, timestamp.is_some())?;
+        records.insert(offset, copy(payload)?, timestamp);
+        Some(records)
+    })
+}

@@ -1,0 +1,23 @@
+//! Less common settings: brokers, members, partitioners, wait strategies and presets.
+
+mod broker;
+mod checks;
+#[cfg(feature = "admin")]
+pub(crate) mod formatter;
+pub(crate) mod group;
+mod member;
+pub(crate) mod partitioner;
+mod presets;
+pub(crate) mod topic;
+
+#[cfg(feature = "tracing")]
+pub use crate::trace::Propagator;
+pub use crate::types::policy::{Assignor, RetentionPolicy};
+pub use crate::wait::WaitStrategy;
+pub use broker::BrokerConfig;
+pub(crate) use checks::validate_name;
+pub(crate) use group::GroupConfig;
+pub use member::MemberConfig;
+pub use partitioner::{Crc32, JavaString, KeyHash, Partitioner, RecordKey, RoundRobin, Sticky};
+pub use presets::{handbook, lease, mailbox};
+pub(crate) use topic::TopicConfig;

@@ -1,0 +1,101 @@
+//! The entry point through which the fuzzer reaches the decoders behind the checksums.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::Deserialize;
+
+use crate::backend::dead_letter::DeadLetterRow;
+use crate::delivery::checkpoint::Resumed;
+use crate::delivery::config::{RetryPayloads, WindowConfig};
+use crate::delivery::progress::Progress;
+use crate::delivery::withheld::Withheld;
+use crate::durable::database;
+use crate::durable::format::{
+    Chunk, DelayKey, DelaySummary, DelayedRow, GroupRow, Key, PartitionRow, TopicRow, UnsettledRow,
+    WaitingRow, parse,
+};
+use crate::durable::retries::Decoder;
+use crate::log::ClockReading;
+use crate::time::Timestamp;
+use crate::types::LogStart;
+use crate::types::policy::Order;
+use crate::types::retry::RetryPolicy;
+
+/// The rows of a group in one partition, and what it resumes with. The log is short, so that a
+/// filter does not need much memory.
+#[derive(Deserialize)]
+struct Restart {
+    order: Order,
+    has_filter: bool,
+    log: Range<u16>,
+    committed: u16,
+    row: UnsettledRow,
+    waiting: Vec<(u64, WaitingRow)>,
+}
+
+/// Decodes `bytes` as each part of the file format. This is not part of the public API.
+#[doc(hidden)]
+pub fn decode_for_fuzzing(bytes: &[u8]) {
+    database::decode_for_fuzzing(bytes);
+
+    _ = Key::group_name_in(bytes);
+    _ = parse::<Option<TopicRow>>(bytes);
+    _ = parse::<Option<GroupRow>>(bytes);
+    _ = parse::<PartitionRow>(bytes);
+    _ = parse::<DeadLetterRow>(bytes);
+    _ = parse::<DelaySummary>(bytes);
+    _ = DelayKey::parse(bytes);
+    _ = DelayedRow::parse(bytes);
+    _ = parse::<Vec<Range<u64>>>(bytes);
+
+    if let Ok(records) = Chunk::parse(bytes).and_then(|chunk| chunk.records()) {
+        _ = records.parse();
+    }
+
+    if let Ok(restart) = parse::<Restart>(bytes) {
+        resume(restart);
+    }
+}
+
+/// Resumes a group from arbitrary rows, and checks that its state is consistent.
+fn resume(restart: Restart) {
+    let log_end = u64::from(restart.log.end);
+    let log_start = u64::from(restart.log.start).min(log_end);
+    let committed = u64::from(restart.committed).min(log_end);
+
+    let mut decoder = Decoder::new(ClockReading::default());
+    let rows = restart.waiting.into_iter();
+    let waiting = Vec::from_iter(rows.map(|(offset, row)| (offset, decoder.waiting(row))));
+    let resumed = Resumed {
+        withheld: Withheld::new(0),
+        unsettled: decoder.unsettled(restart.row, waiting, log_end),
+    };
+
+    let config = WindowConfig {
+        order: restart.order,
+        overflow: None,
+        lease: None,
+        retry: RetryPolicy::immediate(3),
+        max_in_flight: 4,
+        max_waiting: 4,
+        max_waiting_bytes: u64::MAX,
+        retry_payloads: RetryPayloads::Storage,
+        tracks_unsaved: true,
+        has_filter: restart.has_filter,
+        conflates: false,
+        history: u64::MAX,
+    };
+    let mut progress = Progress::new(Arc::new(config), committed);
+    progress.resume(resumed, log_start);
+    progress.skip_to(LogStart {
+        offset: log_start,
+        expired_end: 0,
+    });
+
+    let stats = progress.stats(log_end, Timestamp::ZERO);
+    assert!(stats.end == log_end && stats.unacked <= stats.lag);
+
+    let checkpoint = progress.checkpoint();
+    assert_eq!(checkpoint.settled, stats.lag - stats.unacked);
+}

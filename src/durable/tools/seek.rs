@@ -1,0 +1,134 @@
+//! Moving a group while no broker has its directory open.
+//!
+//! # Protocol
+//!
+//! 1. The caller plans the seek on the directory that it has open for reading, so that a refusal
+//!    changes no byte.
+//! 2. It releases that directory. [`Directory::seek`] locks it for writing, and plans the seek
+//!    again, because a broker may have run in between.
+//! 3. For each partition, the plan resumes a `Progress` from the rows, seeks and takes a
+//!    checkpoint. These are the calls that a broker makes. The checkpoint replaces the group's rows
+//!    for that partition.
+//! 4. One transaction stores all partitions.
+//!
+//! # Invariants
+//!
+//! 1. The next start cannot tell the result from that of a broker which has declared the group, has
+//!    made the same seek and has closed. The retry queue is thus empty, the unsettled records below
+//!    the target are withheld from the stages, and no record from the target on is.
+//! 2. The records, the epochs, the dead letters and the progress of other groups do not change. A
+//!    broker's seek does not move the upstream groups or the stages either.
+//! 3. A seek whose result depends on something that only the program knows is refused.
+
+use std::path::Path;
+
+use super::directory::Directory;
+use super::stopped::StoppedGroup;
+use crate::durable::catalog::read_row;
+use crate::durable::format::GroupField;
+use crate::durable::group::save_checkpoint;
+use crate::durable::store::Change;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::error::Error;
+use crate::types::policy::StartAt;
+
+/// A seek in one partition, or in all of them.
+#[derive(Clone, Copy)]
+pub(crate) struct Seek<'a> {
+    pub(crate) topic: &'a str,
+    pub(crate) group: &'a str,
+    pub(crate) partition: Option<u32>,
+    pub(crate) to: StartAt,
+    /// The wall time, which decides which records have expired.
+    pub(crate) now: Timestamp,
+}
+
+impl Directory {
+    /// Fails if [`seek`](Self::seek) would refuse this seek (step 1).
+    pub(crate) fn check_seek(&self, seek: Seek<'_>) -> Result<(), Error> {
+        self.plan_seek(seek, &mut Vec::new()).map(drop)
+    }
+
+    /// Returns the positions at which the group continues.
+    pub(crate) fn seek(path: &Path, seek: Seek<'_>) -> Result<Vec<Position>, Error> {
+        Self::change(path, |directory, changes| {
+            directory.plan_seek(seek, changes)
+        })
+    }
+
+    fn plan_seek(&self, seek: Seek<'_>, changes: &mut Vec<Change>) -> Result<Vec<Position>, Error> {
+        let group = self.topic_at(seek.topic, seek.now)?.group(seek.group)?;
+        group.check_can_seek()?;
+
+        let partitions = match seek.partition {
+            Some(partition) => vec![partition],
+            None => group.topic.partitions().collect(),
+        };
+
+        let mut positions = Vec::new();
+        for partition in partitions {
+            let offset = resolve(&group, partition, seek.to)?;
+
+            group.move_to(partition, offset, changes)?;
+            positions.push(Position { partition, offset });
+        }
+        Ok(positions)
+    }
+}
+
+impl StoppedGroup<'_> {
+    /// Invariant 3.
+    fn check_can_seek(&self) -> Result<(), Error> {
+        if let Some(reason) = self.config.reason_to_refuse_seek() {
+            return Err(Error::invalid("seek", reason));
+        }
+
+        let reason = "a drop-oldest group needs a running broker, because it may have a filter";
+        Error::require(!self.config.drops_records(), "seek", reason)?;
+
+        let store = &*self.topic.directory.store;
+        let marker = read_row::<()>(store, &self.key.field(GroupField::HasOwnOffsets))?;
+        let reason = "a group that resumes from its offset store needs a running broker";
+        Error::require(marker.is_none(), "seek", reason)
+    }
+
+    /// Step 3.
+    fn move_to(&self, partition: u32, offset: u64, changes: &mut Vec<Change>) -> Result<(), Error> {
+        let mut progress = self.resume(partition)?;
+        progress.seek(offset, false);
+
+        // No record is waiting, and none is settled above the offset.
+        let checkpoint = progress.checkpoint();
+        debug_assert!(progress.window.waiting() == 0 && checkpoint.settled == 0);
+
+        for field in [GroupField::Waiting, GroupField::Unsettled] {
+            let key = self.key.field(field).number(partition);
+            changes.push(Change::Remove(key.prefixed()));
+        }
+        save_checkpoint(&self.key, partition, None, &checkpoint, changes);
+        Ok(())
+    }
+}
+
+/// Returns the offset of a target.
+fn resolve(group: &StoppedGroup<'_>, partition: u32, target: StartAt) -> Result<u64, Error> {
+    let retained = group.topic.retained(partition)?;
+    let end = retained.end;
+
+    let offset = match target {
+        StartAt::Earliest => 0,
+        StartAt::Latest => end,
+        StartAt::Offset(offset) => offset,
+        StartAt::LastN(count) => end.saturating_sub(count),
+        StartAt::Time(time) => {
+            let chunks = group.topic.chunks(partition);
+            chunks.find_time(time, end)?.unwrap_or(end)
+        }
+        StartAt::Committed => {
+            let reason = "`StartAt::Committed` needs a running broker with an offset store";
+            return Err(Error::invalid("start", reason));
+        }
+    };
+    Ok(offset.clamp(retained.start, end))
+}

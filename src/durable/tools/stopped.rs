@@ -1,0 +1,290 @@
+//! What a broker would find in a directory if it started now, for the admin API.
+//!
+//! A group's state is not interpreted here a second time. Its rows are given to a [`Progress`], as
+//! they are when a broker declares the group, and that answers the questions.
+
+use std::collections::HashMap;
+use std::ops::{ControlFlow, Range};
+use std::path::Path;
+use std::sync::Arc;
+
+use super::copy::copy_to;
+use super::directory::{Directory, RawDeadLetter};
+use crate::backend::encoded::EncodedRecords;
+use crate::delivery::config::{RetryPayloads, WindowConfig};
+use crate::delivery::progress::Progress;
+use crate::durable::catalog::{TopicInfo, describe_topic, read_group, read_partition};
+use crate::durable::chunks::Chunks;
+use crate::durable::format::{GroupField, Key, TopicRow, corrupt, parse};
+use crate::durable::group::restore_partition;
+use crate::log::ClockReading;
+use crate::time::Timestamp;
+use crate::types::dead_letter::DeadLetterId;
+use crate::types::error::Error;
+use crate::types::stats::{Retry, StorageStats};
+use crate::types::storage::StorageError;
+use crate::types::{LogStart, Position};
+
+/// A topic of a directory at one wall time.
+#[derive(Clone, Copy)]
+pub(crate) struct StoppedTopic<'a> {
+    pub(super) directory: &'a Directory,
+    pub(super) row: &'a TopicRow,
+    pub(crate) now: Timestamp,
+}
+
+/// A group of a directory at one wall time.
+pub(crate) struct StoppedGroup<'a> {
+    pub(crate) topic: StoppedTopic<'a>,
+    pub(super) key: Key,
+    pub(super) config: Arc<WindowConfig>,
+}
+
+/// The state of such a group in one partition.
+pub(crate) struct StoppedPartition {
+    index: u32,
+    /// In partition order, a failed record waits in the window instead.
+    has_retry_queue: bool,
+    progress: Progress,
+}
+
+impl Directory {
+    pub(crate) fn topics_at(&self, now: Timestamp) -> impl Iterator<Item = StoppedTopic<'_>> {
+        self.catalog.topics.iter().map(move |row| StoppedTopic {
+            directory: self,
+            row,
+            now,
+        })
+    }
+
+    pub(crate) fn topic_at(&self, name: &str, now: Timestamp) -> Result<StoppedTopic<'_>, Error> {
+        Ok(StoppedTopic {
+            directory: self,
+            row: self.find_topic(name)?,
+            now,
+        })
+    }
+
+    /// Returns another handle of the open file.
+    pub(crate) fn share(&self) -> Self {
+        Self {
+            store: self.store.clone(),
+            catalog: self.catalog.clone(),
+        }
+    }
+
+    pub(crate) fn stats(&self) -> StorageStats {
+        self.store.stats()
+    }
+
+    pub(crate) fn backup(
+        &self,
+        target: &Path,
+        progress: impl FnMut(super::progress::Progress),
+    ) -> Result<(), Error> {
+        copy_to(&*self.store, target, progress, || Ok(()))
+    }
+}
+
+impl<'a> StoppedTopic<'a> {
+    pub(crate) fn codec(&self) -> &str {
+        &self.row.settings.codec
+    }
+
+    pub(crate) fn partitions(&self) -> Range<u32> {
+        0..self.row.settings.partitions
+    }
+
+    /// Returns the timestamp below which a record has expired.
+    pub(crate) fn oldest_time(&self) -> Timestamp {
+        let max_age = self.row.settings.max_age;
+
+        max_age.map_or(Timestamp::ZERO, |age| self.now.saturating_sub(age))
+    }
+
+    pub(crate) fn describe(&self) -> Result<TopicInfo, Error> {
+        let mut topic = describe_topic(&*self.directory.store, self.row)?;
+
+        for (partition, offsets) in (0..).zip(&mut topic.partitions) {
+            *offsets = self.retained(partition)?;
+        }
+        Ok(topic)
+    }
+
+    pub(crate) fn retained(&self, partition: u32) -> Result<Range<u64>, Error> {
+        let (start, end) = self.bounds(partition)?;
+
+        Ok(start.offset..end)
+    }
+
+    /// Returns the start and the end of a partition, without the chunks that have expired. A broker
+    /// removes those before it restores any group.
+    pub(super) fn bounds(&self, partition: u32) -> Result<(LogStart, u64), Error> {
+        if !self.partitions().contains(&partition) {
+            return Err(Error::PartitionNotFound(partition));
+        }
+
+        let row = read_partition(&*self.directory.store, self.row.log_id, partition)?;
+        let mut start = LogStart {
+            offset: row.start.min(row.end),
+            expired_end: row.expired_end.min(row.start).min(row.end),
+        };
+
+        if self.row.settings.max_age.is_some() {
+            let chunks = self.chunks(partition);
+            let expired_end = chunks.expired_end(self.oldest_time(), row.end)?;
+
+            if expired_end > start.offset {
+                start.offset = expired_end;
+                start.expired_end = expired_end;
+            }
+        }
+        Ok((start, row.end))
+    }
+
+    pub(super) fn chunks(&self, partition: u32) -> Chunks {
+        Chunks::new(self.directory.store.clone(), self.row, partition)
+    }
+
+    /// Reads the first of some retained `offsets`, and perhaps more of them.
+    pub(crate) fn read(
+        &self,
+        partition: u32,
+        offsets: Range<u64>,
+    ) -> Result<EncodedRecords, StorageError> {
+        self.chunks(partition).read_encoded(offsets)
+    }
+
+    pub(crate) fn group(self, name: &str) -> Result<StoppedGroup<'a>, Error> {
+        let not_found = || Error::GroupNotFound(name.into());
+
+        // A zero byte ends the name in a key, so such a name could select another group's rows.
+        if name.contains('\0') {
+            return Err(not_found());
+        }
+
+        let key = Key::group(self.row.log_id, name);
+        let row = read_group(&*self.directory.store, &key)?;
+        let settings = row.ok_or_else(not_found)?.settings;
+
+        // Nothing is delivered, so the limits do not matter.
+        let config = WindowConfig {
+            order: settings.order.unwrap_or_default(),
+            overflow: settings.overflow,
+            lease: None,
+            retry: settings.retry.unwrap_or_default(),
+            max_in_flight: 1,
+            max_waiting: u64::MAX,
+            max_waiting_bytes: u64::MAX,
+            retry_payloads: RetryPayloads::Storage,
+            tracks_unsaved: false,
+            has_filter: false,
+            conflates: false,
+            history: u64::MAX,
+        };
+
+        Ok(StoppedGroup {
+            topic: self,
+            key,
+            config: Arc::new(config),
+        })
+    }
+}
+
+impl StoppedGroup<'_> {
+    pub(crate) fn partition(&self, index: u32) -> Result<StoppedPartition, Error> {
+        Ok(StoppedPartition {
+            index,
+            has_retry_queue: !self.config.is_partition_order(),
+            progress: self.resume(index)?,
+        })
+    }
+
+    /// Returns the state in which the group would resume a partition. This reads its retry queue.
+    pub(super) fn resume(&self, partition: u32) -> Result<Progress, Error> {
+        let (start, end) = self.topic.bounds(partition)?;
+
+        // With the wall time as both readings, the restored due times are wall times too.
+        let clock = ClockReading {
+            now: self.topic.now,
+            timestamp: self.topic.now,
+        };
+        let store = &*self.topic.directory.store;
+        let (offset, resumed) = restore_partition(store, &self.key, partition, end, clock)?;
+
+        let mut progress = Progress::new(self.config.clone(), offset.min(end));
+        progress.resume(resumed, start.offset.max(offset.min(end)));
+        progress.skip_to(start);
+        Ok(progress)
+    }
+
+    /// Passes the oldest `limit` dead letters after an id to `convert`, one at a time.
+    pub(crate) fn dead_letters<R>(
+        &self,
+        after: Option<DeadLetterId>,
+        limit: usize,
+        convert: impl Fn(RawDeadLetter) -> R,
+    ) -> Result<Vec<R>, StorageError> {
+        let first = after.map_or(0, |id| id.0.saturating_add(1));
+        let prefix = self.key.field(GroupField::DeadLetter);
+
+        let mut page = Vec::new();
+        let store = &self.topic.directory.store;
+        store.scan(prefix.numbered(first..u64::MAX), &mut |row| {
+            if page.len() == limit {
+                return Ok(ControlFlow::Break(()));
+            }
+
+            let id = Key::last_number_in(row.key).ok_or_else(|| corrupt("a key is malformed"))?;
+            let dead_letter = RawDeadLetter::from_row(DeadLetterId(id), parse(row.value?)?);
+            page.push(convert(dead_letter));
+            Ok(ControlFlow::Continue(()))
+        })?;
+
+        Ok(page)
+    }
+}
+
+impl StoppedPartition {
+    pub(crate) fn committed(&self) -> u64 {
+        self.progress.window.committed()
+    }
+
+    pub(crate) fn unsettled_below(&self, end: u64) -> u64 {
+        let unsettled = self.progress.needed_records(end);
+
+        unsettled.iter().map(|run| run.end - run.start).sum()
+    }
+
+    /// Returns the number of records in the retry queue.
+    pub(crate) fn waiting(&self) -> u64 {
+        if !self.has_retry_queue {
+            return 0;
+        }
+        self.progress.window.waiting()
+    }
+
+    pub(crate) fn retries(&self, offset: u64, limit: usize) -> Vec<Retry> {
+        let partition = self.index;
+
+        self.progress
+            .window
+            .retries(Position { partition, offset }, limit)
+    }
+
+    /// Returns the oldest record of each delayed key, and the number of the key's records.
+    pub(crate) fn delayed_keys(&self) -> Vec<(Retry, u64)> {
+        let window = &self.progress.window;
+
+        // The records come from a checkpoint, so the retry queue has not indexed them by key.
+        let mut keys = HashMap::new();
+        for offset in window.retry_queue_offsets(0) {
+            if let Some(key) = window.waiting_record(offset).and_then(|record| record.key) {
+                let (_, count) = keys.entry(key).or_insert((offset, 0));
+                *count += 1;
+            }
+        }
+
+        window.describe_keys(self.index, &Vec::from_iter(keys.into_values()))
+    }
+}

@@ -1,0 +1,970 @@
+//! Connecting a broker to NATS JetStream, and the handle of a remote topic.
+
+use std::any::{Any, TypeId, type_name};
+use std::fmt;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use async_nats::ToServerAddrs;
+
+use super::backend::{ServerTopic, unsupported};
+use super::catalog::RemoteTopicInfo;
+use super::config::JetStreamConfig;
+use super::connection::Connection;
+use super::dependents::Dependents;
+use super::group::PartitionOwner;
+use super::layout::Layout;
+use super::outbox::{Confirmation, NotAccepted, OutgoingRecord};
+use crate::backend::{Backend, Operation, TopicBackend};
+use crate::broker::any_topic::{AnyTopic, ConfirmFuture, Sealed};
+use crate::broker::declare::{declare_group, find_group, group_settings};
+use crate::broker::group::Group;
+use crate::broker::handle::Broker;
+use crate::broker::output_target::OutputSource;
+use crate::broker::outputs::OutputEdge;
+use crate::broker::publish::Router;
+use crate::broker::topic_state::{Entry, TopicState};
+use crate::config::{GroupConfig, TopicConfig};
+use crate::executor::mode::{Mode, Waits, complete};
+use crate::group::current::RunningHandler;
+use crate::group::{BlockedCaller, TopicLogs};
+use crate::sync::unwind;
+use crate::types::Position;
+use crate::types::confirm_error::ConfirmError;
+use crate::types::error::Error;
+use crate::types::message::Message;
+use crate::types::policy::{StartAt, WhenFull};
+use crate::types::publish_error::{PublishError, PublishErrorKind};
+use crate::types::refusal::{Backpressure, Closed};
+use crate::types::stats::PartitionStatus;
+use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::{Interrupted, Registration, Sleep};
+
+/// Checks a name that becomes part of subjects and of the names of streams.
+fn validate_remote_name(field: &'static str, name: &str) -> Result<(), Error> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    let is_valid = (1..=128).contains(&name.len()) && name.chars().all(is_allowed);
+    Error::require(
+        is_valid,
+        field,
+        &format!("`{name}` must be 1 to 128 ASCII letters, digits, `-` or `_`"),
+    )
+}
+
+/// Returns the backend of a topic if that is a server.
+fn as_server_topic(backend: &Arc<dyn TopicBackend>) -> Option<Arc<ServerTopic>> {
+    let backend: Arc<dyn Any + Send + Sync> = backend.clone();
+
+    backend.downcast().ok()
+}
+
+/// These methods need the [`jetstream`](crate::jetstream) feature.
+impl Broker {
+    /// Connects the broker to one of the NATS servers at `addresses`, for its
+    /// [remote topics](Self::remote_topic). The [module](crate::jetstream) has an example.
+    ///
+    /// `addresses` is one address, such as `"localhost:4222"` or `"nats://10.0.0.7:4222"`, or a
+    /// `Vec` or a slice of them. A string cannot contain several.
+    ///
+    /// This blocks until the server has answered. It starts one thread, which makes all requests
+    /// and ends when the broker and its handles are dropped. The caller needs no tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Storage`] if the server is unreachable, rejects the credentials, is older
+    /// than 2.10.27, has JetStream disabled, or does not answer within the
+    /// [session timeout](JetStreamConfig::session_timeout). Returns [`Error::InvalidConfig`] for a
+    /// bad address or setting or if the broker is already connected, [`Error::Spawn`] if the thread
+    /// cannot start, and [`Error::Closed`] if the broker is closing.
+    pub fn connect(
+        &self,
+        addresses: impl ToServerAddrs,
+        config: JetStreamConfig,
+    ) -> Result<(), Error> {
+        complete(self.connect_in(Mode::Block, addresses, config))
+    }
+
+    /// Does what [`connect`](Self::connect) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`connect`](Self::connect).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the broker is not connected.
+    pub async fn connect_async(
+        &self,
+        addresses: impl ToServerAddrs,
+        config: JetStreamConfig,
+    ) -> Result<(), Error> {
+        self.connect_in(Mode::Suspend, addresses, config).await
+    }
+
+    async fn connect_in(
+        &self,
+        mode: Mode,
+        addresses: impl ToServerAddrs,
+        config: JetStreamConfig,
+    ) -> Result<(), Error> {
+        let addresses: Vec<_> = addresses
+            .to_server_addrs()
+            .map_err(|error| Error::invalid("addresses", error.to_string()))?
+            .collect();
+        Error::require(!addresses.is_empty(), "addresses", "the list is empty")?;
+
+        // A failure to reach the server must not hide these errors.
+        let context = &self.0.context;
+        let require_first =
+            |is_first| Error::require(is_first, "broker", "the broker is already connected");
+        require_first(context.remote_backend.get().is_none())?;
+        context.check_running()?;
+
+        let connection = Connection::new(addresses, config, context.waits(mode)).await?;
+
+        // Another call may have connected or closed the broker meanwhile.
+        require_first(context.remote_backend.set(Box::new(connection)).is_ok())?;
+        context.check_running()
+    }
+
+    /// Opens a topic on the server, and creates it there if it does not exist. This blocks until
+    /// the server has answered.
+    ///
+    /// `config` needs a codec, from [`durable`](TopicConfig::durable) or
+    /// [`durable_with`](TopicConfig::durable_with). All processes must use the same key function
+    /// and partitioner, which the server cannot check. It
+    /// [stores the other settings](TopicConfig::replace_stored_settings), and enforces
+    /// [`max_age`](TopicConfig::max_age) and [`max_disk_bytes`](TopicConfig::max_disk_bytes) for
+    /// each partition. The [`capacity`](TopicConfig::capacity) limits the records that this process
+    /// has published without a confirmation, and those that each of its groups fetches ahead from
+    /// each partition.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the broker is not [connected](Self::connect), if the
+    /// name is not 1 to 128 ASCII letters, digits, `-` and `_`, if a
+    /// [wildcard subscription](Self::group_matching) matches the topic, or if `config` has no
+    /// codec. It also does so for priorities, `max_bytes`, `delay_capacity` and the settings that a
+    /// durable topic excludes.
+    ///
+    /// Returns [`Error::TopicExists`] if this broker already has a topic with the name, and
+    /// [`Error::Storage`] if the server has one with conflicting settings, rejects the request or
+    /// is unavailable. Returns [`Error::TopicNotFound`] if a topic that
+    /// [must exist](TopicConfig::must_exist) does not, and [`Error::Closed`] if the broker is closing.
+    ///
+    /// A call that fails after its first request, for example because the broker closes meanwhile,
+    /// does not undo its changes on the server. Other processes may already be using them.
+    pub fn remote_topic<T: Send + Sync + 'static>(
+        &self,
+        name: &str,
+        config: TopicConfig<T>,
+    ) -> Result<RemoteTopic<T>, Error> {
+        complete(self.remote_topic_in(Mode::Block, name, config))
+    }
+
+    /// Does what [`remote_topic`](Self::remote_topic) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`remote_topic`](Self::remote_topic).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the server may have some of the topic's streams. A later call
+    /// creates the others.
+    pub async fn remote_topic_async<T: Send + Sync + 'static>(
+        &self,
+        name: &str,
+        config: TopicConfig<T>,
+    ) -> Result<RemoteTopic<T>, Error> {
+        self.remote_topic_in(Mode::Suspend, name, config).await
+    }
+
+    async fn remote_topic_in<T: Send + Sync + 'static>(
+        &self,
+        mode: Mode,
+        name: &str,
+        config: TopicConfig<T>,
+    ) -> Result<RemoteTopic<T>, Error> {
+        let context = &self.0.context;
+        let server = self.remote_backend()?;
+
+        validate_remote_name("topic name", name)?;
+        if config.priorities.is_some() {
+            return Err(unsupported("priorities"));
+        }
+        if config.weigher.is_some() {
+            return Err(unsupported("max_bytes"));
+        }
+        if config.delay_capacity.is_some() {
+            return Err(unsupported("delay_capacity"));
+        }
+
+        let waits = context.waits(mode);
+        let mut new = self.describe_topic(name, &config)?;
+        new.codec = new.codec.map(Layout::codec::<T>);
+
+        // Registering repeats this check, but by then the server has created or changed the streams.
+        for wildcard in self.0.topics.read(|registry| registry.wildcards.clone()) {
+            wildcard.check_remote_topic(name, TypeId::of::<T>())?;
+        }
+
+        let backend = server.open_topic(new, waits).await?;
+        let server = as_server_topic(&backend).expect("the broker is connected to JetStream");
+
+        let logs = TopicLogs {
+            name: name.into(),
+            log_id: server.outbox.streams.log_id(),
+            logs: Arc::new([]),
+            priority_weights: Box::default(),
+            max_age: backend.max_age(),
+            tracer: config.tracer.clone(),
+        };
+        let state = TopicState::new(context.clone(), logs, false, 0, backend.clone());
+        let inner = Arc::new(TopicInner {
+            state: state.clone(),
+            server,
+            router: config.router(),
+        });
+        let topic = RemoteTopic {
+            inner,
+            output: None,
+        };
+
+        let registered = self.register(Entry {
+            state,
+            handle: Arc::new(topic.clone()),
+            payload_type: type_name::<T>(),
+            payload_type_id: TypeId::of::<T>(),
+            #[cfg(feature = "admin")]
+            presenter: config.presenter(),
+        });
+        if registered.is_err() {
+            backend.abandon(waits).await?;
+        }
+        registered.map(|()| topic)
+    }
+
+    /// Returns the topics that the server has, in name order and with their groups, whether or not
+    /// this broker has opened them. This changes nothing, and blocks until the server has answered.
+    ///
+    /// It makes two requests for each partition, and one more for each of its groups, so the result
+    /// is not a snapshot of one moment. The user needs permission to publish to
+    /// `$JS.API.STREAM.NAMES`, and to read every topic.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the broker is not connected, and [`Error::Storage`] if
+    /// the server is unavailable or a group's entry is invalid.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use ringlog::Broker;
+    /// use ringlog::jetstream::JetStreamConfig;
+    ///
+    /// let broker = Broker::new();
+    /// broker.connect("nats://localhost", JetStreamConfig::new())?;
+    /// for topic in broker.remote_topics()? {
+    ///     for group in &topic.groups {
+    ///         println!("{}/{}: {} records", topic.name, group.name, group.backlog);
+    ///     }
+    /// }
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn remote_topics(&self) -> Result<Vec<RemoteTopicInfo>, Error> {
+        complete(self.remote_topics_in(Mode::Block))
+    }
+
+    /// Does what [`remote_topics`](Self::remote_topics) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`remote_topics`](Self::remote_topics).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect.
+    pub async fn remote_topics_async(&self) -> Result<Vec<RemoteTopicInfo>, Error> {
+        self.remote_topics_in(Mode::Suspend).await
+    }
+
+    async fn remote_topics_in(&self, mode: Mode) -> Result<Vec<RemoteTopicInfo>, Error> {
+        let backend = self.remote_backend()?.as_any();
+        let connection = backend.and_then(<dyn Any>::downcast_ref::<Connection>);
+        let connection = connection.expect("the broker is connected to JetStream");
+
+        connection.describe_topics(self.0.context.waits(mode)).await
+    }
+
+    /// Deletes a topic from the server, with its records, groups and dead letters. This blocks until
+    /// the server has answered.
+    ///
+    /// Stop the processes that use the topic first. Their publishes and commits would fail until
+    /// they close, and one that starts would create the topic again.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TopicNotFound`] if the server has no such topic, and
+    /// [`Error::InvalidConfig`] if the name is invalid, or if this broker is not connected or has the
+    /// topic open. After [`Error::Storage`], a part of the topic may be left, and another call deletes
+    /// that.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use ringlog::Broker;
+    /// use ringlog::jetstream::JetStreamConfig;
+    ///
+    /// let broker = Broker::new();
+    /// broker.connect("nats://localhost", JetStreamConfig::new())?;
+    /// broker.delete_remote_topic("orders")?;
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn delete_remote_topic(&self, name: &str) -> Result<(), Error> {
+        complete(self.delete_remote_topic_in(Mode::Block, name))
+    }
+
+    /// Does what [`delete_remote_topic`](Self::delete_remote_topic) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`delete_remote_topic`](Self::delete_remote_topic).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, a part of the topic may be left, and another call deletes that.
+    pub async fn delete_remote_topic_async(&self, name: &str) -> Result<(), Error> {
+        self.delete_remote_topic_in(Mode::Suspend, name).await
+    }
+
+    async fn delete_remote_topic_in(&self, mode: Mode, name: &str) -> Result<(), Error> {
+        let server = self.remote_backend()?;
+        validate_remote_name("topic name", name)?;
+
+        let waits = self.0.context.waits(mode);
+        if server.erase_topic(name, false, waits).await? {
+            Ok(())
+        } else {
+            Err(Error::TopicNotFound(name.into()))
+        }
+    }
+
+    fn remote_backend(&self) -> Result<&dyn Backend, Error> {
+        match self.0.context.remote_backend.get() {
+            Some(server) => Ok(&**server),
+            None => Err(Error::invalid(
+                "broker",
+                "a remote topic needs `Broker::connect`",
+            )),
+        }
+    }
+}
+
+/// A topic whose partitions are streams on a NATS server. Clones refer to the same topic.
+///
+/// A publish encodes its value and returns without waiting for the server. The broker then sends
+/// the record until the server has confirmed it or the broker has closed, and the server stores it
+/// once. Until then, a crash of the process loses the record. To rule that out, await its
+/// [`Confirmation`], [`flush`](Self::flush) the topic, or use
+/// [`publish_confirmed`](AnyTopic::publish_confirmed).
+///
+/// The records that one process publishes with the same key are stored in order, because each is
+/// sent only after the previous one is confirmed. Records without a key are ordered in the same
+/// way within their partition. Throughput therefore grows with the number of distinct keys.
+///
+/// # Failed records
+///
+/// An accepted record fails if the user may not publish it, if it exceeds its stream's size
+/// limit, or if that stream is sealed or has been missing for the
+/// [session timeout](JetStreamConfig::session_timeout). Its confirmation, `flush` and
+/// [`Broker::storage_errors`] then report [`StorageErrorKind::Rejected`], and it occupies capacity
+/// until [`take_unconfirmed`](Self::take_unconfirmed) returns it. Further such publishes fail at once,
+/// until the cause is removed.
+///
+/// The remote groups whose commits wait for the record receive their uncommitted records again.
+///
+/// # Commits
+///
+/// A remote group's commit waits for all earlier publishes of its broker, except those through
+/// another group's [output](Group::output). A plain publish to an unavailable stream therefore
+/// delays the commits of every remote group.
+///
+/// # Examples
+///
+/// ```no_run
+/// # async fn example(orders: ringlog::jetstream::RemoteTopic<u64>) -> Result<(), ringlog::Error> {
+/// let position = orders.publish_async(1).await?.await?;
+/// println!("the server has stored the order at {position}");
+///
+/// for order in 2..1000 {
+///     orders.publish_async(order).await?;
+/// }
+/// orders.flush_async().await?;
+/// # Ok(())
+/// # }
+/// ```
+pub struct RemoteTopic<T> {
+    inner: Arc<TopicInner<T>>,
+    /// Set if the handle is an [output](Group::output).
+    output: Option<Arc<OutputEdge>>,
+}
+
+struct TopicInner<T> {
+    state: Arc<TopicState>,
+    /// The same backend as that of `state`.
+    server: Arc<ServerTopic>,
+    router: Router<T>,
+}
+
+impl<T: Send + Sync + 'static> RemoteTopic<T> {
+    /// Returns the topic's name.
+    pub fn name(&self) -> &str {
+        &self.inner.state.topic.name
+    }
+
+    /// Returns the number of partitions.
+    pub fn partitions(&self) -> u32 {
+        self.inner.router.partitions
+    }
+
+    /// Returns the [epoch](crate::Topic::epoch) of the topic's records. It is the same in all
+    /// processes, and changes if a stream of the topic is deleted and created again.
+    pub fn epoch(&self) -> u64 {
+        self.inner.state.topic.log_id
+    }
+
+    /// Returns the broker's NATS client, for its statistics or for requests of your own. It stays
+    /// connected until the broker and its handles are dropped.
+    pub fn client(&self) -> async_nats::Client {
+        self.inner.server.client()
+    }
+
+    /// Returns the partition that a publish would choose; see
+    /// [`Topic::partition_for`](crate::Topic::partition_for).
+    pub fn partition_for(&self, value: &T) -> Option<u32> {
+        self.inner.router.by_key(value)
+    }
+
+    /// Publishes a record. In async code, use [`publish_async`](Self::publish_async).
+    ///
+    /// While the topic's capacity, or 64 MiB, is unconfirmed, this blocks for as long as
+    /// [`TopicConfig::block`] allows. A handler of the same broker publishes as through an
+    /// [output](Group::output): it waits without that limit, and can publish while the broker
+    /// drains.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`PublishErrorKind::Full`] if the wait ends, [`PublishErrorKind::TooLarge`] if the
+    /// encoded value exceeds the server's `max_payload` less 128 bytes,
+    /// [`PublishErrorKind::Storage`] if the codec fails or the stream is known to
+    /// [refuse the record](Self#failed-records), and [`PublishErrorKind::Closed`] if the broker is
+    /// closing. Every error contains the value. [`Broker::storage_errors`] explains why records are
+    /// not confirmed.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key function or the partitioner panics.
+    pub fn publish(&self, value: T) -> Result<Confirmation, PublishError<T>> {
+        self.publish_timeout(value, Duration::MAX)
+    }
+
+    /// Publishes a record without waiting for capacity; see [`publish`](Self::publish).
+    pub fn try_publish(&self, value: T) -> Result<Confirmation, PublishError<T>> {
+        self.publish_timeout(value, Duration::ZERO)
+    }
+
+    /// Publishes a record, waiting for capacity for at most `timeout`; see
+    /// [`publish`](Self::publish).
+    pub fn publish_timeout(
+        &self,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Confirmation, PublishError<T>> {
+        complete(self.send(Mode::Block, self.inner.router.route(&value), value, timeout))
+    }
+
+    /// Publishes a record to the given partition, whatever its key; see [`publish`](Self::publish).
+    ///
+    /// # Errors
+    ///
+    /// Also returns [`PublishErrorKind::PartitionNotFound`] if there is no such partition.
+    pub fn publish_to(&self, partition: u32, value: T) -> Result<Confirmation, PublishError<T>> {
+        complete(self.send(Mode::Block, partition, value, Duration::MAX))
+    }
+
+    /// Publishes a record as [`publish`](Self::publish) does, but suspends the task while it waits
+    /// for capacity.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, nothing is published and the value is dropped with it.
+    pub async fn publish_async(&self, value: T) -> Result<Confirmation, PublishError<T>> {
+        self.publish_to_async(self.inner.router.route(&value), value)
+            .await
+    }
+
+    /// Publishes a record as [`publish_to`](Self::publish_to) does, but suspends the task while it
+    /// waits for capacity. It is as cancel safe as [`publish_async`](Self::publish_async).
+    pub async fn publish_to_async(
+        &self,
+        partition: u32,
+        value: T,
+    ) -> Result<Confirmation, PublishError<T>> {
+        self.send(Mode::Suspend, partition, value, Duration::MAX)
+            .await
+    }
+
+    async fn send(
+        &self,
+        mode: Mode,
+        partition: u32,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Confirmation, PublishError<T>> {
+        let result = match self.encode(partition, &value) {
+            Ok(record) => self.push(mode, &record, timeout).await,
+            Err(error) => Err(error),
+        };
+
+        match result {
+            Ok(confirmation) => {
+                unwind::drop_contained(value);
+                Ok(confirmation)
+            }
+            Err(error) => Err(error.with_value(value)),
+        }
+    }
+
+    fn encode(&self, partition: u32, value: &T) -> Result<OutgoingRecord, PublishErrorKind> {
+        let ServerTopic { outbox, codec, .. } = &*self.inner.server;
+        let router = &self.inner.router;
+
+        if partition >= router.partitions {
+            return Err(PublishErrorKind::PartitionNotFound { partition });
+        }
+
+        // A small value then needs only one allocation.
+        let mut payload = Vec::with_capacity(64);
+        codec
+            .encode_new(value, &mut payload)
+            .and_then(|()| outbox.streams.layout.check_publish(&payload))
+            .map_err(|reason| PublishErrorKind::Storage {
+                error: StorageError::new(StorageErrorKind::Encode, reason),
+            })?;
+
+        let weight = payload.len() as u64;
+        let max_bytes = outbox.max_payload() as u64;
+        if weight > max_bytes {
+            return Err(PublishErrorKind::TooLarge { weight, max_bytes });
+        }
+
+        let key = router.keys.as_ref().and_then(|keys| (keys.digest)(value));
+        Ok(OutgoingRecord {
+            partition,
+            key,
+            payload: payload.into(),
+        })
+    }
+
+    /// Adds a record to the outbox, and waits for capacity if necessary.
+    async fn push(
+        &self,
+        mode: Mode,
+        record: &OutgoingRecord,
+        mut timeout: Duration,
+    ) -> Result<Confirmation, PublishErrorKind> {
+        let context = &self.inner.state.context;
+        let server = &self.inner.server;
+
+        let handler = RunningHandler::of_broker(&context.runtime);
+        let is_member = self.output.is_some() || handler.is_some();
+        if context.closing.is_cancelled() && !is_member {
+            return Err(self.closed());
+        }
+
+        let mut pushed = self.try_push(record, &mut None, None);
+        if let Poll::Ready(Ok(confirmation)) = pushed {
+            return Ok(confirmation);
+        }
+
+        // A group's member waits without the topic's limit.
+        if let WhenFull::Block(limit) = server.log.when_full {
+            if !is_member {
+                timeout = timeout.min(limit);
+            }
+        }
+
+        // Only the thread of the connection can free capacity.
+        if mode == Mode::Block && !server.can_block() {
+            timeout = Duration::ZERO;
+        }
+
+        let _caller = (!timeout.is_zero()).then(|| {
+            let group = self.output.as_ref().and_then(|edge| edge.group.upgrade());
+            BlockedCaller::new(&Backpressure::UNKNOWN_TOPIC, group, mode != Mode::Block)
+        });
+
+        let mut registration = None;
+        let try_push = |waker: Option<&Waker>| {
+            pushed = self.try_push(record, &mut registration, waker);
+            match pushed {
+                Poll::Ready(_) => Ok(()),
+                Poll::Pending => Err(Sleep::UNTIL_WOKEN),
+            }
+        };
+
+        // A group's member continues to wait during a close.
+        let shutdown = match &self.output {
+            Some(output) => Some(&output.group_deleted),
+            None if is_member => None,
+            None => Some(&context.closing),
+        };
+        let member = handler.as_deref().and_then(RunningHandler::member);
+        let stopping = member.map(|member| &member.stopping);
+
+        let waited = Waits::new(&context.runtime, mode, timeout)
+            .cancelled_by([None, shutdown, stopping])
+            .until_backend(try_push)
+            .await;
+
+        match (waited, pushed) {
+            (_, Poll::Ready(Ok(confirmation))) => Ok(confirmation),
+            (_, Poll::Ready(Err(NotAccepted::Refused(error)))) => {
+                Err(PublishErrorKind::Storage { error })
+            }
+            (Err(Interrupted::TimedOut), _) => Err(self.full(record.partition, timeout)),
+            _ => {
+                self.inner.state.interrupt_handler();
+                Err(self.closed())
+            }
+        }
+    }
+
+    /// Offers a record to the outbox.
+    fn try_push(
+        &self,
+        record: &OutgoingRecord,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+    ) -> Poll<Result<Confirmation, NotAccepted>> {
+        let group = self.output.as_ref().map(|output| &output.group);
+        let outbox = &self.inner.server.outbox;
+
+        outbox.try_push(record, Dependents::of_output(group), registration, waker)
+    }
+
+    /// Returns the error of a publish that a shutdown has refused.
+    fn closed(&self) -> PublishErrorKind {
+        let source = Closed::by_shutdown(&self.inner.state.context.runtime);
+        PublishErrorKind::Closed { source }
+    }
+
+    /// Returns the error of a publish that has waited for `timeout`.
+    fn full(&self, partition: u32, timeout: Duration) -> PublishErrorKind {
+        let outbox = &self.inner.server.outbox;
+        let max_bytes = outbox.exhausted_byte_limit();
+
+        PublishErrorKind::Full {
+            topic: outbox.streams.topic.clone(),
+            partition,
+            reason: Some(PartitionStatus::WaitingForStorage),
+            is_byte_limit: max_bytes.is_some(),
+            capacity: max_bytes.unwrap_or(outbox.capacity as u64),
+            timeout,
+            gating_group: None,
+            source: Backpressure::UNKNOWN_TOPIC,
+        }
+    }
+
+    /// Waits for a confirmation, unless that would block the thread that sends its record.
+    async fn until_confirmed(
+        &self,
+        mode: Mode,
+        confirmation: Confirmation,
+    ) -> Result<Position, Error> {
+        let tasks = &self.inner.server.connection.tasks;
+        let waits = self.inner.state.context.waits(mode);
+
+        tasks.wait(waits, confirmation).await?
+    }
+
+    /// Blocks until the server has confirmed every record that this process has published to the
+    /// topic so far. It waits without a time limit while the server is unavailable.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the broker closes first, and [`Error::Storage`] if the topic has
+    /// [failed records](Self#failed-records).
+    pub fn flush(&self) -> Result<(), Error> {
+        let state = &self.inner.state;
+
+        complete(state.flush(state.context.waits(Mode::Block)))
+    }
+
+    /// Does what [`flush`](Self::flush) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`flush`](Self::flush).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future only ends the wait.
+    pub async fn flush_async(&self) -> Result<(), Error> {
+        let state = &self.inner.state;
+
+        state.flush(state.context.waits(Mode::Suspend)).await
+    }
+
+    /// Removes and returns the values that have [failed](Self#failed-records) and, once the broker
+    /// has closed, those that the server had not confirmed, oldest first. The server may have stored
+    /// some of them.
+    ///
+    /// The values are decoded from the bytes that were to be sent, and a value that the codec
+    /// cannot decode is left out.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(broker: ringlog::Broker, orders: ringlog::jetstream::RemoteTopic<u64>) {
+    /// broker.close_async().await;
+    /// for order in orders.take_unconfirmed() {
+    ///     eprintln!("order {order} may not be stored");
+    /// }
+    /// # }
+    /// ```
+    pub fn take_unconfirmed(&self) -> Vec<T> {
+        let server = &self.inner.server;
+
+        server.outbox.take_unconfirmed(|bytes| {
+            let value = server.codec.decode(bytes).ok()?;
+            Arc::into_inner(value.downcast().ok()?)
+        })
+    }
+
+    /// Returns a [group](Group#remote-groups), which is created on the server if it is new. This
+    /// blocks until the server has the group.
+    ///
+    /// The server keeps only the group's offsets and dead letters, so the start position applies
+    /// only to a new group, and the other settings apply only to this process. If the process has
+    /// already opened the group, this returns that one, and compares the settings as
+    /// [`Topic::group`](crate::Topic::group) does.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the name is not 1 to 128 ASCII letters,
+    /// digits, `-` and `_`, or if `config` is ephemeral or has an overflow policy, an offset store,
+    /// upstream groups or a dead-letter capacity other than 0. Returns [`Error::Storage`] if the
+    /// server is unavailable, and otherwise fails as [`Topic::group`](crate::Topic::group) does.
+    pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
+        complete(self.group_in(Mode::Block, name, config))
+    }
+
+    /// Does what [`group`](Self::group) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`group`](Self::group).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the group may or may not be created.
+    pub async fn group_async(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
+        self.group_in(Mode::Suspend, name, config).await
+    }
+
+    async fn group_in(
+        &self,
+        mode: Mode,
+        name: &str,
+        config: GroupConfig<T>,
+    ) -> Result<Group<T>, Error> {
+        let TopicInner {
+            state,
+            server,
+            router,
+            ..
+        } = &*self.inner;
+        validate_remote_name("group name", name)?;
+
+        // The server keeps every dead letter that it receives, and the local queue holds only those
+        // that are on their way there. A group can therefore keep all of them or none.
+        let keeps_none = config.settings.dead_letters.capacity == 0;
+        let reason = "a remote group keeps all of its dead letters, or none with a capacity of 0";
+        let is_supported = keeps_none || config.declared.dead_letter_capacity.is_none();
+        Error::require(is_supported, "dead_letter_capacity", reason)?;
+        let local_capacity = if keeps_none { 0 } else { usize::MAX };
+
+        // The server applies the start. The local group moves there when it claims a partition.
+        let start = config.settings.start;
+        let config = config
+            .start(StartAt::Earliest)
+            .dead_letter_capacity(local_capacity);
+
+        let history = server.log.capacity as u64;
+        let settings = group_settings(state, router, &server.log, history, config)?;
+
+        let waits = state.context.waits(mode);
+        state.context.check_running()?;
+        if state.find_group(name).is_none() {
+            server.create_group(name, start, waits).await?;
+        }
+
+        // The backend must open each group only once. Its tasks share one thread, so declaring the
+        // group in a task keeps two declarations from overlapping.
+        let state = state.clone();
+        let name = name.to_owned();
+        let declare = async move { declare_group(&state, &name, || Ok(settings.clone())) };
+
+        server.connection.tasks.run(waits, declare).await
+    }
+
+    /// Returns a group that this process has already [opened](Self::group), with the settings that
+    /// it was opened with. This makes no request to the server.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::GroupNotFound`] if this process has not opened the group.
+    pub fn find_group(&self, name: &str) -> Result<Group<T>, Error> {
+        find_group(&self.inner.state, name)
+    }
+}
+
+impl<P: Send + Sync + 'static> RemoteTopic<Message<P>> {
+    /// Creates a message for this topic, as [`Topic::message`](crate::Topic::message) does.
+    ///
+    /// The message's payload becomes the body of a NATS message, and its other fields become
+    /// headers. A publish therefore fails with [`StorageErrorKind::Encode`] unless:
+    ///
+    /// - The name of each header is printable ASCII without spaces or `:`, and does not start with
+    ///   `Nats-` or `Ringlog-` in any case.
+    /// - The id, the key and the value of each header are one line without surrounding whitespace.
+    /// - None of these contains `Nats-Msg-Id`, and together they have at most 56 KiB.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use ringlog::{jetstream::RemoteTopic, message::Message};
+    /// # fn example(orders: RemoteTopic<Message<u64>>) -> Result<(), ringlog::Error> {
+    /// orders.publish(orders.message(1250).with_header("region", "eu"))?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn message(&self, payload: P) -> Message<P> {
+        self.inner.state.message(payload)
+    }
+}
+
+impl<T> Sealed for RemoteTopic<T> {}
+
+impl<T: Send + Sync + 'static> AnyTopic<T> for RemoteTopic<T> {
+    fn name(&self) -> &str {
+        self.name()
+    }
+
+    fn partitions(&self) -> u32 {
+        self.partitions()
+    }
+
+    fn partition_for(&self, value: &T) -> Option<u32> {
+        self.partition_for(value)
+    }
+
+    fn publish_confirmed(&self, value: T) -> Result<Position, ConfirmError<T>> {
+        let confirmation = self.publish(value)?;
+        complete(self.until_confirmed(Mode::Block, confirmation)).map_err(ConfirmError::Unconfirmed)
+    }
+
+    fn publish_confirmed_async(&self, value: T) -> ConfirmFuture<'_, T> {
+        Box::pin(async move {
+            let confirmation = self.publish_async(value).await?;
+            let confirmed = self.until_confirmed(Mode::Suspend, confirmation).await;
+            confirmed.map_err(ConfirmError::Unconfirmed)
+        })
+    }
+
+    fn declare_group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
+        self.group(name, config)
+    }
+
+    fn declare_group_async<'a>(
+        &'a self,
+        name: &'a str,
+        config: GroupConfig<T>,
+    ) -> Operation<'a, Group<T>> {
+        Box::pin(self.group_async(name, config))
+    }
+
+    fn to_output(&self, source: OutputSource<'_>) -> Result<Self, Error> {
+        Ok(Self {
+            inner: self.inner.clone(),
+            output: Some(source.add_edge(&self.inner.state)?),
+        })
+    }
+
+    fn to_dyn_output(&self, source: OutputSource<'_>) -> Result<Arc<dyn AnyTopic<T>>, Error> {
+        Ok(Arc::new(self.to_output(source)?))
+    }
+}
+
+impl<T> Clone for RemoteTopic<T> {
+    fn clone(&self) -> Self {
+        Self {
+            inner: self.inner.clone(),
+            output: self.output.clone(),
+        }
+    }
+}
+
+impl<T> fmt::Debug for RemoteTopic<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = &self.inner.state.topic.name;
+        f.debug_struct("RemoteTopic")
+            .field("name", name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// These methods need the [`jetstream`](crate::jetstream) feature and a remote topic.
+impl<T: Send + Sync + 'static> Group<T> {
+    /// Returns the owner and the committed offset of each partition, in the order of the
+    /// partitions. This blocks until the server has answered.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the topic is local, and otherwise fails as the other
+    /// calls of a [remote group](Self#remote-groups) do.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # fn example(billing: ringlog::Group<u64>) -> Result<(), ringlog::Error> {
+    /// for (partition, owner) in billing.owners()?.iter().enumerate() {
+    ///     println!("{:?} has committed {} in {partition}", owner.process, owner.committed);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn owners(&self) -> Result<Vec<PartitionOwner>, Error> {
+        complete(self.owners_in(Mode::Block))
+    }
+
+    /// Does what [`owners`](Self::owners) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`owners`](Self::owners).
+    pub async fn owners_async(&self) -> Result<Vec<PartitionOwner>, Error> {
+        self.owners_in(Mode::Suspend).await
+    }
+
+    async fn owners_in(&self, mode: Mode) -> Result<Vec<PartitionOwner>, Error> {
+        let Some(server) = as_server_topic(&self.topic.backend) else {
+            return Err(Error::invalid("owners", "only a remote topic has owners"));
+        };
+
+        server.owners(&self.inner, self.waits(mode)).await
+    }
+}
