@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::text::{self, LimitedText, MAX_DEPTH, hex};
 use super::transcode;
+use crate::config::formatter::{Formatted, describe_panic};
+use crate::sync::unwind;
 use crate::types::envelope::Envelope;
 
 /// If any crate enables serde_json's feature `raw_value`, the string after this key is parsed as JSON
@@ -80,9 +82,22 @@ impl Payload {
 
     /// Converts a value to JSON. This stops at the limit, so a huge value costs no more than that.
     pub(super) fn from_value(value: impl Serialize) -> Self {
+        Self::from_writer(|text| serde_json::to_writer(text, &value))
+    }
+
+    /// Converts the result of a formatter, and contains a panic of its `Serialize`.
+    pub(super) fn from_formatted(formatted: Formatted) -> Self {
+        match formatted {
+            Formatted::Value(write) => unwind::contain_with_message(|| Self::from_writer(write))
+                .unwrap_or_else(|message| Self::Unavailable(describe_panic(&message))),
+            Formatted::Unavailable(reason) => Self::Unavailable(reason),
+        }
+    }
+
+    fn from_writer(write: impl FnOnce(&mut dyn Write) -> serde_json::Result<()>) -> Self {
         let mut text = LimitedText::default();
 
-        match serde_json::to_writer(&mut text, &value) {
+        match write(&mut text) {
             Err(error) if !text.is_exceeded() => Self::not_json(&error),
             _ => Self::from_text(text),
         }

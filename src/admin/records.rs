@@ -216,7 +216,7 @@ impl<'a> Copied<'a> {
 
     fn into_payload(self) -> Payload {
         match self {
-            Self::Formatted(formatted) => formatted.into_payload(),
+            Self::Formatted(formatted) => Payload::from_formatted(formatted),
             Self::Encoded(stored, Ok(bytes)) => show_bytes(stored, &bytes),
             Self::Encoded(_, Err(reason)) => {
                 let reason = shorten_error(reason);
@@ -236,7 +236,7 @@ fn decode_and_format(topic: &Entry, stored: &dyn Inspect, bytes: &[u8]) -> Optio
         let formatted = presenter.format(&*value);
 
         unwind::contain(|| drop(value));
-        Some(formatted.into_payload())
+        Some(Payload::from_formatted(formatted))
     })
 }
 
@@ -256,12 +256,14 @@ pub(super) fn view_dead_letter(topic: &Entry, dead_letter: &AnyDeadLetter) -> De
 
     // Without a formatter, a stored topic shows the value in the form that its codec writes.
     let payload = match (dead_letter.payload(), dead_letter.bytes(), stored) {
-        (Some(value), ..) if presenter.has_formatter() => presenter.format(value).into_payload(),
+        (Some(value), ..) if presenter.has_formatter() => {
+            Payload::from_formatted(presenter.format(value))
+        }
         (_, Some(bytes), Some(stored)) => show_bytes(stored, bytes),
         (Some(value), _, Some(stored)) => {
             Copied::encode(stored, |bytes| stored.codec().encode(value, bytes)).into_payload()
         }
-        (Some(value), _, None) => presenter.format(value).into_payload(),
+        (Some(value), _, None) => Payload::from_formatted(presenter.format(value)),
         (None, ..) => Payload::of_empty_dead_letter(),
     };
 

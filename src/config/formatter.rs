@@ -1,31 +1,29 @@
 //! Showing the values of a topic without knowing their type.
 
 use std::any::Any;
+use std::io::Write;
 use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::admin::Payload;
 use crate::broker::publish::router::{KeyFunctions, key_name};
 use crate::ring::Reader;
 use crate::sync::unwind::{self, ContainedArc};
 
 /// The result of a user's formatter. It borrows nothing, so it can be converted after the record has
 /// been released.
-pub(crate) struct Formatted(Box<dyn FnOnce() -> Payload>);
+pub(crate) enum Formatted {
+    Value(Box<WriteJson>),
+    /// The reason why there is no value.
+    Unavailable(String),
+}
+
+/// Runs the user's `Serialize`, which may panic.
+type WriteJson = dyn FnOnce(&mut dyn Write) -> serde_json::Result<()>;
 
 impl Formatted {
-    pub(crate) fn new(value: impl Serialize + 'static) -> Self {
-        Self(Box::new(move || Payload::from_value(&value)))
-    }
-
-    fn unavailable(reason: String) -> Self {
-        Self(Box::new(|| Payload::Unavailable(reason)))
-    }
-
-    pub(crate) fn into_payload(self) -> Payload {
-        unwind::contain_with_message(self.0)
-            .unwrap_or_else(|message| Payload::Unavailable(describe_panic(&message)))
+    pub(super) fn new(value: impl Serialize + 'static) -> Self {
+        Self::Value(Box::new(move |text| serde_json::to_writer(text, &value)))
     }
 }
 
@@ -64,12 +62,12 @@ impl<T: 'static> Presenter for TypedPresenter<T> {
     fn format(&self, value: &dyn Any) -> Formatted {
         let Some(formatter) = &self.formatter else {
             let reason = "the topic has no formatter; see `TopicConfig::format_with`";
-            return Formatted::unavailable(reason.into());
+            return Formatted::Unavailable(reason.into());
         };
         let value = value.downcast_ref().expect("the topic has this type");
 
         unwind::contain_with_message(|| formatter(value))
-            .unwrap_or_else(|message| Formatted::unavailable(describe_panic(&message)))
+            .unwrap_or_else(|message| Formatted::Unavailable(describe_panic(&message)))
     }
 
     fn format_record(&self, reader: &Reader, offset: u64) -> Formatted {
@@ -84,6 +82,6 @@ impl<T: 'static> Presenter for TypedPresenter<T> {
     }
 }
 
-fn describe_panic(message: &str) -> String {
+pub(crate) fn describe_panic(message: &str) -> String {
     format!("the formatter has panicked: {message}")
 }
