@@ -221,6 +221,16 @@ pub fn preemption_point() {
     sync::preemption_point();
 }
 
+/// How durable and remote topics convert their payloads to bytes.
+///
+/// [`TopicConfig::durable`] uses [`MessagePack`](codec::MessagePack), and
+/// [`TopicConfig::durable_with`] accepts any [`Codec`](codec::Codec). This module needs the
+/// `durable` or the `jetstream` feature.
+#[cfg(any(feature = "durable", feature = "jetstream"))]
+pub mod codec {
+    pub use crate::backend::codec::{Codec, CodecError, Json, MessagePack, Postcard, RawBytes};
+}
+
 /// The futures, streams and records of the `async` feature.
 ///
 /// They work on any executor, and you spawn the tasks. Threads and tasks can publish to one topic

@@ -758,7 +758,7 @@ mod out_of_memory {
 
 /// A stack overflow aborts the process, so each test has its own.
 mod large_payloads {
-    use ringlog::durable::{Codec, CodecError};
+    use ringlog::codec::{Codec, CodecError};
     use ringlog::executor::{Executor, Threads};
     use ringlog::testing::SimulatedDisk;
     use ringlog::{Error, Overflow};

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use ringlog::admin::Payload;
-use ringlog::durable::{Codec, Json, MessagePack, Postcard, decode_for_fuzzing};
+use ringlog::codec::{Codec, Json, MessagePack, Postcard};
+use ringlog::durable::decode_for_fuzzing;
 use ringlog::message::Message;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

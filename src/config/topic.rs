@@ -566,9 +566,9 @@ impl<T> TopicConfig<T> {
     ///
     /// ```
     /// use ringlog::TopicConfig;
-    /// # #[cfg(not(feature = "durable"))] use ringlog::jetstream::RawBytes;
+    /// # #[cfg(not(feature = "durable"))] use ringlog::codec::RawBytes;
     /// # #[cfg(feature = "durable")]
-    /// use ringlog::durable::RawBytes;
+    /// use ringlog::codec::RawBytes;
     ///
     /// let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
     /// ```

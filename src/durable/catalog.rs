@@ -20,7 +20,7 @@ use crate::types::storage::StorageError;
 pub struct TopicInfo {
     /// The topic's name.
     pub name: String,
-    /// The [name](crate::durable::Codec::name) of its codec.
+    /// The [name](crate::codec::Codec::name) of its codec.
     pub codec: String,
     /// The name and the version of its [schema](crate::TopicConfig::schema).
     pub schema: Option<(String, u32)>,

@@ -173,7 +173,6 @@ pub(crate) mod tools;
 mod topic;
 mod writer;
 
-pub use crate::backend::codec::{Codec, CodecError, Json, MessagePack, Postcard, RawBytes};
 pub use catalog::{GroupInfo, TopicInfo};
 pub use config::StorageConfig;
 #[cfg(any(ringlog_loom, miri))]

@@ -116,7 +116,6 @@ mod stream_reader;
 mod streams;
 mod tasks;
 
-pub use crate::backend::codec::{Codec, CodecError, Json, MessagePack, Postcard, RawBytes};
 pub use catalog::{RemoteGroupInfo, RemoteTopicInfo};
 pub use config::JetStreamConfig;
 #[cfg(feature = "testing")]

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
+use ringlog::codec::{Codec, CodecError, MessagePack};
 use ringlog::config::{BrokerConfig, MemberConfig};
-use ringlog::durable::{Codec, CodecError, MessagePack};
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use ringlog::admin::{self, BackendKind, Health, Payload};
-use ringlog::durable::{Json, MessagePack};
+use ringlog::codec::{Json, MessagePack};
 use ringlog::message::Message;
 use ringlog::{Error, Failure, GroupConfig, Order, RetryPolicy, StorageErrorKind, TopicConfig};
 use serde_json::json;

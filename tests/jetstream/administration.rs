@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use ringlog::jetstream::MessagePack;
+use ringlog::codec::MessagePack;
 use ringlog::{
     Broker, Error, Failure, GroupConfig, StartAt, StorageErrorKind as Kind, TopicConfig,
 };

@@ -1,7 +1,7 @@
 //! `Message` on a remote topic, whose headers are NATS headers.
 
 use async_nats::HeaderMap;
-use ringlog::durable::{Codec, Json, MessagePack, Postcard};
+use ringlog::codec::{Codec, Json, MessagePack, Postcard};
 use ringlog::jetstream::RemoteTopic;
 use ringlog::message::Message;
 use ringlog::{Broker, Failure, GroupConfig, PublishErrorKind, StorageErrorKind, TopicConfig};

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use ringlog::durable::RawBytes;
+use ringlog::codec::RawBytes;
 use ringlog::jetstream::JetStreamConfig;
 use ringlog::{DeadLetter, Failure, GroupConfig, StartAt, StorageErrorKind, TopicConfig};
 use serde_json::{Value, json};

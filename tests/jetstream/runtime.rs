@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock, mpsc};
 
 use async_nats::connection::State;
 use futures::executor::block_on;
+use ringlog::codec::{Codec, CodecError};
 use ringlog::config::MemberConfig;
-use ringlog::durable::{Codec, CodecError};
 use ringlog::executor::Pool;
 use ringlog::{AnyTopic, Broker, Error, Failure, Group, GroupConfig};
 use ringlog::{StartAt, TopicConfig};

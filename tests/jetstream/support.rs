@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::{self, stream};
 use async_nats::{Client, ConnectOptions};
+use ringlog::codec::{Codec, CodecError};
 use ringlog::config::BrokerConfig;
-use ringlog::durable::{Codec, CodecError};
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::stats::RedriveReport;
 use ringlog::{

@@ -8,7 +8,7 @@ use std::{iter, thread};
 
 use flights::{Departure, FlightReader};
 use kafko::{LogConfig, Partition};
-use ringlog::durable::{Codec, RawBytes};
+use ringlog::codec::{Codec, RawBytes};
 use ringlog::{Broker, GroupConfig, Topic, TopicConfig};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 use tempfile::TempDir;

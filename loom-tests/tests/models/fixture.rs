@@ -8,8 +8,9 @@ use std::task::Waker;
 use std::time::Duration;
 use std::{io, iter};
 
+use ringlog::codec::{Codec, CodecError};
 use ringlog::config::{BrokerConfig, WaitStrategy};
-use ringlog::durable::{Codec, CodecError, MemoryStore};
+use ringlog::durable::MemoryStore;
 use ringlog::executor::{Executor, Step, Task};
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{

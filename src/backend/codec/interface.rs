@@ -21,7 +21,7 @@ pub type CodecError = Box<dyn Error + Send + Sync>;
 /// ```
 /// # #[cfg(not(feature = "durable"))] use ringlog::jetstream::{Codec, CodecError};
 /// # #[cfg(feature = "durable")]
-/// use ringlog::durable::{Codec, CodecError};
+/// use ringlog::codec::{Codec, CodecError};
 ///
 /// struct BigEndian;
 ///

@@ -38,7 +38,8 @@ const CACHE_BYTES: usize = 16 << 20;
 /// # Examples
 ///
 /// ```
-/// use ringlog::durable::{Directory, Json};
+/// use ringlog::codec::Json;
+/// use ringlog::durable::Directory;
 /// use ringlog::{Broker, GroupConfig, TopicConfig};
 ///
 /// # let path = tempfile::tempdir().unwrap();
@@ -69,7 +70,7 @@ pub struct RawRecord {
     /// The time of its publish.
     pub timestamp: Timestamp,
     /// What the topic's codec has written, or `None` if it failed on the storage thread. To get the
-    /// value, pass it to that codec's [`decode`](crate::durable::Codec::decode).
+    /// value, pass it to that codec's [`decode`](crate::codec::Codec::decode).
     pub bytes: Option<Vec<u8>>,
 }
 

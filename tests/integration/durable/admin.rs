@@ -10,10 +10,9 @@ use std::thread::{self, ThreadId};
 use std::time::{Duration, SystemTime};
 
 use ringlog::admin::{Admin, BackendKind, Health, Payload};
+use ringlog::codec::{Codec, CodecError, Json, MessagePack, Postcard, RawBytes};
 use ringlog::config::BrokerConfig;
-use ringlog::durable::{
-    Codec, CodecError, Directory, Json, MessagePack, Postcard, RawBytes, StorageConfig,
-};
+use ringlog::durable::{Directory, StorageConfig};
 use ringlog::message::Message;
 use ringlog::stats::BrokerState;
 use ringlog::store::MemoryOffsetStore;

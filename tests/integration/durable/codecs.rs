@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 
-use ringlog::durable::{Codec, Json, MessagePack, Postcard};
+use ringlog::codec::{Codec, Json, MessagePack, Postcard};
 use ringlog::message::Message;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{GroupConfig, RecvError, StorageErrorKind, TopicConfig};

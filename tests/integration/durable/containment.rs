@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::executor::block_on;
+use ringlog::codec::{Codec, CodecError, MessagePack, RawBytes};
 use ringlog::config::BrokerConfig;
-use ringlog::durable::{Codec, CodecError, MessagePack, RawBytes, StorageConfig};
+use ringlog::durable::StorageConfig;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::ManualClock;
 use ringlog::{

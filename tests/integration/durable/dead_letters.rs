@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use futures::FutureExt;
+use ringlog::codec::{Codec, CodecError, Postcard};
 use ringlog::config::BrokerConfig;
-use ringlog::durable::{Codec, CodecError, Postcard, StorageConfig};
+use ringlog::durable::StorageConfig;
 use ringlog::stats::DeliveryState;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{

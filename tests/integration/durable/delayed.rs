@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::Duration;
 
 use ringlog::PublishErrorKind::{Closed, DelayQueueFull, Storage};
+use ringlog::codec::{Codec, CodecError, RawBytes};
 use ringlog::config::BrokerConfig;
-use ringlog::durable::{Codec, CodecError, Directory, RawBytes, StorageConfig};
+use ringlog::durable::{Directory, StorageConfig};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{Broker, Error, GroupConfig, Overflow, StorageErrorKind, Topic, TopicConfig};

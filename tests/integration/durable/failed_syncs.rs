@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
+use ringlog::codec::RawBytes;
 use ringlog::config::BrokerConfig;
-use ringlog::durable::RawBytes;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{Error, GroupConfig, TopicConfig};
 

@@ -2,7 +2,7 @@
 
 use futures::FutureExt;
 use ringlog::PublishErrorKind::Full;
-use ringlog::durable::RawBytes;
+use ringlog::codec::RawBytes;
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{

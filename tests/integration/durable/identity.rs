@@ -7,8 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::time::Duration;
 
+use ringlog::codec::RawBytes;
 use ringlog::config::{BrokerConfig, MemberConfig};
-use ringlog::durable::{Directory, RawBytes, StorageConfig};
+use ringlog::durable::{Directory, StorageConfig};
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::{Clock, ManualClock, Timestamp};

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use ringlog::durable::RawBytes;
+use ringlog::codec::RawBytes;
 use ringlog::{Broker, GroupConfig, TopicConfig};
 use tempfile::TempDir;
 

@@ -6,7 +6,7 @@ use std::task::{Context, Wake, Waker};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use ringlog::durable::{Codec, CodecError, MessagePack};
+use ringlog::codec::{Codec, CodecError, MessagePack};
 use ringlog::stats::PartitionStatus;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::SimulatedDisk;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use ringlog::durable::RawBytes;
+use ringlog::codec::RawBytes;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
     Broker, Error, Failure, Group, GroupConfig, StartAt, StorageErrorKind, Topic, TopicConfig,

@@ -1,7 +1,8 @@
 //! The settings that a directory stores, and listing what it has.
 
+use ringlog::codec::Json;
 use ringlog::config::BrokerConfig;
-use ringlog::durable::{Directory, Json, StorageConfig};
+use ringlog::durable::{Directory, StorageConfig};
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
     Broker, Error, Failure, GroupConfig, Order, Overflow, RetryPolicy, StorageErrorKind, Topic,

@@ -7,8 +7,9 @@ use std::time::Duration;
 use std::{env, fs};
 
 use fastrand::Rng;
+use ringlog::codec::RawBytes;
 use ringlog::config::BrokerConfig;
-use ringlog::durable::{Directory, Progress, RawBytes, SalvageReport, StorageConfig};
+use ringlog::durable::{Directory, Progress, SalvageReport, StorageConfig};
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
 use ringlog::{Broker, Error, Failure, GroupConfig, StorageErrorKind, TopicConfig};

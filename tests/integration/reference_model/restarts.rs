@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::mem;
 use std::sync::{Arc, Mutex};
 
+use ringlog::codec::{Codec, CodecError};
 use ringlog::config::BrokerConfig;
-use ringlog::durable::{Codec, CodecError};
 use ringlog::testing::{SimulatedDisk, Simulator};
 
 use super::super::model::Model;

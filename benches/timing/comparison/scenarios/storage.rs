@@ -1,6 +1,6 @@
 //! Durable topics, against a plain file and another embedded log.
 
-use ringlog::durable::{MessagePack, Postcard};
+use ringlog::codec::{MessagePack, Postcard};
 
 use super::common::{PUBLISH_BATCH, THROUGHPUT};
 use crate::durable::{self, Neighbors};
