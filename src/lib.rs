@@ -200,16 +200,14 @@ pub use driver::receipt::Receipt;
 pub use driver::record::Record;
 #[cfg(feature = "async")]
 pub use driver::stream::Delivery;
-pub use types::confirm_error::ConfirmError;
 pub use types::dead_letter::{DeadLetter, DeadLetterId};
-pub use types::error::{Error, RecvError, SettleError};
+pub use types::error::{Error, RecvError};
 pub use types::failure::Failure;
 pub use types::policy::{Order, Overflow, StartAt};
 pub use types::publish_error::{PublishError, PublishErrorKind};
 pub use types::retry::RetryPolicy;
 pub use types::stats::CloseReport;
-pub use types::storage::{StorageError, StorageErrorKind};
-pub use types::{ParsePositionError, Position, message, stats, store};
+pub use types::{Position, message, stats, store};
 pub use wait::CancellationToken;
 
 #[cfg(ringlog_loom)]
@@ -229,6 +227,16 @@ pub fn preemption_point() {
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 pub mod codec {
     pub use crate::backend::codec::{Codec, CodecError, Json, MessagePack, Postcard, RawBytes};
+}
+
+/// Errors that most programs only pass on.
+///
+/// [`Error`], [`PublishError`] and [`RecvError`] are in the crate's root.
+pub mod error {
+    pub use crate::types::ParsePositionError;
+    pub use crate::types::confirm_error::ConfirmError;
+    pub use crate::types::error::SettleError;
+    pub use crate::types::storage::{StorageError, StorageErrorKind};
 }
 
 /// The futures, streams and records of the `async` feature.

@@ -37,7 +37,7 @@ pub struct Overview {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StorageProblem {
-    /// The kind of its error, if it is a [`StorageError`](crate::StorageError).
+    /// The kind of its error, if it is a [`StorageError`](crate::error::StorageError).
     pub kind: Option<StorageErrorKind>,
     /// What has happened, as one or two sentences.
     pub message: String,

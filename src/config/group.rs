@@ -403,7 +403,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// Limits how long a member may hold records. By default there is no limit.
     ///
     /// When a lease expires, the records use an attempt and are redelivered. The member's late ack
-    /// fails with [`SettleError::Fenced`](crate::SettleError::Fenced). A handler that always
+    /// fails with [`SettleError::Fenced`](crate::error::SettleError::Fenced). A handler that always
     /// returns too late therefore turns its records into dead letters, even if it returns `Ok`. A
     /// per-record handler cannot extend its lease, so choose one that is longer than the slowest
     /// call. `Consumer::run` drops a call whose lease has expired.
@@ -544,7 +544,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// [`max_waiting`](Self::max_waiting) and
     /// [`dead_letter_capacity`](Self::dead_letter_capacity) apply unless you set them. Changing the
     /// order or the overflow policy of a group that has a backlog then fails with
-    /// [`SettingsMismatch`](crate::StorageErrorKind::SettingsMismatch).
+    /// [`SettingsMismatch`](crate::error::StorageErrorKind::SettingsMismatch).
     ///
     /// # Examples
     ///

@@ -653,7 +653,7 @@ impl<T> TopicConfig<T> {
     /// Without this, the stored [`max_age`](Self::max_age),
     /// [`max_disk_bytes`](Self::max_disk_bytes) and [`schema`](Self::schema) apply unless you set
     /// them. Adding or lowering a limit, or changing the codec or the schema's name, then fails
-    /// with [`SettingsMismatch`](crate::StorageErrorKind::SettingsMismatch). The number of
+    /// with [`SettingsMismatch`](crate::error::StorageErrorKind::SettingsMismatch). The number of
     /// partitions cannot be replaced.
     ///
     /// # Examples

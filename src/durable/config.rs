@@ -66,7 +66,7 @@ impl StorageConfig {
         }
     }
 
-    /// Makes opening fail with [`NotFound`](crate::StorageErrorKind::NotFound), and create nothing,
+    /// Makes opening fail with [`NotFound`](crate::error::StorageErrorKind::NotFound), and create nothing,
     /// unless a broker has created the directory before.
     ///
     /// # Examples

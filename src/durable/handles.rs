@@ -29,7 +29,8 @@ impl Broker {
     /// # Examples
     ///
     /// ```
-    /// use ringlog::{Broker, Error, StorageErrorKind};
+    /// use ringlog::error::StorageErrorKind;
+    /// use ringlog::{Broker, Error};
     ///
     /// # let directory = tempfile::tempdir().unwrap();
     /// let broker = Broker::open(&directory)?;

@@ -110,15 +110,15 @@
 //!
 //! # Failures
 //!
-//! Every failure has a [`StorageError`](crate::StorageError) with a specific
-//! [kind](crate::StorageErrorKind).
+//! Every failure has a [`StorageError`](crate::error::StorageError) with a specific
+//! [kind](crate::error::StorageErrorKind).
 //!
 //! - **Encoding.** A value that cannot be encoded fails only its own publish, which returns it.
 //! - **Writing.** If a transaction fails, the broker closes the directory. All of its durable
 //!   topics then fail each publish with
 //!   [`PublishErrorKind::Storage`](crate::PublishErrorKind::Storage), and the records that were not
 //!   stored fail to confirm and are never delivered. The stored groups stop too, and their
-//!   deliveries are [fenced](crate::SettleError::Fenced). What was stored is intact. To continue,
+//!   deliveries are [fenced](crate::error::SettleError::Fenced). What was stored is intact. To continue,
 //!   remove the cause and open a new broker.
 //! - **Reading.** If a stored record cannot be read or decoded, the group stops at that record, in
 //!   that partition only. A [seek](crate::Group::seek) makes it try again or pass the record. A

@@ -41,7 +41,7 @@ pub(crate) const MAX_PARTITIONS: u32 = 1 << 16;
 /// for text in ["17", "2@", "@17", "2@17@1", "-1@17", "4294967296@17"] {
 ///     assert!(text.parse::<Position>().is_err());
 /// }
-/// # Ok::<(), ringlog::ParsePositionError>(())
+/// # Ok::<(), ringlog::error::ParsePositionError>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]

@@ -39,7 +39,7 @@ pub struct StoredOffset {
     /// If a topic in memory has another epoch, it was created again, and the group starts at its
     /// earliest record. If a durable topic has lost the last records of the epoch, the group resumes
     /// after those that it still has. If it does not know the epoch, creating the group or seeking
-    /// fails with [`UnknownEpoch`](crate::StorageErrorKind::UnknownEpoch).
+    /// fails with [`UnknownEpoch`](crate::error::StorageErrorKind::UnknownEpoch).
     pub epoch: u64,
     /// The offset of the next record that the group will read.
     pub offset: u64,

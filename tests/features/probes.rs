@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use ringlog::StartAt;
 use ringlog::config::RetentionPolicy;
+use ringlog::error::SettleError;
 use ringlog::stats::Limit;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::{DeadLetter, Error, Failure, Order, Overflow, PublishErrorKind, RetryPolicy};
-use ringlog::{SettleError, StartAt};
 
 use super::scenario::{Backend, CAPACITY, Item, Scenario, Settings, Step, item, oldest, receive};
 

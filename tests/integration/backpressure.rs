@@ -362,7 +362,7 @@ mod leases {
             Ok(())
         });
 
-        assert_eq!(result, Err(ringlog::SettleError::Fenced));
+        assert_eq!(result, Err(ringlog::error::SettleError::Fenced));
         assert_eq!(group.stats().counters.retried, 1);
         Ok(())
     }

@@ -6,11 +6,10 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::executor::block_on;
 use ringlog::config::{BrokerConfig, WaitStrategy};
+use ringlog::error::ConfirmError;
 use ringlog::executor::Pool;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{
-    AnyTopic, Broker, ConfirmError, Error, Failure, GroupConfig, Position, RetryPolicy, TopicConfig,
-};
+use ringlog::{AnyTopic, Broker, Error, Failure, GroupConfig, Position, RetryPolicy, TopicConfig};
 
 use crate::support::{TestResult, WATCHDOG, at};
 

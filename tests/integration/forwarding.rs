@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use ringlog::config::BrokerConfig;
+use ringlog::error::SettleError;
 use ringlog::{
-    Broker, Consumer, Error, GroupConfig, Order, RecvError, RetryPolicy, SettleError, Topic,
-    TopicConfig,
+    Broker, Consumer, Error, GroupConfig, Order, RecvError, RetryPolicy, Topic, TopicConfig,
 };
 use tokio::runtime::Handle;
 use tokio::time::sleep;

@@ -7,11 +7,10 @@ use std::{future, mem, panic};
 use futures::{FutureExt, StreamExt};
 use metrics::{Histogram, HistogramFn};
 use ringlog::config::BrokerConfig;
+use ringlog::error::SettleError;
 use ringlog::testing::SimulatedDisk;
 use ringlog::time::{Clock, ManualClock, Timestamp};
-use ringlog::{
-    Broker, Failure, Group, GroupConfig, Record, RetryPolicy, SettleError, Topic, TopicConfig,
-};
+use ringlog::{Broker, Failure, Group, GroupConfig, Record, RetryPolicy, Topic, TopicConfig};
 
 use crate::support::{
     ORDERS, TestResult, WATCHDOG, at, consume, dead_letter_ids, each_driver_and_order, each_order,

@@ -200,6 +200,7 @@ fn sizes_out_of_range_are_configuration_errors() {
 /// The check happens when this compiles.
 #[test]
 fn public_types_are_send_and_sync() {
+    use ringlog::error::*;
     use ringlog::*;
 
     fn shared<T: Send + Sync>() {}

@@ -10,11 +10,12 @@ use std::sync::{Arc, Barrier, Mutex, OnceLock, mpsc};
 use futures::FutureExt;
 use ringlog::PublishErrorKind::Full;
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
+use ringlog::error::SettleError;
 use ringlog::stats::DeliveryState;
 use ringlog::testing::Simulator;
 use ringlog::time::ManualClock;
 use ringlog::{Batch, Broker, Consumer, Error, Failure, Group, GroupConfig, Order, PublishError};
-use ringlog::{Receipt, Record, RecvError, RetryPolicy, SettleError, StartAt, Subscription};
+use ringlog::{Receipt, Record, RecvError, RetryPolicy, StartAt, Subscription};
 use ringlog::{Topic, TopicConfig};
 
 use crate::fixtures::with_watchdog;

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, lease};
+use ringlog::error::SettleError;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Broker, Consumer, Failure, Group, GroupConfig, Order, Receipt, RecvError, RetryPolicy,
-    SettleError, StartAt, Topic, TopicConfig,
+    Broker, Consumer, Failure, Group, GroupConfig, Order, Receipt, RecvError, RetryPolicy, StartAt,
+    Topic, TopicConfig,
 };
 
 use crate::fixtures::{LiveCounts, Tracked};

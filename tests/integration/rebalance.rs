@@ -1,8 +1,9 @@
 //! Assigning partitions, and members that join or leave.
 
 use ringlog::config::{Assignor, MemberConfig};
+use ringlog::error::SettleError;
 use ringlog::testing::{RecordingHandler, Simulator};
-use ringlog::{Error, Group, GroupConfig, RecvError, RetryPolicy, SettleError, TopicConfig};
+use ringlog::{Error, Group, GroupConfig, RecvError, RetryPolicy, TopicConfig};
 
 use crate::support::*;
 

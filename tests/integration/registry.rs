@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use ringlog::PublishErrorKind::Closed;
 use ringlog::config::{BrokerConfig, MemberConfig, handbook, lease};
+use ringlog::error::SettleError;
 use ringlog::message::IdGenerator;
 use ringlog::stats::BrokerState;
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
-use ringlog::{
-    Broker, Error, GroupConfig, PublishError, RetryPolicy, SettleError, StartAt, TopicConfig,
-};
+use ringlog::{Broker, Error, GroupConfig, PublishError, RetryPolicy, StartAt, TopicConfig};
 
 use crate::fixtures::with_watchdog;
 use crate::support::*;

@@ -1,11 +1,12 @@
 //! Start positions, seeks, conditional commits and offset stores.
 
 use ringlog::config::MemberConfig;
+use ringlog::error::SettleError;
 use ringlog::executor::Threads;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{BlockingHandler, RecordingHandler, Simulator};
 use ringlog::time::Timestamp;
-use ringlog::{Error, Group, GroupConfig, Order, SettleError, StartAt, TopicConfig};
+use ringlog::{Error, Group, GroupConfig, Order, StartAt, TopicConfig};
 
 use crate::support::*;
 

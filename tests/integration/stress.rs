@@ -12,12 +12,13 @@ use std::{env, thread};
 
 use ringlog::config::RetentionPolicy::{self, Backlog, Recent, Unacked};
 use ringlog::config::{BrokerConfig, WaitStrategy};
+use ringlog::error::SettleError;
 use ringlog::stats::TopicStats;
 use ringlog::time::ManualClock;
 use ringlog::{
     Broker, Failure, Group, GroupConfig, Order, Position, Record, RecvError, RetryPolicy,
 };
-use ringlog::{SettleError, StartAt, Topic, TopicConfig};
+use ringlog::{StartAt, Topic, TopicConfig};
 
 use crate::fixtures::{JoinableThreads, LiveCounts, Tracked, with_watchdog};
 use crate::support::{TestResult, WATCHDOG};

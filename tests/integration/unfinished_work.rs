@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt};
 use ringlog::codec::{Codec, CodecError, MessagePack};
 use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::error::StorageErrorKind;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Error, Group, GroupConfig, Order, StartAt, StorageErrorKind, Subscription, Topic,
-    TopicConfig,
+    Broker, Error, Group, GroupConfig, Order, StartAt, Subscription, Topic, TopicConfig,
 };
 
 use crate::support::{

@@ -5,8 +5,9 @@ use std::time::Duration;
 use futures::StreamExt;
 use ringlog::admin::{self, BackendKind, Health, Payload};
 use ringlog::codec::{Json, MessagePack};
+use ringlog::error::StorageErrorKind;
 use ringlog::message::Message;
-use ringlog::{Error, Failure, GroupConfig, Order, RetryPolicy, StorageErrorKind, TopicConfig};
+use ringlog::{Error, Failure, GroupConfig, Order, RetryPolicy, TopicConfig};
 use serde_json::json;
 
 use crate::nats::Server;

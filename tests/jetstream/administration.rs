@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use futures::TryStreamExt;
 use ringlog::codec::MessagePack;
-use ringlog::{
-    Broker, Error, Failure, GroupConfig, StartAt, StorageErrorKind as Kind, TopicConfig,
-};
+use ringlog::error::StorageErrorKind as Kind;
+use ringlog::{Broker, Error, Failure, GroupConfig, StartAt, TopicConfig};
 
 use crate::nats::{Server, binary};
 use crate::support::take_dead_letters;

@@ -10,10 +10,11 @@ use futures::FutureExt;
 use ringlog::PublishErrorKind::{Storage, TooLarge};
 use ringlog::codec::{Codec, CodecError, RawBytes};
 use ringlog::config::MemberConfig;
+use ringlog::error::StorageErrorKind as Kind;
 use ringlog::stats::PartitionStatus;
 use ringlog::store::MemoryOffsetStore;
 use ringlog::{Broker, Error, GroupConfig, Overflow, PublishError, RecvError, StartAt};
-use ringlog::{Failure, Receipt, StorageErrorKind as Kind, TopicConfig};
+use ringlog::{Failure, Receipt, TopicConfig};
 
 use crate::nats::{self, Server};
 use crate::support::{Admin, Event, Json, WATCHDOG, assert_clean, at, connect, consume};

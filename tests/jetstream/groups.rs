@@ -5,11 +5,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 
 use futures::StreamExt;
+use ringlog::error::SettleError;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::stats::RedriveRefusal;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::{Clock, SystemClock, Timestamp};
-use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, RecvError, SettleError, StartAt};
+use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, RecvError, StartAt};
 use ringlog::{Subscription, TopicConfig};
 use serde_json::Value;
 

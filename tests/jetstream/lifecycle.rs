@@ -136,7 +136,7 @@ fn fetch_that_keeps_failing_is_reported() {
         publish(&topic, 0..1).await?;
         let _consumer = declare_group(&topic).await?.consumer("m")?;
         let is_fetch =
-            |error: &ringlog::StorageError| error.to_string().contains("sent no records");
+            |error: &ringlog::error::StorageError| error.to_string().contains("sent no records");
         wait_until("the fetch fails", async || {
             broker.storage_errors().iter().any(is_fetch)
         })

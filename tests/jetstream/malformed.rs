@@ -4,10 +4,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::sync::atomic::Ordering::Relaxed;
 
+use ringlog::error::StorageErrorKind;
 use ringlog::jetstream::RemoteTopic;
 use ringlog::stats::PartitionStatus;
 use ringlog::time::Timestamp;
-use ringlog::{GroupConfig, Order, StartAt, StorageErrorKind};
+use ringlog::{GroupConfig, Order, StartAt};
 
 use crate::nats::Server;
 use crate::support::{Admin, Event, TestResult, connect, consume, declare_group, event, keyed};

@@ -2,9 +2,10 @@
 
 use async_nats::HeaderMap;
 use ringlog::codec::{Codec, Json, MessagePack, Postcard};
+use ringlog::error::StorageErrorKind;
 use ringlog::jetstream::RemoteTopic;
 use ringlog::message::Message;
-use ringlog::{Broker, Failure, GroupConfig, PublishErrorKind, StorageErrorKind, TopicConfig};
+use ringlog::{Broker, Failure, GroupConfig, PublishErrorKind, TopicConfig};
 
 use crate::nats::Server;
 use crate::support::redrive_all;

@@ -1,9 +1,10 @@
 //! The publishes that a commit waits for, and those that can never succeed.
 
 use async_nats::jetstream::stream::Config;
+use ringlog::TopicConfig;
+use ringlog::error::StorageErrorKind as Kind;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::{Broker, Error, Failure, Group, GroupConfig, PublishErrorKind};
-use ringlog::{StorageErrorKind as Kind, TopicConfig};
 
 use crate::nats::{Server, binary};
 use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, connect, connect_options, consume};

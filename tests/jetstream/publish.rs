@@ -4,8 +4,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use futures::{FutureExt, StreamExt};
 use ringlog::PublishErrorKind::{Closed, Full};
+use ringlog::error::StorageErrorKind;
 use ringlog::jetstream::RemoteTopic;
-use ringlog::{Broker, Error, PublishError, StorageErrorKind, TopicConfig};
+use ringlog::{Broker, Error, PublishError, TopicConfig};
 
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
@@ -192,7 +193,8 @@ fn cut_connections_keep_partition_order_without_keys() {
 
 #[test]
 fn confirmed_publish_returns_the_position_or_the_value() {
-    use ringlog::{AnyTopic, ConfirmError};
+    use ringlog::AnyTopic;
+    use ringlog::error::ConfirmError;
 
     run(async {
         let fixture = Fixture::new(keyed(1).capacity(1).block(millis(20))).await?;

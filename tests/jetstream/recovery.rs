@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures::TryStreamExt;
 use ringlog::codec::RawBytes;
+use ringlog::error::StorageErrorKind;
 use ringlog::jetstream::JetStreamConfig;
-use ringlog::{DeadLetter, Failure, GroupConfig, StartAt, StorageErrorKind, TopicConfig};
+use ringlog::{DeadLetter, Failure, GroupConfig, StartAt, TopicConfig};
 use serde_json::{Value, json};
 
 use crate::nats::Server;

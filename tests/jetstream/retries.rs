@@ -9,11 +9,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_nats::jetstream::stream::Config;
+use ringlog::error::StorageErrorKind;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::stats::{Limit, PartitionStatus, Retry};
 use ringlog::time::{Clock, ManualClock};
 use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, Record, RetryPolicy, StartAt};
-use ringlog::{StorageErrorKind, Subscription, TopicConfig};
+use ringlog::{Subscription, TopicConfig};
 use serde_json::json;
 
 use crate::nats::{Cores, Server};

@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::{self, stream};
 use async_nats::{Client, ConnectOptions};
+use ringlog::TopicConfig;
 use ringlog::codec::{Codec, CodecError};
 use ringlog::config::BrokerConfig;
+use ringlog::error::StorageErrorKind;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::stats::RedriveReport;
 use ringlog::{
     Broker, CloseReport, Consumer, DeadLetter, Error, Group, GroupConfig, Position, Receipt,
 };
-use ringlog::{StorageErrorKind, TopicConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -2,7 +2,8 @@
 //! or it is fenced and changes nothing.
 
 use ringlog::config::MemberConfig;
-use ringlog::{Batch, Record, SettleError, StartAt};
+use ringlog::error::SettleError;
+use ringlog::{Batch, Record, StartAt};
 
 use crate::fixture::{
     Fixture, LEASE, Payload, capacity, consume, consume_all, run_until_idle, start_at,

@@ -13,6 +13,7 @@ use ringlog::admin::{Admin, BackendKind, Health, Payload};
 use ringlog::codec::{Codec, CodecError, Json, MessagePack, Postcard, RawBytes};
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, StorageConfig};
+use ringlog::error::StorageErrorKind;
 use ringlog::message::Message;
 use ringlog::stats::BrokerState;
 use ringlog::store::MemoryOffsetStore;
@@ -20,7 +21,7 @@ use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::{ManualClock, Timestamp};
 use ringlog::{
     Broker, Error, Failure, Group, GroupConfig, Order, Overflow, Position, Record, RetryPolicy,
-    StartAt, StorageErrorKind, Topic, TopicConfig,
+    StartAt, Topic, TopicConfig,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -7,9 +7,10 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 
 use ringlog::codec::{Codec, Json, MessagePack, Postcard};
+use ringlog::error::StorageErrorKind;
 use ringlog::message::Message;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{GroupConfig, RecvError, StorageErrorKind, TopicConfig};
+use ringlog::{GroupConfig, RecvError, TopicConfig};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -11,11 +11,12 @@ use futures::executor::block_on;
 use ringlog::codec::{Codec, CodecError, MessagePack, RawBytes};
 use ringlog::config::BrokerConfig;
 use ringlog::durable::StorageConfig;
+use ringlog::error::StorageErrorKind;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::ManualClock;
 use ringlog::{
     Broker, CancellationToken, Error, Failure, GroupConfig, Order, Overflow, PublishErrorKind,
-    RecvError, RetryPolicy, StartAt, StorageErrorKind, Topic, TopicConfig,
+    RecvError, RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use super::failures::{Checked, accept, panic_at_3, refuse_3};

@@ -7,9 +7,8 @@ use std::{env, fs};
 use fastrand::Rng;
 use ringlog::config::BrokerConfig;
 use ringlog::durable::StorageConfig;
-use ringlog::{
-    Broker, Error, Failure, GroupConfig, RecvError, StorageErrorKind, Topic, TopicConfig,
-};
+use ringlog::error::StorageErrorKind;
+use ringlog::{Broker, Error, Failure, GroupConfig, RecvError, Topic, TopicConfig};
 
 use super::{DATA_FILE, take};
 use crate::support::{TestResult, WATCHDOG};

@@ -10,11 +10,11 @@ use futures::FutureExt;
 use ringlog::codec::{Codec, CodecError, Postcard};
 use ringlog::config::BrokerConfig;
 use ringlog::durable::StorageConfig;
+use ringlog::error::StorageErrorKind;
 use ringlog::stats::DeliveryState;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Error, Failure, Group, GroupConfig, Order, RetryPolicy, StartAt, StorageErrorKind, Topic,
-    TopicConfig,
+    Error, Failure, Group, GroupConfig, Order, RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use super::{DATA_FILE, config, salvage_with_stale_rows, simulator_on, storage_kind, store, take};

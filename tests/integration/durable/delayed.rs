@@ -9,9 +9,10 @@ use ringlog::PublishErrorKind::{Closed, DelayQueueFull, Storage};
 use ringlog::codec::{Codec, CodecError, RawBytes};
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, StorageConfig};
+use ringlog::error::StorageErrorKind;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::{Clock, ManualClock, Timestamp};
-use ringlog::{Broker, Error, GroupConfig, Overflow, StorageErrorKind, Topic, TopicConfig};
+use ringlog::{Broker, Error, GroupConfig, Overflow, Topic, TopicConfig};
 
 use super::identity::{DAY, SteppingClock};
 use super::{

@@ -12,12 +12,12 @@ use futures::{FutureExt, StreamExt};
 use ringlog::PublishErrorKind::{Full, Storage};
 use ringlog::codec::{Codec, CodecError, MessagePack, Postcard};
 use ringlog::config::RetentionPolicy;
+use ringlog::error::{SettleError, StorageErrorKind};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::time::Timestamp;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Order, RecvError, RetryPolicy, SettleError, StartAt,
-    StorageErrorKind, Topic, TopicConfig,
+    Broker, Error, Failure, GroupConfig, Order, RecvError, RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use super::{config, open, simulator, simulator_on, storage_kind, store, take};

@@ -10,12 +10,11 @@ use std::time::Duration;
 use ringlog::codec::RawBytes;
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::durable::{Directory, StorageConfig};
+use ringlog::error::StorageErrorKind;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::{Clock, ManualClock, Timestamp};
-use ringlog::{
-    Broker, Error, Failure, GroupConfig, RecvError, StartAt, StorageErrorKind, Topic, TopicConfig,
-};
+use ringlog::{Broker, Error, Failure, GroupConfig, RecvError, StartAt, Topic, TopicConfig};
 
 use super::{DATA_FILE, config, find_all, noise, simulator_on, storage_kind, store};
 use crate::support::{TestResult, at, consume, dead_letter_ids, secs};

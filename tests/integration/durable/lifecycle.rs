@@ -7,12 +7,13 @@ use std::task::{Context, Wake, Waker};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use ringlog::codec::{Codec, CodecError, MessagePack};
+use ringlog::error::SettleError;
 use ringlog::stats::PartitionStatus;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Broker, Error, Failure, Group, GroupConfig, Order, Overflow, Receipt, RecvError, SettleError,
-    StartAt, Topic, TopicConfig,
+    Broker, Error, Failure, Group, GroupConfig, Order, Overflow, Receipt, RecvError, StartAt,
+    Topic, TopicConfig,
 };
 
 use super::failures::{Checked, accept};

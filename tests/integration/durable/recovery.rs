@@ -4,10 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use ringlog::codec::RawBytes;
+use ringlog::error::StorageErrorKind;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{
-    Broker, Error, Failure, Group, GroupConfig, StartAt, StorageErrorKind, Topic, TopicConfig,
-};
+use ringlog::{Broker, Error, Failure, Group, GroupConfig, StartAt, Topic, TopicConfig};
 
 use super::{
     DATA_FILE, config, crash, find_all, open, salvage_with_stale_rows, simulator_on, storage_kind,

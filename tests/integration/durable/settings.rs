@@ -3,10 +3,10 @@
 use ringlog::codec::Json;
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, StorageConfig};
+use ringlog::error::StorageErrorKind;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Order, Overflow, RetryPolicy, StorageErrorKind, Topic,
-    TopicConfig,
+    Broker, Error, Failure, GroupConfig, Order, Overflow, RetryPolicy, Topic, TopicConfig,
 };
 
 use super::{config, simulator_on, storage_kind, store};

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, SalvageReport};
+use ringlog::error::StorageErrorKind;
 use ringlog::testing::{SimulatedDisk, Simulator};
-use ringlog::{Broker, Consumer, Error, StorageErrorKind, Topic, TopicConfig};
+use ringlog::{Broker, Consumer, Error, Topic, TopicConfig};
 use tempfile::TempDir;
 
 use crate::support::WATCHDOG;

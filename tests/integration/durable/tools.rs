@@ -10,9 +10,10 @@ use fastrand::Rng;
 use ringlog::codec::RawBytes;
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, Progress, SalvageReport, StorageConfig};
+use ringlog::error::StorageErrorKind;
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
-use ringlog::{Broker, Error, Failure, GroupConfig, StorageErrorKind, TopicConfig};
+use ringlog::{Broker, Error, Failure, GroupConfig, TopicConfig};
 use tempfile::TempDir;
 
 use super::{DATA_FILE, find_all, noise, storage_kind, take};

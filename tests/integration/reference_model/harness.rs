@@ -29,12 +29,13 @@ use std::time::Duration;
 use ringlog::PublishErrorKind;
 use ringlog::PublishErrorKind::Full;
 use ringlog::config::{MemberConfig, RetentionPolicy};
+use ringlog::error::SettleError;
 use ringlog::stats::{GroupStats, PartitionStats};
 use ringlog::testing::Simulator;
 use ringlog::{
     Batch, Broker, Consumer, DeadLetter, Error, Failure, Group, GroupConfig, Order, Position,
-    Producer, PublishError, Receipt, Record, RecvError, RetryPolicy, SettleError, StartAt,
-    Subscription, Topic, TopicConfig,
+    Producer, PublishError, Receipt, Record, RecvError, RetryPolicy, StartAt, Subscription, Topic,
+    TopicConfig,
 };
 use self_cell::{MutBorrow, self_cell};
 

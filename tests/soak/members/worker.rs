@@ -7,9 +7,10 @@ use std::thread;
 use std::time::Duration;
 
 use ringlog::config::MemberConfig;
+use ringlog::error::SettleError;
 use ringlog::stats::DeliveryState;
 use ringlog::{Batch, Failure, Group, Order, Position};
-use ringlog::{Record, RecvError, SettleError, Subscription};
+use ringlog::{Record, RecvError, Subscription};
 
 use super::checker::{ACKED, Checker, DELIVERED, Event, HANDLED, Trace};
 

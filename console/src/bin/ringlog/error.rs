@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use ringlog::{Error, StorageErrorKind};
+use ringlog::Error;
+use ringlog::error::StorageErrorKind;
 
 pub(crate) type Result<T> = std::result::Result<T, CommandError>;
 

@@ -4,10 +4,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use indicatif::HumanCount;
+use ringlog::Position;
 use ringlog::admin::{Admin, BackendKind, DelayedKey, GroupSummary, Health, Overview, StallCause};
+use ringlog::error::StorageErrorKind;
 use ringlog::stats::{BrokerState, Retry};
 use ringlog::time::Timestamp;
-use ringlog::{Position, StorageErrorKind};
 use ringlog_console::protocol::{GetDeadLetters, GetDelayedKeys, GetRetries};
 use serde::Serialize;
 use serde_json::json;
