@@ -12,7 +12,8 @@ use std::{env, iter};
 
 use anyhow::Result;
 use indicatif::ProgressBar;
-use ringlog::config::{BrokerConfig, mailbox};
+use ringlog::config::BrokerConfig;
+use ringlog::config::presets::mailbox;
 use ringlog::executor::Pool;
 use ringlog::{Broker, Consumer, GroupConfig, Overflow, RecvError, Topic, TopicConfig};
 use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};

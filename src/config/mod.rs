@@ -7,7 +7,7 @@ pub(crate) mod formatter;
 pub(crate) mod group;
 mod member;
 pub(crate) mod partitioner;
-mod presets;
+pub mod presets;
 pub(crate) mod topic;
 
 #[cfg(feature = "tracing")]
@@ -18,6 +18,5 @@ pub use broker::BrokerConfig;
 pub(crate) use checks::validate_name;
 pub(crate) use group::GroupConfig;
 pub use member::MemberConfig;
-pub use partitioner::{Crc32, JavaString, KeyHash, Partitioner, RecordKey, RoundRobin, Sticky};
-pub use presets::{handbook, lease, mailbox};
+pub use partitioner::{KeyHash, Partitioner, RecordKey, RoundRobin};
 pub(crate) use topic::TopicConfig;

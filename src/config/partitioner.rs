@@ -206,7 +206,8 @@ hash_partitioner! {
     /// # Examples
     ///
     /// ```
-    /// use ringlog::config::{KeyHash, Partitioner, Sticky};
+    /// use ringlog::config::presets::Sticky;
+    /// use ringlog::config::{KeyHash, Partitioner};
     ///
     /// // Keep consecutive records without a key together.
     /// let partitioner = KeyHash::with_fallback(Sticky::new());
@@ -225,7 +226,8 @@ hash_partitioner! {
     /// # Examples
     ///
     /// ```
-    /// use ringlog::config::{Crc32, Partitioner};
+    /// use ringlog::config::presets::Crc32;
+    /// use ringlog::config::Partitioner;
     ///
     /// assert_eq!(Crc32::new().for_key(b"alice", 4), Some(3));
     /// ```
@@ -241,7 +243,8 @@ hash_partitioner! {
     /// # Examples
     ///
     /// ```
-    /// use ringlog::config::{JavaString, Partitioner};
+    /// use ringlog::config::presets::JavaString;
+    /// use ringlog::config::Partitioner;
     ///
     /// assert_eq!(JavaString::new().for_key(b"user-a", 2), Some(1));
     /// ```
@@ -328,7 +331,8 @@ impl Partitioner for RoundRobin {
 /// # Examples
 ///
 /// ```
-/// use ringlog::config::{Partitioner, Sticky};
+/// use ringlog::config::presets::Sticky;
+/// use ringlog::config::Partitioner;
 /// use std::num::NonZeroU32;
 ///
 /// let partitioner = Sticky::with_batch_size(NonZeroU32::new(2).unwrap());

@@ -1,4 +1,18 @@
-//! Settings that reproduce well-known broker designs.
+//! Settings and partitioners that reproduce three designs for an in-memory message queue.
+//!
+//! Use a preset to replace a queue of that design without changing what its callers observe. A new
+//! program needs none of them.
+//!
+//! | Preset | The design that it reproduces | Partitioners |
+//! |---|---|---|
+//! | [`handbook`] | A partitioned log, as in Kafka. A thread for each partition calls the handler, and acknowledged records can be replayed. | [`Crc32`], or [`Sticky`] to batch the records without a key |
+//! | [`lease`] | A queue that consumers poll, as in SQS. A record returns unless it is acknowledged in time, and is then discarded. | [`JavaString`] |
+//! | [`mailbox`] | An event bus. Each topic has one order, and each subscriber has a bounded queue with its own overflow policy. | None, because a topic has one partition |
+//!
+//! Each preset has the functions `broker`, `topic` and `group`. They return ordinary settings,
+//! which you can change further.
+
+pub use super::partitioner::{Crc32, JavaString, Sticky};
 
 /// A log that keeps its backlog, with quick retries and dead letters.
 ///
@@ -9,7 +23,7 @@
 ///
 /// ```
 /// use ringlog::Broker;
-/// use ringlog::config::handbook;
+/// use ringlog::config::presets::handbook;
 ///
 /// let broker = Broker::with_config(handbook::broker());
 /// let orders = broker.create_topic("orders", handbook::topic().partitions(2).message_key())?;
@@ -60,7 +74,7 @@ pub mod handbook {
 ///
 /// ```
 /// use ringlog::Broker;
-/// use ringlog::config::lease;
+/// use ringlog::config::presets::lease;
 ///
 /// let broker = Broker::with_config(lease::broker());
 /// let orders = broker.create_topic("orders", lease::topic(1, 10))?;
@@ -116,7 +130,7 @@ pub mod lease {
 /// # Examples
 ///
 /// ```
-/// use ringlog::config::mailbox;
+/// use ringlog::config::presets::mailbox;
 /// use ringlog::{Broker, Overflow};
 ///
 /// let broker = Broker::with_config(mailbox::broker());

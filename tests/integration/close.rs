@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use ringlog::PublishErrorKind::Closed;
-use ringlog::config::{BrokerConfig, MemberConfig, handbook};
+use ringlog::config::presets::handbook;
+use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::stats::BrokerState;
 use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler, Simulator};
 use ringlog::{

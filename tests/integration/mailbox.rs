@@ -6,7 +6,7 @@ use std::thread;
 
 use ringlog::Overflow::{self, Block, DropNewest, DropOldest};
 use ringlog::PublishErrorKind::{Closed, Full};
-use ringlog::config::mailbox;
+use ringlog::config::presets::mailbox;
 use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler, Simulator};
 use ringlog::{Broker, Error, Failure, GroupConfig, PublishError, Record, RetryPolicy};
 use ringlog::{Subscription, Topic};

@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 
-use ringlog::config::{BrokerConfig, mailbox};
-use ringlog::config::{handbook, lease};
+use ringlog::config::BrokerConfig;
+use ringlog::config::presets::{handbook, lease, mailbox};
 use ringlog::message::Message;
 use ringlog::testing::Simulator;
 use ringlog::{Broker, TopicConfig};

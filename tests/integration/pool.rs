@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use std::{io, panic, thread};
 
 use ringlog::PublishErrorKind::{Full, WouldDeadlock};
-use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy, mailbox};
+use ringlog::config::presets::mailbox;
+use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::executor::Pool;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::ManualClock;

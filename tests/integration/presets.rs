@@ -4,7 +4,8 @@ use std::sync::{Arc, Mutex};
 use std::{fmt, mem};
 
 use ringlog::PublishErrorKind::Full;
-use ringlog::config::{MemberConfig, handbook, lease};
+use ringlog::config::MemberConfig;
+use ringlog::config::presets::{handbook, lease};
 use ringlog::message::Message;
 use ringlog::stats::BrokerState;
 use ringlog::testing::{FlakyHandler, RecordingHandler, Simulator};

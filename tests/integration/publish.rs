@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ringlog::PublishErrorKind::{Cancelled, Closed, Full, PartitionNotFound, SingleProducer};
-use ringlog::config::{handbook, lease};
+use ringlog::config::presets::{handbook, lease};
 use ringlog::testing::{RecordingHandler, Simulator};
 use ringlog::time::Timestamp;
 use ringlog::{Broker, CancellationToken, Failure, GroupConfig, PublishError, Record, TopicConfig};

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, lease};
+use ringlog::config::presets::lease;
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::error::SettleError;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};

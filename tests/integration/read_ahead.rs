@@ -8,7 +8,8 @@ use std::task::Waker;
 use std::thread;
 
 use futures::FutureExt;
-use ringlog::config::{MemberConfig, RetentionPolicy, lease};
+use ringlog::config::presets::lease;
+use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::executor::{Step, Task};
 use ringlog::testing::Simulator;
 use ringlog::{Broker, Failure, Group, GroupConfig, Order, Record, RetryPolicy, StartAt};

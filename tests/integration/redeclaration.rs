@@ -1,6 +1,7 @@
 //! Declaring a group that already exists.
 
-use ringlog::config::{Assignor, lease};
+use ringlog::config::Assignor;
+use ringlog::config::presets::lease;
 use ringlog::store::MemoryOffsetStore;
 use ringlog::testing::Simulator;
 use ringlog::{GroupConfig, Order, Overflow, RetryPolicy, StartAt};

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use ringlog::PublishErrorKind::Closed;
-use ringlog::config::{BrokerConfig, MemberConfig, handbook, lease};
+use ringlog::config::presets::{handbook, lease};
+use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::error::SettleError;
 use ringlog::message::IdGenerator;
 use ringlog::stats::BrokerState;

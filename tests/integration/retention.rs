@@ -6,7 +6,8 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use ringlog::PublishErrorKind::{Closed, Full};
-use ringlog::config::{BrokerConfig, RetentionPolicy, handbook, lease};
+use ringlog::config::presets::{handbook, lease};
+use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 
 use ringlog::PublishErrorKind::{Full, SingleProducer};
-use ringlog::config::handbook;
+use ringlog::config::presets::handbook;
 use ringlog::testing::Simulator;
 use ringlog::{
     Broker, Error, Failure, Group, GroupConfig, Order, PublishError, RetryPolicy, StartAt,

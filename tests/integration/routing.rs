@@ -1,9 +1,8 @@
 //! Choosing the partition of a record.
 
 use ringlog::PublishErrorKind::PartitionNotFound;
-use ringlog::config::{
-    Crc32, JavaString, MemberConfig, Partitioner, RoundRobin, Sticky, handbook, lease,
-};
+use ringlog::config::presets::{Crc32, JavaString, Sticky, handbook, lease};
+use ringlog::config::{MemberConfig, Partitioner, RoundRobin};
 use ringlog::{Broker, GroupConfig, Topic, TopicConfig};
 
 use crate::support::*;

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use ringlog::config::{Assignor, BrokerConfig, MemberConfig, WaitStrategy, lease};
+use ringlog::config::presets::lease;
+use ringlog::config::{Assignor, BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::executor::{Pool, Threads};
 use ringlog::select::Select;
 use ringlog::testing::Simulator;

@@ -6,7 +6,8 @@ use std::sync::{Arc, Barrier};
 use std::thread;
 
 use ringlog::PublishErrorKind::{Cancelled, Closed};
-use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy, handbook, lease};
+use ringlog::config::presets::{handbook, lease};
+use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::stats::BrokerState;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::ManualClock;

@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use futures::future::try_join_all;
 use futures::{FutureExt, StreamExt};
 use ringlog::PublishErrorKind::{Closed, Full, PartitionNotFound};
-use ringlog::config::Crc32;
+use ringlog::config::presets::Crc32;
 use ringlog::durable::StorageConfig;
 use ringlog::error::SettleError;
 use ringlog::jetstream::RemoteTopic;
