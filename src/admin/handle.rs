@@ -7,8 +7,10 @@ use std::time::Duration;
 use super::running::Running;
 use super::target::{GroupName, Target};
 use super::views::{
-    DeadLetterView, DelayedKey, GroupDescription, Overview, RecordPage, TopicDescription,
+    DeadLetterView, DelayedKey, DelayedRecordView, GroupDescription, Overview, RecordPage,
+    TopicDescription,
 };
+use crate::backend::catalog::StoredTopicInfo;
 use crate::broker::handle::Broker;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetterId;
@@ -121,6 +123,40 @@ impl Admin {
         Ok(overview)
     }
 
+    /// Returns the topics that the directory and the server have, in name order and with their
+    /// groups. Unlike the other methods, this includes those that the broker has not declared.
+    ///
+    /// The result lacks what has not been stored yet, and is not a snapshot of one moment. A server
+    /// gets two requests for each partition, and one more for each of its groups. Its user needs
+    /// permission to publish to `$JS.API.STREAM.NAMES`, and to read every topic.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Storage`] if the directory is closed or cannot be read, if the server is
+    /// unavailable, or if a group's entry there is invalid.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[cfg(feature = "durable")] {
+    /// use ringlog::admin::Admin;
+    /// use ringlog::{Broker, TopicConfig};
+    ///
+    /// # let directory = tempfile::tempdir().unwrap();
+    /// let broker = Broker::open(&directory)?;
+    /// for tenant in Admin::new(&broker).stored_topics()? {
+    ///     broker.create_topic(&tenant.name, TopicConfig::<String>::new().durable())?;
+    /// }
+    /// # }
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn stored_topics(&self) -> Result<Vec<StoredTopicInfo>, Error> {
+        let mut topics = self.0.stored_topics()?;
+
+        topics.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(topics)
+    }
+
     /// Returns a topic's totals and the offsets of its partitions.
     pub fn topic(&self, topic: &str) -> Result<TopicDescription, Error> {
         self.0.topic(topic)
@@ -155,6 +191,24 @@ impl Admin {
         check_page("limit", limit, Self::MAX_PAYLOADS)?;
 
         self.0.records(topic, partition, from, limit)
+    }
+
+    /// Returns up to `limit` of a topic's [delayed](crate::Topic::publish_after) records, after the
+    /// first `skip`. They are ordered by partition, and then as a broker will try to publish them.
+    ///
+    /// # Errors
+    ///
+    /// This needs the directory of a stopped program, and returns [`Error::InvalidConfig`] for a
+    /// running broker.
+    pub fn delayed_records(
+        &self,
+        topic: &str,
+        skip: usize,
+        limit: usize,
+    ) -> Result<Vec<DelayedRecordView>, Error> {
+        check_page("limit", limit, Self::MAX_PAYLOADS)?;
+
+        self.0.delayed_records(topic, skip, limit)
     }
 
     /// Returns up to `limit` of a group's [waiting records](crate::Group::retries) from a position

@@ -50,10 +50,11 @@ mod text;
 mod transcode;
 mod views;
 
+pub use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};
 pub use handle::Admin;
 pub use payload::Payload;
 pub use views::{
-    BackendKind, DeadLetterView, DelayedKey, GroupDescription, GroupSummary, Health, Overview,
-    PartitionDescription, RecordPage, RecordView, StallCause, StorageProblem, TopicDescription,
-    TopicSummary,
+    DeadLetterView, DelayedKey, DelayedRecordView, GroupDescription, GroupSummary, Health,
+    Overview, PartitionDescription, RecordPage, RecordView, StallCause, StorageProblem,
+    TopicDescription, TopicSummary,
 };

@@ -12,8 +12,10 @@ use super::stalls::Stalls;
 use super::survey::Survey;
 use super::target::{GroupName, Target};
 use super::views::{
-    DeadLetterView, DelayedKey, GroupDescription, Overview, RecordPage, TopicDescription,
+    DeadLetterView, DelayedKey, DelayedRecordView, GroupDescription, Overview, RecordPage,
+    TopicDescription,
 };
+use crate::backend::catalog::StoredTopicInfo;
 use crate::broker::declare::find_group;
 use crate::broker::group::Group;
 use crate::broker::handle::{Broker, Inner};
@@ -119,6 +121,17 @@ impl Target for Running {
         })
     }
 
+    fn stored_topics(&self) -> Result<Vec<StoredTopicInfo>, Error> {
+        let broker = self.broker()?;
+        let context = &broker.0.context;
+
+        let mut topics = Vec::new();
+        for backend in context.backends() {
+            topics.extend(complete(backend.stored_topics(context.waits(Mode::Block)))?);
+        }
+        Ok(topics)
+    }
+
     fn topic(&self, topic: &str) -> Result<TopicDescription, Error> {
         let topic = self.find_topic(topic)?;
 
@@ -149,6 +162,17 @@ impl Target for Running {
         limit: usize,
     ) -> Result<RecordPage, Error> {
         read_page(&self.find_topic(topic)?, partition, from, limit)
+    }
+
+    fn delayed_records(
+        &self,
+        _: &str,
+        _: usize,
+        _: usize,
+    ) -> Result<Vec<DelayedRecordView>, Error> {
+        let reason = "it needs the directory of a stopped program";
+
+        Err(Error::invalid("delayed_records", reason))
     }
 
     fn retries(

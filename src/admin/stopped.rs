@@ -10,11 +10,12 @@ use super::payload::Payload;
 use super::records::shorten_error;
 use super::target::{GroupName, Target};
 use super::views::{
-    BackendKind, DeadLetterView, DelayedKey, GroupDescription, GroupSummary, Health, Overview,
-    PartitionDescription, RecordPage, StorageProblem, TopicDescription, TopicSummary,
+    DeadLetterView, DelayedKey, DelayedRecordView, GroupDescription, GroupSummary, Health,
+    Overview, PartitionDescription, RecordPage, StorageProblem, TopicDescription, TopicSummary,
 };
-use crate::durable::tools::{self, Directory, RawDeadLetter, Seek, StoppedGroup, StoppedTopic};
-use crate::durable::{GroupInfo, TopicInfo};
+use crate::backend::catalog::{StoredGroupInfo, StoredTopicInfo};
+use crate::backend::dead_letter::DeadLetterRow;
+use crate::durable::tools::{self, Directory, Seek, StoppedGroup, StoppedTopic};
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetterId;
@@ -116,6 +117,14 @@ impl Target for Stopped {
         })
     }
 
+    fn stored_topics(&self) -> Result<Vec<StoredTopicInfo>, Error> {
+        self.read(|directory| {
+            let topics = directory.topics_at(wall_time());
+
+            topics.map(|topic| topic.stored()).collect()
+        })
+    }
+
     fn topic(&self, topic: &str) -> Result<TopicDescription, Error> {
         self.read_topic(topic, |topic| topic.describe().map(describe_topic))
     }
@@ -153,6 +162,24 @@ impl Target for Stopped {
         })
     }
 
+    fn delayed_records(
+        &self,
+        topic: &str,
+        skip: usize,
+        limit: usize,
+    ) -> Result<Vec<DelayedRecordView>, Error> {
+        self.read_topic(topic, |topic| {
+            let page = topic.delayed(skip, limit, |partition, row| DelayedRecordView {
+                partition,
+                due: row.due,
+                failures: row.failures,
+                payload: Payload::from_stored(topic.codec(), &row.payload),
+            });
+
+            Ok(page?)
+        })
+    }
+
     fn retries(
         &self,
         name: GroupName<'_>,
@@ -181,7 +208,7 @@ impl Target for Stopped {
         limit: usize,
     ) -> Result<Vec<DeadLetterView>, Error> {
         self.read_group(name, |group| {
-            let view = |dead_letter| view_dead_letter(group.topic.codec(), dead_letter);
+            let view = |id, row| view_dead_letter(group.topic.codec(), id, row);
 
             Ok(group.dead_letters(after, limit, view)?)
         })
@@ -250,12 +277,12 @@ fn needs_broker(call: &'static str) -> Error {
     Error::invalid(call, "it needs a running broker")
 }
 
-fn describe_topic(topic: TopicInfo) -> TopicDescription {
+fn describe_topic(topic: StoredTopicInfo) -> TopicDescription {
     let partitions = topic.partitions;
 
     let summary = TopicSummary {
         name: topic.name,
-        backend: BackendKind::Disk,
+        backend: topic.backend,
         partitions: partitions.len() as u32,
         groups: topic.groups.len() as u64,
         published: total(&partitions, |offsets| offsets.end),
@@ -271,8 +298,8 @@ fn describe_topic(topic: TopicInfo) -> TopicDescription {
 
 fn describe_group(
     topic: StoppedTopic<'_>,
-    topic_info: &TopicInfo,
-    info: &GroupInfo,
+    topic_info: &StoredTopicInfo,
+    info: &StoredGroupInfo,
 ) -> Result<GroupDescription, Error> {
     let group = topic.group(&info.name)?;
 
@@ -313,7 +340,7 @@ fn describe_group(
         in_flight: 0,
         waiting: total(&partitions, |partition| partition.waiting),
         delayed_keys,
-        dead_letters: info.dead_letters,
+        dead_letters: info.dead_letters.expect("a directory counts them"),
         counters: Counters::default(),
         members: 0,
         paused: false,
@@ -325,7 +352,7 @@ fn describe_group(
     Ok(GroupDescription {
         time: topic.now,
         summary,
-        order: info.order,
+        order: info.order.expect("a directory stores it"),
         members: Vec::new(),
         partitions,
     })
@@ -345,21 +372,24 @@ fn assess(unacked: u64) -> Assessment {
     Assessment::new(Health::Stopped, "The program is not running.")
 }
 
-fn view_dead_letter(codec: &str, dead_letter: RawDeadLetter) -> DeadLetterView {
-    let payload = match &dead_letter.bytes {
+fn view_dead_letter(codec: &str, id: DeadLetterId, row: DeadLetterRow) -> DeadLetterView {
+    let payload = match &row.payload {
         Some(bytes) => Payload::from_stored(codec, bytes),
         None => Payload::of_empty_dead_letter(),
     };
 
     DeadLetterView {
-        id: dead_letter.id,
-        position: dead_letter.position,
+        id,
+        position: Position {
+            partition: row.partition,
+            offset: row.offset,
+        },
         // Only the program has the key function.
         key: None,
-        attempts: dead_letter.attempts,
-        error_kind: dead_letter.kind,
-        error: shorten_error(&dead_letter.error),
-        failed_at: dead_letter.failed_at,
+        attempts: row.attempts,
+        error_kind: row.kind,
+        error: shorten_error(&row.error),
+        failed_at: Timestamp::from_nanos(row.failed_at),
         payload,
     }
 }

@@ -9,9 +9,10 @@ use super::records::retained_offsets;
 use super::remote::ServerAnswers;
 use super::stalls::{Pending, Stalls, Unchanged, Wait};
 use super::views::{
-    BackendKind, GroupDescription, GroupSummary, Health, PartitionDescription, StallCause,
-    TopicDescription, TopicSummary,
+    GroupDescription, GroupSummary, Health, PartitionDescription, StallCause, TopicDescription,
+    TopicSummary,
 };
+use crate::backend::catalog::BackendKind;
 use crate::broker::context::Context;
 use crate::broker::registry::Registry;
 use crate::broker::topic_state::{Entry, TopicState};

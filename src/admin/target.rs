@@ -4,8 +4,10 @@
 use std::path::Path;
 
 use super::views::{
-    DeadLetterView, DelayedKey, GroupDescription, Overview, RecordPage, TopicDescription,
+    DeadLetterView, DelayedKey, DelayedRecordView, GroupDescription, Overview, RecordPage,
+    TopicDescription,
 };
+use crate::backend::catalog::StoredTopicInfo;
 #[cfg(all(feature = "durable", not(ringlog_loom)))]
 use crate::durable::tools::Progress;
 use crate::types::Position;
@@ -26,6 +28,9 @@ pub(super) trait Target: Send + Sync {
     /// The groups may be in any order.
     fn overview(&self) -> Result<Overview, Error>;
 
+    /// The topics may be in any order.
+    fn stored_topics(&self) -> Result<Vec<StoredTopicInfo>, Error>;
+
     fn topic(&self, topic: &str) -> Result<TopicDescription, Error>;
 
     fn group(&self, name: GroupName<'_>) -> Result<GroupDescription, Error>;
@@ -39,6 +44,13 @@ pub(super) trait Target: Send + Sync {
         from: Option<u64>,
         limit: usize,
     ) -> Result<RecordPage, Error>;
+
+    fn delayed_records(
+        &self,
+        topic: &str,
+        skip: usize,
+        limit: usize,
+    ) -> Result<Vec<DelayedRecordView>, Error>;
 
     fn retries(
         &self,

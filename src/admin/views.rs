@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::payload::Payload;
+use crate::backend::catalog::BackendKind;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetterId;
@@ -43,29 +44,6 @@ pub struct StorageProblem {
     pub message: String,
     /// What an operator can do about it, if that is known.
     pub remedy: Option<String>,
-}
-
-/// Where a topic keeps its records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum BackendKind {
-    /// In its rings only.
-    Memory,
-    /// In the broker's directory.
-    Disk,
-    /// On a NATS server.
-    JetStream,
-}
-
-impl fmt::Display for BackendKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Memory => "memory",
-            Self::Disk => "disk",
-            Self::JetStream => "JetStream",
-        })
-    }
 }
 
 /// The totals of a topic.
@@ -294,5 +272,19 @@ pub struct DeadLetterView {
     /// The time of the last failure.
     pub failed_at: Timestamp,
     /// The record's value.
+    pub payload: Payload,
+}
+
+/// A stored [delayed](crate::Topic::publish_after) record of any type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DelayedRecordView {
+    /// The partition that it will be published to.
+    pub partition: u32,
+    /// The wall time at which it is due.
+    pub due: Timestamp,
+    /// How often a broker has failed to decode it since then.
+    pub failures: u32,
+    /// Its value.
     pub payload: Payload,
 }

@@ -20,6 +20,8 @@
 //! and the format.
 
 mod any_codec;
+#[cfg(any(feature = "admin", feature = "durable", feature = "jetstream"))]
+pub(crate) mod catalog;
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 pub(crate) mod codec;
 #[cfg(any(feature = "durable", feature = "jetstream"))]

@@ -8,6 +8,8 @@ use std::time::Duration;
 use rangemap::RangeSet;
 
 use super::any_codec::AnyCodec;
+#[cfg(feature = "admin")]
+use super::catalog::StoredTopicInfo;
 use super::delay_store::DelayStore;
 #[cfg(feature = "admin")]
 use super::inspection::Inspect;
@@ -43,6 +45,12 @@ pub(crate) trait Backend: Send + Sync {
     /// broker had opened it. A topic that another thread opens in the meantime is not erased.
     fn erase_topic<'a>(&'a self, _name: &str, _is_open: bool, _: Waits<'a>) -> Operation<'a, bool> {
         ready(Ok(false))
+    }
+
+    /// Returns the stored topics in name order, including those that the broker has not opened.
+    #[cfg(feature = "admin")]
+    fn stored_topics<'a>(&'a self, _: Waits<'a>) -> Operation<'a, Vec<StoredTopicInfo>> {
+        ready(Ok(Vec::new()))
     }
 
     /// Returns the number of records that topics have accepted without writing them to a ring.

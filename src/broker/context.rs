@@ -52,7 +52,7 @@ impl Context {
     }
 
     /// Returns all backends, in the order in which they are closed.
-    pub(super) fn backends(&self) -> Vec<&dyn Backend> {
+    pub(crate) fn backends(&self) -> Vec<&dyn Backend> {
         let mut backends = vec![self.local_backend()];
         if let Some(remote) = self.remote_backend.get() {
             backends.push(&**remote);

@@ -8,6 +8,8 @@ use std::time::Duration;
 use super::storage::{Storage, Ticket};
 use super::stored_topic::StoredTopic;
 use super::writer::is_writer_thread;
+#[cfg(feature = "admin")]
+use crate::backend::catalog::StoredTopicInfo;
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::redrive::redrive_local;
 use crate::backend::{
@@ -70,6 +72,11 @@ impl Backend for Arc<Storage> {
 
     fn errors(&self) -> Vec<StorageError> {
         Vec::from_iter(self.failure())
+    }
+
+    #[cfg(feature = "admin")]
+    fn stored_topics<'a>(&'a self, _: Waits<'a>) -> Operation<'a, Vec<StoredTopicInfo>> {
+        ready(self.describe_topics().map_err(Into::into))
     }
 
     fn as_any(&self) -> Option<&dyn Any> {

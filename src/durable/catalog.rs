@@ -1,7 +1,6 @@
 //! Reading which topics and groups a store has, without their payload types.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 
@@ -11,52 +10,8 @@ use super::format::{
     count_ids, parse,
 };
 use super::store::Store;
-use crate::types::policy::{Order, Overflow};
+use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};
 use crate::types::storage::StorageError;
-
-/// A topic as a directory has stored it.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-#[non_exhaustive]
-pub struct TopicInfo {
-    /// The topic's name.
-    pub name: String,
-    /// The [name](crate::codec::Codec::name) of its codec.
-    pub codec: String,
-    /// The name and the version of its [schema](crate::TopicConfig::schema).
-    pub schema: Option<(String, u32)>,
-    /// Its [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes).
-    pub max_disk_bytes: Option<u64>,
-    /// Its [`max_age`](crate::TopicConfig::max_age).
-    pub max_age: Option<Duration>,
-    /// The offsets of the stored records in each partition.
-    pub partitions: Vec<Range<u64>>,
-    /// The disk space that the records of all partitions use, as `max_disk_bytes` counts it. This
-    /// includes an allowance for overhead, so the sum for all topics can exceed the file's size.
-    pub disk_bytes: u64,
-    /// The number of its [delayed](crate::Topic::publish_after) records.
-    pub delayed: u64,
-    /// Its groups in name order.
-    pub groups: Vec<GroupInfo>,
-}
-
-/// A group as a directory has stored it.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-#[non_exhaustive]
-pub struct GroupInfo {
-    /// The group's name.
-    pub name: String,
-    /// Its order.
-    pub order: Order,
-    /// Its overflow policy, if it has one of its own.
-    pub overflow: Option<Overflow>,
-    /// Its committed offset in each partition.
-    pub committed: Vec<u64>,
-    /// The number of stored records that it has not settled. This can be too high if retention has
-    /// removed some of them.
-    pub backlog: u64,
-    /// The number of its dead letters.
-    pub dead_letters: u64,
-}
 
 /// The topics of a store.
 #[derive(Clone, Default)]
@@ -147,7 +102,10 @@ pub(super) fn backlog(
     Ok(backlog)
 }
 
-pub(super) fn describe_topic(store: &dyn Store, row: &TopicRow) -> Result<TopicInfo, StorageError> {
+pub(super) fn describe_topic(
+    store: &dyn Store,
+    row: &TopicRow,
+) -> Result<StoredTopicInfo, StorageError> {
     let mut partitions = Vec::new();
     let mut disk_bytes = 0_u64;
     for partition in 0..row.settings.partitions {
@@ -167,14 +125,15 @@ pub(super) fn describe_topic(store: &dyn Store, row: &TopicRow) -> Result<TopicI
         groups.extend(describe_group(store, row.log_id, name, &partitions)?);
     }
 
-    Ok(TopicInfo {
+    Ok(StoredTopicInfo {
         name: row.name.clone(),
+        backend: BackendKind::Disk,
         codec: row.settings.codec.clone(),
         schema: row.settings.schema.clone(),
         max_disk_bytes: row.settings.max_bytes,
         max_age: row.settings.max_age,
         partitions,
-        disk_bytes,
+        disk_bytes: Some(disk_bytes),
         delayed,
         groups,
     })
@@ -200,7 +159,7 @@ fn describe_group(
     log_id: u64,
     name: String,
     partitions: &[Range<u64>],
-) -> Result<Option<GroupInfo>, StorageError> {
+) -> Result<Option<StoredGroupInfo>, StorageError> {
     let key = Key::group(log_id, &name);
     let Some(GroupRow { settings, .. }) = read_group(store, &key)? else {
         return Ok(None);
@@ -209,12 +168,12 @@ fn describe_group(
     let committed = read_rows(store, &key.field(GroupField::Offset))?;
     let ids = read_rows::<Vec<Range<u64>>>(store, &key.field(GroupField::DeadLetterIds))?;
 
-    Ok(Some(GroupInfo {
+    Ok(Some(StoredGroupInfo {
         name,
-        order: settings.order.unwrap_or_default(),
+        order: Some(settings.order.unwrap_or_default()),
         overflow: settings.overflow,
-        backlog: backlog(store, &key, &committed, partitions)?,
+        unacked: backlog(store, &key, &committed, partitions)?,
         committed,
-        dead_letters: count_ids(&ids.concat()),
+        dead_letters: Some(count_ids(&ids.concat())),
     }))
 }

@@ -1,10 +1,11 @@
 //! The methods of brokers and topics that need the `durable` feature.
 
+#[cfg(not(ringlog_loom))]
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::catalog::TopicInfo;
 use super::config::StorageConfig;
+#[cfg(not(ringlog_loom))]
 use super::storage::Storage;
 use super::writer;
 use crate::broker::handle::Broker;
@@ -58,31 +59,6 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Returns the topics that the broker's directory has, with their groups, whether or not they
-    /// have been declared. This needs the `durable` feature.
-    ///
-    /// The call blocks while it reads the disk. The result lacks what has not been stored yet.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::InvalidConfig`] if the broker has no directory, and [`Error::Storage`] if
-    /// reading fails or the broker has closed.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use ringlog::*;
-    /// # let directory = tempfile::tempdir().unwrap();
-    /// let broker = Broker::open(&directory)?;
-    /// for tenant in broker.stored_topics()? {
-    ///     broker.create_topic(&tenant.name, TopicConfig::<String>::new().durable())?;
-    /// }
-    /// # Ok::<(), Error>(())
-    /// ```
-    pub fn stored_topics(&self) -> Result<Vec<TopicInfo>, Error> {
-        Ok(self.storage()?.describe_topics()?)
-    }
-
     /// Copies the broker's directory to `target`, while publishers and groups continue. This needs
     /// the `durable` feature.
     ///
@@ -119,6 +95,7 @@ impl Broker {
         super::tools::backup(self.storage()?, target.as_ref(), waits, progress)
     }
 
+    #[cfg(not(ringlog_loom))]
     fn storage(&self) -> Result<&Arc<Storage>, Error> {
         let backend = self.0.context.local_backend().as_any();
         let storage = backend.and_then(|backend| backend.downcast_ref());

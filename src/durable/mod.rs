@@ -105,7 +105,7 @@
 //!
 //! A due record that cannot be decoded stays on disk, and later ones pass it. The broker tries
 //! again after a second, and doubles that interval up to 17 minutes. Meanwhile the error is reported
-//! as a failed read is. If no codec will decode it, [`Directory::delayed`] returns its bytes, and
+//! as a failed read is. If no codec will decode it, `Admin::delayed_records` shows it, and
 //! [`Directory::delete_undecodable_delayed`] removes it.
 //!
 //! # Failures
@@ -173,7 +173,6 @@ pub(crate) mod tools;
 mod topic;
 mod writer;
 
-pub use catalog::{GroupInfo, TopicInfo};
 pub use config::StorageConfig;
 #[cfg(any(ringlog_loom, miri))]
 pub use memory::MemoryStore;
@@ -181,7 +180,4 @@ pub use memory::MemoryStore;
 #[doc(hidden)]
 pub use tools::decode_for_fuzzing;
 #[cfg(not(ringlog_loom))]
-pub use tools::{
-    CompactReport, Directory, LostRecords, Progress, RawDeadLetter, RawDelayed, RawRecord,
-    SalvageReport,
-};
+pub use tools::{CompactReport, Directory, LostRecords, Progress, SalvageReport};

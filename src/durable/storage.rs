@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::catalog::{Catalog, TopicInfo, describe_topic};
+use super::catalog::{Catalog, describe_topic};
 use super::config::StorageConfig;
 use super::format::TopicRow;
 use super::store::Store;
 use super::topic::TopicWriter;
 use crate::backend::Declaration;
+use crate::backend::catalog::StoredTopicInfo;
 use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::time::Clock;
@@ -126,7 +127,7 @@ impl Storage {
     }
 
     /// Describes the topics as the store has them.
-    pub(crate) fn describe_topics(&self) -> Result<Vec<TopicInfo>, StorageError> {
+    pub(crate) fn describe_topics(&self) -> Result<Vec<StoredTopicInfo>, StorageError> {
         let catalog = Catalog::read(&*self.store)?;
         let rows = catalog.topics.iter();
 
@@ -144,8 +145,8 @@ impl Storage {
 
             for group in topic.groups {
                 let is_declared = writer.is_some_and(|w| w.has_group(&group.name));
-                if group.backlog > 0 && !is_declared {
-                    undeclared.push((format!("{}/{}", topic.name, group.name), group.backlog));
+                if group.unacked > 0 && !is_declared {
+                    undeclared.push((format!("{}/{}", topic.name, group.name), group.unacked));
                 }
             }
         }

@@ -1,11 +1,12 @@
 //! The server as a [`Backend`]. Each operation on a group is a task that its [`Coordinator`] runs.
 
-use std::any::Any;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::buffer::{Buffer, MAX_WAITING_BYTES};
+#[cfg(feature = "admin")]
+use super::catalog::describe_topics;
 use super::connection::Connection;
 use super::control::Action;
 use super::dependents::Publishes;
@@ -15,6 +16,8 @@ use super::inspection::Inspector;
 use super::layout::Layout;
 use super::outbox::Outbox;
 use super::streams::{Streams, delete_topic};
+#[cfg(feature = "admin")]
+use crate::backend::catalog::StoredTopicInfo;
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, Backend, Backlog, Capability, NewGroup, NewTopic, TopicBackend};
@@ -113,8 +116,12 @@ impl Backend for Arc<Connection> {
         errors
     }
 
-    fn as_any(&self) -> Option<&dyn Any> {
-        Some(&**self)
+    #[cfg(feature = "admin")]
+    fn stored_topics<'a>(&'a self, waits: Waits<'a>) -> Operation<'a, Vec<StoredTopicInfo>> {
+        let server = self.server.clone();
+        let describe = async move { Ok(describe_topics(&server).await?) };
+
+        Box::pin(self.tasks.run(waits, describe))
     }
 
     fn close<'a>(&'a self, waits: Waits<'a>) -> BoxFuture<'a, Vec<StorageError>> {

@@ -1,7 +1,6 @@
 //! Listing the topics and groups of a server, without their payload types. This only reads.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use async_nats::jetstream::stream::Stream;
 use futures_util::future::try_join_all;
@@ -10,39 +9,8 @@ use super::partition::Entry;
 use super::server::Server;
 use super::stream_config;
 use super::streams::{PartitionStream, read_key};
+use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};
 use crate::types::storage::StorageError;
-
-/// A topic as the server has stored it.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-#[non_exhaustive]
-pub struct RemoteTopicInfo {
-    /// The topic's name.
-    pub name: String,
-    /// The [name](crate::codec::Codec::name) of its codec.
-    pub codec: String,
-    /// The name and the version of its [schema](crate::TopicConfig::schema).
-    pub schema: Option<(String, u32)>,
-    /// Its [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes).
-    pub max_disk_bytes: Option<u64>,
-    /// Its [`max_age`](crate::TopicConfig::max_age).
-    pub max_age: Option<Duration>,
-    /// The offsets of the stored records in each partition.
-    pub partitions: Vec<Range<u64>>,
-    /// Its groups in name order.
-    pub groups: Vec<RemoteGroupInfo>,
-}
-
-/// A group as the server has stored it.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-#[non_exhaustive]
-pub struct RemoteGroupInfo {
-    /// The group's name.
-    pub name: String,
-    /// Its committed offset in each partition.
-    pub committed: Vec<u64>,
-    /// The number of stored records that it has not settled.
-    pub backlog: u64,
-}
 
 /// The state of a partition's stream. The default is that of one which is missing, as it is while
 /// its topic is being created or deleted.
@@ -53,7 +21,7 @@ struct StoredPartition {
 }
 
 /// Returns the topics of a server in name order.
-pub(super) async fn describe_topics(server: &Server) -> Result<Vec<RemoteTopicInfo>, StorageError> {
+pub(super) async fn describe_topics(server: &Server) -> Result<Vec<StoredTopicInfo>, StorageError> {
     let streams = server.retry(|| server.stream_names()).await?;
 
     let mut topics = Vec::new();
@@ -71,7 +39,7 @@ pub(super) async fn describe_topics(server: &Server) -> Result<Vec<RemoteTopicIn
 async fn describe_topic(
     server: &Server,
     name: &str,
-) -> Result<Option<RemoteTopicInfo>, StorageError> {
+) -> Result<Option<StoredTopicInfo>, StorageError> {
     let Some(first) = PartitionStream::find(server, name, 0).await? else {
         return Ok(None);
     };
@@ -92,13 +60,16 @@ async fn describe_topic(
         }
     }
 
-    Ok(Some(RemoteTopicInfo {
+    Ok(Some(StoredTopicInfo {
         name: name.into(),
+        backend: BackendKind::JetStream,
         codec: settings.codec,
         schema: settings.schema,
         max_disk_bytes: settings.max_bytes,
         max_age: settings.max_age,
         partitions: partitions.into_iter().map(|stored| stored.bounds).collect(),
+        disk_bytes: None,
+        delayed: 0,
         groups,
     }))
 }
@@ -143,7 +114,7 @@ async fn describe_group(
     topic: &str,
     name: String,
     partitions: &[StoredPartition],
-) -> Result<Option<RemoteGroupInfo>, StorageError> {
+) -> Result<Option<StoredGroupInfo>, StorageError> {
     let keys = (0..partitions.len()).map(|index| stream_config::key(topic, &name, index));
     let keys: Vec<_> = keys.collect();
     let read = |key| read_key::<Entry>(server, bucket, key);
@@ -153,22 +124,25 @@ async fn describe_group(
         return Ok(None);
     }
 
-    let mut group = RemoteGroupInfo {
+    let mut group = StoredGroupInfo {
         name,
+        order: None,
+        overflow: None,
         committed: Vec::new(),
-        backlog: 0,
+        unacked: 0,
+        dead_letters: None,
     };
     for ((_, entry), StoredPartition { log_id, bounds }) in entries.into_iter().zip(partitions) {
         // Without an entry for this stream, the group has received none of its records.
         let entry = entry.filter(|entry| entry.log_id == *log_id);
         let Some(entry) = entry else {
             group.committed.push(bounds.start);
-            group.backlog += bounds.end.saturating_sub(bounds.start);
+            group.unacked += bounds.end.saturating_sub(bounds.start);
             continue;
         };
 
         group.committed.push(entry.committed);
-        group.backlog += entry.backlog(bounds.clone()).unsettled_below(bounds.end);
+        group.unacked += entry.backlog(bounds.clone()).unsettled_below(bounds.end);
     }
     Ok(Some(group))
 }

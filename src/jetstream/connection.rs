@@ -8,7 +8,6 @@ use futures_util::future::{join, join_all};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::catalog::{self, RemoteTopicInfo};
 use super::config::JetStreamConfig;
 use super::dependents::Publishes;
 use super::group::Coordinator;
@@ -55,16 +54,6 @@ impl Connection {
             is_open: Mutex::new(true),
             groups: Mutex::default(),
         }))
-    }
-
-    pub(crate) async fn describe_topics(
-        &self,
-        waits: Waits<'_>,
-    ) -> Result<Vec<RemoteTopicInfo>, Error> {
-        let server = self.server.clone();
-        let describe = async move { Ok(catalog::describe_topics(&server).await?) };
-
-        self.tasks.run(waits, describe).await
     }
 
     /// Starts to send the records of a topic.

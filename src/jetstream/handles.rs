@@ -9,7 +9,6 @@ use std::time::Duration;
 use async_nats::ToServerAddrs;
 
 use super::backend::{ServerTopic, unsupported};
-use super::catalog::RemoteTopicInfo;
 use super::config::JetStreamConfig;
 use super::connection::Connection;
 use super::dependents::Dependents;
@@ -244,58 +243,6 @@ impl Broker {
             backend.abandon(waits).await?;
         }
         registered.map(|()| topic)
-    }
-
-    /// Returns the topics that the server has, in name order and with their groups, whether or not
-    /// this broker has opened them. This changes nothing, and blocks until the server has answered.
-    ///
-    /// It makes two requests for each partition, and one more for each of its groups, so the result
-    /// is not a snapshot of one moment. The user needs permission to publish to
-    /// `$JS.API.STREAM.NAMES`, and to read every topic.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::InvalidConfig`] if the broker is not connected, and [`Error::Storage`] if
-    /// the server is unavailable or a group's entry is invalid.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// use ringlog::Broker;
-    /// use ringlog::jetstream::JetStreamConfig;
-    ///
-    /// let broker = Broker::new();
-    /// broker.connect("nats://localhost", JetStreamConfig::new())?;
-    /// for topic in broker.remote_topics()? {
-    ///     for group in &topic.groups {
-    ///         println!("{}/{}: {} records", topic.name, group.name, group.backlog);
-    ///     }
-    /// }
-    /// # Ok::<(), ringlog::Error>(())
-    /// ```
-    pub fn remote_topics(&self) -> Result<Vec<RemoteTopicInfo>, Error> {
-        complete(self.remote_topics_in(Mode::Block))
-    }
-
-    /// Does what [`remote_topics`](Self::remote_topics) does without blocking the thread.
-    ///
-    /// # Errors
-    ///
-    /// See [`remote_topics`](Self::remote_topics).
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future has no effect.
-    pub async fn remote_topics_async(&self) -> Result<Vec<RemoteTopicInfo>, Error> {
-        self.remote_topics_in(Mode::Suspend).await
-    }
-
-    async fn remote_topics_in(&self, mode: Mode) -> Result<Vec<RemoteTopicInfo>, Error> {
-        let backend = self.remote_backend()?.as_any();
-        let connection = backend.and_then(<dyn Any>::downcast_ref::<Connection>);
-        let connection = connection.expect("the broker is connected to JetStream");
-
-        connection.describe_topics(self.0.context.waits(mode)).await
     }
 
     /// Deletes a topic from the server, with its records, groups and dead letters. This blocks until

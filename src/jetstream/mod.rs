@@ -87,6 +87,7 @@
 mod admission;
 mod backend;
 mod buffer;
+#[cfg(feature = "admin")]
 mod catalog;
 mod checkpoint;
 mod config;
@@ -116,7 +117,6 @@ mod stream_reader;
 mod streams;
 mod tasks;
 
-pub use catalog::{RemoteGroupInfo, RemoteTopicInfo};
 pub use config::JetStreamConfig;
 #[cfg(feature = "testing")]
 #[doc(hidden)]

@@ -133,9 +133,8 @@ fn topics_and_groups_are_listed_with_their_backlogs() {
 
         let streams = stream_names(&server).await?;
         let tool = connect(&server.url(), settings("tool")).await?;
-        let topics = tool.remote_topics_async().await?;
+        let topics = ringlog::admin::Admin::new(&tool).stored_topics()?;
         assert_eq!(stream_names(&server).await?, streams);
-        assert_eq!(tool.remote_topics()?, topics);
 
         let [whole, partial] = &topics[..] else {
             panic!("{topics:?}");
@@ -146,7 +145,7 @@ fn topics_and_groups_are_listed_with_their_backlogs() {
         assert_eq!(whole.partitions, [0..0, 0..5]);
 
         let groups = whole.groups.iter();
-        let groups = Vec::from_iter(groups.map(|g| (&*g.name, g.committed.clone(), g.backlog)));
+        let groups = Vec::from_iter(groups.map(|g| (&*g.name, g.committed.clone(), g.unacked)));
         assert_eq!(groups, [("done", vec![0, 5], 0), ("g", vec![0, 2], 3)]);
         assert_eq!((&*partial.name, partial.groups.len()), ("t_0", 0));
         Ok(())

@@ -60,7 +60,11 @@ fn wildcard_and_remote_topic_of_its_type_exclude_each_other() {
 
         let wildcard = broker.subscribe_matching::<Event>("*", |_| Ok(()))?;
         assert!(open(&broker, keyed(1)).await.is_err_and(rejects_pattern));
-        assert!(broker.remote_topics_async().await?.is_empty());
+        assert!(
+            ringlog::admin::Admin::new(&broker)
+                .stored_topics()?
+                .is_empty()
+        );
         wildcard.stop()?;
 
         open(&broker, keyed(2)).await?;

@@ -167,10 +167,10 @@ impl Service {
     async fn wait_for_commit(&self, process: &Process) -> TestResult {
         wait_until("the commit", async || {
             let has_flushed = process.group.lag_async().await.is_ok();
-            let topics = process.broker.remote_topics_async().await;
+            let topics = ringlog::admin::Admin::new(&process.broker).stored_topics();
             let unacked = process.group.stats().unacked;
 
-            has_flushed && topics.is_ok_and(|topics| topics[0].groups[0].backlog == unacked)
+            has_flushed && topics.is_ok_and(|topics| topics[0].groups[0].unacked == unacked)
         })
         .await;
         Ok(())

@@ -1,6 +1,5 @@
 //! Inspecting and repairing a directory that no broker has open.
 
-use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,106 +8,30 @@ use std::{fmt, iter};
 use super::copy::{CompactReport, compact};
 use super::progress::{Progress, Reporter, with_progress};
 use super::salvage::{SalvageReport, salvage};
-use crate::backend::dead_letter::DeadLetterRow;
-use crate::durable::catalog::{Catalog, TopicInfo, describe_topic, read_group, read_partition};
+use crate::durable::catalog::{Catalog, describe_topic};
 use crate::durable::chunks::Chunks;
 use crate::durable::database::{Access, RedbStore};
 use crate::durable::delayed::DelayedRows;
-use crate::durable::format::{
-    Chunk, DelayKey, DelayedRow, GroupField, Key, TopicRow, corrupt, parse,
-};
+use crate::durable::format::{Chunk, DelayedRow, Key, TopicRow, corrupt};
 use crate::durable::store::{Change, Store};
-use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::dead_letter::DeadLetterId;
 use crate::types::error::Error;
 use crate::types::storage::StorageError;
 
 const CACHE_BYTES: usize = 16 << 20;
 
-/// The directory of a broker that is not running, for inspection and repair.
+/// The directory of a broker that is not running, for verification and repair.
 ///
 /// It needs no payload types. An open `Directory` changes no byte, even after a crash, and a broker
-/// cannot open the directory until it is dropped. All methods block.
+/// cannot open the directory until it is dropped. All methods block, and call `progress` on the
+/// calling thread.
 ///
-/// Its reading methods return exactly what is stored, with whole payloads, for example to export or
-/// decode them. To show a directory to a person, or to move its groups, use `Admin::open` of the
-/// `admin` feature or the `ringlog` command.
-///
-/// # Examples
-///
-/// ```
-/// use ringlog::codec::Json;
-/// use ringlog::durable::Directory;
-/// use ringlog::{Broker, GroupConfig, TopicConfig};
-///
-/// # let path = tempfile::tempdir().unwrap();
-/// let broker = Broker::open(&path)?;
-/// let jobs = broker.create_topic("jobs", TopicConfig::<[u32; 2]>::new().durable_with(Json))?;
-/// jobs.group("workers", GroupConfig::earliest())?;
-/// jobs.publish([7, 8])?;
-/// broker.close();
-///
-/// let directory = Directory::open(&path)?;
-/// assert_eq!(directory.topics()?[0].groups[0].backlog, 1);
-/// for record in directory.records("jobs", 0, 0)? {
-///     assert_eq!(record?.bytes.unwrap(), b"[7,8]");
-/// }
-/// # Ok::<(), ringlog::Error>(())
-/// ```
+/// To list and read what a directory has, or to move its groups, use `Admin::open` of the `admin`
+/// feature or the `ringlog` command.
 pub struct Directory {
     pub(super) store: Arc<dyn Store>,
     pub(super) catalog: Catalog,
 }
 
-/// A stored record whose payload has not been decoded.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RawRecord {
-    /// The record's partition and offset.
-    pub position: Position,
-    /// The time of its publish.
-    pub timestamp: Timestamp,
-    /// What the topic's codec has written, or `None` if it failed on the storage thread. To get the
-    /// value, pass it to that codec's [`decode`](crate::codec::Codec::decode).
-    pub bytes: Option<Vec<u8>>,
-}
-
-/// A stored [`DeadLetter`](crate::DeadLetter) whose payload has not been decoded.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RawDeadLetter {
-    /// Its id in its group.
-    pub id: DeadLetterId,
-    /// The record's partition and offset.
-    pub position: Position,
-    /// The number of deliveries that failed.
-    pub attempts: u32,
-    /// The [kind](crate::DeadLetter::kind) of the last error.
-    pub kind: String,
-    /// The messages of that error and its causes.
-    pub error: String,
-    /// The time of the last failure.
-    pub failed_at: Timestamp,
-    /// What the topic's codec has written, if the dead letter has a payload.
-    pub bytes: Option<Vec<u8>>,
-}
-
-/// A stored [delayed](crate::Topic::publish_after) record whose payload has not been decoded.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RawDelayed {
-    /// The partition that it will be published to.
-    pub partition: u32,
-    /// The wall time at which it is due.
-    pub due: Timestamp,
-    /// How often a broker has failed to decode it since then.
-    pub failures: u32,
-    /// What the topic's codec has written.
-    pub bytes: Vec<u8>,
-}
-
-/// Reading.
 impl Directory {
     /// Opens a directory, and verifies the checksums of all of its pages.
     ///
@@ -135,131 +58,15 @@ impl Directory {
         self.store.stats().rolled_back
     }
 
-    /// Returns the topics in name order, with their groups.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Storage`] if reading fails.
-    pub fn topics(&self) -> Result<Vec<TopicInfo>, Error> {
-        let rows = self.catalog.topics.iter();
-
-        rows.map(|row| Ok(describe_topic(&*self.store, row)?))
-            .collect()
-    }
-
-    /// Returns the records of a partition from `offset` on, or from its start if that is later. It
-    /// omits the records that a salvage has reported as lost, and reads about 64 KiB at a time.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::TopicNotFound`] or [`Error::PartitionNotFound`]. If reading fails, the last
-    /// item is an [`Error::Storage`].
-    pub fn records(
-        &self,
-        topic: &str,
-        partition: u32,
-        offset: u64,
-    ) -> Result<impl Iterator<Item = Result<RawRecord, Error>> + '_, Error> {
-        let row = self.find_topic(topic)?;
-        if partition >= row.settings.partitions {
-            return Err(Error::PartitionNotFound(partition));
-        }
-
-        let stored = read_partition(&*self.store, row.log_id, partition)?;
-        let chunks = Chunks::new(self.store.clone(), row, partition);
-        let mut next = offset.max(stored.start);
-
-        Ok(in_pages(move |page| {
-            if next >= stored.end {
-                return Ok(false);
-            }
-
-            next = read_records(&chunks, next, page)?;
-            Ok(true)
-        }))
-    }
-
-    /// Returns the dead letters of a group, oldest first. It reads one at a time.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::TopicNotFound`] or [`Error::GroupNotFound`]. If reading fails, the last item
-    /// is an [`Error::Storage`].
-    pub fn dead_letters(
-        &self,
-        topic: &str,
-        group: &str,
-    ) -> Result<impl Iterator<Item = Result<RawDeadLetter, Error>> + '_, Error> {
-        let key = Key::group(self.find_topic(topic)?.log_id, group);
-        if read_group(&*self.store, &key)?.is_none() {
-            return Err(Error::GroupNotFound(group.into()));
-        }
-
-        let mut keys = key.field(GroupField::DeadLetter).prefixed();
-
-        Ok(in_pages(move |page| {
-            let found = self.store.first(keys.clone(), |row| {
-                Ok((row.key.to_vec(), parse::<DeadLetterRow>(row.value?)?))
-            })?;
-            let Some((key, row)) = found else {
-                return Ok(false);
-            };
-
-            // This is the lowest key after the one that was found.
-            keys.start = [&key[..], &[0]].concat();
-
-            let id = Key::last_number_in(&key).ok_or_else(|| corrupt("a key is malformed"))?;
-            page.push_back(RawDeadLetter::from_row(DeadLetterId(id), row));
-            Ok(true)
-        }))
-    }
-
-    /// Returns the delayed records of a topic by partition, in the order in which a broker will try
-    /// to publish them. It reads one at a time.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::TopicNotFound`]. If reading fails, the last item of that partition is an
-    /// [`Error::Storage`].
-    pub fn delayed(
-        &self,
-        topic: &str,
-    ) -> Result<impl Iterator<Item = Result<RawDelayed, Error>> + '_, Error> {
-        let topic = self.find_topic(topic)?;
-
-        Ok((0..topic.settings.partitions).flat_map(move |partition| {
-            let rows = DelayedRows::new(self.store.clone(), topic, partition);
-            let mut next = DelayKey::default();
-
-            in_pages(move |page| {
-                let Some((key, row)) = rows.first_from(next)? else {
-                    return Ok(false);
-                };
-                let row = row?;
-                next = key.next();
-
-                page.push_back(RawDelayed {
-                    partition,
-                    due: row.due,
-                    failures: row.failures,
-                    bytes: row.payload,
-                });
-                Ok(true)
-            })
-        }))
-    }
-
     pub(super) fn find_topic(&self, name: &str) -> Result<&TopicRow, Error> {
         let row = self.catalog.topics.iter().find(|row| row.name == name);
 
         row.ok_or_else(|| Error::TopicNotFound(name.into()))
     }
-}
 
-/// Checking and repairing. Each of these calls `progress` on the calling thread.
-impl Directory {
     /// Reads every row, and checks that each partition has all of its records, including the
-    /// delayed ones, and each group all of its offsets. It does not decode payloads.
+    /// delayed ones, and each group all of its offsets. It does not decode payloads. Returns the
+    /// number of topics.
     ///
     /// # Errors
     ///
@@ -276,14 +83,14 @@ impl Directory {
     /// Directory::open(&path)?.verify(|progress| println!("{progress:?}"))?;
     /// # Ok::<(), ringlog::Error>(())
     /// ```
-    pub fn verify(&self, progress: impl FnMut(Progress)) -> Result<(), Error> {
+    pub fn verify(&self, progress: impl FnMut(Progress)) -> Result<usize, Error> {
         with_progress(progress, |reporter| {
             reporter.set_total(self.store.stats().file_bytes);
 
             for topic in &self.catalog.topics {
                 self.verify_topic(topic, reporter)?;
             }
-            Ok(())
+            Ok(self.catalog.topics.len())
         })
     }
 
@@ -322,11 +129,7 @@ impl Directory {
             let mut next = offsets.start;
 
             while next < offsets.end {
-                let mut records = VecDeque::new();
-                next = read_records(&chunks, next, &mut records)?;
-
-                let payloads = records.iter().flat_map(|record| &record.bytes);
-                reporter.advance(payloads.map(|bytes| bytes.len() as u64).sum());
+                next = verify_chunks(&chunks, next, reporter)?;
             }
         }
         Ok(())
@@ -404,13 +207,10 @@ impl Directory {
 
         with_progress(progress, |reporter| compact(path, reporter))
     }
-}
 
-/// Removing.
-impl Directory {
     /// Deletes the delayed records of a topic that a broker has failed to decode, and returns their
-    /// number. These are the ones that [`delayed`](Self::delayed) lists with `failures` above zero,
-    /// so use that first if their bytes are needed. A crash leaves either all of them or none.
+    /// number. These are the ones that `Admin::delayed_records` lists with `failures` above zero.
+    /// A crash leaves either all of them or none.
     ///
     /// # Errors
     ///
@@ -472,28 +272,11 @@ impl fmt::Debug for Directory {
     }
 }
 
-impl RawDeadLetter {
-    pub(super) fn from_row(id: DeadLetterId, row: DeadLetterRow) -> Self {
-        Self {
-            id,
-            position: Position {
-                partition: row.partition,
-                offset: row.offset,
-            },
-            attempts: row.attempts,
-            kind: row.kind,
-            error: row.error,
-            failed_at: Timestamp::from_nanos(row.failed_at),
-            bytes: row.payload,
-        }
-    }
-}
-
-/// Appends the next records from `offset` on to `records`, and returns the offset after them.
-fn read_records(
+/// Parses the next chunks from `offset` on, and returns the offset after them.
+fn verify_chunks(
     chunks: &Chunks,
     mut offset: u64,
-    records: &mut VecDeque<RawRecord>,
+    reporter: &mut Reporter,
 ) -> Result<u64, StorageError> {
     let values = chunks.copy_from(offset)?;
     if values.is_empty() {
@@ -508,42 +291,9 @@ fn read_records(
 
         let contents = chunk.records()?;
         for record in contents.parse()? {
-            // The first chunk can start before `offset`.
-            if record.offset < offset {
-                continue;
-            }
-
-            records.push_back(RawRecord {
-                position: Position {
-                    partition: chunks.partition,
-                    offset: record.offset,
-                },
-                timestamp: record.timestamp,
-                bytes: record.payload.map(<[u8]>::to_vec),
-            });
+            reporter.advance(record.payload.map_or(0, |bytes| bytes.len() as u64));
         }
         offset = chunk.offsets.end;
     }
     Ok(offset)
-}
-
-/// Returns the items that `read_page` adds to a queue, until it returns `false` or fails.
-fn in_pages<T>(
-    mut read_page: impl FnMut(&mut VecDeque<T>) -> Result<bool, StorageError>,
-) -> impl Iterator<Item = Result<T, Error>> {
-    let mut page = VecDeque::new();
-    let mut state = Ok(true);
-
-    iter::from_fn(move || {
-        while page.is_empty() && state == Ok(true) {
-            state = read_page(&mut page);
-        }
-
-        if let Some(item) = page.pop_front() {
-            return Some(Ok(item));
-        }
-
-        let error = std::mem::replace(&mut state, Ok(false)).err()?;
-        Some(Err(error.into()))
-    })
 }

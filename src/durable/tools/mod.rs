@@ -14,7 +14,7 @@ mod stopped;
 
 pub use copy::CompactReport;
 pub(crate) use copy::backup;
-pub use directory::{Directory, RawDeadLetter, RawDelayed, RawRecord};
+pub use directory::Directory;
 #[cfg(feature = "testing")]
 pub use fuzzing::decode_for_fuzzing;
 pub use progress::Progress;

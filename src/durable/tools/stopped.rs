@@ -9,13 +9,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::copy::copy_to;
-use super::directory::{Directory, RawDeadLetter};
+use super::directory::Directory;
+use crate::backend::catalog::StoredTopicInfo;
+use crate::backend::dead_letter::DeadLetterRow;
 use crate::backend::encoded::EncodedRecords;
 use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::progress::Progress;
-use crate::durable::catalog::{TopicInfo, describe_topic, read_group, read_partition};
+use crate::durable::catalog::{describe_topic, read_group, read_partition};
 use crate::durable::chunks::Chunks;
-use crate::durable::format::{GroupField, Key, TopicRow, corrupt, parse};
+use crate::durable::delayed::DelayedRows;
+use crate::durable::format::{DelayKey, DelayedRow, GroupField, Key, TopicRow, corrupt, parse};
 use crate::durable::group::restore_partition;
 use crate::log::ClockReading;
 use crate::time::Timestamp;
@@ -102,8 +105,14 @@ impl<'a> StoppedTopic<'a> {
         max_age.map_or(Timestamp::ZERO, |age| self.now.saturating_sub(age))
     }
 
-    pub(crate) fn describe(&self) -> Result<TopicInfo, Error> {
-        let mut topic = describe_topic(&*self.directory.store, self.row)?;
+    /// Describes the topic as it is stored, with the records that have expired.
+    pub(crate) fn stored(&self) -> Result<StoredTopicInfo, Error> {
+        Ok(describe_topic(&*self.directory.store, self.row)?)
+    }
+
+    /// Describes the topic without the records that have expired.
+    pub(crate) fn describe(&self) -> Result<StoredTopicInfo, Error> {
+        let mut topic = self.stored()?;
 
         for (partition, offsets) in (0..).zip(&mut topic.partitions) {
             *offsets = self.retained(partition)?;
@@ -153,6 +162,35 @@ impl<'a> StoppedTopic<'a> {
         offsets: Range<u64>,
     ) -> Result<EncodedRecords, StorageError> {
         self.chunks(partition).read_encoded(offsets)
+    }
+
+    /// Passes `limit` delayed records after the first `skip` to `convert`, each with its partition.
+    pub(crate) fn delayed<R>(
+        &self,
+        mut skip: usize,
+        limit: usize,
+        convert: impl Fn(u32, DelayedRow) -> R,
+    ) -> Result<Vec<R>, StorageError> {
+        let mut page = Vec::new();
+
+        for partition in self.partitions() {
+            let rows = DelayedRows::new(self.directory.store.clone(), self.row, partition);
+            let mut next = DelayKey::default();
+
+            while page.len() < limit {
+                let Some((key, row)) = rows.first_from(next)? else {
+                    break;
+                };
+                next = key.next();
+
+                if skip > 0 {
+                    skip -= 1;
+                } else {
+                    page.push(convert(partition, row?));
+                }
+            }
+        }
+        Ok(page)
     }
 
     pub(crate) fn group(self, name: &str) -> Result<StoppedGroup<'a>, Error> {
@@ -223,7 +261,7 @@ impl StoppedGroup<'_> {
         &self,
         after: Option<DeadLetterId>,
         limit: usize,
-        convert: impl Fn(RawDeadLetter) -> R,
+        convert: impl Fn(DeadLetterId, DeadLetterRow) -> R,
     ) -> Result<Vec<R>, StorageError> {
         let first = after.map_or(0, |id| id.0.saturating_add(1));
         let prefix = self.key.field(GroupField::DeadLetter);
@@ -236,8 +274,7 @@ impl StoppedGroup<'_> {
             }
 
             let id = Key::last_number_in(row.key).ok_or_else(|| corrupt("a key is malformed"))?;
-            let dead_letter = RawDeadLetter::from_row(DeadLetterId(id), parse(row.value?)?);
-            page.push(convert(dead_letter));
+            page.push(convert(DeadLetterId(id), parse(row.value?)?));
             Ok(ControlFlow::Continue(()))
         })?;
 

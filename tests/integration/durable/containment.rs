@@ -20,7 +20,7 @@ use ringlog::{
 };
 
 use super::failures::{Checked, accept, panic_at_3, refuse_3};
-use super::{DATA_FILE, config, noise, simulator, simulator_on, store, take};
+use super::{DATA_FILE, config, noise, simulator, simulator_on, store, stored_topics, take};
 use crate::fixtures::with_watchdog;
 use crate::support::{
     ORDERS, TestResult, WATCHDOG, at, consume, dead_letter_ids, each_driver_on, invalid_field,
@@ -580,7 +580,7 @@ fn ack_is_not_stored_before_its_output_in_a_saturated_topic() -> TestResult {
         output.confirm(at(0, stored_outputs))?;
 
         let simulator = simulator_on(&disk.restart());
-        let [input, output] = &simulator.broker().stored_topics()?[..] else {
+        let [input, output] = &stored_topics(simulator.broker())?[..] else {
             panic!("there must be two topics");
         };
         outcomes.push((input.groups[0].committed[0], output.partitions[0].end));
@@ -616,9 +616,9 @@ fn removal_of_a_restored_dead_letter_is_not_stored_before_earlier_output() -> Te
     assert_eq!(group.delete_dead_letters(dead_letter_ids(&group))?, 1);
     output.confirm(at(0, 0))?;
 
-    let stored = simulator_on(&disk.restart()).broker().stored_topics()?;
+    let stored = stored_topics(simulator_on(&disk.restart()).broker())?;
     assert_eq!(stored[1].partitions[0].end, 8);
-    assert_eq!(stored[0].groups[0].dead_letters, 1);
+    assert_eq!(stored[0].groups[0].dead_letters, Some(1));
     Ok(())
 }
 
@@ -649,7 +649,7 @@ fn failed_reads_of_retention_and_deletion_do_not_stop_the_writer() -> TestResult
         disk.fail_reads(0);
         simulator.advance(secs(5));
         assert_eq!(broker.storage_errors(), [], "{failures} failures");
-        assert_eq!(broker.stored_topics()?[0].partitions[0], 20..20);
+        assert_eq!(stored_topics(broker)?[0].partitions[0], 20..20);
     }
     Ok(())
 }

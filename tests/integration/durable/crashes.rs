@@ -25,7 +25,7 @@ use ringlog::{
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
-use super::take;
+use super::{stored_topics, take};
 use crate::support::WATCHDOG;
 
 const PARTITIONS: usize = 3;
@@ -421,7 +421,7 @@ impl Checker {
         broker: &Broker,
         mut count: impl FnMut(&'static str, usize),
     ) -> anyhow::Result<HashSet<Id>> {
-        let stored = broker.stored_topics()?;
+        let stored = stored_topics(broker)?;
         let stored = stored.iter().find(|topic| topic.name == "delayed");
         let waiting = stored.map_or(0, |topic| topic.delayed);
         let published = stored.map_or(0, |topic| topic.partitions.iter().map(|p| p.end).sum());

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::Duration;
 
 use ringlog::PublishErrorKind::{Closed, DelayQueueFull, Storage};
+use ringlog::admin::{Admin, Payload};
 use ringlog::codec::{Codec, CodecError, RawBytes};
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, StorageConfig};
@@ -17,7 +18,7 @@ use ringlog::{Broker, Error, GroupConfig, Overflow, Topic, TopicConfig};
 use super::identity::{DAY, SteppingClock};
 use super::{
     DATA_FILE, config, find_all, noise, open, salvage_with_stale_rows, simulator, simulator_on,
-    storage_kind, take,
+    storage_kind, stored_topics, take,
 };
 use crate::support::{CAPACITIES, TestResult, WATCHDOG, consume, invalid_field, secs, wait_until};
 
@@ -154,7 +155,7 @@ fn stored_ack_implies_stored_delayed_output() -> TestResult {
     // Each step is one transaction. A crash after it would leave these states.
     let mut states = Vec::new();
     while simulator.step() {
-        let topics = simulator.broker().stored_topics()?;
+        let topics = stored_topics(simulator.broker())?;
         states.push((topics[0].groups[0].committed[0], topics[1].delayed));
     }
 
@@ -399,12 +400,14 @@ fn undecodable_record_affects_only_itself_and_is_kept() -> TestResult {
     let report = broker.close();
     assert_eq!((report.store_errors.len(), report.delayed), (1, vec![]));
 
-    let stored = Directory::open(&directory)?;
-    stored.verify(|_| {})?;
-    let rows = stored.delayed("t")?.map(Result::unwrap);
-    let rows = Vec::from_iter(rows.map(|row| (row.due, row.failures, row.bytes)));
-    assert_eq!(rows, [(time(1), 4, 7_u64.to_le_bytes().to_vec())]);
-    drop(stored);
+    Directory::open(&directory)?.verify(|_| {})?;
+    let rows = Admin::open(&directory)?.delayed_records("t", 0, 10)?;
+    let rows = Vec::from_iter(
+        rows.into_iter()
+            .map(|row| (row.due, row.failures, row.payload)),
+    );
+    let payload = Payload::from_stored(codec.name(), &7_u64.to_le_bytes());
+    assert_eq!(rows, [(time(1), 4, payload)]);
 
     // The next broker fails once more, and is then repaired.
     let simulator = open()?;
@@ -416,6 +419,32 @@ fn undecodable_record_affects_only_itself_and_is_kept() -> TestResult {
     simulator.advance(secs(16));
     simulator.broker().drain(Duration::ZERO)?;
     assert_eq!(log_of(&topic), [6, 8, 9, 7]);
+    Ok(())
+}
+
+#[test]
+fn admin_lists_the_delayed_records_of_a_stopped_program_in_pages() -> TestResult {
+    let directory = tempfile::tempdir().unwrap();
+    let simulator = Simulator::open(1, StorageConfig::new(&directory), BrokerConfig::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", config().partitions(2))?;
+    for value in [4, 3, 2, 1] {
+        topic.publish_at(value, time(value))?;
+    }
+
+    let running = Admin::new(simulator.broker()).delayed_records("t", 0, 10);
+    assert_eq!(invalid_field(running), "delayed_records");
+    simulator.broker().close();
+
+    let admin = Admin::open(&directory)?;
+    let page = |skip, limit| {
+        let records = admin.delayed_records("t", skip, limit).unwrap();
+        Vec::from_iter(records.iter().map(|record| (record.partition, record.due)))
+    };
+    assert_eq!(page(0, 1), [(0, time(2))]);
+    assert_eq!(page(1, 2), [(0, time(4)), (1, time(1))]);
+    assert_eq!(page(3, 10), [(1, time(3))]);
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use ringlog::testing::Simulator;
 use ringlog::{Error, Failure, GroupConfig, Order, Overflow, RetryPolicy, Topic, TopicConfig};
 use serde::{Deserialize, Serialize};
 
-use super::{DATA_FILE, take};
+use super::{DATA_FILE, stored_topics, take};
 use crate::support::{TestResult, at, consume, secs};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -128,13 +128,13 @@ fn fixture_is_readable() -> TestResult {
     fs::copy(fixture(), directory.path().join(DATA_FILE)).unwrap();
     let (simulator, topic) = open(directory.path(), TopicConfig::new().must_exist())?;
 
-    let info = simulator.broker().stored_topics()?.remove(0);
+    let info = stored_topics(simulator.broker())?.remove(0);
     assert_eq!(info.schema, Some(("payment".into(), 4)));
     assert_eq!(
         (info.max_age, info.max_disk_bytes),
         (Some(secs(3600)), Some(1 << 20))
     );
-    assert_eq!(info.groups[0].order, Order::Key);
+    assert_eq!(info.groups[0].order, Some(Order::Key));
     assert_eq!(info.groups[0].overflow, Some(Overflow::Block(500)));
 
     let epochs = [0, 99, 100, 101].map(|offset| topic.epoch(at(0, offset)));

@@ -17,7 +17,7 @@ use ringlog::{
 };
 
 use super::failures::{Checked, accept};
-use super::{config, crash, open, simulator, simulator_on, store};
+use super::{config, crash, open, simulator, simulator_on, store, stored_topics};
 use crate::support::{TestResult, at, consume, each_order, invalid_field, secs};
 
 /// A payload or a codec whose destructor calls a function.
@@ -241,7 +241,7 @@ fn settling_after_the_close_is_fenced() {
         assert_eq!(unacked, [1, 2, 3, 4]);
 
         let restarted = simulator_on(&disk);
-        assert_eq!(restarted.broker().stored_topics()?[0].groups[0].backlog, 4);
+        assert_eq!(stored_topics(restarted.broker())?[0].groups[0].unacked, 4);
         Ok(())
     });
 }
@@ -281,7 +281,7 @@ fn unacked_records_of_a_filtering_group_are_readable_after_the_close() -> TestRe
 /// Returns each stored group as `topic/group`.
 fn stored_groups(broker: &Broker) -> Result<Vec<String>, Error> {
     let mut names = Vec::new();
-    for topic in broker.stored_topics()? {
+    for topic in stored_topics(broker)? {
         for group in &topic.groups {
             names.push(format!("{}/{}", topic.name, group.name));
         }
@@ -512,7 +512,10 @@ fn new_group_does_not_resume_from_state_that_is_erased_during_its_creation() -> 
     topic.flush()?;
 
     assert_eq!(group.stats().dead_letters, 0);
-    assert_eq!(broker.stored_topics()?[0].groups[0].order, Order::Partition);
+    assert_eq!(
+        stored_topics(&broker)?[0].groups[0].order,
+        Some(Order::Partition)
+    );
     Ok(())
 }
 
@@ -528,7 +531,10 @@ fn new_group_resumes_from_state_that_is_saved_during_its_creation() -> TestResul
     topic.flush()?;
 
     assert_eq!(group.dead_letters(None, usize::MAX)?.len(), 1);
-    assert_eq!(broker.stored_topics()?[0].groups[0].order, Order::Shared);
+    assert_eq!(
+        stored_topics(&broker)?[0].groups[0].order,
+        Some(Order::Shared)
+    );
     Ok(())
 }
 

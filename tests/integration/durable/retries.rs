@@ -11,7 +11,7 @@ use ringlog::{
     Topic,
 };
 
-use super::{config, simulator_on, store};
+use super::{config, simulator_on, store, stored_topics};
 use crate::support::*;
 
 const HOUR: Duration = secs(3600);
@@ -151,8 +151,8 @@ fn restart_leaves_only_the_waiting_record() -> TestResult {
         assert_eq!((stats.unacked, stats.partitions[0].waiting), (1, 1));
         assert!(stats.is_consistent());
 
-        let stored = process.simulator.broker().stored_topics()?;
-        assert_eq!(stored[0].groups[0].backlog, 1);
+        let stored = stored_topics(process.simulator.broker())?;
+        assert_eq!(stored[0].groups[0].unacked, 1);
         assert_eq!(
             process.group.delivery_state(at(0, 0))?,
             DeliveryState::RetryScheduled

@@ -9,7 +9,7 @@ use ringlog::{
     Broker, Error, Failure, GroupConfig, Order, Overflow, RetryPolicy, Topic, TopicConfig,
 };
 
-use super::{config, simulator_on, storage_kind, store};
+use super::{config, simulator_on, storage_kind, store, stored_topics};
 use crate::support::{TestResult, consume, invalid_field, secs};
 
 /// Runs `test` with the topic `t` of a new broker on `disk`, and closes that broker.
@@ -72,7 +72,7 @@ fn topic_keeps_the_stored_settings_that_its_declaration_does_not_set() -> TestRe
     let settings_after = |config| {
         with_topic(&disk, config, |broker, topic| {
             topic.flush()?;
-            let info = broker.stored_topics()?.remove(0);
+            let info = stored_topics(broker)?.remove(0);
             Ok((
                 info.schema.map(|(_, version)| version),
                 info.max_age,
@@ -144,7 +144,10 @@ fn group_keeps_the_stored_settings_that_its_declaration_does_not_set() -> TestRe
             .into_iter()
             .map(|dead| dead.attempts());
         assert_eq!(Vec::from_iter(attempts), [1, 1]);
-        assert_eq!(broker.stored_topics()?[0].groups[0].order, Order::Shared);
+        assert_eq!(
+            stored_topics(broker)?[0].groups[0].order,
+            Some(Order::Shared)
+        );
         Ok(())
     })
 }
@@ -189,7 +192,7 @@ fn group_of_a_wildcard_is_checked_against_its_stored_settings() -> TestResult {
     with_topic(&disk, config(), |broker, topic| {
         let _wildcard = declare(broker, GroupConfig::earliest().order(Order::Key))?;
         store(topic, 0..3);
-        assert_eq!(broker.stored_topics()?[0].groups[0].order, Order::Key);
+        assert_eq!(stored_topics(broker)?[0].groups[0].order, Some(Order::Key));
         Ok(())
     })?;
 
@@ -215,7 +218,7 @@ fn failed_declaration_leaves_the_stored_settings() -> TestResult {
     wildcard.stop()?;
 
     // The old version is accepted after a crash, and by the same broker.
-    let stored = &broker.stored_topics()?[0];
+    let stored = &stored_topics(broker)?[0];
     assert_eq!(stored.schema, Some(("payment".into(), 1)));
     broker.create_topic("t", config().schema("payment", 1))?;
 
@@ -236,10 +239,10 @@ fn undeclared_groups_are_listed_and_reported_by_a_close() -> TestResult {
     })?;
 
     let simulator = simulator_on(&disk);
-    let [topic] = &simulator.broker().stored_topics()?[..] else {
+    let [topic] = &stored_topics(simulator.broker())?[..] else {
         panic!("there must be one topic");
     };
-    let groups = Vec::from_iter(topic.groups.iter().map(|g| (&*g.name, g.backlog)));
+    let groups = Vec::from_iter(topic.groups.iter().map(|g| (&*g.name, g.unacked)));
     assert_eq!(
         (&*topic.name, &*topic.codec, topic.partitions.len()),
         ("t", "msgpack", 2)

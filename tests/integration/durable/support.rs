@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use ringlog::admin::{Admin, StoredTopicInfo};
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, SalvageReport};
 use ringlog::error::StorageErrorKind;
@@ -33,6 +34,10 @@ pub(super) fn crash(broker: Broker, disk: &mut SimulatedDisk) -> Broker {
     *disk = disk.restart();
     broker.close_timeout(std::time::Duration::ZERO);
     open(disk)
+}
+
+pub(super) fn stored_topics(broker: &Broker) -> Result<Vec<StoredTopicInfo>, Error> {
+    Admin::new(broker).stored_topics()
 }
 
 pub(super) fn config() -> TopicConfig<u64> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use fastrand::Rng;
+use ringlog::admin::{Admin, Payload};
 use ringlog::codec::RawBytes;
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, Progress, SalvageReport, StorageConfig};
@@ -95,12 +96,31 @@ fn samples() -> Result<[Vec<u8>; 2], Error> {
     Ok([read(), crashed])
 }
 
+/// Returns what the admin API shows for a value. That has all bytes of the values in these tests.
+fn shown(value: &[u8]) -> Payload {
+    assert!(value.len() <= Payload::MAX_LEN / 2);
+
+    Payload::from_stored("raw", value)
+}
+
+/// Returns the offsets and the payloads of the first partition, without the lost records.
+fn records(admin: &Admin, topic: &str) -> Result<Vec<(u64, Payload)>, Error> {
+    let page = admin.records(topic, 0, Some(0), Admin::MAX_PAYLOADS)?;
+    assert_eq!(page.next, page.retained.end);
+
+    let records = page.records.into_iter();
+    let intact = records.filter(|record| !matches!(record.payload, Payload::Unavailable(_)));
+    Ok(Vec::from_iter(
+        intact.map(|record| (record.position.offset, record.payload)),
+    ))
+}
+
 /// Checks that `directory` has exactly the sample.
 fn assert_is_sample(directory: impl AsRef<Path>) -> TestResult {
-    let directory = Directory::open(directory)?;
-    directory.verify(|_| {})?;
+    assert_eq!(Directory::open(&directory)?.verify(|_| {})?, 1);
 
-    let [topic] = &directory.topics()?[..] else {
+    let admin = Admin::open(directory)?;
+    let [topic] = &admin.stored_topics()?[..] else {
         panic!("there must be one topic");
     };
     assert_eq!((&*topic.name, &*topic.codec), ("t", "raw"));
@@ -115,22 +135,20 @@ fn assert_is_sample(directory: impl AsRef<Path>) -> TestResult {
         ("g", &[COMMITTED][..])
     );
     assert_eq!(
-        (group.backlog, group.dead_letters),
-        (RECORDS - COMMITTED, 2)
+        (group.unacked, group.dead_letters),
+        (RECORDS - COMMITTED, Some(2))
     );
 
-    let records = directory
-        .records("t", 0, 0)?
-        .map(|record| record.unwrap().bytes.unwrap());
-    assert!(records.eq((0..RECORDS).map(value)));
+    let expected = (0..RECORDS).map(|offset| (offset, shown(&value(offset))));
+    assert!(records(&admin, "t")?.into_iter().eq(expected));
     assert_eq!(
-        directory.records("t", 0, 6)?.next().unwrap()?.position,
+        admin.records("t", 0, Some(6), 1)?.records[0].position,
         at(0, 6)
     );
 
-    let dead_letters = directory.dead_letters("t", "g")?.map(Result::unwrap);
-    let found = dead_letters.map(|dead| (dead.position.offset, dead.error, dead.bytes));
-    assert!(found.eq([1, 2].map(|offset| (offset, "rejected".into(), Some(value(offset))))));
+    let dead_letters = admin.dead_letters("t", "g", None, 10)?.into_iter();
+    let found = dead_letters.map(|dead| (dead.position.offset, dead.error, dead.payload));
+    assert!(found.eq([1, 2].map(|offset| (offset, "rejected".into(), shown(&value(offset))))));
     Ok(())
 }
 
@@ -161,10 +179,10 @@ fn reader_and_broker_exclude_each_other() -> TestResult {
     );
     broker.close();
 
-    let readers = [Directory::open(&directory)?, Directory::open(&directory)?];
+    let readers = (Admin::open(&directory)?, Directory::open(&directory)?);
     assert_eq!(storage_kind(Broker::open(&directory)), locked);
     assert!(matches!(
-        readers[0].records("t", 0, 0).err(),
+        readers.0.records("t", 0, None, 1).err(),
         Some(Error::TopicNotFound(_))
     ));
     drop(readers);
@@ -207,7 +225,7 @@ fn backup_has_everything_before_the_call_and_overwrites_nothing() -> TestResult 
     let later = new_directory();
     broker.backup(&later, |_| {})?;
     assert_eq!(
-        Directory::open(&later)?.topics()?[0].partitions[0],
+        Admin::open(&later)?.stored_topics()?[0].partitions[0],
         0..RECORDS + 1
     );
     Ok(())
@@ -295,7 +313,7 @@ fn salvaged_group_resumes_at_its_committed_offset_and_loses_no_waiting_record() 
     simulator.broker().close_timeout(Duration::ZERO);
 
     let backlog = |path: &TempDir| -> Result<u64, Error> {
-        Ok(Directory::open(path)?.topics()?[0].groups[0].backlog)
+        Ok(Admin::open(path)?.stored_topics()?[0].groups[0].unacked)
     };
     assert_eq!(backlog(&directory)?, 2);
 
@@ -427,7 +445,10 @@ fn salvage_reports_the_partitions_of_a_topic_that_has_lost_its_name() -> TestRes
 
         assert!(lost.eq(damaged_partitions), "{report:?}");
         assert_eq!(report.renamed_topics.len(), 1);
-        assert_eq!(Directory::open(&target)?.topics()?[0].partitions.len(), 3);
+        assert_eq!(
+            Admin::open(&target)?.stored_topics()?[0].partitions.len(),
+            3
+        );
     }
     Ok(())
 }
@@ -457,7 +478,10 @@ fn salvage_ignores_the_rows_of_a_transaction_that_was_rolled_back() -> TestResul
         Directory::salvage(&damaged, &target, |_| {})?,
         SalvageReport::default()
     );
-    assert_eq!(Directory::open(&target)?.topics()?[0].partitions[0], 0..1);
+    assert_eq!(
+        Admin::open(&target)?.stored_topics()?[0].partitions[0],
+        0..1
+    );
     Ok(())
 }
 
@@ -484,7 +508,7 @@ fn salvage_keeps_no_ack_of_a_transaction_that_may_be_incomplete() -> TestResult 
         let report = Directory::salvage(directory_with(&bytes), &target, |_| {})?;
         assert_eq!(report.reset_groups, ["t/new"]);
 
-        let topics = Directory::open(&target)?.topics()?;
+        let topics = Admin::open(&target)?.stored_topics()?;
         assert_eq!(topics[0].groups[0].committed, [0]);
     }
     Ok(())
@@ -616,23 +640,19 @@ fn random_bit_flips_are_refused_and_salvaged() -> TestResult {
 
         let target = new_directory();
         let report = Directory::salvage(&damaged, &target, |_| {})?;
-        let salvaged = Directory::open(&target)?;
-        salvaged.verify(|_| {})?;
+        Directory::open(&target)?.verify(|_| {})?;
+        let salvaged = Admin::open(&target)?;
 
         let lost = report.lost_records.iter().filter(|lost| lost.topic == "t");
         let lost = Vec::from_iter(lost.flat_map(|lost| lost.offsets.clone()));
         assert!(lost.len() as u64 <= CHUNK, "{report:?}");
         with_loss += u64::from(!lost.is_empty());
 
-        let records = salvaged.records("t", 0, 0)?.map(Result::unwrap);
         let expected = (0..RECORDS).filter(|offset| !lost.contains(offset));
-        assert!(
-            records
-                .map(|r| (r.position.offset, r.bytes))
-                .eq(expected.map(|o| (o, Some(value(o)))))
-        );
+        let expected = expected.map(|offset| (offset, shown(&value(offset))));
+        assert!(records(&salvaged, "t")?.into_iter().eq(expected));
 
-        let topics = salvaged.topics()?;
+        let topics = salvaged.stored_topics()?;
         let groups = &topics
             .iter()
             .find(|topic| topic.name == "t")
@@ -644,7 +664,9 @@ fn random_bit_flips_are_refused_and_salvaged() -> TestResult {
             .iter()
             .map(|(_, count)| count)
             .sum();
-        assert!(group.committed[0] <= COMMITTED && group.dead_letters + lost_dead_letters >= 2);
+        assert!(
+            group.committed[0] <= COMMITTED && group.dead_letters.unwrap() + lost_dead_letters >= 2
+        );
     }
 
     println!("{refused} of {flips} were refused, and {with_loss} lost records");
@@ -665,10 +687,12 @@ fn delayed_samples(retains: bool) -> Result<[Vec<u8>; 2], Error> {
     let directory = new_directory();
     let read = || fs::read(directory.path().join(DATA_FILE)).unwrap();
     let simulator = open(&directory)?;
-    let max_age = Duration::from_millis(if retains { 1 << 30 } else { 1 });
-    let topic = simulator
-        .broker()
-        .create_topic("t", config().max_age(max_age))?;
+    let config = if retains {
+        config()
+    } else {
+        config().max_age(Duration::from_millis(1))
+    };
+    let topic = simulator.broker().create_topic("t", config)?;
 
     for index in (1..DELAYED).rev() {
         topic.publish_after(delayed_value(index), Duration::from_secs(index))?;
@@ -686,17 +710,24 @@ fn delayed_samples(retains: bool) -> Result<[Vec<u8>; 2], Error> {
 
 /// Verifies a directory, and returns the indices of its published and of its waiting records.
 fn delayed_indices(path: impl AsRef<Path>) -> Result<[Vec<u64>; 2], Error> {
-    let directory = Directory::open(path)?;
-    directory.verify(|_| {})?;
+    Directory::open(&path)?.verify(|_| {})?;
 
-    let name = &directory.topics()?[0].name;
-    let index_of = |bytes: Vec<u8>| (0..DELAYED).find(|&i| delayed_value(i) == bytes).unwrap();
-    let published = directory.records(name, 0, 0)?;
-    let waiting = directory.delayed(name)?;
+    let admin = Admin::open(path)?;
+    let topic = admin.stored_topics()?.remove(0);
+    let published = records(&admin, &topic.name)?.into_iter();
+    let waiting = admin.delayed_records(&topic.name, 0, Admin::MAX_PAYLOADS)?;
 
+    // A page leaves out expired records, so it cannot show that retention has removed them.
+    assert!(topic.max_age.is_none() || topic.partitions[0].is_empty());
+
+    let index_of = |payload| {
+        (0..DELAYED)
+            .find(|&i| shown(&delayed_value(i)) == payload)
+            .unwrap()
+    };
     Ok([
-        Vec::from_iter(published.map(|record| index_of(record.unwrap().bytes.unwrap()))),
-        Vec::from_iter(waiting.map(|record| index_of(record.unwrap().bytes))),
+        Vec::from_iter(published.map(|(_, payload)| index_of(payload))),
+        Vec::from_iter(waiting.into_iter().map(|record| index_of(record.payload))),
     ])
 }
 

@@ -218,7 +218,8 @@ async fn backup_is_a_new_directory_in_the_backup_directory() {
     let path = backups.join("monday");
     assert_eq!(back_up(99, "monday").await.json(), json!({ "path": path }));
     let restored = ringlog::Broker::open(&path).unwrap();
-    assert_eq!(restored.stored_topics().unwrap().len(), 1);
+    let topics = ringlog::admin::Admin::new(&restored).stored_topics();
+    assert_eq!(topics.unwrap().len(), 1);
 
     std::fs::create_dir(backups.join("empty")).unwrap();
     let outside = directory.path().join("outside");

@@ -51,9 +51,9 @@ fn with_bar<T>(
 pub(crate) fn verify(path: &Path, out: &Output) -> Result<Status> {
     let result = with_bar("Verifying", out, |progress| {
         let directory = Directory::open(path)?;
-        directory.verify(progress)?;
+        let topics = directory.verify(progress)?;
 
-        Ok((directory.topics()?.len(), directory.is_rolled_back()))
+        Ok((topics, directory.is_rolled_back()))
     });
 
     let (topics, is_rolled_back) = result.map_err(|failure| {
