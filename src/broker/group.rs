@@ -402,10 +402,10 @@ impl<T: Send + Sync + 'static> Group<T> {
 
     /// Moves the group in one partition, and returns the offset at which it continues.
     ///
-    /// Deliveries in flight are [fenced](crate::error::SettleError::Fenced), though a running handler is
-    /// not interrupted. Publishers cannot overwrite the records that are being replayed. A replayed
-    /// record that fails again gets a second dead letter. On a durable topic, a seek to a time
-    /// blocks while it searches the disk.
+    /// Deliveries in flight are [fenced](crate::error::SettleError::Fenced), though a running
+    /// handler is not interrupted. Publishers cannot overwrite the records that are being replayed.
+    /// A replayed record that fails again gets a second dead letter. On a durable topic, a seek to
+    /// a time blocks while it searches the disk.
     ///
     /// If `to` is before the start of the log, the records in between that are in the
     /// [retry queue](crate::GroupConfig::max_waiting) keep waiting there.

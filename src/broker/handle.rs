@@ -142,8 +142,8 @@ impl Broker {
     /// After the call has returned, a receive never waits: it returns the records that can be
     /// delivered, or [`RecvError::Closed`](crate::RecvError::Closed). A paused group stays paused,
     /// so resume it first. A group that a durable topic stores delivers nothing more, and its
-    /// deliveries in flight are [fenced](crate::error::SettleError::Fenced). It receives its backlog after
-    /// a restart.
+    /// deliveries in flight are [fenced](crate::error::SettleError::Fenced). It receives its
+    /// backlog after a restart.
     ///
     /// A consumer that has received every record and asks for more, such as a stream behind
     /// `chunks`, is closed so that it can settle the last ones. Their results travel only through

@@ -66,8 +66,8 @@ impl StorageConfig {
         }
     }
 
-    /// Makes opening fail with [`NotFound`](crate::error::StorageErrorKind::NotFound), and create nothing,
-    /// unless a broker has created the directory before.
+    /// Makes opening fail with [`NotFound`](crate::error::StorageErrorKind::NotFound), and create
+    /// nothing, unless a broker has created the directory before.
     ///
     /// # Examples
     ///

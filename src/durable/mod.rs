@@ -118,8 +118,8 @@
 //!   topics then fail each publish with
 //!   [`PublishErrorKind::Storage`](crate::PublishErrorKind::Storage), and the records that were not
 //!   stored fail to confirm and are never delivered. The stored groups stop too, and their
-//!   deliveries are [fenced](crate::error::SettleError::Fenced). What was stored is intact. To continue,
-//!   remove the cause and open a new broker.
+//!   deliveries are [fenced](crate::error::SettleError::Fenced). What was stored is intact. To
+//!   continue, remove the cause and open a new broker.
 //! - **Reading.** If a stored record cannot be read or decoded, the group stops at that record, in
 //!   that partition only. A [seek](crate::Group::seek) makes it try again or pass the record. A
 //!   group can also [dead-letter](crate::GroupConfig::dead_letter_undecodable) the records that

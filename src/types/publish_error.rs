@@ -169,8 +169,8 @@ pub enum PublishErrorKind {
     /// Only the topic's [`Producer`](crate::Producer) can publish to it.
     SingleProducer,
     /// The storage of a durable topic has failed and accepts no more records, the topic's codec
-    /// cannot [encode](crate::error::StorageErrorKind::Encode) this value, or the stream of a remote topic
-    /// cannot store it.
+    /// cannot [encode](crate::error::StorageErrorKind::Encode) this value, or the stream of a
+    /// remote topic cannot store it.
     Storage {
         /// The reason. If the storage has failed, this is its first failure.
         error: StorageError,
