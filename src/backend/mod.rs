@@ -8,16 +8,17 @@
 //! | Backend | Records | Offsets and dead letters |
 //! |---|---|---|
 //! | [`Memory`] | in the ring | in the group |
-//! | `redb` | in the ring, and then on disk | in the group, which a job copies to disk |
+//! | `durable` | in the ring, and then on disk | in the group, which a job copies to disk |
 //! | `jetstream` | on the server | on the server |
 //!
-//! A new backend is a module here that implements both traits, and a method of `Broker` that
-//! installs it. It overrides the methods in which it differs from [`Memory`]. If it stores
-//! records, it also implements [`ReadStored`](crate::log::ReadStored) for each partition, and
-//! raises the high watermark and wakes its waiters as records become safe.
+//! A new backend is a top-level module that implements both traits, and adds a method to `Broker`
+//! that installs it. It overrides the methods in which it differs from [`Memory`], and reads the
+//! groups through the `group` module. If it stores records, it also implements
+//! [`ReadStored`](crate::log::ReadStored) for each partition, and raises the high watermark and
+//! wakes its waiters as records become safe.
 //!
-//! Another embedded database needs less: it implements `redb::store::Store`, and shares the writer
-//! and the format.
+//! Another embedded database needs less: it implements `durable::store::Store`, and shares the
+//! writer and the format.
 
 mod any_codec;
 #[cfg(any(feature = "admin", feature = "durable", feature = "jetstream"))]
@@ -31,6 +32,8 @@ pub(crate) mod decode;
 mod delay_store;
 #[cfg(feature = "admin")]
 pub(crate) mod encoded;
+#[cfg(any(feature = "durable", feature = "jetstream"))]
+pub(crate) mod group;
 #[cfg(feature = "admin")]
 pub(crate) mod inspection;
 mod memory;

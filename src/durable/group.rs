@@ -9,9 +9,7 @@ use super::format::{GroupField, GroupRow, Key, corrupt};
 use super::retries::{self, PartitionSnapshot};
 use super::store::{Change, Store};
 use crate::backend::AnyCodec;
-use crate::delivery::checkpoint::{Checkpoint, Resumed};
-use crate::delivery::progress::Progress;
-use crate::delivery::withheld::Withheld;
+use crate::backend::group::{Checkpoint, PartitionHandle, Resumed, Withheld, take_changes};
 use crate::group::{GroupState, RestoredGroup, TopicLogs};
 use crate::log::ClockReading;
 use crate::ring::GatingSequence;
@@ -149,36 +147,13 @@ impl GroupWriter {
             let Some(saved) = self.partitions.get(partition as usize) else {
                 return true;
             };
-            let Checkpoint {
-                committed,
-                version,
-                unreported,
-                ..
-            } = saved.checkpoint;
-
-            // The records of a durable topic have no copies, so the sequence is never ahead.
-            let cursor = group.cursor(partition);
-            if read(cursor.sequence()) != committed {
-                return true;
-            }
-            let has_new_version = match cursor.version() {
-                Some(current) => current != version,
-                // The cursor is on the fast path, but may have replayed up to the stored offset
-                // since the last save.
-                None => cursor.inspect(Progress::checkpoint).version.changes() != version.changes(),
-            };
-            if has_new_version {
-                return true;
-            }
-
-            // Reporting a gap moves the offset to resume at, although it commits nothing.
-            if unreported > 0 && cursor.inspect(Progress::checkpoint).unreported != unreported {
+            if PartitionHandle::new(group, partition).has_changed(&saved.checkpoint, read) {
                 return true;
             }
         }
 
         // The checks above do not notice a new stage that is not stored itself.
-        if !self.row.has_stages && group.cursor(0).has_stages() {
+        if !self.row.has_stages && PartitionHandle::new(group, 0).has_stages() {
             return true;
         }
 
@@ -192,23 +167,15 @@ impl GroupWriter {
         // The clock can be user code, so read it before locking.
         let clock = group.log(0).read_clock();
 
-        // Without the lock, a dead letter could be stored although its record is stored as
-        // unsettled, and a crash would repeat that record (the writer's invariant 6).
-        let checkpoint_guard = group.checkpoint_lock.lock();
-        let mut taken = Vec::new();
-        for partition in group.partitions() {
-            let cursor = group.cursor(partition);
-            taken.push(PartitionSnapshot::take(cursor, clock, is_first));
-        }
-        let dead_letters = self.dead_letters.snapshot(&group.dead_letters);
-        drop(checkpoint_guard);
+        // If these were read separately, a dead letter could be stored although its record is
+        // stored as unsettled, and a crash would repeat that record (the writer's invariant 6).
+        let read_dead_letters = || self.dead_letters.snapshot(&group.dead_letters);
+        let (taken, dead_letters) = take_changes(group, is_first, read_dead_letters);
 
         let mut partitions = Vec::new();
-        for (partition, (snapshot, effects)) in (0..).zip(taken) {
-            group.apply(partition, effects);
-
-            self.trim_withheld(group, partition, &snapshot.checkpoint.withheld);
-            partitions.push(snapshot);
+        for (partition, changes) in (0..).zip(taken) {
+            self.trim_withheld(group, partition, &changes.checkpoint.withheld);
+            partitions.push(PartitionSnapshot::new(changes, clock));
         }
 
         Snapshot {
@@ -231,11 +198,11 @@ impl GroupWriter {
 
     /// Makes a partition join the oldest of its `withheld` ranges, if no stage needs them.
     fn trim_withheld(&self, group: &GroupState, partition: u32, withheld: &Withheld) {
+        let handle = PartitionHandle::new(group, partition);
+
         if !self.row.has_stages && withheld.len() > MAX_UNUSED_WITHHELD {
             if let Some(last) = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2) {
-                group.update(partition, |progress| {
-                    progress.forget_withheld_below(last.end)
-                });
+                handle.forget_withheld_below(last.end);
             }
         }
 
@@ -246,7 +213,7 @@ impl GroupWriter {
         // The ranges below `end` become one, which saves memory only if there are at least two.
         let second = withheld.ranges().nth(1);
         if second.is_some_and(|second| second.end <= end) {
-            group.update(partition, |progress| progress.withhold_below(end));
+            handle.withhold_below(end);
         }
     }
 

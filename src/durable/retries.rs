@@ -17,10 +17,9 @@ use std::time::Duration;
 use super::catalog::read_row;
 use super::format::{GroupField, Key, UnsettledRow, WaitingRow, corrupt, parse};
 use super::store::{Change, Store};
-use crate::delivery::checkpoint::{Checkpoint, Unsettled};
-use crate::delivery::cursor::{Cursor, Effects};
-use crate::delivery::progress::Progress;
-use crate::delivery::window::{LastError, Version, WaitingRecord};
+use crate::backend::group::{
+    Checkpoint, LastError, PartitionChanges, PartitionHandle, Unsettled, Version, WaitingRecord,
+};
 use crate::group::GroupState;
 use crate::log::ClockReading;
 use crate::time::Timestamp;
@@ -62,46 +61,19 @@ pub(super) struct PartitionSnapshot {
 }
 
 impl PartitionSnapshot {
-    /// Reads a partition. The first snapshot has the whole retry queue. A later one has only its
-    /// changes, so the caller must have saved the previous one.
-    ///
-    /// This runs no user code. The caller must apply the effects without holding a lock.
-    pub(super) fn take(cursor: &Cursor, clock: ClockReading, is_first: bool) -> (Self, Effects) {
-        let read = |progress: &Progress, mut offsets: Vec<u64>| {
-            let window = &progress.window;
-            if is_first {
-                offsets = window.retry_queue_offsets(0).collect();
-            }
-
-            let describe = |offset| {
-                let record = window.waiting_record(offset);
-                (offset, record.filter(|_| window.is_in_retry_queue(offset)))
-            };
-            Self {
-                checkpoint: progress.checkpoint(),
-                queue_len: window.waiting(),
-                unsaved: offsets.into_iter().map(describe).collect(),
-                clock,
-            }
-        };
-
-        // An update would force a healthy member off the fast path.
-        let unchanged = cursor.inspect(|progress| {
-            (!progress.window.has_unsaved()).then(|| read(progress, Vec::new()))
-        });
-
-        match unchanged {
-            Some(snapshot) => (snapshot, Effects::default()),
-            None => cursor.update(|progress| {
-                let unsaved = progress.window.take_unsaved();
-                read(progress, unsaved)
-            }),
+    /// `clock` converts the due times of the waiting records to wall times.
+    pub(super) fn new(changes: PartitionChanges, clock: ClockReading) -> Self {
+        Self {
+            checkpoint: changes.checkpoint,
+            queue_len: changes.queue_len,
+            unsaved: changes.unsaved,
+            clock,
         }
     }
 
     /// Returns the state with which a group that has never been stored was created.
     pub(super) fn at_start(group: &GroupState, partition: u32) -> Self {
-        let current = group.cursor(partition).inspect(Progress::checkpoint);
+        let current = PartitionHandle::new(group, partition).checkpoint();
 
         Self {
             checkpoint: Checkpoint {

@@ -13,6 +13,7 @@ use super::group::{GroupWriter, Snapshot};
 use super::partition::PartitionWriter;
 use super::share::{Shares, Usage};
 use super::store::{Change, Store};
+use crate::backend::group::PartitionHandle;
 use crate::backend::{AnyCodec, TopicHost};
 use crate::group::GroupState;
 use crate::log::ClockReading;
@@ -231,7 +232,7 @@ impl TopicWriter {
         self.add_groups(store, &groups);
 
         // Read a stage before its upstream groups (invariant 4).
-        groups.sort_by_key(|group| Reverse(group.cursor(0).depth()));
+        groups.sort_by_key(|group| Reverse(PartitionHandle::new(group, 0).depth()));
 
         for group in groups {
             let snapshot = self.groups[&group.name].snapshot(&group);

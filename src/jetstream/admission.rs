@@ -92,12 +92,12 @@ impl Admission {
                 continue;
             }
 
-            self.update(streams, restrictions).await;
+            self.refresh(streams, restrictions).await;
             sleep(QUERY_INTERVAL).await;
         }
     }
 
-    async fn update(&self, streams: &Streams, previous: BTreeMap<u32, Restriction>) {
+    async fn refresh(&self, streams: &Streams, previous: BTreeMap<u32, Restriction>) {
         let queries = previous
             .iter()
             .map(|(&partition, &previous)| query(streams, partition, previous));

@@ -18,6 +18,7 @@ use super::outbox::Outbox;
 use super::streams::{Streams, delete_topic};
 #[cfg(feature = "admin")]
 use crate::backend::catalog::StoredTopicInfo;
+use crate::backend::group::PartitionHandle;
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, Backend, Backlog, Capability, NewGroup, NewTopic, TopicBackend};
@@ -198,8 +199,8 @@ impl ServerTopic {
 
         // This is `false` in other processes than the owner, during a handover, and until a new
         // owner has fetched the record.
-        let upstream = group.upstream(position.partition);
-        let can_deliver = || !upstream.is_unstored(position.offset);
+        let handle = PartitionHandle::new(group, position.partition);
+        let can_deliver = || handle.is_available(position.offset);
 
         if can_deliver() {
             let is_done = match action {

@@ -17,7 +17,7 @@ use super::headers::Defect;
 use super::streams::RecordId;
 use crate::backend::AnyCodec;
 use crate::backend::decode::{decode_records, undecodable};
-use crate::delivery::window::Window;
+use crate::backend::group::{PartitionHandle, PartitionState};
 use crate::group::GroupState;
 use crate::log::{ExternalLog, Log, Read, ReadStored};
 use crate::ring::GatingSequence;
@@ -113,19 +113,21 @@ impl State {
 
     /// Moves the active records that are settled to `settled`, and those that are in the retry
     /// queue to `self.waiting`.
-    fn trim_active(&mut self, window: &Window, settled: &mut Vec<FetchedRecord>) {
-        let admitted = self.active.partition_point(|r| r.offset < window.next());
+    fn trim_active(&mut self, partition: PartitionState<'_>, settled: &mut Vec<FetchedRecord>) {
+        let admitted = self
+            .active
+            .partition_point(|r| r.offset < partition.admitted_end());
         let mut kept = Vec::new();
 
         for _ in 0..admitted {
             let record = self.active.pop_front().expect("it has been counted");
             let len = record.payload.len();
 
-            if record.offset < window.committed() || window.is_done(record.offset) {
+            if partition.is_settled(record.offset) {
                 self.active_bytes -= len;
                 self.last_settled = RecordId::later(self.last_settled, Some(record.id()));
                 settled.push(record);
-            } else if window.is_in_retry_queue(record.offset) && !self.has_max_waiting_bytes() {
+            } else if partition.is_in_retry_queue(record.offset) && !self.has_max_waiting_bytes() {
                 self.active_bytes -= len;
                 self.waiting_bytes += len;
                 self.waiting.insert(record.offset, record);
@@ -140,9 +142,9 @@ impl State {
     }
 
     /// Moves the waiting records that have left the retry queue to `settled`.
-    fn trim_waiting(&mut self, window: &Window, settled: &mut Vec<FetchedRecord>) {
+    fn trim_waiting(&mut self, partition: PartitionState<'_>, settled: &mut Vec<FetchedRecord>) {
         // Both lists are in order, so one pass compares them.
-        let mut queued = window.retry_queue_offsets(0).peekable();
+        let mut queued = partition.retry_queue().peekable();
         let mut removed = Vec::new();
 
         for &offset in self.waiting.keys() {
@@ -155,7 +157,7 @@ impl State {
 
         for offset in removed {
             debug_assert!(
-                window.is_done(offset) || window.is_redriven(offset),
+                partition.is_settled(offset) || partition.is_redriven(offset),
                 "invariant 8"
             );
             let record = self.waiting.remove(&offset).expect("it has been found");
@@ -207,7 +209,7 @@ impl Buffer {
     }
 
     /// Changes the state, and then makes the log and its waiting members follow it.
-    fn update<R>(&self, log: &Log, change: impl FnOnce(&mut State) -> R) -> R {
+    fn modify<R>(&self, log: &Log, change: impl FnOnce(&mut State) -> R) -> R {
         let external = log.external().expect("a remote topic has an external log");
 
         let mut state = self.state.lock();
@@ -234,7 +236,7 @@ impl Buffer {
 
     /// Prepares a closed buffer for records.
     pub(super) fn open(&self, log: &Log, session: Arc<str>) -> Generation {
-        self.update(log, |state| {
+        self.modify(log, |state| {
             debug_assert_eq!(state.end, 0, "the buffer is closed");
             state.owner = Some(session);
 
@@ -249,7 +251,7 @@ impl Buffer {
 
     /// Discards the records, and stops their delivery.
     pub(super) fn close(&self, log: &Log) {
-        self.update(log, |state| {
+        self.modify(log, |state| {
             // The deadline belongs to the session, which outlasts its ownership of the partition.
             *state = State {
                 generation: state.generation + 1,
@@ -260,11 +262,11 @@ impl Buffer {
     }
 
     pub(super) fn set_deadline(&self, log: &Log, deadline: Option<SessionDeadline>) {
-        self.update(log, |state| state.deadline = deadline);
+        self.modify(log, |state| state.deadline = deadline);
     }
 
     pub(super) fn set_handing_over(&self, log: &Log, is_handing_over: bool) {
-        self.update(log, |state| state.is_handing_over = is_handing_over);
+        self.modify(log, |state| state.is_handing_over = is_handing_over);
     }
 
     /// Appends records, and raises the end of the log to at least `stream_end`.
@@ -275,7 +277,7 @@ impl Buffer {
         records: impl IntoIterator<Item = FetchedRecord>,
         stream_end: u64,
     ) {
-        self.update(log, |state| {
+        self.modify(log, |state| {
             if state.generation != generation.0 {
                 return;
             }
@@ -294,7 +296,7 @@ impl Buffer {
 
     /// Notes that the group needs no further record below `end`.
     pub(super) fn pass_settled(&self, log: &Log, generation: Generation, end: u64) {
-        self.update(log, |state| {
+        self.modify(log, |state| {
             if state.generation == generation.0 {
                 state.end = state.end.max(end);
             }
@@ -334,36 +336,31 @@ impl Buffer {
     /// Does what [`trim_active`](Self::trim_active) does, and also frees the waiting records that
     /// are settled. This visits all of them.
     pub(super) fn trim_all(&self, group: &GroupState) {
-        self.trim_with(group, |state, window, settled| {
-            state.trim_waiting(window, settled);
-            state.trim_active(window, settled);
+        self.trim_with(group, |state, partition, settled| {
+            state.trim_waiting(partition, settled);
+            state.trim_active(partition, settled);
         });
     }
 
     fn trim_with(
         &self,
         group: &GroupState,
-        trim: impl FnOnce(&mut State, &Window, &mut Vec<FetchedRecord>),
+        trim: impl FnOnce(&mut State, PartitionState<'_>, &mut Vec<FetchedRecord>),
     ) {
         // The records are freed after both locks have been released.
         let mut settled = Vec::new();
 
         // The buffer is closed before the window moves, so its records always belong to the window.
-        let must_tell_window = group.cursor(self.partition).inspect(|progress| {
+        let handle = PartitionHandle::new(group, self.partition);
+        let must_tell_group = handle.read(|partition| {
             let mut state = self.state.lock();
-            trim(&mut state, &progress.window, &mut settled);
+            trim(&mut state, partition, &mut settled);
 
-            state.has_max_waiting_bytes() != progress.window.is_backend_full()
+            state.has_max_waiting_bytes() != partition.is_full()
         });
 
-        if must_tell_window {
-            group.update(self.partition, |progress| {
-                let is_full = self.state.lock().has_max_waiting_bytes();
-                progress.window.set_backend_full(is_full);
-            });
-
-            // A close may now have nothing left to wait for.
-            group.log(self.partition).wake_commit_waiters();
+        if must_tell_group {
+            handle.set_full(|| self.state.lock().has_max_waiting_bytes());
         }
     }
 }

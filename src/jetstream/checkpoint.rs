@@ -10,9 +10,7 @@ use std::time::Duration;
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
-use crate::delivery::checkpoint::Unsettled;
-use crate::delivery::progress::Progress;
-use crate::delivery::window::WaitingRecord;
+use crate::backend::group::{PartitionState, Unsettled, WaitingRecord};
 use crate::log::ClockReading;
 use crate::ring::UNLIMITED;
 use crate::time::Timestamp;
@@ -160,13 +158,13 @@ pub(super) struct Encoded {
 }
 
 impl Snapshot {
-    pub(super) fn take(progress: &Progress) -> Self {
-        let checkpoint = progress.checkpoint();
+    pub(super) fn take(state: PartitionState<'_>) -> Self {
+        let checkpoint = state.checkpoint();
         let mut unsettled = checkpoint.unsettled;
         let mut is_cut = false;
 
         let mut items = 0;
-        for offset in progress.window.retry_queue_offsets(0) {
+        for offset in state.retry_queue() {
             // The caller holds the window's lock, so it reads no more than can be stored.
             if items > MAX_ITEMS {
                 unsettled.end = unsettled.end.min(offset);
@@ -180,7 +178,7 @@ impl Snapshot {
                 unsettled.end = offset + 1;
             }
 
-            let record = progress.window.waiting_record(offset);
+            let record = state.waiting_record(offset);
             if let Some(record) = record.filter(|record| record.attempts > 0) {
                 unsettled.waiting.push((offset, record));
                 items += 1;

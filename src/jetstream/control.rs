@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use super::requests::Request;
 use super::tasks::AbortOnDrop;
-use crate::delivery::window::WaitingRecord;
+use crate::backend::group::{PartitionHandle, WaitingRecord};
 use crate::executor::mode::{Mode, Waits};
 use crate::executor::offload;
 use crate::group::GroupState;
@@ -108,24 +108,24 @@ impl Control {
     }
 
     fn finish(&mut self, request: Request) {
-        let cursor = self.group.cursor(self.partition);
-        let changes = cursor.inspect(|progress| progress.window.version().changes());
+        let changes = self.handle().read(|state| state.version().changes());
 
         self.finished.insert(request, changes);
     }
 
     /// Returns zero for a record that is settled.
     fn failed_attempts(&self, offset: u64) -> u32 {
-        let cursor = self.group.cursor(self.partition);
-
-        cursor.inspect(|progress| progress.window.failed_attempts(offset))
+        self.handle().read(|state| state.failed_attempts(offset))
     }
 
     fn can_dead_letter(&self, offset: u64) -> bool {
-        let cursor = self.group.cursor(self.partition);
-        let delivery = cursor.inspect(|progress| progress.window.delivery_of(offset));
+        let handle = self.handle();
 
-        delivery.is_none() && !self.group.upstream(self.partition).is_unstored(offset)
+        !handle.read(|state| state.is_in_flight(offset)) && handle.is_available(offset)
+    }
+
+    fn handle(&self) -> PartitionHandle<'_> {
+        PartitionHandle::new(&self.group, self.partition)
     }
 
     /// Makes dead letters of records. A later [`advance`](Self::advance) finds them settled.

@@ -249,7 +249,7 @@ impl Coordinator {
             }
         };
 
-        self.last_error.update(result)
+        self.last_error.record(result)
     }
 
     /// Returns `false` if another process has written the entry first.

@@ -25,8 +25,7 @@ use super::stream_reader::{Needed, StreamReader};
 use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{AbortOnDrop, BackgroundError, POLL_INTERVAL, unique_id};
 use crate::backend::Backlog;
-use crate::delivery::checkpoint::Unsettled;
-use crate::delivery::window::WaitingRecord;
+use crate::backend::group::{PartitionHandle, Unsettled, WaitingRecord};
 use crate::group::GroupState;
 use crate::log::Log;
 use crate::sync::Mutex;
@@ -524,7 +523,7 @@ impl Partition {
             }
         };
 
-        self.commit_error.update(result)
+        self.commit_error.record(result)
     }
 
     /// Commits the records that are settled now, unless that fails or takes the request timeout.
@@ -627,7 +626,7 @@ impl Partition {
         dead_letters.set_epoch(self.index, entry.epoch.clone());
 
         // No record can be delivered until the buffer is open, so the entry is still up to date.
-        let mut needed = group.cursor(self.index).inspect(Needed::of);
+        let mut needed = self.handle().read(Needed::of);
         let version = CommitVersion {
             changes: self.progress().changes,
             cut_at: None,
@@ -814,12 +813,14 @@ impl Partition {
         }
     }
 
-    fn progress(&self) -> LocalProgress {
-        let cursor = self.shared.group.cursor(self.index);
+    fn handle(&self) -> PartitionHandle<'_> {
+        PartitionHandle::new(&self.shared.group, self.index)
+    }
 
-        cursor.inspect(|progress| LocalProgress {
-            is_idle: progress.window.is_idle(),
-            changes: progress.window.version().changes(),
+    fn progress(&self) -> LocalProgress {
+        self.handle().read(|state| LocalProgress {
+            is_idle: state.is_idle(),
+            changes: state.version().changes(),
         })
     }
 
@@ -857,8 +858,7 @@ impl Partition {
 
     /// Returns the group's current progress. `previous` is the last commit.
     async fn prepare_commit(&self, previous: &Commit) -> Result<Commit, StorageError> {
-        let cursor = self.shared.group.cursor(self.index);
-        let snapshot = cursor.inspect(Snapshot::take);
+        let snapshot = self.handle().read(Snapshot::take);
         let clock = self.log().read_clock();
         let mut encoded = snapshot.encode(clock, checkpoint::MAX_BYTES);
 

@@ -32,9 +32,7 @@ use super::server::{request_failed, timestamp};
 use super::stored_message::StoredMessage;
 use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{BackgroundError, POLL_INTERVAL};
-use crate::delivery::intake::SkipReason;
-use crate::delivery::progress::Progress;
-use crate::delivery::window::{Version, Window};
+use crate::backend::group::{PartitionHandle, PartitionState, Version};
 use crate::group::GroupState;
 use crate::log::Log;
 use crate::time::Timestamp;
@@ -64,10 +62,10 @@ pub(super) struct Needed {
 }
 
 impl Needed {
-    /// Asks the window and not the entry, because some groups repeat the settled records.
-    pub(super) fn of(progress: &Progress) -> Self {
-        let end = progress.accepted_end();
-        let mut below_end = VecDeque::from(progress.needed_records(end));
+    /// Asks the group and not the entry, because some groups repeat the settled records.
+    pub(super) fn of(state: PartitionState<'_>) -> Self {
+        let (below_end, end) = state.needed_records();
+        let mut below_end = VecDeque::from(below_end);
         below_end.retain(|offsets| !offsets.is_empty());
 
         Self { below_end, end }
@@ -107,7 +105,7 @@ impl StreamReader {
     pub(super) async fn run(mut self) {
         while !self.group.deleted.is_cancelled() {
             if let Err(error) = self.consume().await {
-                let _ = self.last_error.update::<()>(Err(error));
+                let _ = self.last_error.record::<()>(Err(error));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -179,7 +177,7 @@ impl StreamReader {
 
             if !has_worked {
                 check_first_chunk(&chunk, &action)?;
-                self.last_error.update(Ok(()))?;
+                self.last_error.record(Ok(()))?;
                 has_worked = true;
             }
 
@@ -207,7 +205,7 @@ impl StreamReader {
             // A record that is missing, or is another one, may show that the stream has lost its
             // last records (invariant 6).
             self.check_history().await?;
-            self.last_error.update(Ok(()))?;
+            self.last_error.record(Ok(()))?;
 
             for message in messages {
                 let Some(message) = message else {
@@ -243,7 +241,7 @@ impl StreamReader {
             }
 
             let next = self.stream().next_stored(self.next).await?;
-            self.last_error.update(Ok(()))?;
+            self.last_error.record(Ok(()))?;
 
             let Some(message) = next else {
                 // Only the bounds show whether the stream has lost records (invariant 6).
@@ -433,7 +431,9 @@ impl StreamReader {
 
         // A window can only skip records that it has reached.
         while !self.group.deleted.is_cancelled() {
-            let (admitted, version) = self.inspect(|window| (window.next(), window.version()));
+            let (admitted, version) = self
+                .handle()
+                .read(|state| (state.admitted_end(), state.version()));
             if admitted >= self.next {
                 break;
             }
@@ -441,11 +441,8 @@ impl StreamReader {
         }
 
         self.buffer.append(self.log(), self.generation, [], start);
-        self.group.update(self.partition, |progress| {
-            if self.buffer.is_open(self.generation) {
-                progress.skip(self.next..start, SkipReason::Overwritten);
-            }
-        });
+        self.handle()
+            .skip_lost(self.next..start, || self.buffer.is_open(self.generation));
         self.next = self.needed.advance_to(start);
     }
 
@@ -454,7 +451,7 @@ impl StreamReader {
         let capacity = self.log().config().capacity;
 
         while self.buffer.middle_if_full(capacity).is_some() && !self.group.deleted.is_cancelled() {
-            let version = self.inspect(Window::version);
+            let version = self.handle().read(|state| state.version());
             self.buffer.trim_active(&self.group);
 
             if let Some(middle) = self.buffer.middle_if_full(capacity) {
@@ -470,14 +467,15 @@ impl StreamReader {
     /// Waits until the window has changed since `version` and has admitted the records below `end`.
     /// This also returns after a short time, because an ack behind a slow record wakes no one.
     async fn wait_for_window(&self, end: u64, version: Version) {
-        let cursor = self.group.cursor(self.partition);
+        let handle = self.handle();
 
         // In partition order the committed offset is enough, and the lock would slow the member.
         let needs_lock = !self.group.settings.window.is_partition_order();
-        let has_admitted = |window: &Window| window.next() >= end && window.version() != version;
+        let has_admitted =
+            |state: PartitionState<'_>| state.admitted_end() >= end && state.version() != version;
 
         let check = |_| {
-            if cursor.synchronize() >= end || (needs_lock && self.inspect(has_admitted)) {
+            if handle.synchronize() >= end || (needs_lock && handle.read(has_admitted)) {
                 Ok(())
             } else {
                 Err(Sleep::UNTIL_WOKEN)
@@ -497,10 +495,8 @@ impl StreamReader {
         let _ = timeout(POLL_INTERVAL, changed).await;
     }
 
-    fn inspect<R>(&self, read: impl FnOnce(&Window) -> R) -> R {
-        let cursor = self.group.cursor(self.partition);
-
-        cursor.inspect(|progress| read(&progress.window))
+    fn handle(&self) -> PartitionHandle<'_> {
+        PartitionHandle::new(&self.group, self.partition)
     }
 }
 

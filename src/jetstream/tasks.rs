@@ -140,7 +140,7 @@ pub(super) struct BackgroundError(Mutex<Option<StorageError>>);
 
 impl BackgroundError {
     /// Stores the result of an attempt, and reports the first failure of a series.
-    pub(super) fn update<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
+    pub(super) fn record<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
         let error = result.as_ref().err();
         let previous = std::mem::replace(&mut *self.0.lock(), error.cloned());
 

@@ -52,15 +52,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "durable",
         &[
-            "ring", "wait", "log", "delivery", "executor", "group", "driver", "backend", "config",
-            "broker",
+            "ring", "wait", "log", "executor", "group", "backend", "config", "broker",
         ],
     ),
     (
         "jetstream",
         &[
-            "ring", "wait", "log", "delivery", "executor", "group", "driver", "backend", "config",
-            "broker",
+            "ring", "wait", "log", "executor", "group", "backend", "config", "broker",
         ],
     ),
     (
@@ -78,6 +76,9 @@ const STORAGE_INDEPENDENT: [&str; 5] = ["delivery", "driver", "group", "log", "r
 
 /// The settings of the delivery state machines, apart from the types named `...Config`.
 const DELIVERY_SETTINGS: &[&str] = &["FilterResult", "RetryPayloads"];
+
+/// The types that hold a group's delivery state, which backends use only through `backend::group`.
+const DELIVERY_STATE: [&str; 3] = ["Cursor", "Progress", "Window"];
 
 /// For each file, the other files that it imports, and the names that it takes from each.
 type FileGraph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, BTreeSet<String>>>;
@@ -124,6 +125,32 @@ fn is_delivery_state(module: &Module) -> bool {
 fn describe(module: &Module, target: &Target<'_>) -> String {
     let path = [&target.module.path[..], &target.item].concat();
     format!("{} imports {}", module.file, path.join("::"))
+}
+
+/// Returns the fields and methods through which `module` gives other modules a delivery state, in
+/// the form in which those would use them, such as `.cursor(`.
+fn accessors_of_delivery_state(module: &Module) -> Vec<String> {
+    let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+
+    let mut accessors = Vec::new();
+    for item in module.code.split("pub(crate) ").skip(1) {
+        let item = item.trim_start_matches("async ");
+        let (item, end, suffix) = match item.strip_prefix("fn ") {
+            Some(method) => (method, '{', "("),
+            None => (item, '\n', ""),
+        };
+
+        let declaration = item.split(end).next().unwrap();
+        let mut words = declaration.split(is_separator);
+        let name = words.next().unwrap();
+
+        // Other items, such as types and imports, begin with a keyword and a space.
+        let is_member = !declaration[name.len()..].starts_with(' ');
+        if is_member && words.any(|word| DELIVERY_STATE.contains(&word)) {
+            accessors.push(format!(".{name}{suffix}"));
+        }
+    }
+    accessors
 }
 
 #[track_caller]
@@ -251,6 +278,39 @@ fn broker_names_only_the_settings_of_delivery_state() {
             let is_setting = name.ends_with("Config") || DELIVERY_SETTINGS.contains(&name);
             if is_delivery_state(target.module) && !is_setting {
                 violations.insert(describe(module, &target));
+            }
+        }
+    }
+
+    assert_none(violations);
+}
+
+#[test]
+fn backends_use_no_cursor_progress_or_window() {
+    let in_layers = |layers: &'static [&str]| {
+        let modules = LIBRARY.modules.iter();
+        modules.filter(|module| layers.contains(&module.layer()))
+    };
+
+    // The scan does not know types, so a backend's own methods must have other names than these.
+    let accessors: BTreeSet<_> = in_layers(&["group", "backend", "broker"])
+        .flat_map(accessors_of_delivery_state)
+        .collect();
+    assert!(accessors.contains(".cursor(") && accessors.contains(".update("));
+
+    let mut violations = BTreeSet::new();
+    for module in in_layers(&["durable", "jetstream"]) {
+        // This follows re-exports, so it also finds a type that `backend` passes on.
+        for target in LIBRARY.dependencies(module) {
+            let name = target.item[0].as_str();
+            if target.module.layer() == "delivery" && DELIVERY_STATE.contains(&name) {
+                violations.insert(describe(module, &target));
+            }
+        }
+
+        for accessor in &accessors {
+            if module.code.contains(accessor) {
+                violations.insert(format!("{} uses {accessor}", module.file));
             }
         }
     }

@@ -6,10 +6,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use crate::backend::dead_letter::DeadLetterRow;
-use crate::delivery::checkpoint::Resumed;
-use crate::delivery::config::{RetryPayloads, WindowConfig};
-use crate::delivery::progress::Progress;
-use crate::delivery::withheld::Withheld;
+use crate::backend::group::{Resumed, ResumedPartition, RetryPayloads, WindowConfig, Withheld};
 use crate::durable::database;
 use crate::durable::format::{
     Chunk, DelayKey, DelaySummary, DelayedRow, GroupRow, Key, PartitionRow, TopicRow, UnsettledRow,
@@ -17,7 +14,6 @@ use crate::durable::format::{
 };
 use crate::durable::retries::Decoder;
 use crate::log::ClockReading;
-use crate::time::Timestamp;
 use crate::types::LogStart;
 use crate::types::policy::Order;
 use crate::types::retry::RetryPolicy;
@@ -86,16 +82,11 @@ fn resume(restart: Restart) {
         conflates: false,
         history: u64::MAX,
     };
-    let mut progress = Progress::new(Arc::new(config), committed);
-    progress.resume(resumed, log_start);
-    progress.skip_to(LogStart {
+    let start = LogStart {
         offset: log_start,
         expired_end: 0,
-    });
+    };
 
-    let stats = progress.stats(log_end, Timestamp::ZERO);
-    assert!(stats.end == log_end && stats.unacked <= stats.lag);
-
-    let checkpoint = progress.checkpoint();
-    assert_eq!(checkpoint.settled, stats.lag - stats.unacked);
+    ResumedPartition::new(0, Arc::new(config), committed, resumed, start)
+        .assert_consistent(log_end);
 }

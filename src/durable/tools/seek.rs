@@ -6,7 +6,7 @@
 //!    changes no byte.
 //! 2. It releases that directory. [`Directory::seek`] locks it for writing, and plans the seek
 //!    again, because a broker may have run in between.
-//! 3. For each partition, the plan resumes a `Progress` from the rows, seeks and takes a
+//! 3. For each partition, the plan resumes the group from the rows, seeks and takes a
 //!    checkpoint. These are the calls that a broker makes. The checkpoint replaces the group's rows
 //!    for that partition.
 //! 4. One transaction stores all partitions.
@@ -95,12 +95,7 @@ impl StoppedGroup<'_> {
 
     /// Step 3.
     fn move_to(&self, partition: u32, offset: u64, changes: &mut Vec<Change>) -> Result<(), Error> {
-        let mut progress = self.resume(partition)?;
-        progress.seek(offset, false);
-
-        // No record is waiting, and none is settled above the offset.
-        let checkpoint = progress.checkpoint();
-        debug_assert!(progress.window.waiting() == 0 && checkpoint.settled == 0);
+        let checkpoint = self.partition(partition)?.seek(offset);
 
         for field in [GroupField::Waiting, GroupField::Unsettled] {
             let key = self.key.field(field).number(partition);

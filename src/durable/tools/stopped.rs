@@ -1,9 +1,5 @@
 //! What a broker would find in a directory if it started now, for the admin API.
-//!
-//! A group's state is not interpreted here a second time. Its rows are given to a [`Progress`], as
-//! they are when a broker declares the group, and that answers the questions.
 
-use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::Arc;
@@ -13,8 +9,7 @@ use super::directory::Directory;
 use crate::backend::catalog::StoredTopicInfo;
 use crate::backend::dead_letter::DeadLetterRow;
 use crate::backend::encoded::EncodedRecords;
-use crate::delivery::config::{RetryPayloads, WindowConfig};
-use crate::delivery::progress::Progress;
+use crate::backend::group::{ResumedPartition, RetryPayloads, WindowConfig};
 use crate::durable::catalog::{describe_topic, read_group, read_partition};
 use crate::durable::chunks::Chunks;
 use crate::durable::delayed::DelayedRows;
@@ -22,11 +17,11 @@ use crate::durable::format::{DelayKey, DelayedRow, GroupField, Key, TopicRow, co
 use crate::durable::group::restore_partition;
 use crate::log::ClockReading;
 use crate::time::Timestamp;
+use crate::types::LogStart;
 use crate::types::dead_letter::DeadLetterId;
 use crate::types::error::Error;
-use crate::types::stats::{Retry, StorageStats};
+use crate::types::stats::StorageStats;
 use crate::types::storage::StorageError;
-use crate::types::{LogStart, Position};
 
 /// A topic of a directory at one wall time.
 #[derive(Clone, Copy)]
@@ -41,14 +36,6 @@ pub(crate) struct StoppedGroup<'a> {
     pub(crate) topic: StoppedTopic<'a>,
     pub(super) key: Key,
     pub(super) config: Arc<WindowConfig>,
-}
-
-/// The state of such a group in one partition.
-pub(crate) struct StoppedPartition {
-    index: u32,
-    /// In partition order, a failed record waits in the window instead.
-    has_retry_queue: bool,
-    progress: Progress,
 }
 
 impl Directory {
@@ -230,16 +217,8 @@ impl<'a> StoppedTopic<'a> {
 }
 
 impl StoppedGroup<'_> {
-    pub(crate) fn partition(&self, index: u32) -> Result<StoppedPartition, Error> {
-        Ok(StoppedPartition {
-            index,
-            has_retry_queue: !self.config.is_partition_order(),
-            progress: self.resume(index)?,
-        })
-    }
-
     /// Returns the state in which the group would resume a partition. This reads its retry queue.
-    pub(super) fn resume(&self, partition: u32) -> Result<Progress, Error> {
+    pub(crate) fn partition(&self, partition: u32) -> Result<ResumedPartition, Error> {
         let (start, end) = self.topic.bounds(partition)?;
 
         // With the wall time as both readings, the restored due times are wall times too.
@@ -250,10 +229,11 @@ impl StoppedGroup<'_> {
         let store = &*self.topic.directory.store;
         let (offset, resumed) = restore_partition(store, &self.key, partition, end, clock)?;
 
-        let mut progress = Progress::new(self.config.clone(), offset.min(end));
-        progress.resume(resumed, start.offset.max(offset.min(end)));
-        progress.skip_to(start);
-        Ok(progress)
+        let config = self.config.clone();
+        let committed = offset.min(end);
+        Ok(ResumedPartition::new(
+            partition, config, committed, resumed, start,
+        ))
     }
 
     /// Passes the oldest `limit` dead letters after an id to `convert`, one at a time.
@@ -279,49 +259,5 @@ impl StoppedGroup<'_> {
         })?;
 
         Ok(page)
-    }
-}
-
-impl StoppedPartition {
-    pub(crate) fn committed(&self) -> u64 {
-        self.progress.window.committed()
-    }
-
-    pub(crate) fn unsettled_below(&self, end: u64) -> u64 {
-        let unsettled = self.progress.needed_records(end);
-
-        unsettled.iter().map(|run| run.end - run.start).sum()
-    }
-
-    /// Returns the number of records in the retry queue.
-    pub(crate) fn waiting(&self) -> u64 {
-        if !self.has_retry_queue {
-            return 0;
-        }
-        self.progress.window.waiting()
-    }
-
-    pub(crate) fn retries(&self, offset: u64, limit: usize) -> Vec<Retry> {
-        let partition = self.index;
-
-        self.progress
-            .window
-            .retries(Position { partition, offset }, limit)
-    }
-
-    /// Returns the oldest record of each delayed key, and the number of the key's records.
-    pub(crate) fn delayed_keys(&self) -> Vec<(Retry, u64)> {
-        let window = &self.progress.window;
-
-        // The records come from a checkpoint, so the retry queue has not indexed them by key.
-        let mut keys = HashMap::new();
-        for offset in window.retry_queue_offsets(0) {
-            if let Some(key) = window.waiting_record(offset).and_then(|record| record.key) {
-                let (_, count) = keys.entry(key).or_insert((offset, 0));
-                *count += 1;
-            }
-        }
-
-        window.describe_keys(self.index, &Vec::from_iter(keys.into_values()))
     }
 }
