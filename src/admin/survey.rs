@@ -101,7 +101,7 @@ impl<'a> Survey<'a> {
 
         let backend = if topic.backend.is_remote() {
             BackendKind::JetStream
-        } else if topic.backend.is_durable() {
+        } else if topic.topic.has_storage() {
             BackendKind::Disk
         } else {
             BackendKind::Memory

@@ -113,12 +113,6 @@ impl Backlog {
 pub(crate) trait TopicBackend: Any + Send + Sync {
     // What the backend can do.
 
-    /// Returns `true` if the backend keeps a copy of this process's logs and groups, from which
-    /// they resume after a restart.
-    fn is_durable(&self) -> bool {
-        false
-    }
-
     /// Returns `true` if other processes share the topic. It then has no logs of its own, and each
     /// group has logs with the records that this process has fetched for it.
     fn is_remote(&self) -> bool {
@@ -221,8 +215,8 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     /// Erases the stored state of deleted groups. Dropping the operation does not cancel that.
     /// Each stage in the slice comes after its upstream groups.
     ///
-    /// Only a [durable](Self::is_durable) backend gets this call, and only for stored groups. It
-    /// must call [`GroupState::end_erasing`] for each group that it has erased.
+    /// The slice has only [stored](crate::group::GroupSettings::is_stored) groups. The backend must
+    /// call [`GroupState::end_erasing`] for each one that it has erased.
     fn erase_groups<'a>(&'a self, _groups: &[Arc<GroupState>], _: Waits<'a>) -> Operation<'a, ()> {
         ready(Ok(()))
     }

@@ -187,7 +187,7 @@ impl<T: Send + Sync + 'static> AnyTopic<T> for Topic<T> {
     ) -> Operation<'a, Group<T>> {
         Box::pin(async move {
             let state = self.state();
-            let needs_io = state.backend.is_durable() || config.settings.store.is_some();
+            let needs_io = state.topic.has_storage() || config.settings.store.is_some();
             if !needs_io {
                 return self.group(name, config);
             }
@@ -217,7 +217,7 @@ async fn until_safe<T: Send + Sync + 'static>(
     position: Position,
 ) -> Result<Position, ConfirmError<T>> {
     let state = topic.state();
-    if state.backend.is_durable() {
+    if state.topic.has_storage() {
         let confirmed = state.confirm(position, state.context.waits(mode)).await;
         confirmed.map_err(ConfirmError::Unconfirmed)?;
     }

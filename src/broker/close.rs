@@ -73,7 +73,7 @@ pub(super) async fn close(
     let running_members = stop_push_members(&groups, &caller, waits).await;
 
     // The storage is about to stop. A later ack or seek would succeed, but a restart would undo it.
-    for topic in topics.iter().filter(|topic| topic.backend.is_durable()) {
+    for topic in topics {
         for group in topic.groups() {
             if group.settings.is_stored() {
                 group.end_delivery();
@@ -293,11 +293,11 @@ async fn close_backends(
     let mut errors = context.local_backend().close(waits).await;
 
     // A group can resume from its offset store, which therefore must not pass the dead letters or
-    // the outputs that the directory has failed to store. A remote topic is also durable, but its
+    // the outputs that the directory has failed to store. A remote topic also has storage, but its
     // groups cannot have an offset store.
     let mut saving = groups.to_vec();
     if !errors.is_empty() {
-        saving.retain(|group| !group.topic.is_durable());
+        saving.retain(|group| !group.topic.has_storage());
     }
     let mut store_errors = save_offsets(&saving, waits).await;
 
@@ -328,10 +328,8 @@ fn count_dropped(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
         let mut dropped = partitions.iter().map(|stats| stats.dropped).sum();
 
         // No later run can deliver these records.
-        if state.backend.is_durable() {
-            for log in state.topic.logs.iter() {
-                dropped += log.backlog_only_in_ring();
-            }
+        for log in state.topic.logs.iter() {
+            dropped += log.backlog_only_in_ring();
         }
         dropped
     })

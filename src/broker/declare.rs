@@ -8,12 +8,12 @@ use super::publish::Router;
 use super::subscription::Subscription;
 use super::topic::Topic;
 use super::topic_state::TopicState;
-use crate::backend::{Capability, TopicBackend};
+use crate::backend::Capability;
 use crate::config::{GroupConfig, validate_name};
 use crate::delivery::config::RetryPayloads;
 use crate::driver::consumer::Consumer;
 use crate::driver::record::Record;
-use crate::group::{GroupList, GroupSettings, GroupState, StoredSettings};
+use crate::group::{GroupList, GroupSettings, GroupState, StoredSettings, TopicLogs};
 use crate::log::LogConfig;
 use crate::types::error::Error;
 use crate::types::failure::Failure;
@@ -204,7 +204,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
         config: GroupConfig<T>,
     ) -> Result<GroupSettings, Error> {
         let state = self.state();
-        if !(state.backend.is_durable() && config.settings.is_stored()) {
+        if !state.topic.has_storage() || config.settings.is_temporary() {
             return self.settings_for(config);
         }
 
@@ -232,7 +232,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
         let state = self.state();
         let log = &state.topic.logs[0];
 
-        let history = if state.backend.is_durable() && config.settings.is_stored() {
+        let history = if config.settings.is_stored() {
             // The storage limits the withheld records of the groups that it stores.
             u64::MAX
         } else {
@@ -286,7 +286,7 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
     history: u64,
     mut config: GroupConfig<T>,
 ) -> Result<GroupSettings, Error> {
-    require_capabilities(&*topic.backend, &config)?;
+    require_capabilities(topic, &config)?;
 
     let mut conflation_keys = None;
     if config.settings.window.conflates {
@@ -295,8 +295,8 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
         Error::require(conflation_keys.is_some(), "conflate", reason)?;
     }
 
-    let retry_payloads = retry_payloads(&*topic.backend, log, &config.settings);
-    let is_saved = topic.backend.is_durable() && config.settings.is_stored();
+    let retry_payloads = retry_payloads(&topic.topic, log, &config.settings);
+    let is_saved = config.settings.is_stored();
 
     let window = Arc::make_mut(&mut config.settings.window);
     window.tracks_unsaved = is_saved;
@@ -325,11 +325,7 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
 }
 
 /// Decides where a group keeps the payloads of the records in its retry queue.
-fn retry_payloads(
-    backend: &dyn TopicBackend,
-    log: &LogConfig,
-    settings: &GroupSettings,
-) -> RetryPayloads {
+fn retry_payloads(topic: &TopicLogs, log: &LogConfig, settings: &GroupSettings) -> RetryPayloads {
     let window = &settings.window;
 
     // These settings bound how many old records are kept, which a queue of copies would undo.
@@ -338,7 +334,7 @@ fn retry_payloads(
 
     if window.is_partition_order() || discards_records {
         RetryPayloads::Ring
-    } else if backend.is_durable() || backend.is_remote() {
+    } else if topic.has_storage() {
         RetryPayloads::Storage
     } else if overwrites_records || settings.copy_records.is_none() {
         RetryPayloads::Ring
@@ -348,13 +344,10 @@ fn retry_payloads(
 }
 
 /// Rejects the settings that the topic's backend does not support.
-fn require_capabilities<T>(
-    backend: &dyn TopicBackend,
-    config: &GroupConfig<T>,
-) -> Result<(), Error> {
+fn require_capabilities<T>(topic: &TopicState, config: &GroupConfig<T>) -> Result<(), Error> {
     let settings = &config.settings;
 
-    let has_codec = backend.is_durable() || backend.is_remote();
+    let has_codec = topic.topic.has_storage();
     let is_applied = has_codec || !settings.dead_letters.takes_undecodable;
     Error::require(
         is_applied,
@@ -362,7 +355,7 @@ fn require_capabilities<T>(
         "the topic is in memory",
     )?;
 
-    let is_applied = settings.stored.is_some() || !config.replaces_settings;
+    let is_applied = settings.is_stored() || !config.replaces_settings;
     let reason = "only the named groups of a durable topic have stored settings";
     Error::require(is_applied, "replace_stored_settings", reason)?;
 
@@ -373,7 +366,7 @@ fn require_capabilities<T>(
         (settings.ephemeral, Capability::EphemeralGroups),
     ] {
         if is_used {
-            backend.require(capability)?;
+            topic.backend.require(capability)?;
         }
     }
     Ok(())

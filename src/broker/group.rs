@@ -804,19 +804,16 @@ impl<T: Send + Sync + 'static> Group<T> {
         backend.require(Capability::SaveOffsets)?;
 
         let waits = self.waits(mode);
-        let is_durable = backend.is_durable();
 
         if group.settings.store.is_some() {
             // The group can resume from the store, so the dead letters and the outputs of the
             // records before an offset must be on disk first.
             let flushed = Vec::from_iter(group.partitions().map(|index| group.committed(index)));
-            if is_durable {
-                self.topic.flush(waits).await?;
-            }
+            self.topic.flush(waits).await?;
 
             let topic = self.topic.clone();
             let flush_if_moved = move |partition: u32, offset: u64| {
-                if is_durable && offset != flushed[partition as usize] {
+                if offset != flushed[partition as usize] {
                     return complete(topic.flush(topic.context.waits(Mode::Block)));
                 }
                 Ok(())
@@ -825,9 +822,8 @@ impl<T: Send + Sync + 'static> Group<T> {
             let group = group.clone();
             offload(waits, 0, move || group.save_offsets(flush_if_moved)).await?;
         } else {
-            let is_stored = is_durable && group.settings.is_stored();
             let reason = "the group has none, and no durable topic stores its offsets";
-            Error::require(is_stored, "offset_store", reason)?;
+            Error::require(group.settings.is_stored(), "offset_store", reason)?;
 
             if group.deleted.is_cancelled() {
                 return Err(Error::Closed);

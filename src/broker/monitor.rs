@@ -73,11 +73,10 @@ fn read_topic(state: Arc<TopicState>) -> TopicSnapshot {
     let partitions = state.partition_stats();
     let groups = state.groups().iter().map(read_group).collect();
 
-    let clock = &state.context.runtime.clock;
-    let time = if state.backend.is_durable() {
-        clock.wall_time()
-    } else {
-        clock.now()
+    // The ages of records are measured on the clock of their timestamps.
+    let time = match state.topic.logs.first() {
+        Some(log) => log.read_clock().timestamp,
+        None => state.context.runtime.clock.now(),
     };
 
     TopicSnapshot {

@@ -51,10 +51,10 @@ impl OutputSource<'_> {
         }
 
         // A wait spreads to the first topic's publishers only if neither side drops records. The
-        // publishers of a remote topic wait only for the server, and never for a group.
-        let is_local = !to.backend.is_remote();
+        // publishers of a remote topic, which has no logs, wait only for the server.
+        let log = to.topic.logs.first();
         let target_blocks =
-            is_local && to.topic.logs[0].config().when_full != WhenFull::OverwriteOldest;
+            log.is_some_and(|log| log.config().when_full != WhenFull::OverwriteOldest);
         let group_blocks = !group.settings.window.drops_records();
         let edge = OutputEdge {
             from: from.topic.log_id,

@@ -228,7 +228,7 @@ impl TopicState {
 
                 // No member could join it, and its last handler may never return. Only an ephemeral
                 // group ends, and it has no stored state and no stages, so nothing needs saving.
-                debug_assert!(!existing.settings.is_stored());
+                debug_assert!(existing.settings.is_temporary());
                 self.delete_group(&existing);
                 continue;
             }
@@ -252,8 +252,7 @@ impl TopicState {
         attempt: &CreationAttempt,
     ) -> Result<Option<Arc<GroupState>>, Error> {
         // Creating a group calls the offset store and may drop payloads, so it holds no lock.
-        let is_stored = self.backend.is_durable() && settings.is_stored();
-        let resumes = is_stored && !self.groups.lock().is_erasing(name);
+        let resumes = settings.is_stored() && !self.groups.lock().is_erasing(name);
         let new = self.backend.open_group(NewGroup {
             name: name.into(),
             topic: self.topic.clone(),
@@ -296,11 +295,6 @@ impl TopicState {
         group: &Arc<GroupState>,
         mode: Mode,
     ) -> Result<(), Error> {
-        if !self.backend.is_durable() {
-            self.delete_group(group);
-            return Ok(());
-        }
-
         let (removed, erasing) = {
             let mut groups = self.groups.lock();
             let removed = groups.remove(group);
@@ -331,11 +325,6 @@ impl TopicState {
     /// Deletes a group and everything downstream of it. On a durable topic, this first blocks until
     /// their state is on disk, from which later groups with their names resume.
     pub(super) fn save_and_delete_group(&self, group: &Arc<GroupState>) -> Result<(), Error> {
-        if !self.backend.is_durable() {
-            self.delete_group(group);
-            return Ok(());
-        }
-
         let stages = self.groups.lock().begin_saving(group);
 
         // A later group resumes from this save, so it would undo any later ack or other change.
@@ -369,13 +358,13 @@ impl TopicState {
 
         // Erase the last stage first, so that a crash leaves none without its upstream group.
         for abandoned in stages.iter().rev().chain([group]) {
-            if self.backend.is_durable() && !abandoned.is_restored {
+            if !abandoned.is_restored {
                 let _ = complete(self.erase_group(abandoned, Mode::Block));
             }
         }
     }
 
-    /// Blocks until the state of a group of a durable topic is on disk, if the group is stored.
+    /// Blocks until the state of a group is on disk, if the group is stored.
     fn save_group(&self, group: &Arc<GroupState>) -> Result<(), Error> {
         if !group.settings.is_stored() {
             return Ok(());
@@ -459,10 +448,11 @@ impl TopicState {
 
         let ends = seal_logs(&self.topic);
         for group in self.groups() {
-            if self.backend.is_remote() {
-                group.seal(&seal_logs(&group.topic));
-            } else {
+            if Arc::ptr_eq(&group.topic, &self.topic) {
                 group.seal(&ends);
+            } else {
+                // A remote group has logs of its own.
+                group.seal(&seal_logs(&group.topic));
             }
         }
     }

@@ -202,19 +202,20 @@ impl Broker {
         single_producer: Option<AsymmetricBarrier>,
         backend: &dyn TopicBackend,
     ) -> Result<Vec<Arc<Log>>, Error> {
-        let mut log_config = config.log;
-        if backend.is_durable() {
-            // The backend removes the old records.
-            log_config.max_age = None;
-        }
-
         let layout = SlotLayout::of::<T>();
         let partitions = config.partition_count();
-        check_memory(&log_config, &layout, single_producer.is_some(), partitions)?;
+        check_memory(&config.log, &layout, single_producer.is_some(), partitions)?;
 
         let mut logs = Vec::new();
         for partition in 0..partitions {
-            let external = backend.external_log(partition, log_config.capacity)?;
+            let external = backend.external_log(partition, config.log.capacity)?;
+
+            let mut log_config = config.log;
+            if external.is_some() {
+                // The backend removes the old records.
+                log_config.max_age = None;
+            }
+
             let clock = self.0.context.runtime.clock.clone();
 
             let log = Log::new(log_config, layout, single_producer, clock, external)?;
@@ -227,8 +228,8 @@ impl Broker {
     pub(crate) fn register(&self, entry: Entry) -> Result<(), Error> {
         let rollback = Rollback(Some(|| {
             // A topic that was stored before stays on disk, but must not gain groups there.
-            if entry.state.backend.is_durable() {
-                for group in entry.state.groups() {
+            for group in entry.state.groups() {
+                if group.settings.is_stored() {
                     entry.state.abandon_group(&group);
                 }
             }
@@ -367,7 +368,7 @@ impl Broker {
 
                 // The name of an in-memory topic is free by now, and a new durable topic may have
                 // it.
-                if !state.backend.is_durable() {
+                if !state.topic.has_storage() {
                     return Ok(());
                 }
                 true

@@ -229,9 +229,8 @@ impl MemberConfig {
             validate_capacity(Some(overflow), size as usize, log.config())?;
         }
 
-        // The records of a durable topic can wait on disk.
-        if !group.topic.is_durable() {
-            require_within(log.config().capacity as u64, "the topic's capacity")?;
+        if let Some(capacity) = log.max_backlog() {
+            require_within(capacity, "the topic's capacity")?;
         }
 
         Ok(())

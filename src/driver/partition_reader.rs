@@ -179,9 +179,7 @@ impl PartitionReader {
         let log = self.log.config();
         let records = match self.group.settings.window.overflow {
             Some(overflow) => Some(overflow.capacity()),
-            // The records of a durable topic can wait on disk.
-            None if self.group.topic.is_durable() => None,
-            None => Some(log.capacity as u64),
+            None => self.log.max_backlog(),
         };
 
         BacklogLimits {

@@ -109,10 +109,6 @@ impl Backend for Arc<Storage> {
 }
 
 impl TopicBackend for StoredTopic {
-    fn is_durable(&self) -> bool {
-        true
-    }
-
     fn can_block(&self) -> bool {
         !is_writer_thread()
     }

@@ -234,7 +234,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     fn require_durable(&self) -> Result<(), Error> {
-        if self.state().backend.is_durable() {
+        if self.state().topic.has_storage() {
             return Ok(());
         }
 

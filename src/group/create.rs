@@ -106,7 +106,7 @@ fn choose_start(
 
     // The user's own offset store takes precedence over the topic's storage. If there is neither,
     // preparing the target fails.
-    if wants_committed && (store.is_some() || !topic.is_durable()) {
+    if wants_committed && (store.is_some() || !topic.has_storage()) {
         let withheld = stored.map_or(Withheld::new(0), |(_, stored)| stored.withheld);
         let resumed = Resumed {
             withheld,

@@ -128,7 +128,7 @@ impl GroupState {
             if progress.window.redriven_copy(record.offset).map(id_of) == Some(id) {
                 return Ok(Ok(()));
             }
-            if !self.is_remote() && !self.dead_letters.contains(id) {
+            if self.owns_dead_letters() && !self.dead_letters.contains(id) {
                 return Ok(Err(RedriveRefusal::NotFound));
             }
             if !progress.can_redrive(record.offset) {
@@ -175,23 +175,32 @@ impl GroupState {
 
         let mut removed = Vec::new();
         for id in acked.iter().map(id_of) {
-            if self.is_remote() {
+            if self.owns_dead_letters() {
+                removed.extend(self.dead_letters.remove_redriven(id));
+            } else {
                 self.partitions[partition as usize]
                     .settled_redrives
                     .lock()
                     .push(id);
-            } else {
-                removed.extend(self.dead_letters.remove_redriven(id));
             }
         }
         (!acked.is_empty()).then_some(removed)
+    }
+
+    /// Returns `false` if a server has the dead letters, and the queue only those on their way there.
+    fn owns_dead_letters(&self) -> bool {
+        !self.log(0).is_remote()
     }
 
     /// Queues a dead letter under the cursor's lock, and takes step 3 if it replaces another. The
     /// caller must drop the result without holding a lock.
     #[must_use]
     pub(super) fn queue_dead_letter(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
-        let Some(old) = dead_letter.details.replaces.filter(|_| self.is_remote()) else {
+        let Some(old) = dead_letter
+            .details
+            .replaces
+            .filter(|_| !self.owns_dead_letters())
+        else {
             return self.dead_letters.push(dead_letter);
         };
 

@@ -74,7 +74,12 @@ impl<G> Clone for Settings<G> {
 impl<G> Settings<G> {
     /// Returns `true` if a durable topic stores the group's offsets and dead letters.
     pub(crate) fn is_stored(&self) -> bool {
-        !self.ephemeral && !self.has_generated_name
+        self.stored.is_some()
+    }
+
+    /// Returns `true` if no later run can declare the group again, so that it is never stored.
+    pub(crate) fn is_temporary(&self) -> bool {
+        self.ephemeral || self.has_generated_name
     }
 
     /// Returns `true` if a driver must measure each delivery and each settle.
@@ -133,7 +138,7 @@ impl<G> Settings<G> {
                 "dead_letter_undecodable",
                 self.dead_letters.takes_undecodable == requested.dead_letters.takes_undecodable,
             ),
-            ("ephemeral", self.is_stored() == requested.is_stored()),
+            ("ephemeral", self.is_temporary() == requested.is_temporary()),
             (
                 "after",
                 self.runs_after_all_of(requested) && requested.runs_after_all_of(self),

@@ -63,11 +63,6 @@ impl GroupState {
         &self.membership.runtime
     }
 
-    #[inline]
-    pub(crate) fn is_remote(&self) -> bool {
-        self.log(0).is_remote()
-    }
-
     pub(crate) fn partitions(&self) -> Range<u32> {
         0..self.partitions.len() as u32
     }
@@ -141,7 +136,7 @@ impl GroupState {
 
     /// Tells a durable topic's storage about a change other than a commit.
     pub(crate) fn notify_storage(&self) {
-        if self.topic.is_durable() {
+        if self.topic.has_storage() {
             self.log(0).wake_commit_waiters();
         }
     }

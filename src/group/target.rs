@@ -27,7 +27,7 @@ pub(super) fn check_start(start: StartAt, log: &Log) -> Result<(), Error> {
 pub(super) fn needs_io(target: StartAt, topic: &TopicLogs) -> bool {
     match target {
         StartAt::Committed => true,
-        StartAt::Time(_) => topic.is_durable(),
+        StartAt::Time(_) => topic.has_storage(),
         _ => false,
     }
 }
@@ -48,7 +48,7 @@ pub(super) fn prepare_target(
             Err(Error::invalid("start", reason))
         }
         // This search reads from disk and can fail, so it cannot run while the log is retained.
-        StartAt::Time(time) if topic.is_durable() => Ok(StartAt::Offset(log.find_time(time)?)),
+        StartAt::Time(time) if topic.has_storage() => Ok(StartAt::Offset(log.find_time(time)?)),
         StartAt::Committed => {
             let Some(store) = store else {
                 let reason = "`StartAt::Committed` needs an offset store";

@@ -20,8 +20,10 @@ pub(crate) struct TopicLogs {
 }
 
 impl TopicLogs {
-    pub(crate) fn is_durable(&self) -> bool {
-        self.logs[0].external().is_some()
+    /// Returns `true` if the records are kept outside the process, on disk or on a server.
+    pub(crate) fn has_storage(&self) -> bool {
+        // A remote topic has no logs. Each of its groups has its own.
+        self.logs.first().is_none_or(|log| log.external().is_some())
     }
 
     /// Returns the epoch of a record. A topic in memory has only one, whose id is that of its log.

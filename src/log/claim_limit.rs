@@ -24,6 +24,13 @@ impl Log {
         }
     }
 
+    /// Returns the most records that can wait for a group, or `None` if they can wait in storage.
+    pub(crate) fn max_backlog(&self) -> Option<u64> {
+        let capacity = self.config.capacity as u64;
+
+        self.external().is_none().then_some(capacity)
+    }
+
     /// Raises the claim limit if the gating sequences allow that, without waiting.
     #[cold]
     pub(crate) fn refresh_limit(&self) {

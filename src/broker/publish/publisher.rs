@@ -20,7 +20,7 @@ use crate::wait::{CancellationToken, Wait};
 pub(in crate::broker) struct Publisher {
     pub(in crate::broker) state: Arc<TopicState>,
     // These four are copied from `state` to save loads on each publish.
-    is_durable: bool,
+    checks_values: bool,
     pub(super) logs: Arc<[Arc<Log>]>,
     pub(super) single_producer: bool,
     pub(super) closing: CancellationToken,
@@ -36,7 +36,7 @@ impl Publisher {
         weigher: Option<ContainedArc<Weigher>>,
     ) -> Self {
         Self {
-            is_durable: state.backend.is_durable(),
+            checks_values: state.topic.has_storage(),
             logs: state.topic.logs.clone(),
             single_producer: state.single_producer,
             closing: state.context.closing.clone(),
@@ -63,7 +63,7 @@ impl Publisher {
     /// after the publish has returned.
     #[inline]
     pub(super) fn check_value(&self, value: &dyn Any) -> Result<(), Box<PublishErrorKind>> {
-        if !self.is_durable {
+        if !self.checks_values {
             return Ok(());
         }
 
@@ -74,7 +74,7 @@ impl Publisher {
     /// Returns `true` if each value must be checked or weighed before its slot is claimed.
     #[inline]
     pub(in crate::broker) fn inspects_values(&self) -> bool {
-        self.is_durable || self.weigher.is_some()
+        self.checks_values || self.weigher.is_some()
     }
 
     /// Returns a partition's log if the caller may publish to it.

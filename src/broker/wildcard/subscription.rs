@@ -347,7 +347,7 @@ async fn offload_if_durable<R: Send + 'static>(
     groups: &[TopicGroup],
     call: impl FnOnce(&[TopicGroup]) -> R + Send + 'static,
 ) -> Result<R, Error> {
-    let Some((topic, _)) = groups.iter().find(|(topic, _)| topic.backend.is_durable()) else {
+    let Some((topic, _)) = groups.iter().find(|(topic, _)| topic.topic.has_storage()) else {
         return Ok(call(groups));
     };
 

@@ -73,7 +73,7 @@ impl Supply<'_> {
         };
 
         // A stage must not load a record before it knows whether that is withheld.
-        let is_undecided = end == offset && self.upstream.is_stored();
+        let is_undecided = end == offset && self.upstream.has_high_watermark();
         if is_undecided || self.unreadable.is_some_and(|first| offset >= first) {
             return Some(0);
         }

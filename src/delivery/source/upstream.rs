@@ -71,7 +71,7 @@ impl Upstream {
     }
 
     /// Returns `true` if the topic is durable or remote.
-    pub(crate) fn is_stored(&self) -> bool {
+    pub(crate) fn has_high_watermark(&self) -> bool {
         self.high_watermark.is_some()
     }
 
