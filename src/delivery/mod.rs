@@ -15,6 +15,8 @@
 //!
 //! The [`cursor`] has the lock, and the word that lets a healthy member bypass it. An acquire that
 //! finds nothing states what will end the wait; see [`wake_on`].
+//!
+//! The window deals only in offsets. [`source`] finds the records behind them.
 
 pub(crate) mod acquire;
 pub(crate) mod checkpoint;
