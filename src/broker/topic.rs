@@ -58,8 +58,8 @@ use crate::wait::CancellationToken;
 /// watchdog thread then wakes them. The broker starts it when two publishers first wait for the
 /// same partition.
 ///
-/// Each commit wakes all publishers that wait for a [byte limit](crate::TopicConfig::max_bytes) or
-/// for the own capacity of a group that filters or conflates.
+/// Each commit wakes all publishers that wait for a [byte limit](crate::TopicConfig::max_bytes),
+/// because any of their records may fit.
 ///
 /// # Examples
 ///

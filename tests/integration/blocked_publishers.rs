@@ -14,7 +14,7 @@ use ringlog::config::{BrokerConfig, WaitStrategy};
 use ringlog::future::Publish;
 use ringlog::testing::Simulator;
 use ringlog::time::ManualClock;
-use ringlog::{Broker, Consumer, Error, GroupConfig, Topic, TopicConfig};
+use ringlog::{Broker, Consumer, Error, GroupConfig, Overflow, Topic, TopicConfig};
 
 use crate::support::{TestResult, consume, secs, shortened, wait_until};
 
@@ -146,6 +146,29 @@ fn publishers_proceed_in_order_after_a_few_polls_each() -> TestResult {
         let polls = publishers.polls as u64;
         assert!(polls <= 5 * PUBLISHERS, "{polls} polls");
     }
+    Ok(())
+}
+
+#[test]
+fn full_group_with_a_filter_wakes_one_publisher_at_a_time() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::new().block(Duration::MAX);
+    let topic = simulator.broker().create_topic("t", config)?;
+    let config = GroupConfig::<u64>::latest().filter(|value| value % 3 == 0);
+    let mut consumer = topic.consumer(config.overflow(Overflow::Block(1)))?;
+
+    let mut publishers = Publishers::new(&topic, 0..100);
+    assert_eq!(publishers.published, [0]);
+
+    let mut received = Vec::new();
+    while let [value] = free(&mut consumer, 1)[..] {
+        received.push(value);
+        assert!(publishers.woken.lock().unwrap().len() <= 1);
+        publishers.run_until_idle();
+    }
+
+    assert_eq!(publishers.published, Vec::from_iter(0..100));
+    assert_eq!(received, Vec::from_iter((0..100).step_by(3)));
     Ok(())
 }
 

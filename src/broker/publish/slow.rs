@@ -170,7 +170,7 @@ impl<'a> Call<'a> {
             waiter: W::begin(publisher.runtime(), wait),
             entries: PublisherEntries {
                 registration: None,
-                place: (limit == Limit::Capacity).then(|| log.publisher_queue().place()),
+                place: (limit != Limit::Bytes).then(|| log.publisher_queue().place()),
             },
             _caller: caller,
         })
@@ -240,7 +240,7 @@ impl<'a> Call<'a> {
 
         Err(Refused {
             sleep,
-            may_queue: record.reached_limit == Limit::Capacity && !is_closing,
+            may_queue: record.reached_limit != Limit::Bytes && !is_closing,
         })
     }
 
