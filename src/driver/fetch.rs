@@ -425,7 +425,10 @@ impl Fetcher {
             return Err(NoRecords::Storage(kind));
         }
 
-        is_closed |= self.has_close_finished;
+        // After a close, only `run` waits, and only while it has calls, which `is_busy` then shows.
+        // Those may be holding up the next record.
+        is_closed |= self.has_close_finished && is_busy.is_empty();
+
         if !is_closed && self.may_collect {
             is_closed = self.mark_collected();
         }

@@ -28,7 +28,7 @@ use super::consumer::Consumer;
 use super::owned_record::OwnedRecord;
 use super::receipt::Receipt;
 use crate::group::current::{HandlerKind, HandlerScope};
-use crate::types::error::{Error, RecvError};
+use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::wait::CancellationToken;
 
@@ -148,9 +148,6 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
 
                 match ready!(self.poll_records(cx.waker(), calls.prefetch, calls.busy())) {
                     Ok(batch) => calls.start(batch, &mut handler, cx),
-                    // After a close, a receive does not wait for the calls that hold up the next
-                    // record. The end of one of those wakes the task.
-                    Err(RecvError::Closed) if !calls.is_empty() => return Poll::Pending,
                     Err(error) => end = Some(error),
                 }
             }

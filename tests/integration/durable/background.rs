@@ -4,9 +4,8 @@ use std::collections::HashSet;
 use std::sync::mpsc;
 use std::thread;
 
+use futures::FutureExt;
 use futures::executor::block_on;
-use futures::future::{Either, select};
-use futures::{FutureExt, StreamExt};
 use ringlog::config::BrokerConfig;
 use ringlog::testing::SimulatedDisk;
 use ringlog::time::ManualClock;
@@ -191,45 +190,6 @@ fn hook_that_waits_for_a_dead_letter_behind_its_own_is_told_of_the_deadlock() {
 
         let kind = publishes.recv().unwrap().unwrap_err().kind;
         assert!(matches!(kind, PublishErrorKind::WouldDeadlock { .. }));
-        Ok(())
-    });
-}
-
-#[test]
-fn handler_that_waits_for_a_dead_letter_is_not_deadlocked() {
-    with_watchdog(WATCHDOG, || {
-        let disk = SimulatedDisk::new(1);
-        let (_broker, topic) = open(&disk)?;
-        let mut consumer = topic.group("g", shared())?.consumer("m")?;
-        let receipts = hold_first(&topic, &mut consumer, 1);
-        store(&topic, [RECORDS]);
-
-        // This stage keeps the topic full until the group commits record 0.
-        let stage = GroupConfig::earliest().after(["g"]);
-        let stage = topic.group("stage", stage.overflow(Overflow::Block(4)))?;
-        let _member = stage.subscribe("m", |_| Ok(()))?;
-        topic.flush()?;
-        reject_while_paused(&disk, receipts);
-
-        let (sender, mut publishes) = futures::channel::mpsc::unbounded();
-        let mut run = Box::pin(consumer.run(1, |record| {
-            let (topic, sender) = (&topic, &sender);
-
-            async move {
-                if *record == RECORDS {
-                    let result = topic.publish_async(0).await;
-                    sender.unbounded_send(result.map_err(|e| e.kind)).unwrap();
-                }
-                Ok(())
-            }
-        }));
-        assert!((&mut run).now_or_never().is_none());
-        disk.resume_reads();
-
-        let Either::Left((published, _)) = block_on(select(publishes.next(), run)) else {
-            panic!("the consumer has ended");
-        };
-        assert_eq!(published.unwrap().unwrap().offset, RECORDS + 1);
         Ok(())
     });
 }

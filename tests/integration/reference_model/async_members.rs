@@ -321,7 +321,8 @@ impl Harness {
                 "async member {member} is idle although it has records"
             );
         }
-        if has_asked_all && self.model.is_finished(group, member) {
+        let cannot_wait = self.model.closed && self.deliveries_of(member).is_empty();
+        if has_asked_all && (cannot_wait || self.model.is_finished(group, member)) {
             self.ending.insert(member);
         }
     }

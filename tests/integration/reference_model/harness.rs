@@ -27,7 +27,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use ringlog::PublishErrorKind;
-use ringlog::PublishErrorKind::Full;
+use ringlog::PublishErrorKind::{DelayQueueFull, Full, WouldDeadlock};
 use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::error::SettleError;
 use ringlog::stats::{GroupStats, PartitionStats};
@@ -443,9 +443,7 @@ fn refusal(error: impl Into<Error>) -> Refusal {
         | Error::Publish(PublishErrorKind::Closed { .. }) => Refusal::Closed,
         Error::PartitionNotFound(_)
         | Error::Publish(PublishErrorKind::PartitionNotFound { .. }) => Refusal::NoPartition,
-        Error::Publish(PublishErrorKind::Full { .. } | PublishErrorKind::DelayQueueFull { .. }) => {
-            Refusal::Full
-        }
+        Error::Publish(Full { .. } | DelayQueueFull { .. } | WouldDeadlock { .. }) => Refusal::Full,
         Error::Publish(PublishErrorKind::TooLarge { .. }) => Refusal::TooLarge,
         Error::Recv(RecvError::Empty) => Refusal::Empty,
         Error::InvalidConfig { .. } => Refusal::Invalid,
@@ -472,10 +470,8 @@ macro_rules! settle {
             Settle::Ack => $take.ack(),
             Settle::Nack(fault) => $take.nack(failure(fault)),
             Settle::Release => $take.release(),
-            // A thread whose publish a close has refused would release the records instead.
             Settle::Drop => {
-                let unsettled = $take;
-                std::thread::scope(|scope| scope.spawn(|| drop(unsettled)).join().unwrap());
+                drop($take);
                 Ok(())
             }
             Settle::Extend(by) => $slot.extend(ms(by)),
@@ -582,8 +578,7 @@ impl Harness {
                     .map(|&(_, d)| &self.model.deliveries[d]);
                 let has_receipts = receipts.any(|delivery| delivery.member == *id);
 
-                // Aborting a task releases its records instead of failing them if the close has
-                // refused a publish on the same thread. The executor chooses that thread.
+                // After a close, dropping records releases them instead of failing them.
                 let drops_records = !self.deliveries_of(*id).is_empty();
 
                 let has_records =
@@ -595,11 +590,12 @@ impl Harness {
             Operation::Receive { member, max, then } => {
                 let member = self.idle_consumer(member)?;
                 self.receive(member, max)?;
-                self.settle_batch(member, then?);
+                self.settle_batch(member, self.modelled(then?));
             }
             Operation::Wait { member, max } => self.start_receive(self.idle_consumer(member)?, max),
             Operation::Cancel { waiter } => self.cancel_waiter(waiter),
             Operation::Settle { delivery, call } => {
+                let call = self.modelled(call);
                 let busy = self.select_members(|handle| matches!(handle, Handle::Busy(..)));
                 let index = delivery.checked_rem(busy.len() + self.receipts.len())?;
                 match busy.get(index) {
@@ -734,6 +730,14 @@ impl Harness {
             .any(|&time| self.model.now < time && time <= end)
     }
 
+    /// Replaces a drop after the close, which would also end the consumer, by a release.
+    fn modelled(&self, call: Settle) -> Settle {
+        match call {
+            Settle::Drop if self.model.closed => Settle::Release,
+            call => call,
+        }
+    }
+
     fn close(&mut self) {
         let broker = self.simulator.broker().clone();
         let report = if self.is_async {
@@ -813,6 +817,17 @@ impl Harness {
             Some(single) => (single.publish_to(to, payload), producer),
             None => (topic.publish_to(to, payload), None),
         };
+
+        // Every handler reads this topic, but a task may run on another thread.
+        let kind = actual.as_ref().err().map(|error| &error.kind);
+        match kind {
+            Some(WouldDeadlock { .. }) => assert!(!self.running.is_empty()),
+            Some(Full { .. }) if !self.is_async && !self.model.spec.is_durable => {
+                assert!(self.running.is_empty());
+            }
+            _ => {}
+        }
+
         if let Err(PublishError {
             kind:
                 Full {

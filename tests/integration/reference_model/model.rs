@@ -1323,7 +1323,7 @@ impl Model {
                 return Ok(delivery);
             }
         }
-        if !self.is_finished(group, member) {
+        if !self.closed && !self.groups[group].deleted {
             return Err(Refusal::Empty);
         }
         let Group {
@@ -1379,45 +1379,14 @@ impl Model {
             .extend(overtakes.then_some(Event::LevelOvertaken));
     }
 
-    /// Returns whether a consumer will receive no more records.
+    /// Returns whether a `run` that has calls will start no more. Any other consumer of a closed broker
+    /// ends as soon as it finds no record.
     pub(super) fn is_finished(&self, group: usize, member: usize) -> bool {
         let (index, group) = (group, &self.groups[group]);
         let is_settled = |&p: &usize| {
             group.partitions[p].unacked() == 0 || self.has_abandoned_upstream(index, p)
         };
-        let has_ended = |p: &usize| match self.collects_records(index, member) {
-            true => self.has_delivered_all(index, *p),
-            false => is_settled(p),
-        };
-        group.deleted || (self.closed && group.partitions_of(member).iter().all(has_ended))
-    }
-
-    /// Returns whether a consumer has records in flight that it may settle only once it is closed.
-    fn collects_records(&self, group: usize, member: usize) -> bool {
-        let group = &self.groups[group];
-        let is_run = group
-            .members
-            .iter()
-            .any(|m| m.id == member && m.spec.driver == Driver::Run);
-        let mut in_flight = group.partitions.iter().flat_map(Progress::in_flight);
-
-        !is_run && in_flight.any(|(_, delivery)| self.deliveries[delivery].member == member)
-    }
-
-    /// Returns whether a closed partition has no record left for a member, unless a delivery fails.
-    fn has_delivered_all(&self, group: usize, partition: usize) -> bool {
-        let progress = &self.groups[group].partitions[partition];
-        let in_flight = progress.in_flight();
-        let is_undelivered = |offset: &u64| in_flight.iter().all(|(other, _)| other != offset);
-        let Some(first) = progress.unsettled().find(is_undelivered) else {
-            return true;
-        };
-
-        self.groups[group].spec.upstream().any(|upstream| {
-            let has_stopped = self.groups[upstream].readers(partition).next().is_none()
-                || self.has_abandoned_upstream(upstream, partition);
-            has_stopped && first >= self.groups[upstream].partitions[partition].committed()
-        })
+        group.deleted || (self.closed && group.partitions_of(member).iter().all(is_settled))
     }
 
     /// Returns how many records a push member acquires at once.

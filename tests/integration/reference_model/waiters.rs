@@ -171,12 +171,11 @@ impl Harness {
 
         let woken = &mut publisher.woken;
         let actual = publisher.future.with_dependent_mut(|_, future| {
-            if self.running.is_empty() && (has_waited || expected.is_ready()) {
+            if self.running.is_empty() {
                 return poll(future, woken);
             }
 
-            // A wait suspends the leases of the members that receive on the thread that begins it,
-            // and a poll inside a push handler can report that this handler would deadlock.
+            // Inside a push handler, the publish would get `WouldDeadlock` instead of waiting.
             thread::scope(|scope| scope.spawn(|| poll(future, woken)).join().unwrap())
         });
         assert_eq!(
