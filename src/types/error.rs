@@ -64,9 +64,8 @@ pub enum Error {
     Closed,
     /// The timeout passed first.
     TimedOut,
-    /// A handler called this, and it would wait for something that cannot happen until that handler
-    /// returns. This is also the result of a call that would block the thread of a connection to
-    /// NATS while it needs that thread, for example in a codec.
+    /// The call would block the thread of a connection to NATS while it needs that thread, for
+    /// example in a codec.
     WouldDeadlock,
     /// The call ended although records that it was waiting for are not settled, for example because
     /// their group was deleted or the broker closed.
@@ -159,7 +158,7 @@ impl fmt::Display for Error {
             }
             Self::Closed => f.write_str("the broker is closed, or the topic or group is deleted"),
             Self::WouldDeadlock => {
-                f.write_str("the call would deadlock: it waits for the calling handler or thread")
+                f.write_str("the call would deadlock: it waits for the thread that has made it")
             }
             Self::TimedOut => f.write_str("the operation timed out"),
             Self::Incomplete { unacked } => {
