@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::group::Group;
 use super::group_set::unknown_upstream;
-use super::publish::Router;
 use super::subscription::Subscription;
 use super::topic::Topic;
 use super::topic_state::TopicState;
 use crate::backend::Capability;
+use crate::config::router::Router;
 use crate::config::{GroupConfig, validate_name};
 use crate::delivery::config::RetryPayloads;
 use crate::driver::consumer::Consumer;

@@ -7,8 +7,9 @@ use std::time::Duration;
 use super::outputs::OutputEdge;
 #[cfg(feature = "async")]
 use super::publish::future::{self, Publish};
-use super::publish::{MultiWriter, Publisher, Router};
+use super::publish::{MultiWriter, Publisher};
 use super::topic_state::TopicState;
+use crate::config::router::Router;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetter;

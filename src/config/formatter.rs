@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::broker::publish::router::{KeyFunctions, key_name};
+use super::router::{KeyFunctions, key_name};
 use crate::ring::Reader;
 use crate::sync::unwind::{self, ContainedArc};
 

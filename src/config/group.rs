@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::checks::validate_capacity;
-use crate::broker::publish::KeyFunctions;
+use super::router::KeyFunctions;
 use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::intake::FilterResult;
 use crate::group::{

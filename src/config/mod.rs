@@ -8,6 +8,7 @@ pub(crate) mod group;
 mod member;
 pub(crate) mod partitioner;
 pub mod presets;
+pub(crate) mod router;
 pub(crate) mod topic;
 
 #[cfg(feature = "tracing")]

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-#[cfg(feature = "admin")]
 use super::formatter::{self, Formatted, Formatter, Presenter};
+#[cfg(feature = "admin")]
+use super::router::{KeyFunctions, RouteByKey, Router, partition_of};
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 use crate::backend::codec::{self, Codec, MessagePack};
 use crate::backend::{AnyCodec, Declaration};
-use crate::broker::publish::{KeyFunctions, RouteByKey, Router, partition_of};
 use crate::config::partitioner::{KeyHash, Partitioner, RecordKey};
 use crate::log::{LogConfig, Weigher};
 use crate::sync::unwind::ContainedArc;

@@ -182,11 +182,7 @@ fn modules_import_only_their_lower_layers() {
 
             let is_listed = BASE.contains(&other) || LAYERS[own_rank].1.contains(&other);
             let is_lower = rank(other) < Some(own_rank);
-
-            // The settings of a topic build its router, which is still part of the publish path.
-            let is_router = layer == "config" && target.module.is_within(&["broker", "publish"]);
-
-            if !(is_listed && is_lower || is_router) {
+            if !(is_listed && is_lower) {
                 violations.insert(describe(module, &target));
             }
         }

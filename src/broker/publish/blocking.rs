@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use super::error_code::ErrorCode;
 use super::publisher::Publisher;
-use super::router::Router;
 use super::slow::{Call, SlowAppend, Waiter};
 use super::writer::{PendingValues, Writer};
 use crate::backend::DelayRefusal;
+use crate::config::router::Router;
 use crate::executor::Runtime;
 use crate::group::current::RunningHandler;
 use crate::log::{Log, Pending};

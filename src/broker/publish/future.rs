@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use super::error_code::ErrorCode;
 use super::publisher::Publisher;
-use super::router::Router;
 use super::slow::{Call, SlowAppend, Waiter};
+use crate::config::router::Router;
 use crate::executor::{Runtime, TaskWait};
 use crate::group::current::RunningHandler;
 use crate::log::{Log, Pending};

@@ -1,6 +1,6 @@
 //! The publish path that topics and producers share.
 //!
-//! 1. The [`Router`] chooses a partition.
+//! 1. The [`Router`](crate::config::router::Router) chooses a partition.
 //! 2. The [`Publisher`] checks that the caller may publish to it.
 //! 3. A [`Writer`](writer::Writer) pushes the value to the partition's ring. Normally that
 //!    succeeds, and the publish only has to wake the consumers. `blocking` and `future` have this
@@ -14,11 +14,9 @@ mod error_code;
 #[cfg(feature = "async")]
 pub(crate) mod future;
 mod publisher;
-pub(crate) mod router;
 mod slow;
 mod writer;
 
 pub(super) use error_code::ErrorCode;
 pub(super) use publisher::Publisher;
-pub(crate) use router::{KeyFunctions, RouteByKey, Router, partition_of};
 pub(super) use writer::{MultiWriter, PendingValues};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::config::partitioner::{Partitioner, RecordKey, xxh3_partition};
+use super::partitioner::{Partitioner, RecordKey, xxh3_partition};
 use crate::delivery::source::KeyHashes;
 use crate::group::{DescribeKey, HashKeys};
 use crate::ring::Reader;
