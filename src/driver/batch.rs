@@ -277,9 +277,8 @@ impl<'a, T: 'static> Batch<'a, T> {
                 continue;
             }
 
-            let span = handler::span_for_record(group, &worker.member, record);
-            let result = span.trace_call(|| handler::call(|| handler(record)));
-            drop(span);
+            let result = handler::span_for_record(group, &worker.member, record)
+                .trace_call(|| handler::call(|| handler(record)));
 
             self.settle(record.offset(), result)?;
         }

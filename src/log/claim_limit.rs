@@ -111,25 +111,6 @@ impl Log {
 
         self.external().is_some() && !has_full_group
     }
-
-    /// Returns `false` if `sequence`, which is a group's committed offset, is certainly not the
-    /// first one that must advance for the log to have capacity.
-    pub(crate) fn may_wait_for(&self, sequence: &GatingSequence) -> bool {
-        if self.is_limited_by(sequence) {
-            return true;
-        }
-        if self.config.max_bytes.is_none() || !sequence.retains_bytes() {
-            return false;
-        }
-
-        // Whether the next record fits depends on its weight, but only the slowest groups can free
-        // any bytes. Expired records have none.
-        let offset = sequence.offset().max(self.retention_start());
-        let slowest = self.first_retained(0, false).unwrap_or(offset);
-        let is_slowest = offset <= slowest.max(self.retention_start());
-
-        is_slowest && offset < self.ring.end()
-    }
 }
 
 /// Whether a log is full, for an operator.
@@ -141,7 +122,14 @@ impl Log {
         if self.is_limited_by(sequence) {
             return true;
         }
-        if !self.may_wait_for(sequence) {
+        if self.config.max_bytes.is_none() || !sequence.retains_bytes() {
+            return false;
+        }
+
+        // Only the slowest groups can free any bytes. Expired records have none.
+        let offset = sequence.offset().max(self.retention_start());
+        let slowest = self.first_retained(0, false).unwrap_or(offset);
+        if offset > slowest.max(self.retention_start()) || offset >= self.ring.end() {
             return false;
         }
 

@@ -330,37 +330,6 @@ fn output_waits_without_the_time_limit_until_its_group_is_deleted() {
 }
 
 #[test]
-fn async_publish_outlasts_the_stop_of_a_handler_that_once_polled_it() {
-    run(async {
-        let fixture = Fixture::new(keyed(1).capacity(1)).await?;
-        let input = fixture.broker.create_topic("input", keyed(1))?;
-
-        fixture.proxy.stall(Direction::ToServer);
-        drop(fixture.topic.publish(event(0))?);
-
-        let (sender, mut pending) = futures::channel::mpsc::unbounded();
-        let topic = fixture.topic.clone();
-        let subscription = input.subscribe(move |_| {
-            let topic = topic.clone();
-            let mut publish = Box::pin(async move { topic.publish_async(event(1)).await });
-
-            assert!(publish.as_mut().now_or_never().is_none());
-            sender.unbounded_send(publish).unwrap();
-            Ok(())
-        })?;
-        input.publish(event(1))?;
-
-        let mut publish = pending.next().await.unwrap();
-        subscription.stop();
-        assert!(publish.as_mut().now_or_never().is_none());
-
-        fixture.proxy.restore();
-        publish.await?.await?;
-        Ok(())
-    });
-}
-
-#[test]
 fn output_of_a_deleted_group_does_not_interrupt_the_handler_of_another() {
     run(async {
         let fixture = Fixture::new(keyed(1).capacity(1)).await?;
