@@ -294,12 +294,24 @@ mod tests {
     use std::slice;
 
     use super::*;
-    use crate::{Broker, GroupConfig, TopicConfig};
+    use crate::config::BrokerConfig;
+    use crate::testing::{SimulatedDisk, Simulator};
+    use crate::{GroupConfig, Topic, TopicConfig};
+
+    /// Creates a topic whose groups are stored, because only those need erasing.
+    fn durable_topic() -> (Simulator, Topic<u8>) {
+        let storage = SimulatedDisk::new(0).storage();
+        let simulator = Simulator::open(0, storage, BrokerConfig::new()).unwrap();
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::new().durable());
+
+        (simulator, topic.unwrap())
+    }
 
     /// Adds a new group with the name `g`.
     fn add_group(groups: &mut GroupSet) -> Arc<GroupState> {
-        let broker = Broker::new();
-        let topic = broker.create_topic("t", TopicConfig::<u8>::new()).unwrap();
+        let (_simulator, topic) = durable_topic();
         let group = topic.group("g", GroupConfig::latest()).unwrap();
 
         let attempt = groups.begin_creation("g");
@@ -328,8 +340,7 @@ mod tests {
 
     #[test]
     fn stage_follows_its_upstream_group_although_its_deletion_began_first() {
-        let broker = Broker::new();
-        let topic = broker.create_topic("t", TopicConfig::<u8>::new()).unwrap();
+        let (_simulator, topic) = durable_topic();
         let upstream = topic.group("g", GroupConfig::latest()).unwrap();
         let stage = topic
             .group("s", GroupConfig::latest().after(["g"]))
