@@ -2,14 +2,19 @@
 //!
 //! A close takes these steps:
 //!
-//! 1. It waits until the groups have caught up, while handlers can still publish.
+//! 1. It makes all batches due, and waits until the groups have caught up and the dead-letter hooks
+//!    have run. Handlers and outputs can still publish.
 //! 2. It seals the topics, upstream ones first, and waits for the records that were accepted since.
 //! 3. It stops the push members.
 //! 4. It makes the stored groups read-only, and closes the directory.
 //! 5. It writes the offset stores, and closes the connection to a server.
-//! 6. It tells the consumers to stop waiting for records.
+//! 6. It tells the consumers to stop waiting for records, unless the broker is being dropped.
 //!
 //! No step waits beyond the deadline, except that offset stores and backends get a minimum time.
+//!
+//! Other threads follow these steps in two ways. Publishers read tokens, which need no lock:
+//! `closing` is cancelled before step 1, and `sealed` after step 2. A group has a [`ClosePhase`],
+//! whose changes wake its consumers.
 
 use std::mem;
 use std::ptr;
@@ -55,12 +60,14 @@ pub(super) async fn close(
     };
     let groups = groups_of(topics);
 
-    let has_drained = drain(context, topics, waits, &caller).await.is_ok();
+    let has_caught_up = catch_up_before_seal(context, topics, waits, &caller)
+        .await
+        .is_ok();
 
     // These failures may be over when the backends close, but they explain the unsettled records.
-    let mut delays = Vec::new();
-    if let (false, Some(remote)) = (has_drained, context.remote_backend.get()) {
-        delays = remote.errors();
+    let mut remote_errors = Vec::new();
+    if let (false, Some(remote)) = (has_caught_up, context.remote_backend.get()) {
+        remote_errors = remote.errors();
     }
 
     // From now on, an ephemeral group that has unsettled records outlives its members.
@@ -81,8 +88,12 @@ pub(super) async fn close(
         }
     }
 
-    let store_errors = close_backends(context, topics, &groups, waits, delays).await;
-    set_phase(topics, ClosePhase::Finished);
+    let store_errors = close_backends(context, topics, &groups, waits, remote_errors).await;
+
+    // A drop has given the consumers no time, and has no report for the records that they would miss.
+    if waits_for_consumers {
+        set_phase(topics, ClosePhase::Finished);
+    }
 
     CloseReport {
         dropped: count_dropped(topics),
@@ -159,7 +170,7 @@ fn has_receipts(group: &GroupState, partition: u32) -> bool {
 ///
 /// A consumer that collects records settles the last ones only when it is closed, which needs its
 /// topic to be sealed. [`seal_in_order`] waits for that consumer instead.
-async fn drain(
+async fn catch_up_before_seal(
     context: &Context,
     topics: &[Arc<TopicState>],
     waits: Waits<'_>,
@@ -193,8 +204,8 @@ fn with_stages(is_stuck: impl Fn(&GroupState, u32) -> bool) -> impl Fn(&GroupSta
     }
 }
 
-/// Waits for the dead-letter hooks that jobs have yet to call, because those may publish. The drain
-/// has not waited for the job of a group that is gone.
+/// Waits for the dead-letter hooks that jobs have yet to call, because those may publish. The
+/// close has not waited for the job of a group that is gone.
 async fn wait_for_dead_letter_jobs(context: &Context, waits: Waits<'_>, caller: &Caller) {
     // The caller may be one of those hooks.
     let kind = caller.handler.as_ref().map(|handler| handler.kind);
@@ -250,7 +261,7 @@ async fn stop_push_members(
     caller: &Caller,
     waits: Waits<'_>,
 ) -> Vec<String> {
-    // If the drain has used up the timeout, not even an idle member has the time to finish.
+    // If the groups have used up the timeout, not even an idle member has the time to finish.
     let has_time = !waits.has_expired();
 
     // All members are stopped before the first wait, so that they finish in parallel.
@@ -279,14 +290,14 @@ async fn stop_push_members(
 
 /// Closes the backends and writes the offset stores. Returns their failures and the groups' own.
 ///
-/// `delays` has the failures that have kept the groups from catching up with a server. They are
+/// `remote_errors` has the failures that have kept the groups from catching up with a server. They are
 /// reported only if the server has stored everything, because its errors would name them too.
 async fn close_backends(
     context: &Context,
     topics: &[Arc<TopicState>],
     groups: &[Arc<GroupState>],
     waits: Waits<'_>,
-    delays: Vec<StorageError>,
+    remote_errors: Vec<StorageError>,
 ) -> Vec<Error> {
     let group_errors = storage_errors(topics, groups);
 
@@ -306,7 +317,7 @@ async fn close_backends(
     if let Some(remote) = context.remote_backend.get() {
         let unfinished = remote.close(waits).await;
         errors.extend(if unfinished.is_empty() {
-            delays
+            remote_errors
         } else {
             unfinished
         });

@@ -101,7 +101,7 @@ struct FinishOnDrop<'a>(&'a Inner);
 impl Drop for FinishOnDrop<'_> {
     fn drop(&mut self) {
         if !self.0.stopped.is_cancelled() {
-            unwind::contain(|| complete(self.0.finish_close(Mode::NoWait, Duration::ZERO, false)));
+            unwind::contain(|| complete(self.0.finish_close(Mode::NoWait, Duration::ZERO, true)));
         }
     }
 }

@@ -28,8 +28,8 @@ static GLOBAL: std::sync::Mutex<Option<Broker>> = std::sync::Mutex::new(None);
 /// A set of named topics that close together.
 ///
 /// Clones refer to the same broker. Dropping the last clone closes the broker as
-/// [`close`](Self::close) does, except that it does not wait for pull consumers. Topic and group
-/// handles do not keep the broker open.
+/// [`close`](Self::close) does, except that it does not wait for pull consumers. Those continue until
+/// their records are settled. Topic and group handles do not keep the broker open.
 ///
 /// A broker does not survive `fork`: the child process must not use or drop an inherited one.
 ///
@@ -151,7 +151,7 @@ impl Broker {
     /// records before it acknowledges any must be able to receive them, or the close times out.
     ///
     /// Called from a handler, it does not wait for the handler's group or for that group's stages,
-    /// and waits for at most 30 seconds.
+    /// and waits for at most 30 seconds. Other code must settle its own records first.
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
     /// records as unacknowledged. A publish that waits for such a group fails with `Closed`, but a
@@ -304,10 +304,10 @@ impl Inner {
         &self,
         mode: Mode,
         timeout: Duration,
-        wait_for_consumers: bool,
+        waits_for_consumers: bool,
     ) -> CloseReport {
         let topics = self.topics();
-        let report = close::close(&self.context, &topics, mode, timeout, wait_for_consumers).await;
+        let report = close::close(&self.context, &topics, mode, timeout, waits_for_consumers).await;
 
         // Later calls wait for the token and then read the report, so the report comes first.
         self.report.get_or_init(|| report.clone());

@@ -11,6 +11,7 @@ use ringlog::config::presets::handbook;
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::stats::BrokerState;
 use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler, Simulator};
+use ringlog::time::ManualClock;
 use ringlog::{
     Broker, Error, GroupConfig, PublishError, RecvError, RetryPolicy, Topic, TopicConfig,
 };
@@ -511,5 +512,24 @@ fn close_that_times_out_reports_a_member_whose_filter_blocks() -> TestResult {
     let report = broker.close_timeout(Duration::ZERO);
     barrier.wait();
     assert_eq!(report.running_members, ["t/g/m"]);
+    Ok(())
+}
+
+#[test]
+fn consumer_still_waits_for_its_retries_after_the_broker_is_dropped() -> TestResult {
+    let clock = ManualClock::new();
+    let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+    let mut consumer = topic.consumer(GroupConfig::earliest())?;
+    topic.publish_batch(&mut vec![0, 1])?;
+    drop(broker);
+
+    // No report would show these records if the consumer were closed now.
+    consumer.recv(1)?.nack("busy")?;
+    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
+
+    clock.advance(secs(1));
+    assert_eq!(consume(&mut consumer), [0, 1]);
+    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
     Ok(())
 }
