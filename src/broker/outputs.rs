@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 
 use crate::group::GroupState;
+use crate::group::current::RunningHandler;
 use crate::sync::Mutex;
 use crate::wait::CancellationToken;
 
@@ -15,6 +16,25 @@ pub(crate) struct OutputEdge {
     pub(super) blocks: bool,
     pub(crate) group: Weak<GroupState>,
     pub(crate) group_deleted: CancellationToken,
+}
+
+/// Returns the tokens with which a shutdown ends a publisher's wait for capacity.
+///
+/// The start of a close does not end the wait of a handler or an output, because the close has to
+/// wait for their records.
+pub(crate) fn shutdown_tokens<'a>(
+    output: Option<&'a OutputEdge>,
+    handler: Option<&'a RunningHandler>,
+    closing: &'a CancellationToken,
+) -> [Option<&'a CancellationToken>; 2] {
+    let ended = match (output, handler) {
+        (Some(output), _) => Some(&output.group_deleted),
+        (None, Some(_)) => None,
+        (None, None) => Some(closing),
+    };
+    let member = handler.and_then(RunningHandler::member);
+
+    [ended, member.map(|member| &member.stopping)]
 }
 
 /// The edges whose outputs are in use. An edge ends when its last handle is dropped.

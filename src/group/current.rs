@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use super::membership::{Member, Worker};
 use super::state::GroupState;
+use super::topic::TopicLogs;
 use crate::delivery::window::DeliveryId;
 use crate::executor::Runtime;
 use crate::sync::atomic::Ordering::Relaxed;
@@ -117,6 +118,10 @@ impl RunningHandler {
 
     pub(crate) fn belongs_to(&self, group: &GroupState) -> bool {
         ptr::eq(&*self.group, group)
+    }
+
+    pub(crate) fn reads(&self, topic: &TopicLogs) -> bool {
+        ptr::eq(&*self.group.topic, topic)
     }
 
     /// Returns the member that waits for the handler to return.

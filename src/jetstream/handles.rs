@@ -21,7 +21,7 @@ use crate::broker::declare::{declare_group, find_group, group_settings};
 use crate::broker::group::Group;
 use crate::broker::handle::Broker;
 use crate::broker::output_target::OutputSource;
-use crate::broker::outputs::OutputEdge;
+use crate::broker::outputs::{OutputEdge, shutdown_tokens};
 use crate::broker::topic_state::{Entry, TopicState};
 use crate::config::router::Router;
 use crate::config::{GroupConfig, TopicConfig};
@@ -526,8 +526,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let server = &self.inner.server;
 
         let handler = RunningHandler::of_broker(&context.runtime);
-        let is_member = self.output.is_some() || handler.is_some();
-        if context.closing.is_cancelled() && !is_member {
+        let is_for_a_group = self.output.is_some() || handler.is_some();
+        if context.closing.is_cancelled() && !is_for_a_group {
             return Err(self.closed());
         }
 
@@ -536,9 +536,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             return Ok(confirmation);
         }
 
-        // A group's member waits without the topic's limit.
+        // A handler or an output waits without the topic's limit.
         if let WhenFull::Block(limit) = server.log.when_full {
-            if !is_member {
+            if !is_for_a_group {
                 timeout = timeout.min(limit);
             }
         }
@@ -562,17 +562,10 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             }
         };
 
-        // A group's member continues to wait during a close.
-        let shutdown = match &self.output {
-            Some(output) => Some(&output.group_deleted),
-            None if is_member => None,
-            None => Some(&context.closing),
-        };
-        let member = handler.as_deref().and_then(RunningHandler::member);
-        let stopping = member.map(|member| &member.stopping);
-
+        let [ended, stopping] =
+            shutdown_tokens(self.output.as_deref(), handler.as_deref(), &context.closing);
         let waited = Waits::new(&context.runtime, mode, timeout)
-            .cancelled_by([None, shutdown, stopping])
+            .cancelled_by([None, ended, stopping])
             .until_backend(try_push)
             .await;
 

@@ -4,6 +4,7 @@ use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::executor::block_on;
 use ringlog::PublishErrorKind::{Full, WouldDeadlock};
 use ringlog::config::BrokerConfig;
@@ -228,6 +229,38 @@ fn handler_waits_for_the_storage_of_its_own_durable_topic() -> TestResult {
     broker.drain(WATCHDOG)?;
 
     assert_eq!(acked_and_dead(&group), (20, 0));
+    Ok(())
+}
+
+#[test]
+fn handler_that_waits_for_storage_gets_would_deadlock_if_its_group_fills_meanwhile() -> TestResult {
+    let disk = SimulatedDisk::new(0);
+    let simulator = Simulator::open(0, disk.storage(), BrokerConfig::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", unlimited(2).durable())?;
+    let config = strict()
+        .filter(|value| *value != 9)
+        .overflow(Overflow::Block(1));
+    let group = topic.group("g", config)?;
+    topic.publish(0)?;
+    simulator.run_until_idle();
+
+    // The filtered records use none of the group's capacity, and fill the ring until they are stored.
+    let (sender, results) = mpsc::channel();
+    let mut run = Box::pin(group.consumer("m")?.run(1, async |_| {
+        while topic.try_publish(9).is_ok() {}
+        Ok(sender.send(topic.publish_async(1).await)?)
+    }));
+    assert!(run.as_mut().now_or_never().is_none());
+    assert!(results.try_recv().is_err());
+
+    simulator.run_until_idle();
+    topic.try_publish(2)?;
+    assert!(run.as_mut().now_or_never().is_none());
+
+    let result = results.try_recv().unwrap();
+    assert!(is_deadlock(&result), "{result:?}");
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::error_code::ErrorCode;
-use crate::broker::outputs::OutputEdge;
+use crate::broker::outputs::{OutputEdge, shutdown_tokens};
 use crate::broker::topic_state::TopicState;
 use crate::executor::Runtime;
 use crate::group::current::RunningHandler;
@@ -107,7 +107,7 @@ impl Publisher {
     pub(super) fn own_handler(&self) -> Option<Arc<RunningHandler>> {
         let handler = RunningHandler::of_broker(self.runtime())?;
 
-        Arc::ptr_eq(&handler.group.topic, &self.state.topic).then_some(handler)
+        handler.reads(&self.state.topic).then_some(handler)
     }
 
     /// Returns `true` if the handle's own token has been cancelled.
@@ -142,17 +142,10 @@ impl Publisher {
             return None;
         }
 
-        // The start of a close does not end the wait of a caller that the close has to drain.
-        let shutdown = match (&self.output, handler) {
-            (Some(output), _) => Some(&output.group_deleted),
-            (None, Some(_)) => None,
-            (None, None) => Some(&self.closing),
-        };
-        let member = handler.and_then(RunningHandler::member);
-        let member_stopping = member.map(|member| &member.stopping);
+        let [ended, stopping] = shutdown_tokens(self.output.as_deref(), handler, &self.closing);
 
         Some(Wait {
-            tokens: [self.token.as_ref(), shutdown, member_stopping],
+            tokens: [self.token.as_ref(), ended, stopping],
             ..self.runtime().wait(max_wait)
         })
     }

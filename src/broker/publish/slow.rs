@@ -145,13 +145,24 @@ impl<'a> Call<'a> {
         &self.publisher.logs[self.partition as usize]
     }
 
+    /// Returns `true` if the caller is a handler of this topic.
+    fn is_own_handler(&self) -> bool {
+        let topic = &self.publisher.state.topic;
+
+        self.handler.is_some_and(|handler| handler.reads(topic))
+    }
+
+    /// Returns `true` if the partition, which is full, may stay so until the caller has returned.
+    fn would_deadlock(&self) -> bool {
+        self.is_own_handler() && !self.log().waits_only_for_storage()
+    }
+
     /// Prepares to wait for capacity. Fails if the call may not wait.
     fn begin_wait<W: Waiter<'a>>(&self, limit: Limit) -> Result<Waiting<W>, ErrorCode> {
         let publisher = self.publisher;
         let log = self.log();
 
-        // The partition may stay full until the handler has returned.
-        if publisher.own_handler().is_some() && !log.waits_only_for_storage() {
+        if self.would_deadlock() {
             return Err(ErrorCode::WouldDeadlock);
         }
 
@@ -231,6 +242,11 @@ impl<'a> Call<'a> {
             Err(sleep) => sleep,
         };
 
+        // A group may have filled the partition during a wait for the storage.
+        if self.would_deadlock() {
+            return Ok(Err(ErrorCode::WouldDeadlock));
+        }
+
         // A close does not wait for a group without members, but it would wait for the caller.
         let Publisher { state, closing, .. } = self.publisher;
         let is_closing = closing.is_cancelled();
@@ -238,9 +254,10 @@ impl<'a> Call<'a> {
             return Ok(self.append_or_refuse(record));
         }
 
+        let may_give_up = is_closing || self.is_own_handler();
         Err(Refused {
             sleep,
-            may_queue: record.reached_limit != Limit::Bytes && !is_closing,
+            may_queue: record.reached_limit != Limit::Bytes && !may_give_up,
         })
     }
 
