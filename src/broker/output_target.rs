@@ -55,7 +55,12 @@ impl OutputSource<'_> {
         let log = to.topic.logs.first();
         let target_blocks =
             log.is_some_and(|log| log.config().when_full != WhenFull::OverwriteOldest);
-        let group_blocks = !group.settings.window.drops_records();
+        let group_blocks = match group.settings.window.overflow {
+            Some(_) => !group.settings.window.drops_records(),
+            // A group that falls behind a stored log reads from the storage instead.
+            None => group.log(0).external().is_none(),
+        };
+
         let edge = OutputEdge {
             from: from.topic.log_id,
             to: to.topic.log_id,

@@ -80,7 +80,7 @@ pub(super) fn action_for(failure: Failure, group: &GroupState, member: &Member) 
     }
 
     unwind::drop_contained(failure);
-    group.stop_member(member);
+    group.stop_refused_member(member);
 
     Action::Release
 }

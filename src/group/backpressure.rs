@@ -20,7 +20,6 @@ const DEFAULT_DELAY: Duration = Duration::from_millis(100);
 /// The shortest delay of a deferred record. Without one, its member would spin.
 const MIN_DELAY: Duration = Duration::from_millis(1);
 
-/// The outcome of a failed publish.
 impl GroupState {
     /// Decides what a failure does to a delivery whose last record is at `last`. Also returns the
     /// delivery's member if that must stop.
@@ -59,6 +58,17 @@ impl GroupState {
         }
 
         (Outcome::Nack(delay), None)
+    }
+
+    /// Stops a member whose publish has been refused because of a shutdown.
+    pub(crate) fn stop_refused_member(&self, member: &Member) {
+        // Handlers may still publish to the topic. If an ephemeral group ended with this member,
+        // their records would be missing from the close's report.
+        if self.runtime().closing.is_cancelled() {
+            self.membership.outlive_members();
+        }
+
+        self.stop_member(member);
     }
 
     /// Returns the failure of a handler whose publish has been refused because of a shutdown.
@@ -105,16 +115,15 @@ impl BlockedCaller {
         let mut groups = Vec::new();
 
         if let Some(handler) = RunningHandler::current() {
-            if let Some(worker) = &handler.worker {
+            let deliveries = match (&handler.worker, handler.polled_call()) {
                 // The other calls of an async handler continue, unless the thread blocks.
-                let deliveries = match handler.polled_call() {
-                    Some(call) if is_async => WaitingDeliveries::One(call),
-                    _ => WaitingDeliveries::Of(worker),
-                };
+                (_, Some(call)) if is_async => WaitingDeliveries::One(call),
+                (Some(worker), _) => WaitingDeliveries::Of(worker),
+                (None, _) => WaitingDeliveries::All,
+            };
 
-                groups.push(BlockedGroup::new(&handler.group, deliveries, topic));
-                output = output.filter(|group| !handler.belongs_to(group));
-            }
+            groups.push(BlockedGroup::new(&handler.group, deliveries, topic));
+            output = output.filter(|group| !handler.belongs_to(group));
         }
 
         // An output does not say which of its group's records the caller is processing.

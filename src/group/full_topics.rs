@@ -9,7 +9,7 @@ pub(crate) struct FullTopics(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The topic of each publish that is waiting for one of the group's records.
+    /// The topic of each publish that is waiting for capacity on behalf of the group.
     waiting: Vec<Backpressure>,
     /// The record that was deferred last, and the topic that refused its output.
     deferred: Option<(Position, Backpressure)>,

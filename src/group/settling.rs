@@ -82,12 +82,7 @@ impl GroupState {
         });
 
         if let Some(member) = member_to_stop {
-            // Handlers may still publish to the topic. If an ephemeral group ended with this member,
-            // their records would be missing from the close's report.
-            if self.runtime().closing.is_cancelled() {
-                self.membership.outlive_members();
-            }
-            self.stop_member(&member);
+            self.stop_refused_member(&member);
         }
 
         // The next acquire would do this too, but publishers must not depend on there being one.

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use ringlog::config::BrokerConfig;
 use ringlog::error::SettleError;
+use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Consumer, Error, GroupConfig, Order, RecvError, RetryPolicy, Topic, TopicConfig,
+    Broker, Consumer, Error, Failure, GroupConfig, Order, Overflow, RecvError, RetryPolicy, Topic,
+    TopicConfig,
 };
 use tokio::runtime::Handle;
 use tokio::time::sleep;
@@ -144,6 +146,41 @@ async fn report_counts_the_records_that_reach_an_ephemeral_group_after_its_consu
 }
 
 #[tokio::test(start_paused = true)]
+async fn report_counts_the_records_that_reach_an_ephemeral_group_after_its_handler_was_refused()
+-> TestResult {
+    let Pipeline {
+        broker,
+        source,
+        target,
+    } = Pipeline::new(100)?;
+    let full = broker.create_topic("full", TopicConfig::<u64>::new().capacity(1))?;
+    full.group("unattended", GroupConfig::earliest())?;
+    full.publish(0)?;
+
+    let refused = target.consumer(GroupConfig::earliest())?;
+    tokio::spawn(refused.run(1, move |_| {
+        let full = full.clone();
+        async move { Ok(full.publish_async(1).await.map(drop)?) }
+    }));
+    target.publish(0)?;
+
+    let late = source.consumer(GroupConfig::earliest())?;
+    tokio::spawn(late.run(1, move |record| {
+        let target = target.clone();
+        async move {
+            sleep(secs(1)).await;
+            Ok(target.publish_async(*record).await.map(drop)?)
+        }
+    }));
+    source.publish(1)?;
+
+    // One record is in `full`, and two are in `target`.
+    let report = broker.close_timeout_async(secs(60)).await;
+    assert_eq!(report.unacked(), 3, "{report}");
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn lease_of_a_waiting_pull_loop_is_suspended_only_by_an_output() -> TestResult {
     for has_output in [false, true] {
         let Pipeline {
@@ -207,4 +244,66 @@ async fn concurrent_calls_of_a_stream_keep_their_leases_through_an_output() -> T
     assert!(report.is_drained(), "{report}");
     assert_eq!(sink.stats().counters.acked, 10);
     Ok(())
+}
+
+#[test]
+fn pull_loop_can_feed_its_own_durable_topic_through_an_output() -> TestResult {
+    let disk = SimulatedDisk::new(0);
+    let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new())?;
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new().capacity(2).durable())?;
+
+    // Only a group that makes publishers wait can complete a cycle.
+    let blocking = GroupConfig::earliest().overflow(Overflow::Block(1));
+    let blocking = topic.group("blocking", blocking)?;
+    assert!(matches!(
+        blocking.output(&topic),
+        Err(Error::OutputCycle { .. })
+    ));
+    blocking.delete()?;
+
+    let group = topic.group("g", strict(Order::Shared))?;
+    let output = group.output(&topic)?;
+    let mut consumer = group.consumer("m")?;
+    topic.publish(4)?;
+
+    let mut close = Box::pin(broker.close_timeout_async(WATCHDOG));
+    assert!(close.as_mut().now_or_never().is_none());
+
+    // Each record has two children, down to the depth of 0.
+    for _ in 0..31 {
+        let batch = consumer.recv(1)?;
+        for depth in batch
+            .iter()
+            .filter_map(|record| record.value().checked_sub(1))
+        {
+            output.publish_batch(&mut vec![depth; 2])?;
+        }
+        batch.ack()?;
+    }
+
+    let report = futures::executor::block_on(close);
+    assert!(report.is_drained(), "{report}");
+    Ok(())
+}
+
+#[test]
+fn hook_of_a_pull_consumer_keeps_the_leases_of_its_group_while_it_waits() -> TestResult {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let source = broker.create_topic("source", TopicConfig::<u64>::new())?;
+    let full = broker.create_topic("full", TopicConfig::new().capacity(1).block(secs(10)))?;
+    full.group("idle", GroupConfig::earliest())?;
+    full.publish(0)?;
+
+    let config = strict(Order::Shared).lease(secs(1));
+    let group = source.group("g", config.on_dead_letter(move |_| _ = full.publish(1)))?;
+    let mut consumer = group.consumer("m")?;
+    source.publish_batch(&mut vec![0, 1])?;
+
+    let start = simulator.now();
+    let batch = consumer.recv(2)?;
+    batch.settle(0, Err(Failure::reject("malformed")))?;
+
+    assert_eq!(simulator.now(), start.saturating_add(secs(10)));
+    Ok(batch.settle(1, Ok(()))?)
 }
