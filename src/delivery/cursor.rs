@@ -134,9 +134,10 @@ struct State {
     permit_taken: bool,
     /// When the timer will next check the lease, or `Timestamp::MAX`.
     timer: Timestamp,
-    /// The last result of [`Window::collected_end`]. It is updated only if `is_closing` is set.
+    /// The last result of [`Window::collected_end`]. It is updated only if `has_collected` is set.
     collected_end: Option<u64>,
-    is_closing: bool,
+    /// Whether a consumer has ever [collected](Cursor::mark_collected) records.
+    has_collected: bool,
     /// Whether [`Cursor::share_state`] may have work to do. One flag is cheaper to test.
     shares_state: bool,
     /// The window's version and the intake's end when [`Cursor::finish_with_retries`] last ran.
@@ -293,7 +294,7 @@ impl Cursor {
             permit_taken: false,
             timer: Timestamp::MAX,
             collected_end: None,
-            is_closing: false,
+            has_collected: false,
             shares_state: can_block_on_expired,
             version: Default::default(),
         };
@@ -598,7 +599,7 @@ impl Cursor {
         let committed = self.revoke(&mut state);
 
         state.progress.window.mark_collected(member);
-        state.is_closing = true;
+        state.has_collected = true;
         state.shares_state = true;
         self.finish(&mut state, committed)
     }
@@ -750,7 +751,7 @@ impl Cursor {
             }
         }
 
-        if !state.is_closing {
+        if !state.has_collected {
             return false;
         }
         state.update_collected_end()

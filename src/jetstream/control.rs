@@ -121,7 +121,7 @@ impl Control {
     fn can_dead_letter(&self, offset: u64) -> bool {
         let handle = self.handle();
 
-        !handle.read(|state| state.is_in_flight(offset)) && handle.is_available(offset)
+        !handle.read(|state| state.is_in_progress(offset)) && handle.is_available(offset)
     }
 
     fn handle(&self) -> PartitionHandle<'_> {

@@ -57,8 +57,8 @@ impl PartitionState<'_> {
         offset < window.committed() || window.is_done(offset)
     }
 
-    pub(crate) fn is_in_flight(&self, offset: u64) -> bool {
-        self.0.window.delivery_of(offset).is_some()
+    pub(crate) fn is_in_progress(&self, offset: u64) -> bool {
+        self.0.window.is_in_progress(offset)
     }
 
     pub(crate) fn is_in_retry_queue(&self, offset: u64) -> bool {

@@ -44,13 +44,11 @@ impl Window {
         matches!(self.spans.state_of(offset), Some(State::InFlight(delivery)) if delivery.id == id)
     }
 
-    /// Returns the delivery that has a record in flight, or is building its dead letter.
-    pub(crate) fn delivery_of(&self, offset: u64) -> Option<DeliveryId> {
-        match self.span_of(offset)?.state {
-            State::InFlight(delivery) => Some(delivery.id),
-            State::Exhausted(id) => id,
-            _ => None,
-        }
+    /// Returns `true` if a member has a record, or a thread is building its dead letter.
+    pub(crate) fn is_in_progress(&self, offset: u64) -> bool {
+        let state = self.span_of(offset).map(|span| span.state);
+
+        matches!(state, Some(State::InFlight(_) | State::Exhausted(Some(_))))
     }
 
     /// Returns `true` if no record is in flight, and no thread is building a dead letter.
@@ -212,7 +210,7 @@ impl Window {
 
     /// Returns what an unsettled record is waiting for.
     #[cold]
-    pub(crate) fn status_at(&self, offset: u64) -> PartitionStatus {
+    fn status_at(&self, offset: u64) -> PartitionStatus {
         let state = self.span_of(offset).map(|span| span.state);
 
         match self.status_of(state) {

@@ -1087,7 +1087,7 @@ impl Window {
 
     /// Releases the records of a member that has left.
     pub(crate) fn leave(&mut self, member: MemberId) {
-        if self.spans.of_member(member).next().is_none() {
+        if !self.is_holder(member) {
             return;
         }
 

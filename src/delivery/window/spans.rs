@@ -243,15 +243,6 @@ impl Spans {
                 _ => None,
             })
     }
-
-    /// Returns the spans that `member` has in flight.
-    pub(super) fn of_member(
-        &self,
-        member: MemberId,
-    ) -> impl Iterator<Item = (Range<u64>, InFlight)> {
-        self.in_flight()
-            .filter(move |(_, delivery)| delivery.member == member)
-    }
 }
 
 /// Changes.
