@@ -239,7 +239,8 @@ impl Admin {
         self.0.delayed_keys(GroupName { topic, group }, limit)
     }
 
-    /// Does what [`Group::dead_letters`](crate::Group::dead_letters) does.
+    /// Does what [`Group::dead_letters`](crate::Group::dead_letters) does, for a `limit` of at
+    /// most [`MAX_PAYLOADS`](Self::MAX_PAYLOADS).
     pub fn dead_letters(
         &self,
         topic: &str,

@@ -271,9 +271,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         }
 
         // An `unsubscribe` may be waiting for a partition that has now moved to the new member.
-        for log in group.topic.logs.iter() {
-            log.wake_commit_waiters();
-        }
+        group.topic.wake_commit_waiters();
 
         let new_fetcher = |worker| {
             let mut fetcher = Fetcher::new(group.clone(), worker);
@@ -365,7 +363,11 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// records that the group has acknowledged.
     ///
     /// A pull consumer needs an output to publish during a close, and to keep its leases while it
-    /// waits. So does any thread or task to which a handler passes its work.
+    /// waits. So does any thread or task to which a handler passes its work. Only the deliveries
+    /// that are in flight when the wait begins keep their leases.
+    ///
+    /// A group that makes publishers wait cannot have an output to its own topic. Use the plain
+    /// handle for that, in a handler.
     ///
     /// # Errors
     ///

@@ -408,12 +408,10 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// per-record handler cannot extend its lease, so choose one that is longer than the slowest
     /// call. `Consumer::run` drops a call whose lease has expired.
     ///
-    /// A lease cannot expire while the handler waits for capacity in a publish, and is renewed when
-    /// that wait ends. For a pull consumer, this applies to publishes on the thread that receives,
-    /// and async publishes on the task that does. Any other publish through an
-    /// [output](crate::Group::output) could be for any record, so it pauses all of the group's
-    /// leases while it waits, and renews none. A lease keeps running if the full topic is itself
-    /// waiting for the group.
+    /// A lease cannot expire while a handler waits for capacity in a publish, and is renewed when
+    /// that wait ends. A pull consumer's lease runs, unless it publishes through an
+    /// [output](crate::Group::output). Such a publish could be for any record, so it pauses all of
+    /// the group's leases while it waits, and renews none.
     ///
     /// In shared and key order each batch has its own deadline. In partition order an expiry also
     /// moves the member's partitions to other members until it asks for records again, and a
@@ -596,7 +594,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// The hook runs on the thread that settles the record, before the record is committed, so a
     /// drain waits for it and it can publish while the broker closes. The dead letter is queued
     /// afterwards, even if the hook panics. If tasks settle the group's records, the hook must not
-    /// block, so publish from it with [`try_publish`](crate::Topic::try_publish).
+    /// block, so publish from it with [`try_publish`](crate::Topic::try_publish). For the last
+    /// records of a stream or of receipts, it can publish during a close only through an
+    /// [output](crate::Group::output), or with [`until_settled`](crate::Consumer::until_settled).
     ///
     /// If a task settles a record that is only on disk by then, a thread of the broker reads the
     /// payload and calls the hook, after the task's call has returned. Until then, the record is

@@ -30,9 +30,9 @@ use crate::types::failure::Failure;
 /// thread after [`detach`](Self::detach). **Dropping a batch nacks the records that are not
 /// settled.**
 ///
-/// That nack uses an attempt. During a close, the records are released instead, and the consumer
-/// is closed. If a publish fails, pass its error to `nack` instead of dropping the batch, because
-/// backpressure [uses no attempt](Failure#backpressure-and-shutdown).
+/// That nack uses an attempt. Once a close has begun, the records are released instead, and the
+/// consumer is closed. If a publish fails, pass its error to `nack` instead of dropping the batch,
+/// because backpressure [uses no attempt](Failure#backpressure-and-shutdown).
 ///
 /// Every method that settles records fails with [`SettleError::Fenced`] if the group has taken them
 /// back, for example because their lease expired. They stay readable until the batch is dropped.

@@ -220,7 +220,7 @@ impl<T> fmt::Debug for Deliveries<T> {
 /// A delivery dereferences to its [`OwnedRecord`]. Its methods behave as those of a [`Receipt`] do,
 /// and fail with [`SettleError::Fenced`] if the group has taken the record back. **Dropping a
 /// delivery nacks its record**, so a record whose processing always times out becomes a
-/// dead letter. During a close, it releases the record and ends the stream instead.
+/// dead letter. Once a close has begun, it releases the record and ends the stream instead.
 ///
 /// # Examples
 ///

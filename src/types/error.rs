@@ -53,7 +53,8 @@ pub enum Error {
         valid: RangeInclusive<u64>,
     },
     /// The output would complete a cycle of blocking topics, which could deadlock when they fill.
-    /// Make one of the topics [overwrite its oldest records](crate::TopicConfig::overwrite_oldest).
+    /// Make one of the topics [overwrite its oldest records](crate::TopicConfig::overwrite_oldest),
+    /// or give one of the groups an [overflow policy](crate::Overflow) that drops records.
     OutputCycle {
         /// The topic that the group reads.
         from: String,
@@ -235,8 +236,9 @@ pub enum RecvError {
     /// delivered. It can still settle them, and can receive again if that leads to a retry. Any
     /// other consumer gets it once all records are settled.
     ///
-    /// Records remain if the consumer has stopped because the close refused one of its publishes;
-    /// see [`Failure`](crate::Failure#backpressure-and-shutdown).
+    /// Records remain if the consumer has ended because it has dropped records during the close, or
+    /// has [nacked them with a publish's `Closed`](crate::Failure#backpressure-and-shutdown). After
+    /// the close has returned, a receive also gets this error whenever it would have to wait.
     Closed,
     /// The topic is durable or remote, and the next record of a partition cannot be stored or read.
     /// No other partition has a record to deliver. [`Group::diagnose`](crate::Group::diagnose) has

@@ -260,7 +260,7 @@ impl fmt::Display for PublishErrorKind {
             }
             Self::Closed { .. } => f.write_str(
                 "publish failed: the broker is closed or dropped, or the member is stopping \
-                 (a pull consumer needs `Group::output` to publish during a close)",
+                 (while a close drains, only handlers and `Group::output` can publish)",
             ),
             Self::Cancelled { .. } => f.write_str("publish was cancelled: the partition is full"),
             Self::PartitionNotFound { partition } => {

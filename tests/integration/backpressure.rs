@@ -369,7 +369,7 @@ mod leases {
     }
 
     #[test]
-    fn lease_expires_if_its_record_has_filled_the_awaited_topic() -> TestResult {
+    fn lease_ends_the_wait_of_a_consumer_for_its_own_topic() -> TestResult {
         let simulator = Simulator::new(0);
         let topic = full_topic(simulator.broker(), "t")?;
         let config = GroupConfig::earliest().order(Order::Shared).lease(secs(1));
