@@ -289,7 +289,7 @@ pub(super) fn unknown_upstream(name: &str) -> Error {
     Error::invalid("after", format!("the topic has no group `{name}`"))
 }
 
-#[cfg(all(test, not(ringlog_loom)))]
+#[cfg(all(test, feature = "durable", feature = "testing", not(ringlog_loom)))]
 mod tests {
     use std::slice;
 

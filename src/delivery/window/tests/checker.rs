@@ -276,7 +276,8 @@ impl Checker {
                 let member = MemberId(member);
                 let last = progress.window.committed() + ahead;
                 let own = |progress: &Progress| -> Vec<u64> {
-                    let own = progress.window.spans.of_member(member);
+                    let in_flight = progress.window.spans.in_flight();
+                    let own = in_flight.filter(|(_, delivery)| delivery.member == member);
                     own.flat_map(|(offsets, _)| offsets).collect()
                 };
 
@@ -332,7 +333,7 @@ impl Checker {
             }
             Operation::Leave(member) => {
                 progress.window.leave(MemberId(member));
-                assert_eq!(progress.window.spans.of_member(MemberId(member)).count(), 0);
+                assert!(!progress.window.is_holder(MemberId(member)));
             }
             Operation::SetPaused(paused) => progress.window.set_paused(paused),
             Operation::Seek { .. } if self.config.keeps_copies() => {}
