@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::formatter::{self, Formatted, Formatter, Presenter};
 #[cfg(feature = "admin")]
+use super::formatter::{self, Formatted, Formatter, Presenter};
 use super::router::{KeyFunctions, RouteByKey, Router, partition_of};
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 use crate::backend::codec::{self, Codec, MessagePack};
