@@ -82,7 +82,7 @@ const ASYNC_BUILD: &[Scenario] = &[];
 
 #[cfg(feature = "async")]
 const ASYNC_BUILD: &[Scenario] = &[
-    Scenario::new("run(1)", 250.0, asynchronous::run).known_miss(280.0),
+    Scenario::new("run(1)", 250.0, asynchronous::run),
     Scenario::new("stream", 700.0, asynchronous::stream),
     Scenario::growth("growth, publishers, 64 slots freed", |broker, tasks| {
         asynchronous::blocked_publishers(broker, tasks, 64)
