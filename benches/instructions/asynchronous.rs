@@ -14,15 +14,14 @@ use ringlog::{Broker, Consumer, GroupConfig, Order, TopicConfig};
 use crate::executor::Executor;
 use crate::growth::one_record_at_a_time;
 use crate::payload::{Checker, Sequence, Trade};
-use crate::receive::BACKLOG;
 use crate::rounds::Rounds;
 
-/// `run(1)` takes a backlog, with a handler that never waits.
-pub(crate) fn run(broker: &Broker) -> Result<u64> {
-    receive_backlogs(broker, async |consumer, checker| {
+/// `run(1)` takes the `available` trades, with a handler that never waits.
+pub(crate) fn run(broker: &Broker, available: u64) -> Result<u64> {
+    receive_backlogs(broker, available, async |consumer, checker| {
         let checker = &checker;
         let run = consumer.run(1, |trade| async move {
-            checker.receive(&trade);
+            checker.receive_id(&trade);
             Ok(())
         });
 
@@ -30,9 +29,9 @@ pub(crate) fn run(broker: &Broker) -> Result<u64> {
     })
 }
 
-/// A stream takes a backlog, and each delivery is acknowledged before the next.
+/// A stream takes 64 trades, and each delivery is acknowledged before the next.
 pub(crate) fn stream(broker: &Broker) -> Result<u64> {
-    receive_backlogs(broker, async |consumer, checker| {
+    receive_backlogs(broker, 64, async |consumer, checker| {
         let mut deliveries = consumer.into_stream();
 
         while let Some(delivery) = deliveries.next().await {
@@ -45,6 +44,7 @@ pub(crate) fn stream(broker: &Broker) -> Result<u64> {
 /// Measures the task that `receive` returns, from each wake-up until it sleeps again.
 fn receive_backlogs<F>(
     broker: &Broker,
+    available: u64,
     receive: impl FnOnce(Consumer<Trade>, Checker) -> F,
 ) -> Result<u64>
 where
@@ -57,8 +57,8 @@ where
     let mut executor = Executor::default();
     executor.spawn(receive(group.consumer("member")?, sequence.checker()));
 
-    Rounds::short(BACKLOG).run(|measure| {
-        sequence.publish(&topic, BACKLOG);
+    Rounds::one_lap(available).run(|measure| {
+        sequence.publish(&topic, available);
         measure(&mut || executor.run_until_idle());
 
         ensure!(group.lag()? == 0, "a record was not acknowledged");

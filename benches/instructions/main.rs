@@ -55,7 +55,7 @@ fn main() -> Result<()> {
 
 /// Measures the scenarios whose name contains `filter`, and prints a line for each.
 fn check_scenarios(filter: &str) -> Result<()> {
-    println!("{:<34} {:>19} {:>6}", "scenario", "instructions", "limit");
+    println!("{:<40} {:>19} {:>6}", "scenario", "instructions", "limit");
 
     let mut failed = Vec::new();
     for scenario in table::scenarios() {
@@ -87,7 +87,7 @@ fn check_scenario(scenario: &Scenario) -> Result<Verdict> {
     };
 
     let verdict = scenario.judge(result);
-    println!("{name:<34} {text:>19} {limit:>6}{}", verdict.note());
+    println!("{name:<40} {text:>19} {limit:>6}{}", verdict.note());
 
     Ok(verdict)
 }

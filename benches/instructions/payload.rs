@@ -19,7 +19,7 @@ pub(crate) fn keyed_arrays() -> TopicConfig<Array> {
 }
 
 /// A payload as an application would define it, with fields of several sizes.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Trade {
     pub(crate) id: u64,
     account: u64,
@@ -99,5 +99,14 @@ impl Checker {
         assert!(*trade == Trade::new(id), "expected {id}, got {trade:?}");
 
         self.received.store(id + 1, Relaxed);
+    }
+
+    /// Like [`receive`](Self::receive), but checks only the id. This is as close to an empty
+    /// handler as one can be that notices a missing record.
+    #[cfg(feature = "async")]
+    pub(crate) fn receive_id(&self, trade: &Trade) {
+        assert!(trade.id == self.received.load(Relaxed), "unexpected id");
+
+        self.received.store(trade.id + 1, Relaxed);
     }
 }

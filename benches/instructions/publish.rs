@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use ringlog::{Broker, Consumer, GroupConfig, Topic, TopicConfig};
 
-use crate::payload::{Array, Sequence, Trade};
+use crate::payload::{Array, Sequence, Trade, keyed_arrays};
 use crate::rounds::Rounds;
 
 /// The number of single publishes in a round.
@@ -11,23 +11,8 @@ const BURST: u64 = 1024;
 
 const BATCH_LEN: u64 = 64;
 
-pub(crate) fn arrays_by_producer(broker: &Broker) -> Result<u64> {
-    let (topic, mut producer) = broker.create_single_producer("topic", TopicConfig::new())?;
-    let mut consumer = new_consumer(&topic)?;
-
-    Rounds::long(BURST).run(|measure| {
-        measure(&mut || {
-            for n in 0..BURST {
-                assert!(producer.publish([n; 4]).is_ok());
-            }
-        });
-
-        expect_arrays(&mut consumer, BURST)
-    })
-}
-
-pub(crate) fn arrays(broker: &Broker, config: TopicConfig<Array>) -> Result<u64> {
-    let topic = broker.create_topic("topic", config)?;
+pub(crate) fn arrays_with_keys(broker: &Broker) -> Result<u64> {
+    let topic = broker.create_topic("topic", keyed_arrays())?;
     let mut consumer = new_consumer(&topic)?;
 
     Rounds::long(BURST).run(|measure| {
@@ -69,6 +54,23 @@ pub(crate) fn trades_by_producer(broker: &Broker) -> Result<u64> {
     })
 }
 
+pub(crate) fn trades_in_place(broker: &Broker) -> Result<u64> {
+    let (topic, mut producer) = broker.create_single_producer("topic", TopicConfig::new())?;
+    let mut consumer = new_consumer(&topic)?;
+    let mut sequence = Sequence::default();
+
+    Rounds::long(BURST).run(|measure| {
+        measure(&mut || {
+            for id in sequence.next_ids(BURST) {
+                let fill = |trade: &mut Trade| *trade = Trade::new(id);
+                assert!(producer.publish_in_place(0, fill).is_ok());
+            }
+        });
+
+        expect_trades(&mut consumer, &sequence)
+    })
+}
+
 pub(crate) fn trades(broker: &Broker) -> Result<u64> {
     let topic = broker.create_topic("topic", TopicConfig::new())?;
     let mut consumer = new_consumer(&topic)?;
@@ -76,7 +78,7 @@ pub(crate) fn trades(broker: &Broker) -> Result<u64> {
 
     Rounds::long(BURST).run(|measure| {
         measure(&mut || {
-            // This loop has the same form as that of `arrays`, so that their counts are comparable.
+            // A `for` loop would load the topic's fields again for each record.
             let ids = sequence.next_ids(BURST);
             ids.for_each(|id| assert!(topic.publish(Trade::new(id)).is_ok()));
         });

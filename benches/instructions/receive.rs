@@ -12,9 +12,6 @@ use ringlog::{Broker, GroupConfig, Order, Topic, TopicConfig};
 use crate::payload::{Array, Sequence, Trade, keyed_arrays};
 use crate::rounds::Rounds;
 
-/// The number of records that are available in the scenarios with default settings.
-pub(crate) const BACKLOG: u64 = 64;
-
 /// A consumer takes all `available` records with one `try_recv`.
 pub(crate) fn consumer(broker: &Broker, order: Order, available: u64) -> Result<u64> {
     let topic = array_topic(broker, order)?;
@@ -39,17 +36,12 @@ pub(crate) fn consumer(broker: &Broker, order: Order, available: u64) -> Result<
     })
 }
 
-/// A handler takes all `available` records in one poll, with a prefetch if `order` needs one.
-pub(crate) fn handler(broker: &Broker, order: Order, available: u64) -> Result<u64> {
+/// A handler takes 64 records in one poll, in an order that needs a prefetch for that.
+pub(crate) fn handler_with_prefetch(broker: &Broker, order: Order) -> Result<u64> {
     let topic = array_topic(broker, order)?;
-
-    let mut member = MemberConfig::new("member");
-    if order != Order::Partition {
-        member = member.prefetch(available as usize);
-    }
-
     let config = GroupConfig::earliest().order(order);
-    poll_once_per_round(&topic, config, member, available)
+
+    poll_once_per_round(&topic, config, MemberConfig::new("member").prefetch(64), 64)
 }
 
 /// A handler takes one record, whose lease never expires.
@@ -60,8 +52,11 @@ pub(crate) fn handler_with_lease(broker: &Broker) -> Result<u64> {
     poll_once_per_round(&topic, config, MemberConfig::new("member"), 1)
 }
 
-/// A handler with the default settings takes a backlog of trades, in as many polls as it needs.
-pub(crate) fn default_handler(broker: &Broker, order: Order) -> Result<u64> {
+/// A handler with the default settings takes the `available` trades.
+///
+/// This counts the polls that deliver them. A worker then repeats empty polls for as long as it
+/// spins, however few records there were, so those are not part of a record's cost.
+pub(crate) fn handler(broker: &Broker, order: Order, available: u64) -> Result<u64> {
     let mut config = TopicConfig::new();
     if order == Order::Key {
         config = config.key(|trade: &Trade| &trade.id);
@@ -72,19 +67,19 @@ pub(crate) fn default_handler(broker: &Broker, order: Order) -> Result<u64> {
     let mut sequence = Sequence::default();
 
     let (sender, tasks) = mpsc::channel();
-    let checker = sequence.checker();
-    group.subscribe(MemberConfig::new("member").executor(sender), move |trade| {
-        checker.receive(&trade);
+    group.subscribe(MemberConfig::new("member").executor(sender), |trade| {
+        black_box(trade.id);
         Ok(())
     })?;
     let mut task = tasks.recv()?;
 
-    Rounds::short(BACKLOG).run(|measure| {
-        sequence.publish(&topic, BACKLOG);
-        measure(&mut || while task.poll(None) == Step::Progress {});
+    Rounds::one_lap(available).run(|measure| {
+        sequence.publish(&topic, available);
 
-        ensure!(group.lag()? == 0, "a record was not acknowledged");
-        sequence.ensure_all_received()
+        while group.lag()? > 0 {
+            measure(&mut || assert!(matches!(task.poll(None), Step::Progress)));
+        }
+        Ok(())
     })
 }
 

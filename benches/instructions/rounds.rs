@@ -27,6 +27,15 @@ impl Rounds {
         }
     }
 
+    /// Returns rounds that go around the ring once to warm up, and once more to measure.
+    pub(crate) fn one_lap(records_per_round: u64) -> Self {
+        Self {
+            records_per_round,
+            warm_up: CAPACITY / records_per_round,
+            measured: CAPACITY / records_per_round,
+        }
+    }
+
     /// Returns few rounds, for work that takes too long under callgrind to repeat it more often.
     pub(crate) fn short(records_per_round: u64) -> Self {
         Self {

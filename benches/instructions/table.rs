@@ -5,11 +5,9 @@
 //! counts with those in `docs/benchmarks.md` before you take that for a regression.
 
 use ringlog::Order::{Key, Partition, Shared};
-use ringlog::TopicConfig;
 
 #[cfg(feature = "async")]
 use crate::asynchronous;
-use crate::payload::keyed_arrays;
 use crate::scenario::Scenario;
 use crate::{growth, publish, receive};
 
@@ -23,55 +21,53 @@ pub(crate) fn scenarios() -> &'static [Scenario] {
 }
 
 const DEFAULT_BUILD: &[Scenario] = &[
-    Scenario::new("Producer::publish", 60.0, publish::arrays_by_producer),
-    Scenario::new("Topic::publish", 100.0, |broker| {
-        publish::arrays(broker, TopicConfig::new())
-    }),
-    Scenario::new("Topic::publish, u64 key", 150.0, |broker| {
-        publish::arrays(broker, keyed_arrays())
-    }),
+    Scenario::new("Producer::publish", 45.0, publish::trades_by_producer).known_miss(66.5),
+    Scenario::new("Producer::publish_in_place", 50.0, publish::trades_in_place).known_miss(110.0),
+    Scenario::new("Topic::publish", 80.0, publish::trades).known_miss(93.0),
+    Scenario::new("Topic::publish, u64 key", 150.0, publish::arrays_with_keys),
     Scenario::new("publish_batch of 64", 30.0, publish::batches),
+    Scenario::new("partition order, handler, 1 available", 240.0, |broker| {
+        receive::handler(broker, Partition, 1)
+    })
+    .known_miss(258.0),
+    Scenario::new("partition order, handler, 64 available", 25.0, |broker| {
+        receive::handler(broker, Partition, 64)
+    })
+    .known_miss(39.5),
+    Scenario::new("shared order, handler, 1 available", 1200.0, |broker| {
+        receive::handler(broker, Shared, 1)
+    })
+    .known_miss(2250.0),
+    Scenario::new("shared order, handler, 64 available", 260.0, |broker| {
+        receive::handler(broker, Shared, 64)
+    }),
+    Scenario::new("key order, handler, 1 available", 2000.0, |broker| {
+        receive::handler(broker, Key, 1)
+    })
+    .known_miss(3355.0),
+    Scenario::new("key order, handler, 64 available", 550.0, |broker| {
+        receive::handler(broker, Key, 64)
+    }),
+    Scenario::new("handler with a lease", 300.0, receive::handler_with_lease),
+    Scenario::new("shared order, handler, prefetch of 64", 100.0, |broker| {
+        receive::handler_with_prefetch(broker, Shared)
+    })
+    .known_miss(158.0),
+    Scenario::new("key order, handler, prefetch of 64", 400.0, |broker| {
+        receive::handler_with_prefetch(broker, Key)
+    }),
     Scenario::new("try_recv + ack, 1 available", 300.0, |broker| {
         receive::consumer(broker, Partition, 1)
     }),
     Scenario::new("try_recv + ack, 64 available", 30.0, |broker| {
         receive::consumer(broker, Partition, 64)
     }),
-    Scenario::new("handler, 1 available", 250.0, |broker| {
-        receive::handler(broker, Partition, 1)
-    }),
-    Scenario::new("handler, 64 available", 40.0, |broker| {
-        receive::handler(broker, Partition, 64)
-    }),
-    Scenario::new("handler with a lease", 300.0, receive::handler_with_lease),
     Scenario::new("shared order, batch of 64", 100.0, |broker| {
         receive::consumer(broker, Shared, 64)
     }),
-    Scenario::new("shared order, handler of 64", 100.0, |broker| {
-        receive::handler(broker, Shared, 64)
-    })
-    .known_miss(158.0),
     Scenario::new("key order, batch of 64", 400.0, |broker| {
         receive::consumer(broker, Key, 64)
     }),
-    Scenario::new("key order, handler of 64", 400.0, |broker| {
-        receive::handler(broker, Key, 64)
-    }),
-    Scenario::new(
-        "Producer::publish, struct",
-        55.0,
-        publish::trades_by_producer,
-    )
-    .known_miss(66.5),
-    Scenario::new("Topic::publish, struct", 90.0, publish::trades),
-    Scenario::new("shared order, default handler", 300.0, |broker| {
-        receive::default_handler(broker, Shared)
-    })
-    .known_miss(355.0),
-    Scenario::new("key order, default handler", 600.0, |broker| {
-        receive::default_handler(broker, Key)
-    })
-    .known_miss(668.0),
     Scenario::growth("growth, sleeping workers", growth::sleeping_workers),
     Scenario::growth("growth, leased keys", growth::leased_keys),
     Scenario::growth("growth, idle partitions", growth::idle_partitions),
@@ -82,7 +78,13 @@ const ASYNC_BUILD: &[Scenario] = &[];
 
 #[cfg(feature = "async")]
 const ASYNC_BUILD: &[Scenario] = &[
-    Scenario::new("run(1)", 250.0, asynchronous::run),
+    Scenario::new("run(1), 1 available", 800.0, |broker| {
+        asynchronous::run(broker, 1)
+    })
+    .known_miss(1205.0),
+    Scenario::new("run(1), 64 available", 240.0, |broker| {
+        asynchronous::run(broker, 64)
+    }),
     Scenario::new("stream", 700.0, asynchronous::stream),
     Scenario::growth("growth, publishers, 64 slots freed", |broker, tasks| {
         asynchronous::blocked_publishers(broker, tasks, 64)
