@@ -1,9 +1,10 @@
 //! End-to-end throughput with criterion: records per second from the first publish until every
 //! group has committed the last one.
 //!
-//! Run it with `cargo bench -p ringlog-benches --bench throughput [FILTER]`, which takes about four
+//! Run it with `cargo bench -p ringlog-benches --bench throughput [FILTER]`, which takes about five
 //! minutes without a filter. Every sample uses a new broker with the default wait strategy, and
-//! verifies what the members received.
+//! verifies what the members received. To compare two commits, add `-- --save-baseline NAME` for
+//! the first and `-- --baseline NAME` for the second.
 
 use std::env;
 use std::time::Duration;
@@ -15,11 +16,28 @@ const BASE: Workload = Workload::BASE;
 
 const WORKLOADS: &[(&str, Workload)] = &[
     (
-        "publish/single_producer",
-        Workload {
-            publish: Publish::SingleProducer,
-            ..BASE
-        },
+        "producer/single/handler",
+        producer(Publish::SingleProducer, Receive::Handler),
+    ),
+    (
+        "producer/single/batch_handler",
+        producer(Publish::SingleProducer, Receive::BatchHandler),
+    ),
+    (
+        "producer/in_place/handler",
+        producer(Publish::InPlace, Receive::Handler),
+    ),
+    (
+        "producer/in_place/batch_handler",
+        producer(Publish::InPlace, Receive::BatchHandler),
+    ),
+    (
+        "producer/batch_of_64/handler",
+        producer(Publish::ProducerBatches, Receive::Handler),
+    ),
+    (
+        "producer/batch_of_64/batch_handler",
+        producer(Publish::ProducerBatches, Receive::BatchHandler),
     ),
     ("publish/1_thread", BASE),
     (
@@ -68,6 +86,14 @@ const WORKLOADS: &[(&str, Workload)] = &[
         },
     ),
 ];
+
+const fn producer(publish: Publish, receive: Receive) -> Workload {
+    Workload {
+        publish,
+        receive,
+        ..BASE
+    }
+}
 
 fn main() {
     // An iteration has enough records to make starting threads and closing negligible. Under

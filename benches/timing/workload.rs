@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringlog::config::{BrokerConfig, MemberConfig};
-use ringlog::{Broker, Group, GroupConfig, Order, Overflow, Record, Topic, TopicConfig};
+use ringlog::{Broker, Group, GroupConfig, Order, Overflow, Producer, Record, Topic, TopicConfig};
 
 use crate::{KEYS, Payload, Verifier, WATCHDOG, payload, payloads, verify};
 
@@ -16,6 +16,10 @@ const BATCH: usize = 64;
 pub enum Publish {
     /// `Producer::publish`.
     SingleProducer,
+    /// `Producer::publish_in_place`.
+    InPlace,
+    /// `Producer::publish_batch`, with 64 records in each batch.
+    ProducerBatches,
     /// `Topic::publish`.
     Unkeyed,
     /// `Topic::publish` from one thread, routed by key.
@@ -66,7 +70,10 @@ impl Workload {
 
     /// Sends records of `N` times 32 bytes through a new broker, and verifies what was received.
     /// Returns the time from the first publish until every group has committed the last record.
-    pub fn run<const N: usize>(self, records: u64) -> Duration {
+    pub fn run<const N: usize>(self, records: u64) -> Duration
+    where
+        [Payload; N]: Default,
+    {
         let broker = Broker::with_config(BrokerConfig::new().close_timeout(WATCHDOG));
         let config = TopicConfig::<[Payload; N]>::new().block(WATCHDOG);
         let config = config.partitions(self.partitions).capacity(self.capacity);
@@ -74,16 +81,18 @@ impl Workload {
             Publish::Keyed => (config.key(|value: &[Payload; N]| &value[0].key), KEYS),
             _ => (config, self.producers),
         };
-        let (topic, mut producer) = if self.publish == Publish::SingleProducer {
+        let has_producer = matches!(
+            self.publish,
+            Publish::SingleProducer | Publish::InPlace | Publish::ProducerBatches
+        );
+        let (topic, mut producer) = if has_producer {
             let (topic, producer) = broker.create_single_producer("topic", config).unwrap();
             (topic, Some(producer))
         } else {
             (broker.create_topic("topic", config).unwrap(), None)
         };
         let mut publish = |records: u64| match &mut producer {
-            Some(producer) => {
-                (0..records).for_each(|n| assert!(producer.publish([payload(n); N]).is_ok()));
-            }
+            Some(producer) => self.publish_from_producer(producer, records),
             None => self.publish_from_threads(&topic, records),
         };
         // This touches the rings' pages. The groups start after these records.
@@ -117,6 +126,37 @@ impl Workload {
             verify(&Vec::from_iter(reports.iter().flatten()), records, dropped);
         }
         elapsed
+    }
+
+    fn publish_from_producer<const N: usize>(
+        self,
+        producer: &mut Producer<[Payload; N]>,
+        records: u64,
+    ) where
+        [Payload; N]: Default,
+    {
+        let value = |n| [payload(n); N];
+
+        match self.publish {
+            Publish::InPlace => {
+                for n in 0..records {
+                    let result = producer.publish_in_place(0, |slot| *slot = value(n));
+                    assert!(result.is_ok());
+                }
+            }
+            Publish::ProducerBatches => {
+                let mut batch = Vec::with_capacity(BATCH);
+                for first in (0..records).step_by(BATCH) {
+                    batch.extend((first..records.min(first + BATCH as u64)).map(value));
+                    producer.publish_batch(&mut batch).unwrap();
+                }
+            }
+            _ => {
+                for n in 0..records {
+                    assert!(producer.publish(value(n)).is_ok());
+                }
+            }
+        }
     }
 
     fn publish_from_threads<const N: usize>(self, topic: &Topic<[Payload; N]>, records: u64) {
