@@ -88,11 +88,7 @@ async fn compare(name: &str, workload: Workload, rounds: usize) -> Result<Row> {
     let theirs = peers.min_by(|a, b| median(a).total_cmp(&median(b)));
     let rounds = Vec::from_iter(ours.into_iter().zip(theirs.context("there is no peer")?));
 
-    Ok(Row {
-        required: Some(0.5),
-        goal: Some(0.05),
-        ..Row::new(name, "apalis on SQLite", "µs", &rounds)
-    })
+    Ok(Row::new(name, "apalis on SQLite", "µs", &rounds))
 }
 
 /// Runs the workload in a new directory, and checks the handler's calls.

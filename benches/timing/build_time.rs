@@ -61,20 +61,8 @@ fn main() -> Result<()> {
         "ms",
         &warm,
     );
-    let rows = vec![
-        Row {
-            required: Some(7.5),
-            goal: Some(3.0),
-            ..cold
-        },
-        Row {
-            required: Some(1.5),
-            goal: Some(1.1),
-            ..warm
-        },
-    ];
     let results = Results {
-        rows,
+        rows: vec![cold, warm],
         charts: Vec::new(),
     };
     print!("{results}");

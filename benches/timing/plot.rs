@@ -26,8 +26,8 @@ const GREY: RGBColor = RGBColor(0x99, 0x99, 0x99);
 
 /// The scenarios in `latency.svg`, which the documentation shows.
 const LATENCY_CHARTS: [&str; 2] = [
-    "Disruptor: Round trip, spinning, capacity 1,024",
-    "Disruptor: One way at 1 M records/s, spinning, capacity 1,024",
+    "Disruptor, capacity 1,024: Round trip, spinning",
+    "Disruptor, capacity 1,024: One way at 1 M records/s, spinning",
 ];
 
 fn main() -> Result<()> {
@@ -113,7 +113,7 @@ fn load(directory: &Path) -> Result<Results> {
 
 /// Draws a line for each row, with its ratio and its targets on a logarithmic scale.
 fn draw_targets(path: &Path, rows: &[&Row]) -> Result<()> {
-    const NAMES_WIDTH: i32 = 720;
+    const NAMES_WIDTH: i32 = 840;
     const SCALE_WIDTH: i32 = 480;
     const MET: RGBColor = RGBColor(0x00, 0x72, 0xb2);
     const MISSED: RGBColor = RGBColor(0xd5, 0x5e, 0x00);
@@ -165,8 +165,7 @@ fn draw_targets(path: &Path, rows: &[&Row]) -> Result<()> {
         }
 
         let Summary { min, median, max } = row.ratio;
-        let is_missed = row.required.is_some_and(|required| median > required);
-        let (color, verdict) = if is_missed {
+        let (color, verdict) = if row.is_missed() {
             (MISSED, ", missed")
         } else {
             (MET, "")
@@ -269,8 +268,8 @@ fn is_ringlog(series: &str) -> bool {
 
 /// Draws a bar for the median of each series, and a whisker for its range.
 fn draw_bars(area: &Area, chart: &Chart) -> Result<()> {
-    const NAMES_WIDTH: i32 = 200;
-    const BARS_WIDTH: f64 = 270.0;
+    const NAMES_WIDTH: i32 = 250;
+    const BARS_WIDTH: f64 = 220.0;
     let rates = |points: &[(f64, f64)]| Summary::of(points.iter().map(|point| point.1));
     let highest = chart
         .series

@@ -18,7 +18,7 @@ pub struct Results {
 /// A comparison of ringlog with a peer. For every quantity, lower is better.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Row {
-    /// What was measured.
+    /// What was measured. It may start with a section and a colon.
     pub name: String,
     /// What ringlog was compared with.
     pub peer: String,
@@ -49,6 +49,15 @@ impl Row {
             required: None,
             goal: None,
         }
+    }
+
+    /// Returns `true` if the median ratio is higher than the required one.
+    pub fn is_missed(&self) -> bool {
+        self.required.is_some_and(|limit| self.ratio.median > limit)
+    }
+
+    fn section(&self) -> Option<&str> {
+        self.name.split_once(": ").map(|(section, _)| section)
     }
 }
 
@@ -117,36 +126,74 @@ impl Results {
     }
 }
 
-/// Formats the rows as a Markdown table.
+/// Formats the rows as Markdown, with a table for each section.
 impl fmt::Display for Results {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "| Scenario | Peer | ringlog | Peer's | Ratio | Range | Required | Goal | |"
-        )?;
-        writeln!(f, "|---|---|--:|--:|--:|--:|--:|--:|---|")?;
-        for Row {
-            name,
-            peer,
-            unit,
-            ours,
-            theirs,
-            ratio,
-            required,
-            goal,
-        } in &self.rows
-        {
-            let Summary { min, median, max } = ratio;
-            let verdict =
-                required.map_or("", |limit| if *median <= limit { "met" } else { "MISSED" });
-            let [required, goal] = [required, goal].map(|r| r.map_or("".into(), |r| r.to_string()));
-            let digits = usize::from(ours.min(*theirs) < 100.0);
+        for rows in self.rows.chunk_by(|a, b| a.section() == b.section()) {
+            if let Some(section) = rows[0].section() {
+                writeln!(f, "{section}:\n")?;
+            }
+
             writeln!(
                 f,
-                "| {name} | {peer} | {ours:.digits$} {unit} | {theirs:.digits$} {unit} \
-                 | {median:.2} | {min:.2}-{max:.2} | {required} | {goal} | {verdict} |"
+                "| Scenario | Peer | ringlog | Peer | Ratio | Required | Goal |"
+            )?;
+            writeln!(f, "|---|---|--:|--:|--:|--:|--:|")?;
+            for row in rows {
+                writeln!(f, "{row}")?;
+            }
+            writeln!(f)?;
+        }
+
+        let required = self.rows.iter().filter_map(|row| row.required).count();
+        if required > 0 {
+            let missed = self.rows.iter().filter(|row| row.is_missed()).count();
+            writeln!(
+                f,
+                "Required ratios that are missed, in bold: {missed} of {required}."
             )?;
         }
         Ok(())
+    }
+}
+
+/// Formats a line of a Markdown table, without the section.
+impl fmt::Display for Row {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = self
+            .name
+            .split_once(": ")
+            .map_or(&*self.name, |(_, name)| name);
+        let [ours, theirs] = [self.ours, self.theirs].map(|time| format_time(time, &self.unit));
+        write!(f, "| {name} | {} | {ours} | {theirs} |", self.peer)?;
+
+        let Summary { min, median, max } = self.ratio;
+        let bold = if self.is_missed() { "**" } else { "" };
+        write!(f, " {bold}{median:.2}{bold} ({min:.2}–{max:.2}) |")?;
+
+        for target in [self.required, self.goal] {
+            match target {
+                Some(ratio) => write!(f, " {ratio} |")?,
+                None => write!(f, " |")?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Formats a time with three digits, in a larger unit if necessary.
+fn format_time(time: f64, unit: &str) -> String {
+    let larger_unit = match unit {
+        "ns" => Some("µs"),
+        "µs" => Some("ms"),
+        "ms" => Some("s"),
+        _ => None,
+    };
+
+    match (time, larger_unit) {
+        (1000.0.., Some(larger_unit)) => format_time(time / 1000.0, larger_unit),
+        (100.0.., _) => format!("{time:.0} {unit}"),
+        (10.0.., _) => format!("{time:.1} {unit}"),
+        _ => format!("{time:.2} {unit}"),
     }
 }

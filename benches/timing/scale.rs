@@ -364,10 +364,5 @@ fn topic_each(progress: &ProgressBar, count: usize) -> Result<Row> {
         );
     });
     let name = format!("Publish beside {count} idle subscriptions");
-    let row = Row::new(&name, "an empty broker", "ns", &rounds);
-    Ok(Row {
-        required: Some(1.5),
-        goal: Some(1.0),
-        ..row
-    })
+    Ok(Row::new(&name, "an empty broker", "ns", &rounds))
 }

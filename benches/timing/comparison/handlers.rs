@@ -1,12 +1,14 @@
 //! What a receiver does with each record.
 
+use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use crossbeam_utils::CachePadded;
-use ringlog_benches::{Payload, Verifier};
+use ringlog_benches::{Payload, Verifier, payload};
 
 /// The number of keys in the scenarios for key order.
 const ORDER_KEYS: u64 = 10_000;
@@ -14,21 +16,137 @@ const ORDER_KEYS: u64 = 10_000;
 const SHARED_KEYS: usize = 500;
 
 pub(crate) trait Handler: Send + 'static {
+    type Output: Send;
+
     fn handle(&mut self, value: &Payload);
+
+    /// Returns what the handler has found. It is called once, after the last record.
+    fn finish(&mut self) -> Self::Output;
 }
 
-/// The empty handler, which only checks the record.
+/// A handler that knows how many records it has received.
+pub(crate) trait Counting: Handler {
+    fn count(&self) -> u64;
+}
+
+/// The empty handler for a receiver that gets every record of one sender.
+///
+/// A ring takes only a few nanoseconds for a record, and so does a [`Verifier`]. This handler finds
+/// the same errors with one store.
+#[derive(Clone, Default)]
+pub(crate) struct InOrder {
+    next: u64,
+    has_error: bool,
+}
+
+impl InOrder {
+    /// Panics unless exactly the records `0..records` have arrived, intact and in order.
+    pub(crate) fn verify(&self, records: u64) {
+        assert!(
+            !self.has_error,
+            "a record was corrupt, lost, repeated or out of order"
+        );
+        assert_eq!(self.next, records, "the number of records is wrong");
+    }
+}
+
+impl Handler for InOrder {
+    type Output = Self;
+
+    #[inline]
+    fn handle(&mut self, value: &Payload) {
+        if *value != payload(self.next) {
+            self.has_error = true;
+        }
+        self.next = value.sequence.wrapping_add(1);
+    }
+
+    fn finish(&mut self) -> Self {
+        self.clone()
+    }
+}
+
+impl Counting for InOrder {
+    #[inline]
+    fn count(&self) -> u64 {
+        self.next
+    }
+}
+
+/// The empty handler for all other receivers.
 impl Handler for Verifier {
+    type Output = Self;
+
     #[inline]
     fn handle(&mut self, value: &Payload) {
         self.check(value);
     }
+
+    fn finish(&mut self) -> Self {
+        self.clone()
+    }
+}
+
+impl Counting for Verifier {
+    #[inline]
+    fn count(&self) -> u64 {
+        Self::count(self)
+    }
+}
+
+/// Notes when a handler starts and finishes a range of the records.
+#[derive(Clone)]
+pub(crate) struct Timed<H> {
+    handler: H,
+    /// The count at which the clock is read next.
+    next_reading: u64,
+    end: u64,
+    readings: Vec<Instant>,
+}
+
+impl<H> Timed<H> {
+    /// The range must not start at zero.
+    pub(crate) fn new(handler: H, measured: Range<u64>) -> Self {
+        Self {
+            handler,
+            next_reading: measured.start,
+            end: measured.end,
+            readings: Vec::new(),
+        }
+    }
+
+    #[cold]
+    fn read_clock(&mut self) {
+        self.readings.push(Instant::now());
+        self.next_reading = self.end;
+    }
+}
+
+impl<H: Counting> Handler for Timed<H> {
+    type Output = (H::Output, Vec<Instant>);
+
+    #[inline]
+    fn handle(&mut self, value: &Payload) {
+        self.handler.handle(value);
+        if self.handler.count() == self.next_reading {
+            self.read_clock();
+        }
+    }
+
+    fn finish(&mut self) -> Self::Output {
+        (self.handler.finish(), mem::take(&mut self.readings))
+    }
+}
+
+/// Keeps the thread busy for this long.
+pub(crate) fn spin_for(duration: Duration) {
+    let end = Instant::now() + duration;
+    while Instant::now() < end {}
 }
 
 /// Keeps the thread busy for about a microsecond.
 pub(crate) fn work() {
-    let end = Instant::now() + Duration::from_micros(1);
-    while Instant::now() < end {}
+    spin_for(Duration::from_micros(1));
 }
 
 /// Checks each record, and then [works](work).
@@ -36,15 +154,15 @@ pub(crate) fn work() {
 pub(crate) struct WithWork(pub(crate) Verifier);
 
 impl Handler for WithWork {
+    type Output = Verifier;
+
     fn handle(&mut self, value: &Payload) {
         self.0.check(value);
         work();
     }
-}
 
-impl From<WithWork> for Verifier {
-    fn from(handler: WithWork) -> Self {
-        handler.0
+    fn finish(&mut self) -> Verifier {
+        self.0.clone()
     }
 }
 
@@ -83,6 +201,8 @@ impl KeyOrder {
 }
 
 impl Handler for KeyOrder {
+    type Output = Verifier;
+
     #[inline]
     fn handle(&mut self, value: &Payload) {
         let key = order_key(value) as usize;
@@ -99,10 +219,8 @@ impl Handler for KeyOrder {
             work();
         }
     }
-}
 
-impl From<KeyOrder> for Verifier {
-    fn from(handler: KeyOrder) -> Self {
-        handler.verifier
+    fn finish(&mut self) -> Verifier {
+        self.verifier.clone()
     }
 }

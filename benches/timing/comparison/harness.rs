@@ -5,14 +5,16 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Barrier, OnceLock};
 use std::time::{Duration, Instant};
-use std::{hint, thread};
+use std::{hint, mem, thread};
 
 use core_affinity::CoreId;
 use cpu_time::ProcessTime;
+use crossbeam_utils::CachePadded;
 use hdrhistogram::Histogram;
 use ringlog_benches::{KEYS, Payload, Verifier, payload, payloads, verify};
 
-use crate::handlers::{Handler, KeyOrder, WithWork};
+use crate::delays::Delays;
+use crate::handlers::{Counting, Handler, InOrder, KeyOrder, Timed, WithWork};
 
 /// The sending side of a queue. Dropping the last sender closes the queue.
 pub(crate) trait Sender: Send + 'static {
@@ -28,14 +30,14 @@ pub(crate) trait Sender: Send + 'static {
 /// The receiving side of a queue.
 pub(crate) trait Receiver: Send {
     /// Calls `ready`, and then passes each payload to `handler` on the calling thread until the
-    /// queue is closed. Returns the handler and the number of payloads that the queue dropped.
-    fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H, u64);
+    /// queue is closed. Returns the handler's output and the number of dropped payloads.
+    fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H::Output, u64);
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct Setup {
     pub(crate) traffic: Traffic,
-    /// The number of records or round trips in one run.
+    /// The number of records or round trips that one run measures.
     pub(crate) records: u64,
     /// The number of records that the queue holds, in all of its partitions together.
     pub(crate) capacity: usize,
@@ -60,6 +62,8 @@ pub(crate) enum Traffic {
     Throughput,
     /// One record travels to another thread, and back through a second queue.
     RoundTrip,
+    /// A round trip with [`Delays`] on both threads.
+    DelayedRoundTrip,
     /// The sender spins until each record is due. Latency counts from that intended time, so a
     /// stall counts against every record that it delays.
     Paced(Duration),
@@ -153,12 +157,10 @@ impl Start {
 }
 
 impl Sample {
-    /// Records latencies, apart from the first twentieth, during which the queue warms up.
-    fn with_latencies(mut self, latencies: impl ExactSizeIterator<Item = Duration>) -> Self {
-        let warm_up = latencies.len() / 20;
-        latencies
-            .skip(warm_up)
-            .for_each(|latency| self.latencies += latency.as_nanos() as u64);
+    fn with_latencies(mut self, latencies: impl Iterator<Item = Duration>) -> Self {
+        for latency in latencies {
+            self.latencies += latency.as_nanos() as u64;
+        }
         self
     }
 }
@@ -181,112 +183,183 @@ impl Setup {
         };
         match self.traffic {
             Traffic::Throughput | Traffic::Sparse(_) => self.throughput(queue()),
-            Traffic::RoundTrip => self.round_trip(pair(), pair()),
+            Traffic::RoundTrip | Traffic::DelayedRoundTrip => self.round_trip(pair(), pair()),
             Traffic::Paced(period) | Traffic::Sleeping(period) => self.one_way(pair(), period),
+        }
+    }
+
+    /// Returns the number of records that precede the measured ones.
+    fn warm_up(&self) -> u64 {
+        // A ring allocates and first touches its memory during the first lap and a few more pages.
+        let first_lap = self.capacity as u64 + 4096;
+
+        match self.traffic {
+            // A lap would take too long at these rates.
+            Traffic::Sleeping(_) | Traffic::Sparse(_) => self.records.div_ceil(20),
+            // The limit keeps the brief runs of `cargo test` brief.
+            _ => first_lap.min(2 * self.records),
         }
     }
 
     /// Chooses the handler. Each has a type of its own, so that the empty one pays for no other.
     fn throughput(&self, queue: (Vec<impl Sender>, Vec<impl Receiver>)) -> Sample {
-        if let Receivers::ByKey(_) = self.receivers {
-            return self.send_all(queue, KeyOrder::new(self.has_handler_work));
-        }
-
         let streams = if self.partitions > 1 {
             KEYS
         } else {
             self.senders as u64
         };
         let verifier = Verifier::new(streams);
-        if self.has_handler_work {
-            self.send_all(queue, WithWork(verifier))
-        } else {
-            self.send_all(queue, verifier)
+
+        match self.receivers {
+            Receivers::ByKey(_) => self.whole_run(queue, KeyOrder::new(self.has_handler_work)),
+            _ if self.has_handler_work => self.whole_run(queue, WithWork(verifier)),
+            Receivers::Competing(_) => self.whole_run(queue, verifier),
+            _ if self.is_lossy => self.whole_run(queue, verifier),
+            _ if streams == 1 => self.steady_state(queue, InOrder::default(), InOrder::verify),
+            _ => self.steady_state(queue, verifier, |verifier, records| {
+                verify(std::slice::from_ref(verifier), records, 0);
+            }),
         }
     }
 
-    /// Sends all records to receivers that each have a clone of `handler`.
-    fn send_all(
+    /// Measures the middle of a run in which each receiver gets every record. This leaves out
+    /// starting the threads, allocating the ring and closing it.
+    fn steady_state<H: Counting + Clone>(
         &self,
-        (senders, receivers): (Vec<impl Sender>, Vec<impl Receiver>),
-        handler: impl Handler + Clone + Into<Verifier>,
+        queue: (Vec<impl Sender>, Vec<impl Receiver>),
+        handler: H,
+        verify: fn(&H::Output, u64),
     ) -> Sample {
-        let Self {
-            records,
-            batch,
-            work,
-            ..
-        } = *self;
-        let count = senders.len() as u64;
-        let senders = (0..).zip(senders).map(|(index, mut sender)| {
-            move |start: &Start| {
-                start.wait();
+        // More records follow than the queue holds, so it stays open during the measured ones.
+        let measured = self.warm_up()..self.warm_up() + self.records;
+        let total = measured.end + self.warm_up();
+        let (sample, received) = self.send_all(queue, Timed::new(handler, measured), total);
 
-                if let Traffic::Sparse(pause) = self.traffic {
-                    for value in payloads(index, count, records) {
-                        thread::sleep(pause);
-                        sender.send(value);
-                    }
-                    return;
-                }
+        for ((output, _), dropped) in &received {
+            assert_eq!(*dropped, 0, "records were dropped");
+            verify(output, total);
+        }
 
-                if batch > 1 {
-                    let firsts = (0..records).step_by(batch as usize);
-                    return firsts.for_each(|n| sender.send_batch(n..records.min(n + batch)));
-                }
-
-                let mut state = 1_u64;
-                for value in payloads(index, count, records) {
-                    state = (0..work).fold(state, |state, _| state.wrapping_mul(state) | 3);
-                    sender.send(value);
-                }
-                hint::black_box(state);
-            }
+        // A record is finished when its last receiver has handled it.
+        let [start, end] = [0, 1].map(|index| {
+            let readings = received.iter().map(|((_, readings), _)| readings[index]);
+            readings.max().unwrap()
         });
-        let receivers = receivers.into_iter().map(|receiver| {
-            let handler = handler.clone();
-            move |start: &Start| receiver.run(handler, || start.wait())
-        });
-        let (sample, _, received) = self.run_threads(senders, receivers);
+        Sample {
+            time: (end - start).as_nanos() as f64 / self.records as f64,
+            ..sample
+        }
+    }
 
-        let (verifiers, dropped): (Vec<Verifier>, Vec<_>) = received
-            .into_iter()
-            .map(|(handler, dropped)| (handler.into(), dropped))
-            .unzip();
+    /// Measures a run from start to finish, for receivers that cannot know which records they get.
+    fn whole_run(
+        &self,
+        queue: (Vec<impl Sender>, Vec<impl Receiver>),
+        handler: impl Handler<Output = Verifier> + Clone,
+    ) -> Sample {
+        let (sample, received) = self.send_all(queue, handler, self.records);
+
+        let (verifiers, dropped): (Vec<_>, Vec<_>) = received.into_iter().unzip();
         assert!(
             self.is_lossy || dropped.iter().all(|&count| count == 0),
             "records were dropped"
         );
         for group in verifiers.chunks(self.receivers.group_size()) {
-            verify(group, records, dropped[0]);
+            verify(group, self.records, dropped[0]);
         }
 
         Sample {
-            delivered: 1.0 - dropped[0] as f64 / records as f64,
+            delivered: 1.0 - dropped[0] as f64 / self.records as f64,
             ..sample
+        }
+    }
+
+    /// Sends records to receivers that each have a clone of `handler`, and returns their results.
+    fn send_all<H: Handler + Clone>(
+        &self,
+        (senders, receivers): (Vec<impl Sender>, Vec<impl Receiver>),
+        handler: H,
+        records: u64,
+    ) -> (Sample, Vec<(H::Output, u64)>) {
+        // A closure's state can stay where `spawn` has allocated it, next to another thread's.
+        let senders = (0..).zip(senders).map(|(index, sender)| {
+            let mut sender = CachePadded::new(sender);
+            move |start: &Start| {
+                start.wait();
+                self.send_share(&mut *sender, index, records);
+            }
+        });
+        let receivers = receivers.into_iter().map(|receiver| {
+            let state = CachePadded::new((receiver, handler.clone()));
+            move |start: &Start| {
+                let (receiver, handler) = state.into_inner();
+                receiver.run(handler, || start.wait())
+            }
+        });
+
+        let (sample, _, received) = self.run_threads(records, senders, receivers);
+        (sample, received)
+    }
+
+    /// Sends the share of `0..records` that belongs to the sender with this index.
+    fn send_share(&self, sender: &mut impl Sender, index: u64, records: u64) {
+        let values = payloads(index, self.senders as u64, records);
+
+        if let Traffic::Sparse(pause) = self.traffic {
+            for value in values {
+                thread::sleep(pause);
+                sender.send(value);
+            }
+        } else if self.batch > 1 {
+            send_batches(sender, records, self.batch);
+        } else if self.senders == 1 && self.work == 0 {
+            send_each(sender, records);
+        } else {
+            let mut state = 1_u64;
+            for value in values {
+                state = (0..self.work).fold(state, |state, _| state.wrapping_mul(state) | 3);
+                sender.send(value);
+            }
+            hint::black_box(state);
         }
     }
 
     fn round_trip<S: Sender, R: Receiver>(&self, requests: (S, R), replies: (S, R)) -> Sample {
         let ((mut request, requests), (reply, replies)) = (requests, replies);
+        let total = self.warm_up() + self.records;
+        let delays =
+            || matches!(self.traffic, Traffic::DelayedRoundTrip).then(Delays::for_current_thread);
+
         let client = |start: &Start| {
             request.send(payload(0));
             let client = Client {
-                log: ArrivalLog::new(self.records),
+                log: ArrivalLog::new(total),
                 sender: Some(request),
+                delays: delays(),
             };
-            replies.run(client, || start.wait()).0.log
+            replies.run(client, || start.wait()).0
         };
-        let server = |start: &Start| drop(requests.run(Echo(reply), || start.wait()));
-        let (sample, mut logs, _) = self.run_threads([client], [server]);
+        let server = |start: &Start| {
+            let echo = Echo {
+                sender: reply,
+                delays: delays(),
+            };
+            requests.run(echo, || start.wait());
+        };
+        let (sample, mut logs, _) = self.run_threads(total, [client], [server]);
+
+        // The first measured trip starts when the last reply of the warm-up arrives.
         let arrivals = logs.remove(0).verified();
+        let arrivals = &arrivals[self.warm_up() as usize - 1..];
         sample.with_latencies(arrivals.windows(2).map(|pair| pair[1] - pair[0]))
     }
 
     fn one_way(&self, queue: (impl Sender, impl Receiver), period: Duration) -> Sample {
         let (mut sender, receiver) = queue;
+        let total = self.warm_up() + self.records;
+
         let send = move |start: &Start| {
-            let mut sent = vec![Instant::now(); self.records as usize];
+            let mut sent = vec![Instant::now(); total as usize];
             start.wait();
             // Leaving the barrier takes the receiver a while.
             let mut due = Instant::now() + Duration::from_millis(1);
@@ -303,25 +376,22 @@ impl Setup {
             }
             sent
         };
-        let receive = |start: &Start| {
-            receiver
-                .run(ArrivalLog::new(self.records), || start.wait())
-                .0
-        };
-        let (sample, sent, mut logs) = self.run_threads([send], [receive]);
+        let receive = |start: &Start| receiver.run(ArrivalLog::new(total), || start.wait()).0;
+        let (sample, sent, mut logs) = self.run_threads(total, [send], [receive]);
+
         let arrivals = logs.remove(0).verified();
-        sample.with_latencies(
-            arrivals
-                .iter()
-                .zip(&sent[0])
-                .map(|(end, start)| *end - *start),
-        )
+        let latencies = arrivals
+            .iter()
+            .zip(&sent[0])
+            .map(|(end, start)| *end - *start);
+        sample.with_latencies(latencies.skip(self.warm_up() as usize))
     }
 
     /// Runs each closure on a thread of its own, and returns their results. The measurement starts
     /// when all of them have reached the barrier, and stops when all have returned.
     fn run_threads<A: Send, B: Send>(
         &self,
+        records: u64,
         senders: impl IntoIterator<Item = impl FnOnce(&Start) -> A + Send>,
         receivers: impl IntoIterator<Item = impl FnOnce(&Start) -> B + Send>,
     ) -> (Sample, Vec<A>, Vec<B>) {
@@ -358,7 +428,7 @@ impl Setup {
             let received: Result<_, _> = receivers.into_iter().map(|t| t.join()).collect();
             is_finished.store(true, Relaxed);
             (
-                start.1.get().unwrap().stop(self.records),
+                start.1.get().unwrap().stop(records),
                 sent.unwrap(),
                 received.unwrap(),
             )
@@ -366,31 +436,54 @@ impl Setup {
     }
 }
 
+/// Each of the two fastest loops is a function of its own, so that the registers it gets do not
+/// depend on the rest of the harness.
+#[inline(never)]
+fn send_each(sender: &mut impl Sender, records: u64) {
+    for n in 0..records {
+        sender.send(payload(n));
+    }
+}
+
+#[inline(never)]
+fn send_batches(sender: &mut impl Sender, records: u64, batch: u64) {
+    for first in (0..records).step_by(batch as usize) {
+        sender.send_batch(first..records.min(first + batch));
+    }
+}
+
 /// Notes when each record arrives.
+#[derive(Default)]
 struct ArrivalLog {
-    verifier: Verifier,
+    check: InOrder,
     times: Vec<Instant>,
 }
 
 impl ArrivalLog {
     fn new(records: u64) -> Self {
         Self {
-            verifier: Verifier::new(1),
+            check: InOrder::default(),
             times: vec![Instant::now(); records as usize],
         }
     }
 
     fn verified(self) -> Vec<Instant> {
-        verify(&[self.verifier], self.times.len() as u64, 0);
+        self.check.verify(self.times.len() as u64);
         self.times
     }
 }
 
 impl Handler for ArrivalLog {
+    type Output = Self;
+
     #[inline]
     fn handle(&mut self, value: &Payload) {
-        self.times[self.verifier.count() as usize] = Instant::now();
-        self.verifier.check(value);
+        self.times[self.check.count() as usize] = Instant::now();
+        self.check.handle(value);
+    }
+
+    fn finish(&mut self) -> Self {
+        mem::take(self)
     }
 }
 
@@ -398,25 +491,47 @@ impl Handler for ArrivalLog {
 struct Client<S> {
     log: ArrivalLog,
     sender: Option<S>,
+    delays: Option<Delays>,
 }
 
 impl<S: Sender> Handler for Client<S> {
+    type Output = ArrivalLog;
+
     #[inline]
     fn handle(&mut self, value: &Payload) {
+        if let Some(delays) = &mut self.delays {
+            delays.apply();
+        }
+
         self.log.handle(value);
-        let next = self.log.verifier.count();
+        let next = self.log.check.count();
         match &mut self.sender {
             Some(sender) if next < self.log.times.len() as u64 => sender.send(payload(next)),
             sender => *sender = None,
         }
     }
+
+    fn finish(&mut self) -> ArrivalLog {
+        self.log.finish()
+    }
 }
 
-struct Echo<S>(S);
+struct Echo<S> {
+    sender: S,
+    delays: Option<Delays>,
+}
 
 impl<S: Sender> Handler for Echo<S> {
+    type Output = ();
+
     #[inline]
     fn handle(&mut self, value: &Payload) {
-        self.0.send(*value);
+        if let Some(delays) = &mut self.delays {
+            delays.apply();
+        }
+
+        self.sender.send(*value);
     }
+
+    fn finish(&mut self) {}
 }

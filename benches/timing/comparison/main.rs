@@ -1,12 +1,14 @@
 //! Compares ringlog with other crates in one run.
 //!
 //! Run it on an idle machine with `scripts/bench [FILTER...]`, which selects the scenarios whose
-//! name contains any filter. Under `cargo test` it runs each queue briefly, to check the results
-//! only. The JetStream scenarios need the `jetstream` feature and a server.
+//! name contains any filter. With `--required`, it runs only what the required ratios need. Under
+//! `cargo test` it runs each queue briefly, to check the results only. The JetStream scenarios need
+//! the `jetstream` feature and a server.
 //!
 //! Absolute times vary between machines and from minute to minute, so each round runs every queue
 //! of a scenario, in alternating order, and ratios are taken within a round.
 
+mod delays;
 mod durable;
 mod handlers;
 mod harness;
@@ -32,18 +34,25 @@ use scenario::{Metric, Queue, Scenario, Target};
 const ROUNDS: usize = 15;
 /// The most rounds for a scenario that has no targets.
 const MAX_ROUNDS_WITHOUT_TARGETS: usize = 5;
+/// A round is slow if its median latency exceeds this many nanoseconds.
+const SLOW_MEDIAN: u64 = 10_000;
 
 fn main() -> Result<()> {
     let (flags, filters): (Vec<_>, Vec<_>) = env::args().skip(1).partition(|a| a.starts_with('-'));
     let mut scenarios = scenarios::all();
     scenarios.retain(|s| filters.is_empty() || filters.iter().any(|f| s.name.contains(f)));
+    if flags.iter().any(|flag| flag == "--required") {
+        scenarios.iter_mut().for_each(Scenario::keep_required);
+        scenarios.retain(|scenario| !scenario.queues.is_empty());
+    }
+
     if !flags.iter().any(|flag| flag == "--bench") {
         scenarios.into_iter().for_each(|scenario| check(&scenario));
         return Ok(());
     }
     ensure!(
         !scenarios.is_empty(),
-        "no scenario's name contains any of {filters:?}"
+        "none of the scenarios to run has a name that contains any of {filters:?}"
     );
     ensure!(
         harness::cores().len() >= 2,
@@ -62,7 +71,9 @@ fn main() -> Result<()> {
         .map(|s| s.queues.len() * rounds(s))
         .sum::<usize>();
     let progress = progress_bar(runs as u64);
-    let (mut results, mut throughputs) = (Results::default(), String::new());
+    let mut results = Results::default();
+    let mut slow_rounds = String::new();
+    let mut throughputs = String::new();
     // Dropping a scenario stops its servers, which would otherwise disturb the later ones.
     for scenario in scenarios {
         progress.set_message(scenario.name.clone());
@@ -74,10 +85,16 @@ fn main() -> Result<()> {
                 .rows
                 .extend(scenario.targets.iter().map(|t| row(&scenario, t, &samples)));
             results.charts.extend(chart(&scenario, &samples));
+            slow_rounds.extend(slow_round_lines(&scenario, &samples));
         }
     }
     progress.finish_and_clear();
+
     println!("{results}");
+    if !slow_rounds.is_empty() {
+        println!("Rounds with a median above {} µs:\n", SLOW_MEDIAN / 1000);
+        println!("| Scenario | Peer | ringlog | Peer |\n|---|---|--:|--:|\n{slow_rounds}");
+    }
     if !throughputs.is_empty() {
         println!("| Scenario | Load | Records/s | Range |\n|---|---|--:|--:|\n{throughputs}");
     }
@@ -112,34 +129,82 @@ fn measure(scenario: &Scenario, rounds: usize, progress: &ProgressBar) -> Vec<Ve
     samples
 }
 
-fn row(scenario: &Scenario, target: &Target, samples: &[Vec<Sample>]) -> Row {
-    let value = |sample: &Sample| match target.metric {
+fn value(metric: Metric, sample: &Sample) -> f64 {
+    match metric {
         Metric::Time => sample.time,
         Metric::TimePerDelivery => sample.time / sample.delivered,
         Metric::Cpu => sample.cpu,
         Metric::Percentile(p) => sample.latencies.value_at_percentile(p) as f64,
-    };
+        Metric::Mean => sample.latencies.mean(),
+    }
+}
+
+/// The samples that a target compares.
+struct Sides<'a> {
+    ours: &'a [Sample],
+    peer: &'static str,
+    theirs: &'a [Sample],
+}
+
+fn sides<'a>(scenario: &Scenario, target: &Target, samples: &'a [Vec<Sample>]) -> Sides<'a> {
     let queues = || scenario.queues.iter().map(|queue| queue.name).zip(samples);
     let (_, ours) = queues()
         .find(|(name, _)| *name == target.ours)
         .expect("ringlog is measured");
+
     // A peer that runs with several settings competes with its best one.
+    let median = |samples: &[Sample]| {
+        Summary::of(samples.iter().map(|sample| value(target.metric, sample))).median
+    };
     let (peer, theirs) = queues()
-        .filter(|(name, _)| target.peers.iter().any(|peer| name.starts_with(peer)))
-        .min_by_key(|(_, samples)| (Summary::of(samples.iter().map(value)).median * 1e3) as u64)
+        .filter(|(name, _)| target.is_peer(name))
+        .min_by(|(_, a), (_, b)| median(a).total_cmp(&median(b)))
         .expect("the peer is measured");
+
+    Sides { ours, peer, theirs }
+}
+
+fn row(scenario: &Scenario, target: &Target, samples: &[Vec<Sample>]) -> Row {
     let variant = target.ours.strip_prefix("ringlog").unwrap_or_default();
     let name = match target.metric {
         Metric::Time | Metric::Cpu => format!("{}{variant}", scenario.name),
         Metric::TimePerDelivery => format!("{}{variant}, per delivered record", scenario.name),
         Metric::Percentile(p) => format!("{}{variant}, p{p}", scenario.name),
+        Metric::Mean => format!("{}{variant}, mean", scenario.name),
     };
+
+    let Sides { ours, peer, theirs } = sides(scenario, target, samples);
+    let value = |sample| value(target.metric, sample);
     let rounds = Vec::from_iter(ours.iter().map(value).zip(theirs.iter().map(value)));
     Row {
         required: target.required,
         goal: target.goal,
         ..Row::new(&name, peer, "ns", &rounds)
     }
+}
+
+/// Returns a line of a Markdown table for each comparison of mean latencies, with the number of
+/// slow rounds of both sides. ringlog's is bold if it has more than the peer.
+fn slow_round_lines(scenario: &Scenario, samples: &[Vec<Sample>]) -> Vec<String> {
+    let count = |samples: &[Sample]| {
+        let medians = samples.iter().map(|s| s.latencies.value_at_quantile(0.5));
+        medians.filter(|&median| median > SLOW_MEDIAN).count()
+    };
+
+    let line = |target| {
+        let Sides { ours, peer, theirs } = sides(scenario, target, samples);
+        let rounds = ours.len();
+        let [ours, theirs] = [ours, theirs].map(count);
+        let bold = if ours > theirs { "**" } else { "" };
+        format!(
+            "| {} | {peer} | {bold}{ours}{bold} of {rounds} | {theirs} of {rounds} |\n",
+            scenario.name
+        )
+    };
+
+    let targets = scenario.targets.iter();
+    let means = targets.filter(|target| matches!(target.metric, Metric::Mean));
+    means.map(line).collect()
 }
 
 /// Returns a line of a Markdown table for each queue, with its records per second.

@@ -8,13 +8,14 @@ use std::ops::Range;
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
 use std::{hint, thread};
 
 use crossbeam_utils::{Backoff, CachePadded};
 use ringlog_benches::workload::Receive;
 use ringlog_benches::{Payload, WATCHDOG, payload};
 
-use crate::handlers::{Handler, order_key};
+use crate::handlers::{Handler, order_key, spin_for};
 use crate::harness::{Receiver, Receivers, Sample, Sender, Setup};
 
 /// The type in which a queue carries a payload.
@@ -57,17 +58,14 @@ impl Message for Vec<u8> {
     }
 }
 
-/// How a thread waits for a record or for free capacity.
+/// How a thread waits for a record or for free capacity, in a queue that cannot block.
 #[derive(Clone, Copy)]
 pub(crate) enum Wait {
     Spin,
     /// Spins with exponential backoff, and then yields.
+    Backoff,
+    /// Yields at once.
     Yield,
-    /// As `Yield`, and a receiver also pauses after a short batch, as ringlog's do. The disruptor
-    /// has no such setting, but its users can write the same loop.
-    Pause,
-    /// Blocks as the queue does by default. A queue that cannot block yields instead.
-    Default,
 }
 
 impl Wait {
@@ -76,10 +74,14 @@ impl Wait {
     fn until<R>(self, mut attempt: impl FnMut() -> Option<R>) -> R {
         let backoff = Backoff::new();
         loop {
-            match (attempt(), self) {
-                (Some(result), _) => return result,
-                (None, Self::Spin) => hint::spin_loop(),
-                (None, _) => backoff.snooze(),
+            if let Some(result) = attempt() {
+                return result;
+            }
+
+            match self {
+                Self::Spin => hint::spin_loop(),
+                Self::Backoff => backoff.snooze(),
+                Self::Yield => thread::yield_now(),
             }
         }
     }
@@ -105,47 +107,85 @@ pub(crate) mod ringlog {
 
     #[derive(Clone, Copy)]
     pub(crate) struct Options {
-        pub(crate) single_producer: bool,
+        pub(crate) publish: Publish,
         pub(crate) driver: Receive,
-        pub(crate) wait: Wait,
+        pub(crate) wait: WaitStrategy,
         pub(crate) drop_oldest: bool,
         pub(crate) retention: RetentionPolicy,
     }
 
-    pub(crate) fn run<M: Message>(setup: &Setup, options: Options) -> Sample {
-        match options.single_producer {
-            true => setup.run(|| {
-                let (broker, config) = broker::<M>(setup, options);
-                let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
-                let publisher = Publisher {
-                    handle: producer,
-                    batch: Vec::new(),
-                    _broker: broker,
-                };
-                (vec![publisher], members(&topic, setup, options))
-            }),
-            false => setup.run(|| {
-                let (broker, config) = broker::<M>(setup, options);
-                let handle = broker.0.create_topic("topic", config).unwrap();
-                let members = members(&handle, setup, options);
-                let publisher = Publisher {
-                    handle,
-                    batch: Vec::new(),
-                    _broker: broker,
-                };
-                (vec![publisher; setup.senders], members)
-            }),
+    impl Options {
+        /// `Topic::publish`, a per-record handler, and the default settings.
+        pub(crate) const TOPIC: Self = Self {
+            publish: Publish::Topic,
+            driver: Receive::Handler,
+            wait: WaitStrategy::Adaptive,
+            drop_oldest: false,
+            retention: RetentionPolicy::Recent,
+        };
+        pub(crate) const PRODUCER: Self = Self {
+            publish: Publish::Producer,
+            ..Self::TOPIC
+        };
+        pub(crate) const SPINNING: Self = Self {
+            wait: WaitStrategy::BusySpin,
+            ..Self::PRODUCER
+        };
+    }
+
+    #[derive(Clone, Copy)]
+    pub(crate) enum Publish {
+        Topic,
+        Producer,
+        /// `Producer::publish_in_place`.
+        InPlace,
+    }
+
+    pub(crate) fn run(setup: &Setup, options: Options) -> Sample {
+        match options.publish {
+            Publish::Topic => through_topic::<Payload>(setup, options),
+            Publish::Producer => through_producer(setup, options, |producer| producer),
+            Publish::InPlace => through_producer(setup, options, InPlace),
         }
     }
 
-    fn broker<M: Message>(setup: &Setup, options: Options) -> (Arc<CloseOnDrop>, TopicConfig<M>) {
-        let strategy = match options.wait {
-            Wait::Spin => WaitStrategy::BusySpin,
-            Wait::Yield | Wait::Pause => WaitStrategy::Yield,
-            Wait::Default => WaitStrategy::default(),
+    /// Runs with a `Vec` for each record, and otherwise as [`Options::TOPIC`].
+    pub(crate) fn run_with_vec(setup: &Setup, retention: RetentionPolicy) -> Sample {
+        let options = Options {
+            retention,
+            ..Options::TOPIC
         };
+        through_topic::<Vec<u8>>(setup, options)
+    }
+
+    fn through_topic<M: Message>(setup: &Setup, options: Options) -> Sample {
+        setup.run(|| {
+            let (broker, config) = broker::<M>(setup, options);
+            let topic = broker.0.create_topic("topic", config).unwrap();
+            let members = members(&topic, setup, options);
+            (vec![Publisher::new(topic, broker); setup.senders], members)
+        })
+    }
+
+    fn through_producer<P>(
+        setup: &Setup,
+        options: Options,
+        handle: fn(Producer<Payload>) -> P,
+    ) -> Sample
+    where
+        Publisher<P, Payload>: Sender,
+    {
+        setup.run(|| {
+            let (broker, config) = broker::<Payload>(setup, options);
+            let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
+            let publisher = Publisher::<P, Payload>::new(handle(producer), broker);
+            (vec![publisher], members(&topic, setup, options))
+        })
+    }
+
+    fn broker<M: Message>(setup: &Setup, options: Options) -> (Arc<CloseOnDrop>, TopicConfig<M>) {
         let config = BrokerConfig::new()
-            .wait_strategy(strategy)
+            .wait_strategy(options.wait)
             .close_timeout(WATCHDOG);
         let capacity = setup.capacity / setup.partitions as usize;
         let mut topic = TopicConfig::new()
@@ -207,6 +247,16 @@ pub(crate) mod ringlog {
         _broker: Arc<CloseOnDrop>,
     }
 
+    impl<P, M> Publisher<P, M> {
+        fn new(handle: P, broker: Arc<CloseOnDrop>) -> Self {
+            Self {
+                handle,
+                batch: Vec::new(),
+                _broker: broker,
+            }
+        }
+    }
+
     macro_rules! impl_sender {
         ($handle:ty) => {
             impl<M: Message> Sender for Publisher<$handle, M> {
@@ -226,25 +276,31 @@ pub(crate) mod ringlog {
     impl_sender!(Topic<M>);
     impl_sender!(Producer<M>);
 
+    struct InPlace(Producer<Payload>);
+
+    impl Sender for Publisher<InPlace, Payload> {
+        #[inline(always)]
+        fn send(&mut self, value: Payload) {
+            let result = self.handle.0.publish_in_place(0, |slot| *slot = value);
+            assert!(result.is_ok());
+        }
+    }
+
     struct Member<M> {
         group: Group<M>,
         config: MemberConfig,
         driver: Receive,
     }
 
-    /// Sends a handler back when the member that owns it stops.
-    struct Returning<H>(Option<H>, mpsc::Sender<Option<H>>);
-
-    impl<H: Handler> Returning<H> {
-        #[inline(always)]
-        fn get(&mut self) -> &mut H {
-            self.0.as_mut().unwrap()
-        }
+    /// Sends a handler's output back when the member that owns it stops.
+    struct Reporting<H: Handler> {
+        handler: H,
+        output: mpsc::Sender<H::Output>,
     }
 
-    impl<H> Drop for Returning<H> {
+    impl<H: Handler> Drop for Reporting<H> {
         fn drop(&mut self) {
-            let _ = self.1.send(self.0.take());
+            let _ = self.output.send(self.handler.finish());
         }
     }
 
@@ -258,45 +314,52 @@ pub(crate) mod ringlog {
     }
 
     impl<M: Message> Receiver for Member<M> {
-        fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H, u64) {
+        fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H::Output, u64) {
             let Self {
                 group,
                 config,
                 driver,
             } = self;
-            let ((executor, tasks), (sender, returned)) = (mpsc::channel(), mpsc::channel());
-            let mut handler = Returning(Some(handler), sender);
-            let subscription = match driver {
-                Receive::Handler => group.subscribe(config.executor(executor), move |record| {
-                    record.value().read(|value| handler.get().handle(value));
-                    Ok(())
-                }),
-                Receive::BatchHandler => {
-                    group.subscribe_batch(config.executor(executor), move |batch| {
-                        handle_batch(handler.get(), batch);
+            let (executor, tasks) = mpsc::channel();
+            let (output, outputs) = mpsc::channel();
+
+            // The member moves its handler to the heap, where another thread's data may be next.
+            let mut state = CachePadded::new(Reporting { handler, output });
+
+            match driver {
+                Receive::Handler => {
+                    let subscription = group.subscribe(config.executor(executor), move |record| {
+                        record.value().read(|value| state.handler.handle(value));
                         Ok(())
-                    })
+                    });
+                    subscription.unwrap();
+                    ready();
+                    tasks.recv().unwrap().run();
+                }
+                Receive::BatchHandler => {
+                    let subscription =
+                        group.subscribe_batch(config.executor(executor), move |batch| {
+                            handle_batch(&mut state.handler, batch);
+                            Ok(())
+                        });
+                    subscription.unwrap();
+                    ready();
+                    tasks.recv().unwrap().run();
                 }
                 Receive::Pull => {
                     let mut consumer = group.consumer(config).unwrap();
-                    let mut handler = handler.0.take().unwrap();
                     ready();
                     while let Ok(batch) = consumer.recv(usize::MAX) {
                         for record in batch.iter() {
-                            record.value().read(|value| handler.handle(value));
+                            record.value().read(|value| state.handler.handle(value));
                         }
                         batch.ack().unwrap();
                     }
-                    return (handler, group.stats().counters.skipped);
+                    drop(state);
                 }
-            };
-            subscription.unwrap();
-            ready();
-            tasks.recv().unwrap().run();
-            (
-                returned.recv().unwrap().unwrap(),
-                group.stats().counters.skipped,
-            )
+            }
+
+            (outputs.recv().unwrap(), group.stats().counters.skipped)
         }
     }
 }
@@ -309,48 +372,62 @@ pub(crate) mod disruptor {
 
     use super::*;
 
-    pub(crate) fn single(setup: &Setup, wait: Wait) -> Sample {
+    #[derive(Clone, Copy)]
+    pub(crate) struct Options {
+        pub(crate) wait: Wait,
+        /// How long a reader pauses after a short batch, as ringlog's do. The disruptor has no such
+        /// setting, but its users can write the same loop.
+        pub(crate) pause: Option<Duration>,
+    }
+
+    /// A reader that finds a single event is keeping up with a slow publisher, and does not pause.
+    const SHORT_BATCHES: Range<usize> = 2..512;
+
+    pub(crate) fn single(setup: &Setup, options: Options) -> Sample {
         setup.run(|| {
             let builder = build_single_producer(setup.capacity, Payload::default, BusySpin);
             let (poller, builder) = builder.new_event_poller();
             (
-                vec![Publisher(builder.build(), wait)],
-                vec![Waiting(poller, wait)],
+                vec![Publisher(builder.build(), options.wait)],
+                vec![Reader(poller, options)],
             )
         })
     }
 
     /// The number of pollers is part of the builder's type.
-    pub(crate) fn fan_out_to_3(setup: &Setup, wait: Wait) -> Sample {
+    pub(crate) fn fan_out_to_3(setup: &Setup, options: Options) -> Sample {
         setup.run(|| {
             let builder = build_single_producer(setup.capacity, Payload::default, BusySpin);
             let (first, builder) = builder.new_event_poller();
             let (second, builder) = builder.new_event_poller();
             let (third, builder) = builder.new_event_poller();
-            let pollers = [first, second, third].map(|poller| Waiting(poller, wait));
-            (vec![Publisher(builder.build(), wait)], pollers.into())
+            let readers = [first, second, third].map(|poller| Reader(poller, options));
+            (
+                vec![Publisher(builder.build(), options.wait)],
+                readers.into(),
+            )
         })
     }
 
-    pub(crate) fn diamond(setup: &Setup, wait: Wait) -> Sample {
+    pub(crate) fn diamond(setup: &Setup, options: Options) -> Sample {
         setup.run(|| {
             let builder = build_single_producer(setup.capacity, Payload::default, BusySpin);
             let (left, builder) = builder.new_event_poller();
             let (right, builder) = builder.new_event_poller();
             let (join, builder) = builder.and_then().new_event_poller();
-            let [left, right] = [left, right].map(|poller| Stage::First(Waiting(poller, wait)));
-            let stages = vec![left, right, Stage::Join(Waiting(join, wait))];
-            (vec![Publisher(builder.build(), wait)], stages)
+            let [left, right] = [left, right].map(|poller| Stage::First(Reader(poller, options)));
+            let stages = vec![left, right, Stage::Join(Reader(join, options))];
+            (vec![Publisher(builder.build(), options.wait)], stages)
         })
     }
 
     enum Stage {
-        First(Waiting<EventPoller<Payload, SingleProducerBarrier>>),
-        Join(Waiting<EventPoller<Payload, MultiConsumerBarrier>>),
+        First(Reader<SingleProducerBarrier>),
+        Join(Reader<MultiConsumerBarrier>),
     }
 
     impl Receiver for Stage {
-        fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H, u64) {
+        fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H::Output, u64) {
             match self {
                 Self::First(stage) => stage.run(handler, ready),
                 Self::Join(stage) => stage.run(handler, ready),
@@ -358,13 +435,13 @@ pub(crate) mod disruptor {
         }
     }
 
-    pub(crate) fn multi(setup: &Setup, wait: Wait) -> Sample {
+    pub(crate) fn multi(setup: &Setup, options: Options) -> Sample {
         setup.run(|| {
             let builder = build_multi_producer(setup.capacity, Payload::default, BusySpin);
             let (poller, builder) = builder.new_event_poller();
             (
-                vec![Publisher(builder.build(), wait); setup.senders],
-                vec![Waiting(poller, wait)],
+                vec![Publisher(builder.build(), options.wait); setup.senders],
+                vec![Reader(poller, options)],
             )
         })
     }
@@ -392,25 +469,38 @@ pub(crate) mod disruptor {
         }
     }
 
+    struct Reader<B>(EventPoller<Payload, B>, Options);
+
     // The disruptor does not export the trait that its barrier types share.
     macro_rules! impl_receiver {
         ($barrier:ty) => {
-            impl Receiver for Waiting<EventPoller<Payload, $barrier>> {
-                fn run<H: Handler>(mut self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+            impl Receiver for Reader<$barrier> {
+                fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H::Output, u64) {
+                    let Self(mut poller, Options { wait, pause }) = self;
                     ready();
-                    while self.1.until(|| match self.0.poll() {
-                        Ok(mut events) => {
-                            let len = (&mut events).inspect(|value| handler.handle(value)).count();
-                            drop(events);
-                            if matches!(self.1, Wait::Pause) && (2..512).contains(&len) {
-                                (0..16).for_each(|_| hint::spin_loop());
+
+                    loop {
+                        let len = wait.until(|| match poller.poll() {
+                            Ok(mut events) => {
+                                let len = (&mut events).len();
+                                for value in &mut events {
+                                    handler.handle(value);
+                                }
+                                Some(len)
                             }
-                            Some(true)
+                            Err(Polling::NoEvents) => None,
+                            Err(Polling::Shutdown) => Some(0),
+                        });
+                        if len == 0 {
+                            return (handler.finish(), 0);
                         }
-                        Err(Polling::NoEvents) => None,
-                        Err(Polling::Shutdown) => Some(false),
-                    }) {}
-                    (handler, 0)
+
+                        if let Some(pause) = pause
+                            && SHORT_BATCHES.contains(&len)
+                        {
+                            spin_for(pause);
+                        }
+                    }
                 }
             }
         };
@@ -449,7 +539,7 @@ pub(crate) mod rtrb {
     }
 
     impl Receiver for Waiting<Consumer<Payload>> {
-        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H::Output, u64) {
             let Self(mut consumer, wait) = self;
             ready();
             loop {
@@ -461,7 +551,7 @@ pub(crate) mod rtrb {
                     len => Some(len),
                 });
                 if len == 0 {
-                    return (handler, 0);
+                    return (handler.finish(), 0);
                 }
                 let chunk = consumer.read_chunk(len).unwrap();
                 let (first, second) = chunk.as_slices();
@@ -506,7 +596,7 @@ pub(crate) mod photon_ring {
     }
 
     impl Receiver for Waiting<(Subscriber<Words>, Arc<CachePadded<AtomicBool>>)> {
-        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H::Output, u64) {
             let Self((mut subscriber, closed), wait) = self;
             ready();
             while wait.until(|| match subscriber.try_recv() {
@@ -517,7 +607,7 @@ pub(crate) mod photon_ring {
                 Err(TryRecvError::Lagged { .. }) => Some(true),
                 Err(TryRecvError::Empty) => closed.load(Acquire).then(|| subscriber.pending() > 0),
             }) {}
-            (handler, subscriber.total_lagged())
+            (handler.finish(), subscriber.total_lagged())
         }
     }
 }
@@ -563,12 +653,12 @@ pub(crate) mod crossbeam {
     }
 
     impl<M: Message> Receiver for crossbeam_channel::Receiver<M> {
-        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H::Output, u64) {
             ready();
             for message in self {
                 message.read(|value| handler.handle(value));
             }
-            (handler, 0)
+            (handler.finish(), 0)
         }
     }
 }
@@ -594,7 +684,7 @@ pub(crate) mod tokio {
     }
 
     impl Receiver for broadcast::Receiver<Payload> {
-        fn run<H: Handler>(mut self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+        fn run<H: Handler>(mut self, mut handler: H, ready: impl FnOnce()) -> (H::Output, u64) {
             let (runtime, mut dropped) = (Builder::new_current_thread().build().unwrap(), 0);
             ready();
             runtime.block_on(async {
@@ -602,7 +692,7 @@ pub(crate) mod tokio {
                     match self.recv().await {
                         Ok(value) => handler.handle(&value),
                         Err(RecvError::Lagged(count)) => dropped += count,
-                        Err(RecvError::Closed) => return (handler, dropped),
+                        Err(RecvError::Closed) => return (handler.finish(), dropped),
                     }
                 }
             })
@@ -640,7 +730,7 @@ pub(crate) mod noise_floor {
     }
 
     impl Receiver for Arc<CachePadded<AtomicU64>> {
-        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H::Output, u64) {
             ready();
             let mut seen = 0;
             while seen & CLOSED == 0 {
@@ -648,7 +738,7 @@ pub(crate) mod noise_floor {
                 (seen..count & !CLOSED).for_each(|n| handler.handle(&payload(n)));
                 seen = count;
             }
-            (handler, 0)
+            (handler.finish(), 0)
         }
     }
 }

@@ -24,6 +24,21 @@ pub(crate) fn scenario<const N: usize>(
     }
 }
 
+impl Scenario {
+    /// Removes the queues that no required ratio needs, and the rows that depend on them.
+    pub(crate) fn keep_required(&mut self) {
+        self.queues.retain(|queue| {
+            let mut required = self.targets.iter().filter(|t| t.required.is_some());
+            required.any(|target| target.ours == queue.name || target.is_peer(queue.name))
+        });
+
+        self.targets.retain(|target| {
+            let names = || self.queues.iter().map(|queue| queue.name);
+            names().any(|name| name == target.ours) && names().any(|name| target.is_peer(name))
+        });
+    }
+}
+
 /// An implementation with its settings.
 pub(crate) struct Queue {
     pub(crate) name: &'static str,
@@ -60,6 +75,8 @@ pub(crate) enum Metric {
     TimePerDelivery,
     Cpu,
     Percentile(f64),
+    /// The mean latency. The report also counts the rounds that were slow throughout.
+    Mean,
 }
 
 impl Target {
@@ -67,18 +84,17 @@ impl Target {
         Self { ours, ..self }
     }
 
-    pub(crate) fn required(self, ratio: f64) -> Self {
+    /// Sets the highest acceptable ratio, and the one that ringlog aims for.
+    pub(crate) fn required(self, ratio: f64, goal: f64) -> Self {
         Self {
             required: Some(ratio),
+            goal: Some(goal),
             ..self
         }
     }
 
-    pub(crate) fn goal(self, ratio: f64) -> Self {
-        Self {
-            goal: Some(ratio),
-            ..self
-        }
+    pub(crate) fn is_peer(&self, queue: &str) -> bool {
+        self.peers.iter().any(|peer| queue.starts_with(peer))
     }
 }
 

@@ -1,6 +1,5 @@
 //! The setups and the queues that several sections use.
 
-use ringlog::config::RetentionPolicy;
 use ringlog_benches::Payload;
 use ringlog_benches::workload::Receive;
 
@@ -12,8 +11,7 @@ use crate::scenario::Queue;
 use crate::tasks::Budget;
 
 pub(super) const P50: Metric = Percentile(50.0);
-pub(super) const DISRUPTOR: &[&str] = &["disruptor, spinning", "disruptor, yielding"];
-pub(super) const PAUSING: &[&str] = &["disruptor, pausing"];
+pub(super) const DISRUPTOR: &[&str] = &["disruptor"];
 pub(super) const CROSSBEAM: &[&str] = &["crossbeam-channel"];
 pub(super) const TOKIO: &[&str] = &["tokio"];
 pub(super) const PULL: &str = "ringlog, recv + ack";
@@ -50,18 +48,8 @@ pub(super) const UNPINNED: Setup = Setup {
     ..DEFAULTS
 };
 
-/// `Topic::publish`, a handler that commits each record, and the default wait strategy.
-pub(super) const TOPIC: Options = Options {
-    single_producer: false,
-    driver: Receive::Handler,
-    wait: Wait::Default,
-    drop_oldest: false,
-    retention: RetentionPolicy::Recent,
-};
-pub(super) const PRODUCER: Options = Options {
-    single_producer: true,
-    ..TOPIC
-};
+pub(super) const TOPIC: Options = Options::TOPIC;
+pub(super) const PRODUCER: Options = Options::PRODUCER;
 
 pub(super) fn ringlog(options: Options) -> Queue {
     let name = match options.driver {
@@ -69,34 +57,42 @@ pub(super) fn ringlog(options: Options) -> Queue {
         Receive::BatchHandler => BATCH_HANDLER,
         Receive::Pull => PULL,
     };
-    Queue::new(name, move |setup| {
-        queues::ringlog::run::<Payload>(setup, options)
-    })
+    named(name, options)
 }
 
-pub(super) fn disruptor(run: fn(&Setup, Wait) -> Sample, wait: Wait) -> Queue {
+/// ringlog under a name that tells it from the other variants in its scenario.
+pub(super) fn named(name: &'static str, options: Options) -> Queue {
+    Queue::new(name, move |setup| queues::ringlog::run(setup, options))
+}
+
+/// One of the functions in [`queues::disruptor`].
+pub(super) type Topology = fn(&Setup, queues::disruptor::Options) -> Sample;
+
+/// The disruptor with readers that never pause.
+pub(super) fn disruptor(run: Topology, wait: Wait) -> Queue {
     let name = match wait {
         Wait::Spin => "disruptor, spinning",
-        Wait::Pause => "disruptor, pausing",
-        Wait::Yield | Wait::Default => "disruptor, yielding",
+        Wait::Backoff => "disruptor, backing off",
+        Wait::Yield => "disruptor, yielding",
     };
-    Queue::new(name, move |setup| run(setup, wait))
+    let options = queues::disruptor::Options { wait, pause: None };
+    Queue::new(name, move |setup| run(setup, options))
 }
 
 pub(super) fn rtrb(wait: Wait) -> Queue {
-    let name = if let Wait::Spin = wait {
-        "rtrb, spinning"
-    } else {
-        "rtrb, yielding"
+    let name = match wait {
+        Wait::Spin => "rtrb, spinning",
+        Wait::Backoff => "rtrb, backing off",
+        Wait::Yield => "rtrb, yielding",
     };
     Queue::new(name, move |setup| queues::rtrb::run(setup, wait))
 }
 
 pub(super) fn photon_ring(wait: Wait, drop_oldest: bool) -> Queue {
-    let name = if let Wait::Spin = wait {
-        "photon-ring, spinning"
-    } else {
-        "photon-ring, yielding"
+    let name = match wait {
+        Wait::Spin => "photon-ring, spinning",
+        Wait::Backoff => "photon-ring, backing off",
+        Wait::Yield => "photon-ring, yielding",
     };
     Queue::new(name, move |setup| {
         queues::photon_ring::run(setup, wait, drop_oldest)
@@ -118,10 +114,7 @@ pub(super) fn noise_floor() -> Queue {
 /// The queues that can spin, with a `Producer` for ringlog.
 pub(super) fn spinning() -> [Queue; 5] {
     [
-        ringlog(Options {
-            wait: Wait::Spin,
-            ..PRODUCER
-        }),
+        ringlog(Options::SPINNING),
         disruptor(queues::disruptor::single, Wait::Spin),
         rtrb(Wait::Spin),
         photon_ring(Wait::Spin, false),

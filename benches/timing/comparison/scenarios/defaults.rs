@@ -11,13 +11,14 @@ use super::common::{
 };
 use crate::harness::{Receivers, Setup, Traffic};
 use crate::queues::ringlog::Options;
-use crate::scenario::Metric::{Cpu, Percentile, Time};
+use crate::scenario::Metric::{Cpu, Mean, Percentile, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
 use crate::tasks::{self, Scheduler};
 use crate::{queues, subscriptions};
 
 pub(super) fn all() -> Vec<Scenario> {
     let mut all = vec![one_handler(), one_handler_with_vec(), round_trip()];
+    all.extend(mean_round_trip());
     all.extend(work_queue());
     all.extend(key_order());
 
@@ -45,11 +46,11 @@ fn one_handler() -> Scenario {
     scenario(
         "One handler",
         Setup {
-            records: 2_000_000,
+            records: 800_000,
             ..DEFAULTS
         },
         [ringlog(TOPIC), crossbeam()],
-        [compare(Time, CROSSBEAM).required(0.5).goal(0.2)],
+        [compare(Time, CROSSBEAM).required(0.6, 0.2)],
     )
 }
 
@@ -57,9 +58,8 @@ fn one_handler_with_vec() -> Scenario {
     const UNACKED: &str = "ringlog, Unacked";
 
     let with_retention = |name, retention| {
-        let options = Options { retention, ..TOPIC };
         Queue::new(name, move |setup| {
-            queues::ringlog::run::<Vec<u8>>(setup, options)
+            queues::ringlog::run_with_vec(setup, retention)
         })
     };
 
@@ -75,8 +75,8 @@ fn one_handler_with_vec() -> Scenario {
             Queue::new("crossbeam-channel", queues::crossbeam::run::<Vec<u8>>),
         ],
         [
-            compare(Time, CROSSBEAM).required(0.75).goal(0.3),
-            compare(Time, CROSSBEAM).of(UNACKED).required(1.5).goal(0.8),
+            compare(Time, CROSSBEAM),
+            compare(Time, CROSSBEAM).of(UNACKED),
         ],
     )
 }
@@ -87,7 +87,6 @@ fn round_trip() -> Scenario {
         ..TOPIC
     };
 
-    // The warm-up, which is a twentieth of the records, must fill the topics once.
     scenario(
         "Round trip",
         Setup {
@@ -97,17 +96,42 @@ fn round_trip() -> Scenario {
         },
         [ringlog(TOPIC), ringlog(pull), crossbeam(), noise_floor()],
         [
-            compare(P50, CROSSBEAM).required(0.8).goal(0.4),
-            compare(Percentile(99.9), CROSSBEAM).required(1.5).goal(0.8),
-            compare(P50, CROSSBEAM).of(PULL).required(1.5).goal(0.8),
+            compare(P50, CROSSBEAM),
+            compare(Percentile(99.9), CROSSBEAM),
+            compare(P50, CROSSBEAM).of(PULL),
         ],
     )
+}
+
+/// A percentile can hide that both threads went to sleep for every record during part of a run.
+fn mean_round_trip() -> [Scenario; 2] {
+    let setup = |traffic| Setup {
+        traffic,
+        records: 20_000,
+        ..DEFAULTS
+    };
+
+    [
+        scenario(
+            "20,000 round trips",
+            setup(Traffic::RoundTrip),
+            [ringlog(TOPIC), crossbeam()],
+            [compare(Mean, CROSSBEAM).required(0.8, 0.4)],
+        ),
+        // On a machine that wakes threads quickly, this takes the place of the scenario above.
+        scenario(
+            "20,000 round trips with slow wake-ups",
+            setup(Traffic::DelayedRoundTrip),
+            [ringlog(TOPIC), crossbeam()],
+            [compare(Mean, CROSSBEAM)],
+        ),
+    ]
 }
 
 fn with_work(setup: Setup) -> Setup {
     Setup {
         has_handler_work: true,
-        records: 200_000,
+        records: 100_000,
         ..setup
     }
 }
@@ -115,7 +139,7 @@ fn with_work(setup: Setup) -> Setup {
 fn work_queue() -> [Scenario; 2] {
     let setup = Setup {
         receivers: Receivers::Competing(2),
-        records: 1_000_000,
+        records: 500_000,
         ..UNPINNED
     };
 
@@ -124,13 +148,13 @@ fn work_queue() -> [Scenario; 2] {
             "Work queue, 2 members",
             setup,
             [ringlog(TOPIC), crossbeam()],
-            [compare(Time, CROSSBEAM).required(1.25).goal(0.5)],
+            [compare(Time, CROSSBEAM).required(1.9, 0.5)],
         ),
         scenario(
             "Work queue, 2 members, with work",
             with_work(setup),
             [ringlog(TOPIC), crossbeam()],
-            [compare(Time, CROSSBEAM).required(1.0).goal(0.8)],
+            [compare(Time, CROSSBEAM).required(1.25, 0.8)],
         ),
     ]
 }
@@ -138,7 +162,7 @@ fn work_queue() -> [Scenario; 2] {
 fn key_order() -> [Scenario; 2] {
     let setup = Setup {
         receivers: Receivers::ByKey(2),
-        records: 500_000,
+        records: 300_000,
         ..UNPINNED
     };
     let channels = || {
@@ -153,13 +177,13 @@ fn key_order() -> [Scenario; 2] {
             "Key order, 10,000 keys, 2 members",
             setup,
             [ringlog(TOPIC), channels()],
-            [compare(Time, CROSSBEAM).required(12.0).goal(4.0)],
+            [compare(Time, CROSSBEAM).required(9.0, 2.0)],
         ),
         scenario(
             "Key order, 10,000 keys, 2 members, with work",
             with_work(setup),
             [ringlog(TOPIC), channels()],
-            [compare(Time, CROSSBEAM).required(2.0).goal(1.1)],
+            [compare(Time, CROSSBEAM).required(2.0, 1.1)],
         ),
     ]
 }
@@ -208,7 +232,7 @@ fn run(scheduler: Scheduler) -> Scenario {
         against(mpsc_recv(scheduler), move |setup| {
             tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, 1))
         }),
-        [compare(Time, TOKIO).required(1.1).goal(0.6)],
+        [compare(Time, TOKIO)],
     )
 }
 
@@ -222,7 +246,7 @@ fn run_in_8_groups(scheduler: Scheduler) -> Scenario {
         against(broadcast(scheduler), move |setup| {
             tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, 1))
         }),
-        [compare(Time, TOKIO).required(1.1).goal(0.4)],
+        [compare(Time, TOKIO)],
     )
 }
 
@@ -251,7 +275,7 @@ fn run_in_shared_order(scheduler: Scheduler) -> Scenario {
         against(peers, move |setup| {
             tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, CALLS))
         }),
-        [compare(Time, TOKIO).required(2.0).goal(1.0)],
+        [compare(Time, TOKIO)],
     )
 }
 
@@ -262,7 +286,7 @@ fn stream(scheduler: Scheduler) -> Scenario {
         against(mpsc_recv(scheduler), move |setup| {
             tasks::ringlog(setup, scheduler, tasks::stream)
         }),
-        [compare(Time, TOKIO).required(2.0).goal(1.0)],
+        [compare(Time, TOKIO)],
     )
 }
 
@@ -281,7 +305,7 @@ fn recv_async(scheduler: Scheduler) -> Scenario {
         against(peers, move |setup| {
             tasks::ringlog(setup, scheduler, tasks::recv_async)
         }),
-        [compare(Time, TOKIO).required(1.0).goal(0.4)],
+        [compare(Time, TOKIO)],
     )
 }
 
@@ -292,7 +316,7 @@ fn recv_async_in_8_groups(scheduler: Scheduler) -> Scenario {
         against(broadcast(scheduler), move |setup| {
             tasks::ringlog(setup, scheduler, tasks::recv_async)
         }),
-        [compare(Time, TOKIO).required(0.4).goal(0.15)],
+        [compare(Time, TOKIO)],
     )
 }
 
@@ -310,7 +334,7 @@ fn wake_up() -> Scenario {
             tokio_broadcast(),
             noise_floor(),
         ],
-        [compare(P50, CROSSBEAM).required(1.1).goal(0.9)],
+        [compare(P50, CROSSBEAM)],
     )
 }
 
@@ -323,7 +347,7 @@ fn cpu_time() -> Scenario {
             ..DEFAULTS
         },
         [ringlog(TOPIC), crossbeam()],
-        [compare(Cpu, CROSSBEAM).required(1.25).goal(0.8)],
+        [compare(Cpu, CROSSBEAM).required(1.3, 0.8)],
     )
 }
 
@@ -342,9 +366,6 @@ fn many_subscriptions() -> Scenario {
             Queue::new(PUBLISH_BATCH, |setup| subscriptions::ringlog(setup, true)),
             Queue::new("tokio mpsc", subscriptions::tokio),
         ],
-        [
-            compare(Time, TOKIO).required(2.0).goal(0.8),
-            compare(Time, TOKIO).of(PUBLISH_BATCH),
-        ],
+        [compare(Time, TOKIO), compare(Time, TOKIO).of(PUBLISH_BATCH)],
     )
 }

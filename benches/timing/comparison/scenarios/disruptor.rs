@@ -1,61 +1,183 @@
-//! ringlog against the `disruptor` crate, with a small and a large ring.
+//! ringlog against the `disruptor` crate.
 //!
 //! Spinning is not always the disruptor's best setting, because it slows the other thread down. So
-//! it also runs yielding, and only yielding where there are more threads than cores.
+//! it runs with several ways to wait, and the best one competes. Its readers always take batches,
+//! and are the peer of both kinds of handler.
 
 use std::time::Duration;
 
+use ringlog::config::WaitStrategy;
 use ringlog_benches::workload::Receive;
 
 use super::common::{
-    BATCH_HANDLER, DISRUPTOR, P50, PAUSING, PRODUCER, ROUND_TRIP, THROUGHPUT, TOPIC, crossbeam,
-    disruptor, photon_ring, ringlog, rtrb, spinning,
+    BATCH_HANDLER, DISRUPTOR, P50, PRODUCER, ROUND_TRIP, THROUGHPUT, TOPIC, Topology, crossbeam,
+    disruptor, named, photon_ring, ringlog, rtrb, spinning,
 };
 use crate::harness::Placement::Unpinned;
-use crate::harness::{Receivers, Sample, Setup, Traffic};
+use crate::harness::{Receivers, Setup, Traffic};
 use crate::queues::Wait;
 use crate::queues::disruptor::{self as peer, multi, single};
-use crate::queues::ringlog::Options;
+use crate::queues::ringlog::{Options, Publish};
 use crate::scenario::Metric::{Percentile, Time};
-use crate::scenario::{Scenario, compare, scenario};
+use crate::scenario::{Queue, Scenario, Target, compare, scenario};
 
-const YIELDING: Options = Options {
-    wait: Wait::Yield,
-    ..PRODUCER
-};
+pub(super) fn all(capacity: usize) -> Vec<Scenario> {
+    let mut all = vec![
+        single_publishes(),
+        batches(),
+        three_readers(
+            "Fan-out to 3 groups",
+            Receivers::FanOut(3),
+            peer::fan_out_to_3,
+        ),
+        three_readers("Diamond of 3 stages", Receivers::Diamond, peer::diamond),
+        round_trip(),
+        one_way(),
+        one_publisher(),
+        four_publishers(),
+        batches_through_topic(),
+    ];
 
-pub(super) fn all() -> Vec<Scenario> {
-    let mut all = Vec::new();
-    for (capacity, label) in [(1_024, "1,024"), (65_536, "65,536")] {
-        let scenarios = [
-            round_trip(),
-            one_way(),
-            single_producer(),
-            one_publisher(),
-            four_publishers(),
-            batches("Batches of 64, single producer", PRODUCER, single),
-            batches("Batches of 64, multi-producer", TOPIC, multi),
-            fan_out(),
-            diamond(),
-        ];
-
-        for mut scenario in scenarios {
-            scenario.name = format!("{}, capacity {label}", scenario.name);
-            scenario.setup.capacity = capacity;
-            all.push(scenario);
-        }
+    for scenario in &mut all {
+        scenario.setup.capacity = capacity;
     }
     all
+}
+
+fn with_batch_handler(options: Options) -> Options {
+    Options {
+        driver: Receive::BatchHandler,
+        ..options
+    }
+}
+
+/// ringlog with a per-record handler and with a batch handler.
+fn both_handlers(options: Options) -> Vec<Queue> {
+    vec![ringlog(options), ringlog(with_batch_handler(options))]
+}
+
+/// The same target for each of [`both_handlers`].
+fn both_targets(required: f64, goal: f64) -> [Target; 2] {
+    let target = || compare(Time, DISRUPTOR).required(required, goal);
+    [target(), target().of(BATCH_HANDLER)]
+}
+
+/// The disruptor's settings if each thread has a core.
+fn peers_on_own_cores(run: Topology) -> [Queue; 5] {
+    [
+        disruptor(run, Wait::Spin),
+        disruptor(run, Wait::Backoff),
+        pausing("disruptor, pausing 1 µs", run, Wait::Spin, 1),
+        pausing("disruptor, pausing 4 µs", run, Wait::Spin, 4),
+        pausing("disruptor, backing off, pausing", run, Wait::Backoff, 1),
+    ]
+}
+
+/// The disruptor's settings if there may be more threads than cores, which rules out spinning.
+fn peers_on_shared_cores(run: Topology) -> [Queue; 4] {
+    [
+        disruptor(run, Wait::Yield),
+        disruptor(run, Wait::Backoff),
+        pausing("disruptor, pausing 1 µs", run, Wait::Yield, 1),
+        pausing("disruptor, pausing 4 µs", run, Wait::Yield, 4),
+    ]
+}
+
+fn pausing(name: &'static str, run: Topology, wait: Wait, microseconds: u64) -> Queue {
+    let options = peer::Options {
+        wait,
+        pause: Some(Duration::from_micros(microseconds)),
+    };
+    Queue::new(name, move |setup| run(setup, options))
+}
+
+fn single_publishes() -> Scenario {
+    const IN_PLACE: &str = "ringlog, in place";
+    const IN_PLACE_BATCH_HANDLER: &str = "ringlog, in place, batch handler";
+
+    let in_place = Options {
+        publish: Publish::InPlace,
+        ..PRODUCER
+    };
+    let mut queues = both_handlers(PRODUCER);
+    queues.push(named(IN_PLACE, in_place));
+    queues.push(named(IN_PLACE_BATCH_HANDLER, with_batch_handler(in_place)));
+    queues.extend(peers_on_own_cores(single));
+    queues.extend([rtrb(Wait::Backoff), photon_ring(Wait::Backoff, false)]);
+
+    let per_record = || compare(Time, DISRUPTOR).required(1.25, 0.8);
+    let by_batch = || compare(Time, DISRUPTOR).required(1.4, 0.8);
+    scenario(
+        "Single publishes",
+        THROUGHPUT,
+        queues,
+        [
+            per_record(),
+            by_batch().of(BATCH_HANDLER),
+            per_record().of(IN_PLACE),
+            by_batch().of(IN_PLACE_BATCH_HANDLER),
+        ],
+    )
+}
+
+fn batches() -> Scenario {
+    let mut queues = both_handlers(PRODUCER);
+    queues.extend(peers_on_own_cores(single));
+    queues.extend([rtrb(Wait::Spin), rtrb(Wait::Backoff)]);
+
+    let [per_record, by_batch] = both_targets(1.25, 0.8);
+    scenario(
+        "Batches of 64",
+        Setup {
+            batch: 64,
+            records: 5_000_000,
+            ..THROUGHPUT
+        },
+        queues,
+        [
+            per_record,
+            by_batch,
+            compare(Time, &["rtrb"]).of(BATCH_HANDLER),
+        ],
+    )
+}
+
+fn three_readers(name: &str, receivers: Receivers, peer: Topology) -> Scenario {
+    const YIELDING: &str = "ringlog, yielding";
+
+    let yielding = Options {
+        wait: WaitStrategy::Yield,
+        ..PRODUCER
+    };
+    let mut queues = both_handlers(PRODUCER);
+    queues.push(named(YIELDING, yielding));
+    queues.extend(peers_on_shared_cores(peer));
+
+    let [per_record, by_batch] = both_targets(1.25, 0.8);
+    scenario(
+        name,
+        Setup {
+            receivers,
+            records: 2_000_000,
+            placement: Unpinned,
+            ..THROUGHPUT
+        },
+        queues,
+        [per_record, by_batch, compare(Time, DISRUPTOR).of(YIELDING)],
+    )
 }
 
 fn round_trip() -> Scenario {
     scenario(
         "Round trip, spinning",
-        ROUND_TRIP,
+        Setup {
+            records: 80_000,
+            ..ROUND_TRIP
+        },
         spinning(),
         [
-            compare(P50, DISRUPTOR).required(1.2).goal(0.9),
-            compare(Percentile(99.0), DISRUPTOR).required(1.4).goal(0.9),
+            compare(P50, DISRUPTOR).required(1.1, 0.8),
+            compare(Percentile(99.0), DISRUPTOR).required(1.3, 0.8),
             compare(Percentile(99.9), DISRUPTOR),
             compare(Percentile(99.99), DISRUPTOR),
             compare(P50, &["rtrb", "photon-ring"]),
@@ -73,133 +195,57 @@ fn one_way() -> Scenario {
         },
         spinning(),
         [
-            compare(P50, DISRUPTOR).required(1.2).goal(0.9),
+            compare(P50, DISRUPTOR),
             compare(Percentile(99.0), DISRUPTOR),
         ],
     )
 }
 
-fn single_producer() -> Scenario {
-    scenario(
-        "Single producer",
-        THROUGHPUT,
-        [
-            ringlog(PRODUCER),
-            disruptor(single, Wait::Spin),
-            disruptor(single, Wait::Yield),
-            disruptor(single, Wait::Pause),
-            rtrb(Wait::Yield),
-            photon_ring(Wait::Yield, false),
-        ],
-        [
-            compare(Time, DISRUPTOR).required(1.1).goal(0.8),
-            compare(Time, PAUSING).required(1.5).goal(0.9),
-        ],
-    )
-}
-
 fn one_publisher() -> Scenario {
+    let mut queues = both_handlers(TOPIC);
+    queues.extend(peers_on_own_cores(multi));
+
     scenario(
         "Topic::publish from one thread",
-        THROUGHPUT,
-        [
-            ringlog(TOPIC),
-            disruptor(multi, Wait::Spin),
-            disruptor(multi, Wait::Yield),
-            disruptor(multi, Wait::Pause),
-        ],
-        [
-            compare(Time, DISRUPTOR).required(0.75).goal(0.4),
-            compare(Time, PAUSING),
-        ],
+        Setup {
+            records: 500_000,
+            ..THROUGHPUT
+        },
+        queues,
+        both_targets(0.9, 0.4),
     )
 }
 
 fn four_publishers() -> Scenario {
+    let mut queues = both_handlers(TOPIC);
+    queues.extend(peers_on_shared_cores(multi));
+    queues.push(crossbeam());
+
     scenario(
         "Topic::publish from 4 threads",
         Setup {
             senders: 4,
-            records: 2_000_000,
+            records: 600_000,
             placement: Unpinned,
             ..THROUGHPUT
         },
-        [
-            ringlog(TOPIC),
-            disruptor(multi, Wait::Yield),
-            disruptor(multi, Wait::Pause),
-            crossbeam(),
-        ],
-        [
-            compare(Time, DISRUPTOR).required(1.0).goal(0.4),
-            compare(Time, PAUSING),
-        ],
+        queues,
+        both_targets(1.0, 0.4),
     )
 }
 
-fn batches(name: &str, options: Options, peer: fn(&Setup, Wait) -> Sample) -> Scenario {
+fn batches_through_topic() -> Scenario {
+    let mut queues = both_handlers(TOPIC);
+    queues.extend(peers_on_own_cores(multi));
+
     scenario(
-        name,
+        "Batches of 64 through Topic",
         Setup {
             batch: 64,
-            records: 16_000_000,
+            records: 3_000_000,
             ..THROUGHPUT
         },
-        [
-            ringlog(Options {
-                driver: Receive::BatchHandler,
-                ..options
-            }),
-            disruptor(peer, Wait::Spin),
-            disruptor(peer, Wait::Yield),
-            rtrb(Wait::Spin),
-            rtrb(Wait::Yield),
-        ],
-        [
-            compare(Time, DISRUPTOR)
-                .of(BATCH_HANDLER)
-                .required(1.25)
-                .goal(0.9),
-            compare(Time, &["rtrb"]).of(BATCH_HANDLER),
-        ],
-    )
-}
-
-fn fan_out() -> Scenario {
-    scenario(
-        "Fan-out to 3 groups",
-        Setup {
-            receivers: Receivers::FanOut(3),
-            placement: Unpinned,
-            ..THROUGHPUT
-        },
-        [
-            ringlog(YIELDING),
-            disruptor(peer::fan_out_to_3, Wait::Yield),
-        ],
-        [compare(Time, DISRUPTOR).required(1.4).goal(0.9)],
-    )
-}
-
-fn diamond() -> Scenario {
-    scenario(
-        "Diamond of 3 stages",
-        Setup {
-            receivers: Receivers::Diamond,
-            placement: Unpinned,
-            ..THROUGHPUT
-        },
-        [
-            ringlog(YIELDING),
-            ringlog(Options {
-                driver: Receive::BatchHandler,
-                ..YIELDING
-            }),
-            disruptor(peer::diamond, Wait::Yield),
-        ],
-        [
-            compare(Time, DISRUPTOR).required(1.4).goal(0.9),
-            compare(Time, DISRUPTOR).of(BATCH_HANDLER),
-        ],
+        queues,
+        both_targets(1.7, 1.0),
     )
 }

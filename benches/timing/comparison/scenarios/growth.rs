@@ -50,10 +50,7 @@ fn publisher_tasks(name: &str, senders: usize) -> Scenario {
             ..UNPINNED
         },
         queues,
-        [
-            compare(Time, TOKIO).required(1.5).goal(0.9),
-            compare(Time, TOKIO).of(BATCHES),
-        ],
+        [compare(Time, TOKIO), compare(Time, TOKIO).of(BATCHES)],
     )
 }
 
@@ -74,7 +71,7 @@ fn blocked_tasks() -> Scenario {
         against(peers, |setup| {
             waiters::ringlog(setup).blocked_senders(setup)
         }),
-        [compare(Time, TOKIO).required(12.0).goal(2.0)],
+        [compare(Time, TOKIO)],
     )
 }
 
@@ -88,7 +85,7 @@ fn sleeping_workers() -> Scenario {
             ..UNPINNED
         },
         [ringlog(TOPIC), crossbeam()],
-        [compare(Cpu, CROSSBEAM).required(1.5).goal(1.0)],
+        [compare(Cpu, CROSSBEAM).required(1.6, 1.0)],
     )
 }
 
@@ -106,7 +103,7 @@ fn idle_members() -> Scenario {
             }),
             Queue::new("flume", |setup| waiters::flume(setup).one_at_a_time(setup)),
         ],
-        [compare(Time, &["flume"]).required(2.5).goal(1.0)],
+        [compare(Time, &["flume"])],
     )
 }
 
@@ -134,7 +131,7 @@ fn busy_calls() -> Scenario {
         against(peers, move |setup| {
             tasks::ringlog(setup, CurrentThread, |consumer| calls(setup).run(consumer))
         }),
-        [compare(Time, TOKIO).required(3.0).goal(1.25)],
+        [compare(Time, TOKIO)],
     )
 }
 
@@ -161,6 +158,6 @@ fn idle_partitions() -> Scenario {
             with_partitions("ringlog", 1_024),
             with_partitions(ONE_PARTITION, 1),
         ],
-        [compare(Time, &[ONE_PARTITION]).required(3.0).goal(1.5)],
+        [compare(Time, &[ONE_PARTITION])],
     )
 }

@@ -17,7 +17,9 @@ pub(crate) fn all() -> Vec<Scenario> {
         ("Defaults", defaults::all()),
         ("Growth", growth::all()),
         ("Retries", retries::all()),
-        ("Disruptor", disruptor::all()),
+        ("Disruptor, capacity 1,024", disruptor::all(1_024)),
+        ("Disruptor, capacity 8,192", disruptor::all(8_192)),
+        ("Disruptor, capacity 65,536", disruptor::all(65_536)),
         ("Other", other::all()),
         ("Storage", storage::all()),
         #[cfg(feature = "jetstream")]

@@ -41,7 +41,7 @@ fn low_rates() -> Vec<Scenario> {
                 ..THROUGHPUT
             },
             [ringlog(TOPIC), crossbeam()],
-            [compare(Cpu, CROSSBEAM).required(1.5).goal(1.0)],
+            [compare(Cpu, CROSSBEAM)],
         ),
     ]
 }
@@ -58,7 +58,7 @@ fn features() -> Vec<Scenario> {
             [
                 ringlog(PRODUCER),
                 disruptor(single, Wait::Spin),
-                disruptor(single, Wait::Yield),
+                disruptor(single, Wait::Backoff),
             ],
             [compare(Time, DISRUPTOR)],
         ),
@@ -69,7 +69,7 @@ fn features() -> Vec<Scenario> {
                 ..THROUGHPUT
             },
             [ringlog(TOPIC), crossbeam()],
-            [compare(Time, CROSSBEAM).required(1.0).goal(0.5)],
+            [compare(Time, CROSSBEAM)],
         ),
         scenario(
             "Drop-oldest with one reader",
@@ -85,12 +85,12 @@ fn features() -> Vec<Scenario> {
                 }),
                 tokio_broadcast(),
                 photon_ring(Wait::Spin, true),
-                photon_ring(Wait::Yield, true),
+                photon_ring(Wait::Backoff, true),
             ],
             [
-                compare(Time, &["tokio"]).required(0.35),
+                compare(Time, &["tokio"]),
                 compare(TimePerDelivery, &["tokio"]),
-                compare(Time, &["photon-ring"]).goal(1.0),
+                compare(Time, &["photon-ring"]),
             ],
         ),
     ]

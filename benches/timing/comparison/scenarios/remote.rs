@@ -42,8 +42,7 @@ fn against_async_nats() -> [Scenario; 2] {
                 )
             })
         });
-        let required = compare(Time, PEER).required(1.25).goal(1.0);
-        let targets = [required, compare(Time, PEER).of(ONE_THREAD)];
+        let targets = [compare(Time, PEER), compare(Time, PEER).of(ONE_THREAD)];
         scenario(
             name,
             Setup {

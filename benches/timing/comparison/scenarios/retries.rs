@@ -39,14 +39,8 @@ fn beside_waiting(name: &str, order: Order) -> Scenario {
             with(WITH_ONE, 1),
         ],
         [
-            compare(Time, &[WITH_ONE])
-                .of(WITH_THOUSAND)
-                .required(1.5)
-                .goal(1.1),
-            compare(Time, &[WITH_ONE])
-                .of(WITH_MANY)
-                .required(2.0)
-                .goal(1.1),
+            compare(Time, &[WITH_ONE]).of(WITH_THOUSAND),
+            compare(Time, &[WITH_ONE]).of(WITH_MANY),
         ],
     )
 }

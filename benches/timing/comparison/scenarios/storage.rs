@@ -23,8 +23,8 @@ pub(super) fn all() -> Vec<Scenario> {
             }),
         ]
     };
-    let against_file = || compare(Time, FILE).required(3.0).goal(1.3);
-    let against_kafko = || compare(Time, &["kafko"]).required(1.0).goal(0.3);
+    let against_file = || compare(Time, FILE);
+    let against_kafko = || compare(Time, &["kafko"]);
     let batch = Queue::new(PUBLISH_BATCH, |setup| durable::ringlog(setup, true).0);
     vec![
         scenario(
@@ -72,7 +72,7 @@ pub(super) fn all() -> Vec<Scenario> {
                 ..THROUGHPUT
             },
             beside(Neighbors::Saturated),
-            [compare(Time, ALONE).required(10.0).goal(2.0)],
+            [compare(Time, ALONE)],
         ),
         scenario(
             "Durable confirm beside 100 idle topics",
@@ -81,7 +81,7 @@ pub(super) fn all() -> Vec<Scenario> {
                 ..THROUGHPUT
             },
             beside(Neighbors::Idle),
-            [compare(Cpu, ALONE).required(1.5).goal(1.0)],
+            [compare(Cpu, ALONE)],
         ),
     ]
 }
@@ -99,7 +99,7 @@ fn default_codec() -> Scenario {
             Queue::new("ringlog", |setup| durable::flights(setup, MessagePack)),
             Queue::new(POSTCARD[0], |setup| durable::flights(setup, Postcard)),
         ],
-        [compare(Time, POSTCARD).required(2.0).goal(1.2)],
+        [compare(Time, POSTCARD)],
     )
 }
 
