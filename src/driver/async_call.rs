@@ -94,8 +94,10 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
         // A publish that waits must know whose lease to suspend.
         let future = self.future.as_mut().as_pin_mut();
         let future = future.expect("the call has begun");
-        let poll = || current::while_polling(id, || poll_call(future, cx));
-        let progress = self.span.in_scope(poll);
+        let progress = self.span.in_scope(
+            #[inline(always)]
+            || current::while_polling(id, || poll_call(future, cx)),
+        );
 
         if progress.is_pending() {
             let sleep = Sleep::until(self.deadline);

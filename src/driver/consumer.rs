@@ -544,6 +544,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     ///
     /// Unlike a receive, this stops at a cancellation even if records are available, and counts
     /// each record towards the task's turn.
+    // A task that keeps up calls this twice for each record, and then sleeps. Calls along this path
+    // would add about a tenth to its instructions.
+    #[inline(always)]
     pub(super) fn poll_records(
         &mut self,
         waker: &Waker,
@@ -569,6 +572,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     }
 
     /// The async counterpart of `wait_for_records`. `fetch` behaves as [`Fetcher::fetch`] does.
+    // Inlined for the same reason as `poll_records`.
+    #[inline(always)]
     fn poll_fetch(
         &mut self,
         waker: &Waker,
@@ -628,6 +633,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
 
     /// Arranges for `waker` to be woken at the end of `sleep`, or by a cancellation. Returns
     /// `false` if the consumer is already cancelled.
+    // Inlined for the same reason as `poll_records`.
+    #[inline(always)]
     fn try_sleep(&mut self, sleep: Sleep, waker: &Waker) -> bool {
         if let Some(token) = &self.token {
             if token.check(&mut self.registration, Some(waker)) {

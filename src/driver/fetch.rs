@@ -145,7 +145,7 @@ impl Fetcher {
     pub(super) fn fetch(&mut self, max: u64, waker: Option<&Waker>) -> Result<usize, NoRecords> {
         match waker {
             None => self.try_fetch(max),
-            Some(waker) => self.fetch_or_register(max, waker, |this| this.try_fetch(max)),
+            Some(waker) => self.fetch_except(max, waker, &[]),
         }
     }
 
@@ -212,18 +212,36 @@ impl Fetcher {
 
     /// Does what [`fetch`](Self::fetch) does, but passes over each partition `p` for which
     /// `is_busy[p]` exists and is `true`. New records in those do not wake `waker`.
-    #[cfg(feature = "async")]
+    #[inline]
     pub(super) fn fetch_except(
         &mut self,
         max: u64,
         waker: &Waker,
         is_busy: &[bool],
     ) -> Result<usize, NoRecords> {
-        if is_busy.is_empty() {
-            return self.fetch(max, Some(waker));
+        // Changes of the windows wake the worker without any registration, so its waker must be
+        // in place before the fetch looks at them.
+        let is_current = self.waker.as_ref().is_some_and(|old| old.will_wake(waker));
+        if !is_current {
+            self.set_waker(waker);
         }
 
-        self.fetch_or_register(max, waker, |this| this.fetch_in_turn(max, is_busy))
+        let result = if is_busy.is_empty() {
+            self.try_fetch(max)
+        } else {
+            self.fetch_in_turn(max, is_busy)
+        };
+
+        match result {
+            Err(NoRecords::Empty(sleep)) => self.begin_wait(max, is_busy, sleep),
+            result => result,
+        }
+    }
+
+    #[cold]
+    fn set_waker(&mut self, waker: &Waker) {
+        self.worker.set_waker(Some(waker));
+        self.waker = Some(waker.clone());
     }
 
     /// Returns `true` if the last batch suggests that a publisher is writing just ahead of this
@@ -482,27 +500,9 @@ impl Fetcher {
         self.may_collect || self.has_close_finished
     }
 
-    /// Calls `fetch`, which acquires up to `max` records, and arranges for `waker` to be woken if
-    /// that finds none.
-    fn fetch_or_register(
-        &mut self,
-        max: u64,
-        waker: &Waker,
-        fetch: impl Fn(&mut Self) -> Result<usize, NoRecords>,
-    ) -> Result<usize, NoRecords> {
-        // Changes of the windows wake the worker without any registration, so its waker must be
-        // in place before the fetch looks at them.
-        let is_current = self.waker.as_ref().is_some_and(|old| old.will_wake(waker));
-        if !is_current {
-            self.worker.set_waker(Some(waker));
-            self.waker = Some(waker.clone());
-        }
-
-        let result = fetch(self);
-        let Err(NoRecords::Empty(sleep)) = result else {
-            return result;
-        };
-
+    /// Arranges for the worker to be woken after a fetch with these arguments has found no records,
+    /// and returns the final result of that fetch.
+    fn begin_wait(&mut self, max: u64, is_busy: &[bool], sleep: Sleep) -> Result<usize, NoRecords> {
         let must_recheck = self.register(max);
 
         // An upstream group may have lost its last member before the registration.
@@ -517,12 +517,12 @@ impl Fetcher {
             if let Some(deadline) = &self.worker.poll_deadline {
                 deadline.sleep_until(sleep.until);
             }
-            return result;
+            return Err(NoRecords::Empty(sleep));
         }
 
         // An event began before the registration, and may not notice it. If it is still in
         // progress, as when a record is claimed but not published, the caller must poll for it.
-        match fetch(self) {
+        match self.fetch_in_turn(max, is_busy) {
             Err(NoRecords::Empty(sleep)) => Err(NoRecords::Empty(Sleep {
                 recheck: true,
                 ..sleep

@@ -53,6 +53,8 @@ impl Wakeups {
     ///
     /// Returns `true` if an event may have begun before the registration, so that the worker must
     /// acquire again.
+    // Inlined for the same reason as `Consumer::poll_records`.
+    #[inline(always)]
     pub(super) fn register(
         &mut self,
         wake_on: &WakeOn,

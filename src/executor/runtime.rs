@@ -114,10 +114,17 @@ impl Runtime {
 
     /// Replaces `alarm` with one that wakes `waker` at the end of `sleep`. This is how a waiter
     /// without a thread of its own sleeps.
+    #[inline]
     pub(crate) fn set_alarm(&self, alarm: &mut Alarm, sleep: Sleep, waker: &Waker) {
         if sleep == Sleep::UNTIL_WOKEN {
             *alarm = Alarm::default();
-        } else if self.start_timer().is_ok() {
+        } else {
+            self.schedule_alarm(alarm, sleep, waker);
+        }
+    }
+
+    fn schedule_alarm(&self, alarm: &mut Alarm, sleep: Sleep, waker: &Waker) {
+        if self.start_timer().is_ok() {
             self.timer.reset(alarm, sleep, waker);
         } else {
             // Without a timer, polling repeatedly is the only way not to miss the time.

@@ -174,8 +174,9 @@ impl Drop for HandlerScope<'_> {
 }
 
 /// Runs `poll`, which polls one call of the current handler and must not unwind.
+// Inlined for the same reason as `AsyncCall::poll`.
 #[cfg(feature = "async")]
-#[inline]
+#[inline(always)]
 pub(crate) fn while_polling<R>(call: CallId, poll: impl FnOnce() -> R) -> R {
     let outer = CURRENT.with(|current| current.call.replace(Some(call)));
     let result = poll();

@@ -129,7 +129,8 @@ pub(crate) struct Span {
 
 impl Span {
     /// Runs `f` inside the span.
-    #[inline]
+    // Inlined for the same reason as `AsyncCall::poll`.
+    #[inline(always)]
     pub(crate) fn in_scope<R>(&self, f: impl FnOnce() -> R) -> R {
         #[cfg(feature = "tracing")]
         let _entered = Contained(self.inner.0.as_ref().and_then(|span| emit(|| span.enter())));
