@@ -174,12 +174,12 @@ impl Progress {
         }
 
         // The retries that have just had a turn go again only if nothing else can be delivered.
-        let first_retry = self.window.next_retry();
-        match self.acquire_from(first_retry, member, available, max, moment.now, failed) {
-            Acquired::Empty(_) if first_retry > 0 => {
-                self.acquire_from(0, member, available, max, moment.now, failed)
+        let mut first_retry = self.window.next_retry();
+        loop {
+            match self.acquire_from(first_retry, member, available, max, moment.now, failed) {
+                Acquired::Empty(_) if first_retry > 0 => first_retry = 0,
+                acquired => return acquired,
             }
-            acquired => acquired,
         }
     }
 

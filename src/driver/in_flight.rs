@@ -123,6 +123,7 @@ impl InFlightBatch {
     }
 
     /// Returns the error for a settle that the window has refused. `last` is its last offset.
+    #[cold]
     fn settle_error(&self, group: &GroupState, kind: SettleErrorKind, last: u64) -> SettleError {
         // The window forgets a delivery when its last record is settled, and then cannot tell a
         // repeated settle from a fenced one.

@@ -213,6 +213,8 @@ impl PartitionReader {
     }
 
     /// Calls [`Wakeups::register`] for what the last acquire is waiting for.
+    // Inlined for the same reason as `Consumer::poll_records`.
+    #[inline(always)]
     pub(super) fn register(&mut self, may_share: bool, pool: Option<&Arc<Scheduler>>) -> bool {
         self.wakeups
             .register(&self.wake_on, may_share, pool, &self.group, self.partition)
@@ -248,6 +250,8 @@ impl PartitionReader {
     ///
     /// The log can still have older ones: it removes records in offset order, although a publish
     /// that has waited is older than those that overtook it, and storage removes whole chunks.
+    // Out of line, so that `acquire` is only a branch.
+    #[inline(never)]
     fn acquire_unexpired(&mut self, max: u64) -> Result<(), NoRecords> {
         let mut log_end = None;
 
@@ -391,6 +395,8 @@ impl PartitionReader {
         Some(Ok(()))
     }
 
+    // A member that keeps up calls this for each record. Each call along this path would add 20 to
+    // 40 instructions.
     fn acquire_locked(&mut self, max: u64, log_start: LogStart) -> Result<(), NoRecords> {
         // If this partition is closed, the worker may still sleep for its other ones.
         self.wake_on = WakeOn::WINDOW;
@@ -434,6 +440,8 @@ impl PartitionReader {
     }
 
     /// Asks the window for records, and does the work that it needs first.
+    // Part of the inlined path of `PartitionReader::acquire_locked`.
+    #[inline(always)]
     fn ask_until_answered(&mut self, call: &mut LockedAcquire) -> Result<(), NoRecords> {
         loop {
             let moment = self.group.membership.moment(self.partition);
@@ -490,6 +498,8 @@ impl PartitionReader {
     }
 
     /// Calls [`Cursor::acquire`] and carries out its effects.
+    // Part of the inlined path of `PartitionReader::acquire_locked`.
+    #[inline(always)]
     fn ask_window(&mut self, call: &mut LockedAcquire, moment: Moment) -> Option<Acquired> {
         let LockedAcquire { log_start, max, .. } = *call;
         let mut supply = Supply {
@@ -620,6 +630,7 @@ impl PartitionReader {
     }
 
     /// Deals with a record that is not in the ring, or that an upstream group has withheld.
+    #[cold]
     fn load_or_skip(&mut self, offset: u64, call: &mut LockedAcquire) {
         let partition = self.partition;
         let position = Position { partition, offset };
@@ -633,6 +644,7 @@ impl PartitionReader {
         }
     }
 
+    #[cold]
     fn reject_undecodable(&self, id: DeliveryId, call: &mut LockedAcquire) {
         let undecodable = call.undecodable.take();
         let (offset, record) = undecodable.expect("the member has named the record");
@@ -646,6 +658,7 @@ impl PartitionReader {
     }
 
     /// Builds the dead letter of a record whose last lease has expired.
+    #[cold]
     fn dead_letter_expired(&self, record: Exhausted) {
         let failure = Failure::lease_expired();
         let payloads = Payloads::Released(&self.worker);
@@ -655,6 +668,7 @@ impl PartitionReader {
     }
 
     /// Fails a record whose filter or key function has panicked, or calls the filter again.
+    #[cold]
     fn check_record(&self, id: DeliveryId, offset: u64, check: Check, call: &mut LockedAcquire) {
         let is_retry = check == Check::Repeat;
         let position = Position {

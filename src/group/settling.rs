@@ -24,6 +24,8 @@ pub(crate) enum Action {
 
 impl GroupState {
     /// Settles records under the lock, and dead-letters those that this exhausts.
+    // A call would pass the action through memory, only to match on it again.
+    #[inline(always)]
     pub(crate) fn settle(
         &self,
         partition: u32,
@@ -32,28 +34,60 @@ impl GroupState {
         action: Action,
         payloads: Payloads<'_>,
     ) -> Result<Settled, SettleErrorKind> {
-        let outcome = match action {
-            Action::Ack => Outcome::Ack,
-            Action::Release => Outcome::Release,
-            Action::Extend(by) => Outcome::Extend(by),
-            Action::Fail(failure) => return self.fail(partition, id, offsets, failure, payloads),
-        };
+        match action {
+            Action::Ack => self.ack(partition, id, offsets),
+            Action::Fail(failure) => self.fail(partition, id, offsets, failure, payloads),
+            Action::Release => self.release_or_extend(partition, id, offsets, Outcome::Release),
+            Action::Extend(by) => {
+                self.release_or_extend(partition, id, offsets, Outcome::Extend(by))
+            }
+        }
+    }
 
+    /// Does what [`settle`](Self::settle) does for an ack, without reading the clock.
+    // A member that keeps up calls this for each record. Each call along this path would add 20 to
+    // 40 instructions.
+    #[inline(always)]
+    fn ack(
+        &self,
+        partition: u32,
+        id: DeliveryId,
+        offsets: Range<u64>,
+    ) -> Result<Settled, SettleErrorKind> {
+        let result = self.update_with_acks(partition, |progress| progress.window.ack(id, offsets));
+
+        self.wake_saver(partition);
+        result
+    }
+
+    fn release_or_extend(
+        &self,
+        partition: u32,
+        id: DeliveryId,
+        offsets: Range<u64>,
+        outcome: Outcome,
+    ) -> Result<Settled, SettleErrorKind> {
         let moment = self.membership.moment(partition);
         let result = self.update_with_acks(partition, |progress| {
             progress.window.settle(id, offsets, outcome, moment)
         });
 
-        if matches!(outcome, Outcome::Release) {
+        if outcome == Outcome::Release {
             self.after_return(partition);
         }
 
-        // An ack above an unsettled record commits nothing, and must be saved all the same.
+        self.wake_saver(partition);
+        result
+    }
+
+    /// Wakes a backend that saves single records. A settle above an unsettled record commits
+    /// nothing, and must be saved all the same.
+    #[inline]
+    fn wake_saver(&self, partition: u32) {
         let window = &self.settings.window;
         if window.tracks_unsaved && !window.is_partition_order() {
             self.log(partition).wake_commit_waiters();
         }
-        result
     }
 
     /// Does what [`settle`](Self::settle) does for records that have failed.
@@ -124,9 +158,8 @@ impl GroupState {
             return Err(self.not_in_flight(position));
         }
 
-        let moment = self.membership.moment(partition);
         let is_acked = self.update_with_acks(partition, |progress| {
-            progress.window.ack_through(member, offset, moment)
+            progress.window.ack_through(member, offset)
         });
 
         if is_acked {

@@ -120,6 +120,8 @@ impl GroupState {
     }
 
     /// Carries out the effects of a window operation. This can run the destructors of payloads.
+    // Inlined for the same reason as `Cursor::finish`.
+    #[inline(always)]
     pub(crate) fn apply(&self, partition: u32, mut effects: Effects) {
         if effects.sequence_moved {
             let GroupPartition { cursor, source, .. } = &self.partitions[partition as usize];

@@ -136,6 +136,7 @@ impl Source {
 
     /// Frees what the group no longer needs after `cursor` has moved. Returns `true` if the members
     /// must be woken.
+    #[inline]
     pub(crate) fn after_commit(&self, cursor: &Cursor) -> bool {
         match self {
             Self::Ring => false,

@@ -55,6 +55,8 @@ pub(crate) struct Supply<'a> {
 
 impl Supply<'_> {
     /// Does what [`Available::fetch`] does, within one page.
+    // Part of the inlined path of `PartitionReader::acquire_locked`.
+    #[inline(always)]
     fn fetch_page(&mut self, offset: u64, max: u64) -> Option<u64> {
         // The ring of a remote topic would report a record that has not been fetched as lost.
         if self.upstream.is_unstored(offset) {
@@ -82,6 +84,7 @@ impl Supply<'_> {
 
     /// Returns the length of a batch at `offset` that may span pages, or zero if the member has no
     /// batcher. This replaces what the reader borrows.
+    #[inline]
     fn batch_len(&mut self, offset: u64, max: u64) -> u64 {
         let Some(batcher) = &mut self.batcher else {
             return 0;
@@ -99,6 +102,8 @@ impl Available for Supply<'_> {
         self.reader.end().min(self.upstream.limit())
     }
 
+    // Part of the inlined path of `PartitionReader::acquire_locked`.
+    #[inline(always)]
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
         let batch_len = self.batch_len(offset, max);
 

@@ -28,12 +28,12 @@ impl Window {
 
     /// Returns the member that has the records of a delivery, unless it has been settled or fenced.
     pub(crate) fn holder_of(&self, id: DeliveryId) -> Option<MemberId> {
-        self.deliveries.get(&id).map(|delivery| delivery.member)
+        self.deliveries.get(id).map(|delivery| delivery.member)
     }
 
     /// Returns the records that are in flight with `id`, in order.
     pub(crate) fn records_of(&self, id: DeliveryId) -> impl Iterator<Item = Range<u64>> {
-        let delivery = self.deliveries.get(&id);
+        let delivery = self.deliveries.get(id);
         let offsets = delivery.map_or(0..0, |delivery| delivery.offsets.clone());
 
         self.in_flight_with(id, offsets)
@@ -127,7 +127,7 @@ impl Window {
     /// has been settled or fenced.
     #[cfg(feature = "async")]
     pub(crate) fn deadline_of(&self, id: DeliveryId, now: Timestamp) -> Option<Timestamp> {
-        let delivery = self.deliveries.get(&id)?;
+        let delivery = self.deliveries.get(id)?;
         let Some(leases) = &self.leases else {
             return Some(Timestamp::MAX);
         };
@@ -199,7 +199,8 @@ impl Window {
 /// The stats and the diagnosis.
 impl Window {
     /// Returns what the record at the gating offset is waiting for, assuming that there is one.
-    #[inline]
+    // Part of the inlined path of `GroupState::ack`.
+    #[inline(always)]
     pub(in crate::delivery) fn gating_status(&self) -> PartitionStatus {
         if self.has_retry_queue() {
             return self.status_at(self.gating_offset());

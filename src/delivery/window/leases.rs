@@ -144,7 +144,7 @@ impl Leases {
         let mut suspensions = Vec::new();
 
         for &id in ids {
-            let Some(delivery) = deliveries.get(&id) else {
+            let Some(delivery) = deliveries.get(id) else {
                 continue;
             };
 
@@ -187,7 +187,7 @@ impl Leases {
             }
 
             // An extension or another suspension may have set a later deadline during the wait.
-            if let Some(delivery) = deliveries.get_mut(&id) {
+            if let Some(delivery) = deliveries.get_mut(id) {
                 self.extend(id, delivery, now.saturating_add(time_left));
             }
         }
@@ -201,7 +201,7 @@ impl Leases {
         let mut running = self.running.clone();
         let mut earliest = Timestamp::MAX;
 
-        for (&id, delivery) in deliveries {
+        for (id, delivery) in deliveries.iter() {
             assert!(self.deadline_of(delivery) >= delivery.deadline);
 
             if !self.is_suspended(id) {

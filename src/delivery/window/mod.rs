@@ -59,7 +59,6 @@ mod spans;
 mod tests;
 mod waiting;
 
-use std::collections::hash_map::Entry;
 use std::ops::Range;
 use std::sync::Arc;
 use std::{iter, mem};
@@ -283,7 +282,7 @@ impl Window {
 
             if let State::InFlight(delivery) = &span.state {
                 assert!(delivery.id <= self.last_id, "invariant 2");
-                assert!(self.deliveries.contains_key(&delivery.id), "invariant 6");
+                assert!(self.deliveries.get(delivery.id).is_some(), "invariant 6");
                 assert!(self.is_holder(delivery.member), "invariant 6");
 
                 let is_only_holder = holder.is_none_or(|member| member == delivery.member);
@@ -442,6 +441,8 @@ impl Window {
     }
 
     /// Puts eligible and new records in flight, and appends their earlier attempts to `failed`.
+    // Part of the inlined path of `PartitionReader::acquire_locked`.
+    #[inline(always)]
     pub(super) fn deliver(
         &mut self,
         offsets: Range<u64>,
@@ -461,15 +462,8 @@ impl Window {
         let state = State::InFlight(InFlight { id, member });
 
         // Only a record that is already in the window can have failed before.
-        let mut old = offsets.start..offsets.end.min(next);
-        while let Some(span) = self.spans.take(Class::Pending, old.clone(), |_| true) {
-            debug_assert_eq!(span.offsets.start, old.start, "the records are eligible");
-            old.start = span.offsets.end;
-
-            if span.attempts > 0 {
-                failed.push((span.offsets.clone(), span.attempts));
-            }
-            self.spans.put(Span { state, ..span });
+        if offsets.start < next {
+            self.deliver_pending(offsets.start..offsets.end.min(next), state, failed);
         }
 
         self.spans.extend_to(offsets.end, state);
@@ -481,12 +475,34 @@ impl Window {
         id
     }
 
+    /// Gives `state` to eligible records, and appends their earlier attempts to `failed`.
+    fn deliver_pending(
+        &mut self,
+        mut offsets: Range<u64>,
+        state: State,
+        failed: &mut FailedAttempts,
+    ) {
+        while let Some(span) = self.spans.take(Class::Pending, offsets.clone(), |_| true) {
+            debug_assert_eq!(
+                span.offsets.start, offsets.start,
+                "the records are eligible"
+            );
+            offsets.start = span.offsets.end;
+
+            if span.attempts > 0 {
+                failed.push((span.offsets.clone(), span.attempts));
+            }
+            self.spans.put(Span { state, ..span });
+        }
+    }
+
     fn new_id(&mut self) -> DeliveryId {
         self.last_id = self.last_id.successor();
         self.last_id
     }
 
-    #[inline]
+    // Part of the inlined path of `PartitionReader::acquire_locked`.
+    #[inline(always)]
     fn add_delivery(
         &mut self,
         id: DeliveryId,
@@ -556,16 +572,14 @@ impl Window {
         outcome: Outcome,
         moment: Moment,
     ) -> Result<Settled, SettleErrorKind> {
-        // Invariant 2: a refused settle changes nothing.
-        let delivery = self.deliveries.get(&id).ok_or(SettleErrorKind::Fenced)?;
-        let member = delivery.member;
-        let all = delivery.offsets.clone();
-        let offsets = offsets.start.max(all.start)..offsets.end.min(all.end);
+        if outcome == Outcome::Ack {
+            return self.ack(id, offsets);
+        }
+
+        let (member, offsets) = self.part_of_delivery(id, offsets)?;
 
         let mut exhausted = Vec::new();
         let has_changed = match outcome {
-            Outcome::Ack if self.is_redrive(id, all.start) => self.ack_redriven(offsets),
-            Outcome::Ack => self.ack(id, offsets),
             Outcome::Extend(by) => self.extend(id, offsets, moment.now.saturating_add(by)),
             _ => self.give_back(id, offsets, outcome, moment, &mut exhausted),
         };
@@ -573,14 +587,63 @@ impl Window {
             return Err(SettleErrorKind::NotInFlight);
         }
 
+        Ok(self.end_settle(id, member, exhausted))
+    }
+
+    /// Does what [`settle`](Self::settle) does for an ack, which does not depend on the time.
+    // Part of the inlined path of `GroupState::ack`.
+    #[inline(always)]
+    pub(crate) fn ack(
+        &mut self,
+        id: DeliveryId,
+        offsets: Range<u64>,
+    ) -> Result<Settled, SettleErrorKind> {
+        let (member, offsets) = self.part_of_delivery(id, offsets)?;
+
+        let has_changed = if self.has_retry_queue() && self.is_redrive(id) {
+            self.ack_redriven(offsets)
+        } else {
+            self.mark_done(id, offsets)
+        };
+        if !has_changed {
+            return Err(SettleErrorKind::NotInFlight);
+        }
+
+        Ok(self.end_settle(id, member, Vec::new()))
+    }
+
+    /// Returns the member of a delivery, and those of `offsets` that may be in flight with it.
+    #[inline]
+    fn part_of_delivery(
+        &self,
+        id: DeliveryId,
+        offsets: Range<u64>,
+    ) -> Result<(MemberId, Range<u64>), SettleErrorKind> {
+        // Invariant 2: a refused settle changes nothing.
+        let delivery = self.deliveries.get(id).ok_or(SettleErrorKind::Fenced)?;
+        let all = &delivery.offsets;
+
+        let part = offsets.start.max(all.start)..offsets.end.min(all.end);
+        Ok((delivery.member, part))
+    }
+
+    /// Ends a settle that has changed records of the delivery `id`, which `member` has.
+    // Part of the inlined path of `GroupState::ack`.
+    #[inline(always)]
+    fn end_settle(
+        &mut self,
+        id: DeliveryId,
+        member: MemberId,
+        exhausted: Vec<Exhausted>,
+    ) -> Settled {
         let has_remaining = self.update_delivery(id);
         self.commit();
 
-        Ok(Settled {
+        Settled {
             has_remaining,
             interrupted: !self.may_deliver_to(member),
             exhausted,
-        })
+        }
     }
 
     /// Does what [`settle`](Self::settle) does, and remembers `error` with the records that must
@@ -672,7 +735,7 @@ impl Window {
         }
 
         // Invariant 2: a fenced delivery changes nothing.
-        let delivery = self.deliveries.get_mut(&id)?;
+        let delivery = self.deliveries.get_mut(id)?;
         debug_assert_eq!(delivery.offsets, offset..offset + 1);
 
         if let Some(keys) = &mut self.keys {
@@ -697,7 +760,8 @@ impl Window {
 
     /// Removes the first records among `offsets` that are in flight with `id`, and advances the
     /// start of `offsets` past them.
-    #[inline]
+    // Part of the inlined path of `GroupState::ack`.
+    #[inline(always)]
     fn take_in_flight(&mut self, id: DeliveryId, offsets: &mut Range<u64>) -> Option<Span> {
         let is_own = |state: State| state.is_in_flight_with(id);
         let span = self.spans.take(Class::InFlight, offsets.clone(), is_own)?;
@@ -723,8 +787,9 @@ impl Window {
     }
 
     /// Marks those of `offsets` that are in flight with `id` as Done. Returns `false` if none is.
-    #[inline]
-    fn ack(&mut self, id: DeliveryId, mut offsets: Range<u64>) -> bool {
+    // Part of the inlined path of `GroupState::ack`.
+    #[inline(always)]
+    fn mark_done(&mut self, id: DeliveryId, mut offsets: Range<u64>) -> bool {
         let mut count = 0;
 
         while let Some(span) = self.take_in_flight(id, &mut offsets) {
@@ -743,7 +808,7 @@ impl Window {
         }
 
         if let Some(leases) = &mut self.leases {
-            let delivery = self.deliveries.get_mut(&id).expect("invariant 6");
+            let delivery = self.deliveries.get_mut(id).expect("invariant 6");
             leases.extend(id, delivery, deadline);
         }
         true
@@ -846,12 +911,12 @@ impl Window {
     }
 
     /// Restores invariant 6 after records have left a delivery. Returns `true` if it has others.
-    #[inline]
+    // Part of the inlined path of `GroupState::ack`.
+    #[inline(always)]
     fn update_delivery(&mut self, id: DeliveryId) -> bool {
-        let Entry::Occupied(mut entry) = self.deliveries.entry(id) else {
+        let Some(DeliveryInfo { offsets, .. }) = self.deliveries.get_mut(id) else {
             return false;
         };
-        let offsets = &mut entry.get_mut().offsets;
 
         let is_own = |state: State| state.is_in_flight_with(id);
         if let Some(first) = self.spans.find(Class::InFlight, offsets.clone(), is_own) {
@@ -860,7 +925,7 @@ impl Window {
             return true;
         }
 
-        let delivery = entry.remove();
+        let delivery = self.deliveries.remove(id).expect("the delivery exists");
         if let Some(leases) = &mut self.leases {
             leases.end(id, &delivery);
         }
@@ -869,7 +934,7 @@ impl Window {
 
     /// Acknowledges every record up to `offset` that `member` has in flight. Returns `false`, and
     /// changes nothing, unless `offset` is one of them.
-    pub(crate) fn ack_through(&mut self, member: MemberId, offset: u64, moment: Moment) -> bool {
+    pub(crate) fn ack_through(&mut self, member: MemberId, offset: u64) -> bool {
         match self.spans.state_of(offset) {
             Some(State::InFlight(delivery)) if delivery.member == member => {}
             _ => return false,
@@ -887,7 +952,7 @@ impl Window {
 
         for id in ids {
             // An id appears once for each of its spans, and only the first settle finds them.
-            let _ = self.settle(id, 0..offset + 1, Outcome::Ack, moment);
+            let _ = self.ack(id, 0..offset + 1);
         }
 
         true
@@ -1003,6 +1068,14 @@ impl Window {
     /// Nacks the deliveries whose deadline has passed.
     #[inline]
     pub(super) fn expire(&mut self, moment: Moment) {
+        if self.leases.is_some() {
+            self.expire_leases(moment);
+        }
+    }
+
+    // Out of line, so that a group without a lease makes no call.
+    #[inline(never)]
+    fn expire_leases(&mut self, moment: Moment) {
         while let Some(id) = self.find_expired(moment.now) {
             self.expire_delivery(id, moment);
         }

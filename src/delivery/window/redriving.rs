@@ -74,10 +74,14 @@ impl Window {
         self.has_retry_queue() && self.redriven_copy(offset).is_some()
     }
 
-    /// Returns `true` if the delivery `id`, which starts at `offset`, is that of a redriven record.
-    #[inline]
-    pub(super) fn is_redrive(&self, id: DeliveryId, offset: u64) -> bool {
+    /// Returns `true` if the delivery `id` is that of a redriven record.
+    pub(super) fn is_redrive(&self, id: DeliveryId) -> bool {
+        let Some(delivery) = self.deliveries.get(id) else {
+            return false;
+        };
+
         // An older delivery can start at the same offset, if it has settled the record since.
+        let offset = delivery.offsets.start;
         self.is_redriven(offset) && self.is_in_flight(id, offset)
     }
 

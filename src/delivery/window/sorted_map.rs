@@ -38,24 +38,49 @@ impl<K: Copy + Ord, V> Parts<K, V> {
     /// Returns `true` if `low` has an entry at or above `key`.
     #[inline]
     fn is_low(&self, key: K) -> bool {
-        if self.low.is_empty() {
-            return false;
-        }
+        !self.low.is_empty() && self.low_reaches(key)
+    }
 
+    #[inline]
+    fn position_in_high(&self, key: K) -> Option<usize> {
+        self.high.iter().position(|&(other, _)| other == key)
+    }
+}
+
+/// The operations on the tree. They are out of line, so that those on a small map can be inlined.
+impl<K: Copy + Ord, V> Parts<K, V> {
+    #[inline(never)]
+    fn low_reaches(&self, key: K) -> bool {
         let last = self.low.last_key_value();
         last.is_some_and(|(&last, _)| key <= last)
     }
 
-    // Inlining this would add about 12 instructions to each search of a small map.
     #[inline(never)]
     fn first_low_above(&self, key: K) -> Option<&V> {
         let (_, value) = self.low.range((Excluded(key), Unbounded)).next()?;
         Some(value)
     }
 
-    #[inline]
-    fn position_in_high(&self, key: K) -> Option<usize> {
-        self.high.iter().position(|&(other, _)| other == key)
+    #[inline(never)]
+    fn get_low_mut(&mut self, key: K) -> Option<&mut V> {
+        self.low.get_mut(&key)
+    }
+
+    #[inline(never)]
+    fn insert_low(&mut self, key: K, value: V) {
+        self.low.insert(key, value);
+    }
+
+    #[inline(never)]
+    fn remove_low(&mut self, key: K) -> Option<V> {
+        self.low.remove(&key)
+    }
+
+    /// Moves the lowest entry of `high` to the tree.
+    #[inline(never)]
+    fn shrink_high(&mut self) {
+        let (key, value) = self.high.remove(0);
+        self.low.insert(key, value);
     }
 }
 
@@ -124,19 +149,19 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
 
         match entries.position_in_high(key) {
             Some(index) => Some(&mut entries.high[index].1),
-            None => entries.low.get_mut(&key),
+            None => entries.get_low_mut(key),
         }
     }
 
     /// Adds an entry, whose key must not be in the map.
-    #[inline]
+    // Inlined, this does not copy the value through the stack.
+    #[inline(always)]
     pub(super) fn insert(&mut self, key: K, value: V) {
         debug_assert!(self.get_mut(key).is_none());
         let entries = self.entries.get_or_insert_with(Parts::new);
 
         if entries.is_low(key) {
-            entries.low.insert(key, value);
-            return;
+            return entries.insert_low(key, value);
         }
 
         let lower = entries.high.iter().rposition(|&(other, _)| other < key);
@@ -144,8 +169,7 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
         entries.high.insert(index, (key, value));
 
         if entries.high.len() > MAX_HIGH {
-            let (key, value) = entries.high.remove(0);
-            entries.low.insert(key, value);
+            entries.shrink_high();
         }
     }
 
@@ -172,12 +196,13 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
         Some(())
     }
 
-    #[inline]
+    // Inlined for the same reason as `insert`.
+    #[inline(always)]
     pub(super) fn remove(&mut self, key: K) -> Option<V> {
         let entries = self.entries.as_deref_mut()?;
 
         if entries.is_low(key) {
-            return entries.low.remove(&key);
+            return entries.remove_low(key);
         }
 
         // `Vec::remove` calls `memmove` even for the last entry.

@@ -268,7 +268,8 @@ impl Spans {
     }
 
     /// Adds the offsets from `next` to `end`, if there are any.
-    #[inline]
+    // Most callers pass a constant state, which selects one class in `put`.
+    #[inline(always)]
     pub(super) fn extend_to(&mut self, end: u64, state: State) {
         if end <= self.next {
             return;
@@ -283,7 +284,8 @@ impl Spans {
     }
 
     /// [Finds](Self::find) a span, and removes and returns the part of it that is within `offsets`.
-    #[inline]
+    // Part of the inlined path of `GroupState::ack`.
+    #[inline(always)]
     pub(super) fn take(
         &mut self,
         class: Class,
@@ -304,8 +306,10 @@ impl Spans {
 
         // The part below `offsets` becomes a new span.
         if span.offsets.start < offsets.start {
-            let mut lower = span.clone();
-            lower.offsets.end = offsets.start;
+            let lower = Span {
+                offsets: span.offsets.start..offsets.start,
+                ..span
+            };
             spans.insert(offsets.start, lower);
             span.offsets.start = offsets.start;
         }
@@ -315,7 +319,8 @@ impl Spans {
     }
 
     /// Adds a span whose offsets are below `next`, and in no other span.
-    #[inline]
+    // Inlined for the same reason as `extend_to`.
+    #[inline(always)]
     pub(super) fn put(&mut self, span: Span) {
         debug_assert!(span.offsets.end <= self.next);
         self.unsettled += span.len();

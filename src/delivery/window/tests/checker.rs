@@ -114,7 +114,10 @@ impl Checker {
             let spans = window.spans.iter().map(|span| {
                 let state = match span.state {
                     State::InFlight(InFlight { id, member }) => {
-                        let since = self.config.lease.map(|_| window.deliveries[&id].since);
+                        let since = self
+                            .config
+                            .lease
+                            .map(|_| window.deliveries.get(id).unwrap().since);
                         format!("{member:?} {since:?}")
                     }
                     state => format!("{state:?}"),
@@ -132,7 +135,7 @@ impl Checker {
             (Vec::from_iter(spans), offsets, window.counters, flags)
         };
 
-        for (&id, delivery) in &self.fixture.window().deliveries {
+        for (id, delivery) in self.fixture.window().deliveries.iter() {
             let offset = delivery.offsets.start;
 
             // A member does not read ahead from a record of the retry queue.
@@ -285,7 +288,7 @@ impl Checker {
                 let is_own = expected.contains(&last);
                 expected.retain(|&offset| !is_own || offset > last);
 
-                assert_eq!(progress.window.ack_through(member, last, *moment), is_own);
+                assert_eq!(progress.window.ack_through(member, last), is_own);
                 assert_eq!(own(progress), expected);
             }
             Operation::DeadLetter(index) if !self.exhausted.is_empty() => {

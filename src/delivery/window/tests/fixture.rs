@@ -112,7 +112,7 @@ impl Fixture {
         let window = self.window();
 
         match &window.leases {
-            Some(leases) => leases.deadline_of(&window.deliveries[&id]),
+            Some(leases) => leases.deadline_of(window.deliveries.get(id).unwrap()),
             None => Timestamp::MAX,
         }
     }

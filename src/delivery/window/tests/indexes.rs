@@ -144,7 +144,7 @@ fn check_deliveries(window: &Window) {
         expected.entry(delivery.id).or_default().push(offsets);
     }
 
-    assert_eq!(window.deliveries.len(), expected.len());
+    assert_eq!(window.deliveries.iter().count(), expected.len());
     for (id, spans) in expected {
         assert_eq!(Vec::from_iter(window.records_of(id)), spans);
     }
