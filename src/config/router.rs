@@ -129,21 +129,17 @@ fn hash_keys<T: 'static>(key: &dyn Fn(&T) -> Option<u64>, reader: &Reader, keys:
 
     let offsets = records.offsets();
     keys.first_offset = offsets.start;
-    keys.hashes
-        .resize((offsets.end - offsets.start) as usize, 0);
+    keys.hashes.clear();
 
-    let mut hashed = 0;
     let result = unwind::contain_with_message(|| {
-        for (offset, hash) in offsets.zip(&mut keys.hashes) {
+        for offset in offsets {
             let (value, _) = records.get(offset).expect("the record is borrowed");
 
             // A record without a key waits for no other, so its offset serves as its hash.
-            *hash = key(value).unwrap_or(offset);
-            hashed += 1;
+            keys.hashes.push(key(value).unwrap_or(offset));
         }
     });
 
-    keys.hashes.truncate(hashed);
     keys.failure = result.err().map(Arc::from);
 }
 

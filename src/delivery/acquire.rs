@@ -15,7 +15,7 @@ use crate::time::Timestamp;
 use crate::types::MemberId;
 
 /// The fewest key hashes to ask for at once, because the caller must lock again for each request.
-const MIN_KEYS: u64 = 32;
+pub(crate) const MIN_KEYS: u64 = 32;
 
 /// The most inherited records to admit at once, so that the lock is not held for a whole retry queue.
 const MAX_INHERITED_AT_ONCE: u64 = 256;
@@ -204,7 +204,9 @@ impl Progress {
         // In key order, a delivery of new records must start with one whose key is known and free.
         let mut needs_keys = false;
         if eligible.offsets.is_empty() && self.window.is_key_order() {
-            eligible.room -= self.admit_blocked(available, eligible.room);
+            if self.window.may_have_busy_keys() {
+                eligible.room -= self.admit_blocked(available, eligible.room);
+            }
             if self.window.has_arrivals() {
                 return Acquired::Arrivals;
             }

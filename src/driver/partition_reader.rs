@@ -21,7 +21,7 @@ use super::in_flight::InFlightBatch;
 use super::no_records::NoRecords;
 use super::presence::Presence;
 use super::wakeups::Wakeups;
-use crate::delivery::acquire::Acquired;
+use crate::delivery::acquire::{Acquired, MIN_KEYS};
 use crate::delivery::cursor::{Cursor, MemberState};
 use crate::delivery::intake::Check;
 use crate::delivery::progress::Progress;
@@ -426,6 +426,11 @@ impl PartitionReader {
             return Err(self.check_storage(NoRecords::Unfinished));
         }
 
+        // A reader that reads ahead has no filter or upstream group that must see a record first.
+        if self.read_ahead.is_some() {
+            self.hash_new_keys(&mut call);
+        }
+
         let Err(reason) = self.ask_until_answered(&mut call) else {
             return Ok(());
         };
@@ -619,6 +624,23 @@ impl PartitionReader {
 
         self.cursor
             .try_advance(self.delivery.id, offset, read_ahead, now)
+    }
+
+    /// In key order, hashes the keys of the next records if the group has passed all known ones.
+    /// The window would otherwise ask for them, which takes another acquire.
+    fn hash_new_keys(&mut self, call: &mut LockedAcquire) {
+        let Some(keys) = &self.keys else {
+            return;
+        };
+
+        let first = self.cursor.sequence().offset();
+        if first < keys.end() {
+            return;
+        }
+
+        if let Some(1..) = self.reader.fetch(first, MIN_KEYS) {
+            self.hash_keys(call);
+        }
     }
 
     fn hash_keys(&mut self, call: &mut LockedAcquire) {

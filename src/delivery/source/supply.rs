@@ -24,6 +24,13 @@ pub(crate) struct KeyHashes {
 }
 
 impl KeyHashes {
+    /// Returns the offset after the last record for which the key function was called.
+    pub(crate) fn end(&self) -> u64 {
+        let hashed_end = self.first_offset + self.hashes.len() as u64;
+
+        hashed_end + u64::from(self.failure.is_some())
+    }
+
     /// Returns the hashes of the records from `offset` on, or none if that of `offset` is unknown.
     pub(crate) fn hashes_from(&self, offset: u64) -> &[u64] {
         let index = offset.checked_sub(self.first_offset);

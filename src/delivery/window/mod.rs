@@ -392,6 +392,11 @@ impl Window {
         has_due || self.has_blocked_records() || self.spans.has(Class::Pending)
     }
 
+    /// Returns `false` if no record is unsettled, so that every key is free.
+    pub(super) fn may_have_busy_keys(&self) -> bool {
+        self.spans.unsettled() > 0 || self.has_retry_queue()
+    }
+
     /// If `key` is busy, adds the next new record as Blocked and returns `true`.
     pub(super) fn admit_if_busy(&mut self, key: u64) -> bool {
         // A full queue takes no more records, and neither does the window.
