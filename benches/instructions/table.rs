@@ -37,14 +37,13 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("shared order, handler, 1 available", 1200.0, |broker| {
         receive::handler(broker, Shared, 1)
     })
-    .known_miss(2250.0),
+    .known_miss(1655.0),
     Scenario::new("shared order, handler, 64 available", 260.0, |broker| {
         receive::handler(broker, Shared, 64)
     }),
     Scenario::new("key order, handler, 1 available", 2000.0, |broker| {
         receive::handler(broker, Key, 1)
-    })
-    .known_miss(3355.0),
+    }),
     Scenario::new("key order, handler, 64 available", 550.0, |broker| {
         receive::handler(broker, Key, 64)
     }),
@@ -52,7 +51,7 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("shared order, handler, prefetch of 64", 100.0, |broker| {
         receive::handler_with_prefetch(broker, Shared)
     })
-    .known_miss(158.0),
+    .known_miss(150.0),
     Scenario::new("key order, handler, prefetch of 64", 400.0, |broker| {
         receive::handler_with_prefetch(broker, Key)
     }),
