@@ -80,7 +80,7 @@ const ASYNC_BUILD: &[Scenario] = &[
     Scenario::new("run(1), 1 available", 800.0, |broker| {
         asynchronous::run(broker, 1)
     })
-    .known_miss(1205.0),
+    .known_miss(1097.0),
     Scenario::new("run(1), 64 available", 240.0, |broker| {
         asynchronous::run(broker, 64)
     }),
