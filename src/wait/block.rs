@@ -7,6 +7,7 @@ use super::cancel::{CancellationToken, TokenRegistration};
 use super::hook;
 use super::parker::Parker;
 use super::sleep::Sleep;
+use super::spin::Spin;
 use super::strategy::WaitStrategy;
 use crate::time::{Clock, Timestamp};
 
@@ -115,19 +116,22 @@ impl<'a> Wait<'a> {
     ) -> Result<R, Interrupted> {
         let mut registrations = [const { None }; 3];
         let mut clock_registration = None;
-        let mut pauses = 0;
+        let mut spin = Spin::new(self.strategy);
         let mut simulated_steps = 0;
 
         loop {
             // Only a thread that is about to park needs to be woken.
-            let waker = if self.strategy.parks_after(pauses) {
+            let waker = if spin.should_park() {
                 Some(parker.waker())
             } else {
                 None
             };
 
             let sleep = match check(waker) {
-                Ok(result) => return Ok(result),
+                Ok(result) => {
+                    spin.finish(&mut parker.history);
+                    return Ok(result);
+                }
                 Err(sleep) => sleep,
             };
             self.check_interrupted(&mut registrations, waker)?;
@@ -138,13 +142,13 @@ impl<'a> Wait<'a> {
             }
 
             // A strategy that never parks occupies the thread just as parking does.
-            let occupies_thread = waker.is_some() || pauses == WaitStrategy::BRIEF_PAUSES;
+            let occupies_thread = waker.is_some() || spin.is_at_end_of_brief_spin();
             if occupies_thread && !hook::may_block() {
                 return Err(Interrupted::TimedOut);
             }
 
             let Some(waker) = waker else {
-                pauses = self.strategy.pause(pauses);
+                spin.pause(&mut parker.history);
                 continue;
             };
 
@@ -157,7 +161,7 @@ impl<'a> Wait<'a> {
             // that have not parked yet.
             let was_woken = parker.park(timeout);
             if was_woken {
-                pauses = 0;
+                spin.restart();
             }
         }
     }

@@ -15,6 +15,7 @@ mod parker;
 mod queue;
 mod ready;
 mod sleep;
+mod spin;
 mod strategy;
 mod watched;
 

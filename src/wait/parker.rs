@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
+use super::spin::WaitHistory;
 use crate::sync::Futex;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
@@ -19,6 +20,7 @@ const PARKED: u32 = 2;
 #[derive(Default)]
 pub(crate) struct Parker {
     allocated: Option<Allocated>,
+    pub(super) history: WaitHistory,
 }
 
 struct Allocated {
