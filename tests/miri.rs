@@ -135,6 +135,69 @@ fn single_producer_reuses_values_in_place() -> TestResult {
     Ok(())
 }
 
+/// Publishes a few laps by value and in place, and compares each record with the value of `new`.
+fn publish_laps<T>(new: fn(u8) -> T) -> TestResult
+where
+    T: Clone + Default + PartialEq + Send + Sync + 'static,
+{
+    let broker = Broker::new();
+    let config = TopicConfig::<T>::new().capacity(2);
+    let (topic, mut producer) = broker.create_single_producer("t", config)?;
+    let mut consumer = topic.consumer(GroupConfig::latest())?;
+
+    for number in 0..9 {
+        if number % 4 == 3 {
+            producer.publish_in_place(0, |old| *old = new(number))?;
+        } else {
+            producer.publish(new(number))?;
+        }
+
+        let batch = consumer.try_recv(2)?;
+        assert!(*batch.iter().next().unwrap() == new(number));
+        batch.ack()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn single_producer_stores_payloads_of_any_size() -> TestResult {
+    #[derive(Clone, Default, PartialEq)]
+    #[repr(align(256))]
+    struct Aligned<T>(T);
+
+    /// Larger than a page. The padding costs Miri no time.
+    #[derive(Clone, Default, PartialEq)]
+    #[repr(align(131072))]
+    struct Large(Payload);
+
+    publish_laps(Box::new)?;
+    publish_laps(|_| Aligned(()))?;
+
+    let large = thread::Builder::new().stack_size(64 << 20);
+    let large = large.spawn(|| publish_laps(|number| Large(Box::new(number))));
+    large.unwrap().join().unwrap()
+}
+
+/// The first page has no values before that offset, and is reused with values in its other slots.
+#[test]
+fn single_producer_starts_within_a_page() -> TestResult {
+    let storage = storage();
+
+    for values in [0..1, 1..9] {
+        let simulator = Simulator::open(0, storage.clone(), BrokerConfig::new())?;
+        let broker = simulator.broker();
+        let (topic, mut producer) = broker.create_single_producer("t", config(2).durable())?;
+        let mut consumer = topic.consumer(GroupConfig::latest())?;
+
+        for value in values {
+            producer.publish(Box::new(value))?;
+            topic.flush()?;
+            assert_eq!(consume(&mut consumer), [value]);
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn delayed_record_is_published_or_taken() -> TestResult {
     let simulator = Simulator::new(0);

@@ -10,6 +10,8 @@ mod integration {
     pub(crate) mod fixtures;
     mod overflow;
     mod retention;
+    mod runs;
+    mod single_producer;
     mod stress;
     pub(crate) mod support;
     pub(crate) mod tasks;

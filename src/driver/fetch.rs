@@ -73,6 +73,8 @@ pub(crate) struct Fetcher {
     pub(super) prefetch: Option<u64>,
     /// Whether the worker acquires one record at a time, and only borrows the rest of its prefetch.
     pub(super) reads_ahead: bool,
+    /// Whether the worker's handler is called for each record, and settles nothing itself.
+    pub(super) is_per_record: bool,
     /// Present if the member receives batches by size or time.
     pub(crate) batch_limits: Option<Box<BatchLimits>>,
     /// The waker that the worker forwards to.
@@ -100,6 +102,7 @@ impl Fetcher {
             ends_at_failure: false,
             prefetch: Some(NO_PREFETCH_LIMIT),
             reads_ahead: false,
+            is_per_record: false,
             batch_limits: None,
             waker: None,
             scheduler: None,
@@ -145,7 +148,7 @@ impl Fetcher {
     pub(super) fn fetch(&mut self, max: u64, waker: Option<&Waker>) -> Result<usize, NoRecords> {
         match waker {
             None => self.try_fetch(max),
-            Some(waker) => self.fetch_except(max, waker, &[]),
+            Some(waker) => Ok(self.fetch_except(max, waker, &[])?),
         }
     }
 
@@ -275,7 +278,9 @@ impl Fetcher {
             }
         }
 
-        self.fetch_in_turn(max, &[])
+        // Returning the call's result as it is would make the result above go through memory too.
+        let index = self.fetch_in_turn(max, &[])?;
+        Ok(index)
     }
 
     /// Acquires from the next partition that has records and is not set in `is_busy`.
@@ -641,13 +646,16 @@ impl Fetcher {
             let current = self.partitions.get(index).map(|reader| reader.partition);
             if current != Some(partition) {
                 let scheduler = self.scheduler.as_ref();
-                let reader = PartitionReader::new(
+                let mut reader = PartitionReader::new(
                     &self.group,
                     partition,
                     &self.worker,
                     &self.presence,
                     scheduler,
                 );
+                if self.is_per_record {
+                    reader.allow_runs();
+                }
                 self.partitions.insert(index, reader);
             }
         }

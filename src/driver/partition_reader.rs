@@ -161,6 +161,14 @@ impl PartitionReader {
         }
     }
 
+    /// Lets a per-record handler acknowledge runs of records. Call this before the first acquire.
+    pub(super) fn allow_runs(&mut self) {
+        // A lease must not expire for records that are finished.
+        if self.lease_clock.is_none() {
+            self.member.max_run = self.log.max_run();
+        }
+    }
+
     /// Sets the most records in a batch. That is `prefetch` unless the member has `limits`.
     pub(super) fn limit_batches(&mut self, prefetch: u64, limits: Option<&BatchLimits>) {
         let Some(&limits) = limits else {
@@ -353,7 +361,7 @@ impl PartitionReader {
         }
 
         // If a seek changes this offset, it also revokes the fast path.
-        let first = self.cursor.sequence().offset();
+        let first = self.cursor.fast_offset();
         match self.upstream.state(first) {
             UpstreamState::Processed(end) => self.acquire_up_to(max.min(end - first), log_start),
             UpstreamState::Withheld(_) => None,

@@ -161,14 +161,14 @@ fn yield_step(waker: Option<&Waker>) -> Step {
 
 /// Sets how many records a push worker fetches at once, and whether it acquires them all or reads
 /// ahead. `requested` is the prefetch of its member, if that has one.
-fn set_prefetch(fetcher: &mut Fetcher, requested: Option<usize>, is_per_record: bool) {
+fn set_prefetch(fetcher: &mut Fetcher, requested: Option<usize>) {
     let group = &*fetcher.group;
     let window = &group.settings.window;
     let requested = requested
         .or(group.settings.prefetch)
         .map(|count| count as u64);
 
-    if !is_per_record {
+    if !fetcher.is_per_record {
         fetcher.prefetch = Some(requested.unwrap_or(u64::MAX));
         return;
     }
@@ -227,7 +227,8 @@ pub(crate) struct PushJob<T, H> {
 
 impl<T: 'static, H: Handler<T>> PushJob<T, H> {
     pub(crate) fn new(mut fetcher: Fetcher, handler: H, prefetch: Option<usize>) -> Self {
-        set_prefetch(&mut fetcher, prefetch, H::PER_RECORD);
+        fetcher.is_per_record = H::PER_RECORD;
+        set_prefetch(&mut fetcher, prefetch);
 
         Self {
             handler: Some(handler),

@@ -25,7 +25,7 @@ use crate::delivery::wake_on::WakeOn;
 use crate::executor::{Scheduler, Waiter};
 use crate::group::{GroupState, IdleMembers};
 use crate::log::Log;
-use crate::wait::{ExclusiveWaiter, Registration, WaitList};
+use crate::wait::{Arming, ExclusiveWaiter, Registration, WaitList};
 
 /// An offset that no upstream group ever commits.
 const NEVER: u64 = u64::MAX;
@@ -134,7 +134,7 @@ trait Entries {
     fn arm_publish(&mut self);
 
     /// Arms the entry in `waiters`, and executes a fence.
-    fn arm_upstream(&mut self, waiters: &Arc<WaitList>);
+    fn arm_upstream(&mut self, waiters: &Arc<WaitList>) -> Arming;
 }
 
 pub(super) struct OwnEntries {
@@ -149,8 +149,8 @@ impl Entries for OwnEntries {
     }
 
     #[cold]
-    fn arm_upstream(&mut self, waiters: &Arc<WaitList>) {
-        waiters.arm_and_fence(self.upstream.get_or_insert_default(), self.publish.waker());
+    fn arm_upstream(&mut self, waiters: &Arc<WaitList>) -> Arming {
+        waiters.arm_and_fence(self.upstream.get_or_insert_default(), self.publish.waker())
     }
 }
 
@@ -172,8 +172,8 @@ impl Entries for &IdleMembers {
         IdleMembers::arm_publish(self);
     }
 
-    fn arm_upstream(&mut self, _: &Arc<WaitList>) {
-        IdleMembers::arm_upstream(self);
+    fn arm_upstream(&mut self, _: &Arc<WaitList>) -> Arming {
+        IdleMembers::arm_upstream(self)
     }
 }
 
@@ -193,12 +193,13 @@ fn arm_and_check(
     // The high watermark is upstream too, so this includes every durable and remote topic.
     let needs_upstream = wake_on.record.is_some() || wake_on.upstream_stop;
     if needs_upstream && !upstream.is_empty() {
-        entries.arm_upstream(upstream.waiters(log));
+        let arming = entries.arm_upstream(upstream.waiters(log));
 
         if upstream.holds_back(wake_on.record.unwrap_or(NEVER)) {
             // The record is published before it is committed, so its publish would wake the worker
             // for nothing.
             unpublished = None;
+            must_recheck |= arming.may_miss_run() && upstream.is_in_run();
             must_recheck |= group.has_abandoned_upstream(partition);
         }
     }

@@ -16,7 +16,7 @@ use crate::executor::{Runtime, Scheduler, Waiter};
 use crate::log::Log;
 use crate::sync::Mutex;
 use crate::types::error::Error;
-use crate::wait::{ExclusiveList, Registration};
+use crate::wait::{Arming, ExclusiveList, Registration};
 
 pub(crate) struct IdleMembers {
     pub(crate) list: Arc<ExclusiveList>,
@@ -31,9 +31,9 @@ impl IdleMembers {
         self.publish.lock().arm();
     }
 
-    pub(crate) fn arm_upstream(&self) {
+    pub(crate) fn arm_upstream(&self) -> Arming {
         let entry = self.upstream.as_ref().expect("the group has a limit");
-        entry.lock().arm_and_fence();
+        entry.lock().arm_and_fence()
     }
 }
 

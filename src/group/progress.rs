@@ -30,22 +30,25 @@ impl GroupState {
         let mut registration = None;
 
         move |waker| {
-            log.check_commits(&mut registration, waker, |synchronize| {
+            log.check_commits(&mut registration, waker, |arming| {
                 // The log knows when its own records expire, but not when the group's copies do.
                 let next_expiry = self.next_expiry(partition);
                 self.trim(partition);
 
-                let committed = if synchronize {
+                let committed = if arming.will_sleep() {
                     cursor.synchronize()
                 } else {
                     cursor.committed()
                 };
 
                 if committed >= end || self.deleted.is_cancelled() || give_up() {
-                    Ok(())
-                } else {
-                    Err(Sleep::until(next_expiry))
+                    return Ok(());
                 }
+
+                Err(Sleep {
+                    until: next_expiry,
+                    recheck: arming.may_miss_run() && cursor.sequence().is_in_run(),
+                })
             })
         }
     }

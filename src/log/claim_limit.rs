@@ -7,6 +7,17 @@ use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, UNLIMITED};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::policy::{RetentionPolicy, WhenFull};
 
+/// The most records in a run.
+const MAX_RUN: u64 = 256;
+
+/// What a scan has found out about the gating sequence that allows no more claims.
+#[derive(Default)]
+pub(super) struct Blocker {
+    pub(super) advanceable: Option<Advanceable>,
+    /// Whether its owner is in a run. This is set only for a caller that is about to sleep.
+    pub(super) is_in_run: bool,
+}
+
 /// A gating sequence that allows no more claims, but that a publisher can try to advance.
 pub(super) struct Advanceable {
     pub(super) owner: Weak<dyn AdvanceSequence>,
@@ -31,21 +42,42 @@ impl Log {
         self.external().is_none().then_some(capacity)
     }
 
-    /// Raises the claim limit if the gating sequences allow that, without waiting.
-    #[cold]
-    pub(crate) fn refresh_limit(&self) {
-        self.ring
-            .refresh_limit(|end| self.claim_limit(end, false, &mut None));
+    /// Returns the most records that a group may acknowledge as one run.
+    ///
+    /// Removing records early, and storing offsets, both have work to do after each ack.
+    pub(crate) fn max_run(&self) -> u64 {
+        if self.config.removes_early() || self.external().is_some() {
+            return 1;
+        }
+
+        (self.ring.capacity() / 4).clamp(1, MAX_RUN)
     }
 
-    /// Returns the first offset that producers may not claim, when the log ends at `end`. This sets
-    /// `advanceable` if the caller can advance the limiting sequence.
-    pub(super) fn claim_limit(
-        &self,
-        end: u64,
-        synchronize: bool,
-        advanceable: &mut Option<Advanceable>,
-    ) -> u64 {
+    /// Returns `true` if the claim limit leaves room for some records, but for less than a run.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        let max_run = self.max_run();
+
+        max_run > 1 && (1..max_run).contains(&self.ring.known_capacity())
+    }
+
+    /// Raises the claim limit in advance, if the gating sequences leave room for at least a run. A
+    /// publisher that is closer to them must take the slow path, which paces it.
+    #[cold]
+    pub(crate) fn refresh_limit(&self) {
+        self.ring.refresh_limit(|end| {
+            let limit = self.claim_limit(end, false, &mut Blocker::default());
+
+            if limit >= end + self.max_run() {
+                limit
+            } else {
+                end
+            }
+        });
+    }
+
+    /// Returns the first offset that producers may not claim, when the log ends at `end`. If that is
+    /// not above `end`, this fills in `blocker`.
+    pub(super) fn claim_limit(&self, end: u64, synchronize: bool, blocker: &mut Blocker) -> u64 {
         let start = self.retention_start();
         let mut backlog_start = end;
 
@@ -57,6 +89,7 @@ impl Log {
             // Only the sequence that the caller will wait for needs the expensive read.
             if synchronize && offset + sequence.capacity <= end {
                 offset = sequence.synchronize().max(start);
+                blocker.is_in_run = sequence.is_in_run();
             }
 
             let limit = offset + sequence.capacity;
@@ -64,7 +97,7 @@ impl Log {
                 role if role.is_reader() => backlog_start = backlog_start.min(offset),
                 GatingRole::Copies(owner) | GatingRole::Queue(Some(owner)) if limit <= end => {
                     let owner = owner.clone();
-                    *advanceable = Some(Advanceable { owner, end });
+                    blocker.advanceable = Some(Advanceable { owner, end });
                 }
                 _ => {}
             }

@@ -17,7 +17,13 @@ pub(crate) fn check_memory(
     partitions: u32,
 ) -> Result<(), Error> {
     let words_per_slot = usize::from(config.timestamps) + usize::from(config.max_bytes.is_some());
-    let bytes_per_log = initial_bytes(layout, words_per_slot, config.capacity, single_producer);
+    let bytes_per_log = initial_bytes(
+        layout,
+        words_per_slot,
+        config.capacity,
+        single_producer,
+        config.removes_early(),
+    );
     let bytes = bytes_per_log.saturating_mul(partitions as usize);
 
     let reason = "the page tables of all partitions would take more than 1 GiB";

@@ -1,6 +1,6 @@
 //! The settings of a ring.
 
-use super::page::SlotLayout;
+use super::slot::SlotLayout;
 use crate::sync::AsymmetricBarrier;
 
 /// A claim limit that producers never reach: it takes 73 years at a billion records per second.

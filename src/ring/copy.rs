@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-use super::page::{Page, SlotLayout};
+use super::page::{Page, PageKind};
 use super::records::Records;
+use super::slot::SlotLayout;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 
@@ -40,7 +41,8 @@ impl CopiedRecords {
         has_timestamps: bool,
     ) -> Option<Self> {
         let len = ((offsets.end - offsets.start) as usize).next_power_of_two();
-        let page = Page::new(SlotLayout::of::<T>(), len, has_timestamps)?;
+        let layout = SlotLayout::of::<T>();
+        let page = Page::new(PageKind::Sequenced, layout, len, has_timestamps)?;
         Some(Self { page, offsets })
     }
 
@@ -58,12 +60,12 @@ impl CopiedRecords {
         assert!(self.page.has_layout(&SlotLayout::of::<T>()));
         assert!(self.offsets.contains(&offset));
 
-        self.page.set_timestamps(offset, 1, timestamp);
-
         // SAFETY: The page stores `T`, and `&mut self` gives this thread all of its slots. A value
         // that this replaces is dropped only after the slot is published.
         unsafe {
-            let slot = self.page.slots::<T>(offset);
+            self.page.set_timestamps(offset, 1, timestamp);
+
+            let slot = self.page.sequenced().slots::<T>(offset);
             let _replaced = slot.replace(value);
             slot.publish(offset);
         }
@@ -74,7 +76,8 @@ impl CopiedRecords {
     }
 
     pub(crate) fn timestamp(&self, offset: u64) -> Option<Timestamp> {
-        self.page.timestamps(offset).get(0)
+        // SAFETY: Writing a slot needs `&mut self`.
+        unsafe { self.page.timestamp(offset) }
     }
 
     /// Returns `true` if the record at `offset` has been inserted.

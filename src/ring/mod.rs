@@ -1,9 +1,9 @@
 //! The ring buffer that stores one partition's records.
 //!
-//! The design follows the LMAX Disruptor: producers claim offsets by advancing a tail, each slot
-//! has a sequence number that says when it is published, and gating sequences keep producers from
-//! overwriting unread records. Unlike the Disruptor's, the slots are grouped into pages that can be
-//! replaced, so that a reader may keep borrowing a record after the ring has moved past it.
+//! The design follows the LMAX Disruptor: producers claim offsets by advancing a tail, sequence
+//! numbers say which slots are published, and gating sequences keep producers from overwriting
+//! unread records. Unlike the Disruptor's, the slots are grouped into pages that can be replaced,
+//! so that a reader may keep borrowing a record after the ring has moved past it.
 //!
 //! ```text
 //! capacity 8, three entries of four slots, tail 13
@@ -17,8 +17,8 @@
 //! # Invariants
 //!
 //! 1. Each offset is claimed once, and its slot belongs to the claimant until it is published. No
-//!    user code runs and nothing is allocated between a claim and its publication. The first slot
-//!    of a claim is published last, and announces the whole claim.
+//!    user code runs and nothing is allocated between a claim and its publication. One last store
+//!    announces the whole claim.
 //! 2. A page is replaced only after the tail has passed it by at least the capacity. A producer
 //!    finds the page before it claims, so a successful claim proves that the page was installed.
 //! 3. A replaced page is reused only when it is not pinned and all of its slots are published.
@@ -41,7 +41,8 @@
 //!
 //! | File | Contents |
 //! |---|---|
-//! | [`page`], [`pinned`], [`spares`], [`table`] | The slots, and how pages are found and reused |
+//! | [`slot`], [`sequenced`], [`dense`] | The slots, and the two ways to publish them |
+//! | [`page`], [`pinned`], [`spares`], [`table`] | Pages, and how they are found and reused |
 //! | [`gating`], [`sequence_list`], [`limit`] | What keeps producers from overwriting records |
 //! | [`buffer`], [`single_writer`], [`values`] | The ring itself, and claiming and publishing |
 //! | [`reader`], [`records`], [`copy`] | Borrowing records |
@@ -51,6 +52,7 @@
 mod buffer;
 mod config;
 mod copy;
+mod dense;
 mod gating;
 mod limit;
 mod page;
@@ -59,7 +61,9 @@ mod reader;
 mod reclaim;
 mod records;
 mod sequence_list;
+mod sequenced;
 mod single_writer;
+mod slot;
 mod spares;
 mod table;
 mod values;
@@ -69,10 +73,10 @@ pub(crate) use buffer::{Capacity, Ring};
 pub(crate) use config::{RingConfig, UNLIMITED};
 pub(crate) use copy::CopiedRecords;
 pub(crate) use gating::{Advance, AdvanceSequence, GatingRole, GatingSequence, SettledRecords};
-pub(crate) use page::SlotLayout;
 pub(crate) use reader::Reader;
 pub(crate) use records::Records;
 pub(crate) use sequence_list::{ScanStart, SequenceList};
-pub(crate) use single_writer::SingleWriter;
+pub(crate) use single_writer::{NextSlot, SingleWriter};
+pub(crate) use slot::SlotLayout;
 pub(crate) use table::initial_bytes;
 pub(crate) use values::{ValueBatch, Values};

@@ -180,7 +180,7 @@ impl<'a> Reclaimer<'a> {
                 Ok(page) => {
                     for offset in from..to {
                         // SAFETY: This thread has exclusive access to these records (invariant 4).
-                        unsafe { page.drop_value(offset) };
+                        unsafe { page.sequenced().drop_value(offset) };
                     }
                 }
 
@@ -260,7 +260,7 @@ impl<'a> Reclaimer<'a> {
         if weights::mark_dropped(page, offset) {
             // SAFETY: The page is pinned, and this thread has exclusive access to the record
             // (invariant 4).
-            unsafe { page.drop_value(offset) };
+            unsafe { page.sequenced().drop_value(offset) };
         }
     }
 

@@ -5,9 +5,7 @@
 
 use std::{mem, ptr};
 
-use super::page::Page;
 use crate::sync::unwind::drop_contained;
-use crate::time::Timestamp;
 
 /// A queue of values to publish.
 pub(crate) trait Values<T> {
@@ -20,45 +18,6 @@ pub(crate) trait Values<T> {
     ///
     /// This runs between a claim and its publication, so it must not allocate or run user code.
     fn store(&mut self, count: u64, store: impl FnMut(u64, T) -> Option<T>);
-}
-
-/// Moves `count` values into the slots from `first` on, and publishes them.
-///
-/// # Safety
-///
-/// The caller must have claimed those offsets, and `count` must not be zero. `page` must be their
-/// page, and `T` must be its payload type.
-#[inline]
-pub(super) unsafe fn write<T>(
-    page: &Page,
-    first: u64,
-    count: u64,
-    values: &mut impl Values<T>,
-    timestamp: Option<Timestamp>,
-) {
-    debug_assert!(count > 0);
-    debug_assert!(count <= page.remaining(first), "the claim leaves the page");
-
-    page.set_timestamps(first, count, timestamp);
-
-    // SAFETY: The caller owns `count` slots of this page, and `Values::store` passes each index
-    // below `count` once. All later slots are therefore published before the first one.
-    unsafe {
-        let slots = page.slots::<T>(first);
-        page.prefetch_after::<T>(first);
-
-        values.store(count, |index, value| {
-            let slot = slots.add(index);
-            let old = slot.replace(value);
-            if index > 0 {
-                slot.publish(first + index);
-            }
-            old
-        });
-
-        // The first slot announces the whole claim.
-        slots.publish(first + count - 1);
-    }
 }
 
 /// One value. After a successful publish the option holds the displaced value, if any.

@@ -22,6 +22,7 @@
 
 use std::sync::atomic::compiler_fence;
 
+use super::hint::cold_path;
 use super::primitives::atomic::{Ordering, fence};
 
 /// A pair of barriers that orders a store before a later load. See the module documentation.
@@ -48,6 +49,8 @@ impl AsymmetricBarrier {
             // Pairs with the system call in `heavy`.
             compiler_fence(Ordering::SeqCst);
         } else {
+            cold_path();
+
             // Pairs with the fence in `heavy`.
             fence(Ordering::SeqCst);
         }

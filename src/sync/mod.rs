@@ -6,6 +6,7 @@
 mod barrier;
 mod boxed;
 mod futex;
+mod hint;
 mod loom_hooks;
 pub(crate) mod prefetch;
 mod primitives;
@@ -20,6 +21,7 @@ pub(crate) use crossbeam_utils::CachePadded;
 pub(crate) use futex::Futex;
 #[cfg(ringlog_loom)]
 pub use futex::PortableFutex;
+pub(crate) use hint::cold_path;
 pub(crate) use loom_hooks::{RaceDetector, preemption_point};
 #[cfg(test)]
 pub(crate) use primitives::LOCKS_TAKEN;

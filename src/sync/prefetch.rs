@@ -18,14 +18,19 @@ pub(crate) fn for_read(address: usize) {
     let _ = address;
 }
 
-/// Prefetches the cache line at `address` in the exclusive state.
+/// Prefetches the cache line that is `distance` bytes after `address`, in the exclusive state.
 #[inline]
-pub(crate) fn for_write(address: usize) {
+pub(crate) fn for_write(address: usize, distance: usize) {
     // `_mm_prefetch` emits this instruction only with a target feature that is off by default.
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     // SAFETY: As above. Intel processors before Broadwell execute the instruction as a no-op.
     unsafe {
-        asm!("prefetchw [{}]", in(reg) address, options(nomem, nostack, preserves_flags));
+        asm!(
+            "prefetchw [{} + {}]",
+            in(reg) address,
+            in(reg) distance,
+            options(nomem, nostack, preserves_flags),
+        );
     }
-    let _ = address;
+    let _ = (address, distance);
 }

@@ -27,8 +27,9 @@ pub use strategy::WaitStrategy;
 
 pub(crate) use block::{Interrupted, Wait};
 pub(crate) use exclusive::{ExclusiveList, ExclusiveWaiter};
-pub(crate) use list::{Registration, WaitList};
+pub(crate) use list::{Arming, Registration, WaitList};
 pub(crate) use parker::Parker;
 pub(crate) use queue::{Place, WaitQueue};
 pub(crate) use ready::ReadySet;
+pub(crate) use strategy::let_other_thread_advance;
 pub(crate) use watched::Watched;

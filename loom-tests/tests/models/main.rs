@@ -31,6 +31,7 @@ mod publisher_queue;
 mod ready_set;
 mod reclaim;
 mod retry_queue;
+mod runs;
 mod settle;
 mod shared_order;
 mod sleep;

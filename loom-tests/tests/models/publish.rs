@@ -1,6 +1,6 @@
 //! Publishing against receiving, and against other publishers.
 
-use ringlog::StartAt;
+use ringlog::{GroupConfig, StartAt, TopicConfig};
 
 use crate::fixture::{Fixture, Producers, capacity, consume, consume_all};
 use crate::harness::{check, race, race3};
@@ -173,5 +173,31 @@ fn single_producer_end_implies_a_readable_record_during_the_next_publish() {
             )
         })
         .1
+    });
+}
+
+/// The join can invalidate the claim limit after the slot has been filled.
+#[test]
+fn publish_in_place_against_join_and_receive() {
+    check(2, [None, Some(7)], || {
+        let fixture = Fixture::new(capacity(1));
+        let config = TopicConfig::<u64>::new().capacity(4);
+        let (topic, mut producer) = fixture.broker.create_single_producer("t", config).unwrap();
+        producer.publish(0).unwrap();
+
+        let receive = || {
+            let mut consumer = topic
+                .consumer(GroupConfig::new(StartAt::Offset(1)))
+                .unwrap();
+            let batch = consumer.try_recv(1).ok()?;
+            let value = *batch.iter().next()?;
+            batch.ack().unwrap();
+            Some(value)
+        };
+        let publish = || producer.publish_in_place(0, |value| *value = 7).unwrap();
+
+        let (position, value) = race(publish, receive);
+        assert_eq!(position.offset, 1);
+        value
     });
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use super::error_code::ErrorCode;
 use super::publisher::Publisher;
 use super::slow::{Call, SlowAppend, Waiter};
+use super::writer::PartitionWriters;
 use crate::config::router::Router;
 use crate::executor::{Runtime, TaskWait};
 use crate::group::current::RunningHandler;
@@ -72,7 +73,7 @@ impl<'a, T> Publish<'a, T> {
     #[inline]
     pub(in crate::broker) fn new(
         publisher: &'a Publisher,
-        writers: Option<&'a mut [SingleWriter<T>]>,
+        writers: Option<&'a mut PartitionWriters<T>>,
         (partition, value): (u32, T),
     ) -> Self {
         Self {
@@ -134,7 +135,7 @@ impl<T> fmt::Debug for Publish<'_, T> {
 /// The async counterpart of [`Publisher::publish_batch`].
 pub(in crate::broker) async fn publish_batch<T: 'static>(
     publisher: &Publisher,
-    writers: Option<&mut [SingleWriter<T>]>,
+    writers: Option<&mut PartitionWriters<T>>,
     router: &Router<T>,
     values: &mut Vec<T>,
 ) -> Result<(), PublishError<()>> {
@@ -156,7 +157,7 @@ pub(in crate::broker) async fn publish_batch<T: 'static>(
 struct Append<'a, T> {
     publisher: &'a Publisher,
     /// Present if the publisher is a single producer.
-    writers: Option<&'a mut [SingleWriter<T>]>,
+    writers: Option<&'a mut PartitionWriters<T>>,
     partition: u32,
     /// The weight of the next value, once it has been polled on a topic with a byte limit.
     weight: Option<u64>,
@@ -170,7 +171,7 @@ impl<'a, T> Append<'a, T> {
     #[inline]
     fn new(
         publisher: &'a Publisher,
-        writers: Option<&'a mut [SingleWriter<T>]>,
+        writers: Option<&'a mut PartitionWriters<T>>,
         partition: u32,
     ) -> Self {
         Self {
@@ -222,7 +223,7 @@ impl<T: 'static> Append<'_, T> {
 
         let writers = self.writers.as_mut();
         let mut pending = AsyncValues {
-            writer: writers.map(|writers| &mut writers[partition as usize]),
+            writer: writers.map(|writers| &mut writers.of(partition).ring),
             log,
             values,
             max: if publisher.inspects_values() { 1 } else { max },
@@ -329,7 +330,7 @@ fn ends_turn(log: &Log, count: u64) -> bool {
 /// publishes in a loop takes every slot that a commit has freed.
 #[inline]
 fn would_overtake(log: &Log) -> bool {
-    !cfg!(ringlog_loom) && log.publisher_queue().has_followers() && log.ring().has_known_capacity()
+    !cfg!(ringlog_loom) && log.publisher_queue().has_followers() && log.ring().known_capacity() > 0
 }
 
 /// Values of which one poll is to publish up to `max`.

@@ -73,7 +73,7 @@ impl Publisher {
 
     /// Returns `true` if each value must be checked or weighed before its slot is claimed.
     #[inline]
-    pub(in crate::broker) fn inspects_values(&self) -> bool {
+    pub(super) fn inspects_values(&self) -> bool {
         self.checks_values || self.weigher.is_some()
     }
 

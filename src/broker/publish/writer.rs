@@ -1,10 +1,12 @@
 //! Writing values to a partition's ring, for one producer or for several.
 
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use crate::log::{Log, Pending};
 use crate::ring::{SingleWriter, Values};
 use crate::time::Timestamp;
+use crate::wait::WaitList;
 
 /// Claims slots in a partition and writes values to them.
 pub(in crate::broker) trait Writer<T> {
@@ -20,9 +22,17 @@ pub(in crate::broker) trait Writer<T> {
         timestamp: Option<Timestamp>,
     ) -> Option<u64>;
 
-    /// Prepares for the next push, after the consumers have been woken for this one.
-    #[inline]
-    fn prepare_next(&mut self, _position: (u32, &Log)) {}
+    /// Publishes one value if the log has a [fast append](Log::has_fast_append) and room, and wakes
+    /// the consumers. The option then holds the value that the new one has displaced, if any.
+    fn try_publish(
+        &mut self,
+        logs: &[Arc<Log>],
+        partition: u32,
+        value: &mut Option<T>,
+    ) -> Option<u64>;
+
+    /// Prepares for the next `try_publish`, after the consumers have been woken for a push.
+    fn prepare(&mut self, _position: (u32, &Log)) {}
 }
 
 /// The writer of a topic that any number of threads publish to.
@@ -42,10 +52,74 @@ impl<T: 'static> Writer<T> for MultiWriter {
     ) -> Option<u64> {
         log.ring().push(values, max, timestamp)
     }
+
+    // Part of the inlined common case of `Publisher::publish`.
+    #[inline(always)]
+    fn try_publish(
+        &mut self,
+        logs: &[Arc<Log>],
+        partition: u32,
+        value: &mut Option<T>,
+    ) -> Option<u64> {
+        let log = logs.get(partition as usize)?;
+        if !log.has_fast_append() {
+            return None;
+        }
+
+        let offset = log.ring().push(value, 1, None)?;
+        log.wake_consumers();
+        Some(offset)
+    }
 }
 
-/// The writers of a single-producer topic, one for each partition.
-impl<T: 'static> Writer<T> for [SingleWriter<T>] {
+/// The writer of one partition of a single-producer topic.
+pub(super) struct PartitionWriter<T> {
+    pub(super) ring: SingleWriter<T>,
+    /// The log's record waiters. Finding them through the log would take four more instructions.
+    pub(super) consumers: Arc<WaitList>,
+}
+
+/// The writers of a single-producer topic.
+pub(in crate::broker) struct PartitionWriters<T> {
+    /// Most such topics have one partition, whose writer is thus found without a load or a check.
+    first: PartitionWriter<T>,
+    others: Box<[PartitionWriter<T>]>,
+}
+
+impl<T: 'static> PartitionWriters<T> {
+    pub(in crate::broker) fn new(logs: &[Arc<Log>]) -> Self {
+        let mut writers = logs.iter().map(|log| PartitionWriter {
+            ring: SingleWriter::new(log.ring().clone()),
+            consumers: log.record_waiters().clone(),
+        });
+
+        Self {
+            first: writers.next().expect("a topic has a partition"),
+            others: writers.collect(),
+        }
+    }
+
+    #[inline]
+    pub(in crate::broker) fn has_one_partition(&self) -> bool {
+        self.others.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn get_mut(&mut self, partition: u32) -> Option<&mut PartitionWriter<T>> {
+        match partition.checked_sub(1) {
+            None => Some(&mut self.first),
+            Some(index) => self.others.get_mut(index as usize),
+        }
+    }
+
+    /// Returns the writer of a partition that is known to exist.
+    #[inline]
+    pub(super) fn of(&mut self, partition: u32) -> &mut PartitionWriter<T> {
+        self.get_mut(partition).expect("the partition exists")
+    }
+}
+
+impl<T: 'static> Writer<T> for PartitionWriters<T> {
     const SINGLE: bool = true;
 
     #[inline]
@@ -56,17 +130,33 @@ impl<T: 'static> Writer<T> for [SingleWriter<T>] {
         max: u64,
         timestamp: Option<Timestamp>,
     ) -> Option<u64> {
-        self[partition as usize].push(values, max, timestamp)
+        self.of(partition).ring.push(values, max, timestamp)
     }
 
-    #[inline]
-    fn prepare_next(&mut self, (partition, log): (u32, &Log)) {
-        self[partition as usize].prepare_next(|| log.refresh_limit());
+    // Part of the inlined common case of `Publisher::publish`.
+    #[inline(always)]
+    fn try_publish(
+        &mut self,
+        _: &[Arc<Log>],
+        partition: u32,
+        value: &mut Option<T>,
+    ) -> Option<u64> {
+        let writer = self.get_mut(partition)?;
+
+        let offset = writer.ring.push_fast(value)?;
+        writer.consumers.wake();
+        Some(offset)
+    }
+
+    fn prepare(&mut self, (partition, log): (u32, &Log)) {
+        if log.has_fast_append() {
+            self.of(partition).ring.prepare(|| log.refresh_limit());
+        }
     }
 }
 
 /// Values of which a writer is to publish up to `max` to one partition.
-pub(in crate::broker) struct PendingValues<'a, T, W: ?Sized, V> {
+pub(in crate::broker) struct PendingValues<'a, T, W, V> {
     writer: &'a mut W,
     position: (u32, &'a Log),
     values: &'a mut V,
@@ -74,7 +164,7 @@ pub(in crate::broker) struct PendingValues<'a, T, W: ?Sized, V> {
     payload: PhantomData<T>,
 }
 
-impl<'a, T, W: ?Sized, V> PendingValues<'a, T, W, V> {
+impl<'a, T, W, V> PendingValues<'a, T, W, V> {
     #[inline]
     pub(in crate::broker) fn new(
         writer: &'a mut W,
@@ -92,7 +182,7 @@ impl<'a, T, W: ?Sized, V> PendingValues<'a, T, W, V> {
     }
 }
 
-impl<T: 'static, W: Writer<T> + ?Sized, V: Values<T>> Pending for PendingValues<'_, T, W, V> {
+impl<T: 'static, W: Writer<T>, V: Values<T>> Pending for PendingValues<'_, T, W, V> {
     // The dynamic call of the slow path would otherwise keep this out of line for batches too.
     #[inline(always)]
     fn push(&mut self, timestamp: Option<Timestamp>) -> Option<u64> {

@@ -133,6 +133,14 @@ impl Upstream {
         }
     }
 
+    /// Returns `true` if the limit can rise without waking a waiter that has just been armed; see
+    /// [`GatingSequence::is_in_run`].
+    pub(crate) fn is_in_run(&self) -> bool {
+        self.groups
+            .iter()
+            .any(|cursor| cursor.sequence().is_in_run())
+    }
+
     /// Returns what the upstream groups have done with the stored records from `offset` on.
     #[inline]
     pub(crate) fn state(&self, offset: u64) -> UpstreamState {

@@ -1,0 +1,268 @@
+//! A per-record handler that acknowledges runs of records, against waiters and revokes.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Wake, Waker};
+
+use ringlog::config::MemberConfig;
+use ringlog::executor::Task;
+use ringlog::{Consumer, Failure, Group, StartAt};
+
+use crate::fixture::{Fixture, Payload, capacity, consume, run_until_idle, start_at};
+use crate::harness::{Memory, check, race, race3};
+
+/// The smallest capacity with runs of two records.
+const CAPACITY: u64 = 8;
+
+/// A group with one handler, which has entered the fast path and acquires two records at a time.
+struct Handler {
+    group: Group<Payload>,
+    task: Task,
+    /// The offsets for which the handler has been called.
+    calls: Arc<Mutex<Vec<u64>>>,
+    /// What the handler writes during its call for the first record.
+    memory: Arc<Memory>,
+}
+
+impl Handler {
+    /// `second_call` runs in the call for the second record.
+    fn new(
+        fixture: &Fixture,
+        mut second_call: impl FnMut() -> Result<(), Failure> + Send + 'static,
+    ) -> Self {
+        let calls = Arc::<Mutex<Vec<u64>>>::default();
+        let memory = Arc::<Memory>::default();
+        let (own_calls, own_memory) = (calls.clone(), memory.clone());
+
+        let group = fixture.group("handler");
+        let member = MemberConfig::new("member").prefetch(2);
+        let subscribed = group.subscribe(member, move |record| {
+            own_calls.lock().unwrap().push(record.offset());
+            match record.offset() {
+                0 => own_memory.write(),
+                1 => second_call()?,
+                _ => {}
+            }
+            Ok(())
+        });
+        subscribed.unwrap();
+
+        let mut task = fixture.take_task();
+        run_until_idle(&mut task);
+        Self {
+            group,
+            task,
+            calls,
+            memory,
+        }
+    }
+
+    fn call_count(&self) -> usize {
+        self.calls.lock().unwrap().len()
+    }
+
+    /// Resumes the group, and asserts that it handles and acknowledges each record once.
+    fn finish(mut self, end: u64) {
+        self.group.resume();
+        run_until_idle(&mut self.task);
+
+        assert_eq!(*self.calls.lock().unwrap(), Vec::from_iter(0..end));
+        assert_eq!(self.group.stats().counters.acked, end);
+    }
+}
+
+fn stage(fixture: &Fixture) -> Consumer<Payload> {
+    let config = start_at(StartAt::Earliest).after(["handler"]);
+    fixture.consumer_with("stage", config).1
+}
+
+/// Blocks one thread until another has set it.
+#[derive(Default)]
+struct Event {
+    is_set: loom::sync::Mutex<bool>,
+    changed: loom::sync::Condvar,
+}
+
+impl Event {
+    fn set(&self) {
+        *self.is_set.lock().unwrap() = true;
+        self.changed.notify_one();
+    }
+
+    fn wait(&self) {
+        let mut is_set = self.is_set.lock().unwrap();
+        while !*is_set {
+            is_set = self.changed.wait(is_set).unwrap();
+        }
+    }
+}
+
+/// Runs `wait`, which needs the first record to be finished, against a handler whose second call
+/// lasts until `wait` has returned. Loom reports a lost wake-up as a deadlock.
+///
+/// Loom has no time. A recheck yields, after which it sees every earlier store, as it would a
+/// millisecond later. But loom could still hide the waiter from the handler after that millisecond,
+/// so the call returns at once if the waiter has begun its recheck since the acquire.
+fn wait_against_run(records: u64, wait: fn(&Fixture, &mut Consumer<Payload>)) {
+    check(2, [false, true], move || {
+        let fixture = Arc::new(Fixture::new(capacity(CAPACITY as usize)));
+        let wait_is_over = Arc::<Event>::default();
+        let slept_before_acquire = Arc::new(AtomicBool::new(false));
+        let has_blocked = Arc::new(AtomicBool::new(false));
+
+        let second_call = {
+            let fixture = Arc::downgrade(&fixture);
+            let wait_is_over = wait_is_over.clone();
+            let slept_before_acquire = slept_before_acquire.clone();
+            let has_blocked = has_blocked.clone();
+
+            move || {
+                if slept_before_acquire.load(Relaxed) || fixture.upgrade().unwrap().sleeps() == 0 {
+                    has_blocked.store(true, Relaxed);
+                    wait_is_over.wait();
+                }
+                Ok(())
+            }
+        };
+        let mut handler = Handler::new(&fixture, second_call);
+        let mut stage = stage(&fixture);
+        fixture.publish_batch(0..records);
+
+        // Only the handler keeps publishers waiting.
+        if records == CAPACITY {
+            fixture.topic.find_group("stage").unwrap().delete().unwrap();
+        }
+
+        let handle = || {
+            slept_before_acquire.store(fixture.sleeps() > 0, Relaxed);
+            handler.task.poll(None);
+        };
+        let wait = || {
+            wait(&fixture, &mut stage);
+            handler.memory.read();
+            wait_is_over.set();
+        };
+        race(handle, wait);
+
+        has_blocked.load(Relaxed)
+    });
+}
+
+#[test]
+fn blocked_publisher_against_a_run_whose_next_call_blocks() {
+    wait_against_run(CAPACITY, |fixture, _| {
+        fixture.publish(CAPACITY);
+    });
+}
+
+#[test]
+fn sleeping_stage_against_a_run_whose_next_call_blocks() {
+    wait_against_run(2, |_, stage| {
+        assert_eq!(consume(stage.recv(1).unwrap()), [0]);
+    });
+}
+
+/// Whichever of the finished records the revoke counts, none is lost or repeated.
+#[test]
+fn run_against_pause() {
+    check(3, [0, 1, 2], || {
+        let fixture = Fixture::new(capacity(CAPACITY as usize));
+        let mut handler = Handler::new(&fixture, || Ok(()));
+        fixture.publish_batch(0..2);
+
+        race(|| handler.task.poll(None), || handler.group.pause());
+
+        let early = handler.call_count();
+        assert_eq!(handler.group.stats().counters.acked, early as u64);
+        handler.finish(2);
+        early
+    });
+}
+
+/// The first record must be acknowledged although the call after it fails.
+#[test]
+fn failure_in_a_run_against_pause() {
+    check(2, [(0, 0), (1, 0), (1, 1)], || {
+        let fixture = Fixture::new(capacity(CAPACITY as usize));
+        let mut handler = Handler::new(&fixture, || Err(Failure::reject("rejected")));
+        fixture.publish_batch(0..2);
+
+        race(|| handler.task.poll(None), || handler.group.pause());
+
+        let stats = handler.group.stats();
+        assert_eq!(stats.partitions[0].in_flight, 0);
+        (stats.counters.acked, stats.dead_letters)
+    });
+}
+
+#[derive(Default)]
+struct WasWoken(AtomicBool);
+
+impl Wake for WasWoken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Relaxed);
+    }
+}
+
+/// If the revoke counts the finished record, the handler has nothing left to acknowledge.
+#[test]
+fn revoked_run_wakes_a_sleeping_stage() {
+    check(2, [(false, false), (true, true)], || {
+        let fixture = Fixture::new(capacity(CAPACITY as usize));
+        let mut handler = Handler::new(&fixture, || Ok(()));
+        let mut stage = stage(&fixture);
+        fixture.publish_batch(0..2);
+
+        let was_woken = Arc::<WasWoken>::default();
+        let waker = Waker::from(was_woken.clone());
+        let is_ready = stage.poll_ready(&mut Context::from_waker(&waker));
+        assert!(is_ready.is_pending());
+        was_woken.0.store(false, Relaxed);
+
+        race(|| handler.task.poll(None), || handler.group.pause());
+
+        let has_record = handler.call_count() > 0;
+        (has_record, has_record && was_woken.0.load(Relaxed))
+    });
+}
+
+/// The stage learns of the finished record from the run, from the revoke, or from the ack. Reading
+/// the memory is a data race unless each of those orders it after the call.
+#[test]
+fn stage_against_run_and_pause() {
+    check(1, [false, true], || {
+        let fixture = Fixture::new(capacity(CAPACITY as usize));
+        let mut handler = Handler::new(&fixture, || Ok(()));
+        let mut stage = stage(&fixture);
+        fixture.publish_batch(0..2);
+
+        let receive = || stage.try_recv(1).map(|_| handler.memory.read()).is_ok();
+        race3(
+            || handler.task.poll(None),
+            || handler.group.pause(),
+            receive,
+        )
+        .2
+    });
+}
+
+/// The publisher can use a finished record's capacity although the revoke has not counted it.
+#[test]
+fn publisher_against_run_and_pause() {
+    check(2, [None, Some(CAPACITY)], || {
+        let fixture = Fixture::new(capacity(CAPACITY as usize));
+        let mut handler = Handler::new(&fixture, || Ok(()));
+        fixture.publish_batch(0..CAPACITY);
+
+        let (_, (), offset) = race3(
+            || handler.task.poll(None),
+            || handler.group.pause(),
+            || fixture.try_publish(CAPACITY),
+        );
+
+        handler.finish(CAPACITY + u64::from(offset.is_some()));
+        assert_eq!(fixture.topic.stats().partitions[0].dropped, 0);
+        offset
+    });
+}

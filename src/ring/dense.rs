@@ -1,0 +1,268 @@
+//! Slots that contain nothing but their values, for a ring with a single producer.
+//!
+//! Such a producer publishes in offset order, so one word for the whole page says which records are
+//! published. Without sequence words, fewer cache lines move from the producer to its readers, and
+//! a reader finds all new records with one load.
+//!
+//! # Invariants
+//!
+//! 1. The records from the page's base up to `published` are published, apart from any before the
+//!    ring's first offset. Offsets never repeat, so the word of an earlier lap is at most the base,
+//!    and needs no clearing before the page is reused.
+//! 2. The producer fills the slots in order, from `first_value` on. The slots from there up to
+//!    `values_end` contain values. So does the slot of each published record, but `values_end` need
+//!    not include those if the payload has no destructor.
+//! 3. Only the producer, and the thread that drops the page, use `first_value` and `values_end`.
+
+use std::cell::Cell;
+use std::mem;
+use std::ops::Range;
+use std::ptr::{self, NonNull};
+
+use super::slot::{CACHE_LINE, CellPtr, SlotArray, SlotLayout, ValueCell};
+use super::values::Values;
+use crate::sync::atomic::AtomicU64;
+use crate::sync::atomic::Ordering::{Acquire, Release};
+use crate::sync::{CachePadded, cold_path, prefetch, try_box};
+
+/// How many bytes ahead of its slot the producer prefetches.
+const PREFETCH_DISTANCE: usize = 48 * CACHE_LINE;
+
+#[repr(C)]
+pub(super) struct DenseSlots {
+    pub(super) array: SlotArray,
+    // The producer writes this, so it must not share a cache line with the array's fields.
+    state: Box<CachePadded<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The end of the published records.
+    published: AtomicU64,
+    /// The index of the first slot that can contain a value. It is zero unless the ring has started
+    /// within this page.
+    first_value: Cell<usize>,
+    values_end: Cell<usize>,
+}
+
+impl DenseSlots {
+    /// Returns the size of a slot in bytes, which can be zero.
+    pub(super) fn slot_size(layout: &SlotLayout) -> usize {
+        layout.cell.size()
+    }
+
+    /// Returns `None` if there is not enough memory.
+    pub(super) fn new(layout: SlotLayout, len: usize) -> Option<Self> {
+        Some(Self {
+            array: SlotArray::new::<()>(layout, len)?,
+            state: try_box(CachePadded::default)?,
+        })
+    }
+
+    /// Counts the published records from `offset`, up to `max` or the end of the page.
+    #[inline]
+    pub(super) fn count(&self, offset: u64, max: u64) -> u64 {
+        // A reader that is waiting for the record thus fetches it together with the word.
+        prefetch::for_read(self.array.slot(offset).addr().get());
+
+        // Acquire: the values are written before they are read. Pairs with `DenseWriter::publish`.
+        let count = self.state.published.load(Acquire).saturating_sub(offset);
+        debug_assert!(count <= self.array.remaining(offset), "invariant 1");
+
+        count.min(max)
+    }
+
+    /// Returns the end of the offsets on the page of `offset` that have a later slot to prefetch.
+    #[inline]
+    pub(super) fn prefetch_end<T>(&self, offset: u64) -> u64 {
+        let ahead = PREFETCH_DISTANCE.div_ceil(size_of::<ValueCell<T>>().max(1));
+
+        (offset + self.array.remaining(offset)).saturating_sub(ahead as u64)
+    }
+
+    /// Notes that the ring starts at `first`, so that the earlier slots of this new page stay empty.
+    ///
+    /// # Safety
+    ///
+    /// The page must not be shared yet.
+    pub(super) unsafe fn start_at(&self, first: u64) {
+        self.state.first_value.set(self.array.index(first));
+        self.state.values_end.set(self.array.index(first));
+    }
+
+    /// Prepares for a lap that begins with the first slot. This may run destructors.
+    ///
+    /// # Safety
+    ///
+    /// The caller must be the producer, and must have exclusive access to all values.
+    pub(super) unsafe fn prepare_reuse(&self) {
+        // One range could not describe both the new values and those of the first lap.
+        if self.state.first_value.get() > 0 {
+            // SAFETY: Guaranteed by the caller.
+            unsafe { self.drop_values() };
+        }
+    }
+
+    /// Drops every value on the page.
+    ///
+    /// # Safety
+    ///
+    /// The caller must be the producer or be dropping the page, and must have exclusive access to
+    /// all values.
+    pub(super) unsafe fn drop_values(&self) {
+        for index in self.state.first_value.take()..self.state.values_end.take() {
+            // SAFETY: The slot contains a value (invariant 2), which the range no longer includes.
+            unsafe { self.array.drop_value(index as u64) };
+        }
+    }
+}
+
+/// The producer's access to consecutive slots, with the addresses that each publish needs.
+pub(super) struct DenseWriter<T> {
+    state: NonNull<State>,
+    /// The offset of the page's first slot.
+    base: u64,
+    /// Where the slot of offset zero would be, if the page reached back that far.
+    origin: *mut ValueCell<T>,
+    /// [`PREFETCH_DISTANCE`], or zero if that could reach beyond the page.
+    prefetch_distance: usize,
+    /// The slots below this offset contained values when the writer was created.
+    old_values_end: u64,
+}
+
+impl<T> DenseWriter<T> {
+    /// Returns a writer for no page, whose methods must not be called.
+    pub(super) fn dangling() -> Self {
+        Self {
+            state: NonNull::dangling(),
+            base: 0,
+            origin: ptr::null_mut(),
+            prefetch_distance: 0,
+            old_values_end: 0,
+        }
+    }
+
+    /// Returns a writer for `offsets`, which must be on the page.
+    ///
+    /// # Safety
+    ///
+    /// The caller must be the producer, and `T` must be the page's payload type. The writer's methods
+    /// may be called only while the page is installed for those offsets, and only with them.
+    #[inline]
+    pub(super) unsafe fn new(slots: &DenseSlots, offsets: Range<u64>) -> Self {
+        // SAFETY: A slot is a `ValueCell<T>`.
+        let cell = unsafe { slots.array.typed_slot::<ValueCell<T>>(offsets.start) };
+
+        let base = offsets.start - slots.array.index(offsets.start) as u64;
+        let can_prefetch = offsets.end <= slots.prefetch_end::<T>(offsets.start);
+
+        Self {
+            state: NonNull::from(&**slots.state),
+            base,
+            origin: cell.as_ptr().wrapping_sub(offsets.start as usize),
+            prefetch_distance: if can_prefetch { PREFETCH_DISTANCE } else { 0 },
+            old_values_end: base + slots.state.values_end.get() as u64,
+        }
+    }
+
+    #[inline]
+    fn state(&self) -> &State {
+        // SAFETY: The page is installed, by the contract of `new`.
+        unsafe { self.state.as_ref() }
+    }
+
+    /// Returns the cell of `offset`, and prefetches a later one. Readers still share its cache line,
+    /// so a store to it would miss.
+    #[inline]
+    fn cell(&self, offset: u64) -> CellPtr<T> {
+        let cell = self.origin.wrapping_add(offset as usize);
+        prefetch::for_write(cell.addr(), self.prefetch_distance);
+
+        // SAFETY: The offset is on the page, by the contract of `new`.
+        unsafe { CellPtr::new(NonNull::new_unchecked(cell)) }
+    }
+
+    /// Returns `true` if the slot of `offset`, which is not published yet, is known to contain a
+    /// value.
+    #[inline]
+    fn has_value(&self, offset: u64) -> bool {
+        if offset < self.old_values_end {
+            return true;
+        }
+        cold_path();
+
+        let index = (offset - self.base) as usize;
+        debug_assert!(index >= self.state().first_value.get());
+
+        index < self.state().values_end.get()
+    }
+
+    /// Notes that the slots up to that of `offset` contain values.
+    #[inline]
+    fn add_values_through(&self, offset: u64) {
+        let index = (offset - self.base) as usize;
+        self.state().values_end.set(index + 1);
+    }
+
+    /// Moves `count` values into the slots from `first` on, and publishes them.
+    ///
+    /// # Safety
+    ///
+    /// The caller must have claimed those offsets, and `count` must not be zero.
+    #[inline]
+    pub(super) unsafe fn write(&self, first: u64, count: u64, values: &mut impl Values<T>) {
+        values.store(count, |index, value| {
+            let offset = first + index;
+            let take_old = mem::needs_drop::<T>() && self.has_value(offset);
+
+            // SAFETY: The caller owns the slot, and `Values::store` passes its index once. There is
+            // an old value to take by invariant 2.
+            unsafe { self.cell(offset).replace(value, take_old) }
+        });
+
+        let last = first + count - 1;
+        if mem::needs_drop::<T>() && !self.has_value(last) {
+            self.add_values_through(last);
+        }
+
+        // SAFETY: The slots contain the values of the caller's claim.
+        unsafe { self.publish(last) };
+    }
+
+    /// Borrows the old value in the slot of `offset`, storing a default one first if there is none.
+    ///
+    /// # Safety
+    ///
+    /// `offset` must be the next one to publish, and the caller must own its slot for `'a`.
+    #[inline]
+    pub(super) unsafe fn get_or_default<'a>(&self, offset: u64) -> &'a mut T
+    where
+        T: Default,
+    {
+        let cell = self.cell(offset);
+
+        if !self.has_value(offset) {
+            cold_path();
+
+            // SAFETY: The caller owns the slot.
+            unsafe { cell.replace(T::default(), false) };
+
+            // From now on the page drops the value, even if it is never published.
+            self.add_values_through(offset);
+        }
+
+        // SAFETY: The caller owns the slot, which now contains a value.
+        unsafe { cell.get_mut() }
+    }
+
+    /// Makes the records up to `offset` visible to readers.
+    ///
+    /// # Safety
+    ///
+    /// The caller must have claimed `offset`, and the slots of the records must contain values.
+    #[inline]
+    pub(super) unsafe fn publish(&self, offset: u64) {
+        // Release: the values are written before they are read. Pairs with `DenseSlots::count`.
+        self.state().published.store(offset + 1, Release);
+    }
+}
