@@ -112,6 +112,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Returning `Ok` acknowledges the record. An error or a panic nacks it: it is retried as the
     /// group's [`RetryPolicy`](crate::RetryPolicy) says, and then becomes a [`DeadLetter`].
     ///
+    /// In partition order the member takes the available records at once, so all of those are in
+    /// flight. Each still counts as acknowledged as soon as its own call has returned.
+    ///
     /// The error type is [`Failure`], so write `Err(error.into())` or use `?`. If you store the
     /// closure in a variable first, annotate its parameter as `|record: Record<'_, T>|`. Otherwise
     /// the compiler reports that its implementation of `FnMut` is not general enough.

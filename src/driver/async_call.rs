@@ -95,6 +95,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
         let future = self.future.as_mut().as_pin_mut();
         let future = future.expect("the call has begun");
         let progress = self.span.in_scope(
+            // A call for each record would add to the instructions of `run(1)`.
             #[inline(always)]
             || current::while_polling(id, || poll_call(future, cx)),
         );

@@ -145,9 +145,11 @@ impl Fetcher {
     /// them. A caller that then gives up should call [`stop_waiting`](Self::stop_waiting).
     // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
+    #[expect(clippy::needless_question_mark, reason = "it saves ten instructions")]
     pub(super) fn fetch(&mut self, max: u64, waker: Option<&Waker>) -> Result<usize, NoRecords> {
         match waker {
             None => self.try_fetch(max),
+            // `try_fetch` has the reason for `Ok(..?)`.
             Some(waker) => Ok(self.fetch_except(max, waker, &[])?),
         }
     }
@@ -265,6 +267,7 @@ impl Fetcher {
     // Inlining the whole fast path into its caller keeps the result in registers and folds constant
     // arguments. Calls along this path add about a fifth to the instructions for one record.
     #[inline(always)]
+    #[expect(clippy::needless_question_mark, reason = "it saves ten instructions")]
     fn try_fetch(&mut self, max: u64) -> Result<usize, NoRecords> {
         // Skipping the loop for one healthy partition saves a fifth of the instructions.
         if let [only] = &mut self.partitions[..] {
@@ -278,9 +281,9 @@ impl Fetcher {
             }
         }
 
-        // Returning the call's result as it is would make the result above go through memory too.
-        let index = self.fetch_in_turn(max, &[])?;
-        Ok(index)
+        // With `Ok(..?)`, only this call's result goes through memory, and not that of the fast
+        // path.
+        Ok(self.fetch_in_turn(max, &[])?)
     }
 
     /// Acquires from the next partition that has records and is not set in `is_busy`.

@@ -403,8 +403,8 @@ impl PartitionReader {
         Some(Ok(()))
     }
 
-    // A member that keeps up calls this for each record. Each call along this path would add 20 to
-    // 40 instructions.
+    // A member that keeps up calls this for each record, so its callees are inlined: each call
+    // would add 20 to 40 instructions.
     fn acquire_locked(&mut self, max: u64, log_start: LogStart) -> Result<(), NoRecords> {
         // If this partition is closed, the worker may still sleep for its other ones.
         self.wake_on = WakeOn::WINDOW;
@@ -434,7 +434,8 @@ impl PartitionReader {
             return Err(self.check_storage(NoRecords::Unfinished));
         }
 
-        // A reader that reads ahead has no filter or upstream group that must see a record first.
+        // Hashing early is safe only if no filter or upstream group must see the record first,
+        // which reading ahead implies.
         if self.read_ahead.is_some() {
             self.hash_new_keys(&mut call);
         }

@@ -57,6 +57,7 @@ impl Log {
     pub(crate) fn is_nearly_full(&self) -> bool {
         let max_run = self.max_run();
 
+        // Without runs there is no need to load the tail.
         max_run > 1 && (1..max_run).contains(&self.ring.known_capacity())
     }
 
@@ -75,8 +76,8 @@ impl Log {
         });
     }
 
-    /// Returns the first offset that producers may not claim, when the log ends at `end`. If that is
-    /// not above `end`, this fills in `blocker`.
+    /// Returns the first offset that producers may not claim, when the log ends at `end`. If that
+    /// is not above `end`, this fills in `blocker`.
     pub(super) fn claim_limit(&self, end: u64, synchronize: bool, blocker: &mut Blocker) -> u64 {
         let start = self.retention_start();
         let mut backlog_start = end;
@@ -89,7 +90,7 @@ impl Log {
             // Only the sequence that the caller will wait for needs the expensive read.
             if synchronize && offset + sequence.capacity <= end {
                 offset = sequence.synchronize().max(start);
-                blocker.is_in_run = sequence.is_in_run();
+                blocker.is_in_run |= sequence.is_in_run();
             }
 
             let limit = offset + sequence.capacity;

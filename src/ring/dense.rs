@@ -80,7 +80,8 @@ impl DenseSlots {
         (offset + self.array.remaining(offset)).saturating_sub(ahead as u64)
     }
 
-    /// Notes that the ring starts at `first`, so that the earlier slots of this new page stay empty.
+    /// Notes that the ring starts at `first`, so that the earlier slots of this new page stay
+    /// empty.
     ///
     /// # Safety
     ///
@@ -146,8 +147,9 @@ impl<T> DenseWriter<T> {
     ///
     /// # Safety
     ///
-    /// The caller must be the producer, and `T` must be the page's payload type. The writer's methods
-    /// may be called only while the page is installed for those offsets, and only with them.
+    /// The caller must be the producer, and `T` must be the page's payload type. The writer's
+    /// methods may be called only while the page is installed for those offsets, and only with
+    /// them.
     #[inline]
     pub(super) unsafe fn new(slots: &DenseSlots, offsets: Range<u64>) -> Self {
         // SAFETY: A slot is a `ValueCell<T>`.
@@ -171,8 +173,8 @@ impl<T> DenseWriter<T> {
         unsafe { self.state.as_ref() }
     }
 
-    /// Returns the cell of `offset`, and prefetches a later one. Readers still share its cache line,
-    /// so a store to it would miss.
+    /// Returns the cell of `offset`, and prefetches a later one. Readers still share its cache
+    /// line, so a store to it would miss.
     #[inline]
     fn cell(&self, offset: u64) -> CellPtr<T> {
         let cell = self.origin.wrapping_add(offset as usize);
@@ -208,7 +210,8 @@ impl<T> DenseWriter<T> {
     ///
     /// # Safety
     ///
-    /// The caller must have claimed those offsets, and `count` must not be zero.
+    /// The caller must have claimed those offsets, and all earlier ones must be published. `count`
+    /// must not be zero.
     #[inline]
     pub(super) unsafe fn write(&self, first: u64, count: u64, values: &mut impl Values<T>) {
         values.store(count, |index, value| {
@@ -259,7 +262,8 @@ impl<T> DenseWriter<T> {
     ///
     /// # Safety
     ///
-    /// The caller must have claimed `offset`, and the slots of the records must contain values.
+    /// The caller must have claimed `offset`, and the slots of all records up to it must contain
+    /// values.
     #[inline]
     pub(super) unsafe fn publish(&self, offset: u64) {
         // Release: the values are written before they are read. Pairs with `DenseSlots::count`.

@@ -1,7 +1,7 @@
 //! The ring buffer that stores one partition's records.
 //!
-//! The design follows the LMAX Disruptor: producers claim offsets by advancing a tail, sequence
-//! numbers say which slots are published, and gating sequences keep producers from overwriting
+//! The design follows the LMAX Disruptor: producers claim offsets by advancing a tail, each page
+//! says which of its slots are published, and gating sequences keep producers from overwriting
 //! unread records. Unlike the Disruptor's, the slots are grouped into pages that can be replaced,
 //! so that a reader may keep borrowing a record after the ring has moved past it.
 //!

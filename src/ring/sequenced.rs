@@ -184,7 +184,7 @@ impl SequencedSlots {
             // Readers still share the cache line of a later slot, so a store to it would miss, and
             // the next claim's compare-and-swap would wait for that store.
             let ahead = PREFETCH_DISTANCE.div_ceil(size_of::<Slot<T>>());
-            if self.array.has_slot_after(first, ahead) {
+            if self.array.index(first) + ahead < self.array.len() {
                 prefetch::for_write(slots.0.addr().get(), PREFETCH_DISTANCE);
             }
 

@@ -76,8 +76,8 @@ pub(super) struct SlotArray {
 }
 
 impl SlotArray {
-    /// Returns the layout of a slot that has a header of type `H` before its value, and the position
-    /// of the value's cell. They are those of a `repr(C)` struct with these two fields.
+    /// Returns the layout of a slot that has a header of type `H` before its value, and the
+    /// position of the value's cell. They are those of a `repr(C)` struct with these two fields.
     pub(super) fn slot_layout<H>(payload: &SlotLayout) -> (Layout, usize) {
         let (slot, cell_offset) = Layout::new::<H>()
             .extend(payload.cell)
@@ -86,8 +86,8 @@ impl SlotArray {
         (slot.pad_to_align(), cell_offset)
     }
 
-    /// Allocates `len` empty slots that each begin with a default `H`. `len` must be a power of two.
-    /// Returns `None` if there is not enough memory.
+    /// Allocates `len` empty slots that each begin with a default `H`. `len` must be a power of
+    /// two. Returns `None` if there is not enough memory.
     pub(super) fn new<H: Default>(payload: SlotLayout, len: usize) -> Option<Self> {
         assert!(len.is_power_of_two(), "`index` relies on this");
         const { assert!(align_of::<H>() <= CACHE_LINE) };
@@ -150,12 +150,6 @@ impl SlotArray {
     #[inline]
     pub(super) fn remaining(&self, offset: u64) -> u64 {
         (self.len() - self.index(offset)) as u64
-    }
-
-    /// Returns `true` if the slot `count` places after that of `offset` is on the page.
-    #[inline]
-    pub(super) fn has_slot_after(&self, offset: u64, count: usize) -> bool {
-        self.index(offset) + count <= self.mask
     }
 
     /// Returns the start of the slot of `offset`.

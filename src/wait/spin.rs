@@ -24,7 +24,8 @@ pub(super) struct WaitHistory {
 }
 
 impl Default for WaitHistory {
-    /// A thread that waits only once, such as a blocked publisher, spins only briefly.
+    /// Starts after the two waits that spin for longer, so that a thread which waits only once,
+    /// such as a blocked publisher, spins only briefly.
     fn default() -> Self {
         Self { slow_waits: 2 }
     }

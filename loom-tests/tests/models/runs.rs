@@ -9,7 +9,7 @@ use ringlog::config::MemberConfig;
 use ringlog::executor::Task;
 use ringlog::{Consumer, Failure, Group, StartAt};
 
-use crate::fixture::{Fixture, Payload, capacity, consume, run_until_idle, start_at};
+use crate::fixture::{Fixture, Payload, capacity, consume, ids, run_until_idle, start_at};
 use crate::harness::{Memory, check, race, race3};
 
 /// The smallest capacity with runs of two records.
@@ -244,6 +244,22 @@ fn stage_against_run_and_pause() {
             receive,
         )
         .2
+    });
+}
+
+/// The stage can load the word of one run, and then the progress with which the next one begins.
+#[test]
+fn stage_against_a_rejection_between_two_runs() {
+    check(2, [vec![], vec![0]], || {
+        let fixture = Fixture::new(capacity(CAPACITY as usize));
+        let mut handler = Handler::new(&fixture, || Err(Failure::reject("rejected")));
+        let mut stage = stage(&fixture);
+        fixture.publish_batch(0..2);
+
+        // The second poll acquires under the lock, and the third enters the fast path again.
+        let handle = || [(); 3].map(|()| handler.task.poll(None));
+        let receive = || stage.try_recv(2).map_or(Vec::new(), |batch| ids(&batch));
+        race(handle, receive).1
     });
 }
 
