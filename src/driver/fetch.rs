@@ -145,7 +145,6 @@ impl Fetcher {
     /// them. A caller that then gives up should call [`stop_waiting`](Self::stop_waiting).
     // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
-    #[expect(clippy::needless_question_mark, reason = "it saves ten instructions")]
     pub(super) fn fetch(&mut self, max: u64, waker: Option<&Waker>) -> Result<usize, NoRecords> {
         match waker {
             None => self.try_fetch(max),
