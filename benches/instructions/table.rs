@@ -23,7 +23,7 @@ pub(crate) fn scenarios() -> &'static [Scenario] {
 const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("Producer::publish", 45.0, publish::trades_by_producer),
     Scenario::new("Producer::publish_in_place", 50.0, publish::trades_in_place),
-    Scenario::new("Topic::publish", 80.0, publish::trades).known_miss(93.0),
+    Scenario::new("Topic::publish", 80.0, publish::trades).known_miss(92.0),
     Scenario::new("Topic::publish, u64 key", 150.0, publish::arrays_with_keys),
     Scenario::new("publish_batch of 64", 30.0, publish::batches),
     Scenario::new("partition order, handler, 1 available", 240.0, |broker| {

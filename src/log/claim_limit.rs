@@ -53,27 +53,11 @@ impl Log {
         (self.ring.capacity() / 4).clamp(1, MAX_RUN)
     }
 
-    /// Returns `true` if the claim limit leaves room for some records, but for less than a run.
-    pub(crate) fn is_nearly_full(&self) -> bool {
-        let max_run = self.max_run();
-
-        // Without runs there is no need to load the tail.
-        max_run > 1 && (1..max_run).contains(&self.ring.known_capacity())
-    }
-
-    /// Raises the claim limit in advance, if the gating sequences leave room for at least a run. A
-    /// publisher that is closer to them must take the slow path, which paces it.
+    /// Raises the claim limit if the gating sequences allow that, without waiting.
     #[cold]
     pub(crate) fn refresh_limit(&self) {
-        self.ring.refresh_limit(|end| {
-            let limit = self.claim_limit(end, false, &mut Blocker::default());
-
-            if limit >= end + self.max_run() {
-                limit
-            } else {
-                end
-            }
-        });
+        self.ring
+            .refresh_limit(|end| self.claim_limit(end, false, &mut Blocker::default()));
     }
 
     /// Returns the first offset that producers may not claim, when the log ends at `end`. If that

@@ -31,5 +31,4 @@ pub(crate) use list::{Arming, Registration, WaitList};
 pub(crate) use parker::Parker;
 pub(crate) use queue::{Place, WaitQueue};
 pub(crate) use ready::ReadySet;
-pub(crate) use strategy::let_other_thread_advance;
 pub(crate) use watched::Watched;

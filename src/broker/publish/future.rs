@@ -330,7 +330,7 @@ fn ends_turn(log: &Log, count: u64) -> bool {
 /// publishes in a loop takes every slot that a commit has freed.
 #[inline]
 fn would_overtake(log: &Log) -> bool {
-    !cfg!(ringlog_loom) && log.publisher_queue().has_followers() && log.ring().known_capacity() > 0
+    !cfg!(ringlog_loom) && log.publisher_queue().has_followers() && log.ring().has_known_capacity()
 }
 
 /// Values of which one poll is to publish up to `max`.
