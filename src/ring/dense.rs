@@ -188,13 +188,13 @@ impl<T> DenseWriter<T> {
     /// value.
     #[inline]
     fn has_value(&self, offset: u64) -> bool {
+        let index = (offset - self.base) as usize;
+        debug_assert!(index >= self.state().first_value.get(), "invariant 2");
+
         if offset < self.old_values_end {
             return true;
         }
         cold_path();
-
-        let index = (offset - self.base) as usize;
-        debug_assert!(index >= self.state().first_value.get());
 
         index < self.state().values_end.get()
     }

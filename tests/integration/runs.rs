@@ -34,6 +34,10 @@ struct Stepper {
 impl Stepper {
     /// Returns when the handler has finished ten records, and has been called for the next.
     fn in_a_run() -> Self {
+        Self::with_member(MemberConfig::new("m"))
+    }
+
+    fn with_member(member: MemberConfig) -> Self {
         let config = BrokerConfig::new().wait_strategy(WaitStrategy::Park);
         let broker = Broker::with_config(config.close_timeout(WATCHDOG));
         let config = TopicConfig::new()
@@ -50,7 +54,7 @@ impl Stepper {
 
         let (report, calls) = mpsc::channel();
         let (results, next_result) = mpsc::channel();
-        let subscribed = group.subscribe("m", move |record| {
+        let subscribed = group.subscribe(member, move |record| {
             let _ = report.send(*record);
             next_result.recv().unwrap_or(Ok(()))
         });
@@ -189,16 +193,17 @@ fn pause_ends_a_run_after_the_current_call() {
     assert_eq!(stepper.next_call(), 11);
 }
 
-/// The progress of the old run must not count after a seek back.
+/// The progress of the old run must not count after a seek back. With small batches, the member
+/// enters the fast path again before it has passed that run.
 #[test]
 fn seek_ends_a_run_after_the_current_call() -> TestResult {
-    for target in [3, 40] {
-        let stepper = Stepper::in_a_run();
+    for target in [0, 40] {
+        let stepper = Stepper::with_member(MemberConfig::new("m").prefetch(4));
 
         stepper.group.seek(0, StartAt::Offset(target))?;
         assert_eq!(stepper.acked(), 10);
 
-        for offset in target..target + 3 {
+        for offset in target..target + 12 {
             assert_eq!(stepper.step(Ok(())), offset);
             assert_eq!(stepper.group.lag()?, CAPACITY - offset);
         }
