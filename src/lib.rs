@@ -60,6 +60,7 @@
 //! | Connect topics into a pipeline | [`Group::output`] |
 //! | Run groups one after another on one topic | [`GroupConfig::after`] |
 //! | Receive only some records, or the latest of each key | [`GroupConfig::filter`], [`GroupConfig::conflate`] |
+//! | Read the latest value of each key | [`table`] |
 //! | Publish after a delay | [`Topic::publish_after`] |
 //! | Limit memory in bytes | [`TopicConfig::max_bytes`] |
 //! | Keep records across a restart | The `durable` module (needs the `durable` feature) |
@@ -177,6 +178,7 @@ pub mod metrics;
 mod ring;
 pub mod select;
 mod sync;
+pub mod table;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod time;

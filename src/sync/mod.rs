@@ -5,6 +5,7 @@
 
 mod barrier;
 mod boxed;
+mod epoch_cell;
 mod futex;
 mod hint;
 mod loom_hooks;
@@ -13,11 +14,13 @@ mod primitives;
 mod queue;
 mod slab;
 mod snapshot;
+mod spsc;
 pub(crate) mod unwind;
 
 pub(crate) use barrier::AsymmetricBarrier;
 pub(crate) use boxed::try_box;
 pub(crate) use crossbeam_utils::CachePadded;
+pub(crate) use epoch_cell::EpochCell;
 pub(crate) use futex::Futex;
 #[cfg(ringlog_loom)]
 pub use futex::PortableFutex;
@@ -29,3 +32,4 @@ pub(crate) use primitives::{Condvar, Mutex, MutexGuard, atomic, spin_loop, yield
 pub(crate) use queue::{BlockingQueue, Node};
 pub(crate) use slab::Slab;
 pub(crate) use snapshot::ArcCell;
+pub(crate) use spsc::SpscQueue;

@@ -48,6 +48,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("select", &["wait", "driver"]),
+    ("table", &["wait", "executor", "driver", "config", "broker"]),
     ("dedup", &[]),
     (
         "durable",

@@ -1,0 +1,214 @@
+//! The handle of a table.
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::hash::Hash;
+use std::sync::Arc;
+#[cfg(feature = "async")]
+use std::task::Poll;
+use std::task::Waker;
+use std::time::Duration;
+
+use super::changes::Changes;
+use super::config::TableConfig;
+use super::state::State;
+use super::writer::Writer;
+use crate::broker::group::Group;
+use crate::broker::topic::Topic;
+use crate::types::error::Error;
+use crate::wait::{Parker, Sleep};
+
+/// The latest record of each key of a topic; see the [module's documentation](super).
+///
+/// Threads and tasks can share a table by reference or in an `Arc`.
+///
+/// # Stopping
+///
+/// A table stops when the broker has closed, which first delivers the remaining records to it, or
+/// when its topic or its group is deleted. It then keeps its values.
+///
+/// Dropping a table deletes its group, and does not wait for the handler. Its [`Changes`] still
+/// receives the keys that had changed by then.
+pub struct Table<K, T: Send + Sync + 'static> {
+    state: Arc<State<K, T>>,
+    group: Group<T>,
+}
+
+impl<K, T> Table<K, T>
+where
+    K: Clone + Eq + Hash + Send + Sync + 'static,
+    T: Clone + Send + Sync + 'static,
+{
+    /// Starts a table on `topic`, and returns it with the receiver of its changed keys.
+    ///
+    /// The table's group is called `name`. Pass that to [`Topic::find_group`] for its stats and dead
+    /// letters. The topic can be in memory or durable, but not remote.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the topic already has a group with this name, or for a
+    /// bad setting. See [`Topic::group`] and [`Group::subscribe`] for the other errors.
+    pub fn new(
+        topic: &Topic<T>,
+        name: &str,
+        config: TableConfig<K, T>,
+    ) -> Result<(Self, Changes<K, T>), Error> {
+        Error::require(config.max_keys > 0, "max_keys", "must be at least 1")?;
+
+        // The members of an existing group would take records from the table.
+        let reason = format!("the topic already has a group `{name}`");
+        Error::require(topic.find_group(name).is_err(), "table name", &reason)?;
+
+        let group = topic.group(name, config.group)?;
+        let runtime = &topic.state().context.runtime;
+        let state = Arc::new(State::new(runtime.clock.clone(), runtime.strategy));
+        let mut writer = Writer::new(state.clone(), config.key, config.max_keys, &group.stats());
+
+        let subscribed = group.subscribe_batch(config.member, move |batch| {
+            writer.apply(batch);
+            Ok(())
+        });
+        if let Err(error) = subscribed {
+            // If the member exists, the group belongs to a table that a concurrent call has made.
+            if !matches!(error, Error::MemberExists { .. }) {
+                let _ = group.delete();
+            }
+            return Err(error);
+        }
+
+        let changes = Changes::new(state.clone());
+        Ok((Self { state, group }, changes))
+    }
+
+    /// Returns a clone of the latest value of `key`, without blocking.
+    ///
+    /// The handler runs on its own, so this may not find a record whose publish has just returned.
+    pub fn get<Q>(&self, key: &Q) -> Option<T>
+    where
+        K: Borrow<Q>,
+        Q: Eq + Hash + ?Sized,
+    {
+        self.state.get(key)
+    }
+
+    /// Returns the keys that the table has now, in no particular order. Each comes with a clone of
+    /// the value that it has when the iterator reaches it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::{table::*, *};
+    /// # let broker = Broker::new();
+    /// # let prices = broker.create_topic("prices", TopicConfig::<(char, u32)>::new())?;
+    /// # let config = TableConfig::new(100, |price: &(char, u32)| price.0);
+    /// let (table, _) = Table::new(&prices, "latest", config)?;
+    /// prices.publish_batch(&mut vec![('a', 10), ('b', 50), ('a', 12)])?;
+    /// broker.close();
+    ///
+    /// let total: u32 = table.iter().map(|(_, (_, price))| price).sum();
+    /// assert_eq!(total, 62);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (K, T)> + use<K, T> {
+        self.state.entries().into_iter().map(|entry| entry.read())
+    }
+
+    /// Returns the number of keys.
+    pub fn len(&self) -> usize {
+        self.state.len()
+    }
+
+    /// Returns `true` if the table has no keys.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the number of records that the table has skipped, because their key was beyond its
+    /// [limit](TableConfig::new) or [your code panicked](super#panics-in-your-code).
+    ///
+    /// The [counters](crate::stats::Counters) of its group have the records that never reached it,
+    /// such as those that the topic has overwritten.
+    pub fn skipped(&self) -> u64 {
+        self.state.skipped()
+    }
+
+    /// Blocks until the table has passed the records that the topic had when the table was created,
+    /// for at most `timeout` on the broker's clock.
+    ///
+    /// If the last such record of a partition never reaches the table, because it expires or an
+    /// [upstream group](TableConfig::after) withholds it, the wait lasts until the next one does.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TimedOut`], or [`Error::Closed`] if the table has [stopped](Self#stopping)
+    /// before it caught up.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::{table::*, *};
+    /// # let broker = Broker::new();
+    /// # let prices = broker.create_topic("prices", TopicConfig::<(char, u32)>::new())?;
+    /// # let config = TableConfig::new(100, |price: &(char, u32)| price.0);
+    /// prices.publish_batch(&mut vec![('a', 10), ('a', 12)])?;
+    ///
+    /// let (table, _) = Table::new(&prices, "latest", config)?;
+    /// table.wait_until_caught_up(std::time::Duration::from_secs(60))?;
+    /// assert_eq!(table.get(&'a'), Some(('a', 12)));
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn wait_until_caught_up(&self, timeout: Duration) -> Result<(), Error> {
+        let mut registration = None;
+        let check = |waker: Option<&Waker>| {
+            if let Some(waker) = waker {
+                self.state.arm(&mut registration, waker);
+            }
+            self.state.catch_up_result().ok_or(Sleep::UNTIL_WOKEN)
+        };
+
+        let wait = self.state.wait(timeout);
+        let waited = wait.block_on(&mut Parker::default(), check);
+        waited.unwrap_or(Err(Error::TimedOut))
+    }
+
+    /// Does what [`wait_until_caught_up`](Self::wait_until_caught_up) does without blocking the
+    /// thread, and without a time limit. This needs the `async` feature.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the table has [stopped](Self#stopping) before it caught up.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future only ends the wait.
+    #[cfg(feature = "async")]
+    pub async fn wait_until_caught_up_async(&self) -> Result<(), Error> {
+        let mut registration = None;
+        let poll = |cx: &mut std::task::Context<'_>| {
+            self.state.arm(&mut registration, cx.waker());
+
+            match self.state.catch_up_result() {
+                Some(result) => Poll::Ready(result),
+                None => Poll::Pending,
+            }
+        };
+
+        std::future::poll_fn(poll).await
+    }
+}
+
+impl<K, T: Send + Sync + 'static> Drop for Table<K, T> {
+    fn drop(&mut self) {
+        // Only erasing stored state can fail, and an ephemeral group has none.
+        let _ = self.group.delete();
+    }
+}
+
+impl<K, T: Send + Sync + 'static> fmt::Debug for Table<K, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Table")
+            .field("topic", &self.group.topic_name())
+            .field("name", &self.group.name())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,161 @@
+//! The handler that updates a table.
+
+use std::collections::{BTreeMap, hash_map};
+use std::hash::Hash;
+use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
+
+use super::config::KeyFn;
+use super::state::{Entry, State};
+use crate::driver::batch::Batch;
+use crate::sync::unwind;
+use crate::types::failure::Failure;
+use crate::types::stats::GroupStats;
+
+/// The handler's own state. Dropping it tells the readers that the table has stopped.
+pub(super) struct Writer<K, T> {
+    state: Arc<State<K, T>>,
+    key: KeyFn<K, T>,
+    max_keys: usize,
+    /// The position of each key in `rows`. This is faster than the readers' persistent map.
+    row_of_key: FxHashMap<K, usize>,
+    rows: Vec<Row<K, T>>,
+    /// For each record of the current batch, the row that it updates, if any.
+    row_of_record: Vec<Option<usize>>,
+    /// The partitions that have not caught up, and the offset at which each will have.
+    initial_ends: BTreeMap<u32, u64>,
+}
+
+struct Row<K, T> {
+    entry: Arc<Entry<K, T>>,
+    /// The offset of the key's newest record in the last batch that has updated it.
+    newest: u64,
+}
+
+impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> Writer<K, T> {
+    /// `initial` has the stats of the table's group from before it had a member.
+    pub(super) fn new(
+        state: Arc<State<K, T>>,
+        key: KeyFn<K, T>,
+        max_keys: usize,
+        initial: &GroupStats,
+    ) -> Self {
+        let mut initial_ends = BTreeMap::new();
+        for (index, partition) in (0..).zip(&initial.partitions) {
+            if partition.unacked > 0 {
+                initial_ends.insert(index, partition.end);
+            }
+        }
+        if initial_ends.is_empty() {
+            state.set_caught_up();
+        }
+
+        Self {
+            state,
+            key,
+            max_keys,
+            row_of_key: FxHashMap::default(),
+            rows: Vec::new(),
+            row_of_record: Vec::new(),
+            initial_ends,
+        }
+    }
+
+    /// Stores the newest record of each key in `batch`, and wakes the readers.
+    pub(super) fn apply(&mut self, batch: &Batch<'_, T>) {
+        self.find_newest(batch);
+        self.store_newest(batch);
+        self.note_progress(batch);
+
+        self.state.wake();
+    }
+
+    /// Finds the row of each record, and the newest record of each row.
+    fn find_newest(&mut self, batch: &Batch<'_, T>) {
+        self.row_of_record.clear();
+
+        for record in batch.iter() {
+            let found = unwind::contain_with_message(|| self.find_or_insert(record.value()));
+            let row = found.unwrap_or_else(|message| {
+                self.reject(batch, record.offset(), &message);
+                None
+            });
+
+            if let Some(row) = row {
+                self.rows[row].newest = record.offset();
+            }
+            self.row_of_record.push(row);
+        }
+    }
+
+    /// Returns the row that `value` updates. The value of a new key is stored or skipped at once
+    /// instead, so that the keys which fit do not depend on where batches end.
+    fn find_or_insert(&mut self, value: &T) -> Option<usize> {
+        let vacant = match self.row_of_key.entry((self.key)(value)) {
+            hash_map::Entry::Occupied(occupied) => return Some(*occupied.get()),
+            hash_map::Entry::Vacant(vacant) => vacant,
+        };
+
+        if self.rows.len() == self.max_keys {
+            // If the key's destructor panics, `reject` counts the record.
+            drop(vacant.into_key());
+            self.state.count_skipped();
+            return None;
+        }
+
+        // User code runs only until the entry is in the index, so a panic adds the key nowhere.
+        let entry = Entry::new(vacant.key().clone(), value.clone());
+        self.state.insert(&entry);
+
+        vacant.insert(self.rows.len());
+        self.rows.push(Row { entry, newest: 0 });
+        None
+    }
+
+    fn store_newest(&self, batch: &Batch<'_, T>) {
+        for (record, row) in batch.iter().zip(&self.row_of_record) {
+            let Some(row) = row.map(|row| &self.rows[row]) else {
+                continue;
+            };
+            if row.newest != record.offset() {
+                continue;
+            }
+
+            match unwind::contain_with_message(|| record.value().clone()) {
+                Ok(value) => self.state.update(&row.entry, value),
+                Err(message) => self.reject(batch, record.offset(), &message),
+            }
+        }
+    }
+
+    /// Skips a record for which user code has panicked. A retry would hold up the other keys.
+    #[cold]
+    fn reject(&self, batch: &Batch<'_, T>, offset: u64, message: &str) {
+        self.state.count_skipped();
+
+        // If the batch is fenced, the group has already decided what happens to the record.
+        let failure = Failure::reject(format!("updating the table panicked: {message}"));
+        let _ = batch.settle(offset, Err(failure));
+    }
+
+    /// Marks the table as caught up if `batch` has the last of the records from before its creation.
+    fn note_progress(&mut self, batch: &Batch<'_, T>) {
+        let Some(&end) = self.initial_ends.get(&batch.partition()) else {
+            return;
+        };
+
+        if batch.offsets().end >= end {
+            self.initial_ends.remove(&batch.partition());
+        }
+        if self.initial_ends.is_empty() {
+            self.state.set_caught_up();
+        }
+    }
+}
+
+impl<K, T> Drop for Writer<K, T> {
+    fn drop(&mut self) {
+        self.state.stop();
+    }
+}
