@@ -59,7 +59,7 @@
 //! | Skip duplicates | [`dedup`] |
 //! | Connect topics into a pipeline | [`Group::output`] |
 //! | Run groups one after another on one topic | [`GroupConfig::after`] |
-//! | Receive only some records, or the latest of each key | [`GroupConfig::filter`], [`GroupConfig::conflate`] |
+//! | Receive only some records | [`GroupConfig::filter`] |
 //! | Read the latest value of each key | [`table`] |
 //! | Publish after a delay | [`Topic::publish_after`] |
 //! | Limit memory in bytes | [`TopicConfig::max_bytes`] |

@@ -73,13 +73,12 @@ impl Display {
             "{}{}\n\n\
              The feed sent {} orders. Latency is measured from the time each was due.\n\
              Risk rejected {} orders, and matching skipped {}.\n\
-             The screen conflated {} orders and dropped {}.",
+             The screen dropped {} orders.",
             if io::stdout().is_terminal() { "" } else { "\n" },
             table(market, &rows, rates),
             count(sent.orders),
             count(market.risk.group.stats().counters.dead_lettered),
             count(market.matching.group.stats().counters.withheld),
-            count(screen.conflated),
             count(screen.dropped),
         )?;
         Ok(())

@@ -8,7 +8,7 @@
 //!
 //! The journal and the risk check run in parallel. Matching reads each order from the same slot
 //! once both have committed it, and never sees an order that the risk check rejected. The screen
-//! reads only ten times per second, so it conflates the orders to the latest one of each symbol.
+//! reads only ten times per second, so it drops all but the latest orders.
 //!
 //! Run it with `cargo run --release -p market`, and append `-- --help` for the options. This
 //! file contains the stage graph, `book.rs` the orders and the order book, and `display.rs` the
@@ -33,7 +33,6 @@ use crate::display::Display;
 
 /// The risk check rejects an order that is worth more than $100,000.
 const RISK_LIMIT_CENTS: u64 = 10_000_000;
-/// Twice the number of keys, as `GroupConfig::conflate` recommends.
 const SCREEN_CAPACITY: usize = 2 * SYMBOLS.len();
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -100,7 +99,6 @@ fn run_feed(topic: &Topic<Order>, args: &Args) -> Result<Sent> {
 struct Sent {
     orders: u64,
     shares: u64,
-    latest: [Option<Order>; SYMBOLS.len()],
 }
 
 impl Sent {
@@ -108,7 +106,6 @@ impl Sent {
         topic.publish(order)?;
         self.orders += 1;
         self.shares += order.shares;
-        self.latest[order.symbol] = Some(order);
         Ok(())
     }
 }
@@ -164,8 +161,8 @@ impl Market {
     /// Creates the topic and starts the stages.
     fn open() -> Result<Self> {
         let broker = Broker::new();
-        // With one partition, all stages see the orders in the same sequence. Conflation uses the
-        // key. When the partition is full, the feed waits for the slowest stage.
+        // With one partition, all stages see the orders in the same sequence. When the partition is
+        // full, the feed waits for the slowest stage.
         let config = TopicConfig::<Order>::new().key(|order| &order.symbol);
         let topic = broker.create_topic("orders", config.capacity(8192).block(Duration::MAX))?;
 
@@ -196,10 +193,7 @@ impl Market {
 
         // With the overflow policy, the feed never waits for the screen.
         let overflow = Overflow::DropOldest(SCREEN_CAPACITY);
-        let group = topic.group(
-            "screen",
-            GroupConfig::latest().conflate().overflow(overflow),
-        )?;
+        let group = topic.group("screen", GroupConfig::latest().overflow(overflow))?;
         let screen_consumer = group.consumer("window")?;
         let screen = Stage::new(group);
 
@@ -249,8 +243,7 @@ impl Market {
         ensure!(risk.acked + risk.dead_lettered == sent.orders);
         ensure!(matching.acked == risk.acked);
         ensure!(matching.withheld == risk.dead_lettered);
-        ensure!(screen.acked + screen.conflated + screen.dropped == sent.orders);
-        ensure!(*self.screen.state.lock().unwrap() == sent.latest);
+        ensure!(screen.acked + screen.dropped == sent.orders);
 
         // Each trade uses the shares of two orders.
         let engine = self.matching.state.lock().unwrap();
@@ -280,7 +273,7 @@ mod tests {
         assert!(market.matching.group.stats().counters.withheld > 0);
         assert_eq!(
             market.screen.group.stats().counters.acked,
-            SYMBOLS.len() as u64
+            SCREEN_CAPACITY as u64
         );
 
         sent.shares += 1;

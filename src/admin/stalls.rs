@@ -21,7 +21,7 @@ pub(super) struct Pending {
     pub(super) next: Option<u64>,
     /// What that record waits for. Its time starts again when this changes.
     pub(super) wait: Wait,
-    /// The group's count of records that were removed or replaced before it processed them.
+    /// The group's count of records that were removed before it processed them.
     pub(super) lost: u64,
     /// The group's count of replayed records. A seek can bring back the records that were seen.
     pub(super) replayed: u64,

@@ -342,7 +342,7 @@ impl<'a> Survey<'a> {
             in_flight,
             next,
             wait,
-            lost: counters.skipped + counters.expired + counters.dropped + counters.conflated,
+            lost: counters.skipped + counters.expired + counters.dropped,
             replayed: counters.replayed,
         }
     }

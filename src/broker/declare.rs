@@ -288,13 +288,6 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
 ) -> Result<GroupSettings, Error> {
     require_capabilities(topic, &config)?;
 
-    let mut conflation_keys = None;
-    if config.settings.window.conflates {
-        conflation_keys = router.keys.clone();
-        let reason = "conflation needs a topic with a key function";
-        Error::require(conflation_keys.is_some(), "conflate", reason)?;
-    }
-
     let retry_payloads = retry_payloads(&topic.topic, log, &config.settings);
     let is_saved = config.settings.is_stored();
 
@@ -311,7 +304,7 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
     }
 
     let mut settings = GroupSettings {
-        batch_filter: config.batch_filter(conflation_keys),
+        batch_filter: config.batch_filter(),
         describe_key: router.describe_key(),
         upstream: upstream.into(),
         ..config.settings
@@ -329,10 +322,10 @@ fn retry_payloads(topic: &TopicLogs, log: &LogConfig, settings: &GroupSettings) 
     let window = &settings.window;
 
     // These settings bound how many old records are kept, which a queue of copies would undo.
-    let discards_records = window.drops_records() || window.conflates;
+    let drops_records = window.drops_records();
     let overwrites_records = log.when_full == WhenFull::OverwriteOldest;
 
-    if window.is_partition_order() || discards_records {
+    if window.is_partition_order() || drops_records {
         RetryPayloads::Ring
     } else if topic.has_storage() {
         RetryPayloads::Storage
@@ -381,8 +374,6 @@ fn find_upstream(topic: &TopicState, name: &str) -> Result<Arc<GroupState>, Erro
 
     let reason = if settings.ephemeral {
         "is ephemeral"
-    } else if settings.window.conflates {
-        "conflates records"
     } else if settings.window.drops_records() {
         "has an overflow policy that drops records"
     } else {

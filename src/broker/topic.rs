@@ -38,12 +38,11 @@ use crate::wait::CancellationToken;
 ///   tokio task may take a lock, and with `BrokerConfig::tokio_clock` the writer of durable topics
 ///   and the [watchdog](Self#waiting-for-capacity) are such tasks.
 /// - **The limit of a group that filters or keeps copies.** A publisher that reaches the own
-///   capacity of a group that [filters](crate::GroupConfig::filter) or conflates runs the filter
-///   for it. If such a group keeps the partition full, the publisher also skips the group's expired
-///   records. A publisher that is about to overwrite records that a group
-///   [keeps](crate::Overflow::DropNewest) clones them. Each of these steps can take that group's
-///   locks. If another publisher is still writing a record that a step needs, the partition is full
-///   until it finishes.
+///   capacity of a group that [filters](crate::GroupConfig::filter) runs the filter for it. If such
+///   a group keeps the partition full, the publisher also skips the group's expired records. A
+///   publisher that is about to overwrite records that a group [keeps](crate::Overflow::DropNewest)
+///   clones them. Each of these steps can take that group's locks. If another publisher is still
+///   writing a record that a step needs, the partition is full until it finishes.
 ///
 /// The guarantee does not cover a [delayed](Self::publish_after) publish, which locks the topic's
 /// delay queue, or a publish to a remote topic, which locks its outbox.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::checks::validate_capacity;
-use super::router::KeyFunctions;
 use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::delivery::intake::FilterResult;
 use crate::group::{
@@ -133,7 +132,6 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             retry_payloads: RetryPayloads::Ring,
             tracks_unsaved: false,
             has_filter: false,
-            conflates: false,
             history: 0,
         };
 
@@ -158,7 +156,6 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             copy_records: None,
             hash_keys: None,
             describe_key: None,
-            has_user_filter: false,
             batch_filter: None,
             stored: None,
             histograms: Histograms::default(),
@@ -231,10 +228,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// | is left behind by a close | ends at that group's offset; the rest stays unacknowledged |
     ///
     /// The upstream groups must exist on the same topic. They must not be
-    /// [ephemeral](Self::ephemeral), conflate, or have an overflow policy that drops records. A
-    /// stage cannot drop its newest records, or combine [`Overflow::Block`] with a filter. On a
-    /// topic that drops its oldest records, it cannot combine any overflow policy with a filter or
-    /// conflation.
+    /// [ephemeral](Self::ephemeral), or have an overflow policy that drops records. A stage cannot
+    /// drop its newest records, or combine [`Overflow::Block`] with a filter. On a topic that drops
+    /// its oldest records, it cannot combine any overflow policy with a filter.
     ///
     /// # Examples
     ///
@@ -292,78 +288,18 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     #[doc(alias = "selector")]
     pub fn filter(mut self, filter: impl Fn(&T) -> bool + Send + Sync + 'static) -> Self {
         Arc::make_mut(&mut self.settings.window).has_filter = true;
-        self.settings.has_user_filter = true;
         self.filters.push(ContainedArc::new(Arc::new(filter)));
         self
     }
 
-    /// Skips a waiting record when a newer one with the same [key](crate::TopicConfig::key) arrives
-    /// in its partition, and counts it as [`conflated`](crate::stats::Counters::conflated). A slow
-    /// member then gets the latest value of each key. The topic must have a key function. If it has
-    /// [priorities](crate::TopicConfig::priorities), the level must depend only on the key, or an
-    /// older value can arrive last.
-    ///
-    /// The group applies its [filter](Self::filter) first, and conflates on the same threads. It
-    /// also replaces a record that waits for a retry, but keeps one that is in flight at that
-    /// moment. Records whose key is `None` are all delivered, and keys are compared by a 128-bit
-    /// hash. A batch contains only consecutive records, so reading the latest value of every key
-    /// usually takes several receives.
-    ///
-    /// The newer record goes to the back of the queue, so a frequently updated key could starve.
-    /// The group therefore stops replacing a key's record once it has delivered about one record
-    /// for each other waiting key. A member then receives that outdated record, and the latest one
-    /// afterwards.
-    ///
-    /// After a restart, or when a remote partition moves, the group reads all records from its
-    /// committed offset on again. In shared and key order, that can repeat records that it had
-    /// acknowledged or dead-lettered while an earlier one was unsettled.
-    ///
-    /// Publishers still wait if the group's oldest record is a full partition behind. To prevent
-    /// that, add [`Overflow::DropOldest`]. Each key can have two waiting records, so a limit of
-    /// twice the number of keys drops nothing. A topic with a [byte
-    /// limit](crate::TopicConfig::max_bytes) does not allow that, and [`Overflow::DropNewest`] is
-    /// never allowed.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use ringlog::*;
-    /// # let broker = Broker::new();
-    /// let config = TopicConfig::<(&str, u32)>::new().key(|(symbol, _)| *symbol);
-    /// let prices = broker.create_topic("prices", config)?;
-    /// let mut screen = prices.consumer(GroupConfig::latest().conflate())?;
-    /// prices.publish_batch(&mut vec![("ABC", 10), ("ABC", 11), ("XYZ", 50), ("ABC", 12)])?;
-    ///
-    /// let latest: Vec<_> = screen.recv(10)?.iter().map(|price| *price).collect();
-    /// assert_eq!(latest, [("XYZ", 50), ("ABC", 12)]);
-    /// # Ok::<(), Error>(())
-    /// ```
-    pub fn conflate(mut self) -> Self {
-        let window = Arc::make_mut(&mut self.settings.window);
-        window.has_filter = true;
-        window.conflates = true;
-        self
-    }
-
-    /// Returns the function that applies the filter and conflation, if the group has either.
-    /// `keys` is present if it conflates.
-    pub(crate) fn batch_filter(
-        &self,
-        keys: Option<ContainedArc<KeyFunctions<T>>>,
-    ) -> Option<Arc<BatchFilter>> {
-        if !self.settings.window.has_filter {
+    /// Returns the function that applies the filters, if the group has any.
+    pub(crate) fn batch_filter(&self) -> Option<Arc<BatchFilter>> {
+        if self.filters.is_empty() {
             return None;
         }
 
         let filters = self.filters.clone();
-        let filter_one = move |value: &T| {
-            if !filters.iter().all(|filter| filter(value)) {
-                return FilterResult::Filtered;
-            }
-
-            let key = keys.as_ref().and_then(|keys| (keys.digest)(value));
-            key.map_or(FilterResult::Accept, FilterResult::Conflate)
-        };
+        let accepts = move |value: &T| filters.iter().all(|filter| filter(value));
 
         let filter_batch = move |reader: &Reader, results: &mut Vec<FilterResult>| {
             let records = reader.records::<T>();
@@ -371,8 +307,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
             for (value, _) in records.offsets().filter_map(|offset| records.get(offset)) {
                 // A panic fails only the record that has caused it.
-                let result = match unwind::contain_with_message(|| filter_one(value)) {
-                    Ok(result) => result,
+                let result = match unwind::contain_with_message(|| accepts(value)) {
+                    Ok(true) => FilterResult::Accept,
+                    Ok(false) => FilterResult::Filtered,
                     Err(message) => FilterResult::Failed(message.into()),
                 };
                 results.push(result);
@@ -710,23 +647,21 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         let reason = "a drop-newest group must start at `StartAt::Latest`";
         Error::require(self.settings.start == StartAt::Latest, "start", reason)?;
 
-        let is_supported = !self.settings.window.conflates && !self.is_stage();
-        let reason = "a drop-newest group cannot conflate or run after another group";
-        Error::require(is_supported, "overflow", reason)
+        let reason = "a drop-newest group cannot run after another group";
+        Error::require(!self.is_stage(), "overflow", reason)
     }
 
     /// Checks a group whose overflow policy keeps copies of the records that the ring overwrites.
     fn validate_copies(&self, log: &LogConfig) -> Result<(), Error> {
         // Publishers would have to wait for the upstream groups before they could make copies.
         let copies_early = self.is_stage() && log.when_full == WhenFull::OverwriteOldest;
-        let reason = "a stage that filters or conflates cannot have one on a drop-oldest topic";
+        let reason = "a stage that filters cannot have one on a drop-oldest topic";
         Error::require(!copies_early, "overflow", reason)?;
 
         let reason = "the policy clones records, so it needs `GroupConfig::new` and `Clone`";
         Error::require(self.settings.copy_records.is_some(), "overflow", reason)?;
 
-        let reason =
-            "`max_bytes` excludes `DropNewest`, and `DropOldest` with a filter or conflation";
+        let reason = "`max_bytes` excludes `DropNewest`, and `DropOldest` with a filter";
         Error::require(log.max_bytes.is_none(), "overflow", reason)
     }
 

@@ -106,9 +106,9 @@ impl MemberConfig {
     ///
     /// By default, a per-record handler acquires each record only when its call starts if the group
     /// is in shared or key order, so that a call that hangs holds back only its own record or key.
-    /// It does the same with an overflow policy, a filter, conflation, or a byte limit that drops
-    /// records. Otherwise it acquires 8 records while the member has several partitions, and a page
-    /// while it has one.
+    /// It does the same with an overflow policy, a filter, or a byte limit that drops records.
+    /// Otherwise it acquires 8 records while the member has several partitions, and a page while it
+    /// has one.
     ///
     /// In a group with a lease, a per-record handler acquires one record at a time, so that each
     /// call has the whole lease. It rejects a prefetch above 1.
@@ -159,7 +159,7 @@ impl MemberConfig {
     ///   [overflow policy](crate::Overflow), or the capacity of a topic that is not durable.
     /// - `size` and the limit of the overflow policy together exceed the topic's capacity.
     /// - `max_wait` is not shorter than the topic's [`max_age`](crate::TopicConfig::max_age).
-    /// - The group filters, conflates or is in key order, or the topic is remote.
+    /// - The group filters or is in key order, or the topic is remote.
     /// - The member has a [`prefetch`](Self::prefetch), or a handler for single records.
     ///
     /// `Consumer::run` and streams end at once with that error.
@@ -209,7 +209,7 @@ impl MemberConfig {
         require(self.prefetch.is_none(), "the size replaces `prefetch`")?;
         require(!log.is_remote(), "a remote topic does not support it")?;
 
-        let reason = "each record that the group filters or conflates would end a batch";
+        let reason = "each record that the group filters would end a batch";
         require(!window.has_filter, reason)?;
 
         let reason = "in key order, each repeated key would end a batch; use partition order";

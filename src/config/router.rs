@@ -20,10 +20,8 @@ type FromKey<T, R> = Box<dyn Fn(&T) -> Option<R> + Send + Sync>;
 
 /// What groups need to know about keys. Each function is compiled for the key's type.
 pub(crate) struct KeyFunctions<T> {
-    /// For key order, where a collision makes two keys wait for each other.
+    /// For key order and for remote publishes. A collision makes two keys wait for each other.
     pub(crate) hash: FromKey<T, u64>,
-    /// For conflation, where a collision would lose a record.
-    pub(crate) digest: FromKey<T, u128>,
     pub(crate) describe: FromKey<T, String>,
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::xxh3_64;
 
 #[cfg(feature = "admin")]
 use super::formatter::{self, Formatted, Formatter, Presenter};
@@ -29,12 +29,10 @@ use crate::types::policy::{RetentionPolicy, WhenFull};
 macro_rules! key_functions {
     ($key:ident) => {{
         let for_hash = $key.clone();
-        let for_digest = $key.clone();
         let for_name = $key.clone();
 
         KeyFunctions::<T> {
             hash: Box::new(move |value| for_hash(value).with_bytes(|key| key.map(xxh3_64))),
-            digest: Box::new(move |value| for_digest(value).with_bytes(|key| key.map(xxh3_128))),
             describe: Box::new(move |value| for_name(value).describe()),
         }
     }};
@@ -214,7 +212,7 @@ impl<T> TopicConfig<T> {
     /// If a record is heavier than `limit` or `weigher` panics, the publish returns the value in
     /// [`PublishErrorKind::TooLarge`](crate::PublishErrorKind::TooLarge). The topic's groups cannot
     /// keep copies, so they cannot use [`Overflow::DropNewest`](crate::Overflow::DropNewest), or
-    /// combine [`Overflow::DropOldest`](crate::Overflow::DropOldest) with a filter or conflation.
+    /// combine [`Overflow::DropOldest`](crate::Overflow::DropOldest) with a filter.
     /// Each publish is several times as expensive, and batches are published one record at a time.
     ///
     /// # Examples
@@ -258,9 +256,8 @@ impl<T> TopicConfig<T> {
     /// Records of a topic without a key function, and those whose key is `None`, go where the
     /// partitioner chooses, which by default is each partition in turn. Publishers to a local topic
     /// do not call the function if it has one partition. Groups in [key order](crate::Order::Key)
-    /// and groups that [conflate](crate::GroupConfig::conflate) call it again. If it panics in key
-    /// order, the record becomes a dead letter at once, because a retry could not keep its place.
-    /// In conflation, a panic has the same effect as one in a [filter](crate::GroupConfig::filter).
+    /// call it again. If it panics there, the record becomes a dead letter at once, because a retry
+    /// could not keep its place.
     pub fn key<K: RecordKey + ?Sized>(
         self,
         key: impl Fn(&T) -> &K + Send + Sync + 'static,

@@ -162,16 +162,13 @@ impl Progress {
 
     /// Returns `true` if the group can resume with only these records, instead of all from the first.
     fn can_pass_settled(&self, records: &RangeSet<u64>, log_start: u64) -> bool {
-        let config = self.window.config();
-
-        // Such a group must see all records again to decide which ones to keep.
-        if config.conflates {
-            return false;
+        if !self.window.config().has_filter {
+            return true;
         }
 
         let retained = records.overlapping(log_start..u64::MAX);
         let lens = retained.map(|offsets| offsets.end - offsets.start.max(log_start));
-        !config.has_filter || lens.sum::<u64>() <= MAX_RECHECKED
+        lens.sum::<u64>() <= MAX_RECHECKED
     }
 
     /// Makes `records` the only ones below the end of `unsettled` that the group receives. Returns

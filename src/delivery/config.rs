@@ -33,10 +33,9 @@ pub(crate) struct WindowConfig {
     pub(crate) retry_payloads: RetryPayloads,
     /// Whether the retry queue remembers which records have changed, for a backend that saves those.
     pub(crate) tracks_unsaved: bool,
-    /// Whether the group filters or conflates. A new record then waits until its
+    /// Whether the group has a filter. A new record then waits until its
     /// [`FilterResult`](super::intake::FilterResult) has been applied.
     pub(crate) has_filter: bool,
-    pub(crate) conflates: bool,
     /// How far below the committed offset a record can still be read from the log.
     pub(crate) history: u64,
 }
@@ -51,13 +50,13 @@ impl WindowConfig {
         self.retry_payloads == RetryPayloads::Copies && self.max_waiting_bytes != u64::MAX
     }
 
-    /// Returns `true` in partition order without an overflow policy, filter or conflation. The
-    /// committed offset alone then determines which records are delivered next.
+    /// Returns `true` in partition order without an overflow policy or a filter. The committed
+    /// offset alone then determines which records are delivered next.
     pub(crate) fn is_plain(&self) -> bool {
         self.is_partition_order() && self.admits_all()
     }
 
-    /// Returns `true` without an overflow policy, filter or conflation.
+    /// Returns `true` without an overflow policy or a filter.
     pub(crate) fn admits_all(&self) -> bool {
         self.overflow.is_none() && !self.has_filter
     }

@@ -5,7 +5,7 @@
 //!            |                                                             |
 //!   log ---------> Intake ---------------> Window ------------> Withheld --------> stages
 //!            |     overflow, filters,      spans, leases,       records    |
-//!            |     conflation, gaps        fencing, retries     to skip    |
+//!            |     gaps                    fencing, retries     to skip    |
 //!            +-------------------------------------------------------------+
 //! ```
 //!

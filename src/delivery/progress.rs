@@ -118,7 +118,7 @@ impl Progress {
             self.intake.offer(&mut self.window, offset, result);
         }
 
-        self.intake.finish_offers(&mut self.window);
+        self.intake.pass_holes(&mut self.window);
         self.debug_assert_invariants();
     }
 
@@ -321,13 +321,12 @@ impl Progress {
             expired,
             dropped,
             filtered,
-            conflated,
             withheld,
             replayed,
             ..
         } = self.window.counters;
         let lost = skipped + expired + dropped;
-        let excluded = filtered + conflated + withheld;
+        let excluded = filtered + withheld;
         let unsettled = self.window.unsettled() + self.queued();
 
         assert_eq!(

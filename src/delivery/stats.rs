@@ -68,7 +68,7 @@ impl Progress {
     fn is_known_acked(&self, offset: u64) -> bool {
         // These records are only counted, so any settled record could be one of them.
         let counters = &self.window.counters;
-        if counters.dropped + counters.filtered + counters.conflated > 0 {
+        if counters.dropped + counters.filtered > 0 {
             return false;
         }
 

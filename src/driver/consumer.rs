@@ -244,9 +244,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
 
     /// Blocks for at most `timeout` on the broker's clock; see [`recv`](Self::recv).
     ///
-    /// If the group has a long backlog to filter or conflate, this checks the time after every
-    /// 1,024 records of a partition, and the next call continues there. With a timeout of zero it
-    /// filters the whole backlog, as [`try_recv`](Self::try_recv) does.
+    /// If the group has a long backlog to filter, this checks the time after every 1,024 records of
+    /// a partition, and the next call continues there. With a timeout of zero it filters the
+    /// whole backlog, as [`try_recv`](Self::try_recv) does.
     ///
     /// # Errors
     ///
@@ -358,7 +358,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
 
     /// Returns `Ready` if [`try_recv`](Self::try_recv) would now return records or `Closed`, and
     /// otherwise arranges for the context's waker to be woken when it might. If the group has a
-    /// long backlog to filter or conflate, each call checks a part and wakes the waker at once.
+    /// long backlog to filter, each call checks a part and wakes the waker at once.
     ///
     /// This acquires no records, so it is safe to cancel. Another thread can invalidate the result,
     /// for example by a seek; poll again if `try_recv` returns `Empty`. The waker may be called on

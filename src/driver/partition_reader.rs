@@ -42,7 +42,7 @@ use crate::types::{LogStart, Position};
 use crate::wait::Sleep;
 
 /// The records of one partition that a fetch scans before it lets its task yield. A record is scanned
-/// when it is filtered, conflated, rejected as undecodable or moved to the retry queue.
+/// when it is filtered, rejected as undecodable or moved to the retry queue.
 pub(super) const SCAN_BUDGET: u64 = 1024;
 
 /// How often one acquire retries failing filters without settling a record. Under a retry policy
@@ -739,7 +739,7 @@ impl PartitionReader {
     }
 
     /// Notes whether an acquire that has used up its budget must deliver nothing yet, because a
-    /// record that is not filtered could replace or drop the earlier ones.
+    /// record that is not filtered could drop the earlier ones.
     ///
     /// The backlog's end is fixed when it is found, so a fast publisher cannot prevent delivery.
     fn update_backlog_end(&mut self, call: &LockedAcquire) {
@@ -762,7 +762,7 @@ impl PartitionReader {
             return NoRecords::Closed;
         }
 
-        // Even if the window can accept no record, a new one could replace one that waits, or be
+        // Even if the window can accept no record, a new one could drop one that waits, or be
         // filtered and committed.
         wake_on.record = wake_on.record.or(call.unfiltered);
 

@@ -63,9 +63,9 @@
 //! A group that has been stored resumes with its unsettled records, their backoffs and its
 //! dead letters. It ignores its configured start, unless that is `StartAt::Committed` with an offset
 //! store. The error of a restored dead letter is only a message. If its payload cannot be decoded,
-//! the dead letter has none and its message says so, but the bytes stay on disk. A group that
-//! [conflates](crate::GroupConfig::conflate) can also repeat settled records. So can a group with a
-//! filter, if more than 1,048,576 unsettled records precede its last settled one.
+//! the dead letter has none and its message says so, but the bytes stay on disk. A group with a
+//! filter can also repeat settled records, if more than 1,048,576 unsettled records precede its
+//! last settled one.
 //!
 //! Until a stored group is declared again with [`Topic::group`](crate::Topic::group), it is only on
 //! disk. `find_group` does not find it, and the stats, a drain and a close do not count its

@@ -92,7 +92,7 @@ impl GroupState {
         }
 
         let overwrites = self.log(0).config().when_full == WhenFull::OverwriteOldest;
-        if config.drops_records() || config.conflates || overwrites {
+        if config.drops_records() || overwrites {
             Some(RetryBlocking::DropsRecords)
         } else if self.source(0).is_storage() {
             None

@@ -1,4 +1,4 @@
-//! Applies a group's filter and conflation to the new records of one partition.
+//! Applies a group's filter to the new records of one partition.
 //!
 //! # Protocol
 //!
@@ -31,7 +31,7 @@ use crate::ring::{Advance, AdvanceSequence, Reader};
 /// Appends the filter's results for the records that a reader has borrowed. It does not panic.
 pub(crate) type BatchFilter = dyn Fn(&Reader, &mut Vec<FilterResult>) + Send + Sync;
 
-/// A group's filter and conflation in one partition.
+/// A group's filter in one partition.
 pub(super) struct PartitionFilter {
     pub(super) batch_filter: Arc<BatchFilter>,
     pub(super) cursor: Arc<Cursor>,
@@ -131,7 +131,7 @@ impl PartitionFilter {
                             Fetched::NotYet => break,
                             Fetched::Failed => return None,
                             // An empty budget makes the member finish its backlog before it
-                            // delivers, because a later record may replace an earlier one.
+                            // delivers, because a later record may drop an earlier one.
                             Fetched::Loading => {
                                 *budget = 0;
                                 break;
@@ -166,7 +166,7 @@ impl PartitionFilter {
 
     /// Returns the offsets below `end` that may be filtered now, or `None` if no new record would
     /// let filtering continue.
-    pub(super) fn to_filter(&self, progress: &Progress, end: u64) -> Option<Range<u64>> {
+    fn to_filter(&self, progress: &Progress, end: u64) -> Option<Range<u64>> {
         let is_full = self.limits_queue() && progress.queued() >= self.log.ring().capacity();
 
         // An inherited record cannot be dead-lettered on request until it is in the queue.
@@ -207,10 +207,7 @@ impl PartitionFilter {
 
     /// Returns `true` if the filter accepts the record that `reader` borrows.
     pub(super) fn accepts(&self, reader: &Reader) -> bool {
-        matches!(
-            self.repeat(reader),
-            FilterResult::Accept | FilterResult::Conflate(_)
-        )
+        self.repeat(reader) == FilterResult::Accept
     }
 
     /// Skips the records that the log has lost.

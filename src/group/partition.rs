@@ -28,7 +28,7 @@ pub(super) struct GroupPartition {
     pub(super) cursor: Arc<Cursor>,
     pub(super) upstream: Upstream,
     pub(super) source: Source,
-    /// Present if the group filters or conflates.
+    /// Present if the group filters.
     pub(super) filter: Option<Arc<PartitionFilter>>,
     pub(super) exhausted: ExhaustedQueue,
     /// In a remote group, the redriven dead letters that the backend has yet to remove. It is

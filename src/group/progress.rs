@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use std::task::Waker;
 
 use super::state::GroupState;
-use crate::delivery::progress::Progress;
 use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::storage::StorageError;
@@ -101,28 +100,12 @@ impl GroupState {
         }
 
         self.cursor(partition).inspect(|progress| {
-            if self.may_replace_waiting(partition, progress, end.min(limit)) {
-                return None;
-            }
-
             let committed = progress.window.committed();
             let idle_until = progress.window.idle_until(end.min(limit));
 
             let waits = committed >= limit || idle_until.is_some_and(|due| due > deadline);
             waits.then_some(committed)
         })
-    }
-
-    /// Returns `true` if the group conflates, and a member has yet to see records below `end`. One
-    /// of those may replace a record that waits for a retry.
-    fn may_replace_waiting(&self, partition: u32, progress: &Progress, end: u64) -> bool {
-        if !self.settings.window.conflates {
-            return false;
-        }
-
-        let filter = self.filter(partition).expect("the group conflates");
-        let unfiltered = filter.to_filter(progress, end);
-        unfiltered.is_some_and(|offsets| !offsets.is_empty())
     }
 
     /// Returns the failure that keeps the group from advancing in a partition.

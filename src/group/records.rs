@@ -33,9 +33,9 @@ impl GroupState {
         self.partitions[partition as usize].filter.as_deref()
     }
 
-    /// If the group filters or conflates, applies that to the new records of a partition, and
-    /// returns the first offset that it has yet to filter, if there is one. It filters at most
-    /// `budget` records, and subtracts their number.
+    /// If the group has a filter, applies it to the new records of a partition, and returns the
+    /// first offset that it has yet to filter, if there is one. It filters at most `budget`
+    /// records, and subtracts their number.
     #[inline]
     pub(crate) fn filter_new_records(
         &self,
@@ -51,8 +51,8 @@ impl GroupState {
         filter.filter_as_member(reader, access, end, budget, apply)
     }
 
-    /// Returns `true` if the group filters or conflates, but only a limited number of records ahead
-    /// of its window.
+    /// Returns `true` if the group filters, but only a limited number of records ahead of its
+    /// window.
     pub(crate) fn limits_filtering(&self, partition: u32) -> bool {
         self.filter(partition)
             .is_some_and(|filter| filter.limits_queue())

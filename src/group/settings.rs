@@ -41,9 +41,7 @@ pub(crate) struct Settings<G> {
     pub(crate) hash_keys: Option<Arc<HashKeys>>,
     /// Present if the topic has a key function.
     pub(crate) describe_key: Option<Arc<DescribeKey>>,
-    /// Whether `batch_filter` has a filter, and does not only conflate.
-    pub(crate) has_user_filter: bool,
-    /// Present if the group filters or conflates.
+    /// Present if the group filters.
     pub(crate) batch_filter: Option<Arc<BatchFilter>>,
     /// Present if a durable topic stores the group.
     pub(crate) stored: Option<Arc<SettingsOrigin>>,
@@ -61,7 +59,6 @@ impl<G> Clone for Settings<G> {
             store: self.store.clone(),
             hash_keys: self.hash_keys.clone(),
             describe_key: self.describe_key.clone(),
-            has_user_filter: self.has_user_filter,
             batch_filter: self.batch_filter.clone(),
             stored: self.stored.clone(),
             histograms: self.histograms.clone(),
@@ -121,7 +118,6 @@ impl<G> Settings<G> {
         let comparisons = [
             ("order", own.order == other.order),
             ("overflow", own.overflow == other.overflow),
-            ("conflate", own.conflates == other.conflates),
             ("lease", own.lease == other.lease),
             ("retry", own.retry == other.retry),
             ("max_in_flight", own.max_in_flight == other.max_in_flight),
@@ -172,7 +168,7 @@ impl<G> Settings<G> {
 
     /// Returns the name of a setting that is user code, and therefore cannot be compared.
     fn user_code(&self) -> Option<&'static str> {
-        if self.has_user_filter {
+        if self.window.has_filter {
             Some("filter")
         } else if self.dead_letters.hook.is_some() {
             Some("on_dead_letter")

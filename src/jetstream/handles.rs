@@ -507,7 +507,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             return Err(PublishErrorKind::TooLarge { weight, max_bytes });
         }
 
-        let key = router.keys.as_ref().and_then(|keys| (keys.digest)(value));
+        let key = router.keys.as_ref().and_then(|keys| (keys.hash)(value));
         Ok(OutgoingRecord {
             partition,
             key,

@@ -71,8 +71,9 @@ impl Future for Confirmation {
 #[derive(Clone)]
 pub(crate) struct OutgoingRecord {
     pub(crate) partition: u32,
-    /// The records of a partition that have no key are ordered as if they had the same one.
-    pub(crate) key: Option<u128>,
+    /// The hash of the record's key. The records of a partition that have no key are ordered as if
+    /// they had the same one.
+    pub(crate) key: Option<u64>,
     pub(crate) payload: Bytes,
 }
 
@@ -135,7 +136,7 @@ struct SendQueue {
     next_id: u64,
 }
 
-type PartitionAndKey = (u32, Option<u128>);
+type PartitionAndKey = (u32, Option<u64>);
 
 impl SendQueue {
     /// Adds a new record behind the unconfirmed ones with its key.

@@ -41,13 +41,13 @@ pub(crate) struct NewRecord<'a> {
 pub(crate) enum Limit {
     /// A limit on the number of records, which a publisher cannot raise.
     Capacity,
-    /// The queue of a group that filters or conflates, or its copies.
+    /// The queue of a group that filters, or its copies.
     Queue(QueueId),
     /// The limit on the total weight of the records.
     Bytes,
 }
 
-/// Identifies the queue of a group that filters or conflates, by the address of its owner.
+/// Identifies the queue of a group that filters, by the address of its owner.
 ///
 /// Such a queue can look full only because its newest records have not been filtered yet, so the
 /// gating sequences alone do not show which queue has refused a record.

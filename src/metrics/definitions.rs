@@ -65,8 +65,6 @@ pub(super) const GROUP_PARTITION: &[Metric<(GroupPartitionStats, Ages)>] = &[
     ("ringlog_dropped_total", Some("expired"), DROPPED, Counter(|(s, _)| s.counters.expired)),
     ("ringlog_excluded_total", Some("filtered"), EXCLUDED,
         Counter(|(s, _)| s.counters.filtered)),
-    ("ringlog_excluded_total", Some("conflated"), EXCLUDED,
-        Counter(|(s, _)| s.counters.conflated)),
     ("ringlog_excluded_total", Some("withheld"), EXCLUDED,
         Counter(|(s, _)| s.counters.withheld)),
     ("ringlog_lag_records", None,

@@ -34,7 +34,7 @@
 //! | `ringlog_retried_total` | Retries that were scheduled |
 //! | `ringlog_dead_lettered_total` | Records that became dead letters |
 //! | `ringlog_dropped_total` | Records that the group lost, with the `reason` [`overflow`], [`skipped`] or [`expired`](crate::stats::Counters::expired) |
-//! | `ringlog_excluded_total` | Records that the group's settings exclude, with the `reason` [`filtered`], [`conflated`] or [`withheld`] |
+//! | `ringlog_excluded_total` | Records that the group's settings exclude, with the `reason` [`filtered`] or [`withheld`] |
 //! | `ringlog_lag_records` | Records from the committed offset to the end of the log |
 //! | `ringlog_queued_records` | Unacknowledged records that are not in flight |
 //! | `ringlog_in_flight_records` | Records that members have received and not settled |
@@ -88,7 +88,6 @@
 //! [`expired`]: crate::stats::PartitionStats::expired
 //! [`overflow`]: crate::stats::Counters::dropped
 //! [`filtered`]: crate::stats::Counters::filtered
-//! [`conflated`]: crate::stats::Counters::conflated
 //! [`withheld`]: crate::stats::Counters::withheld
 //! [`skipped`]: crate::stats::Counters::skipped
 

@@ -27,7 +27,7 @@ pub use selectable::Selectable;
 ///
 /// Ready consumers are returned in turn, so a busy one cannot starve the others. For that, reuse
 /// one `Select` and pass the consumers in the same order. Closed consumers are skipped. A consumer
-/// with a long backlog to filter or conflate checks 1,024 records of a partition in each turn.
+/// with a long backlog to filter checks 1,024 records of a partition in each turn.
 ///
 /// A blocked `Select` parks its thread at once, unless consumers have a
 /// [wait strategy](crate::config::MemberConfig::wait_strategy) of their own. It then uses the one

@@ -133,7 +133,7 @@ pub enum Overflow {
     /// records. A record that waits for a retry or for its key is also dropped if the topic
     /// overwrites it.
     ///
-    /// If the group filters or conflates, publishers instead clone its records, as they do for
+    /// If the group filters, publishers instead clone its records, as they do for
     /// [`DropNewest`](Self::DropNewest). Such a group cannot seek, and its topic must not have a
     /// byte limit.
     DropOldest(usize),

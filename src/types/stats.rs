@@ -70,11 +70,10 @@ pub enum DeliveryState {
     Acked,
     /// The group has finished with the record, but does not know whether it was acknowledged.
     ///
-    /// This is the state of a record that the group started after, skipped, lost, dropped, filtered
-    /// or conflated, or whose dead letter is no longer in memory. The group does not remember each
-    /// of those. An acknowledged record therefore also has this state if the group has ever dropped,
-    /// filtered or conflated a record of the partition. It can also have this state once it has
-    /// left the log.
+    /// This is the state of a record that the group started after, skipped, lost, dropped or
+    /// filtered, or whose dead letter is no longer in memory. The group does not remember each of
+    /// those. An acknowledged record therefore also has this state if the group has ever dropped or
+    /// filtered a record of the partition. It can also have this state once it has left the log.
     Passed,
     /// The record is in the group's dead-letter queue, or is being moved there.
     DeadLettered,
@@ -268,7 +267,7 @@ pub struct PartitionStats {
 ///
 /// ```text
 /// end - start + replayed = acked + dead_lettered + skipped + expired + dropped
-///                        + filtered + conflated + withheld + unacked
+///                        + filtered + withheld + unacked
 /// ```
 ///
 /// The counters start at zero in each run of a program. Lost records that no member has yet seen as
@@ -289,8 +288,6 @@ pub struct Counters {
     pub dropped: u64,
     /// Records that did not match the group's [filter](crate::GroupConfig::filter).
     pub filtered: u64,
-    /// Records that a newer one with the same key [replaced](crate::GroupConfig::conflate).
-    pub conflated: u64,
     /// Records that were skipped because an [upstream group](crate::GroupConfig::after) did not
     /// process them.
     pub withheld: u64,
@@ -309,7 +306,6 @@ impl Counters {
             + self.expired
             + self.dropped
             + self.filtered
-            + self.conflated
             + self.withheld
     }
 }
@@ -322,7 +318,6 @@ impl AddAssign for Counters {
         self.expired += other.expired;
         self.dropped += other.dropped;
         self.filtered += other.filtered;
-        self.conflated += other.conflated;
         self.withheld += other.withheld;
         self.replayed += other.replayed;
         self.retried += other.retried;
@@ -555,7 +550,6 @@ fn write_group_line(f: &mut fmt::Formatter<'_>, group: &GroupStats) -> fmt::Resu
         (counters.expired, "expired"),
         (counters.dropped, "dropped"),
         (counters.filtered, "filtered"),
-        (counters.conflated, "conflated"),
         (counters.withheld, "withheld"),
         (group.unacked, "unacked"),
     ];

@@ -96,8 +96,7 @@ pub enum RetryBlocking {
     /// The record could not be cloned, so it keeps its slot. The group was created without `Clone`,
     /// or the clone has panicked.
     NoClone,
-    /// The group or its topic drops or conflates records, so the record counts towards
-    /// `max_in_flight`.
+    /// The group or its topic drops records, so the record counts towards `max_in_flight`.
     DropsRecords,
     /// The record waits in an upstream group, and this stage cannot pass it.
     Upstream,
@@ -109,8 +108,7 @@ impl fmt::Display for RetryBlocking {
             Self::PartitionOrder => "in partition order, later records wait for a retry",
             Self::NoClone => "a waiting record keeps its slot, because it cannot be cloned",
             Self::DropsRecords => {
-                "waiting records count towards `max_in_flight`, because records can be dropped or \
-                 conflated"
+                "waiting records count towards `max_in_flight`, because records can be dropped"
             }
             Self::Upstream => "that record waits for a retry in the upstream group",
         })

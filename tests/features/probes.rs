@@ -71,11 +71,6 @@ pub(super) const FEATURES: &[Feature] = &[
         probe: filter,
     },
     Feature {
-        name: "GroupConfig::conflate",
-        enable: |s| s.group(|g| g.conflate()),
-        probe: conflate,
-    },
-    Feature {
         name: "Group::seek_all",
         enable: |s| s.step(Step::Replay),
         probe: replay,
@@ -289,22 +284,6 @@ fn shared_order(backend: &Backend<'_>, settings: Settings) -> Result<()> {
 
 fn filter(backend: &Backend<'_>, settings: Settings) -> Result<()> {
     assert_eq!(filled(backend, settings, [1, 2])?.consume(1)?, [2]);
-    Ok(())
-}
-
-fn conflate(backend: &Backend<'_>, settings: Settings) -> Result<()> {
-    // A remote group sees only the records that it has fetched. The older record waits for a retry,
-    // so it is still there whenever the newer one arrives.
-    let settings = settings.group(|group| group.order(Order::Key));
-    let mut scenario = filled(backend, settings, [1])?;
-    scenario
-        .receive()?
-        .receipt
-        .nack(Failure::retry_after(HOUR, "failed"))?;
-
-    scenario.publish([11])?;
-    assert_eq!(scenario.consume(1)?, [11]);
-    assert_eq!(scenario.group.stats().counters.conflated, 1);
     Ok(())
 }
 

@@ -468,7 +468,6 @@ fn lost_records_are_not_progress() -> TestResult {
         (config(1).overwrite_oldest(), group()),
         (config(8).max_age(secs(1)), group()),
         (config(8), group().overflow(Overflow::DropOldest(1))),
-        (config(8), group().conflate()),
     ];
 
     for (index, (topic_config, group_config)) in cases.into_iter().enumerate() {

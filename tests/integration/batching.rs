@@ -719,7 +719,6 @@ fn batches_that_could_not_fill_are_rejected() -> TestResult {
         (plain().overflow(Overflow::Block(4)), member(5)),
         (plain().order(Order::Key), member(5)),
         (plain().filter(|_| true), member(5)),
-        (plain().conflate(), member(5)),
     ];
     for (index, (config, member)) in cases.into_iter().enumerate() {
         let group = topic.group(&format!("g{index}"), config)?;

@@ -225,7 +225,6 @@ fn record_that_the_group_did_not_acknowledge_is_not_reported_as_acked() {
         let late = topic.group("late", earliest().start(StartAt::Latest))?;
         let dropping = topic.group("dropping", earliest().overflow(Overflow::DropOldest(1)))?;
         let filtering = topic.group("filtering", earliest().filter(|&value| value != 1))?;
-        let conflating = topic.group("conflating", earliest().conflate())?;
 
         let seeking = topic.group("seeking", earliest())?;
         seeking.seek(0, StartAt::Offset(2))?;
@@ -245,7 +244,6 @@ fn record_that_the_group_did_not_acknowledge_is_not_reported_as_acked() {
             &late,
             &dropping,
             &filtering,
-            &conflating,
             &seeking,
             &rejecting,
         ] {

@@ -11,7 +11,8 @@ use ringlog::select::Select;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, CancellationToken, Consumer, Error, Group, GroupConfig, RecvError, Topic, TopicConfig,
+    Broker, CancellationToken, Consumer, Error, Group, GroupConfig, Overflow, RecvError, Topic,
+    TopicConfig,
 };
 
 use crate::support::{CountingWaker, TestResult, consume, each_driver_with, secs};
@@ -231,10 +232,11 @@ fn publisher_that_outpaces_the_filter_does_not_prevent_delivery() -> TestResult 
 }
 
 #[test]
-fn conflation_covers_the_whole_backlog() {
+fn drop_oldest_covers_the_whole_backlog() {
     each_driver_with(&[ringlog::Order::Partition], &[BACKLOG], |fixture| {
-        let topic = fixture.topic(TopicConfig::new().key_with(|_| 0_u64));
-        let group = fixture.group(&topic, "g", GroupConfig::earliest().conflate())?;
+        let topic = fixture.topic(TopicConfig::new());
+        let config = GroupConfig::earliest().filter(|_| true);
+        let group = fixture.group(&topic, "g", config.overflow(Overflow::DropOldest(1)))?;
         topic.publish_batch(&mut (0..BACKLOG).collect())?;
 
         let member = fixture.join(&group, "m");

@@ -169,24 +169,6 @@ fn deeply_nested_filters_deliver_no_rejected_record() -> TestResult {
     Ok(())
 }
 
-#[test]
-fn record_whose_key_function_panics_in_conflation_is_dead_lettered() {
-    each_driver(|f| {
-        let topic = f.topic(TopicConfig::new().key_with(last_digit_or_panic));
-        let config = GroupConfig::latest()
-            .conflate()
-            .retry(RetryPolicy::immediate(2));
-        let group = f.group(&topic, "g", config)?;
-        f.publish(&topic, [9, 6, 16]);
-        let member = f.join(&group, "m");
-        f.run();
-
-        assert_eq!(member.values(), [16]);
-        assert_eq!(dead_letters(&group, "no key"), [(9, 2)]);
-        Ok(())
-    });
-}
-
 // A topic with one partition does not call the key function when it publishes.
 #[test]
 fn record_whose_key_function_panics_in_key_order_is_dead_lettered() {

@@ -1,4 +1,4 @@
-//! Filters and conflation.
+//! Filters.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -11,8 +11,7 @@ use ringlog::store::MemoryOffsetStore;
 use ringlog::testing::Simulator;
 use ringlog::time::Clock;
 use ringlog::{
-    Error, Failure, GroupConfig, Order, Overflow, PublishError, RetryPolicy, StartAt, Topic,
-    TopicConfig,
+    Error, GroupConfig, Order, Overflow, PublishError, RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use crate::fixtures::HandleOwner;
@@ -210,131 +209,23 @@ fn lost_records_are_never_delivered_unfiltered() -> TestResult {
 }
 
 #[test]
-fn conflation_delivers_the_latest_value_of_each_key() {
-    each_driver_and_order(|f| {
-        let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
-        let group = f.group(&topic, "g", GroupConfig::latest().conflate())?;
-        // The values span several pages.
-        f.publish(
-            &topic,
-            [7].into_iter()
-                .chain((0..900).map(|index| index * 10 + index % 3)),
-        );
-        let member = f.join_with(&group, "m", |record| {
-            assert_eq!(record.gap(), 0);
-            Ok(())
-        });
-        f.run();
-        assert_eq!(member.calls(), [(7, 1), (8970, 1), (8981, 1), (8992, 1)]);
-        assert_eq!(group.stats().counters.conflated, 897);
-        Ok(())
-    });
-}
-
-#[test]
-fn conflation_replaces_a_record_that_waits_for_a_retry() {
-    each_driver_and_order(|f| {
-        let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
-        let config = GroupConfig::latest()
-            .conflate()
-            .retry(RetryPolicy::fixed(5, secs(60)));
-        let group = f.group(&topic, "g", config)?;
-        let member = f.join_with(
-            &group,
-            "m",
-            |r| if *r == 1 { Err("no".into()) } else { Ok(()) },
-        );
-        for value in [1, 11] {
-            f.publish(&topic, [value]);
-            f.run();
-        }
-        assert_eq!((member.values(), group.lag().unwrap()), (vec![1, 11], 0));
-        Ok(())
-    });
-}
-
-#[test]
-fn conflation_keeps_a_record_in_flight_and_records_without_a_key() -> TestResult {
-    let simulator = Simulator::new(0);
-    let config = TopicConfig::<u64>::new().key_with(|value| (*value >= 10).then_some(0u8));
-    let topic = simulator.broker().create_topic("t", config)?;
-    let group = topic.group("g", GroupConfig::latest().conflate().order(Order::Shared))?;
-    let mut consumer = group.consumer("m")?;
-    topic.publish(10)?;
-    let receipt = consumer.try_recv(1)?.detach();
-    topic.publish_batch(&mut vec![1, 11, 1, 12])?;
-    assert_eq!(consume(&mut consumer), [1, 1, 12]);
-    receipt.nack(Failure::reject("stale"))?;
-    assert_eq!(
-        group.dead_letters(None, usize::MAX).unwrap()[0].payload(),
-        Some(&10)
-    );
-    Ok(())
-}
-
-#[test]
-fn conflation_does_not_starve_a_key_that_changes_all_the_time() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = by_digit(&simulator, 1000)?;
-    let mut consumer = topic.consumer(GroupConfig::latest().conflate())?;
-    topic.publish_batch(&mut (1..10).collect())?;
-    let mut keys = Vec::new();
-    for _ in 0..100 {
-        // The key 0 is always the newest, and every other key always has a record waiting.
-        topic.publish(0)?;
-        let batch = consumer.try_recv(1)?;
-        let key = *batch.iter().next().unwrap();
-        batch.ack()?;
-        topic.publish(key)?;
-        keys.push(key);
-    }
-    for window in keys.windows(25) {
-        assert!((0..10).all(|key| window.contains(&key)), "{keys:?}");
-    }
-    Ok(())
-}
-
-#[test]
-fn conflating_drop_oldest_group_keeps_a_rare_key_without_blocking() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = by_digit(&simulator, 8)?;
-    let config = GroupConfig::latest()
-        .conflate()
-        .overflow(Overflow::DropOldest(6));
-    let group = topic.group("g", config)?;
-    topic.publish(7)?;
-    (0..1000).try_for_each(|index| topic.try_publish(index * 10 + index % 2).map(drop))?;
-    assert_eq!(consume(&mut group.consumer("m")?), [7, 9980, 9991]);
-    assert_eq!(group.stats().counters.dropped, 0);
-    Ok(())
-}
-
-#[test]
 fn invalid_selection_names_the_field() -> TestResult {
     let simulator = Simulator::new(0);
-    let keyless = simulator
-        .broker()
-        .create_topic("keyless", TopicConfig::new())?;
     let topic = by_digit(&simulator, 8)?;
-    let conflating = || GroupConfig::<u64>::latest().conflate();
     let uncloned = GroupConfig::without_clone(StartAt::Latest).filter(|_| true);
     let errors = [
-        keyless.group("g", conflating()).map(drop),
-        topic
-            .group("g", conflating().overflow(Overflow::DropNewest(1)))
-            .map(drop),
         topic
             .group("g", uncloned.overflow(Overflow::DropOldest(1)))
             .map(drop),
         topic
-            .group("g", conflating().overflow(Overflow::DropOldest(1)))?
+            .group("g", multiples_of(2).overflow(Overflow::DropOldest(1)))?
             .seek_all(StartAt::Latest),
     ];
     let fields = errors.map(|result| match result {
         Err(Error::InvalidConfig { field, .. }) => field,
         other => panic!("{other:?}"),
     });
-    assert_eq!(fields, ["conflate", "overflow", "overflow", "seek"]);
+    assert_eq!(fields, ["overflow", "seek"]);
     Ok(())
 }
 
@@ -356,10 +247,11 @@ fn stress_publishers_and_members_check_each_record_once() -> TestResult {
             })?;
         let latest = Arc::<Mutex<HashMap<u64, u64>>>::default();
         let screen = latest.clone();
-        let config = GroupConfig::latest()
-            .conflate()
+
+        let config = GroupConfig::<Box<u64>>::latest()
+            .filter(|value| **value % 10 < 5)
             .overflow(Overflow::DropOldest(20));
-        let conflating = topic.subscribe_with_config(config, move |value| {
+        let dropping = topic.subscribe_with_config(config, move |value| {
             let previous = screen.lock().unwrap().insert(**value % 10, **value);
             thread::yield_now();
             assert!(previous < Some(**value));
@@ -373,59 +265,21 @@ fn stress_publishers_and_members_check_each_record_once() -> TestResult {
         });
         assert!(broker.close().is_drained());
 
-        let (blocking, conflating) = (blocking.stats().counters, conflating.stats().counters);
+        let (blocking, dropping) = (blocking.stats().counters, dropping.stats().counters);
         assert_eq!(
             (blocking.acked, blocking.filtered),
             (rounds * 10 / 3, rounds * 20 / 3)
         );
         assert_eq!(
-            (conflating.acked + conflating.conflated, conflating.retried),
-            (rounds * 10, 0)
+            (dropping.acked + dropping.dropped, dropping.filtered),
+            (rounds * 5, rounds * 5)
         );
-        let last = (0..10).map(|key| (key, (rounds - 1) * 10 + key));
+        assert_eq!(dropping.retried, 0);
+
+        // The filter accepts the records of one publisher, so its last ones are never dropped.
+        let last = (0..5).map(|key| (key, (rounds - 1) * 10 + key));
         assert_eq!(*latest.lock().unwrap(), HashMap::from_iter(last));
     }
-    Ok(())
-}
-
-#[test]
-fn conflation_replaces_a_retry_that_other_keys_have_overtaken() {
-    each_driver_with(&[Order::Shared, Order::Key], &[1000], |f| {
-        let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
-        let config = GroupConfig::latest()
-            .conflate()
-            .retry(RetryPolicy::fixed(5, secs(60)));
-        let group = f.group(&topic, "g", config)?;
-        let member = f.join_with(
-            &group,
-            "m",
-            |r| if *r == 1 { Err("no".into()) } else { Ok(()) },
-        );
-        for value in [1, 2, 3, 4, 11] {
-            f.publish(&topic, [value]);
-            f.run();
-        }
-        assert_eq!(
-            (member.values(), group.lag().unwrap()),
-            (vec![1, 2, 3, 4, 11], 0)
-        );
-        Ok(())
-    });
-}
-
-#[test]
-fn conflation_keeps_one_record_for_a_busy_key() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = by_digit(&simulator, 1000)?;
-    let mut consumer = topic.consumer(GroupConfig::latest().conflate().order(Order::Key))?;
-    topic.publish(0)?;
-    let receipt = consumer.try_recv(1)?.detach();
-    for round in 1..=20 {
-        topic.publish_batch(&mut vec![round * 100, round * 100 + 10])?;
-        assert_eq!(consume(&mut consumer), [0; 0]);
-    }
-    receipt.ack()?;
-    assert_eq!(consume(&mut consumer), [2010]);
     Ok(())
 }
 

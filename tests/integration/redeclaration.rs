@@ -20,7 +20,6 @@ fn comparable_settings() -> Vec<(&'static str, GroupConfig<u64>)> {
         ("lease", plain().lease(secs(1))),
         ("retry", plain().retry(RetryPolicy::default().jitter(0.5))),
         ("max_in_flight", plain().max_in_flight(7)),
-        ("conflate", plain().conflate()),
         ("assignor", plain().assignor(Assignor::Range)),
         ("dead_letter_capacity", plain().dead_letter_capacity(7)),
         ("ephemeral", plain().ephemeral()),

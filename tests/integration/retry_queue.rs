@@ -12,7 +12,6 @@ use ringlog::{Consumer, Error, Failure, GroupConfig, Order, PublishErrorKind, Re
 use ringlog::{RetryPolicy, StartAt, Topic, TopicConfig};
 
 use crate::support::*;
-use crate::tasks::{self, LOCAL_POOL};
 
 const HOUR: Duration = secs(3600);
 const SHARED_AND_KEY: [Order; 2] = [Order::Shared, Order::Key];
@@ -506,34 +505,6 @@ fn record_whose_filter_has_failed_is_filtered_again_after_a_seek() -> TestResult
     assert_eq!(consume(&mut consumer), [1]);
     assert_eq!(group.stats().counters.filtered, 1);
     Ok(())
-}
-
-#[test]
-fn close_waits_only_for_a_record_that_replaces_a_waiting_one() {
-    let close_after = |order, value| -> Result<_, Error> {
-        let simulator = Simulator::new(0);
-        let topic = topic_with(&simulator, TopicConfig::new().key_with(|value| value % 10));
-        let group = topic.group("g", hourly().order(order).conflate().max_in_flight(1))?;
-        group.subscribe("m", fail_once(|value| value == 0))?;
-
-        topic.publish(0)?;
-        simulator.run_until_idle();
-        topic.publish(value)?;
-
-        // Unlike a blocking call in a simulator, a task continues only if it is woken.
-        let broker = simulator.broker().clone();
-        let close = async move { broker.close_timeout_async(secs(60)).await };
-        tasks::complete(LOCAL_POOL, close, |rounds| {
-            assert!(rounds < 100, "the close is not woken");
-            simulator.run_until_idle();
-        });
-        Ok(group.stats().unacked)
-    };
-
-    each_order(|order| {
-        assert_eq!((close_after(order, 10)?, close_after(order, 1)?), (0, 2));
-        Ok(())
-    });
 }
 
 #[test]

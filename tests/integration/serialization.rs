@@ -25,7 +25,7 @@ fn stats_round_trip() -> TestResult {
 
     let counters = json!({
         "acked": 1, "dead_lettered": 0, "skipped": 0, "expired": 0, "dropped": 0, "replayed": 0,
-        "filtered": 0, "conflated": 0, "withheld": 0, "retried": 0,
+        "filtered": 0, "withheld": 0, "retried": 0,
     });
     let group = json!({
         "topic": "t", "name": "g", "counters": counters, "lag": 3, "unacked": 3, "queued": 1,

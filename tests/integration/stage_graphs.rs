@@ -393,11 +393,12 @@ fn drop_oldest_stage_keeps_the_newest_committed_records() -> TestResult {
 }
 
 #[test]
-fn stage_conflates_only_records_that_passed_upstream() {
+fn stage_filters_only_records_that_passed_upstream() {
     each_driver_and_order(|f| {
         let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
         let first = f.group(&topic, "first", GroupConfig::earliest().filter(|v| *v != 2))?;
-        let second = f.group(&topic, "second", after(["first"]).conflate())?;
+        let config = after(["first"]).filter(|value| value % 20 != 1 && *value != 31);
+        let second = f.group(&topic, "second", config)?;
         f.join_with(&first, "m", |r| {
             if *r == 21 {
                 Err(Failure::reject("no"))
@@ -413,18 +414,18 @@ fn stage_conflates_only_records_that_passed_upstream() {
         f.run();
         assert_eq!(sorted(member.values()), [2, 11]);
         let counters = second.stats().counters;
-        assert_eq!((counters.conflated, counters.withheld), (1, 1));
+        assert_eq!((counters.filtered, counters.withheld), (1, 1));
         Ok(())
     });
 }
 
 #[test]
-fn conflating_drop_oldest_stage_never_limits_publishers() {
+fn filtering_drop_oldest_stage_never_limits_publishers() {
     each_driver_with(&ORDERS, &[5, 8], |f| {
         let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
         let first = f.group(&topic, "first", GroupConfig::earliest())?;
         let config = after(["first"])
-            .conflate()
+            .filter(|value| *value == 7 || *value > 980)
             .overflow(Overflow::DropOldest(4));
         let screen = f.group(&topic, "screen", config)?;
         f.join_with(&first, "m", |r| {
@@ -449,31 +450,6 @@ fn conflating_drop_oldest_stage_never_limits_publishers() {
 }
 
 #[test]
-fn conflating_stage_frees_its_capacity_when_its_upstream_group_commits() {
-    each_driver(|f| {
-        let topic = f.topic(TopicConfig::new().key_with(|_| 0_u64));
-        let first = f.group(&topic, "first", GroupConfig::earliest())?;
-        let config = after(["first"]).conflate().overflow(Overflow::Block(2));
-        let second = f.group(&topic, "second", config)?;
-        f.publish(&topic, 0..2);
-        assert!(matches!(
-            topic.try_publish(2),
-            Err(PublishError {
-                kind: Full { .. },
-                ..
-            })
-        ));
-        f.join(&first, "m");
-        f.publish(&topic, 2..10);
-        f.run();
-        let member = f.join(&second, "m");
-        f.run();
-        assert_eq!(member.values(), [9]);
-        Ok(())
-    });
-}
-
-#[test]
 fn upstream_groups_cannot_be_bypassed() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, first, second) = chain(&simulator);
@@ -487,13 +463,12 @@ fn upstream_groups_cannot_be_bypassed() -> TestResult {
         second.commit(0, 0, 1).map(drop),
         topic.group("first", after(["second"])).map(drop),
         topic.group("first", after([]).filter(|_| false)).map(drop),
-        topic.group("first", after([]).conflate()).map(drop),
     ];
     let fields = results.map(|result| match result {
         Err(Error::InvalidConfig { field, .. }) => field,
         other => panic!("{other:?}"),
     });
-    assert_eq!(fields, ["commit", "after", "filter", "conflate"]);
+    assert_eq!(fields, ["commit", "after", "filter"]);
     Ok(())
 }
 
@@ -522,7 +497,6 @@ fn invalid_graphs_name_the_field() -> TestResult {
     let latest = GroupConfig::latest;
     topic.group("ephemeral", latest().ephemeral())?;
     topic.group("lossy", latest().overflow(Overflow::DropOldest(1)))?;
-    topic.group("conflating", latest().conflate())?;
     let stage = || latest().after(["first"]);
     let cases = [
         (
@@ -540,10 +514,6 @@ fn invalid_graphs_name_the_field() -> TestResult {
         (
             after(["lossy"]),
             "invalid after: group `lossy` has an overflow policy",
-        ),
-        (
-            after(["conflating"]),
-            "invalid after: group `conflating` conflates",
         ),
         (
             stage().overflow(Overflow::DropNewest(1)),

@@ -949,26 +949,6 @@ fn filter_skips_records() {
     });
 }
 
-#[test]
-fn conflation_delivers_newest() {
-    on_each_backend(async |fixture| {
-        let (topic, group) = fixture.filled(0, Config::earliest().conflate()).await?;
-        let mut consumer = group.consumer("m")?;
-        publish_all(&*topic, [0, 16, 1, 32]).await?;
-        // A remote group conflates only the records that this process has fetched.
-        wait_until("the records arrive", async || {
-            group.stats().partitions[0].end == 4
-        })
-        .await;
-        assert_eq!(consume(&mut consumer, 2).await?, [1, 32]);
-        assert_eq!(
-            (group.stats().counters.conflated, group.lag_async().await?),
-            (2, 0)
-        );
-        Ok(())
-    });
-}
-
 ///
 #[test]
 fn pause_stops_delivery() {

@@ -4,17 +4,17 @@
 //!                  accepted                         acquire
 //!   new records ---------------> queue --------------------------> window
 //!        |                         |
-//!        | filtered, withheld,     | replaced by a newer record,
+//!        | filtered, withheld,     |
 //!        v dropped as the newest   v dropped as the oldest
 //! ```
 //!
-//! Only a group that filters, conflates or drops the newest records has a [`queue`]. In any other
-//! group, all records from the end of the window on are waiting to enter it. The [`overflow`]
-//! policy limits how many may wait. A group that resumes from a checkpoint also has a queue, until
-//! it has passed the records that were settled before.
+//! Only a group that filters or drops the newest records has a [`queue`]. In any other group, all
+//! records from the end of the window on are waiting to enter it. The [`overflow`] policy limits
+//! how many may wait. A group that resumes from a checkpoint also has a queue, until it has passed
+//! the records that were settled before.
 //!
 //! A record that is dropped, or that the log loses, is added to the [`gap`], which the next
-//! delivery reports. A record that is filtered, replaced or withheld is only counted.
+//! delivery reports. A record that is filtered or withheld is only counted.
 //!
 //! Like the window, the intake has no atomics, clock, payloads or user code. The caller runs the
 //! filter, and passes in the results.
@@ -27,7 +27,6 @@
 //! 3. A record whose filter or key function has failed reaches no handler until a later check has
 //!    succeeded; see [`unchecked`].
 
-mod conflation;
 mod gap;
 mod overflow;
 mod queue;
@@ -41,23 +40,20 @@ use rangemap::RangeSet;
 
 use super::config::WindowConfig;
 use super::window::{DeliveryId, Skipped, Window};
-use conflation::{Conflation, Newest};
 use gap::Gap;
 use queue::Queue;
 pub(crate) use unchecked::Check;
 use unchecked::Unchecked;
 
-/// What a group that filters or conflates does with a new record.
+/// What a group that filters does with a new record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum FilterResult {
     Accept,
-    /// Accepts the record in place of a waiting one with the same key digest.
-    Conflate(u128),
     /// The record does not match the filter.
     Filtered,
     /// The record is [withheld](super::withheld), so the filter was not called.
     Withheld,
-    /// The filter or the key function has panicked or could not be called, for this reason.
+    /// The filter has panicked or could not be called, for this reason.
     Failed(Arc<str>),
 }
 
@@ -77,10 +73,8 @@ pub(crate) enum SkipReason {
 #[derive(Clone, Debug)]
 pub(super) struct Intake {
     config: Arc<WindowConfig>,
-    /// Present if the group drops the newest records, filters or conflates, or is resuming.
+    /// Present if the group drops the newest records, filters, or is resuming.
     queue: Option<Box<Queue>>,
-    /// Present once a record has been accepted with a conflation key.
-    conflation: Option<Box<Conflation>>,
     unchecked: Unchecked,
     gap: Gap,
 }
@@ -92,7 +86,6 @@ impl Intake {
                 .chooses_records()
                 .then(|| Box::new(Queue::new(start))),
             config,
-            conflation: None,
             unchecked: Unchecked::default(),
             gap: Gap::default(),
         }
@@ -231,13 +224,12 @@ impl Intake {
     }
 
     /// Applies the filter's result for the next new record. The caller must end a series of offers
-    /// with [`finish_offers`](Self::finish_offers).
+    /// with [`pass_holes`](Self::pass_holes).
     pub(super) fn offer(&mut self, window: &mut Window, offset: u64, result: FilterResult) {
         debug_assert_eq!(offset, self.end(window), "invariant 1");
 
         match result {
             FilterResult::Accept => self.accept(window, offset + 1),
-            FilterResult::Conflate(key) => self.conflate(window, offset, key),
             FilterResult::Filtered => {
                 self.queue_mut().pass();
                 window.forget_inherited(offset..offset + 1);
@@ -252,18 +244,6 @@ impl Intake {
                 self.add_unchecked(window, offset, Check::Fail(message));
                 self.accept(window, offset + 1);
             }
-        }
-    }
-
-    /// Does the work that need not be repeated for each [`offer`](Self::offer).
-    pub(super) fn finish_offers(&mut self, window: &mut Window) {
-        self.pass_holes(window);
-
-        let queued = self.queued();
-        if let Some(conflation) = &mut self.conflation {
-            let queue = self.queue.as_deref();
-            let unsettled = window.unsettled() + queued;
-            conflation.prune(unsettled, |offset| is_settled(window, queue, offset));
         }
     }
 
@@ -289,44 +269,6 @@ impl Intake {
             }
             _ => self.discard(window, window.next()..oldest, SkipReason::Dropped),
         }
-    }
-
-    /// Accepts a record in place of the previous record of its key, if that is waiting.
-    fn conflate(&mut self, window: &mut Window, offset: u64, key: u128) {
-        // This comes first, so that the overflow policy does not count both records.
-        let replaced = self.replace_newest(window, key);
-        self.accept(window, offset + 1);
-
-        let queued = self.queued();
-        let conflation = self.conflation.get_or_insert_default();
-        conflation.insert(key, offset, replaced, queued);
-    }
-
-    /// Settles and returns the newest record of `key`, if it is waiting and may be replaced.
-    fn replace_newest(&mut self, window: &mut Window, key: u128) -> Option<Newest> {
-        let conflation = self.conflation.as_ref()?;
-        let mut old = conflation.newest(key)?;
-
-        if window.waits_for_key_or_retry(old.offset) {
-            // Such a record does not wait for other keys, because its key has had a turn.
-            old = conflation.restart(old);
-        } else if conflation.is_starving(old) {
-            return None;
-        }
-
-        let was_waiting = if old.offset < window.next() {
-            let finished = self.finish_waiting(window, old.offset..old.offset + 1);
-            finished.count > 0
-        } else {
-            self.queue_mut().remove(old.offset)
-        };
-        if !was_waiting {
-            return None;
-        }
-
-        window.forget_inherited(old.offset..old.offset + 1);
-        window.counters.conflated += 1;
-        Some(old)
     }
 
     fn queue_mut(&mut self) -> &mut Queue {
@@ -357,16 +299,12 @@ impl Intake {
     // Inlining this would add about 15 instructions to an acquire in a group without a queue.
     #[inline(never)]
     fn dequeue_below(&mut self, window: &mut Window, end: u64) {
-        let admitted = self.queue_mut().remove_below(end);
-        if let Some(conflation) = &mut self.conflation {
-            conflation.count_admitted(admitted);
-        }
-
+        self.queue_mut().remove_below(end);
         self.pass_holes(window);
     }
 
     /// Moves the end of the window to the oldest queued record.
-    fn pass_holes(&mut self, window: &mut Window) {
+    pub(super) fn pass_holes(&mut self, window: &mut Window) {
         let Some(first) = self.first_queued() else {
             return;
         };

@@ -49,7 +49,7 @@ impl WindowConfig {
         match self.overflow? {
             DropNewest(_) => Some("a drop-newest group cannot seek"),
             DropOldest(_) if self.has_filter => {
-                Some("a drop-oldest group that filters or conflates cannot seek")
+                Some("a drop-oldest group that filters cannot seek")
             }
             DropOldest(_) | Block(_) => None,
         }

@@ -1,9 +1,9 @@
 //! The records that a group has accepted, and that have not entered its window yet.
 //!
-//! A group has a queue if it chooses among the new records: it drops the newest, filters or
-//! conflates. A publish does not update the queue. No record leaves it between two window
-//! operations, so the second operation offers it all new records at once. That has the same result
-//! as offering each record when it is published.
+//! A group has a queue if it chooses among the new records: it drops the newest, or filters. A
+//! publish does not update the queue. No record leaves it between two window operations, so the
+//! second operation offers it all new records at once. That has the same result as offering each
+//! record when it is published.
 //!
 //! The queue of a group that resumes from a checkpoint starts with the *resumed* records. They had
 //! entered the window of an earlier process, so they use no capacity and are never dropped.

@@ -2,7 +2,7 @@
 //!
 //! A drop-newest group keeps its oldest records and never makes publishers wait. It reads the ring
 //! like any other group, and has a gating sequence that publishers can advance themselves. So does
-//! a drop-oldest group that filters or conflates, so that filtered records evict none of its own.
+//! a drop-oldest group that filters, so that filtered records evict none of its own.
 //!
 //! # Protocol
 //!

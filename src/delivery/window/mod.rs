@@ -197,14 +197,6 @@ impl Window {
         offset < self.next() && self.span_of(offset).is_none()
     }
 
-    /// Returns `true` if a record waits for an earlier record of its key, or for a retry.
-    pub(super) fn waits_for_key_or_retry(&self, offset: u64) -> bool {
-        match self.spans.span_of(offset) {
-            Some(span) => matches!(span.state, State::Blocked | State::Retry(_)),
-            None => self.entry(offset).is_some(),
-        }
-    }
-
     /// Returns a value that changes whenever a record is admitted or settled, gets a due time, or
     /// is moved by a seek.
     pub(crate) fn version(&self) -> Version {

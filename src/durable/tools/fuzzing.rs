@@ -79,7 +79,6 @@ fn resume(restart: Restart) {
         retry_payloads: RetryPayloads::Storage,
         tracks_unsaved: true,
         has_filter: restart.has_filter,
-        conflates: false,
         history: u64::MAX,
     };
     let start = LogStart {

@@ -204,7 +204,6 @@ impl<'a> StoppedTopic<'a> {
             retry_payloads: RetryPayloads::Storage,
             tracks_unsaved: false,
             has_filter: false,
-            conflates: false,
             history: u64::MAX,
         };
 

@@ -478,9 +478,10 @@ fn publisher_does_not_read_the_disk_to_filter_for_a_full_group() -> TestResult {
 }
 
 #[test]
-fn async_member_conflates_the_whole_backlog_on_disk() -> TestResult {
+fn async_member_filters_the_whole_backlog_on_disk_before_it_drops() -> TestResult {
     let (_broker, topic) = with_backlog_on_disk(&SimulatedDisk::new(1))?;
-    let mut consumer = topic.consumer(GroupConfig::earliest().conflate())?;
+    let config = GroupConfig::earliest().filter(|_| true);
+    let mut consumer = topic.consumer(config.overflow(Overflow::DropOldest(1)))?;
 
     with_watchdog(WATCHDOG, move || {
         let batch = block_on(consumer.recv_async(100))?;

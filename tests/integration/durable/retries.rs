@@ -560,20 +560,6 @@ fn restored_record_can_be_dead_lettered_before_a_member_reaches_it() -> TestResu
 }
 
 #[test]
-fn restored_record_of_a_conflating_group_can_be_dead_lettered() -> TestResult {
-    let process = restarted_with_waiting(&hourly(Order::Shared).conflate(), &[190, 195])?;
-
-    assert!(process.group.dead_letter_now(at(0, 195))?);
-    process.subscribe(|_| Ok(()))?;
-    process.simulator.advance(HOUR);
-
-    assert!(process.calls().contains(&(190, 2, 3600)));
-    assert!(process.calls().iter().all(|&(value, ..)| value != 195));
-    assert_eq!(process.group.lag()?, 0);
-    Ok(())
-}
-
-#[test]
 fn paused_group_controls_its_restored_records() -> TestResult {
     let config = hourly(Order::Key);
     let process = restarted_with_waiting(&config, &[0, 5])?;

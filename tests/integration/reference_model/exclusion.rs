@@ -1,34 +1,19 @@
-//! The model's rules for the records that a group excludes: by its filter, by conflation, or
-//! because an upstream group has not processed them.
+//! The model's rules for the records that a group excludes: by its filter, or because an upstream
+//! group has not processed them.
 //!
 //! Unlike an overflow policy, these rules are visibly lazy. A record stays in the queue, and counts
 //! as unacknowledged, until a member asks for records or a publisher reaches the group's limit.
 
-use std::collections::BTreeMap;
-
-use ringlog::Order;
-
 use super::super::scenario::{GroupSpec, Policy};
-use super::{Event, Group, Model, Progress, State};
-
-/// What a group needs to know so that conflation starves no key.
-#[derive(Clone, Default)]
-pub(super) struct Turns {
-    /// The newest record of each key, and the value of `admitted` when the key began to wait.
-    newest: BTreeMap<u8, (u64, usize)>,
-    /// The number of records that have entered the window.
-    pub(super) admitted: usize,
-    /// The most checked records that the queue has held.
-    longest_queue: usize,
-}
+use super::{Event, Group, Model, Progress};
 
 impl GroupSpec {
-    pub(in super::super) fn filters_or_conflates(&self) -> bool {
-        self.filter.is_some() || self.conflates
+    pub(in super::super) fn has_filter(&self) -> bool {
+        self.filter.is_some()
     }
 
     pub(in super::super) fn keeps_copies(&self) -> bool {
-        self.policy == Some(Policy::DropNewest) || (self.filters_or_conflates() && self.drops())
+        self.policy == Some(Policy::DropNewest) || (self.has_filter() && self.drops())
     }
 
     pub(in super::super) fn accepts(&self, payload: usize) -> bool {
@@ -68,7 +53,7 @@ impl Model {
     }
 
     pub(super) fn has_valid_upstream(&self, spec: GroupSpec) -> bool {
-        let is_valid = |up: &Group| !(up.deleted || up.spec.drops() || up.spec.conflates);
+        let is_valid = |up: &Group| !(up.deleted || up.spec.drops());
         spec.upstream()
             .all(|up| self.groups.get(up).is_some_and(is_valid))
     }
@@ -104,7 +89,7 @@ impl Model {
             spec, partitions, ..
         } = &self.groups[group];
         let checked_end = spec
-            .filters_or_conflates()
+            .has_filter()
             .then_some(partitions[partition].checked_end);
         self.upstream_limit(group, partition)
             .min(checked_end.unwrap_or(u64::MAX))
@@ -186,7 +171,7 @@ impl Model {
     /// inherited ones. The broker may continue to the end of a page, which the calls of the filter
     /// show.
     fn check_records_ahead(&mut self, group: usize, partition: usize, end: u64) {
-        if !self.spec.is_durable || !self.groups[group].spec.filters_or_conflates() {
+        if !self.spec.is_durable || !self.groups[group].spec.has_filter() {
             return self.check_records(group, partition, end);
         }
 
@@ -201,7 +186,7 @@ impl Model {
         }
     }
 
-    /// Applies the group's filter and conflation to its new records below `end`.
+    /// Applies the group's filter to its new records below `end`.
     pub(in super::super) fn check_records(&mut self, group: usize, partition: usize, end: u64) {
         let Group {
             spec,
@@ -209,7 +194,7 @@ impl Model {
             deleted,
             ..
         } = self.groups[group];
-        if deleted || !spec.filters_or_conflates() {
+        if deleted || !spec.has_filter() {
             return;
         }
         let new =
@@ -225,8 +210,7 @@ impl Model {
         }
 
         for offset in offsets {
-            let record = &self.logs[partition].records[offset as usize];
-            let (payload, key) = (record.payload, record.key.filter(|_| spec.conflates));
+            let payload = self.logs[partition].records[offset as usize].payload;
             self.groups[group].partitions[partition].checked_end = offset + 1;
             if self.is_withheld(group, partition, offset) {
                 self.withhold(group, partition, offset);
@@ -234,59 +218,14 @@ impl Model {
                 let progress = &mut self.groups[group].partitions[partition];
                 progress.counters.filtered += u64::from(progress.exclude(offset));
                 self.groups[group].events.insert(Event::Filtered);
-            } else if let Some(key) = key {
-                self.conflate(group, partition, offset, key);
-                if spec.after != 0
-                    && self.groups[group].partitions[partition].counters.conflated > 0
-                {
-                    self.note(Event::ConflatedInStage);
+                if spec.after != 0 {
+                    self.note(Event::FilteredInStage);
                 }
             } else {
                 self.apply_overflow(group, partition);
             }
         }
         self.apply_retention();
-    }
-
-    fn conflate(&mut self, group: usize, partition: usize, offset: u64, key: u8) {
-        let records = &self.logs[partition].records;
-        let Group {
-            spec,
-            partitions,
-            events,
-            ..
-        } = &mut self.groups[group];
-        let progress = &mut partitions[partition];
-        let Turns {
-            ref newest,
-            admitted,
-            longest_queue,
-        } = progress.turns;
-        let mut since = admitted;
-        if let Some(&(old, old_since)) = newest.get(&key) {
-            let has_entered = progress.window.contains_key(&old);
-            // A key has had its turn if its record waits for a retry or for an earlier record.
-            let has_key = |(&at, _): (&u64, _)| records[at as usize].key == Some(key);
-            let has_had_turn = progress.window.get(&old).is_some_and(|entry| {
-                entry.is_in_retry_queue
-                    || matches!(entry.state, State::Backoff { .. })
-                    || (spec.order == Order::Key && progress.window.range(..old).any(has_key))
-            });
-            let old_since = if has_had_turn { admitted } else { old_since };
-            if admitted - old_since <= longest_queue && progress.exclude(old) {
-                since = old_since;
-                progress.counters.conflated += 1;
-                events.insert(if has_entered {
-                    Event::ConflatedInWindow
-                } else {
-                    Event::Conflated
-                });
-            }
-        }
-        progress.turns.newest.insert(key, (offset, since));
-        self.apply_overflow(group, partition);
-        let progress = &mut self.groups[group].partitions[partition];
-        progress.turns.longest_queue = longest_queue.max(progress.queued_below(offset + 1));
     }
 
     /// Returns the groups whose new records the next publisher must check before it can publish.
@@ -302,7 +241,7 @@ impl Model {
             let first = progress.committed().max(self.logs[partition].expired_end);
             let without_copy = progress.end.saturating_sub(first.max(progress.copied_end));
             match spec.policy {
-                _ if *deleted || !spec.filters_or_conflates() => false,
+                _ if *deleted || !spec.has_filter() => false,
                 Some(Policy::Block) => progress.queue.len() >= spec.capacity,
                 // The disk has the records, so the group needs no copies.
                 Some(_) if self.spec.is_durable => false,

@@ -920,10 +920,7 @@ impl Harness {
     fn create_group(&mut self, mut spec: GroupSpec) {
         // A publisher reaches such a stage's limit and its upstream group's at once, and the model
         // cannot tell whether it checks records.
-        if spec.after != 0
-            && spec.filters_or_conflates()
-            && spec.problem(&self.model.spec).is_none()
-        {
+        if spec.after != 0 && spec.has_filter() && spec.problem(&self.model.spec).is_none() {
             spec.policy = None;
         }
 

@@ -90,7 +90,7 @@ impl Model {
         let offset = *progress.queue.front()?;
         let entry = *progress.inherited.get(&offset)?;
 
-        if spec.filters_or_conflates() && offset >= progress.checked_end {
+        if spec.has_filter() && offset >= progress.checked_end {
             return None;
         }
 

@@ -14,14 +14,13 @@
 //!
 //! The model cannot predict all timing, so it has these restrictions:
 //!
-//! - No stage combines an overflow policy with a filter or conflation.
-//! - A group that conflates without a filter, and a drop-oldest stage, have only pull members.
-//! - A topic with delayed records has no age limit, and its groups do not both conflate and have a
-//!   lease. A group has only pull members there if an empty receive could change the next append.
+//! - No stage combines an overflow policy with a filter.
+//! - A drop-oldest stage has only pull members.
+//! - A topic with delayed records has no age limit. A group has only pull members there if an empty
+//!   receive could change the next append.
 //! - A durable topic has no retention limit and no wildcard subscriptions. It does not crash with
-//!   unsaved changes. In key order, or with a lease and a limit on attempts, its groups neither
-//!   conflate nor both filter and drop. In key order, each of its async members reads only one
-//!   partition.
+//!   unsaved changes. In key order, or with a lease and a limit on attempts, its groups do not both
+//!   filter and drop. In key order, each of its async members reads only one partition.
 //! - In partition order with a lease, only push and async members wait for records.
 //! - A publish is omitted if it would reach both a limit that makes it filter records and another
 //!   limit, because the broker may check either one first.
@@ -31,7 +30,6 @@
 //!   so may any member that reads from the disk.
 //! - If a stage can lose records, the harness reads the stats after each step. That hides how late
 //!   an upstream group commits past a lost record.
-//! - The rule that keeps conflation from starving a key is the same formula as in the broker.
 
 mod harness;
 mod model;
@@ -67,7 +65,7 @@ const WAITS: Condition = |scenario| scenario.topic.max_wait.is_some();
 const DELAYS: Condition = |scenario| scenario.topic.delay_capacity.is_some();
 const BYTE_LIMIT: Condition = |scenario| scenario.topic.max_bytes.is_some();
 const STAGES: Condition = |scenario| groups(scenario).any(|group| group.after != 0);
-const FILTERS: Condition = |scenario| groups(scenario).any(|group| group.filters_or_conflates());
+const FILTERS: Condition = |scenario| groups(scenario).any(|group| group.has_filter());
 const MAX_AGE: Condition = |scenario| scenario.topic.max_age.is_some();
 const FAILS: Condition = |scenario| scenario.topic.fails_often;
 const SMALL_WINDOW: Condition = |scenario| {
@@ -76,9 +74,10 @@ const SMALL_WINDOW: Condition = |scenario| {
         .any(|group| group.max_in_flight <= 2)
 };
 
-const CONFLATES: Condition = |scenario| groups(scenario).take(1).any(|group| group.conflates);
-const CONFLATING_STAGE: Condition =
-    |scenario| groups(scenario).any(|group| group.after != 0 && group.conflates);
+const FIRST_FILTERS: Condition =
+    |scenario| groups(scenario).take(1).any(|group| group.has_filter());
+const FILTERING_STAGE: Condition =
+    |scenario| groups(scenario).any(|group| group.after != 0 && group.has_filter());
 
 /// Selects the scenarios with a member that can run several handlers at once.
 const RUNS: Condition = |scenario| {
@@ -290,7 +289,7 @@ fn rare_events(
     let drops_oldest = policy == Some(Policy::DropOldest);
     let drops_newest = policy == Some(Policy::DropNewest);
 
-    let events: [(Event, bool, &[Condition]); 20] = [
+    let events: [(Event, bool, &[Condition]); 18] = [
         (DeadLettered, true, &[]),
         (SharedPartition, order != Order::Partition, &[]),
         (GapReported, true, &[]),
@@ -306,8 +305,6 @@ fn rare_events(
         (LevelOvertaken, true, &[]),
         (MatchedPattern, true, &[]),
         (Filtered, true, &[FILTERS]),
-        (Conflated, !drops_newest, &[CONFLATES]),
-        (ConflatedInWindow, !drops_newest, &[CONFLATES, FAILS]),
         (CheckedByPublisher, policy.is_some(), &[FILTERS]),
         (ConsumerWoken, true, &[]),
         (Sought, !drops_newest, &[]),
@@ -391,7 +388,7 @@ fn key_order_matches_model() {
 }
 
 /// The ways in which the groups of a stage graph exclude records.
-const EXCLUSIONS: [Event; 3] = [Event::Filtered, Event::ConflatedInStage, Event::Withheld];
+const EXCLUSIONS: [Event; 3] = [Event::Filtered, Event::FilteredInStage, Event::Withheld];
 
 #[test]
 #[ignore = "slow; run by `.ci/run model`"]
@@ -427,10 +424,10 @@ fn exclusions_with_delays_and_byte_limits_match_model() {
     for (condition, events) in [(DELAYS, delays), (BYTE_LIMIT, bytes)] {
         for order in scenario::ORDERS {
             let all = combinations(|combination| combination.order == order);
-            let exclusions = [Event::Filtered, Event::Conflated, Event::CheckedByPublisher];
+            let exclusions = [Event::Filtered, Event::CheckedByPublisher];
             runner.reach(
                 &all,
-                &[CONFLATES, condition],
+                &[FIRST_FILTERS, condition],
                 events.into_iter().chain(exclusions),
             );
         }
@@ -438,7 +435,7 @@ fn exclusions_with_delays_and_byte_limits_match_model() {
         let all = combinations(|combination| combination.policy.is_none());
         runner.reach(
             &all,
-            &[CONFLATING_STAGE, condition],
+            &[FILTERING_STAGE, condition],
             events.into_iter().chain(EXCLUSIONS),
         );
     }
@@ -505,7 +502,7 @@ fn durable_topics_match_model() {
     let all = combinations(|_| true);
     runner.reach(
         &all,
-        &[DURABLE, CONFLATING_STAGE],
+        &[DURABLE, FILTERING_STAGE],
         events.into_iter().chain(EXCLUSIONS),
     );
     runner.reach(
@@ -605,12 +602,8 @@ fn restarts_with_unsettled_records_match_model() {
         runner.reach(&in_order(order), &[FAILS, DURABLE], events);
     }
 
-    let has_filter: Condition = |scenario| {
-        let first = groups(scenario).next();
-        first.is_some_and(|group| group.filter.is_some() && !group.conflates)
-    };
     let cases = [
-        (Order::Shared, has_filter, Event::Rechecked),
+        (Order::Shared, FIRST_FILTERS, Event::Rechecked),
         (Order::Shared, STAGES, Event::DeliveredInheritedToStage),
         (Order::Key, SHORT_QUEUE, Event::InheritedWhileFull),
     ];
@@ -837,26 +830,6 @@ fn invalid_combinations_are_refused() {
                 GroupSpec {
                     custom_copy: true,
                     filter: Some(1),
-                    ..group
-                },
-            ),
-            (
-                TopicSpec {
-                    has_keys: false,
-                    ..topic
-                },
-                GroupSpec {
-                    conflates: true,
-                    ..group
-                },
-            ),
-            (
-                TopicSpec {
-                    has_keys: true,
-                    ..topic
-                },
-                GroupSpec {
-                    conflates: true,
                     ..group
                 },
             ),

@@ -65,13 +65,9 @@ pub(super) enum Event {
     /// A wildcard subscription created the group.
     MatchedPattern,
     Filtered,
-    /// A newer record replaced one in the queue.
-    Conflated,
-    /// A newer record replaced one that waited for a retry or for its key.
-    ConflatedInWindow,
-    /// A newer record replaced one in the queue or the window of some stage.
-    ConflatedInStage,
-    /// A publisher applied the filter or conflation, because it had reached the group's limit.
+    /// The filter of some stage rejected a record.
+    FilteredInStage,
+    /// A publisher applied the filter, because it had reached the group's limit.
     CheckedByPublisher,
     /// A member of some stage received a record.
     DeliveredToStage(Driver),
@@ -339,11 +335,10 @@ pub(super) struct Progress {
     settled_early: HashSet<u64>,
     /// In shared and key order, the retries below this offset let another delivery go first.
     next_retry: u64,
-    /// With a filter or conflation, the queued records from this offset on are not checked yet.
+    /// With a filter, the queued records from this offset on are not checked yet.
     checked_end: u64,
     /// If the group keeps copies, the end of the log when a publisher last checked its records.
     copied_end: u64,
-    turns: exclusion::Turns,
     /// The records that the group has settled without processing them. Later stages skip them.
     withheld: BTreeSet<u64>,
     /// The queued records that were waiting or had failed before a restart.
@@ -500,7 +495,6 @@ impl Progress {
             self.queue.pop_front();
             let entry = self.inherited.remove(&offset).unwrap_or_default();
             self.window.insert(offset, entry);
-            self.turns.admitted += 1;
         }
     }
 
@@ -560,13 +554,11 @@ impl GroupSpec {
     pub(super) fn problem(&self, topic: &TopicSpec) -> Option<&'static str> {
         Some(match self.policy {
             _ if self.order == Order::Key && !topic.has_keys => "key order without keys",
-            _ if self.conflates && !topic.has_keys => "conflation without keys",
             _ if self.order == Order::Partition && self.max_waiting.is_some() => {
                 "a retry queue in partition order"
             }
-            Some(Policy::DropNewest) if self.conflates => "drop-newest with conflation",
             Some(Policy::DropNewest) if self.after != 0 => "a drop-newest stage",
-            Some(_) if self.after != 0 && self.filters_or_conflates() && topic.drop_oldest => {
+            Some(_) if self.after != 0 && self.has_filter() && topic.drop_oldest => {
                 "a stage that keeps copies on a drop-oldest topic"
             }
             Some(_) if self.capacity == 0 => "zero capacity",
@@ -1408,7 +1400,7 @@ impl Model {
         prefetch.unwrap_or(match driver {
             Driver::PushBatches => usize::MAX,
             _ if is_lossy && self.spec.max_bytes.is_some() => 1,
-            _ if group.spec.filters_or_conflates() => 1,
+            _ if group.spec.has_filter() => 1,
             _ if order != Order::Partition || policy.is_some() => 1,
             Driver::PushRecords if group.partitions_of(member).len() > 1 => 8,
             _ => usize::MAX,

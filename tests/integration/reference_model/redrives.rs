@@ -253,7 +253,7 @@ impl Model {
             return offset < progress.cursor && (has_failed || key.is_some_and(is_behind_other));
         }
 
-        let is_unchecked = spec.filters_or_conflates() && offset >= progress.checked_end;
+        let is_unchecked = spec.has_filter() && offset >= progress.checked_end;
         if is_unchecked && progress.inherited.contains_key(&offset) {
             return false;
         }

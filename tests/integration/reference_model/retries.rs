@@ -193,7 +193,7 @@ impl Model {
         }
 
         // A record that can be read again from the disk needs no copy.
-        let is_on_disk = self.spec.is_durable && !spec.drops() && !spec.conflates;
+        let is_on_disk = self.spec.is_durable && !spec.drops();
         let uses_room = |entry: &&Entry| !(entry.is_in_window() || entry.has_copy || is_on_disk);
         let used = progress.window_len() + progress.window.values().filter(uses_room).count();
 

@@ -36,7 +36,7 @@ impl Wildcard {
         let Operation::CreateGroup(spec) = scenario.steps.first()?.operation else {
             return None;
         };
-        let is_plain = !spec.filters_or_conflates() && spec.after == 0;
+        let is_plain = !spec.has_filter() && spec.after == 0;
         let applies = scenario.topic.wildcards & 3 == 3
             && is_plain
             && suits_new_topics(spec)

@@ -114,7 +114,7 @@ pub(super) struct TopicSpec {
     /// Bit `i % 8` is set if a wildcard subscription creates group `i`. If the two lowest bits are
     /// set, the first subscription precedes the topic.
     pub(super) wildcards: u8,
-    /// Whether groups may filter, conflate and run after other groups.
+    /// Whether groups may filter and run after other groups.
     pub(super) has_exclusions: bool,
     /// How long a publisher waits for capacity. With `None`, it fails at once.
     pub(super) max_wait: Option<u64>,
@@ -166,13 +166,12 @@ pub(super) struct GroupSpec {
     pub(super) after: u8,
     /// The filter accepts the payload with the id `i` if bit `i % 8` is set.
     pub(super) filter: Option<u8>,
-    pub(super) conflates: bool,
 }
 
 impl GroupSpec {
     /// Returns whether the members clone the records of the retry queue.
     pub(super) fn clones_retries(&self, topic: &TopicSpec) -> bool {
-        let is_lossless = !topic.drop_oldest && !self.drops() && !self.conflates;
+        let is_lossless = !topic.drop_oldest && !self.drops();
 
         self.order != Order::Partition && is_lossless && !topic.is_durable && !self.custom_copy
     }
@@ -181,7 +180,7 @@ impl GroupSpec {
     /// settling, cloning or admitting a record. A handler cannot report such a receive,
     /// so these groups have only pull members in a scenario that delays records.
     pub(super) fn has_unreported_effects(&self, topic: &TopicSpec) -> bool {
-        let admits_records = self.order == Order::Key && (self.policy.is_some() || self.conflates);
+        let admits_records = self.order == Order::Key && self.policy.is_some();
         // The model repeats a stage's empty receives, but not once its member is busy with a record
         // of another partition.
         let skips_records = self.after != 0 && (topic.drop_oldest || topic.partitions > 1);
@@ -200,8 +199,7 @@ impl GroupSpec {
     /// Returns whether the time of a receive that returns nothing decides which records the group
     /// excludes, and no filter reports that time. These groups have only pull members.
     pub(super) fn excludes_unreported(&self) -> bool {
-        (self.conflates && self.filter.is_none())
-            || (self.after != 0 && self.policy == Some(Policy::DropOldest))
+        self.after != 0 && self.policy == Some(Policy::DropOldest)
     }
 }
 
@@ -477,16 +475,12 @@ impl Scenario {
                 driver,
                 ..
             } = combination;
-            let group = with_filter_or_conflation(
-                more,
-                &topic,
-                group(u, &topic, order, policy, has_lease)?,
-            )?;
+            let group = with_filter(more, &topic, group(u, &topic, order, policy, has_lease)?)?;
             let mut first = vec![Operation::CreateGroup(group), join(u, 0, driver, None)?];
             if chance(u, 2)? {
                 first.insert(u.int_in_range(1..=2)?, join(u, 0, Driver::Pull, None)?);
             }
-            if topic.has_exclusions && !(group.drops() || group.conflates) {
+            if topic.has_exclusions && !group.drops() {
                 first.extend(stages(more, &topic, driver)?);
             }
             steps.extend(first.into_iter().map(Step::new));
@@ -606,22 +600,25 @@ fn group(
         },
         after: 0,
         filter: None,
-        conflates: false,
     })
 }
 
-/// Adds a filter, conflation, both or neither to a group, as far as its settings allow them.
-fn with_filter_or_conflation(
-    u: &mut Unstructured<'_>,
-    topic: &TopicSpec,
-    spec: GroupSpec,
-) -> Result<GroupSpec> {
+/// May add a filter to a group, if its settings allow one.
+fn with_filter(u: &mut Unstructured<'_>, topic: &TopicSpec, spec: GroupSpec) -> Result<GroupSpec> {
     let would_copy_bytes = spec.drops() && topic.max_bytes.is_some();
     if !topic.has_exclusions || would_copy_bytes || (spec.after != 0 && spec.policy.is_some()) {
         return Ok(spec);
     }
 
-    let choice: u8 = u.arbitrary()?;
+    // On a disk, one receive can alternate between checking records and moving them to the window,
+    // and the filter's calls do not show where it has switched. That decides which records are
+    // dropped. It happens for a record that waits for its key, and for one that a lease had
+    // exhausted before a restart.
+    let alternates = topic.is_durable && (spec.order == Order::Key || spec.can_exhaust_by_lease());
+    if alternates && spec.drops() {
+        return Ok(spec);
+    }
+
     let filters = [
         None,
         None,
@@ -632,37 +629,8 @@ fn with_filter_or_conflation(
         Some(0xb7),
         Some(0xff),
     ];
-
-    // A record in flight cannot be replaced. If its lease expires just when a delayed record is
-    // due, the model cannot tell which of the two has happened first.
-    let races_with_job = spec.lease.is_some() && topic.delay_capacity.is_some();
-
-    // On a disk, one receive can alternate between checking records and moving them to the window,
-    // and the filter's calls do not show where it has switched. That decides which records are
-    // dropped or replaced. It happens for a record that waits for its key, and for one that a lease
-    // had exhausted before a restart.
-    let alternates = topic.is_durable && (spec.order == Order::Key || spec.can_exhaust_by_lease());
-    if alternates && spec.drops() {
-        return Ok(spec);
-    }
-
-    let is_valid = topic.has_keys && spec.policy != Some(Policy::DropNewest);
-    let may_conflate = is_valid && !races_with_job && !alternates;
-    let conflates = may_conflate && choice / 8 % 5 >= 3;
-    let mut filter = filters[usize::from(choice % 8)];
-
-    // Only the calls of a filter show how far the job for delayed records has checked a group's
-    // records, or how many a member has checked on a disk.
-    let is_checked_by_job = topic.delay_capacity.is_some() && spec.policy.is_some();
-    if conflates && (is_checked_by_job || topic.is_durable) {
-        filter = filter.or(Some(0xff));
-    }
-
-    Ok(GroupSpec {
-        filter,
-        conflates,
-        ..spec
-    })
+    let filter = *u.choose(&filters)?;
+    Ok(GroupSpec { filter, ..spec })
 }
 
 /// Returns the operations that create up to two stages after the first group, each with a member.
@@ -681,7 +649,7 @@ fn stages(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Result
         let (order, policy, has_lease) =
             (*u.choose(&ORDERS)?, *u.choose(&policies)?, chance(u, 2)?);
         let spec = group(u, topic, order, policy, has_lease)?;
-        let spec = with_filter_or_conflation(u, topic, GroupSpec { after, ..spec })?;
+        let spec = with_filter(u, topic, GroupSpec { after, ..spec })?;
         let driver = *u.choose(&[Driver::Pull, driver, driver])?;
         operations.extend([Operation::CreateGroup(spec), join(u, index, driver, None)?]);
     }
@@ -693,7 +661,7 @@ fn any_group(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<GroupSpec> {
     let (order, policy, has_lease) = (*u.choose(&ORDERS)?, *u.choose(&POLICIES)?, chance(u, 2)?);
     let mut spec = group(u, topic, order, policy, has_lease)?;
     if topic.has_exclusions {
-        spec = with_filter_or_conflation(u, topic, spec)?;
+        spec = with_filter(u, topic, spec)?;
         spec.after = *u.choose(&[0, 0, 0, 1, 1, 1, 2, 3, 4, 6])?;
     }
     Ok(match u.int_in_range(0..=7)? {

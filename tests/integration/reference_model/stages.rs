@@ -1,10 +1,10 @@
-//! Stage graphs, filters and conflation.
+//! Stage graphs and filters.
 //!
 //! A push or async member does not report a receive that returns nothing, although that receive can
 //! commit records and so let a stage continue. Each report of a stage therefore includes the
 //! committed offsets of its upstream groups, and the model repeats their receives up to those.
 //!
-//! Each call of a filter is reported too, because the result of conflation depends on when it runs.
+//! Each call of a filter is reported too, because the counters and the drops depend on its time.
 
 use ringlog::GroupConfig;
 
@@ -47,7 +47,7 @@ impl Harness {
         }
     }
 
-    /// Adds the upstream groups, the filter and conflation to the settings of the next group.
+    /// Adds the upstream groups and the filter to the settings of the next group.
     pub(super) fn with_exclusions(
         &self,
         spec: GroupSpec,
@@ -64,11 +64,7 @@ impl Harness {
                 spec.accepts(payload.id)
             });
         }
-        if spec.conflates {
-            config.conflate()
-        } else {
-            config
-        }
+        config
     }
 
     pub(super) fn replay_filter(&mut self, group: usize, payload: usize) {

@@ -24,7 +24,7 @@ impl Group {
     }
 
     /// Returns the end of the records of which a checkpoint knows whether they are settled. A later
-    /// record can be settled only by the filter, conflation or the overflow policy.
+    /// record can be settled only by the filter or the overflow policy.
     fn checkpoint_end(&self, partition: usize) -> u64 {
         let progress = &self.partitions[partition];
         let mut end = progress.next_new();
@@ -53,15 +53,14 @@ impl Group {
             ..Progress::default()
         };
 
-        // A group that conflates must see all records again to decide which ones to keep.
         let could_drop_retries = self.spec.drops() && !new.inherited.is_empty();
         let mut repeats_from = first;
-        if (settled > 0 || could_drop_retries) && !self.spec.conflates {
+        if settled > 0 || could_drop_retries {
             new.start += settled;
             new.resumed_end = checkpoint_end;
             new.exempt_end = checkpoint_end;
             new.checked_end = checkpoint_end;
-            if self.spec.filter.is_some() {
+            if self.spec.has_filter() {
                 new.to_recheck.extend(&unsettled);
             }
             new.queue.extend(unsettled);

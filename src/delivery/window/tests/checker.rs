@@ -65,7 +65,6 @@ impl Checker {
         match self.fixture.log.keys[offset as usize] {
             _ if offset % 11 == 10 => FilterResult::Withheld,
             3 => FilterResult::Filtered,
-            key @ (0 | 1) if self.config.conflates => FilterResult::Conflate(key.into()),
             _ => FilterResult::Accept,
         }
     }
@@ -607,11 +606,10 @@ impl Checker {
             dropped,
             replayed,
             filtered,
-            conflated,
             withheld,
             ..
         } = stats.counters;
-        let excluded = filtered + conflated + withheld;
+        let excluded = filtered + withheld;
         let settled = acked + dead_lettered + skipped + expired + dropped + excluded;
         assert_eq!(log.end() + replayed, settled + stats.unacked, "{stats:?}");
 

@@ -23,7 +23,6 @@ fn config(order: Order) -> WindowConfig {
         max_waiting_bytes: u64::MAX,
         retry_payloads: RetryPayloads::Ring,
         has_filter: false,
-        conflates: false,
         tracks_unsaved: false,
         history: 100,
     }

@@ -77,7 +77,7 @@ pub(super) fn configs() -> impl Strategy<Value = WindowConfig> {
     let settings = (configs_without_retry_queue(), payloads, limit(), limit());
     settings.prop_map(|(config, retry_payloads, max_waiting, max_waiting_bytes)| {
         // The broker keeps the payloads of these groups in the ring.
-        let is_in_ring = config.is_partition_order() || config.drops_records() || config.conflates;
+        let is_in_ring = config.is_partition_order() || config.drops_records();
 
         WindowConfig {
             max_waiting,
@@ -111,33 +111,20 @@ fn configs_without_retry_queue() -> impl Strategy<Value = WindowConfig> {
     ];
     let max_in_flight = select(vec![1, 2, 5, 1024]);
 
-    let settings = (
-        order,
-        overflow,
-        lease,
-        retry,
-        max_in_flight,
-        any::<[bool; 2]>(),
-    );
+    let settings = (order, overflow, lease, retry, max_in_flight, any::<bool>());
     settings.prop_map(
-        |(order, overflow, lease, retry, max_in_flight, [has_filter, conflates])| {
-            // The broker rejects conflation in a drop-newest group.
-            let can_conflate = has_filter && !matches!(overflow, Some(Overflow::DropNewest(_)));
-
-            WindowConfig {
-                order,
-                overflow,
-                lease,
-                retry,
-                max_in_flight,
-                max_waiting: u64::MAX,
-                max_waiting_bytes: u64::MAX,
-                retry_payloads: RetryPayloads::Ring,
-                has_filter,
-                conflates: conflates && can_conflate,
-                tracks_unsaved: false,
-                history: 100,
-            }
+        |(order, overflow, lease, retry, max_in_flight, has_filter)| WindowConfig {
+            order,
+            overflow,
+            lease,
+            retry,
+            max_in_flight,
+            max_waiting: u64::MAX,
+            max_waiting_bytes: u64::MAX,
+            retry_payloads: RetryPayloads::Ring,
+            has_filter,
+            tracks_unsaved: false,
+            history: 100,
         },
     )
 }

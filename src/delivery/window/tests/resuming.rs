@@ -77,7 +77,6 @@ proptest! {
             retry_payloads: RetryPayloads::Storage,
             tracks_unsaved: true,
             has_filter: false,
-            conflates: false,
             history: 100,
         };
 
