@@ -877,5 +877,5 @@ fn invalid_combinations_are_refused() {
             problems.extend(group.problem(&topic));
         }
     }
-    assert_eq!(problems.len(), 12, "{problems:?}");
+    assert_eq!(problems.len(), 10, "{problems:?}");
 }
