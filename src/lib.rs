@@ -122,6 +122,7 @@
 //! | `ringlog::dead_letter` | `WARN` | A record has become a [`DeadLetter`]. | `offset`, `attempts`, `kind`, `error` |
 //! | `ringlog::retry` | `DEBUG` | A member has nacked a record or a batch that has attempts left. | `offset` of the record or the start of the batch, `error` |
 //! | `ringlog::gap` | `WARN` for a member's first gap in a partition, then `DEBUG` | A member receives the record that follows a [gap](Record::gap). | `member`, `offset` of that record, `count` of lost records |
+//! | `ringlog::halt` | `ERROR` | A failure has halted a partition. | `offset`, `kind`, `error` |
 //! | `ringlog::lease` | `WARN` | A delivery's lease has expired. | `member`, the first `offset` and the `count` of its unsettled records |
 //! | `ringlog::rebalance` | `INFO` between two members, otherwise `DEBUG` | In partition order, a partition gets another member, or none. | the members `from` and `to`, if any |
 //! | `ringlog::publish` | `DEBUG` | A blocking or async publish begins to wait for capacity. | `topic`, `partition`, and the gating `group` and its `reason`, if any |

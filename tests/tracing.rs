@@ -198,6 +198,25 @@ fn failure_is_reported_if_it_leads_to_a_retry() -> TestResult {
 }
 
 #[test]
+fn halt_is_reported_for_a_failure_and_for_an_expired_lease() -> TestResult {
+    let (capture, simulator) = (Capture::new("ringlog::halt"), Simulator::new(1));
+    let topic = topic(simulator.broker(), TopicConfig::new());
+    let group = topic.group("g", GroupConfig::earliest().halt_on_failure().lease(LEASE))?;
+    let mut consumer = group.consumer("m")?;
+    let position = topic.publish(0)?;
+
+    consumer.try_recv(1)?.nack("damaged")?;
+    capture.expect(&["ERROR partition halted: @ offset=0 kind=Error error=damaged"]);
+
+    group.retry_now(position)?;
+    let _late = consumer.try_recv(1)?.detach();
+    simulator.advance(LEASE * 2);
+    capture
+        .expect(&["ERROR partition halted: @ offset=0 kind=LeaseExpired error=the lease expired"]);
+    Ok(())
+}
+
+#[test]
 fn only_first_gap_is_a_warning() -> TestResult {
     let capture = Capture::new("ringlog::gap");
     for (order, own_policy) in ORDERS

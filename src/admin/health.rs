@@ -73,6 +73,15 @@ impl Symptoms<'_> {
             ..
         } = self;
 
+        // Resuming a group does not end a halt, so this comes first.
+        if diagnosis.status == PartitionStatus::Halted {
+            let record = self.oldest();
+            let reason = format!(
+                "Record {record} has failed, and the group has halted there. \
+                 Retry it, dead-letter it or seek to continue."
+            );
+            return Assessment::stalled(StallCause::Halted(record), reason);
+        }
         if self.is_paused {
             return Assessment::new(Health::Paused, "The group is paused.");
         }

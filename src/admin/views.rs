@@ -122,6 +122,9 @@ pub enum StallCause {
     SlowHandler(Position),
     /// This record keeps failing, and the later ones wait for it.
     FailingRecord(Position),
+    /// The failure of this record has [halted](crate::GroupConfig::halt_on_failure) the partition.
+    /// The partition's diagnosis has the error.
+    Halted(Position),
     /// The retry queue has reached one of its limits.
     RetryQueueFull,
     /// The group publishes to a topic that is full.

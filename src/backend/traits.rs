@@ -141,6 +141,11 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         None
     }
 
+    /// Returns the size at which the backend removes the oldest records of a partition.
+    fn max_disk_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Fails if the backend could not store a value of the payload type. This runs the codec.
     fn check_value(&self, _value: &dyn Any) -> Result<(), StorageError> {
         Ok(())
@@ -364,6 +369,7 @@ pub(crate) trait TopicHost: Send + Sync {
 pub(crate) enum Capability {
     UpstreamGroups,
     Overflow,
+    Halting,
     OffsetStore,
     EphemeralGroups,
     FixedPartitions,
@@ -380,6 +386,7 @@ impl Capability {
         match self {
             Self::UpstreamGroups => "after",
             Self::Overflow => "overflow",
+            Self::Halting => "halt_on_failure",
             Self::OffsetStore => "offset_store",
             Self::EphemeralGroups => "ephemeral",
             Self::FixedPartitions => "partitions",

@@ -129,7 +129,7 @@ impl Caller {
     /// Returns `true` if a group will not advance in a partition while the caller waits.
     fn cannot_wait_for(&self, group: &GroupState, partition: u32) -> bool {
         let is_own_group = self.handler.iter().any(|handler| handler.belongs_to(group));
-        if is_own_group || group.storage_error(partition).is_some() {
+        if is_own_group || group.has_failed(partition) {
             return true;
         }
 

@@ -298,6 +298,16 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
     window.max_waiting_bytes = log.max_bytes.unwrap_or(u64::MAX);
     config.validate(log)?;
 
+    if config.settings.window.halts_on_failure {
+        let drops_records = log.when_full == WhenFull::OverwriteOldest
+            || topic.topic.max_age.is_some()
+            || topic.backend.max_disk_bytes().is_some();
+
+        let reason = "the topic could drop the record at which the group has halted; \
+                      it must not have `overwrite_oldest`, `max_age` or `max_disk_bytes`";
+        Error::require(!drops_records, "halt_on_failure", reason)?;
+    }
+
     let mut upstream = Vec::new();
     for name in &config.after {
         upstream.push(find_upstream(topic, name)?);
@@ -355,6 +365,7 @@ fn require_capabilities<T>(topic: &TopicState, config: &GroupConfig<T>) -> Resul
     for (is_used, capability) in [
         (!config.after.is_empty(), Capability::UpstreamGroups),
         (settings.window.overflow.is_some(), Capability::Overflow),
+        (settings.window.halts_on_failure, Capability::Halting),
         (settings.store.is_some(), Capability::OffsetStore),
         (settings.ephemeral, Capability::EphemeralGroups),
     ] {

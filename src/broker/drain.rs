@@ -33,6 +33,9 @@ impl Broker {
     /// can no longer be settled, because their group or topic is deleted during the call or the
     /// broker has closed.
     ///
+    /// Returns [`Error::Halted`] as soon as any group has
+    /// [halted](crate::GroupConfig::halt_on_failure). Other groups may then still be working.
+    ///
     /// Returns [`Error::Closed`] if the broker has closed before it could check its remote topics,
     /// and [`Error::WouldDeadlock`] if this thread would have to run their tasks.
     ///
@@ -66,13 +69,25 @@ impl Broker {
         let mut seen = Seen::default();
         seen.add(&self.0.topics());
         loop {
-            let waited = catch_up(context, &seen.topics, waits, Extent::All, is_stuck).await;
+            // A halt ends the wait in any topic, because the halted group may be what blocks that
+            // topic's handlers. The token is taken first, so that no halt is missed.
+            let next_halt = context.runtime.next_halt();
+            self.require_no_halt()?;
+
+            let until_halt = waits.cancelled_by([Some(&next_halt), None, None]);
+            let waited = catch_up(context, &seen.topics, until_halt, Extent::All, is_stuck).await;
+            self.require_no_halt()?;
 
             // A handler may have created a topic or a group meanwhile, or moved a group back.
             let has_grown = seen.add(&self.0.topics());
             let errors = storage_errors(&seen.topics, &seen.groups);
             if let Some(error) = errors.into_iter().next() {
                 return Err(error.into());
+            }
+
+            // If a halt has ended the wait, that partition has continued since.
+            if next_halt.is_cancelled() && !waits.has_expired() {
+                continue;
             }
             if let Err(error) = waited {
                 return Err(self.explain_unfinished_wait(error, waits));
@@ -90,9 +105,18 @@ impl Broker {
         }
     }
 
+    fn require_no_halt(&self) -> Result<(), Error> {
+        for group in groups_of(&self.0.topics()) {
+            if let Some(halt) = group.partitions().find_map(|p| group.halt(p)) {
+                return Err(Error::Halted(halt.into()));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns `true` if a group can no longer advance in a partition.
     fn is_stuck(&self, group: &GroupState, partition: u32) -> bool {
-        group.blocking_storage_error(partition).is_some() || self.is_abandoned(group, partition)
+        group.blocking_error(partition).is_some() || self.is_abandoned(group, partition)
     }
 
     /// Returns `true` if a deletion or a close has ended delivery in a partition of a group.

@@ -159,6 +159,9 @@ impl Broker {
     /// call also does not wait for a retry that is due after the timeout, or for the records that
     /// wait behind such a retry.
     ///
+    /// It does not wait for a [halted](crate::GroupConfig::halt_on_failure) partition either. Any
+    /// publish that finds its partition full because of one fails with `Closed`.
+    ///
     /// A close publishes the [delayed](crate::Topic::publish_after) records that are due, and
     /// does not wait for the others. It reports those, unless a durable topic has stored them.
     ///

@@ -53,8 +53,9 @@ impl<T: Send + Sync + 'static> Group<T> {
         complete(self.retries_in(Mode::Block, partition, from, limit))
     }
 
-    /// Ends the backoff of a record. Returns `false` if the record is not waiting for a retry, for
-    /// example because it is in flight, is settled or waits for its key.
+    /// Ends the backoff of a record, or the [halt](crate::GroupConfig::halt_on_failure) that it has
+    /// caused. Returns `false` if the record is not waiting for a retry, for example because it is in
+    /// flight, is settled or waits for its key.
     ///
     /// On a [remote topic](Self#remote-groups), a process that cannot deliver the record itself
     /// stores a request on the server, and returns `true` if the owner's last commit has a retry
@@ -70,8 +71,9 @@ impl<T: Send + Sync + 'static> Group<T> {
         complete(self.retry_now_in(Mode::Block, position))
     }
 
-    /// Makes a dead letter of a record that waits for a retry, or behind one for its key. Returns
-    /// `false` if the record is doing neither, or if a concurrent seek takes it back.
+    /// Makes a dead letter of a record that waits for a retry, waits behind one for its key, or has
+    /// halted its partition. Returns `false` for any other record, or if
+    /// a concurrent seek takes it back.
     ///
     /// The dead letter has the kind `Requested`, and its message includes the record's last error.
     /// This call runs the group's [hook](crate::GroupConfig::on_dead_letter), and on a durable topic

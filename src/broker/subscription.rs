@@ -97,7 +97,8 @@ impl Subscription {
     /// call.
     ///
     /// Returns [`Error::Incomplete`] if records remain because the group is deleted, the broker has
-    /// closed, the member has been stopped or their retries are due after the timeout.
+    /// closed, the member has been stopped or their retries are due after the timeout. Returns
+    /// [`Error::Halted`] if they remain because this group or an upstream one has halted.
     ///
     /// Called from a handler of the same broker, it stops the member without waiting, and returns
     /// [`Error::Incomplete`] if records remain.
@@ -167,7 +168,7 @@ impl Subscription {
             }
 
             if group.committed(partition) < end && self.is_responsible_for(partition) {
-                failure = failure.or_else(|| group.blocking_storage_error(partition));
+                failure = failure.or_else(|| group.blocking_error(partition));
                 unfinished.push((partition, end));
             }
         }
@@ -175,7 +176,7 @@ impl Subscription {
         // The member stops whatever the result is.
         let stopped = self.stop_and_wait(waits).await;
         if let Some(error) = failure {
-            return Err(error.into());
+            return Err(error);
         }
         if !in_time {
             return Err(Error::TimedOut);
@@ -198,7 +199,7 @@ impl Subscription {
         let group = &self.group;
         let give_up = || {
             !self.reads(partition)
-                || group.blocking_storage_error(partition).is_some()
+                || group.blocking_error(partition).is_some()
                 || group.waits_beyond(partition, end, waits.deadline())
         };
 

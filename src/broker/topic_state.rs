@@ -105,8 +105,8 @@ impl TopicState {
     }
 
     /// Returns `true` if a record that has reached `limit` in a partition cannot be appended until
-    /// a member joins.
-    pub(super) fn waits_for_new_member(&self, partition: u32, limit: Limit) -> bool {
+    /// a member joins, or a group that has failed continues.
+    pub(super) fn is_stuck_full(&self, partition: u32, limit: Limit) -> bool {
         let log = &self.topic.logs[partition as usize];
 
         // A durable topic frees its ring by storing the records, which needs no group.
@@ -114,13 +114,27 @@ impl TopicState {
             return true;
         }
 
+        self.is_held_back_by(partition, limit, &|group| {
+            group.is_unattended(partition) || group.has_failed(partition)
+        })
+    }
+
+    /// Returns `true` if `is_cause` holds for the group that keeps a partition at `limit`, or for an
+    /// upstream group that it has caught up with.
+    pub(super) fn is_held_back_by(
+        &self,
+        partition: u32,
+        limit: Limit,
+        is_cause: &dyn Fn(&GroupState) -> bool,
+    ) -> bool {
+        let log = &self.topic.logs[partition as usize];
+
         let name = log.gating_group(limit).and_then(|gating| gating.name);
         let Some(group) = name.and_then(|name| self.find_group(&name)) else {
             return false;
         };
 
-        let is_unattended = |group: &GroupState| group.is_unattended(partition);
-        is_unattended(&group) || group.is_stalled_by_upstream(partition, &is_unattended)
+        is_cause(&group) || group.is_stalled_by_upstream(partition, is_cause)
     }
 
     pub(super) fn delay_queue(&self) -> Option<&DelayQueue> {

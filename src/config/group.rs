@@ -126,6 +126,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             overflow: None,
             lease: None,
             retry: RetryPolicy::default(),
+            halts_on_failure: false,
             max_in_flight: 1024,
             max_waiting: 65_536,
             max_waiting_bytes: u64::MAX,
@@ -334,6 +335,60 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     pub fn retry(mut self, retry: RetryPolicy) -> Self {
         Arc::make_mut(&mut self.settings.window).retry = retry;
         self.declared.retry = Some(retry);
+        self
+    }
+
+    /// Makes a failure stop its partition, instead of retrying the record or passing over it. Use
+    /// this for a handler whose state a failure may have damaged. It is the Disruptor's default.
+    ///
+    /// A failure is anything that would use an attempt: an error, a panic, a nack, a dropped batch
+    /// or receipt, or an expired lease. [`Failure::reject`](crate::Failure::reject) still makes a
+    /// dead letter and continues, and [backpressure](crate::Failure#backpressure-and-shutdown) still
+    /// defers the record.
+    ///
+    /// The group halts at the failed record, or at the first unsettled record of a failed batch.
+    /// Neither the group nor its [stages](Self::after) receive that record or a later one, and
+    /// other partitions continue. Members and publishers wait as they do for a
+    /// [paused](crate::Group::pause) group. A close does not wait for the partition, and
+    /// [`drain`](crate::Broker::drain) and `unsubscribe` return [`Error::Halted`]. The error is also
+    /// in the [stats](crate::stats::GroupStats::halts), the [diagnosis](crate::Group::diagnose) and
+    /// the [close's report](crate::stats::CloseReport::halts).
+    ///
+    /// To continue, call [`retry_now`](crate::Group::retry_now) or
+    /// [`dead_letter_now`](crate::Group::dead_letter_now) with the record's position, or
+    /// [`seek`](crate::Group::seek). On a durable topic a restart also delivers the record again.
+    /// The records of a failed batch are then delivered one at a time. A
+    /// [redriven](crate::Group::redrive) record is outside the partition's order: it is delivered
+    /// even during a halt, and becomes a dead letter again if it fails.
+    ///
+    /// The group must be in partition order, and must not set a [retry policy](Self::retry) or an
+    /// [overflow policy](Self::overflow) that drops records. The topic must not be remote, or have
+    /// `overwrite_oldest`, `max_age` or `max_disk_bytes`. The setting is not stored, so declare it on
+    /// every start; it takes precedence over a stored retry policy.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let debits = broker.create_topic("debits", TopicConfig::<u32>::new())?;
+    /// let ledger = debits.group("ledger", GroupConfig::earliest().halt_on_failure())?;
+    ///
+    /// let mut balance = 100_u32;
+    /// ledger.subscribe("engine", move |debit| {
+    ///     balance = balance.checked_sub(*debit).ok_or("overdrawn")?;
+    ///     Ok(())
+    /// })?;
+    /// debits.publish_batch(&mut vec![60, 70, 10])?;
+    ///
+    /// let report = broker.close();
+    /// let halt = report.halts().next().unwrap();
+    /// assert_eq!((halt.position.offset, &*halt.error), (1, "overdrawn"));
+    /// assert_eq!(report.unacked(), 2);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn halt_on_failure(mut self) -> Self {
+        Arc::make_mut(&mut self.settings.window).halts_on_failure = true;
         self
     }
 
@@ -602,6 +657,10 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             self.validate_copies(log)?;
         }
 
+        if window.halts_on_failure {
+            self.validate_halting()?;
+        }
+
         if self.settings.assignor.is_some() {
             let reason = "only a group in partition order assigns partitions";
             Error::require(window.is_partition_order(), "assignor", reason)?;
@@ -626,6 +685,21 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
         let can_deliver = window.max_in_flight > 0;
         Error::require(can_deliver, "max_in_flight", "must be at least 1")
+    }
+
+    fn validate_halting(&self) -> Result<(), Error> {
+        let window = &self.settings.window;
+
+        let reason = if !window.is_partition_order() {
+            "only a group in partition order can halt"
+        } else if self.declared.retry.is_some() {
+            "a group that halts cannot also have a retry policy"
+        } else if window.drops_records() {
+            "a group that halts cannot have an overflow policy that drops records"
+        } else {
+            return Ok(());
+        };
+        Err(Error::invalid("halt_on_failure", reason))
     }
 
     fn validate_block(&self, log: &LogConfig) -> Result<(), Error> {
@@ -740,6 +814,7 @@ impl<T> fmt::Debug for GroupConfig<T> {
             .field("order", &self.settings.window.order)
             .field("overflow", &self.settings.window.overflow)
             .field("retry", &self.settings.window.retry)
+            .field("halt_on_failure", &self.settings.window.halts_on_failure)
             .field("lease", &self.settings.window.lease)
             .field("after", &self.after)
             .finish_non_exhaustive()

@@ -25,6 +25,8 @@ pub(crate) struct WindowConfig {
     pub(crate) overflow: Option<Overflow>,
     pub(crate) lease: Option<Duration>,
     pub(crate) retry: RetryPolicy,
+    /// Whether a failure halts the partition instead of following `retry`.
+    pub(crate) halts_on_failure: bool,
     pub(crate) max_in_flight: u64,
     /// The number of records in the retry queue at which no new record is admitted.
     pub(crate) max_waiting: u64,

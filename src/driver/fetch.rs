@@ -488,7 +488,7 @@ impl Fetcher {
         let has_records = self.group.mark_collected(self.worker.member.id);
         let has_ended = |reader: &PartitionReader| {
             self.group.has_delivered_all(reader.partition)
-                || self.group.storage_error(reader.partition).is_some()
+                || self.group.has_failed(reader.partition)
         };
 
         has_records && self.is_final && self.partitions.iter().all(has_ended)
@@ -575,8 +575,8 @@ impl Fetcher {
 
         let mut unacked = 0;
         for partition in partitions {
-            if let Some(error) = group.blocking_storage_error(partition) {
-                return Err(error.into());
+            if let Some(error) = group.blocking_error(partition) {
+                return Err(error);
             }
 
             let is_deleted = group

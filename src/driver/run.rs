@@ -77,6 +77,9 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// reasons above, or when every partition that it could be assigned has stopped. Until then,
     /// [`Group::diagnose`](crate::Group::diagnose) has the error, and a seek can repair it.
     ///
+    /// Returns [`Error::Halted`] if one of its partitions is halted when it ends. A halt itself does
+    /// not end it.
+    ///
     /// Returns [`Error::Incomplete`] if records of its partitions remain because the group is
     /// deleted or the broker has finished closing.
     ///

@@ -121,6 +121,10 @@ impl TopicBackend for StoredTopic {
         self.row.settings.max_age
     }
 
+    fn max_disk_bytes(&self) -> Option<u64> {
+        self.row.settings.max_bytes
+    }
+
     fn check_value(&self, value: &dyn Any) -> Result<(), StorageError> {
         self.encode(value).map(drop)
     }

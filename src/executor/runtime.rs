@@ -1,5 +1,6 @@
 //! What a broker needs in order to run tasks and to wait.
 
+use std::mem;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
@@ -35,6 +36,8 @@ pub(crate) struct Runtime {
     pub(crate) sealed: CancellationToken,
     /// A token for each job that builds dead letters. Such a job can outlive its group.
     dead_letter_jobs: Mutex<Vec<CancellationToken>>,
+    /// Cancelled and replaced whenever a group halts.
+    next_halt: Mutex<CancellationToken>,
 }
 
 impl Runtime {
@@ -56,6 +59,7 @@ impl Runtime {
             closing: CancellationToken::new(),
             sealed: CancellationToken::new(),
             dead_letter_jobs: Mutex::default(),
+            next_halt: Mutex::default(),
         }
     }
 
@@ -93,6 +97,17 @@ impl Runtime {
     /// Returns the tokens of the jobs that may still be building dead letters.
     pub(crate) fn dead_letter_jobs(&self) -> Vec<CancellationToken> {
         self.dead_letter_jobs.lock().clone()
+    }
+
+    /// Returns a token that is cancelled when a group of the broker next halts.
+    pub(crate) fn next_halt(&self) -> CancellationToken {
+        self.next_halt.lock().clone()
+    }
+
+    /// Announces a halt, which the caller has already made visible.
+    pub(crate) fn announce_halt(&self) {
+        let token = mem::take(&mut *self.next_halt.lock());
+        token.cancel();
     }
 
     /// Starts the timer unless it is running.

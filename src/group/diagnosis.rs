@@ -140,6 +140,7 @@ impl GroupState {
             dead_letters,
             dead_letters_evicted,
             paused: self.paused.load(Relaxed),
+            halts: self.partitions().filter_map(|p| self.halt(p)).collect(),
             members: self.membership.stats(),
             partitions,
         }

@@ -6,8 +6,10 @@ use std::task::Waker;
 
 use super::state::GroupState;
 use crate::time::Timestamp;
-use crate::types::MemberId;
+use crate::types::error::Error;
+use crate::types::stats::Halt;
 use crate::types::storage::StorageError;
+use crate::types::{MemberId, Position};
 use crate::wait::Sleep;
 
 impl GroupState {
@@ -142,17 +144,52 @@ impl GroupState {
         None
     }
 
-    /// Returns the failure that keeps the group, or an upstream group that it has caught up with,
-    /// from advancing in a partition.
-    pub(crate) fn blocking_storage_error(&self, partition: u32) -> Option<StorageError> {
+    /// Describes the record that has halted a partition. Earlier records may still be unsettled.
+    pub(crate) fn halt(&self, partition: u32) -> Option<Halt> {
+        if !self.settings.window.halts_on_failure {
+            return None;
+        }
+
+        let cursor = self.cursor(partition);
+        let (offset, error) = cursor.inspect(|progress| progress.window.halt())?;
+
+        Some(Halt {
+            topic: self.topic.name.to_string(),
+            group: self.name.to_string(),
+            position: Position { partition, offset },
+            error_kind: error.kind.to_string(),
+            error: error.message.to_string(),
+        })
+    }
+
+    /// Returns the failure of storage, or the halt, that keeps the group at its committed offset.
+    fn own_error(&self, partition: u32) -> Option<Error> {
         if let Some(error) = self.storage_error(partition) {
+            return Some(error.into());
+        }
+
+        let halt = self.halt(partition)?;
+        let is_reached = halt.position.offset == self.committed(partition);
+        is_reached.then(|| Error::Halted(halt.into()))
+    }
+
+    /// Returns `true` if a failure of storage or a halt keeps the group from advancing in a
+    /// partition.
+    pub(crate) fn has_failed(&self, partition: u32) -> bool {
+        self.own_error(partition).is_some()
+    }
+
+    /// Returns the error of the group, or of an upstream group that it has caught up with, if that
+    /// [has failed](Self::has_failed).
+    pub(crate) fn blocking_error(&self, partition: u32) -> Option<Error> {
+        if let Some(error) = self.own_error(partition) {
             return Some(error);
         }
 
         // The search reports only whether it has found a group, so keep the last error aside.
         let last_error = Cell::new(None);
         let has_failed = |upstream: &Self| {
-            let Some(error) = upstream.storage_error(partition) else {
+            let Some(error) = upstream.own_error(partition) else {
                 return false;
             };
             last_error.set(Some(error));
@@ -199,14 +236,14 @@ impl GroupState {
     }
 
     /// Returns `true` if the group will receive no more records of a sealed partition, because an
-    /// upstream group has no member left for it.
+    /// upstream group has failed or has no member left for it.
     pub(crate) fn has_abandoned_upstream(&self, partition: u32) -> bool {
         if self.settings.upstream.is_empty() || !self.log(partition).ring().is_sealed() {
             return false;
         }
 
         self.is_stalled_by_upstream(partition, &|upstream| {
-            upstream.has_stopped(partition) || upstream.storage_error(partition).is_some()
+            upstream.has_stopped(partition) || upstream.has_failed(partition)
         })
     }
 
@@ -236,8 +273,7 @@ impl GroupState {
 
         // A stage also ends where an upstream group has stopped for good.
         self.settings.upstream.iter().any(|upstream| {
-            let has_stopped =
-                upstream.is_abandoned(partition) || upstream.storage_error(partition).is_some();
+            let has_stopped = upstream.is_abandoned(partition) || upstream.has_failed(partition);
 
             has_stopped
                 && cursor.inspect(|progress| progress.window.first_undelivered())

@@ -120,6 +120,10 @@ impl<G> Settings<G> {
             ("overflow", own.overflow == other.overflow),
             ("lease", own.lease == other.lease),
             ("retry", own.retry == other.retry),
+            (
+                "halt_on_failure",
+                own.halts_on_failure == other.halts_on_failure,
+            ),
             ("max_in_flight", own.max_in_flight == other.max_in_flight),
             ("max_waiting", own.max_waiting == other.max_waiting),
             (

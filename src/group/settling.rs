@@ -131,7 +131,11 @@ impl GroupState {
                 self.dead_letter(partition, exhausted, failure, payloads);
             }
             Ok(_) if matches!(outcome, Outcome::Nack(_)) => {
-                trace::retry(self.membership.origin(partition), first, &failure);
+                if self.settings.window.halts_on_failure {
+                    self.membership.report_halt(partition);
+                } else {
+                    trace::retry(self.membership.origin(partition), first, &failure);
+                }
                 unwind::drop_contained(failure);
             }
             _ => unwind::drop_contained(failure),

@@ -390,6 +390,7 @@ impl Partition {
             key: None,
             failed_attempts: record.attempts,
             retry_at: (!record.is_exhausted).then_some(record.due),
+            is_halted: false,
             error_kind: None,
             error: None,
         });

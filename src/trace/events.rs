@@ -4,7 +4,7 @@ use std::error::Error;
 use std::sync::Arc;
 
 #[cfg(feature = "tracing")]
-use tracing::{Level, debug, info, warn};
+use tracing::{Level, debug, error, info, warn};
 
 use super::origin::Origin;
 #[cfg(feature = "tracing")]
@@ -53,7 +53,7 @@ pub(crate) fn dead_letter(
 #[inline]
 pub(crate) fn storage_failed(error: &StorageError) {
     #[cfg(feature = "tracing")]
-    emit(|| tracing::error!(target: "ringlog::storage", %error, "storage failed"));
+    emit(|| error!(target: "ringlog::storage", %error, "storage failed"));
 }
 
 /// Reports that opening a directory has discarded its last transaction.
@@ -85,6 +85,28 @@ pub(crate) fn offset_lowered(origin: Origin<'_>, saved: u64, offset: u64) {
 pub(crate) fn retry(origin: Origin<'_>, offset: u64, error: &Failure) {
     #[cfg(feature = "tracing")]
     emit(|| partition_event!(debug, "ringlog::retry", origin, offset, %error, "retry scheduled"));
+}
+
+/// Reports that the failure of the record at `offset` has halted its partition.
+#[inline]
+pub(crate) fn halted(origin: Origin<'_>, offset: u64, kind: &str, error: &str) {
+    #[cfg(feature = "tracing")]
+    emit_off_timer(
+        Level::ERROR,
+        origin,
+        [Some(kind), Some(error)],
+        move |origin, [kind, error]| {
+            partition_event!(
+                error,
+                "ringlog::halt",
+                origin,
+                offset,
+                kind,
+                error,
+                "partition halted"
+            );
+        },
+    );
 }
 
 /// Reports the gaps of one member in one partition.

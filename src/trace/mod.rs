@@ -26,7 +26,7 @@ mod subscriber;
 #[allow(unused_imports, reason = "only durable topics use this")]
 pub(crate) use events::rolled_back;
 pub(crate) use events::{
-    Gaps, closed, closing, dead_letter, lease_expired, offset_lowered, partition_assigned,
+    Gaps, closed, closing, dead_letter, halted, lease_expired, offset_lowered, partition_assigned,
     publisher_blocked, retry, storage_failed,
 };
 #[cfg(feature = "metrics")]

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::{error, fmt, io};
 
+use super::halt::Halt;
 use super::publish_error::{PublishError, PublishErrorKind};
 use super::refusal::Ended;
 use super::storage::{StorageError, StorageErrorKind};
@@ -74,6 +75,9 @@ pub enum Error {
         /// The number of those records, counted once for each group.
         unacked: u64,
     },
+    /// The call was waiting for records of a partition that a failure has
+    /// [halted](crate::GroupConfig::halt_on_failure).
+    Halted(Box<Halt>),
     /// The admin API's seek in all partitions has failed after it had moved some of them.
     #[non_exhaustive]
     PartialSeek {
@@ -169,6 +173,7 @@ impl fmt::Display for Error {
                     "delivery stopped with {unacked} unacknowledged record{plural}"
                 )
             }
+            Self::Halted(halt) => halt.fmt(f),
             Self::PartialSeek { partition, cause } => {
                 write!(f, "the seek has moved the partitions below {partition}, ")?;
                 write!(f, "and has failed in that one: {cause}")

@@ -20,6 +20,8 @@ type BoxError = Box<dyn Error + Send + Sync>;
 /// | [`Failure::retry_after`] | retried after the given delay, if it has attempts left |
 /// | [`Failure::reject`] | dead-lettered without another attempt |
 ///
+/// In a group that [halts](crate::GroupConfig::halt_on_failure), the first two stop the partition.
+///
 /// Every type that converts into `Box<dyn Error + Send + Sync>` converts into a `Failure`. This
 /// includes error types, strings and `anyhow::Error`. Because of that conversion, `Failure` cannot
 /// implement [`Error`] itself. To use a function that returns `anyhow::Result` as a handler, wrap

@@ -7,6 +7,7 @@ pub(crate) mod dead_letter;
 pub(crate) mod envelope;
 pub(crate) mod error;
 pub(crate) mod failure;
+mod halt;
 pub mod message;
 pub(crate) mod policy;
 pub(crate) mod publish_error;

@@ -31,6 +31,7 @@ use std::fmt;
 use std::ops::AddAssign;
 use std::time::Duration;
 
+pub use super::halt::Halt;
 pub use super::redrive::{RedriveRefusal, RedriveReport};
 pub use super::status::PartitionStatus;
 pub use super::waiting::{Limit, Retry, RetryBlocking};
@@ -66,6 +67,8 @@ pub enum DeliveryState {
     InFlight,
     /// The record has failed and will be delivered again after its backoff.
     RetryScheduled,
+    /// The record has failed and has [halted](crate::GroupConfig::halt_on_failure) its partition.
+    Halted,
     /// A member has acknowledged the record, or [`commit`](crate::Group::commit) has.
     Acked,
     /// The group has finished with the record, but does not know whether it was acknowledged.
@@ -116,7 +119,8 @@ pub struct Diagnosis {
     /// In key order, the number of keys that those records have.
     pub delayed_keys: u64,
     /// Up to five of the records whose retries are next, with their keys and last errors.
-    /// [`Group::retries`](crate::Group::retries) has all of them.
+    /// [`Group::retries`](crate::Group::retries) has all of them. If the status is
+    /// [`Halted`](PartitionStatus::Halted), they include the record that has caused that.
     pub next_retries: Vec<Retry>,
     /// Set if a record that waits for a retry can delay more than itself and its key.
     pub retry_blocking: Option<RetryBlocking>,
@@ -348,6 +352,8 @@ pub struct GroupStats {
     pub dead_letters_evicted: u64,
     /// Whether the group is paused.
     pub paused: bool,
+    /// The partitions that a failure has halted, in index order.
+    pub halts: Vec<Halt>,
     /// The members in the order they joined.
     pub members: Vec<MemberStats>,
     /// The partitions in index order.
@@ -483,6 +489,12 @@ impl CloseReport {
         declared.chain(undeclared).sum()
     }
 
+    /// Returns the partitions that a failure has [halted](crate::GroupConfig::halt_on_failure), in
+    /// all groups. If there are any, the broker is not drained.
+    pub fn halts(&self) -> impl Iterator<Item = &Halt> {
+        self.groups.iter().flat_map(|group| &group.halts)
+    }
+
     /// Returns `true` if every group, with or without members, has settled all of its records,
     /// no delayed record is left, no offset store or storage has failed, and the close has
     /// finished. Dead-lettered records count as settled.
@@ -503,7 +515,7 @@ impl fmt::Display for CloseReport {
         };
 
         write!(f, "{state} with {unacked} unacknowledged record{plural}")?;
-        if !self.store_errors.is_empty() {
+        if !self.store_errors.is_empty() || self.halts().next().is_some() {
             f.write_str(" and errors")?;
         }
 
@@ -511,6 +523,9 @@ impl fmt::Display for CloseReport {
             write_group_line(f, group)?;
         }
 
+        for halt in self.halts() {
+            write!(f, "\n{halt}")?;
+        }
         for (group, count) in &self.undeclared {
             write!(f, "\n{group}: {count} unacked, and not declared")?;
         }

@@ -18,6 +18,9 @@ pub enum PartitionStatus {
     InFlight,
     /// The record is waiting for its retry, or for that of a redriven record with its key.
     RetryScheduled,
+    /// The record has failed, and the group [halts](crate::GroupConfig::halt_on_failure) at a
+    /// failure.
+    Halted,
     /// The record cannot be delivered until the retry queue has room; see
     /// [`max_waiting`](crate::GroupConfig::max_waiting). Only a publisher's error has this status.
     /// A diagnosis describes the oldest record in the queue, and names the limit separately.
@@ -48,6 +51,7 @@ impl PartitionStatus {
             Pending,
             InFlight,
             RetryScheduled,
+            Halted,
             RetryQueueFull,
             Paused,
             NoMember,
@@ -70,6 +74,7 @@ impl fmt::Display for PartitionStatus {
             Self::Pending => "no member has received the oldest record yet",
             Self::InFlight => "the oldest record is in flight",
             Self::RetryScheduled => "the oldest record is waiting for a retry",
+            Self::Halted => "the group has halted at the oldest record",
             Self::RetryQueueFull => "too many records are waiting for a retry",
             Self::Paused => "the group is paused",
             Self::NoMember => "no member reads the partition",

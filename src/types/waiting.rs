@@ -19,8 +19,10 @@ pub struct Retry {
     pub key: Option<String>,
     /// The number of its attempts that have failed.
     pub failed_attempts: u32,
-    /// When its retry is due. This is `None` while it is in flight or waits for its key.
+    /// When its retry is due. This is `None` while it is in flight, waits for its key or is halted.
     pub retry_at: Option<Timestamp>,
+    /// Whether it has [halted](crate::GroupConfig::halt_on_failure) its partition.
+    pub is_halted: bool,
     /// The [kind](crate::DeadLetter::kind) of its last error.
     pub error_kind: Option<String>,
     /// The first 512 bytes of the messages of that error and its causes.

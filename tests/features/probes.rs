@@ -36,6 +36,11 @@ pub(super) const FEATURES: &[Feature] = &[
         probe: max_waiting,
     },
     Feature {
+        name: "GroupConfig::halt_on_failure",
+        enable: |s| s.group(|g| g.halt_on_failure()),
+        probe: halt,
+    },
+    Feature {
         name: "GroupConfig::lease",
         enable: |s| s.group(|g| g.lease(Duration::from_millis(100))),
         probe: lease,
@@ -216,6 +221,15 @@ fn max_waiting(backend: &Backend<'_>, settings: Settings) -> Result<()> {
         scenario.group.diagnose(0)?.limit,
         Some(Limit::MaxWaiting(1))
     );
+    Ok(())
+}
+
+fn halt(backend: &Backend<'_>, settings: Settings) -> Result<()> {
+    let mut scenario = filled(backend, settings, [1, 2])?;
+    scenario.receive()?.receipt.nack("failed")?;
+
+    assert!(scenario.consumer.try_recv(1).is_err());
+    assert_eq!(scenario.group.stats().halts.len(), 1);
     Ok(())
 }
 

@@ -29,6 +29,7 @@ mod filter_failures;
 mod filters;
 mod fixtures;
 mod forwarding;
+mod halting;
 mod histograms;
 mod idle_members;
 mod lapping;

@@ -29,7 +29,7 @@ fn stats_round_trip() -> TestResult {
     });
     let group = json!({
         "topic": "t", "name": "g", "counters": counters, "lag": 3, "unacked": 3, "queued": 1,
-        "dead_letters": 0, "dead_letters_evicted": 0, "paused": false,
+        "dead_letters": 0, "dead_letters_evicted": 0, "paused": false, "halts": [],
         "members": [{ "name": "m", "partitions": [0], "stalled": false }],
         "partitions": [{
             "start": 0, "committed": 1, "next": 3, "end": 4, "lag": 3, "unacked": 3, "in_flight": 2,
@@ -69,7 +69,7 @@ fn diagnosis_and_position_round_trip() -> TestResult {
         "delayed_keys": 0, "retry_blocking": "partition_order",
         "next_retries": [{
             "position": { "partition": 0, "offset": 0 }, "key": "1", "failed_attempts": 1,
-            "retry_at": 2_000_000_000, "error_kind": "Error", "error": "later",
+            "retry_at": 2_000_000_000, "is_halted": false, "error_kind": "Error", "error": "later",
         }],
     });
     assert_eq!(json!(group.diagnose(0)?), expected);

@@ -220,7 +220,7 @@ function mostRelevantTab(summary) {
   if (summary.delayed_keys > 0) {
     return "delayed-keys";
   }
-  if (summary.waiting > 0 || summary.health === "retrying") {
+  if (summary.waiting > 0 || summary.health === "retrying" || summary.stall_cause?.halted) {
     return "retries";
   }
   return summary.dead_letters > 0 && summary.health !== "stalled" ? "dead-letters" : "partitions";

@@ -93,6 +93,9 @@ export class RetriesTab {
 }
 
 function nextRetry(retry, now) {
+  if (retry.is_halted) {
+    return "halted";
+  }
   if (retry.retry_at !== null) {
     return retry.retry_at > now ? ui.time(retry.retry_at, now) : "due";
   }
@@ -123,9 +126,9 @@ function retryButton(app, names, retry) {
         h(
           "p",
           {},
-          "This ends the backoff of ",
+          retry.is_halted ? "This continues the partition with " : "This ends the backoff of ",
           describeRecord(retry),
-          ". A failure uses up an attempt.",
+          retry.is_halted ? ". A failure halts it again." : ". A failure uses up an attempt.",
         ),
       route: "retry-now",
       body: () => ({ ...names, position: retry.position }),
@@ -135,7 +138,8 @@ function retryButton(app, names, retry) {
 
   return ui.changeButton("Retry now…", confirm, {
     description: `Retry now: record ${format.position(retry.position)}`,
-    disabled: retry.retry_at === null && "The record is in flight or waits for its key.",
+    disabled:
+      retry.retry_at === null && !retry.is_halted && "The record is in flight or waits for its key.",
   });
 }
 

@@ -5,7 +5,7 @@
 //! suspends the leases of its caller, and then repeats these steps:
 //!
 //! 1. It arms its waker and tries again, in [`Log::poll_append`].
-//! 2. During a close, it gives up if it is waiting for a group without members.
+//! 2. During a close, it gives up if it is waiting for a group that has no members or has failed.
 //! 3. It sleeps. This is the only step in which a thread and a task differ; see [`Waiter`].
 //!
 //! Publishers that wait for the same thing share the log's [queue](crate::wait::WaitQueue), so only
@@ -19,8 +19,8 @@ use std::time::Duration;
 use super::error_code::ErrorCode;
 use super::publisher::Publisher;
 use crate::executor::Runtime;
-use crate::group::BlockedCaller;
 use crate::group::current::RunningHandler;
+use crate::group::{BlockedCaller, GroupState};
 use crate::log::{Attempt, Limit, Log, NewRecord, Pending};
 use crate::time::Timestamp;
 use crate::trace;
@@ -157,6 +157,14 @@ impl<'a> Call<'a> {
         self.is_own_handler() && !self.log().waits_only_for_storage()
     }
 
+    /// Returns `true` if the broker is closing, and a group that has failed keeps the partition full.
+    fn is_refused_for_good(&self, limit: Limit) -> bool {
+        let Publisher { state, closing, .. } = self.publisher;
+        let has_failed = |group: &GroupState| group.has_failed(self.partition);
+
+        closing.is_cancelled() && state.is_held_back_by(self.partition, limit, &has_failed)
+    }
+
     /// Prepares to wait for capacity. Fails if the call may not wait.
     fn begin_wait<W: Waiter<'a>>(&self, limit: Limit) -> Result<Waiting<W>, ErrorCode> {
         let publisher = self.publisher;
@@ -167,6 +175,10 @@ impl<'a> Call<'a> {
         }
 
         let Some(wait) = publisher.wait(log, self.timeout, self.handler) else {
+            // `Full` would defer the caller's record for as long as the close waits for it.
+            if self.is_refused_for_good(limit) {
+                return Err(ErrorCode::Closed);
+            }
             return Err(ErrorCode::Full(limit));
         };
 
@@ -247,10 +259,11 @@ impl<'a> Call<'a> {
             return Ok(Err(ErrorCode::WouldDeadlock));
         }
 
-        // A close does not wait for a group without members, but it would wait for the caller.
+        // A close does not wait for a group that has no members or has failed, but it would wait
+        // for the caller.
         let Publisher { state, closing, .. } = self.publisher;
         let is_closing = closing.is_cancelled();
-        if is_closing && state.waits_for_new_member(self.partition, record.reached_limit) {
+        if is_closing && state.is_stuck_full(self.partition, record.reached_limit) {
             return Ok(self.append_or_refuse(record));
         }
 

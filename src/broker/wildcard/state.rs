@@ -11,7 +11,6 @@ use crate::group::dead_letters::DeadLetterQueue;
 use crate::sync::Mutex;
 use crate::types::error::Error;
 use crate::types::stats::GroupStats;
-use crate::types::storage::StorageError;
 
 pub(super) struct Shared {
     pub(super) pattern: Pattern,
@@ -37,8 +36,8 @@ pub(super) struct Outcome {
     pub(super) dead_letters: Vec<DeadLetters>,
     /// Whether the groups of durable topics were stored.
     pub(super) saved: Result<(), Error>,
-    /// The failure of storage that had stopped a group.
-    pub(super) storage_error: Option<StorageError>,
+    /// The failure of storage, or the halt, that had stopped a group.
+    pub(super) failure: Option<Error>,
 }
 
 /// The dead letters of a group, and the runtime that reads them for a task.

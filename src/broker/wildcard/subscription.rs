@@ -17,7 +17,6 @@ use crate::sync::ArcCell;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
 use crate::types::stats::GroupStats;
-use crate::types::storage::StorageError;
 use crate::wait::Sleep;
 
 /// A handle to the groups of [`Broker::group_matching`](crate::Broker::group_matching) or
@@ -134,6 +133,7 @@ impl WildcardSubscription {
     ///
     /// Returns [`Error::TimedOut`] if records remain after `timeout`, and [`Error::Storage`] if a
     /// failure of storage has stopped a group or keeps it from being stored. Returns
+    /// [`Error::Halted`] if a group has halted, and
     /// [`Error::Incomplete`] if records remain for another reason: a group has no members or is
     /// deleted, the broker closes, or the subscription has stopped. The subscription stops anyway,
     /// and its [stats](Self::stats) show which topics the records belong to.
@@ -145,7 +145,7 @@ impl WildcardSubscription {
         // The callback is dropped last, because its destructor is user code.
         let (groups, _wildcards) = self.stop_matching();
 
-        let mut storage_error = None;
+        let mut failure = None;
         let mut in_time = true;
 
         // A handler could be waiting for its own record.
@@ -160,13 +160,13 @@ impl WildcardSubscription {
                 group.seal(&ends);
             }
 
-            in_time = delete_when_drained(&groups, waits, &mut storage_error).await;
+            in_time = delete_when_drained(&groups, waits, &mut failure).await;
         }
 
-        let outcome = self.finish(mode, &groups, storage_error).await?;
+        let outcome = self.finish(mode, &groups, failure).await?;
         outcome.saved.clone()?;
-        if let Some(error) = &outcome.storage_error {
-            return Err(error.clone().into());
+        if let Some(error) = &outcome.failure {
+            return Err(error.clone());
         }
 
         let unacked = outcome.stats.iter().map(|stats| stats.unacked).sum();
@@ -243,22 +243,18 @@ impl WildcardSubscription {
         &self,
         mode: Mode,
         groups: &[TopicGroup],
-        storage_error: Option<StorageError>,
+        failure: Option<Error>,
     ) -> Result<Arc<Outcome>, Error> {
         let this = self.clone();
 
         offload_if_durable(mode, groups, move |groups| {
-            this.delete_groups(groups, storage_error)
+            this.delete_groups(groups, failure)
         })
         .await
     }
 
     /// Stores and deletes the groups, and returns the outcome of the first call that has done so.
-    fn delete_groups(
-        &self,
-        groups: &[TopicGroup],
-        storage_error: Option<StorageError>,
-    ) -> Arc<Outcome> {
+    fn delete_groups(&self, groups: &[TopicGroup], failure: Option<Error>) -> Arc<Outcome> {
         let mut saved = Ok(());
         for (topic, group) in groups {
             saved = saved.and(topic.save_and_delete_group(group));
@@ -268,7 +264,7 @@ impl WildcardSubscription {
             stats: stats_of(groups),
             dead_letters: dead_letters_of(groups),
             saved,
-            storage_error,
+            failure,
         });
 
         let mut state = self.shared.state.lock();
@@ -358,11 +354,11 @@ async fn offload_if_durable<R: Send + 'static>(
 /// Waits for all sealed groups at once, and deletes each one when it has committed its records. If
 /// such a group stayed until the others had finished, it would block its topic's publishers.
 ///
-/// Returns `false` on timeout. It sets `storage_error` if a failure has stopped a group.
+/// Returns `false` on timeout. It sets `failure` if a failure has stopped a group.
 async fn delete_when_drained(
     groups: &[TopicGroup],
     waits: Waits<'_>,
-    storage_error: &mut Option<StorageError>,
+    failure: &mut Option<Error>,
 ) -> bool {
     let mut pending = Vec::new();
     for entry @ (_, group) in groups {
@@ -395,9 +391,9 @@ async fn delete_when_drained(
 
         // A deleted group no longer reports its failure.
         for (_, group) in &drained {
-            if storage_error.is_none() {
+            if failure.is_none() {
                 let mut partitions = group.partitions();
-                *storage_error = partitions.find_map(|p| group.blocking_storage_error(p));
+                *failure = partitions.find_map(|p| group.blocking_error(p));
             }
         }
 
@@ -418,9 +414,8 @@ fn until_drained(group: &Arc<GroupState>) -> impl FnMut(Option<&Waker>) -> Resul
     let mut conditions = Vec::new();
     for partition in group.partitions() {
         let end = group.partition_stats(partition).end;
-        let give_up = move || {
-            group.blocking_storage_error(partition).is_some() || group.is_abandoned(partition)
-        };
+        let give_up =
+            move || group.blocking_error(partition).is_some() || group.is_abandoned(partition);
         conditions.push(group.has_committed(partition, end, give_up));
     }
 

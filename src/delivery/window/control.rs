@@ -81,7 +81,8 @@ impl Window {
 
     fn describe(&self, position: Position) -> Option<Retry> {
         let record = self.waiting_record(position.offset)?;
-        let retry_at = match self.span_of(position.offset)?.state {
+        let state = self.span_of(position.offset)?.state;
+        let retry_at = match state {
             State::Retry(due) => Some(due),
             _ => None,
         };
@@ -98,6 +99,7 @@ impl Window {
             key: record.key_name.or(key_name).map(|name| name.to_string()),
             failed_attempts: record.attempts,
             retry_at,
+            is_halted: state == State::Halted,
             error_kind: record.error.as_ref().map(|error| error.kind.to_string()),
             error: record.error.as_ref().map(|error| error.message.to_string()),
         })
@@ -161,10 +163,11 @@ impl Window {
 impl Window {
     /// Makes the retry of a record due at `now`. Returns `false` unless it is waiting for one.
     pub(crate) fn retry_now(&mut self, offset: u64, now: Timestamp) -> bool {
-        let Some(State::Retry(due)) = self.span_of(offset).map(|span| span.state) else {
-            return false;
+        let due = match self.span_of(offset).map(|span| span.state) {
+            Some(State::Retry(due)) => due.min(now),
+            Some(State::Halted) => now,
+            _ => return false,
         };
-        let due = due.min(now);
 
         if self.entry(offset).is_some() || self.inherited_at(offset).is_some() {
             self.retries_mut().set_due(offset, due);
@@ -193,7 +196,10 @@ impl Window {
         } else if is_in_queue {
             span.state.is_waiting()
         } else {
-            matches!(self.spans.state_of(offset), Some(State::Retry(_)))
+            matches!(
+                self.spans.state_of(offset),
+                Some(State::Retry(_) | State::Halted)
+            )
         };
         if !is_waiting {
             return None;

@@ -44,7 +44,7 @@ impl Eligible {
 
     /// Puts the window's own records before the new ones.
     fn with_pending_spans(self, spans: &Spans, config: &WindowConfig, now: Timestamp) -> Self {
-        let can_exhaust = config.retry.max_attempts().is_some();
+        let assigns_blame = config.retry.max_attempts().is_some() || config.halts_on_failure;
 
         let mut found: Option<Range<u64>> = None;
         let mut next_due = Timestamp::MAX;
@@ -52,18 +52,21 @@ impl Eligible {
 
         for span in spans.of_class(Class::Pending) {
             // Only partition order has such spans, and there no record may overtake a retry.
-            if let State::Retry(due) = span.state {
-                if due > now {
-                    next_due = due;
-                    reaches_end = false;
-                    break;
-                }
+            let waits_until = match span.state {
+                State::Retry(due) if due > now => Some(due),
+                State::Halted => Some(Timestamp::MAX),
+                _ => None,
+            };
+            if let Some(due) = waits_until {
+                next_due = due;
+                reaches_end = false;
+                break;
             }
 
-            // A record that has failed and could be exhausted is delivered alone, so that its
-            // failure is not blamed on the records beside it. So is a deferred record: its batch
+            // A record that has failed and could be exhausted or halt is delivered alone, so that
+            // its failure is not blamed on the records beside it. So is a deferred record: its batch
             // might never succeed, if the batch's output exceeds the capacity of a topic.
-            let is_alone = (can_exhaust && span.attempts > 0) || span.was_deferred;
+            let is_alone = (assigns_blame && span.attempts > 0) || span.was_deferred;
             let first = span.offsets.start;
 
             if let Some(offsets) = &mut found {

@@ -226,6 +226,7 @@ impl Window {
     fn status_of(&self, state: Option<State>) -> PartitionStatus {
         match state {
             Some(State::InFlight(_) | State::Exhausted(Some(_))) => PartitionStatus::InFlight,
+            Some(State::Halted) => PartitionStatus::Halted,
             _ if self.paused => PartitionStatus::Paused,
             _ if self.assigned.is_none() || self.read_only => PartitionStatus::NoMember,
             Some(State::Retry(_)) => PartitionStatus::RetryScheduled,
@@ -296,6 +297,7 @@ impl Window {
             State::InFlight(_) => Some(DeliveryState::InFlight),
             State::Retry(_) | State::Exhausted(_) if self.read_only => None,
             State::Retry(_) => Some(DeliveryState::RetryScheduled),
+            State::Halted => Some(DeliveryState::Halted),
             State::Exhausted(_) => Some(DeliveryState::DeadLettered),
             State::Pending | State::Blocked | State::Done => None,
         }

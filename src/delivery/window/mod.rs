@@ -19,7 +19,8 @@
 //! records from any waiting state (Pending, Blocked or Retry) to Done.
 //!
 //! Only partition order has spans in the state Retry. In the other orders such a record waits in
-//! the retry queue instead, and the window's *cursor* passes it; see [`retrying`].
+//! the retry queue instead, and the window's *cursor* passes it; see [`retrying`]. In a group
+//! that halts at a failure, the record is Halted instead; see [`halting`].
 //!
 //! # Cost
 //!
@@ -45,6 +46,7 @@ mod control;
 mod deliveries;
 mod eligible;
 mod failures;
+mod halting;
 mod inherited;
 mod inspect;
 mod keys;
@@ -656,7 +658,13 @@ impl Window {
         let failed = Vec::from_iter(self.in_flight_with(id, offsets.clone()));
         let settled = self.settle(id, offsets, outcome, moment)?;
 
-        if matches!(outcome, Outcome::Nack(_) | Outcome::Defer(_)) {
+        let has_new_error = match outcome {
+            Outcome::Nack(_) => true,
+            // A halted window keeps the error that has halted it.
+            Outcome::Defer(_) => self.halted_offset().is_none(),
+            _ => false,
+        };
+        if has_new_error {
             for offsets in failed {
                 self.set_error(offsets, error);
             }
@@ -834,6 +842,11 @@ impl Window {
         let now = moment.now;
         let jitter = moment.jitter();
         let retry = self.config.retry;
+
+        // A redriven record has no place at which to halt, so it becomes a dead letter again.
+        let may_retry = !self.config.halts_on_failure;
+        let halts = !may_retry && !is_redriven && matches!(outcome, Outcome::Nack(_));
+
         while let Some(mut span) = self.take_in_flight(id, &mut offsets) {
             if matches!(outcome, Outcome::Nack(_) | Outcome::Reject) {
                 span.attempts = span.attempts.saturating_add(1);
@@ -849,8 +862,11 @@ impl Window {
                     span.was_deferred = true;
                     State::Retry(now.saturating_add(delay))
                 }
+                Outcome::Nack(_) if halts => State::Pending,
                 // When several records fail together the cause is unknown, so none is exhausted.
-                Outcome::Nack(delay) if are_several || retry.should_retry(attempts) => {
+                Outcome::Nack(delay)
+                    if may_retry && (are_several || retry.should_retry(attempts)) =>
+                {
                     self.counters.retried += span.len();
 
                     let delay = delay.unwrap_or_else(|| retry.jittered_delay(attempts, jitter));
@@ -869,6 +885,9 @@ impl Window {
             self.put_back(span);
         }
 
+        if halts {
+            self.halt_at(lowest);
+        }
         if outcome != Outcome::Reject {
             // In partition order, the later records must not overtake those that were returned.
             if self.config.is_partition_order() && !is_redriven {

@@ -26,6 +26,8 @@ pub(super) enum State {
     InFlight(InFlight),
     /// Failed, and due again at this time.
     Retry(Timestamp),
+    /// Failed, and not due again until an operator says so.
+    Halted,
     /// Needs a dead letter. The id is that of the caller building it, if one has claimed it.
     Exhausted(Option<DeliveryId>),
     /// Settled, but not committed until the records before it are Done too. No span has this state.
@@ -35,7 +37,10 @@ pub(super) enum State {
 impl State {
     /// Returns `true` if the record is waiting for a delivery.
     pub(super) fn is_waiting(self) -> bool {
-        matches!(self, Self::Pending | Self::Blocked | Self::Retry(_))
+        matches!(
+            self,
+            Self::Pending | Self::Blocked | Self::Retry(_) | Self::Halted
+        )
     }
 
     pub(super) fn is_in_flight_with(self, id: DeliveryId) -> bool {
@@ -44,7 +49,7 @@ impl State {
 
     fn class(self) -> Class {
         match self {
-            Self::Pending | Self::Retry(_) => Class::Pending,
+            Self::Pending | Self::Retry(_) | Self::Halted => Class::Pending,
             Self::Blocked => Class::Blocked,
             Self::InFlight(_) | Self::Exhausted(_) => Class::InFlight,
             Self::Done => unreachable!("no span is Done"),
@@ -57,7 +62,7 @@ impl State {
 pub(super) enum Class {
     /// InFlight and Exhausted.
     InFlight,
-    /// Pending and Retry.
+    /// Pending, Retry and Halted.
     Pending,
     Blocked,
 }

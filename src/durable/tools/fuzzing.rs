@@ -73,6 +73,7 @@ fn resume(restart: Restart) {
         overflow: None,
         lease: None,
         retry: RetryPolicy::immediate(3),
+        halts_on_failure: false,
         max_in_flight: 4,
         max_waiting: 4,
         max_waiting_bytes: u64::MAX,

@@ -198,6 +198,7 @@ impl<'a> StoppedTopic<'a> {
             overflow: settings.overflow,
             lease: None,
             retry: settings.retry.unwrap_or_default(),
+            halts_on_failure: false,
             max_in_flight: 1,
             max_waiting: u64::MAX,
             max_waiting_bytes: u64::MAX,

@@ -364,6 +364,23 @@ impl Membership {
         effects
             .expired
             .for_each(|lease| self.report_expired_lease(partition, lease));
+
+        // In partition order, every expired lease stalls its member.
+        if effects.stalled.is_some() {
+            self.report_halt(partition);
+        }
+    }
+
+    /// Tells the drains and the trace if the records that have just failed have halted a partition.
+    #[cold]
+    pub(crate) fn report_halt(&self, partition: u32) {
+        let cursor = &self.cursors[partition as usize];
+        let Some((offset, error)) = cursor.inspect(|progress| progress.window.halt()) else {
+            return;
+        };
+
+        self.runtime.announce_halt();
+        trace::halted(self.origin(partition), offset, &error.kind, &error.message);
     }
 
     /// Stalls the worker of `member` that has let a lease of `partition` expire.

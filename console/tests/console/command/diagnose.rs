@@ -91,6 +91,24 @@ fn failing_key_is_quoted_only_for_a_token_that_may_read_it() {
     assert!(!printed.stdout.contains("it is down"));
 }
 
+#[test]
+fn halt_is_quoted_with_the_command_that_continues() {
+    let program = Program::in_memory();
+    let topic = program.topic("t", config());
+    let config = GroupConfig::earliest().halt_on_failure();
+    let mut consumer = topic.group("g", config).unwrap().consumer("w").unwrap();
+    publish(&topic, ["x"]);
+    consumer.recv(1).unwrap().nack("it is damaged").unwrap();
+
+    let printed = program.command("diagnose t g").exits(UNHEALTHY);
+    printed
+        .prints("the group has halted there")
+        .prints("Record 0@0 has failed 1 time: it is damaged")
+        .prints("Once the cause is fixed: ringlog retry-now t g 0@0");
+
+    program.command("retries t g").succeeds().prints("halted");
+}
+
 // R10
 #[test]
 fn dead_letters_are_quoted_with_the_command_that_redrives_them() {

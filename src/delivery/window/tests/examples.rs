@@ -18,6 +18,7 @@ fn config(order: Order) -> WindowConfig {
         overflow: None,
         lease: None,
         retry,
+        halts_on_failure: false,
         max_in_flight: 100,
         max_waiting: u64::MAX,
         max_waiting_bytes: u64::MAX,

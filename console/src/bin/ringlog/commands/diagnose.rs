@@ -465,9 +465,12 @@ fn suggest_reads(group: &GroupSummary, finding: &mut Finding, target: &Target) {
     let name = GroupName::new(&group.topic, &group.name);
     let commands = &mut finding.next;
 
-    // This prints the record on which a handler hangs or keeps failing.
-    if let Some(StallCause::SlowHandler(record) | StallCause::FailingRecord(record)) =
-        group.stall_cause
+    // This prints the record on which a handler hangs or has failed.
+    if let Some(
+        StallCause::SlowHandler(record)
+        | StallCause::FailingRecord(record)
+        | StallCause::Halted(record),
+    ) = group.stall_cause
     {
         let Position { partition, offset } = record;
 
