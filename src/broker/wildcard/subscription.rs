@@ -133,10 +133,10 @@ impl WildcardSubscription {
     ///
     /// Returns [`Error::TimedOut`] if records remain after `timeout`, and [`Error::Storage`] if a
     /// failure of storage has stopped a group or keeps it from being stored. Returns
-    /// [`Error::Halted`] if a group has halted, and
-    /// [`Error::Incomplete`] if records remain for another reason: a group has no members or is
-    /// deleted, the broker closes, or the subscription has stopped. The subscription stops anyway,
-    /// and its [stats](Self::stats) show which topics the records belong to.
+    /// [`Error::Halted`] if a group has halted, and [`Error::Incomplete`] if records remain for
+    /// another reason: a group has no members or is deleted, the broker closes, or the subscription
+    /// has stopped. The subscription stops anyway, and its [stats](Self::stats) show which topics
+    /// the records belong to.
     pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
         complete(self.unsubscribe_in(Mode::Block, timeout))
     }

@@ -862,6 +862,7 @@ impl Window {
                     span.was_deferred = true;
                     State::Retry(now.saturating_add(delay))
                 }
+                // `halt_at` then makes the first of these records Halted.
                 Outcome::Nack(_) if halts => State::Pending,
                 // When several records fail together the cause is unknown, so none is exhausted.
                 Outcome::Nack(delay)
