@@ -118,6 +118,7 @@ fn configs_without_retry_queue() -> impl Strategy<Value = WindowConfig> {
             overflow,
             lease,
             retry,
+            halts_on_failure: false,
             max_in_flight,
             max_waiting: u64::MAX,
             max_waiting_bytes: u64::MAX,

@@ -71,6 +71,7 @@ proptest! {
             overflow: None,
             lease: None,
             retry: RetryPolicy::immediate(3),
+            halts_on_failure: false,
             max_in_flight: limit,
             max_waiting: limit,
             max_waiting_bytes: u64::MAX,
