@@ -9,6 +9,7 @@ use std::time::Duration;
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::durable::StorageConfig;
 use ringlog::executor::Pool;
+use ringlog::table::{Table, TableConfig};
 use ringlog::testing::Simulator;
 use ringlog::{
     Broker, Consumer, Error, Failure, GroupConfig, Overflow, RecvError, RetryPolicy, Topic,
@@ -311,6 +312,33 @@ mod threads {
 
         assert_eq!(**batch.iter().next().unwrap().value(), 7);
         Ok(())
+    }
+
+    /// The table's cell is replaced, and its old values are collected, while a thread clones them.
+    #[test]
+    fn table_replaces_values_that_another_thread_reads() -> TestResult {
+        const LAST: u8 = 8;
+
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", config(2))?;
+        let (table, _) = Table::new(&topic, "table", TableConfig::new(1, |_: &Payload| ()))?;
+
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                while table.get(&()).is_none_or(|value| *value != LAST) {
+                    thread::yield_now();
+                }
+            });
+
+            for value in 0..=LAST {
+                publish(&topic, [value])?;
+                simulator.run_until_idle();
+
+                // Otherwise the collector would run only after more than a hundred updates.
+                crossbeam_epoch::pin().flush();
+            }
+            Ok(())
+        })
     }
 
     /// This is what a first program does, with the default settings of a broker.

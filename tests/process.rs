@@ -1,6 +1,9 @@
 //! Tests that need a global allocator, signals, a seccomp filter or a process of their own.
 #![cfg(all(target_os = "linux", not(miri), not(ringlog_loom)))]
 
+#[path = "process/table.rs"]
+mod table;
+
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::os::unix::process::ExitStatusExt;
@@ -19,6 +22,7 @@ use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy}
 use ringlog::durable::StorageConfig;
 use ringlog::executor::{Pool, Step};
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
+use ringlog::table::{Table, TableConfig};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{
@@ -1031,6 +1035,28 @@ mod suspension {
                     ))
                 },
             );
+        });
+    }
+
+    #[test]
+    fn try_publish_laps_the_ring_while_a_screen_that_polls_a_table_is_suspended() {
+        isolated(|| {
+            let broker = Broker::new();
+            let config = TopicConfig::new().capacity(4);
+            let (topic, mut producer) = broker.create_single_producer("t", config).unwrap();
+            let config = TableConfig::new(3, |value: &u64| value % 3);
+            let (table, mut changes) = Table::new(&topic, "table", config).unwrap();
+
+            let mut values = 0..;
+            let publish_laps = || {
+                for value in values.by_ref().take(12) {
+                    // The ring has room again once the handler's thread has run.
+                    wait_until(|_| topic.stats().partitions[0].backlog == 0);
+                    producer.try_publish(value).unwrap();
+                    wait_until(|_| table.get(&(value % 3)) == Some(value));
+                }
+            };
+            while_suspended(move || changes.try_iter().for_each(drop), publish_laps);
         });
     }
 

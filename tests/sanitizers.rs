@@ -14,6 +14,7 @@ mod integration {
     mod single_producer;
     mod stress;
     pub(crate) mod support;
+    mod table;
     pub(crate) mod tasks;
     mod threads;
 }

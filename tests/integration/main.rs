@@ -77,6 +77,7 @@ mod stages;
 mod stress;
 mod subscriptions;
 mod support;
+mod table;
 mod tasks;
 mod test_handlers;
 mod threads;
