@@ -45,7 +45,7 @@ mod model {
         }
 
         pub(crate) fn len(&self) -> usize {
-            let pushed = self.pushed.load(Ordering::Acquire);
+            let pushed = self.pushed.load(Ordering::Relaxed);
             let items = self.items.lock().unwrap();
 
             items[..pushed].iter().flatten().count()

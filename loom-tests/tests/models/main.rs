@@ -37,6 +37,7 @@ mod shared_order;
 mod sleep;
 mod stages;
 mod stats;
+mod table;
 
 /// [`limit_word`] compiles a source file of the library, which imports these from `crate::sync`.
 mod sync {
