@@ -14,6 +14,7 @@ mod handlers;
 mod harness;
 #[cfg(feature = "jetstream")]
 mod jetstream;
+mod latest_values;
 mod queues;
 mod scenario;
 mod scenarios;

@@ -71,7 +71,7 @@ pub(crate) enum Wait {
 impl Wait {
     /// Calls `attempt` until it returns a result.
     #[inline(always)]
-    fn until<R>(self, mut attempt: impl FnMut() -> Option<R>) -> R {
+    pub(crate) fn until<R>(self, mut attempt: impl FnMut() -> Option<R>) -> R {
         let backoff = Backoff::new();
         loop {
             if let Some(result) = attempt() {

@@ -9,6 +9,7 @@ mod other;
 mod remote;
 mod retries;
 mod storage;
+mod table;
 
 use crate::scenario::Scenario;
 
@@ -20,6 +21,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         ("Disruptor, capacity 1,024", disruptor::all(1_024)),
         ("Disruptor, capacity 8,192", disruptor::all(8_192)),
         ("Disruptor, capacity 65,536", disruptor::all(65_536)),
+        ("Table", table::all()),
         ("Other", other::all()),
         ("Storage", storage::all()),
         #[cfg(feature = "jetstream")]
