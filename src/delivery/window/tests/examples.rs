@@ -1,8 +1,12 @@
 //! Short sequences of operations with known results.
 
+use std::sync::Arc;
+
 use super::fixture::{A, B, Fixture, MEMBERS, ms};
 use crate::delivery::acquire::Acquired;
+use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::config::{RetryPayloads, WindowConfig};
+use crate::delivery::progress::Progress;
 use crate::delivery::window::spans::State;
 use crate::delivery::window::{Exhausted, LastError, Outcome, ReadAhead, SettleErrorKind};
 use crate::types::MemberId;
@@ -291,4 +295,25 @@ fn deferred_record_does_not_get_the_error_of_another() {
     let error_of = |offset| fixture.window().waiting_record(offset).unwrap().error;
     assert_eq!(error_of(0), Some(error));
     assert_eq!(error_of(1), None);
+}
+
+#[test]
+fn group_with_too_many_records_to_filter_again_repeats_the_settled_ones() {
+    let config = Arc::new(WindowConfig {
+        has_filter: true,
+        ..config(Order::Shared)
+    });
+
+    for (count, settled) in [(2, 1), ((1 << 20) + 1, 0)] {
+        // Only the first record is settled.
+        let pending = 1..count + 1;
+        let mut progress = Progress::new(config.clone(), 0);
+        progress.resume_unsettled(Unsettled {
+            end: pending.end,
+            pending: vec![pending],
+            waiting: Vec::new(),
+        });
+
+        assert_eq!(progress.window.committed(), settled, "{count} records");
+    }
 }
