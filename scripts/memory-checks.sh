@@ -13,11 +13,13 @@ require_miri() {
 }
 
 # Usage: miri CARGO_ARGUMENT...
-# Runs tests of the ringlog-tests package under Miri. Call `require_miri` first.
+# Runs tests of the ringlog-tests package under Miri, with any flags in `extra_miri_flags`. Call
+# `require_miri` first.
 miri() {
     # The timer thread and arc-swap's thread-local state outlive a test, which Miri would report as
     # leaks. AddressSanitizer checks for leaks instead.
-    MIRIFLAGS="-Zmiri-ignore-leaks -Zmiri-disable-isolation" RINGLOG_STRESS=2 RUST_BACKTRACE=0 \
+    MIRIFLAGS="-Zmiri-ignore-leaks -Zmiri-disable-isolation ${extra_miri_flags:-}" \
+        RINGLOG_STRESS=2 RUST_BACKTRACE=0 \
         with_timeout 1800 cargo +nightly miri test --locked "${local_tests[@]}" "$@"
 }
 
@@ -29,7 +31,12 @@ miri_on() {
     # Miri uses one core, so the tests with threads run beside the others.
     local status=0
     run_tests threads:: miri --target "$1" --test miri -- >"$scratch/miri" 2>&1 &
-    miri --target "$1" --test miri -- --skip threads:: || status=$?
+    miri --target "$1" --test miri -- --skip threads:: --skip epochs:: || status=$?
+
+    # crossbeam-epoch itself violates Stacked Borrows, which all other tests obey.
+    extra_miri_flags=-Zmiri-tree-borrows \
+        run_tests epochs:: miri --target "$1" --test miri -- || status=$?
+
     wait $! || status=$?
     cat "$scratch/miri"
     return $status

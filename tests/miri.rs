@@ -314,6 +314,35 @@ mod threads {
         Ok(())
     }
 
+    /// This is what a first program does, with the default settings of a broker.
+    #[test]
+    fn handler_acks_retries_and_rejects_until_the_close() -> TestResult {
+        let broker = Broker::new();
+        let topic = broker.create_topic("t", config(4).partitions(2).key(|value| &**value))?;
+        let retry = RetryPolicy::exponential(2, Duration::from_millis(1));
+        let group = topic.group("g", GroupConfig::earliest().retry(retry))?;
+        group.subscribe("m", |record| match **record.value() {
+            0 if record.attempt() == 1 => Err("failed".into()),
+            1 => Err(Failure::reject("failed")),
+            _ => Ok(()),
+        })?;
+        publish(&topic, 0..2)?;
+
+        let report = broker.close_timeout(Duration::MAX);
+
+        assert_eq!(report.groups[0].counters.acked, 1);
+        assert_eq!(
+            group.dead_letters(None, usize::MAX)?[0].payload(),
+            Some(&Box::new(1))
+        );
+        Ok(())
+    }
+}
+
+/// crossbeam-epoch's list of threads violates Stacked Borrows, so these run under Tree Borrows.
+mod epochs {
+    use super::*;
+
     /// The table's cell is replaced, and its old values are collected, while a thread clones them.
     #[test]
     fn table_replaces_values_that_another_thread_reads() -> TestResult {
@@ -339,29 +368,5 @@ mod threads {
             }
             Ok(())
         })
-    }
-
-    /// This is what a first program does, with the default settings of a broker.
-    #[test]
-    fn handler_acks_retries_and_rejects_until_the_close() -> TestResult {
-        let broker = Broker::new();
-        let topic = broker.create_topic("t", config(4).partitions(2).key(|value| &**value))?;
-        let retry = RetryPolicy::exponential(2, Duration::from_millis(1));
-        let group = topic.group("g", GroupConfig::earliest().retry(retry))?;
-        group.subscribe("m", |record| match **record.value() {
-            0 if record.attempt() == 1 => Err("failed".into()),
-            1 => Err(Failure::reject("failed")),
-            _ => Ok(()),
-        })?;
-        publish(&topic, 0..2)?;
-
-        let report = broker.close_timeout(Duration::MAX);
-
-        assert_eq!(report.groups[0].counters.acked, 1);
-        assert_eq!(
-            group.dead_letters(None, usize::MAX)?[0].payload(),
-            Some(&Box::new(1))
-        );
-        Ok(())
     }
 }
