@@ -153,12 +153,12 @@ fn new_membership(
     let assignor = settings.window.is_partition_order().then_some(assignor);
 
     let lease = settings.window.lease;
-    let leased_logs = if lease.is_some() {
+    let watched_logs = if lease.is_some() || settings.window.halts_on_failure {
         &topic.logs[..]
     } else {
         &[]
     };
-    let waiters = leased_logs.iter().map(|log| log.commit_waiters().clone());
+    let waiters = watched_logs.iter().map(|log| log.commit_waiters().clone());
 
     Membership::new(
         topic.name.clone(),

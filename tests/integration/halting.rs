@@ -22,6 +22,7 @@ use crate::support::{
     CAPACITIES, Fixture, TestResult, WATCHDOG, at, consume, dead_letter_ids, each_driver,
     each_driver_on, invalid_field, millis, secs, wait_until,
 };
+use crate::tasks::{self, LOCAL_POOL};
 
 fn halting() -> GroupConfig<u64> {
     GroupConfig::earliest().halt_on_failure()
@@ -503,6 +504,28 @@ fn drain_and_close_do_not_wait_for_handlers_that_a_halt_blocks() -> TestResult {
         let refused = publisher.join().unwrap();
         assert!(matches!(refused, Err(PublishErrorKind::Closed { .. })));
     }
+    Ok(())
+}
+
+#[test]
+fn halt_of_a_paused_group_ends_the_wait_of_a_close() -> TestResult {
+    let (simulator, _topic, group) = simulated(halting())?;
+    let mut consumer = group.consumer("m")?;
+    let receipt = consumer.try_recv(1)?.detach();
+    group.pause();
+
+    let broker = simulator.broker().clone();
+    let close = async move { broker.close_timeout_async(Duration::MAX).await };
+    let mut receipt = Some(receipt);
+    let report = tasks::complete(LOCAL_POOL, close, |waits| {
+        assert!(waits < 100, "the close is not woken");
+        if let Some(receipt) = receipt.take() {
+            receipt.nack("damaged").unwrap();
+        }
+    });
+
+    assert_eq!(Vec::from_iter(report.halts().map(summary)), [damaged(0)]);
+    assert_eq!(group.diagnose(0)?.status, PartitionStatus::Halted);
     Ok(())
 }
 

@@ -26,6 +26,7 @@ impl Window {
         self.spans.set_state(Class::Pending, offset, State::Halted);
     }
 
+    #[cold]
     pub(crate) fn halted_offset(&self) -> Option<u64> {
         if !self.config.halts_on_failure {
             return None;

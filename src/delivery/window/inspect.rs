@@ -199,6 +199,8 @@ impl Window {
 /// The stats and the diagnosis.
 impl Window {
     /// Returns what the record at the gating offset is waiting for, assuming that there is one.
+    /// A Halted record may count as one that waits for a retry: telling them apart here would cost
+    /// each locked operation about five instructions.
     // Part of the inlined path of `GroupState::ack`.
     #[inline(always)]
     pub(in crate::delivery) fn gating_status(&self) -> PartitionStatus {
@@ -215,6 +217,7 @@ impl Window {
         let state = self.span_of(offset).map(|span| span.state);
 
         match self.status_of(state) {
+            _ if state == Some(State::Halted) => PartitionStatus::Halted,
             PartitionStatus::Pending if state.is_none() && self.is_retry_queue_full() => {
                 PartitionStatus::RetryQueueFull
             }
@@ -226,10 +229,9 @@ impl Window {
     fn status_of(&self, state: Option<State>) -> PartitionStatus {
         match state {
             Some(State::InFlight(_) | State::Exhausted(Some(_))) => PartitionStatus::InFlight,
-            Some(State::Halted) => PartitionStatus::Halted,
             _ if self.paused => PartitionStatus::Paused,
             _ if self.assigned.is_none() || self.read_only => PartitionStatus::NoMember,
-            Some(State::Retry(_)) => PartitionStatus::RetryScheduled,
+            Some(State::Retry(_) | State::Halted) => PartitionStatus::RetryScheduled,
             _ => PartitionStatus::Pending,
         }
     }

@@ -45,7 +45,7 @@ pub(crate) struct Membership {
     group: Arc<str>,
     cursors: Box<[Arc<Cursor>]>,
 
-    /// The publishers and drains that wait for each partition, or nothing if there is no lease.
+    /// The publishers and drains that wait for each partition, if the group has a lease or can halt.
     commit_waiters: Box<[Arc<WaitList>]>,
 
     /// The longest time between a consumer's receives. It is the lease, in partition order.
@@ -371,7 +371,7 @@ impl Membership {
         }
     }
 
-    /// Tells the drains and the trace if the records that have just failed have halted a partition.
+    /// Tells the waiters and the trace if the records that have just failed have halted a partition.
     #[cold]
     pub(crate) fn report_halt(&self, partition: u32) {
         let cursor = &self.cursors[partition as usize];
@@ -379,7 +379,9 @@ impl Membership {
             return;
         };
 
+        self.commit_waiters[partition as usize].fence_and_wake();
         self.runtime.announce_halt();
+
         trace::halted(self.origin(partition), offset, &error.kind, &error.message);
     }
 
