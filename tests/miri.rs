@@ -126,11 +126,12 @@ fn byte_limit_drops_the_records_around_a_borrowed_one() -> TestResult {
 #[test]
 fn single_producer_reuses_values_in_place() -> TestResult {
     let broker = Broker::new();
-    let (topic, mut producer) = broker.create_single_producer("t", config(1))?;
+    let (topic, mut producer) =
+        broker.create_single_producer("t", config(1).factory(Box::default))?;
     let mut consumer = topic.consumer(GroupConfig::latest())?;
 
     for value in 0..5 {
-        producer.publish_in_place(0, |old| **old = value)?;
+        producer.publish_in_place(|old| **old = value)?;
         assert_eq!(consume(&mut consumer), [value]);
     }
     Ok(())
@@ -141,22 +142,47 @@ fn publish_laps<T>(new: fn(u8) -> T) -> TestResult
 where
     T: Clone + Default + PartialEq + Send + Sync + 'static,
 {
-    let broker = Broker::new();
     let config = TopicConfig::<T>::new().capacity(2);
-    let (topic, mut producer) = broker.create_single_producer("t", config)?;
-    let mut consumer = topic.consumer(GroupConfig::latest())?;
 
-    for number in 0..9 {
-        if number % 4 == 3 {
-            producer.publish_in_place(0, |old| *old = new(number))?;
-        } else {
-            producer.publish(new(number))?;
+    for (config, is_prepared) in [(config.clone(), false), (config.factory(T::default), true)] {
+        let broker = Broker::new();
+        let (topic, mut producer) = broker.create_single_producer("t", config)?;
+        let mut consumer = topic.consumer(GroupConfig::latest())?;
+
+        for number in 0..9 {
+            if is_prepared && number % 4 == 3 {
+                producer.publish_in_place(|old| *old = new(number))?;
+            } else {
+                producer.publish(new(number))?;
+            }
+
+            let batch = consumer.try_recv(2)?;
+            assert!(*batch.iter().next().unwrap() == new(number));
+            batch.ack()?;
         }
-
-        let batch = consumer.try_recv(2)?;
-        assert!(*batch.iter().next().unwrap() == new(number));
-        batch.ack()?;
     }
+    Ok(())
+}
+
+/// The batch is on two pages, which are both replaced while it is borrowed.
+#[test]
+fn prepared_topic_swaps_values_around_a_lapped_batch() -> TestResult {
+    let broker = Broker::new();
+    let config = config(2).overwrite_oldest().factory(Box::default).spares(1);
+    let topic = broker.create_topic("t", config)?;
+    let mut consumer = topic.consumer(GroupConfig::latest())?;
+    publish(&topic, 0..3)?;
+
+    let batch = consumer.try_recv(2)?;
+    let mut value = Box::new(0);
+    for number in 3..12 {
+        *value = number;
+        value = topic.publish_swap(value)?.1.unwrap();
+    }
+    assert!(batch.iter().map(|record| **record.value()).eq([1, 2]));
+    batch.ack()?;
+
+    assert_eq!(consume(&mut consumer), [10, 11]);
     Ok(())
 }
 
@@ -194,6 +220,28 @@ fn single_producer_starts_within_a_page() -> TestResult {
             producer.publish(Box::new(value))?;
             topic.flush()?;
             assert_eq!(consume(&mut consumer), [value]);
+        }
+    }
+    Ok(())
+}
+
+/// The second run starts within a page whose earlier slots have values from the factory.
+#[test]
+fn prepared_durable_topic_reuses_its_first_page() -> TestResult {
+    let storage = storage();
+    let config = config(2).durable().factory(Box::default).spares(1);
+
+    for values in [0..1, 1..8] {
+        let simulator = Simulator::open(0, storage.clone(), BrokerConfig::new())?;
+        let broker = simulator.broker();
+        let (single, mut producer) = broker.create_single_producer("single", config.clone())?;
+        let multi = broker.create_topic("multi", config.clone())?;
+
+        for value in values {
+            producer.publish_in_place(|old| **old = value)?;
+            assert!(multi.publish_swap(Box::new(value))?.1.is_some());
+            single.flush()?;
+            multi.flush()?;
         }
     }
     Ok(())

@@ -592,6 +592,9 @@ mod allocation {
     }
 }
 
+#[path = "process/prepared.rs"]
+mod prepared;
+
 mod out_of_memory {
     use ringlog::{Error, Overflow};
 

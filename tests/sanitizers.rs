@@ -8,7 +8,9 @@
 mod integration {
     mod byte_limits;
     pub(crate) mod fixtures;
+    mod large_batches;
     mod overflow;
+    mod prepared;
     mod retention;
     mod runs;
     mod single_producer;

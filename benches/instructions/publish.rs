@@ -55,7 +55,8 @@ pub(crate) fn trades_by_producer(broker: &Broker) -> Result<u64> {
 }
 
 pub(crate) fn trades_in_place(broker: &Broker) -> Result<u64> {
-    let (topic, mut producer) = broker.create_single_producer("topic", TopicConfig::new())?;
+    let config = TopicConfig::new().factory(Trade::default);
+    let (topic, mut producer) = broker.create_single_producer("topic", config)?;
     let mut consumer = new_consumer(&topic)?;
     let mut sequence = Sequence::default();
 
@@ -63,7 +64,7 @@ pub(crate) fn trades_in_place(broker: &Broker) -> Result<u64> {
         measure(&mut || {
             for id in sequence.next_ids(BURST) {
                 let fill = |trade: &mut Trade| *trade = Trade::new(id);
-                assert!(producer.publish_in_place(0, fill).is_ok());
+                assert!(producer.publish_in_place(fill).is_ok());
             }
         });
 

@@ -79,6 +79,7 @@ impl Workload {
         let config = config.partitions(self.partitions).capacity(self.capacity);
         let (config, streams) = match self.publish {
             Publish::Keyed => (config.key(|value: &[Payload; N]| &value[0].key), KEYS),
+            Publish::InPlace => (config.factory(Default::default), self.producers),
             _ => (config, self.producers),
         };
         let has_producer = matches!(
@@ -132,15 +133,13 @@ impl Workload {
         self,
         producer: &mut Producer<[Payload; N]>,
         records: u64,
-    ) where
-        [Payload; N]: Default,
-    {
+    ) {
         let value = |n| [payload(n); N];
 
         match self.publish {
             Publish::InPlace => {
                 for n in 0..records {
-                    let result = producer.publish_in_place(0, |slot| *slot = value(n));
+                    let result = producer.publish_in_place(|slot| *slot = value(n));
                     assert!(result.is_ok());
                 }
             }

@@ -335,9 +335,7 @@ impl<T: Send + Sync + 'static> Group<T> {
                     config.prefetch,
                 )),
             };
-            executor
-                .spawn(task)
-                .map_err(|error| Error::Spawn(error.into()))?;
+            runtime.spawn_on(&**executor, task)?;
         }
 
         self.confirm_join();

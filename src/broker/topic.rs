@@ -139,6 +139,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// instead of waiting, once `token` is cancelled.
     #[must_use]
     pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
+        token.reserve();
         self.publisher.token = Some(token);
         self
     }
@@ -227,6 +228,45 @@ impl<T: Send + Sync + 'static> Topic<T> {
         let (partition, value) = self.router.route_owned(value);
         self.publisher
             .publish(&mut MultiWriter, partition, value, timeout)
+    }
+
+    /// Does what [`publish`](Self::publish) does, and also returns the old value that was in the
+    /// record's slot, so that the next record can reuse its allocations.
+    ///
+    /// That is an earlier record, or a value from the topic's
+    /// [factory](crate::TopicConfig::factory). It is `None` if the slot was empty, which never
+    /// happens with a factory, or if `T` has no destructor, and so has nothing to reuse.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let new_buffer = || Vec::<u8>::with_capacity(1500);
+    /// let packets = broker.create_topic("packets", TopicConfig::new().factory(new_buffer))?;
+    ///
+    /// let mut buffer = new_buffer();
+    /// for message in ["none of these", "publishes allocates"] {
+    ///     buffer.clear();
+    ///     buffer.extend_from_slice(message.as_bytes());
+    ///
+    ///     let (_, old) = packets.publish_swap(buffer)?;
+    ///     buffer = old.unwrap_or_else(new_buffer);
+    /// }
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[doc(alias = "publish_in_place")]
+    #[inline]
+    pub fn publish_swap(&self, value: T) -> Result<(Position, Option<T>), PublishError<T>> {
+        let (partition, value) = self.router.route_owned(value);
+        self.publisher.swap(partition, value, Duration::MAX)
+    }
+
+    /// Does what [`publish_swap`](Self::publish_swap) does, without waiting.
+    #[inline]
+    pub fn try_publish_swap(&self, value: T) -> Result<(Position, Option<T>), PublishError<T>> {
+        let (partition, value) = self.router.route_owned(value);
+        self.publisher.swap(partition, value, Duration::ZERO)
     }
 
     /// Publishes a record to the given partition, whatever its key; see [`publish`](Self::publish).

@@ -15,7 +15,7 @@ use crate::config::{TopicConfig, validate_name};
 use crate::executor::mode::{Mode, complete};
 use crate::group::TopicLogs;
 use crate::log::{Log, check_memory};
-use crate::ring::SlotLayout;
+use crate::ring::{RingConfig, SlotLayout};
 use crate::sync::AsymmetricBarrier;
 use crate::types::error::Error;
 
@@ -71,7 +71,7 @@ impl Broker {
 
     /// Creates a topic to which only the returned [`Producer`] can publish.
     ///
-    /// This allocates the topic's memory and registers for `membarrier` (see
+    /// This allocates and touches the topic's slots, and registers for `membarrier` (see
     /// [`TopicConfig::without_membarrier`]), so that the first publish does neither. If a seccomp
     /// filter denies `membarrier` after that, creating a group, seeking, closing and waiting for
     /// records panic.
@@ -202,9 +202,14 @@ impl Broker {
         single_producer: Option<AsymmetricBarrier>,
         backend: &dyn TopicBackend,
     ) -> Result<Vec<Arc<Log>>, Error> {
-        let layout = SlotLayout::of::<T>();
+        let ring = RingConfig {
+            single_producer,
+            preparation: config.preparation(single_producer.is_some()),
+            ..config.log.ring(SlotLayout::of::<T>())
+        };
+
         let partitions = config.partition_count();
-        check_memory(&config.log, &layout, single_producer.is_some(), partitions)?;
+        check_memory(&ring, partitions)?;
 
         let mut logs = Vec::new();
         for partition in 0..partitions {
@@ -218,7 +223,7 @@ impl Broker {
 
             let clock = self.0.context.runtime.clock.clone();
 
-            let log = Log::new(log_config, layout, single_producer, clock, external)?;
+            let log = Log::new(log_config, ring.clone(), clock, external)?;
             logs.push(Arc::new(log));
         }
         Ok(logs)

@@ -96,19 +96,18 @@ impl MemberConfig {
     /// waits for more to arrive.
     ///
     /// It must be at least 1, and at most the group's
-    /// [`max_in_flight`](crate::GroupConfig::max_in_flight) and the length of the topic's
-    /// [pages](crate::Consumer::recv). A consumer passes a limit to each receive instead, and
-    /// rejects this setting.
+    /// [`max_in_flight`](crate::GroupConfig::max_in_flight) and the topic's capacity. A consumer
+    /// passes a limit to each receive instead, and rejects this setting.
     ///
     /// Other members cannot take the records that a member has acquired, so with a large prefetch
-    /// one member may handle a whole burst while the others are idle. A batch handler acquires a
-    /// page by default.
+    /// one member may handle a whole burst while the others are idle. By default, a batch handler
+    /// acquires everything that is available in partition order, and up to 256 records otherwise.
     ///
     /// By default, a per-record handler acquires each record only when its call starts if the group
     /// is in shared or key order, so that a call that hangs holds back only its own record or key.
     /// It does the same with an overflow policy, a filter, or a byte limit that drops records.
-    /// Otherwise it acquires 8 records while the member has several partitions, and a page while it
-    /// has one.
+    /// Otherwise it acquires 8 records while the member has several partitions, and up to 1,024
+    /// while it has one.
     ///
     /// In a group with a lease, a per-record handler acquires one record at a time, so that each
     /// call has the whole lease. It rejects a prefetch above 1.
@@ -125,9 +124,9 @@ impl MemberConfig {
     /// [`Consumer`](crate::Consumer), and to [`Select`](crate::select::Select). It is similar to
     /// Kafka's `fetch.min.bytes` with `fetch.max.wait.ms`.
     ///
-    /// Each partition has its own batches, which can span [pages](crate::Consumer::recv). The wait
-    /// follows the broker's clock, and begins when the member first finds a record of the batch. A
-    /// member that is busy with the previous batch finds none. On a topic with a
+    /// Each partition has its own batches. The wait follows the broker's clock, and begins when the
+    /// member first finds a record of the batch. A member that is busy with the previous batch finds
+    /// none. On a topic with a
     /// [`max_age`](crate::TopicConfig::max_age), the wait begins when the record is published.
     ///
     /// The records stay in the topic meanwhile, so they use its capacity but not their lease.
@@ -282,7 +281,7 @@ impl MemberConfig {
         if let Some(prefetch) = self.prefetch {
             let limits = [
                 (window.max_in_flight, "the group's `max_in_flight`"),
-                (log.ring().page_len(), "the length of the topic's pages"),
+                (log.ring().capacity(), "the topic's capacity"),
             ];
             for (limit, name) in limits {
                 let reason = format!("{prefetch} exceeds {name}, which is {limit}");

@@ -123,18 +123,25 @@ pub(crate) fn key_name<T>(functions: &KeyFunctions<T>, value: &T) -> Option<Stri
 /// Hashes the keys of the records that `reader` has borrowed, up to the first one that panics.
 fn hash_keys<T: 'static>(key: &dyn Fn(&T) -> Option<u64>, reader: &Reader, keys: &mut KeyHashes) {
     let records = reader.records::<T>();
-    let records = records.expect("the window has fetched records");
+    let mut records = records.expect("the window has fetched records");
+    let mut later_parts = reader.later_parts().iter();
 
-    let offsets = records.offsets();
-    keys.first_offset = offsets.start;
+    keys.first_offset = records.offsets().start;
     keys.hashes.clear();
 
     let result = unwind::contain_with_message(|| {
-        for offset in offsets {
-            let (value, _) = records.get(offset).expect("the record is borrowed");
+        loop {
+            for offset in records.offsets() {
+                let (value, _) = records.get(offset).expect("the record is borrowed");
 
-            // A record without a key waits for no other, so its offset serves as its hash.
-            keys.hashes.push(key(value).unwrap_or(offset));
+                // A record without a key waits for no other, so its offset serves as its hash.
+                keys.hashes.push(key(value).unwrap_or(offset));
+            }
+
+            match later_parts.next().and_then(Reader::records) {
+                Some(next) => records = next,
+                None => break,
+            }
         }
     });
 

@@ -15,6 +15,7 @@ use crate::backend::codec::{self, Codec, MessagePack};
 use crate::backend::{AnyCodec, Declaration};
 use crate::config::partitioner::{KeyHash, Partitioner, RecordKey};
 use crate::log::{LogConfig, Weigher};
+use crate::ring::{Factory, Preparation};
 use crate::sync::unwind::ContainedArc;
 #[cfg(feature = "tracing")]
 use crate::trace::Propagator;
@@ -71,6 +72,8 @@ pub struct TopicConfig<T> {
     pub(crate) weigher: Option<ContainedArc<Weigher>>,
     /// `None` for the default, which each topic creates for itself.
     pub(crate) partitioner: Option<ContainedArc<dyn Partitioner>>,
+    pub(crate) factory: Option<Factory>,
+    spares: Option<usize>,
     pub(crate) membarrier: bool,
     pub(crate) delay_capacity: Option<usize>,
     /// Present if the topic is durable.
@@ -105,6 +108,8 @@ impl<T> TopicConfig<T> {
             key_functions: None,
             weigher: None,
             partitioner: None,
+            factory: None,
+            spares: None,
             membarrier: true,
             delay_capacity: None,
             codec: None,
@@ -181,16 +186,79 @@ impl<T> TopicConfig<T> {
 
     /// Sets the exact number of records that each partition holds, from 1 to 2<sup>30</sup>.
     ///
-    /// Memory is allocated as a partition first fills, or at once for a single-producer topic. If
-    /// the allocator fails, creating the topic returns [`Error::InvalidConfig`], and a publish
+    /// Memory is allocated as a partition first fills, or at once if the topic has a single producer
+    /// or a [factory](Self::factory).
+    /// If the allocator fails, creating the topic returns [`Error::InvalidConfig`], and a publish
     /// returns [`PublishErrorKind::OutOfMemory`](crate::PublishErrorKind::OutOfMemory). As with a
     /// `Vec`, the kernel can instead grant the allocation, and kill the process when that uses it.
     ///
-    /// With several producers, only a pointer for each page of up to 256 records is allocated at
-    /// once. Creating the topic fails if those exceed 1 GiB over all partitions.
+    /// Even a topic that allocates as it fills needs a pointer for every 256 records at once, or more
+    /// if they are large. Creating it fails if those exceed 1 GiB over all partitions.
     pub fn capacity(mut self, capacity: usize) -> Self {
         self.log.capacity = capacity;
         self
+    }
+
+    /// Prepares the topic, so that its first records cost no more than later ones.
+    ///
+    /// Creating the topic then allocates and touches all slots, and gives each a value from
+    /// `factory`, as the Disruptor does with its event factory.
+    /// [`Producer::publish_in_place`](crate::Producer::publish_in_place) and
+    /// [`Topic::publish_swap`](crate::Topic::publish_swap) reuse those values. No consumer sees one
+    /// until it is published. A consumer is ready when it has been created, and a handler on a
+    /// thread of its own when subscribing returns.
+    ///
+    /// From then on, a successful publish, receive or ack in partition order allocates nothing and
+    /// touches no new memory, even if it has to wait. That holds for a topic in memory, on
+    /// [prepared threads](crate::executor::prepare_thread), for as long as no member joins or
+    /// leaves and the [spares](Self::spares) suffice. It does not hold for async code, or for a
+    /// group with a lease, a filter or an overflow policy.
+    ///
+    /// This is rejected for a remote topic, and together with [`max_bytes`](Self::max_bytes) or
+    /// [`RetentionPolicy::Unacked`], which drop the values. If `factory` panics, the result is that
+    /// of a [failed allocation](Self::capacity).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let config = TopicConfig::new().capacity(1024).factory(|| Vec::with_capacity(1500));
+    /// let (_, mut feed) = broker.create_single_producer::<Vec<u8>>("packets", config)?;
+    ///
+    /// feed.publish_in_place(|packet| {
+    ///     packet.clear();
+    ///     packet.extend_from_slice(b"this allocates nothing");
+    /// })?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[doc(alias = "preallocate", alias = "event_factory")]
+    pub fn factory(self, factory: impl Fn() -> T + Send + Sync + 'static) -> Self
+    where
+        T: Send + Sync + 'static,
+    {
+        Self {
+            factory: Some(Factory::new(factory)),
+            ..self
+        }
+    }
+
+    /// Sets the number of spares in each partition of a topic with a [factory](Self::factory), from
+    /// 1 to 1,024. The default is 1 for a single producer, and otherwise 8.
+    ///
+    /// A spare is a block of up to 1,024 slots and 64 KiB, and the means for one publisher to sleep.
+    /// Publishers take one instead of slots that a thread still uses. If none is left, they
+    /// allocate another block, and call the factory.
+    ///
+    /// Allow two for each thread that publishes through a [`Topic`](crate::Topic). Allow more if a
+    /// reader borrows records after the topic may overwrite them. That happens under
+    /// [`overwrite_oldest`](Self::overwrite_oldest), and if it acknowledges part of a large
+    /// [`Batch`](crate::Batch) and keeps the batch.
+    pub fn spares(self, spares: usize) -> Self {
+        Self {
+            spares: Some(spares),
+            ..self
+        }
     }
 
     /// Limits the total weight of the records that each partition holds, in addition to their
@@ -432,10 +500,35 @@ impl<T> TopicConfig<T> {
             Error::require(is_in_range, "max_bytes", "must be from 1 to 2^48")?;
         }
 
+        self.validate_factory()?;
         self.validate_durable()?;
 
         let keeps_records = self.log.max_age != Some(Duration::ZERO);
         Error::require(keeps_records, "max_age", "must not be zero")
+    }
+
+    fn validate_factory(&self) -> Result<(), Error> {
+        if self.factory.is_none() {
+            return Error::require(self.spares.is_none(), "spares", "the topic has no factory");
+        }
+
+        let is_in_range = self
+            .spares
+            .is_none_or(|spares| (1..=1024).contains(&spares));
+        Error::require(is_in_range, "spares", "must be from 1 to 1,024")?;
+
+        let reason = "a topic with `max_bytes` or `Unacked` retention keeps no values for reuse";
+        Error::require(!self.log.removes_early(), "factory", reason)
+    }
+
+    /// Returns what a topic with a factory allocates in advance.
+    pub(crate) fn preparation(&self, has_single_producer: bool) -> Option<Preparation> {
+        let default_spares = if has_single_producer { 1 } else { 8 };
+
+        Some(Preparation {
+            factory: self.factory.clone()?,
+            spares: self.spares.unwrap_or(default_spares),
+        })
     }
 
     fn validate_durable(&self) -> Result<(), Error> {
@@ -480,6 +573,7 @@ impl<T> TopicConfig<T> {
         Error::require(self.key.is_none(), "key", reason)?;
         Error::require(self.priorities.is_none(), "priorities", reason)?;
         Error::require(self.weigher.is_none(), "max_bytes", reason)?;
+        Error::require(self.factory.is_none(), "factory", reason)?;
         Error::require(self.codec.is_none(), "durable", reason)?;
         #[cfg(feature = "admin")]
         Error::require(self.formatter.is_none(), "format_with", reason)?;
@@ -494,6 +588,8 @@ impl<T> TopicConfig<T> {
             formatter: None,
             weigher: None,
             partitioner: self.partitioner.clone(),
+            factory: None,
+            spares: self.spares,
             membarrier: self.membarrier,
             delay_capacity: self.delay_capacity,
             codec: None,
@@ -791,6 +887,7 @@ impl<T> Clone for TopicConfig<T> {
             formatter: self.formatter.clone(),
             weigher: self.weigher.clone(),
             partitioner: self.partitioner.clone(),
+            factory: self.factory.clone(),
             codec: self.codec.clone(),
             declaration: self.declaration.clone(),
             tracer: self.tracer.clone(),

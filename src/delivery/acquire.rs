@@ -28,7 +28,7 @@ pub(crate) trait Available {
     /// Returns how many consecutive records from `offset` can be delivered together, at most `max`,
     /// or `None` if the record at `offset` no longer exists or an upstream group withholds it.
     ///
-    /// If the member fills batches, the records can span pages. This borrows only the first page.
+    /// If the member fills batches, this also counts later records that it has yet to load.
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64>;
 
     /// Does what [`fetch`](Self::fetch) does for one record that has a copy in the retry queue. The

@@ -90,14 +90,19 @@ pub struct Consumer<T> {
 }
 
 impl<T: Send + Sync + 'static> Consumer<T> {
-    pub(crate) fn new(fetcher: Fetcher, own_strategy: Option<WaitStrategy>) -> Self {
+    pub(crate) fn new(mut fetcher: Fetcher, own_strategy: Option<WaitStrategy>) -> Self {
         let strategy = own_strategy.unwrap_or(fetcher.group.runtime().strategy);
+
+        let mut parker = Parker::default();
+        if fetcher.group.topic.is_prepared() {
+            fetcher.prepare(parker.waker());
+        }
 
         Self {
             fetcher,
             strategy,
             own_strategy,
-            parker: Parker::default(),
+            parker,
             token: None,
             alarm: Alarm::default(),
             #[cfg(feature = "async")]
@@ -130,6 +135,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// ```
     #[must_use]
     pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
+        token.reserve();
         self.token = Some(token);
 
         // An existing registration belongs to the previous token.
@@ -181,10 +187,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// Blocks until records are available, and returns from 1 to `max` of them.
     ///
     /// A batch comes from one partition, and successive calls take the consumer's partitions in
-    /// turn, or by [weight](crate::TopicConfig::priorities). A batch can be shorter than what is
-    /// available, because it ends at a page boundary. A page has 256 records, or 1,024 on a
-    /// single-producer topic. It has fewer if those would exceed 64 KiB, or the topic's capacity
-    /// rounded up to a power of two. For batches that span pages and wait until they are full, see
+    /// turn, or by [weight](crate::TopicConfig::priorities). It has all consecutive records that are
+    /// available in memory, up to `max` and the group's
+    /// [`max_in_flight`](crate::GroupConfig::max_in_flight). To wait until a batch is full, see
     /// [`MemberConfig::batch`](crate::config::MemberConfig::batch).
     ///
     /// # Errors

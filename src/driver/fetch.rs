@@ -75,6 +75,9 @@ pub(crate) struct Fetcher {
     pub(super) reads_ahead: bool,
     /// Whether the worker's handler is called for each record, and settles nothing itself.
     pub(super) is_per_record: bool,
+    /// Whether a batch can continue on later pages. The loops that call a handler for each record
+    /// read only the first.
+    pub(super) spans_pages: bool,
     /// Present if the member receives batches by size or time.
     pub(crate) batch_limits: Option<Box<BatchLimits>>,
     /// The waker that the worker forwards to.
@@ -103,12 +106,25 @@ impl Fetcher {
             prefetch: Some(NO_PREFETCH_LIMIT),
             reads_ahead: false,
             is_per_record: false,
+            spans_pages: true,
             batch_limits: None,
             waker: None,
             scheduler: None,
             worker,
             group,
         }
+    }
+
+    /// Does now what the worker's first deliveries and waits would otherwise do. `waker` is the one
+    /// with which it will wait.
+    pub(super) fn prepare(&mut self, waker: &Waker) {
+        self.set_waker(waker);
+        self.update_assignment();
+
+        for reader in &mut self.partitions {
+            reader.prepare();
+        }
+        self.group.prepare_for_backpressure(&self.worker.member);
     }
 
     pub(crate) fn member(&self) -> &Arc<Member> {
@@ -662,9 +678,14 @@ impl Fetcher {
             }
         }
 
+        self.configure_readers();
+    }
+
+    /// Applies the worker's settings to its readers.
+    pub(super) fn configure_readers(&mut self) {
         let prefetch = match self.prefetch {
             Some(prefetch) => prefetch,
-            None if assigned.len() > 1 => FAIR_PREFETCH,
+            None if self.partitions.len() > 1 => FAIR_PREFETCH,
             None if self.reads_ahead => READ_AHEAD,
             None => NO_PREFETCH_LIMIT,
         };
@@ -678,6 +699,7 @@ impl Fetcher {
         for reader in &mut self.partitions {
             reader.read_ahead = NonZeroU64::new(prefetch).filter(|_| self.reads_ahead);
             reader.limit_batches(max_batch, self.batch_limits.as_deref());
+            reader.reader.set_spans_pages(self.spans_pages);
             reader.needs_no_checks = !reader.has_bounds && !self.has_poll_deadline;
         }
     }

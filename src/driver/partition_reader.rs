@@ -183,6 +183,12 @@ impl PartitionReader {
         }
     }
 
+    /// Allocates what healthy deliveries and the waits between them need.
+    pub(super) fn prepare(&mut self) {
+        self.reader.reserve(self.max_batch);
+        self.wakeups.prepare(&self.group, self.partition);
+    }
+
     fn backlog_limits(&self) -> BacklogLimits {
         let log = self.log.config();
         let records = match self.group.settings.window.overflow {
@@ -424,7 +430,6 @@ impl PartitionReader {
 
         if let Some(batcher) = &mut self.batcher {
             batcher.begin_acquire(call.max, &self.log);
-            self.reader.release_later();
         }
 
         self.filter_new_records(&mut call);
@@ -554,7 +559,7 @@ impl PartitionReader {
         self.on_fast_path = false;
 
         if self.batcher.is_some() {
-            self.borrow_later_pages();
+            self.load_rest_of_batch();
         }
 
         if self.group.settings.is_measured() {
@@ -572,9 +577,9 @@ impl PartitionReader {
             stopwatches.start(&self.group, self.partition, id, offsets, &self.reader);
     }
 
-    /// Borrows the rest of a batch that spans pages. It ends before a record that has been removed
-    /// or cannot be read, which the next acquire then deals with.
-    fn borrow_later_pages(&mut self) {
+    /// Borrows the rest of a batch that is not all in the ring. It ends before a record that has been
+    /// removed or cannot be read, which the next acquire then deals with.
+    fn load_rest_of_batch(&mut self) {
         let end = self.delivery.offsets.end;
         let partition = self.partition;
         let access = disk_access(&self.worker, &self.group, partition);

@@ -17,6 +17,10 @@ use crate::sync::unwind;
 use crate::types::failure::Failure;
 use crate::wait::Sleep;
 
+/// The default prefetch of a batch handler in shared or key order. A batch of `max_in_flight`
+/// records would leave none for the other members.
+const SHARED_BATCH_PREFETCH: u64 = 256;
+
 /// The group and the member of a handler. They are also in the fetcher, but a batch borrows that
 /// mutably.
 pub(crate) struct HandlerContext {
@@ -169,7 +173,13 @@ fn set_prefetch(fetcher: &mut Fetcher, requested: Option<usize>) {
         .map(|count| count as u64);
 
     if !fetcher.is_per_record {
-        fetcher.prefetch = Some(requested.unwrap_or(u64::MAX));
+        let default = if window.is_partition_order() {
+            u64::MAX
+        } else {
+            SHARED_BATCH_PREFETCH
+        };
+
+        fetcher.prefetch = Some(requested.unwrap_or(default));
         return;
     }
 
@@ -228,6 +238,7 @@ pub(crate) struct PushJob<T, H> {
 impl<T: 'static, H: Handler<T>> PushJob<T, H> {
     pub(crate) fn new(mut fetcher: Fetcher, handler: H, prefetch: Option<usize>) -> Self {
         fetcher.is_per_record = H::PER_RECORD;
+        fetcher.spans_pages = !H::PER_RECORD;
         set_prefetch(&mut fetcher, prefetch);
 
         Self {
@@ -281,6 +292,14 @@ impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
 
     fn poll_in_turn(&mut self, waker: &Waker, turn: &mut Turn<'_>) -> Step {
         self.deliver(Some(waker), Some(turn))
+    }
+
+    fn needs_preparation(&self) -> bool {
+        self.context.group.topic.is_prepared()
+    }
+
+    fn prepare(&mut self, waker: &Waker) {
+        self.fetcher.prepare(waker);
     }
 
     fn trails_publisher(&self) -> bool {

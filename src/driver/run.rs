@@ -122,6 +122,8 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         // its first record. Otherwise a batch has the same limit as that of a push handler.
         let has_priorities = !self.fetcher.group.topic.priority_weights.is_empty();
         self.fetcher.prefetch = has_priorities.then_some(1);
+        self.fetcher.spans_pages = false;
+        self.fetcher.configure_readers();
 
         let mut scope = Some(self.fetcher.running_handler(HandlerKind::Async));
         let mut calls = Calls::new(concurrency, &self);

@@ -47,6 +47,19 @@ impl Wakeups {
         })
     }
 
+    /// Allocates the entry that the worker would otherwise add when it first waits for an upstream
+    /// group.
+    pub(super) fn prepare(&mut self, group: &GroupState, partition: u32) {
+        let Self::Own(own) = self else { return };
+        let upstream = group.upstream(partition);
+
+        if own.upstream.is_none() && !upstream.is_empty() {
+            let waiters = upstream.waiters(group.log(partition));
+            let registration = waiters.register(own.publish.waker().clone());
+            own.upstream = Some(Box::new(Some(registration)));
+        }
+    }
+
     /// Arranges for the worker to be woken by the events in `wake_on`. If `may_share` is set, a
     /// new record may wake another worker instead, and this one must call
     /// [`stop_waiting`](Self::stop_waiting) when it no longer waits. `pool` runs the worker.

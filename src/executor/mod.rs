@@ -32,6 +32,7 @@
 //! # Ok::<(), ringlog::Error>(())
 //! ```
 
+mod affinity;
 mod alarm;
 mod clock;
 pub(crate) mod mode;
@@ -54,9 +55,11 @@ mod waiter;
 mod watchdog;
 
 pub use crate::wait::Sleep;
+pub use affinity::pin_thread;
 pub use pinned::PinnedThreads;
 pub use pool::Pool;
 pub use spawn::{Executor, Threads};
+pub use stack::prepare_thread;
 pub use task::{Step, Task};
 
 pub(crate) use alarm::{Alarm, AlarmSet};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::{fmt, io};
 
+use super::affinity::Affinity;
 use super::alarm::Alarm;
 use super::scheduler::{Scheduler, Spawner, ThreadBody, TurnEnd, Work};
 use super::spawn::Executor;
@@ -98,7 +99,11 @@ impl Pool {
     ///
     /// As for [`new`](Self::new). `max_threads` must not be less than `threads`.
     pub fn with_max_threads(threads: usize, max_threads: usize) -> Result<Self, Error> {
-        Self::start(threads, max_threads, Box::new(spawn_thread))
+        // Any thread can cause an extra one to start, even one that is pinned.
+        let affinity = Affinity::of_current_thread();
+        let spawn = move |index, body| affinity.pass_on(|| spawn_thread(index, body));
+
+        Self::start(threads, max_threads, Box::new(spawn))
     }
 
     /// Starts a pool that passes the body of each thread to `spawn`, so that a loom model can run

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
+use super::affinity::Affinity;
 use super::alarm::Alarm;
 use super::spawn::Executor;
 use super::task::{Job, Task};
@@ -25,6 +26,8 @@ pub(crate) struct Runtime {
     pub(crate) executor: Arc<dyn Executor>,
     /// Runs the broker's own jobs, which handlers must not be able to delay.
     system_executor: Arc<dyn Executor>,
+    /// The affinity of the thread that has created the broker.
+    affinity: Affinity,
     pub(crate) strategy: WaitStrategy,
     /// The seed for retry jitter.
     pub(crate) seed: u64,
@@ -54,6 +57,7 @@ impl Runtime {
             clock,
             executor,
             system_executor,
+            affinity: Affinity::of_current_thread(),
             strategy,
             seed,
             closing: CancellationToken::new(),
@@ -78,9 +82,14 @@ impl Runtime {
             job: Box::new(job),
         };
 
-        self.system_executor
-            .spawn(task)
-            .map_err(|error| Error::Spawn(error.into()))
+        self.spawn_on(&*self.system_executor, task)
+    }
+
+    /// Gives a task to an executor. A thread that this starts has the broker's CPU affinity.
+    pub(crate) fn spawn_on(&self, executor: &dyn Executor, task: Task) -> Result<(), Error> {
+        let spawned = self.affinity.pass_on(|| executor.spawn(task));
+
+        spawned.map_err(|error| Error::Spawn(error.into()))
     }
 
     /// Returns the token that a new job which builds dead letters must cancel when it has finished.

@@ -14,6 +14,9 @@ pub trait Executor: Send + Sync + 'static {
     /// until that returns [`Step::Done`](super::Step::Done) and then drops the task. Dropping a
     /// task earlier removes its member from the group.
     ///
+    /// During this call, the thread has the CPU affinity with which the broker was created, so that
+    /// a new thread does not share the CPU of a [pinned](super::pin_thread) one.
+    ///
     /// # Errors
     ///
     /// The caller that subscribed receives an error as [`Error::Spawn`](crate::Error::Spawn).
@@ -53,6 +56,10 @@ pub struct Threads;
 
 impl Executor for Threads {
     fn spawn(&self, task: Task) -> io::Result<()> {
+        if task.job.needs_preparation() {
+            return task.start_thread(|| Ok(()));
+        }
+
         task.thread_builder().spawn(|| task.run())?;
         Ok(())
     }

@@ -1,7 +1,8 @@
-//! Threads whose stack is large enough for a payload type.
+//! Threads whose stack is large enough for a payload type, and ready for use.
 
-use std::{panic, thread};
+use std::{hint, panic, thread};
 
+use crate::sync::ArcCell;
 use crate::trace::DELAY_THREAD;
 
 /// The stack that a thread has by default.
@@ -13,6 +14,38 @@ const MAX_SMALL_PAYLOAD_SIZE: usize = 8 * 1024;
 /// How many payloads a thread's stack must hold. The deepest case is a handler whose publish has to
 /// clone records for a group. An unoptimized build copies a value each time that it moves it.
 const PAYLOADS_ON_STACK: usize = if cfg!(debug_assertions) { 96 } else { 16 };
+
+/// How much of its stack a thread touches in advance.
+const PREPARED_STACK_SIZE: usize = 64 * 1024;
+
+/// Does now what the calling thread would otherwise do in its first calls to the library. It
+/// allocates the thread's local variables, and touches the next 64 KiB of its stack.
+///
+/// Call it at the start of a thread that publishes to, or pulls from, a topic with a
+/// [factory](crate::TopicConfig::factory). The thread of such a topic's handler calls it itself.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # let broker = Broker::new();
+/// let (_, mut feed) = broker.create_single_producer("ticks", TopicConfig::new().factory(|| 0))?;
+///
+/// let feed = std::thread::spawn(move || {
+///     executor::prepare_thread();
+///     feed.publish_in_place(|tick| *tick = 7)
+/// });
+/// feed.join().unwrap()?;
+/// # Ok::<(), Error>(())
+/// ```
+// The array must not become part of the caller's frame, which later calls would not reuse.
+#[inline(never)]
+pub fn prepare_thread() {
+    // A thread's first read of any cell allocates the place in which it announces its reads.
+    ArcCell::new(()).read(|()| {});
+
+    hint::black_box(&mut [0_u8; PREPARED_STACK_SIZE]);
+}
 
 /// Returns a builder for a thread that moves payloads of this size.
 pub(super) fn thread_builder(name: String, payload_size: usize) -> thread::Builder {

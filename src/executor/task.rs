@@ -1,13 +1,13 @@
 //! A task, which an executor runs, and the job inside it, which does the work.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::task::Waker;
 use std::time::Duration;
-use std::{fmt, thread};
+use std::{fmt, io, thread};
 
 use super::alarm::Alarm;
 use super::scheduler::Scheduler;
-use super::stack::thread_builder;
+use super::stack::{prepare_thread, thread_builder};
 use super::turn::Turn;
 use crate::time::Clock;
 use crate::wait::{Parker, Sleep, Wait, WaitStrategy};
@@ -32,6 +32,14 @@ pub(crate) trait Job: Send {
     fn poll_in_turn(&mut self, waker: &Waker, _: &mut Turn<'_>) -> Step {
         self.poll(Some(waker))
     }
+
+    /// Returns `true` if a thread of its own must [`prepare`](Self::prepare) the job.
+    fn needs_preparation(&self) -> bool {
+        false
+    }
+
+    /// Does now what the first polls with `waker` would otherwise do.
+    fn prepare(&mut self, _waker: &Waker) {}
 
     /// Returns `true` if the last batch suggests that a publisher is writing just ahead.
     fn trails_publisher(&self) -> bool {
@@ -115,11 +123,50 @@ impl Task {
     /// Runs the task on the calling thread until it finishes, waiting as its
     /// [`WaitStrategy`] says.
     pub fn run(mut self) {
+        let parker = self.prepare();
+        self.run_with(parker);
+    }
+
+    /// Runs the task on a new thread that first calls `setup`, and waits until that thread is ready.
+    /// If `setup` fails, the task has been dropped when this returns.
+    pub(super) fn start_thread(
+        mut self,
+        setup: impl FnOnce() -> io::Result<()> + Send + 'static,
+    ) -> io::Result<()> {
+        let (sender, receiver) = mpsc::channel();
+
+        self.thread_builder().spawn(move || {
+            if let Err(error) = setup() {
+                // Return the task, so that its member has left when the caller sees the error.
+                let _ = sender.send(Err((error, self)));
+                return;
+            }
+
+            let parker = self.prepare();
+            let _ = sender.send(Ok(()));
+            self.run_with(parker);
+        })?;
+
+        let started = receiver.recv().map_err(io::Error::other)?;
+        started.map_err(|(error, _task)| error)
+    }
+
+    /// Returns the parker with which the calling thread will run the task.
+    fn prepare(&mut self) -> Parker {
+        let mut parker = Parker::default();
+
+        if self.job.needs_preparation() {
+            prepare_thread();
+            self.job.prepare(parker.waker());
+        }
+        parker
+    }
+
+    fn run_with(mut self, mut parker: Parker) {
         let wait = Wait {
             recheck_interval: self.job.recheck_interval(),
             ..Wait::new(&*self.clock, self.strategy, Duration::MAX)
         };
-        let mut parker = Parker::default();
 
         loop {
             let step = wait.block_on(&mut parker, |waker| match self.job.poll(waker) {

@@ -60,6 +60,13 @@ impl GroupState {
         (Outcome::Nack(delay), None)
     }
 
+    /// Allocates what the first publish of `member` that waits for capacity would.
+    pub(crate) fn prepare_for_backpressure(&self, member: &Member) {
+        self.full_topics.reserve();
+        self.deleted.reserve();
+        member.stopping.reserve();
+    }
+
     /// Stops a member whose publish has been refused because of a shutdown.
     pub(crate) fn stop_refused_member(&self, member: &Member) {
         // Handlers may still publish to the topic. If an ephemeral group ended with this member,
@@ -101,7 +108,8 @@ impl GroupState {
 /// The caller of a publish that is waiting for capacity. The leases of its records cannot expire
 /// until this is dropped.
 pub(crate) struct BlockedCaller {
-    _groups: Vec<BlockedGroup>,
+    _handler: Option<BlockedGroup>,
+    _output: Option<BlockedGroup>,
 }
 
 impl BlockedCaller {
@@ -112,7 +120,7 @@ impl BlockedCaller {
         mut output: Option<Arc<GroupState>>,
         is_async: bool,
     ) -> Self {
-        let mut groups = Vec::new();
+        let mut handler_group = None;
 
         if let Some(handler) = RunningHandler::current() {
             let deliveries = match (&handler.worker, handler.polled_call()) {
@@ -122,16 +130,17 @@ impl BlockedCaller {
                 (None, _) => WaitingDeliveries::All,
             };
 
-            groups.push(BlockedGroup::new(&handler.group, deliveries, topic));
+            handler_group = Some(BlockedGroup::new(&handler.group, deliveries, topic));
             output = output.filter(|group| !handler.belongs_to(group));
         }
 
         // An output does not say which of its group's records the caller is processing.
-        if let Some(group) = output {
-            groups.push(BlockedGroup::new(&group, WaitingDeliveries::All, topic));
-        }
+        let block_all = |group| BlockedGroup::new(&group, WaitingDeliveries::All, topic);
 
-        Self { _groups: groups }
+        Self {
+            _handler: handler_group,
+            _output: output.map(block_all),
+        }
     }
 }
 

@@ -16,6 +16,11 @@ struct State {
 }
 
 impl FullTopics {
+    /// Makes room for a few waits.
+    pub(super) fn reserve(&self) {
+        self.0.lock().waiting.reserve(1);
+    }
+
     pub(super) fn begin_wait(&self, topic: &Backpressure) {
         self.0.lock().waiting.push(topic.clone());
     }

@@ -26,6 +26,13 @@ impl TopicLogs {
         self.logs.first().is_none_or(|log| log.external().is_some())
     }
 
+    /// Returns `true` if the topic has a factory, so that its members must be ready in advance too.
+    pub(crate) fn is_prepared(&self) -> bool {
+        self.logs
+            .first()
+            .is_some_and(|log| log.ring().is_prepared())
+    }
+
     /// Returns the epoch of a record. A topic in memory has only one, whose id is that of its log.
     pub(crate) fn epoch(&self, Position { partition, offset }: Position) -> u64 {
         let external = self

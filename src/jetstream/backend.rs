@@ -294,7 +294,7 @@ impl TopicBackend for ServerTopic {
             let (buffer, external) =
                 Buffer::new(self.codec.clone(), streams.topic.clone(), partition);
             let clock = group.runtime.clock.clone();
-            let log = Log::new(self.log, self.layout, None, clock, Some(external))?;
+            let log = Log::new(self.log, self.log.ring(self.layout), clock, Some(external))?;
 
             buffers.push(buffer);
             logs.push(Arc::new(log));

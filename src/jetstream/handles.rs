@@ -196,6 +196,9 @@ impl Broker {
         if config.weigher.is_some() {
             return Err(unsupported("max_bytes"));
         }
+        if config.factory.is_some() {
+            return Err(unsupported("factory"));
+        }
         if config.delay_capacity.is_some() {
             return Err(unsupported("delay_capacity"));
         }

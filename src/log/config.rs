@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::ring::{RingConfig, SlotLayout};
 use crate::types::policy::{RetentionPolicy, WhenFull};
 
 #[derive(Clone, Copy, Debug)]
@@ -16,9 +17,23 @@ pub(crate) struct LogConfig {
 }
 
 impl LogConfig {
+    /// Returns the settings of a ring with several producers and no factory.
+    pub(crate) fn ring(&self, layout: SlotLayout) -> RingConfig {
+        RingConfig {
+            layout,
+            capacity: self.capacity,
+            first_offset: 0,
+            timestamps: self.timestamps,
+            eager_drop: self.removes_early(),
+            weights: self.max_bytes.is_some(),
+            single_producer: None,
+            preparation: None,
+        }
+    }
+
     /// Returns `true` if records are removed, and their values dropped, before the ring needs their
     /// slots and before they are too old.
-    pub(super) fn removes_early(&self) -> bool {
+    pub(crate) fn removes_early(&self) -> bool {
         self.max_bytes.is_some() || self.retention == RetentionPolicy::Unacked
     }
 }

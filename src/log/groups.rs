@@ -155,7 +155,7 @@ mod tests {
             timestamps: false,
         };
         let clock = Arc::new(ManualClock::new());
-        let log = Log::new(config, SlotLayout::of::<u64>(), None, clock, None).unwrap();
+        let log = Log::new(config, config.ring(SlotLayout::of::<u64>()), clock, None).unwrap();
 
         let role = GatingRole::Committed {
             depth: 0,

@@ -1,33 +1,19 @@
 //! Checking that the allocator can provide the memory which a new topic takes at once.
 
-use super::config::LogConfig;
-use crate::ring::{SlotLayout, initial_bytes};
+use crate::ring::RingConfig;
 use crate::types::error::Error;
 
-/// The most bytes that the page tables of a topic with several producers may take.
+/// The most bytes that the page tables may take if a topic allocates its pages as it fills.
 ///
-/// Such a topic allocates its pages as it fills, but writes its page tables at once.
+/// Such a topic still writes its page tables at once.
 const MAX_TABLE_BYTES: usize = 1 << 30;
 
 /// Checks that the memory which the logs of a new topic take in advance can be allocated.
-pub(crate) fn check_memory(
-    config: &LogConfig,
-    layout: &SlotLayout,
-    single_producer: bool,
-    partitions: u32,
-) -> Result<(), Error> {
-    let words_per_slot = usize::from(config.timestamps) + usize::from(config.max_bytes.is_some());
-    let bytes_per_log = initial_bytes(
-        layout,
-        words_per_slot,
-        config.capacity,
-        single_producer,
-        config.removes_early(),
-    );
-    let bytes = bytes_per_log.saturating_mul(partitions as usize);
+pub(crate) fn check_memory(ring: &RingConfig, partitions: u32) -> Result<(), Error> {
+    let bytes = ring.initial_bytes().saturating_mul(partitions as usize);
 
     let reason = "the page tables of all partitions would take more than 1 GiB";
-    let has_small_tables = single_producer || bytes <= MAX_TABLE_BYTES;
+    let has_small_tables = ring.allocates_in_advance() || bytes <= MAX_TABLE_BYTES;
     Error::require(has_small_tables, "capacity", reason)?;
 
     // One request for all of it fails at once and touches nothing. Allocating pages until one fails
@@ -42,7 +28,17 @@ pub(crate) fn check_memory(
     Ok(())
 }
 
-pub(super) fn not_enough_memory() -> Error {
+/// Returns the error of a ring that could not be created.
+pub(super) fn creation_error(has_factory: bool) -> Error {
+    if !has_factory {
+        return not_enough_memory();
+    }
+
+    let reason = "it has panicked, or there is not enough memory for the topic's partitions";
+    Error::invalid("factory", reason)
+}
+
+fn not_enough_memory() -> Error {
     Error::invalid(
         "capacity",
         "there is not enough memory for the topic's partitions",

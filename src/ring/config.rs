@@ -1,11 +1,13 @@
 //! The settings of a ring.
 
+use super::factory::Factory;
 use super::slot::SlotLayout;
 use crate::sync::AsymmetricBarrier;
 
 /// A claim limit that producers never reach: it takes 73 years at a billion records per second.
 pub(crate) const UNLIMITED: u64 = 1 << 61;
 
+#[derive(Clone)]
 pub(crate) struct RingConfig {
     pub(crate) layout: SlotLayout,
     pub(crate) capacity: usize,
@@ -19,4 +21,14 @@ pub(crate) struct RingConfig {
     pub(crate) weights: bool,
     /// The barrier of a single-producer ring, or `None` for multiple producers.
     pub(crate) single_producer: Option<AsymmetricBarrier>,
+    /// Present if the ring is prepared. This excludes `eager_drop`.
+    pub(crate) preparation: Option<Preparation>,
+}
+
+/// How a ring gets the memory and the values that its publishes will need.
+#[derive(Clone)]
+pub(crate) struct Preparation {
+    pub(crate) factory: Factory,
+    /// The number of spare pages to allocate in advance.
+    pub(crate) spares: usize,
 }

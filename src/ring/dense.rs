@@ -80,15 +80,26 @@ impl DenseSlots {
         (offset + self.array.remaining(offset)).saturating_sub(ahead as u64)
     }
 
+    /// Notes that the first `count` slots of a new page contain values.
+    ///
+    /// # Safety
+    ///
+    /// They must contain values, and the page must not be shared yet.
+    pub(super) unsafe fn set_occupied(&self, count: usize) {
+        self.state.values_end.set(count);
+    }
+
     /// Notes that the ring starts at `first`, so that the earlier slots of this new page stay
-    /// empty.
+    /// empty, unless a factory has filled them.
     ///
     /// # Safety
     ///
     /// The page must not be shared yet.
     pub(super) unsafe fn start_at(&self, first: u64) {
-        self.state.first_value.set(self.array.index(first));
-        self.state.values_end.set(self.array.index(first));
+        if self.state.values_end.get() == 0 {
+            self.state.first_value.set(self.array.index(first));
+            self.state.values_end.set(self.array.index(first));
+        }
     }
 
     /// Prepares for a lap that begins with the first slot. This may run destructors.
@@ -199,13 +210,6 @@ impl<T> DenseWriter<T> {
         index < self.state().values_end.get()
     }
 
-    /// Notes that the slots up to that of `offset` contain values.
-    #[inline]
-    fn add_values_through(&self, offset: u64) {
-        let index = (offset - self.base) as usize;
-        self.state().values_end.set(index + 1);
-    }
-
     /// Moves `count` values into the slots from `first` on, and publishes them.
     ///
     /// # Safety
@@ -225,37 +229,25 @@ impl<T> DenseWriter<T> {
 
         let last = first + count - 1;
         if mem::needs_drop::<T>() && !self.has_value(last) {
-            self.add_values_through(last);
+            let index = (last - self.base) as usize;
+            self.state().values_end.set(index + 1);
         }
 
         // SAFETY: The slots contain the values of the caller's claim.
         unsafe { self.publish(last) };
     }
 
-    /// Borrows the old value in the slot of `offset`, storing a default one first if there is none.
+    /// Returns the old value in the slot of `offset`.
     ///
     /// # Safety
     ///
-    /// `offset` must be the next one to publish, and the caller must own its slot for `'a`.
+    /// The ring must have a factory, and `offset` must be the next one to publish.
     #[inline]
-    pub(super) unsafe fn get_or_default<'a>(&self, offset: u64) -> &'a mut T
-    where
-        T: Default,
-    {
-        let cell = self.cell(offset);
+    pub(super) unsafe fn old_value(&self, offset: u64) -> NonNull<T> {
+        debug_assert!(self.has_value(offset), "ring invariant 5");
 
-        if !self.has_value(offset) {
-            cold_path();
-
-            // SAFETY: The caller owns the slot.
-            unsafe { cell.replace(T::default(), false) };
-
-            // From now on the page drops the value, even if it is never published.
-            self.add_values_through(offset);
-        }
-
-        // SAFETY: The caller owns the slot, which now contains a value.
-        unsafe { cell.get_mut() }
+        // SAFETY: The caller owns the slot, which contains a value (ring invariant 5).
+        NonNull::from(unsafe { self.cell(offset).get_mut() })
     }
 
     /// Makes the records up to `offset` visible to readers.

@@ -25,6 +25,8 @@
 //! 4. A record is dropped in place only if it is below the retention start and below every hazard
 //!    offset, by the one thread that advanced `dropped_end` over it while it had the page pinned.
 //!    A ring with [`weights`] checks the hazards and chooses that thread for each record.
+//! 5. On a ring with a [`factory`], every slot contains a value. A page is filled before it is
+//!    shared, a publish exchanges one value for another, and no record is dropped in place.
 //!
 //! # The tail handshake
 //!
@@ -42,6 +44,7 @@
 //! | File | Contents |
 //! |---|---|
 //! | [`slot`], [`sequenced`], [`dense`] | The slots, and the two ways to publish them |
+//! | [`factory`] | The first values of a prepared ring |
 //! | [`page`], [`pinned`], [`spares`], [`table`] | Pages, and how they are found and reused |
 //! | [`gating`], [`sequence_list`], [`limit`] | What keeps producers from overwriting records |
 //! | [`buffer`], [`single_writer`], [`values`] | The ring itself, and claiming and publishing |
@@ -53,6 +56,7 @@ mod buffer;
 mod config;
 mod copy;
 mod dense;
+mod factory;
 mod gating;
 mod limit;
 mod page;
@@ -70,13 +74,13 @@ mod values;
 mod weights;
 
 pub(crate) use buffer::{Capacity, Ring};
-pub(crate) use config::{RingConfig, UNLIMITED};
+pub(crate) use config::{Preparation, RingConfig, UNLIMITED};
 pub(crate) use copy::CopiedRecords;
+pub(crate) use factory::Factory;
 pub(crate) use gating::{Advance, AdvanceSequence, GatingRole, GatingSequence, SettledRecords};
 pub(crate) use reader::Reader;
 pub(crate) use records::Records;
 pub(crate) use sequence_list::{ScanStart, SequenceList};
 pub(crate) use single_writer::{NextSlot, SingleWriter};
 pub(crate) use slot::SlotLayout;
-pub(crate) use table::initial_bytes;
 pub(crate) use values::{ValueBatch, Values};

@@ -145,15 +145,28 @@ impl SequencedSlots {
         self.count(offset, max, OCCUPIED)
     }
 
-    /// Marks the slots of a new page that precede that of `first` as published and dropped, so that
-    /// the page can become complete although the ring starts within it.
+    /// Notes that the first `count` slots of a new page contain values.
+    ///
+    /// # Safety
+    ///
+    /// They must contain values, and the page must not be shared yet.
+    pub(super) unsafe fn set_occupied(&self, count: usize) {
+        for index in 0..count as u64 {
+            // This word matches no offset. Relaxed: the page is not shared yet.
+            self.sequence(index).store(OCCUPIED, Relaxed);
+        }
+    }
+
+    /// Marks the slots of a new page that precede that of `first` as published, so that the page
+    /// can become complete although the ring starts within it. No reader asks for those offsets.
     pub(super) fn start_at(&self, first: u64) {
         let base = first - self.array.index(first) as u64;
 
         for offset in base..first {
             // Relaxed: the page is not shared yet.
-            self.sequence(offset)
-                .store(sequence_of(offset) & !OCCUPIED, Relaxed);
+            let word = self.sequence(offset);
+            let occupied = word.load(Relaxed) & OCCUPIED;
+            word.store((sequence_of(offset) & !OCCUPIED) | occupied, Relaxed);
         }
     }
 
@@ -279,27 +292,6 @@ impl<T> SlotPtr<T> {
 
         // SAFETY: The caller owns the slot, and an occupied slot contains a value.
         unsafe { self.cell().replace(value, take_old) }
-    }
-
-    /// Borrows the slot's old value, storing a default one first if the slot is empty.
-    ///
-    /// # Safety
-    ///
-    /// The caller must own the slot for `'a`.
-    pub(super) unsafe fn get_or_default<'a>(&self) -> &'a mut T
-    where
-        T: Default,
-    {
-        if !self.is_occupied() {
-            // SAFETY: The caller owns the slot.
-            unsafe { self.cell().replace(T::default(), false) };
-
-            // This word matches no offset, but makes the page drop the value.
-            self.sequence().store(OCCUPIED, Relaxed);
-        }
-
-        // SAFETY: The caller owns the slot, which is now occupied.
-        unsafe { self.cell().get_mut() }
     }
 
     /// Makes the records from this slot's up to `offset` visible to readers.

@@ -13,6 +13,26 @@ use crate::sync::{RaceDetector, unwind};
 
 pub(super) const CACHE_LINE: usize = 64;
 
+/// The smallest unit in which an operating system maps memory.
+const MEMORY_PAGE: usize = 4096;
+
+/// Makes the operating system map `len` bytes now, instead of at their first use.
+///
+/// # Safety
+///
+/// The caller must have exclusive access to those bytes, which need not be initialized.
+pub(super) unsafe fn touch(start: NonNull<u8>, len: usize) {
+    let last = len.checked_sub(1);
+
+    for position in (0..len).step_by(MEMORY_PAGE).chain(last) {
+        // SAFETY: The byte is one of the caller's, and keeps its value.
+        unsafe {
+            let byte = start.add(position).cast::<MaybeUninit<u8>>();
+            byte.write_volatile(byte.read_volatile());
+        }
+    }
+}
+
 /// The part of a slot that has its value. Outside the loom models it has the layout of `T`.
 #[repr(C)]
 pub(super) struct ValueCell<T> {
@@ -122,6 +142,12 @@ impl SlotArray {
             cell_offset,
             payload,
         })
+    }
+
+    /// Calls [`touch`] for all slots.
+    pub(super) fn touch(&mut self) {
+        // SAFETY: These are the bytes of the allocation, and `&mut self` is exclusive access.
+        unsafe { touch(self.start, self.stride * self.len()) };
     }
 
     #[inline]

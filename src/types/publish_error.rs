@@ -168,6 +168,11 @@ pub enum PublishErrorKind {
     OutOfMemory,
     /// Only the topic's [`Producer`](crate::Producer) can publish to it.
     SingleProducer,
+    /// Publishing in place needs a topic with a [factory](crate::TopicConfig::factory).
+    NoFactory,
+    /// The topic has several partitions, so a publish in place must
+    /// [name one](crate::Producer::publish_in_place_to).
+    PartitionRequired,
     /// The storage of a durable topic has failed and accepts no more records, the topic's codec
     /// cannot [encode](crate::error::StorageErrorKind::Encode) this value, or the stream of a
     /// remote topic cannot store it.
@@ -269,6 +274,12 @@ impl fmt::Display for PublishErrorKind {
             Self::SingleProducer => {
                 f.write_str("publish failed: only the topic's `Producer` can publish to it")
             }
+            Self::NoFactory => {
+                f.write_str("publish failed: publishing in place needs `TopicConfig::factory`")
+            }
+            Self::PartitionRequired => f.write_str(
+                "publish failed: the topic has several partitions; use `publish_in_place_to`",
+            ),
             Self::Storage { error } => write!(f, "publish failed: {error}"),
         }
     }

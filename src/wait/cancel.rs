@@ -117,6 +117,12 @@ impl CancellationToken {
         self.is_cancelled()
     }
 
+    /// Allocates what the first few registrations would.
+    pub(crate) fn reserve(&self) {
+        // The map keeps its first node when it becomes empty.
+        drop(self.register(Waker::noop()));
+    }
+
     fn register(&self, waker: &Waker) -> TokenRegistration {
         let own = waker.clone();
         let registered = waker.clone();

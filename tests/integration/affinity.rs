@@ -63,6 +63,86 @@ fn handler_runs_on_a_named_thread_with_the_requested_cpus() -> crate::support::T
     Ok(())
 }
 
+/// With only one CPU, every thread has the same affinity, so this proves nothing there.
+#[cfg(target_os = "linux")]
+#[test]
+fn threads_that_start_late_do_not_inherit_the_affinity_of_a_pinned_thread() {
+    use std::sync::mpsc;
+    use std::thread;
+
+    use ringlog::executor::{Pool, pin_thread};
+
+    use crate::support::{TestResult, WATCHDOG, millis};
+
+    let test = || -> TestResult {
+        let allowed = allowed_cpus();
+        let (broker, pool) = (threaded_broker(), Pool::new(1)?);
+        let (sender, affinities) = mpsc::channel();
+        let report = move || sender.send(allowed_cpus()).unwrap();
+
+        // The thread that publishes delayed records calls the destructor of the oldest.
+        struct OnDrop(Option<Box<dyn Fn() + Send + Sync>>);
+        impl Drop for OnDrop {
+            fn drop(&mut self) {
+                self.0.take().inspect(|report| report());
+            }
+        }
+        let delayed = broker.create_topic("delayed", TopicConfig::new().capacity(1))?;
+        let ticks = broker.create_topic("ticks", TopicConfig::<u64>::new())?;
+
+        pin_thread(&allowed[..1]).unwrap();
+
+        delayed.publish(OnDrop(Some(Box::new(report.clone()))))?;
+        for _ in 0..3 {
+            delayed.publish_after(OnDrop(None), millis(1))?;
+        }
+
+        let report_from_member = report.clone();
+        ticks.subscribe(move |_| Ok(report_from_member()))?;
+
+        // The pool's only thread pins itself and blocks, so the second handler needs an extra one.
+        let on_pool = MemberConfig::new("m").executor(pool);
+        let replies = broker.create_topic("replies", TopicConfig::<u64>::new())?;
+        let mut reply = replies.consumer(GroupConfig::earliest())?;
+        let cpu = allowed[0];
+
+        let first = ticks.group("first", GroupConfig::earliest())?;
+        let requests = broker.create_topic("requests", TopicConfig::<u64>::new())?;
+        let second = requests.group("second", GroupConfig::earliest())?;
+        first.subscribe(on_pool.clone(), move |_| {
+            pin_thread(&[cpu])?;
+            requests.publish(1)?;
+            Ok(reply.recv_timeout(1, WATCHDOG)?.ack()?)
+        })?;
+        second.subscribe(on_pool, move |_| {
+            report();
+            replies.publish(1)?;
+            Ok(())
+        })?;
+        ticks.publish(1)?;
+
+        for _ in 0..3 {
+            assert_eq!(affinities.recv_timeout(WATCHDOG).unwrap(), allowed);
+        }
+        assert_eq!(allowed_cpus(), allowed[..1], "the caller stays pinned");
+        Ok(())
+    };
+
+    thread::spawn(test).join().unwrap().unwrap();
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn failed_pin_leaves_the_affinity_as_it_was() {
+    let allowed = allowed_cpus();
+    let error = ringlog::executor::pin_thread(&[allowed[0], 1023]).unwrap_err();
+
+    assert_eq!(
+        (error.kind(), allowed_cpus()),
+        (ErrorKind::InvalidInput, allowed)
+    );
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn invalid_cpu_set_fails_subscribe() {

@@ -398,8 +398,8 @@ fn output_and_producer_wait_for_bytes() -> TestResult {
     last.subscribe("m", |_| Ok(()))?;
 
     producer.publish_batch(&mut vec![5, 5, 6])?;
-    producer.publish_in_place(0, |value| *value += 7)?;
-    let result = producer.publish_in_place(0, |value| *value += 11);
+    producer.publish(7)?;
+    let result = producer.publish(11);
     assert!(matches!(
         result,
         Err(PublishError {

@@ -156,7 +156,7 @@ fn producer_in_a_handler_of_its_topic_gets_would_deadlock() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, mut producer) = simulator
         .broker()
-        .create_single_producer("t", unlimited(1))?;
+        .create_single_producer("t", unlimited(1).factory(|| 0))?;
     let group = topic.group(
         "g",
         GroupConfig::earliest().retry(RetryPolicy::immediate(2)),
@@ -167,7 +167,7 @@ fn producer_in_a_handler_of_its_topic_gets_would_deadlock() -> TestResult {
         if record.attempt() == 1 {
             producer.try_publish(1)?;
         } else {
-            producer.publish_in_place(0, |value| *value = 1)?;
+            producer.publish_in_place(|value| *value = 1)?;
         }
         Ok(())
     })?;

@@ -54,7 +54,7 @@ fn rejected_records_of_a_single_producer_use_no_capacity() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, mut producer) = simulator
         .broker()
-        .create_single_producer("t", TopicConfig::new())?;
+        .create_single_producer("t", TopicConfig::new().factory(|| 0))?;
     let group = multiples_of(&topic, 10)?;
     producer.publish(0)?;
 
@@ -62,12 +62,12 @@ fn rejected_records_of_a_single_producer_use_no_capacity() -> TestResult {
     producer.publish_batch(&mut vec![1; 2500])?;
     producer.try_publish(2)?;
     producer.publish_async(3).now_or_never().unwrap()?;
-    producer.publish_in_place(0, |value| *value = 4)?;
+    producer.publish_in_place(|value| *value = 4)?;
     producer.publish(10)?;
 
     assert!(is_full(producer.try_publish(5)));
     let fill = |_: &mut u64| panic!("the topic is full");
-    assert!(is_full(producer.publish_in_place(0, fill)));
+    assert!(is_full(producer.publish_in_place(fill)));
 
     assert_eq!(consume(&mut group.consumer("m")?), [0, 10]);
     assert_eq!(group.stats().counters.filtered, 2503);

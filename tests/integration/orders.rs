@@ -456,9 +456,9 @@ fn batch_that_ends_at_a_page_boundary_settles_nothing_after_it() {
         );
         let config = immediate(order).max_in_flight(values.len());
         let (queue, mut consumer, _) = Queue::with_topic(topic, config, &values);
-        let first = consumer.try_recv(usize::MAX)?.detach();
+        let first = consumer.try_recv(256)?.detach();
         let end = first.offsets().end;
-        assert!(end < 2_000, "the records must span several pages");
+        assert_eq!(end, 256);
         first.ack()?;
         assert_eq!(committed(&queue.group), end);
         assert_eq!(consume(&mut consumer), values[end as usize..]);

@@ -115,7 +115,7 @@ fn every_producer_method_publishes_in_order() -> TestResult {
             let simulator = Simulator::new(0);
             let (topic, mut producer) = simulator
                 .broker()
-                .create_single_producer("t", config.capacity(capacity))?;
+                .create_single_producer("t", config.capacity(capacity).factory(|| 0))?;
             let recorder = RecordingHandler::new();
             topic.subscribe(recorder.handler())?;
 
@@ -123,7 +123,7 @@ fn every_producer_method_publishes_in_order() -> TestResult {
             assert_eq!(producer.publish(1)?, at(0, 1));
             assert_eq!(producer.publish_timeout(2, secs(1))?, at(0, 2));
             assert_eq!(producer.publish_to(0, 3)?, at(0, 3));
-            assert_eq!(producer.publish_in_place(0, |slot| *slot = 4)?, at(0, 4));
+            assert_eq!(producer.publish_in_place(|slot| *slot = 4)?, at(0, 4));
             producer.publish_batch(&mut (5..2000).collect())?;
             assert_eq!(
                 topic.publish(9),
@@ -149,7 +149,8 @@ fn every_producer_method_publishes_in_order() -> TestResult {
 #[test]
 fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_place() -> TestResult {
     let broker = Broker::new();
-    let (topic, mut producer) = broker.create_single_producer("t", TopicConfig::<u64>::new())?;
+    let config = TopicConfig::<u64>::new().factory(|| 0);
+    let (topic, mut producer) = broker.create_single_producer("t", config)?;
 
     let mut values = vec![1];
     assert_eq!(
@@ -161,7 +162,7 @@ fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_plac
     );
     assert_eq!(values, [1]);
 
-    let result = producer.publish_in_place(1, |_| unreachable!());
+    let result = producer.publish_in_place_to(1, |_| unreachable!());
     assert_eq!(
         result,
         Err(PublishError {
@@ -171,7 +172,7 @@ fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_plac
     );
 
     broker.close();
-    let result = producer.publish_in_place(0, |_| unreachable!());
+    let result = producer.publish_in_place(|_| unreachable!());
     assert!(matches!(
         result,
         Err(PublishError {
@@ -185,12 +186,12 @@ fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_plac
 #[test]
 fn in_place_publishing_reuses_old_values() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::<String>::new().capacity(2);
+    let config = TopicConfig::new().capacity(2).factory(String::new);
     let (topic, mut producer) = simulator.broker().create_single_producer("t", config)?;
     let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
     let mut reused = 0;
     for number in 0..2000 {
-        producer.publish_in_place(0, |text| {
+        producer.publish_in_place(|text| {
             reused += u32::from(text.capacity() > 0);
             text.replace_range(.., &number.to_string());
         })?;
@@ -290,7 +291,7 @@ fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestRes
         let multi = simulator.broker().create_topic("multi", config.clone())?;
         let (single, mut producer) = simulator
             .broker()
-            .create_single_producer("single", config)?;
+            .create_single_producer("single", config.factory(|| 0))?;
         // Each value is the time at which it is published.
         let tick = || {
             simulator.advance(secs(3600));
@@ -301,7 +302,7 @@ fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestRes
         multi.publish_batch(&mut vec![tick(); 2])?;
         producer.publish(tick())?;
         let now = tick();
-        producer.publish_in_place(0, |slot| *slot = now)?;
+        producer.publish_in_place(|slot| *slot = now)?;
         producer.publish_batch(&mut vec![tick(); 2])?;
 
         let check = |record: Record<'_, u64>| {

@@ -20,7 +20,7 @@ use crate::support::*;
 #[test]
 fn prefetch_is_reached_or_rejected() -> TestResult {
     // The topic's capacity, the group's `max_in_flight`, and the largest prefetch.
-    for (capacity, max_in_flight, largest) in [(8192, 1024, 256), (8192, 10, 10), (4, 1024, 4)] {
+    for (capacity, max_in_flight, largest) in [(8192, 1024, 1024), (8192, 10, 10), (4, 1024, 4)] {
         let simulator = Simulator::new(0);
         let topic = simulator
             .broker()

@@ -3,6 +3,7 @@
 use std::sync::atomic::AtomicIsize;
 use std::sync::atomic::Ordering::SeqCst;
 
+use ringlog::PublishErrorKind::{Full, NoFactory};
 use ringlog::config::RetentionPolicy;
 use ringlog::{Broker, GroupConfig, Producer, StartAt, TopicConfig};
 
@@ -11,12 +12,15 @@ use crate::support::*;
 
 type Payload = Option<Tracked>;
 
-/// Publishes by value, in place or as a batch, depending on `id`.
+/// Publishes by value, as a batch, or in place if that is possible, depending on `id`.
 fn publish(producer: &mut Producer<Payload>, counts: &LiveCounts, id: usize) -> TestResult {
-    let value = Some(counts.track(id));
+    let mut value = Some(counts.track(id));
 
     match id % 5 {
-        0 => _ = producer.publish_in_place(0, |slot| *slot = value)?,
+        0 => match producer.publish_in_place(|slot| *slot = value.take()) {
+            Err(error) if error.kind == NoFactory => _ = producer.publish(value)?,
+            result => _ = result?,
+        },
         1 => producer.publish_batch(&mut vec![value])?,
         _ => _ = producer.publish(value)?,
     }
@@ -29,8 +33,10 @@ fn id_of(payload: &Payload) -> usize {
 
 #[test]
 fn each_payload_is_dropped_once_wherever_the_last_lap_ends() -> TestResult {
-    let configs: [fn(TopicConfig<Payload>) -> TopicConfig<Payload>; 3] = [
+    let configs: [fn(TopicConfig<Payload>) -> TopicConfig<Payload>; 5] = [
         |config| config,
+        |config| config.factory(|| None),
+        |config| config.factory(|| None).timestamps(),
         |config| config.timestamps(),
         |config| config.retention(RetentionPolicy::Unacked),
     ];
@@ -94,8 +100,8 @@ fn payload_of_size_zero_is_dropped_once() -> TestResult {
 
     struct Token;
 
-    impl Default for Token {
-        fn default() -> Self {
+    impl Token {
+        fn new() -> Self {
             LIVE.fetch_add(1, SeqCst);
             Self
         }
@@ -109,10 +115,10 @@ fn payload_of_size_zero_is_dropped_once() -> TestResult {
 
     let broker = Broker::new();
     let config = TopicConfig::new().capacity(4).overwrite_oldest();
-    let (topic, mut producer) = broker.create_single_producer("t", config)?;
+    let (topic, mut producer) = broker.create_single_producer("t", config.factory(Token::new))?;
     for _ in 0..15 {
-        producer.publish(Token::default())?;
-        producer.publish_in_place(0, |_| {})?;
+        producer.publish(Token::new())?;
+        producer.publish_in_place(|_| {})?;
     }
     assert!(LIVE.load(SeqCst) >= 4);
 
@@ -125,18 +131,21 @@ fn payload_of_size_zero_is_dropped_once() -> TestResult {
 #[test]
 fn filled_value_is_dropped_once_if_its_claim_is_refused() -> TestResult {
     let (broker, counts) = (Broker::new(), LiveCounts::new(4));
-    let config = TopicConfig::new().capacity(2).block(secs(0));
+    let config = TopicConfig::new()
+        .capacity(2)
+        .block(secs(0))
+        .factory(|| None);
     let (topic, mut producer) =
         broker.create_single_producer("t", config.retention(RetentionPolicy::Recent))?;
     publish(&mut producer, &counts, 0)?;
     publish(&mut producer, &counts, 1)?;
 
     let mut group = None;
-    let refused = producer.publish_in_place(0, |slot| {
+    let refused = producer.publish_in_place(|slot| {
         *slot = Some(counts.track(2));
         group = topic.group("g", GroupConfig::earliest()).ok();
     });
-    assert!(refused.is_err());
+    assert!(matches!(refused.unwrap_err().kind, Full { .. }));
 
     let group = group.unwrap();
     group.seek(0, StartAt::Latest)?;

@@ -321,18 +321,20 @@ fn partitioner_that_returns_an_unknown_partition_fails_the_publish() -> TestResu
 #[test]
 fn panicking_fill_publishes_nothing_and_leaks_nothing() -> TestResult {
     let (broker, counts) = (Broker::new(), LiveCounts::new(21));
-    let config = TopicConfig::<Option<Tracked>>::new().capacity(2);
+    let config = TopicConfig::<Option<Tracked>>::new()
+        .capacity(2)
+        .factory(|| None);
     let (topic, mut producer) = broker.create_single_producer("t", config)?;
     let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
     for id in 0..20 {
-        producer.publish_in_place(0, |slot| *slot = Some(counts.track(id)))?;
+        producer.publish_in_place(|slot| *slot = Some(counts.track(id)))?;
         let batch = consumer.try_recv(2)?;
         assert_eq!(
             Vec::from_iter(batch.iter().map(|r| r.as_ref().map(Tracked::id))),
             [Some(id)]
         );
         batch.ack()?;
-        assert!(panics(|| producer.publish_in_place(0, |slot| {
+        assert!(panics(|| producer.publish_in_place(|slot| {
             *slot = Some(counts.track(20));
             panic!();
         })));

@@ -18,6 +18,9 @@ use crate::handlers::{Counting, Handler, InOrder, KeyOrder, Timed, WithWork};
 
 /// The sending side of a queue. Dropping the last sender closes the queue.
 pub(crate) trait Sender: Send + 'static {
+    /// Prepares the calling thread to send its first payload.
+    fn prepare_thread(&self) {}
+
     /// Sends one payload, and waits while the queue is full.
     fn send(&mut self, value: Payload);
 
@@ -72,6 +75,8 @@ pub(crate) enum Traffic {
     /// The sender sleeps for this long before each record, so all receivers are asleep when it
     /// arrives. Only the CPU time is meaningful.
     Sparse(Duration),
+    /// Each record is the first of a new queue, whose threads have had a millisecond to start.
+    FirstRecord,
 }
 
 #[derive(Clone, Copy)]
@@ -185,6 +190,7 @@ impl Setup {
             Traffic::Throughput | Traffic::Sparse(_) => self.throughput(queue()),
             Traffic::RoundTrip | Traffic::DelayedRoundTrip => self.round_trip(pair(), pair()),
             Traffic::Paced(period) | Traffic::Sleeping(period) => self.one_way(pair(), period),
+            Traffic::FirstRecord => self.first_records(pair),
         }
     }
 
@@ -194,6 +200,7 @@ impl Setup {
         let first_lap = self.capacity as u64 + 4096;
 
         match self.traffic {
+            Traffic::FirstRecord => 0,
             // A lap would take too long at these rates.
             Traffic::Sleeping(_) | Traffic::Sparse(_) => self.records.div_ceil(20),
             // The limit keeps the brief runs of `cargo test` brief.
@@ -354,12 +361,27 @@ impl Setup {
         sample.with_latencies(arrivals.windows(2).map(|pair| pair[1] - pair[0]))
     }
 
+    fn first_records<S: Sender, R: Receiver>(&self, queue: impl Fn() -> (S, R)) -> Sample {
+        let one_record = Self {
+            records: 1,
+            ..*self
+        };
+        let measure = || one_record.one_way(queue(), Duration::ZERO);
+
+        let mut sample = measure();
+        for _ in 1..self.records {
+            sample.latencies += measure().latencies;
+        }
+        sample
+    }
+
     fn one_way(&self, queue: (impl Sender, impl Receiver), period: Duration) -> Sample {
         let (mut sender, receiver) = queue;
         let total = self.warm_up() + self.records;
 
         let send = move |start: &Start| {
             let mut sent = vec![Instant::now(); total as usize];
+            sender.prepare_thread();
             start.wait();
             // Leaving the barrier takes the receiver a while.
             let mut due = Instant::now() + Duration::from_millis(1);

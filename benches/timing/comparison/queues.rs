@@ -177,6 +177,11 @@ pub(crate) mod ringlog {
     {
         setup.run(|| {
             let (broker, config) = broker::<Payload>(setup, options);
+            let config = match options.publish {
+                Publish::InPlace => config.factory(Payload::default),
+                Publish::Topic | Publish::Producer => config,
+            };
+
             let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
             let publisher = Publisher::<P, Payload>::new(handle(producer), broker);
             (vec![publisher], members(&topic, setup, options))
@@ -279,9 +284,13 @@ pub(crate) mod ringlog {
     struct InPlace(Producer<Payload>);
 
     impl Sender for Publisher<InPlace, Payload> {
+        fn prepare_thread(&self) {
+            ::ringlog::executor::prepare_thread();
+        }
+
         #[inline(always)]
         fn send(&mut self, value: Payload) {
-            let result = self.handle.0.publish_in_place(0, |slot| *slot = value);
+            let result = self.handle.0.publish_in_place(|slot| *slot = value);
             assert!(result.is_ok());
         }
     }

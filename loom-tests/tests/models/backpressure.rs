@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use ringlog::PublishErrorKind::{Cancelled, Closed};
-use ringlog::{CancellationToken, PublishError, StartAt};
+use ringlog::{CancellationToken, GroupConfig, PublishError, StartAt, TopicConfig};
 
 use crate::fixture::{Fixture, Producers, capacity, consume};
 use crate::harness::{Memory, check, race, race3, uninterrupted};
@@ -116,6 +116,31 @@ fn publisher_and_consumer_alternate() {
         let (_group, mut consumer) = fixture.consumer("group");
         let receive = || [(); 2].map(|()| consume(consumer.recv(1).unwrap()));
         race(receive, || [fixture.publish(0), fixture.publish(1)]).0
+    });
+}
+
+/// The producer sleeps twice with the same spare sleeper, whose entry it disarms in between.
+#[test]
+fn prepared_producer_against_two_acks() {
+    check(2, [[0, 1]], || {
+        let fixture = Fixture::new(capacity(1));
+        let config = TopicConfig::new().capacity(1).block(Duration::MAX);
+        let (topic, mut producer) = fixture
+            .broker
+            .create_single_producer("prepared", config.factory(|| u64::MAX))
+            .unwrap();
+        let mut consumer = topic.consumer(GroupConfig::earliest()).unwrap();
+        producer.publish(0).unwrap();
+
+        let mut receive = || {
+            let batch = consumer.recv(1).unwrap();
+            let value = *batch.iter().next().unwrap();
+            batch.ack().unwrap();
+            value
+        };
+        let mut publish = |value| producer.publish_in_place(|slot| *slot = value).unwrap();
+
+        race(|| [receive(), receive()], || [publish(1), publish(2)]).0
     });
 }
 

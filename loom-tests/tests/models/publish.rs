@@ -3,7 +3,7 @@
 use ringlog::{GroupConfig, StartAt, TopicConfig};
 
 use crate::fixture::{Fixture, Producers, capacity, consume, consume_all};
-use crate::harness::{check, race, race3};
+use crate::harness::{check, race, race3, uninterrupted};
 
 fn publish_against_receive(producers: Producers) {
     check(3, [0, 1, 2], move || {
@@ -181,7 +181,7 @@ fn single_producer_end_implies_a_readable_record_during_the_next_publish() {
 fn publish_in_place_against_join_and_receive() {
     check(2, [None, Some(7)], || {
         let fixture = Fixture::new(capacity(1));
-        let config = TopicConfig::<u64>::new().capacity(4);
+        let config = TopicConfig::<u64>::new().capacity(4).factory(|| 0);
         let (topic, mut producer) = fixture.broker.create_single_producer("t", config).unwrap();
         producer.publish(0).unwrap();
 
@@ -194,10 +194,50 @@ fn publish_in_place_against_join_and_receive() {
             batch.ack().unwrap();
             Some(value)
         };
-        let publish = || producer.publish_in_place(0, |value| *value = 7).unwrap();
+        let publish = || producer.publish_in_place(|value| *value = 7).unwrap();
 
         let (position, value) = race(publish, receive);
         assert_eq!(position.offset, 1);
         value
     });
+}
+
+/// The record at offset 1 is the last on its page, so a batch can continue on the next one. The
+/// producer replaces both pages, and reuses each unless the batch still has it.
+fn batch_on_two_pages_against_reuse(producers: Producers) {
+    check(2, [0, 1, 2], move || {
+        let fixture = Fixture::with_producers(producers, capacity(2).overwrite_oldest());
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        consume(consumer.try_recv(2).unwrap());
+        fixture.publish(1);
+
+        let receive = || {
+            let batch = consumer.try_recv(2).ok()?;
+            let offsets = batch.offsets();
+
+            // This checks that each value belongs to its offset.
+            assert!(consume(batch).into_iter().eq(offsets.clone()));
+            Some(offsets)
+        };
+        let publish = || {
+            fixture.publish(2);
+            uninterrupted(|| (3..9).for_each(|id| _ = fixture.publish(id)));
+        };
+
+        let (offsets, ()) = race(receive, publish);
+        offsets
+            .filter(|offsets| offsets.start == 1)
+            .map_or(0, |offsets| offsets.end - 1)
+    });
+}
+
+#[test]
+fn batch_on_two_pages_against_a_single_producer() {
+    batch_on_two_pages_against_reuse(Producers::Single);
+}
+
+#[test]
+fn batch_on_two_pages_against_a_multi_producer() {
+    batch_on_two_pages_against_reuse(Producers::Multi);
 }

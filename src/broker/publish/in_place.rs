@@ -5,14 +5,12 @@
 //! registers; see [`Publisher::publish`]. No other publisher can take the slot in between, but a
 //! join, a seek or a close can make the third step wait or fail.
 
-use std::mem;
 use std::time::Duration;
 
 use super::publisher::Publisher;
 use super::writer::{PartitionWriters, Writer};
 use crate::log::Pending;
 use crate::ring::{NextSlot, SingleWriter};
-use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::publish_error::{PublishError, PublishErrorKind};
@@ -20,20 +18,20 @@ use crate::types::publish_error::{PublishError, PublishErrorKind};
 impl Publisher {
     // Inlined for the reason that the module's documentation gives.
     #[inline(always)]
-    pub(in crate::broker) fn publish_in_place<T: Default + 'static>(
+    pub(in crate::broker) fn publish_in_place<T: 'static>(
         &self,
         writers: &mut PartitionWriters<T>,
         partition: u32,
+        timeout: Duration,
         fill: impl FnOnce(&mut T),
     ) -> Result<Position, PublishError<()>> {
         let is_open = !self.closing.is_cancelled();
         let writer = writers.get_mut(partition).filter(|_| is_open);
 
-        let mut timestamp = None;
         let mut slot = match writer.and_then(|writer| writer.ring.fast_slot()) {
             Some(slot) => slot,
             None => {
-                timestamp = self.wait_for_slot(writers, partition)?;
+                self.wait_for_slot(writers, partition, timeout)?;
                 writers.of(partition).ring.reserved_slot()
             }
         };
@@ -45,69 +43,66 @@ impl Publisher {
                 writers.of(partition).consumers.wake();
                 offset
             }
-            Err(_) => self.publish_filled(writers, partition, timestamp)?,
+            Err(_) => self.publish_filled(writers, partition, timeout)?,
         };
         Ok(Position { partition, offset })
     }
 
-    /// Waits until the partition's writer has a slot, and returns the timestamp for its record.
+    /// Waits until the partition's writer has a slot.
     #[cold]
     fn wait_for_slot<T: 'static>(
         &self,
         writers: &mut PartitionWriters<T>,
         partition: u32,
-    ) -> Result<Option<Timestamp>, PublishError<()>> {
-        let to_error = |code| {
-            self.error(code, partition, None, Duration::MAX)
-                .with_value(())
-        };
+        timeout: Duration,
+    ) -> Result<(), PublishError<()>> {
+        if !self.state.topic.is_prepared() {
+            return Err(PublishErrorKind::NoFactory.with_value(()));
+        }
 
+        let to_error = |code| self.error(code, partition, None, timeout).with_value(());
         let log = self.open_log(true, partition).map_err(to_error)?;
+
+        let writer = &mut writers.of(partition).ring;
+        if writer.reserve().is_some() {
+            return Ok(());
+        }
+
+        // Records that have become too old may make room.
         let timestamp = log.before_append();
 
-        let mut reservation = Reservation(&mut writers.of(partition).ring);
-        self.push_or_wait(partition, None, Duration::MAX, timestamp, &mut reservation)
-            .map_err(to_error)?;
-        Ok(timestamp)
+        self.push_or_wait(
+            partition,
+            None,
+            timeout,
+            timestamp,
+            &mut Reservation(writer),
+        )
+        .map_err(to_error)?;
+        Ok(())
     }
 
-    /// Publishes the value that is in the writer's next slot.
+    /// Publishes the value that is in the writer's next slot. A prepared topic has no weights.
     #[cold]
-    fn publish_filled<T: Default + 'static>(
+    fn publish_filled<T: 'static>(
         &self,
         writers: &mut PartitionWriters<T>,
         partition: u32,
-        timestamp: Option<Timestamp>,
+        timeout: Duration,
     ) -> Result<u64, PublishError<()>> {
-        let log = &self.logs[partition as usize];
-        let writer = &mut writers.of(partition).ring;
+        let mut slot = writers.of(partition).ring.reserved_slot();
+        self.check_value(slot.value())
+            .map_err(|kind| kind.with_value(()))?;
 
-        let offset = match self.append_slot(writer.reserved_slot(), partition, timestamp) {
-            Ok(offset) => offset,
-            Err(kind) => {
-                // No limit accounts for this value, and it may have been refused for its size.
-                unwind::drop_contained(mem::take(writer.reserved_slot().value()));
-                return Err(kind.with_value(()));
-            }
-        };
+        let log = &self.logs[partition as usize];
+        let timestamp = log.before_append();
+        let offset = self
+            .push_or_wait(partition, None, timeout, timestamp, &mut Some(slot))
+            .map_err(|code| self.error(code, partition, None, timeout).with_value(()))?;
 
         log.wake_consumers();
-        log.reclaim();
         writers.prepare((partition, log));
         Ok(offset)
-    }
-
-    fn append_slot<T: 'static>(
-        &self,
-        mut slot: NextSlot<'_, T>,
-        partition: u32,
-        timestamp: Option<Timestamp>,
-    ) -> Result<u64, PublishErrorKind> {
-        self.check_value(slot.value()).map_err(|kind| *kind)?;
-        let weight = self.weigh(slot.value());
-
-        self.push_or_wait(partition, weight, Duration::MAX, timestamp, &mut Some(slot))
-            .map_err(|code| self.error(code, partition, weight, Duration::MAX))
     }
 }
 

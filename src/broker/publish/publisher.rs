@@ -35,6 +35,10 @@ impl Publisher {
         state: Arc<TopicState>,
         weigher: Option<ContainedArc<Weigher>>,
     ) -> Self {
+        if state.topic.is_prepared() {
+            state.context.closing.reserve();
+        }
+
         Self {
             checks_values: state.topic.has_storage(),
             logs: state.topic.logs.clone(),

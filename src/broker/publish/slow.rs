@@ -11,6 +11,9 @@
 //! Publishers that wait for the same thing share the log's [queue](crate::wait::WaitQueue), so only
 //! the first of them arms its waker. A publisher that turns out to have a condition of its own
 //! leaves the queue for good, and is then woken by every commit; see [`Refused::may_queue`].
+//!
+//! Entering the queue allocates. On a prepared topic, a thread therefore takes one of the log's
+//! spare sleepers if it can, and stays out of the queue.
 
 use std::sync::Arc;
 use std::task::{Poll, Waker, ready};
@@ -25,7 +28,7 @@ use crate::log::{Attempt, Limit, Log, NewRecord, Pending};
 use crate::time::Timestamp;
 use crate::trace;
 use crate::types::refusal::Backpressure;
-use crate::wait::{Interrupted, Place, Registration, Sleep, Wait};
+use crate::wait::{Interrupted, Place, Registration, Sleep, Sleeper, Wait};
 
 /// The way in which a publisher waits: by blocking its thread, or by suspending its task.
 pub(super) trait Waiter<'a> {
@@ -121,21 +124,38 @@ impl<W> SlowAppend<W> {
     where
         W: Waiter<'a>,
     {
+        if call.task.is_none() {
+            if let Some(mut sleeper) = call.log().spare_sleepers().take() {
+                return Poll::Ready(call.block_as(&mut sleeper, record));
+            }
+        }
+
         let waiting = match &mut self.waiting {
             Some(waiting) => waiting,
-            None => self.waiting.insert(call.begin_wait(record.reached_limit)?),
+            None => self
+                .waiting
+                .insert(Waiting::begin(call, record.reached_limit)?),
         };
 
         let check =
             |waker: Option<&Waker>| call.check_capacity(record, &mut waiting.entries, waker);
 
-        Poll::Ready(match ready!(waiting.waiter.until(call.task, check)) {
-            Ok(result) => result,
-            Err(Interrupted::TimedOut) => Err(ErrorCode::Full(record.reached_limit)),
-            Err(Interrupted::Cancelled) if call.publisher.is_cancelled() => {
-                Err(ErrorCode::Cancelled)
-            }
-            Err(Interrupted::Cancelled) => Err(ErrorCode::Closed),
+        let waited = ready!(waiting.waiter.until(call.task, check));
+        Poll::Ready(waited.unwrap_or_else(|cause| Err(call.error_for(cause, record))))
+    }
+}
+
+impl<'a, W: Waiter<'a>> Waiting<W> {
+    fn begin(call: &Call<'a>, limit: Limit) -> Result<Self, ErrorCode> {
+        let (wait, caller) = call.begin_wait(limit)?;
+
+        Ok(Self {
+            waiter: W::begin(call.publisher.runtime(), wait),
+            entries: PublisherEntries {
+                registration: None,
+                place: (limit != Limit::Bytes).then(|| call.log().publisher_queue().place()),
+            },
+            _caller: caller,
         })
     }
 }
@@ -166,7 +186,7 @@ impl<'a> Call<'a> {
     }
 
     /// Prepares to wait for capacity. Fails if the call may not wait.
-    fn begin_wait<W: Waiter<'a>>(&self, limit: Limit) -> Result<Waiting<W>, ErrorCode> {
+    fn begin_wait(&self, limit: Limit) -> Result<(Wait<'a>, BlockedCaller), ErrorCode> {
         let publisher = self.publisher;
         let log = self.log();
 
@@ -189,14 +209,30 @@ impl<'a> Call<'a> {
         let caller = self.block_caller();
         log.count_blocked();
 
-        Ok(Waiting {
-            waiter: W::begin(publisher.runtime(), wait),
-            entries: PublisherEntries {
-                registration: None,
-                place: (limit != Limit::Bytes).then(|| log.publisher_queue().place()),
-            },
-            _caller: caller,
-        })
+        Ok((wait, caller))
+    }
+
+    /// Blocks the thread until the record is appended, without entering the queue.
+    fn block_as(
+        &self,
+        sleeper: &mut Sleeper,
+        record: &mut NewRecord<'_>,
+    ) -> Result<u64, ErrorCode> {
+        let (wait, _caller) = self.begin_wait(record.reached_limit)?;
+
+        let waited = sleeper.block_on(&wait, |registration, waker| {
+            self.attempt(record, registration, waker)
+                .map_err(|refused| refused.sleep)
+        });
+        waited.unwrap_or_else(|cause| Err(self.error_for(cause, record)))
+    }
+
+    fn error_for(&self, cause: Interrupted, record: &NewRecord<'_>) -> ErrorCode {
+        match cause {
+            Interrupted::TimedOut => ErrorCode::Full(record.reached_limit),
+            Interrupted::Cancelled if self.publisher.is_cancelled() => ErrorCode::Cancelled,
+            Interrupted::Cancelled => ErrorCode::Closed,
+        }
     }
 
     /// Tries to append the record. If the call has to go on waiting, `waker` will be woken when it

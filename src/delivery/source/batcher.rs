@@ -16,8 +16,8 @@
 //! has made due. It decides under the cursor's lock, so another member cannot shorten a batch
 //! between the decision and the delivery.
 //!
-//! The window's fetch borrows only the first page of a batch, because the others may have to be
-//! read from storage. The member borrows those after unlocking.
+//! Some records of a batch may have to be read from storage, which the window's fetch cannot do.
+//! The member borrows those after unlocking.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -61,10 +61,10 @@ pub(crate) struct Supply<'a> {
 }
 
 impl Supply<'_> {
-    /// Does what [`Available::fetch`] does, within one page.
+    /// Does what [`Available::fetch`] does, for the records that need not be read from storage.
     // Part of the inlined path of `PartitionReader::acquire_locked`.
     #[inline(always)]
-    fn fetch_page(&mut self, offset: u64, max: u64) -> Option<u64> {
+    fn fetch_loaded(&mut self, offset: u64, max: u64) -> Option<u64> {
         // The ring of a remote topic would report a record that has not been fetched as lost.
         if self.upstream.is_unstored(offset) {
             return Some(0);
@@ -73,7 +73,7 @@ impl Supply<'_> {
         // A record below the start is a copy, which had passed the upstream groups when it was
         // made.
         if self.upstream.is_empty() || offset < self.log_start {
-            return self.reader.fetch_with_copies(offset, max);
+            return self.borrow(offset, max);
         }
 
         // The member skips a withheld record when the window reports it as lost.
@@ -86,11 +86,20 @@ impl Supply<'_> {
         if is_undecided || self.unreadable.is_some_and(|first| offset >= first) {
             return Some(0);
         }
-        self.reader.fetch_with_copies(offset, max.min(end - offset))
+        self.borrow(offset, max.min(end - offset))
     }
 
-    /// Returns the length of a batch at `offset` that may span pages, or zero if the member has no
-    /// batcher. This replaces what the reader borrows.
+    // Part of the inlined path of `PartitionReader::acquire_locked`.
+    #[inline(always)]
+    fn borrow(&mut self, offset: u64, max: u64) -> Option<u64> {
+        match self.reader.fetch_with_copies(offset, max)? {
+            0 => Some(0),
+            _ => Some(self.reader.extend_batch(max) - offset),
+        }
+    }
+
+    /// Returns the length of a batch at `offset`, including the records in storage, or zero if the
+    /// member has no batcher. This replaces what the reader borrows.
     #[inline]
     fn batch_len(&mut self, offset: u64, max: u64) -> u64 {
         let Some(batcher) = &mut self.batcher else {
@@ -114,7 +123,7 @@ impl Available for Supply<'_> {
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
         let batch_len = self.batch_len(offset, max);
 
-        match self.fetch_page(offset, max)? {
+        match self.fetch_loaded(offset, max)? {
             0 => Some(0),
             count => Some(count.max(batch_len)),
         }

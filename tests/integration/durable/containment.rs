@@ -43,7 +43,7 @@ fn value_that_cannot_be_encoded_fails_only_its_own_publish() -> TestResult {
         let topic = simulator.broker().create_topic("t", config.clone())?;
         let (_, mut producer) = simulator
             .broker()
-            .create_single_producer("single", config)?;
+            .create_single_producer("single", config.factory(|| 0))?;
 
         for error in [
             topic.publish(3).unwrap_err(),
@@ -55,7 +55,7 @@ fn value_that_cannot_be_encoded_fails_only_its_own_publish() -> TestResult {
         }
         assert_unencodable(
             &producer
-                .publish_in_place(0, |value| *value = 3)
+                .publish_in_place(|value| *value = 3)
                 .unwrap_err()
                 .kind,
         );

@@ -342,11 +342,11 @@ fn copy_keeps_the_timestamp_of_its_record() -> TestResult {
 #[test]
 fn drop_newest_keeps_its_backlog_when_the_producer_reuses_values_in_place() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::<u64>::new().capacity(4);
+    let config = TopicConfig::<u64>::new().capacity(4).factory(|| 0);
     let (topic, mut producer) = simulator.broker().create_single_producer("t", config)?;
     let group = topic.group("g", GroupConfig::latest().overflow(DropNewest(3)))?;
     for value in 0..40 {
-        producer.publish_in_place(0, |slot| *slot = value)?;
+        producer.publish_in_place(|slot| *slot = value)?;
     }
     assert_eq!(consume(&mut group.consumer("m")?), [0, 1, 2]);
     Ok(())

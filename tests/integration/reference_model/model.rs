@@ -1145,8 +1145,7 @@ impl Model {
         let prefetch = spec.prefetch.filter(|_| spec.driver.is_push()).unwrap_or(1);
         let exceeds_capacity = group.spec.policy.is_some()
             && (group.spec.capacity + prefetch) as u64 > self.spec.capacity;
-        let page_len = self.spec.capacity.next_power_of_two() as usize;
-        let is_too_large = prefetch > page_len.min(group.spec.max_in_flight);
+        let is_too_large = prefetch > group.spec.max_in_flight.min(self.spec.capacity as usize);
         let would_use_lease =
             prefetch > 1 && group.spec.lease.is_some() && spec.driver != Driver::PushBatches;
         if exceeds_capacity || is_too_large || would_use_lease {
@@ -1717,17 +1716,12 @@ impl Model {
     /// Returns whether a batch ends because of where its records are stored.
     fn ends_batch(&self, group: usize, partition: usize, batch: &[u64], size: BatchSize) -> bool {
         let log = &self.logs[partition];
-        let max_page_len = if self.spec.single_producer { 1024 } else { 256 };
-        let page_len = self.spec.capacity.next_power_of_two().min(max_page_len);
-        let end = batch[0] + batch.len() as u64;
 
-        // A batch ends at a page boundary. The broker is free to end it earlier in key order, which
-        // hashes keys in chunks, and among the copies of overwritten records. Copies from the disk
-        // have pages of their own.
+        // The broker is free to end a batch early in key order, which hashes keys in chunks, and
+        // among the records that are not in the ring.
         let may_end = self.groups[group].spec.order == Order::Key || batch[0] < log.memory_start();
-        let ends_page = end.is_multiple_of(page_len) && batch[0] >= log.evicted_end;
 
-        ends_page || (may_end && batch.len() == size.actual)
+        may_end && batch.len() == size.actual
     }
 
     /// Moves a delivery's deadline to at least `deadline`. In partition order, all records in

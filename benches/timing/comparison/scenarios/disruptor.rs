@@ -33,6 +33,7 @@ pub(super) fn all(capacity: usize) -> Vec<Scenario> {
         three_readers("Diamond of 3 stages", Receivers::Diamond, peer::diamond),
         round_trip(),
         one_way(),
+        first_record(),
         one_publisher(),
         four_publishers(),
         batches_through_topic(),
@@ -197,6 +198,34 @@ fn one_way() -> Scenario {
         [
             compare(P50, DISRUPTOR),
             compare(Percentile(99.0), DISRUPTOR),
+        ],
+    )
+}
+
+fn first_record() -> Scenario {
+    const UNPREPARED: &str = "ringlog, no factory";
+
+    let prepared = Options {
+        publish: Publish::InPlace,
+        ..Options::SPINNING
+    };
+    let queues = [
+        ringlog(prepared),
+        named(UNPREPARED, Options::SPINNING),
+        disruptor(single, Wait::Spin),
+    ];
+
+    scenario(
+        "First record of a new topic, spinning",
+        Setup {
+            traffic: Traffic::FirstRecord,
+            records: 25,
+            ..THROUGHPUT
+        },
+        queues,
+        [
+            compare(P50, DISRUPTOR),
+            compare(P50, DISRUPTOR).of(UNPREPARED),
         ],
     )
 }

@@ -1,0 +1,187 @@
+//! A batch has everything that is available, however the ring stores it.
+
+use std::sync::mpsc;
+
+use ringlog::config::{MemberConfig, RetentionPolicy};
+use ringlog::testing::Simulator;
+use ringlog::{Batch, Broker, Failure, GroupConfig, Order, RetryPolicy, Topic, TopicConfig};
+
+use crate::support::*;
+
+/// Only a few of these fit on a page.
+type Event = [u64; 188];
+
+const COUNT: u64 = if cfg!(miri) { 70 } else { 4000 };
+
+fn topic_config() -> TopicConfig<Event> {
+    TopicConfig::new()
+        .capacity(4096)
+        .key(|event: &Event| &event[0])
+}
+
+fn group_config() -> GroupConfig<Event> {
+    GroupConfig::earliest().max_in_flight(4096)
+}
+
+fn full_topic(broker: &Broker, config: TopicConfig<Event>) -> Topic<Event> {
+    let topic = broker.create_topic("t", config).unwrap();
+    topic.group("g", group_config()).unwrap();
+
+    for number in 0..COUNT {
+        topic.publish([number; 188]).unwrap();
+    }
+    topic
+}
+
+/// Checks that each record has the payload of its offset, and returns their number.
+fn checked_len(batch: &Batch<'_, Event>) -> u64 {
+    assert!(batch.iter().map(|event| event[187]).eq(batch.offsets()));
+
+    batch.len() as u64
+}
+
+#[test]
+fn journal_flushes_once_for_a_burst() -> TestResult {
+    for (member, expected) in [
+        (MemberConfig::new("m"), vec![COUNT]),
+        (MemberConfig::new("m").prefetch(4096), vec![COUNT]),
+        (
+            MemberConfig::new("m").prefetch(COUNT as usize - 1),
+            vec![COUNT - 1, 1],
+        ),
+    ] {
+        let simulator = Simulator::new(0);
+        let (topic, mut producer) = simulator
+            .broker()
+            .create_single_producer("t", topic_config())?;
+
+        let (flush, flushes) = mpsc::channel();
+        let journal = topic.group("journal", group_config())?;
+        journal.subscribe_batch(member, move |batch| Ok(flush.send(checked_len(batch))?))?;
+
+        for number in 0..COUNT {
+            producer.publish([number; 188])?;
+        }
+        simulator.run_until_idle();
+
+        assert_eq!(Vec::from_iter(flushes.try_iter()), expected);
+    }
+    Ok(())
+}
+
+#[test]
+fn receive_gets_all_available_records_in_every_kind_of_topic_and_group() -> TestResult {
+    let topics = [
+        topic_config(),
+        topic_config().factory(|| [0; 188]),
+        topic_config().max_age(secs(60)),
+        topic_config().overwrite_oldest(),
+        topic_config().retention(RetentionPolicy::Unacked),
+        topic_config().max_bytes(1 << 30, |_| 1),
+    ];
+    let groups = [
+        group_config(),
+        group_config().lease(secs(60)),
+        group_config().order(Order::Shared),
+        group_config().order(Order::Key),
+        group_config().after(["g"]),
+    ];
+
+    for (index, topic) in topics.into_iter().enumerate() {
+        let simulator = Simulator::new(0);
+        let topic = full_topic(simulator.broker(), topic);
+
+        let mut consumers = vec![topic.find_group("g")?.consumer("m")?];
+        for config in &groups {
+            consumers.push(topic.consumer(config.clone())?);
+        }
+
+        for (group, consumer) in consumers.iter_mut().enumerate() {
+            // The second batch begins within a page, and ends at the end of the log.
+            for (max, expected) in [(45, 45), (usize::MAX, COUNT - 45)] {
+                let batch = consumer.try_recv(max)?;
+                assert_eq!(
+                    checked_len(&batch),
+                    expected,
+                    "topic {index}, group {group}"
+                );
+                batch.ack()?;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn batch_ends_at_max_in_flight_and_at_the_upstream_offset() -> TestResult {
+    let broker = Broker::new();
+    let topic = full_topic(&broker, topic_config());
+    topic.find_group("g")?.consumer("m")?.try_recv(69)?.ack()?;
+
+    let mut limited = topic.consumer(group_config().max_in_flight(67))?;
+    assert_eq!(checked_len(&limited.try_recv(usize::MAX)?), 67);
+
+    let mut stage = topic.consumer(group_config().after(["g"]))?;
+    assert_eq!(checked_len(&stage.try_recv(usize::MAX)?), 69);
+    Ok(())
+}
+
+#[test]
+fn failures_late_in_a_batch_keep_their_payloads() -> TestResult {
+    each_order(|order| {
+        let broker = Broker::new();
+        let topic = full_topic(&broker, topic_config());
+        let config = group_config().order(order).retry(RetryPolicy::immediate(2));
+        let group = topic.group("failing", config)?;
+        let mut consumer = group.consumer("m")?;
+
+        let batch = consumer.try_recv(usize::MAX)?;
+        batch.settle(COUNT - 2, Err(Failure::reject("invalid")))?;
+        batch.settle(COUNT - 1, Err("busy".into()))?;
+        batch.ack()?;
+
+        let retry = consumer.try_recv(usize::MAX)?;
+        assert_eq!((retry.offsets().start, checked_len(&retry)), (COUNT - 1, 1));
+
+        let dead_letters = group.dead_letters(None, 10)?;
+        assert_eq!(dead_letters[0].payload(), Some(&[COUNT - 2; 188]));
+        Ok(())
+    });
+    Ok(())
+}
+
+#[test]
+fn lapped_batch_stays_readable() -> TestResult {
+    let broker = Broker::new();
+    let config = TopicConfig::<Event>::new().capacity(70).overwrite_oldest();
+    let topic = broker.create_topic("t", config)?;
+    let mut consumer = topic.consumer(GroupConfig::earliest())?;
+    let publish = |numbers: std::ops::Range<u64>| {
+        topic.publish_batch(&mut numbers.map(|number| [number; 188]).collect())
+    };
+
+    publish(0..70)?;
+    let batch = consumer.try_recv(usize::MAX)?;
+    publish(70..300)?;
+    assert_eq!(checked_len(&batch), 70);
+    batch.ack()?;
+
+    let batch = consumer.try_recv(usize::MAX)?;
+    assert_eq!((batch.gap(), checked_len(&batch)), (160, 70));
+    Ok(())
+}
+
+#[test]
+fn batch_handler_in_shared_order_leaves_records_for_other_members() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+    topic.publish_batch(&mut vec![0_u8; 600])?;
+
+    let (sender, lengths) = mpsc::channel();
+    group.subscribe_batch("m", move |batch| Ok(sender.send(batch.len())?))?;
+    simulator.run_until_idle();
+
+    assert_eq!(Vec::from_iter(lengths.try_iter()), [256, 256, 88]);
+    Ok(())
+}
