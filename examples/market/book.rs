@@ -1,106 +1,112 @@
-//! Limit orders, a generator of random orders, and an order book with price-time priority.
+//! Limit orders, and an order book that never allocates.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::time::Instant;
+/// The names of the stocks.
+pub const SYMBOLS: [&str; 4] = ["ACME", "BOLT", "CRUX", "DYNA"];
 
-pub(crate) const SYMBOLS: [&str; 4] = ["ACME", "BOLT", "CRUX", "DYNA"];
+/// The number of prices that a book supports. A price is in dollars.
+pub const LEVELS: usize = 256;
 
+/// Whether an order buys or sells.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Side {
+pub enum Side {
+    /// The order's price is the highest that it accepts.
     Buy,
+    /// The order's price is the lowest that it accepts.
     Sell,
 }
 
+/// A limit order.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Order {
-    /// An index into `SYMBOLS`.
-    pub(crate) symbol: usize,
-    pub(crate) side: Side,
-    pub(crate) shares: u64,
-    /// The highest price that a buyer accepts, or the lowest price that a seller accepts.
-    pub(crate) cents: u64,
-    /// The time at which the feed is scheduled to send the order.
-    pub(crate) due: Instant,
+#[allow(missing_docs)]
+pub struct Order {
+    /// An index into [`SYMBOLS`].
+    pub symbol: usize,
+    pub side: Side,
+    pub shares: u32,
+    pub price: usize,
 }
 
-/// Returns one order for each time in `schedule`. The price of each symbol takes a random walk, and
-/// one order in 50 is a hundred times as large as usual.
-pub(crate) fn random_orders(
-    seed: u64,
-    schedule: impl Iterator<Item = Instant>,
-) -> impl Iterator<Item = Order> {
-    let mut rng = fastrand::Rng::with_seed(seed);
-    let mut prices: [u64; SYMBOLS.len()] = [12_000, 4_500, 31_000, 8_000];
-    schedule.map(move |due| {
-        let symbol = rng.usize(..SYMBOLS.len());
-        prices[symbol] = (prices[symbol] + rng.u64(0..=2) - 1).max(100);
-        let side = if rng.bool() { Side::Buy } else { Side::Sell };
-        let shares = rng.u64(1..=100) * if rng.u8(..50) == 0 { 100 } else { 1 };
-        Order {
-            symbol,
-            side,
-            shares,
-            cents: prices[symbol] + rng.u64(0..=20) - 10,
-            due,
+impl Order {
+    /// Returns an order with a price near 100.
+    pub fn random(rng: &mut fastrand::Rng) -> Self {
+        Self {
+            symbol: rng.usize(..SYMBOLS.len()),
+            side: if rng.bool() { Side::Buy } else { Side::Sell },
+            shares: rng.u32(1..=100),
+            price: rng.usize(90..=110),
         }
-    })
+    }
 }
 
-/// The resting orders of one symbol. Each price has a queue of share counts, oldest first.
-#[derive(Default)]
+/// The trades of one symbol so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Quote {
+    /// An index into [`SYMBOLS`].
+    pub symbol: usize,
+    /// The price of the last trade.
+    pub price: usize,
+    /// The number of shares that have been traded.
+    pub volume: u64,
+}
+
+/// The shares of one symbol that wait for a buyer or a seller at each price.
 pub(crate) struct Book {
-    bids: BTreeMap<u64, VecDeque<u64>>,
-    asks: BTreeMap<u64, VecDeque<u64>>,
-    traded: u64,
+    bids: [u64; LEVELS],
+    asks: [u64; LEVELS],
+    quote: Quote,
 }
 
 impl Book {
-    /// Trades `order` against the best prices within its limit, and adds the remainder to the book.
-    pub(crate) fn submit(&mut self, order: &Order) {
-        let mut remaining = order.shares;
-        while remaining > 0 {
-            let best = match order.side {
-                Side::Buy => self
-                    .asks
-                    .first_entry()
-                    .filter(|ask| *ask.key() <= order.cents),
-                Side::Sell => self
-                    .bids
-                    .last_entry()
-                    .filter(|bid| *bid.key() >= order.cents),
-            };
-            let Some(mut level) = best else {
-                let own = if order.side == Side::Buy {
-                    &mut self.bids
-                } else {
-                    &mut self.asks
-                };
-                own.entry(order.cents).or_default().push_back(remaining);
-                return;
-            };
-            let queue = level.get_mut();
-            let shares = remaining.min(queue[0]);
-            queue[0] -= shares;
-            remaining -= shares;
-            self.traded += shares;
-            if queue[0] == 0 {
-                queue.pop_front();
-            }
-            if queue.is_empty() {
-                level.remove();
-            }
+    pub(crate) fn new() -> Self {
+        Self {
+            bids: [0; LEVELS],
+            asks: [0; LEVELS],
+            quote: Quote::default(),
         }
     }
 
-    /// Returns the number of shares that have been traded.
-    pub(crate) fn traded(&self) -> u64 {
-        self.traded
-    }
+    /// Trades `order` at the best prices within its limit, and adds the remainder to the book.
+    pub(crate) fn submit(&mut self, order: &Order) -> Result<Quote, &'static str> {
+        if order.price >= LEVELS {
+            return Err("the price is outside the book");
+        }
 
-    /// Returns the number of shares in the book.
-    pub(crate) fn resting(&self) -> u64 {
-        self.bids.values().chain(self.asks.values()).flatten().sum()
+        let shares = u64::from(order.shares);
+        match order.side {
+            Side::Buy => {
+                let prices = 0..=order.price;
+                self.bids[order.price] += trade(&mut self.asks, prices, shares, &mut self.quote);
+            }
+            Side::Sell => {
+                let prices = (order.price..LEVELS).rev();
+                self.asks[order.price] += trade(&mut self.bids, prices, shares, &mut self.quote);
+            }
+        }
+
+        self.quote.symbol = order.symbol;
+        Ok(self.quote)
     }
+}
+
+/// Takes up to `shares` from the levels at `prices`, in that order. Returns the number left over.
+fn trade(
+    levels: &mut [u64; LEVELS],
+    prices: impl Iterator<Item = usize>,
+    mut shares: u64,
+    quote: &mut Quote,
+) -> u64 {
+    for price in prices {
+        let traded = shares.min(levels[price]);
+        if traded == 0 {
+            continue;
+        }
+
+        levels[price] -= traded;
+        shares -= traded;
+        quote.price = price;
+        quote.volume += traded;
+    }
+    shares
 }
 
 #[cfg(test)]
@@ -108,36 +114,25 @@ mod tests {
     use super::Side::{Buy, Sell};
     use super::*;
 
-    fn book_after(orders: &[(Side, u64, u64)]) -> Book {
-        let mut book = Book::default();
-        for &(side, shares, cents) in orders {
-            book.submit(&Order {
+    #[test]
+    fn order_takes_the_best_prices_within_its_limit_and_then_rests() {
+        let mut book = Book::new();
+        let mut submit = |side, shares, price| {
+            let order = Order {
                 symbol: 0,
                 side,
                 shares,
-                cents,
-                due: Instant::now(),
-            });
-        }
-        book
-    }
+                price,
+            };
+            let quote = book.submit(&order).unwrap();
+            (quote.price, quote.volume)
+        };
 
-    #[test]
-    fn buy_takes_the_lowest_price_then_the_oldest_order() {
-        let book = book_after(&[
-            (Sell, 10, 101),
-            (Sell, 20, 101),
-            (Sell, 5, 100),
-            (Buy, 8, 101),
-        ]);
-        assert_eq!(book.asks, [(101, [7, 20].into())].into());
-        assert_eq!((book.traded(), book.resting()), (8, 27));
-    }
-
-    #[test]
-    fn sell_stops_at_its_limit_and_rests() {
-        let book = book_after(&[(Buy, 10, 99), (Buy, 5, 100), (Sell, 8, 100)]);
-        assert_eq!(book.bids, [(99, [10].into())].into());
-        assert_eq!(book.asks, [(100, [3].into())].into());
+        submit(Sell, 10, 102);
+        submit(Sell, 10, 101);
+        submit(Sell, 5, 100);
+        assert_eq!(submit(Buy, 8, 102), (101, 8));
+        assert_eq!(submit(Buy, 20, 101), (101, 15));
+        assert_eq!(submit(Sell, 100, 99), (101, 28));
     }
 }
