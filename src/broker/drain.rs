@@ -85,7 +85,7 @@ impl Broker {
                 return Err(error.into());
             }
 
-            // If a halt has ended the wait, that partition has continued since.
+            // A halt has ended the wait, but that partition has already continued, so wait again.
             if next_halt.is_cancelled() && !waits.has_expired() {
                 continue;
             }

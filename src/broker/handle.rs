@@ -153,14 +153,11 @@ impl Broker {
     /// Called from a handler, it does not wait for the handler's group or for that group's stages,
     /// and waits for at most 30 seconds. Other code must settle its own records first.
     ///
-    /// The call does not wait for a group that has no members, and the report counts that group's
-    /// records as unacknowledged. A publish that waits for such a group fails with `Closed`, but a
-    /// handler that gets `Full` from `try_publish` is called again until the timeout. The
-    /// call also does not wait for a retry that is due after the timeout, or for the records that
-    /// wait behind such a retry.
-    ///
-    /// It does not wait for a [halted](crate::GroupConfig::halt_on_failure) partition either. Any
-    /// publish that finds its partition full because of one fails with `Closed`.
+    /// The call does not wait for a group that has no members or has
+    /// [halted](crate::GroupConfig::halt_on_failure), and the report counts that group's records as
+    /// unacknowledged. A publish that finds its partition full because of such a group fails with
+    /// `Closed`. The call also does not wait for a retry that is due after the timeout, or for the
+    /// records that wait behind such a retry.
     ///
     /// A close publishes the [delayed](crate::Topic::publish_after) records that are due, and
     /// does not wait for the others. It reports those, unless a durable topic has stored them.

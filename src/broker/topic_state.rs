@@ -114,27 +114,14 @@ impl TopicState {
             return true;
         }
 
-        self.is_held_back_by(partition, limit, &|group| {
-            group.is_unattended(partition) || group.has_failed(partition)
-        })
-    }
-
-    /// Returns `true` if `is_cause` holds for the group that keeps a partition at `limit`, or for an
-    /// upstream group that it has caught up with.
-    pub(super) fn is_held_back_by(
-        &self,
-        partition: u32,
-        limit: Limit,
-        is_cause: &dyn Fn(&GroupState) -> bool,
-    ) -> bool {
-        let log = &self.topic.logs[partition as usize];
-
         let name = log.gating_group(limit).and_then(|gating| gating.name);
         let Some(group) = name.and_then(|name| self.find_group(&name)) else {
             return false;
         };
 
-        is_cause(&group) || group.is_stalled_by_upstream(partition, is_cause)
+        let is_stuck =
+            |group: &GroupState| group.is_unattended(partition) || group.has_failed(partition);
+        is_stuck(&group) || group.is_stalled_by_upstream(partition, &is_stuck)
     }
 
     pub(super) fn delay_queue(&self) -> Option<&DelayQueue> {

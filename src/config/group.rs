@@ -341,12 +341,15 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// Makes a failure stop its partition, instead of retrying the record or passing over it. Use
     /// this for a handler whose state a failure may have damaged. It is the Disruptor's default.
     ///
-    /// A failure is anything that would use an attempt: an error, a panic, a nack, a dropped batch
-    /// or receipt, or an expired lease. [`Failure::reject`](crate::Failure::reject) still makes a
-    /// dead letter and continues, and [backpressure](crate::Failure#backpressure-and-shutdown) still
-    /// defers the record.
+    /// A failure is an error, a panic, a nack, an expired lease, or a batch or receipt that is
+    /// dropped before a close has begun. That includes an error because another topic is full, so let
+    /// the handler wait for capacity, for example through an [output](crate::Group::output).
+    /// [`Failure::reject`](crate::Failure::reject) still makes a dead letter and continues.
     ///
-    /// The group halts at the failed record, or at the first unsettled record of a failed batch.
+    /// The group halts at the failed record, or at the first unsettled record of a failed batch. A
+    /// batch handler that has state must therefore [settle](crate::Batch::settle) each record that it
+    /// applies, or those are repeated if the group continues.
+    ///
     /// Neither the group nor its [stages](Self::after) receive that record or a later one, and
     /// other partitions continue. Members and publishers wait as they do for a
     /// [paused](crate::Group::pause) group. A close does not wait for the partition, and

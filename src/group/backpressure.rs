@@ -35,14 +35,17 @@ impl GroupState {
             Disposition::Reject => return (Outcome::Reject, None),
         };
 
+        // A handler that halts may have applied the record to its state before it was refused.
+        let may_defer = !self.settings.window.halts_on_failure;
+
         match failure.refusal() {
-            Some(Refusal::Backpressure(topic)) => {
+            Some(Refusal::Backpressure(topic)) if may_defer => {
                 self.full_topics.note_deferral(last, topic);
 
                 let delay = delay.unwrap_or(DEFAULT_DELAY).max(MIN_DELAY);
                 return (Outcome::Defer(delay), None);
             }
-            Some(Refusal::KeyInProgress(key)) => {
+            Some(Refusal::KeyInProgress(key)) if may_defer => {
                 if key.try_defer(self.runtime().clock.now()) {
                     return (Outcome::Defer(DEFAULT_DELAY), None);
                 }
@@ -54,7 +57,7 @@ impl GroupState {
                 }
             }
             // A deleted topic, or one of another broker, says nothing about the other records.
-            Some(Refusal::Closed(_) | Refusal::Ended) | None => {}
+            Some(_) | None => {}
         }
 
         (Outcome::Nack(delay), None)

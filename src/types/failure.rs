@@ -40,7 +40,8 @@ type BoxError = Box<dyn Error + Send + Sync>;
 ///
 /// The first row also applies if a [`Deduplicator`](crate::dedup::Deduplicator::run) is still
 /// processing a duplicate of the record. The second also applies to a confirmation or a flush that
-/// the broker's close has ended.
+/// the broker's close has ended. A group that [halts](crate::GroupConfig::halt_on_failure) does so
+/// instead of applying the first row.
 ///
 /// The error is also recognized as the [`source`](Error::source) of another, but not after a
 /// conversion to a string. [`WouldDeadlock`](crate::PublishErrorKind::WouldDeadlock) does use an

@@ -298,8 +298,9 @@ fn only_the_partition_with_the_failure_halts() {
     });
 }
 
+/// A deferral would make the handler apply the record to its state a second time.
 #[test]
-fn rejection_and_backpressure_do_not_halt() {
+fn backpressure_halts_and_a_rejection_does_not() {
     each_driver(|fixture| {
         let broker = fixture.simulator.broker();
         let full = broker.create_topic("full", TopicConfig::new().capacity(1))?;
@@ -315,14 +316,45 @@ fn rejection_and_backpressure_do_not_halt() {
         });
         fixture.publish(&topic, 0..3);
         fixture.run();
-        assert_eq!(halts(&group), []);
 
         consume(&mut sink);
         fixture.advance(100);
-        assert_eq!(member.values(), [0, 1, 1, 2]);
-        assert_eq!((group.lag()?, group.stats().dead_letters), (0, 1));
+        assert_eq!(member.values(), [0, 1]);
+        assert_eq!(group.stats().dead_letters, 1);
+
+        let [(position, error)] = &halts(&group)[..] else {
+            panic!("the group has not halted");
+        };
+        assert_eq!(*position, at(0, 1));
+        assert!(error.contains("full/0 is full"), "{error}");
         Ok(())
     });
+}
+
+/// The second handler ends, and its group then keeps the first one's `try_publish` failing.
+#[test]
+fn close_does_not_wait_for_a_chain_of_handlers_behind_a_halt() -> TestResult {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let [a, b, c] = ["a", "b", "c"].map(|name| {
+        let config = TopicConfig::<u64>::new().capacity(2);
+        broker.create_topic(name, config).unwrap()
+    });
+
+    c.group("engine", halting())?.subscribe("m", fail_at(0))?;
+    for (from, to) in [(&b, c.clone()), (&a, b.clone())] {
+        let forward = move |record: Record<'_, u64>| Ok(to.try_publish(*record).map(drop)?);
+        from.group("g", GroupConfig::earliest())?
+            .subscribe("m", forward)?;
+    }
+    a.publish_batch(&mut (0..6).collect())?;
+    simulator.run_until_idle();
+
+    let start = simulator.now();
+    let report = broker.close_timeout(secs(60));
+    assert!(simulator.now() < start.saturating_add(secs(1)));
+    assert_eq!((report.halts().count(), report.unacked()), (1, 6));
+    Ok(())
 }
 
 #[test]
@@ -394,20 +426,12 @@ fn failed_batch_halts_at_its_first_unsettled_record_and_is_repeated_one_by_one()
 }
 
 #[test]
-fn failure_of_an_earlier_record_moves_the_halt_and_a_deferral_does_not() -> TestResult {
+fn failure_of_an_earlier_record_moves_the_halt() -> TestResult {
     let (simulator, _topic, group) = simulated(halting())?;
-    let config = TopicConfig::new().capacity(1);
-    let full = simulator.broker().create_topic("full", config)?;
-    full.group("g", GroupConfig::earliest())?;
-    full.publish(0)?;
-
     let mut consumer = group.consumer("m")?;
     let first = consumer.try_recv(1)?.detach();
-    let second = consumer.try_recv(1)?.detach();
     consumer.try_recv(1)?.nack("damaged")?;
-
-    second.nack(full.try_publish(1).unwrap_err())?;
-    assert_eq!(halts(&group), [damaged(2)]);
+    assert_eq!(halts(&group), [damaged(1)]);
 
     first.nack("earlier")?;
     assert_eq!(halts(&group), [(at(0, 0), "earlier".into())]);

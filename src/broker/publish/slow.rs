@@ -22,8 +22,8 @@ use std::time::Duration;
 use super::error_code::ErrorCode;
 use super::publisher::Publisher;
 use crate::executor::Runtime;
+use crate::group::BlockedCaller;
 use crate::group::current::RunningHandler;
-use crate::group::{BlockedCaller, GroupState};
 use crate::log::{Attempt, Limit, Log, NewRecord, Pending};
 use crate::time::Timestamp;
 use crate::trace;
@@ -126,7 +126,7 @@ impl<W> SlowAppend<W> {
     {
         if call.task.is_none() {
             if let Some(mut sleeper) = call.log().spare_sleepers().take() {
-                return Poll::Ready(call.block_as(&mut sleeper, record));
+                return Poll::Ready(call.block_with_sleeper(&mut sleeper, record));
             }
         }
 
@@ -177,12 +177,12 @@ impl<'a> Call<'a> {
         self.is_own_handler() && !self.log().waits_only_for_storage()
     }
 
-    /// Returns `true` if the broker is closing, and a group that has failed keeps the partition full.
+    /// Returns `true` if the broker is closing, and the partition stays at `limit` because of a
+    /// group that the close does not wait for. It would still wait for the caller.
     fn is_refused_for_good(&self, limit: Limit) -> bool {
         let Publisher { state, closing, .. } = self.publisher;
-        let has_failed = |group: &GroupState| group.has_failed(self.partition);
 
-        closing.is_cancelled() && state.is_held_back_by(self.partition, limit, &has_failed)
+        closing.is_cancelled() && state.is_stuck_full(self.partition, limit)
     }
 
     /// Prepares to wait for capacity. Fails if the call may not wait.
@@ -195,7 +195,7 @@ impl<'a> Call<'a> {
         }
 
         let Some(wait) = publisher.wait(log, self.timeout, self.handler) else {
-            // `Full` would defer the caller's record for as long as the close waits for it.
+            // With `Full`, a handler's record would be deferred again and again.
             if self.is_refused_for_good(limit) {
                 return Err(ErrorCode::Closed);
             }
@@ -213,7 +213,7 @@ impl<'a> Call<'a> {
     }
 
     /// Blocks the thread until the record is appended, without entering the queue.
-    fn block_as(
+    fn block_with_sleeper(
         &self,
         sleeper: &mut Sleeper,
         record: &mut NewRecord<'_>,
@@ -295,11 +295,8 @@ impl<'a> Call<'a> {
             return Ok(Err(ErrorCode::WouldDeadlock));
         }
 
-        // A close does not wait for a group that has no members or has failed, but it would wait
-        // for the caller.
-        let Publisher { state, closing, .. } = self.publisher;
-        let is_closing = closing.is_cancelled();
-        if is_closing && state.is_stuck_full(self.partition, record.reached_limit) {
+        let is_closing = self.publisher.closing.is_cancelled();
+        if self.is_refused_for_good(record.reached_limit) {
             return Ok(self.append_or_refuse(record));
         }
 

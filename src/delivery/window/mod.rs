@@ -658,13 +658,7 @@ impl Window {
         let failed = Vec::from_iter(self.in_flight_with(id, offsets.clone()));
         let settled = self.settle(id, offsets, outcome, moment)?;
 
-        let has_new_error = match outcome {
-            Outcome::Nack(_) => true,
-            // A halted window keeps the error that has halted it.
-            Outcome::Defer(_) => self.halted_offset().is_none(),
-            _ => false,
-        };
-        if has_new_error {
+        if matches!(outcome, Outcome::Nack(_) | Outcome::Defer(_)) {
             for offsets in failed {
                 self.set_error(offsets, error);
             }
