@@ -8,7 +8,7 @@ use std::task::Waker;
 use std::time::Duration;
 use std::{fmt, iter, mem};
 
-use super::state::{Entry, State};
+use super::state::State;
 use crate::types::error::RecvError;
 use crate::wait::{Parker, Registration, Sleep};
 
@@ -40,8 +40,6 @@ use crate::wait::{Parker, Registration, Sleep};
 /// ```
 pub struct Changes<K, T> {
     state: Arc<State<K, T>>,
-    /// The entry that is being cloned. It stays here if that panics, so that the change is not lost.
-    taken: Option<Arc<Entry<K, T>>>,
     registration: Option<Registration>,
     parker: Parker,
 }
@@ -50,7 +48,6 @@ impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> Changes<K, T> {
     pub(super) fn new(state: Arc<State<K, T>>) -> Self {
         Self {
             state,
-            taken: None,
             registration: None,
             parker: Parker::default(),
         }
@@ -75,18 +72,12 @@ impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> Changes<K, T> {
     pub fn try_recv(&mut self) -> Result<(K, T), RecvError> {
         // In the other order, the handler could queue a key and stop in between.
         let is_stopped = self.state.is_stopped();
-        if self.taken.is_none() {
-            self.taken = self.state.take_changed();
+
+        match self.state.take_changed() {
+            Some(entry) => Ok(entry.read()),
+            None if is_stopped => Err(RecvError::Closed),
+            None => Err(RecvError::Empty),
         }
-
-        let change = match &self.taken {
-            Some(entry) => entry.read(),
-            None if is_stopped => return Err(RecvError::Closed),
-            None => return Err(RecvError::Empty),
-        };
-
-        self.taken = None;
-        Ok(change)
     }
 
     /// Does what [`recv`](Self::recv) does, but blocks for at most `timeout` on the broker's clock.
@@ -170,7 +161,7 @@ impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> Changes<K, T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn try_iter(&mut self) -> impl Iterator<Item = (K, T)> {
-        let waiting = self.state.changed_count() + usize::from(self.taken.is_some());
+        let waiting = self.state.changed_count();
 
         iter::from_fn(|| self.try_recv().ok()).take(waiting)
     }

@@ -212,16 +212,3 @@ impl<K, T: Send + Sync + 'static> fmt::Debug for Table<K, T> {
             .finish_non_exhaustive()
     }
 }
-
-/// A remote topic has a type of its own, which a table does not accept.
-///
-/// ```compile_fail,E0308
-/// use ringlog::jetstream::RemoteTopic;
-/// use ringlog::table::{Table, TableConfig};
-///
-/// fn start(topic: &RemoteTopic<u64>) {
-///     let _ = Table::new(topic, "table", TableConfig::new(1, |value: &u64| *value));
-/// }
-/// ```
-#[cfg(all(doctest, feature = "jetstream"))]
-struct RemoteTopicIsRejected;

@@ -56,8 +56,8 @@
 //!
 //! If the key function, `Hash`, `Eq` or `Clone` panics in the handler, the record is
 //! [skipped](Table::skipped), and becomes a dead letter of the table's group, with the panic's
-//! message but no payload. In a reader, such a panic reaches the caller and changes nothing. A panic
-//! in the destructor of a stored value is caught.
+//! message but no payload. In a reader, such a panic reaches the caller. A receive then skips that
+//! change, but the table keeps the value. A panic in the destructor of a stored value is caught.
 
 mod changes;
 mod config;

@@ -80,7 +80,7 @@ pub(super) struct State<K, T> {
     strategy: WaitStrategy,
 }
 
-/// What the handler does, apart from [`stop`](Self::stop).
+/// The handler's operations.
 impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> State<K, T> {
     pub(super) fn new(clock: Arc<dyn Clock>, strategy: WaitStrategy) -> Self {
         Self {
