@@ -234,8 +234,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// record's slot, so that the next record can reuse its allocations.
     ///
     /// That is an earlier record, or a value from the topic's
-    /// [factory](crate::TopicConfig::factory). It is `None` if the slot was empty, which never
-    /// happens with a factory, or if `T` has no destructor, and so has nothing to reuse.
+    /// [factory](crate::TopicConfig::factory). Without a factory, it is `None` at first. It is
+    /// always `None` if `T` has no destructor, because such a value owns nothing to reuse.
     ///
     /// # Examples
     ///

@@ -208,11 +208,11 @@ impl<T> TopicConfig<T> {
     /// until it is published. A consumer is ready when it has been created, and a handler on a
     /// thread of its own when subscribing returns.
     ///
-    /// From then on, a successful publish, receive or ack in partition order allocates nothing and
-    /// touches no new memory, even if it has to wait. That holds for a topic in memory, on
-    /// [prepared threads](crate::executor::prepare_thread), for as long as no member joins or
-    /// leaves and the [spares](Self::spares) suffice. It does not hold for async code, or for a
-    /// group with a lease, a filter or an overflow policy.
+    /// From then on, a successful publish allocates nothing and touches no new memory, even if it
+    /// has to wait. Nor does a push handler, or a blocking receive and the ack of its batch. That
+    /// holds for a topic in memory and groups with the default order, lease, filter and overflow
+    /// settings. It needs [prepared threads](crate::executor::prepare_thread) and enough
+    /// [spares](Self::spares), and a change of the members allocates again.
     ///
     /// This is rejected for a remote topic, and together with [`max_bytes`](Self::max_bytes) or
     /// [`RetentionPolicy::Unacked`], which drop the values. If `factory` panics, the result is that
@@ -246,14 +246,14 @@ impl<T> TopicConfig<T> {
     /// Sets the number of spares in each partition of a topic with a [factory](Self::factory), from
     /// 1 to 1,024. The default is 1 for a single producer, and otherwise 8.
     ///
-    /// A spare is a block of up to 1,024 slots and 64 KiB, and the means for one publisher to sleep.
-    /// Publishers take one instead of slots that a thread still uses. If none is left, they
-    /// allocate another block, and call the factory.
+    /// A spare is a block of up to 1,024 slots and 64 KiB. Publishers take one instead of slots that
+    /// a thread still uses. If none is left, they allocate another block, and call the factory. As
+    /// many publishers as there are spares, but at most eight, can also sleep without allocating.
     ///
-    /// Allow two for each thread that publishes through a [`Topic`](crate::Topic). Allow more if a
-    /// reader borrows records after the topic may overwrite them. That happens under
-    /// [`overwrite_oldest`](Self::overwrite_oldest), and if it acknowledges part of a large
-    /// [`Batch`](crate::Batch) and keeps the batch.
+    /// Allow two for each thread that publishes through a [`Topic`](crate::Topic). Add the blocks
+    /// that readers borrow after the topic may overwrite them. That happens under
+    /// [`overwrite_oldest`](Self::overwrite_oldest), and to all blocks of a [`Batch`](crate::Batch)
+    /// whose records are acknowledged one by one, as with [`process`](crate::Batch::process).
     pub fn spares(self, spares: usize) -> Self {
         Self {
             spares: Some(spares),

@@ -94,7 +94,7 @@ mod imp {
 
         for &cpu in cpus {
             if cpu >= CpuSet::MAX_CPU || !effective.is_set(cpu) {
-                drop(Restore(previous));
+                sched_setaffinity(None, &previous)?;
                 return invalid(format!("CPU {cpu} is not available to this process"));
             }
         }

@@ -257,10 +257,6 @@ impl TopicBackend for ServerTopic {
         self.outbox.streams.settings.max_age
     }
 
-    fn max_disk_bytes(&self) -> Option<u64> {
-        self.outbox.streams.settings.max_bytes
-    }
-
     #[cfg(feature = "admin")]
     fn inspect(&self) -> Option<&dyn crate::backend::inspection::Inspect> {
         Some(&self.inspector)

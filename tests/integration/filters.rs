@@ -209,7 +209,7 @@ fn lost_records_are_never_delivered_unfiltered() -> TestResult {
 }
 
 #[test]
-fn invalid_selection_names_the_field() -> TestResult {
+fn invalid_filter_settings_name_the_field() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = by_digit(&simulator, 8)?;
     let uncloned = GroupConfig::without_clone(StartAt::Latest).filter(|_| true);
@@ -246,13 +246,13 @@ fn stress_publishers_and_members_check_each_record_once() -> TestResult {
                 Ok(())
             })?;
         let latest = Arc::<Mutex<HashMap<u64, u64>>>::default();
-        let screen = latest.clone();
+        let written = latest.clone();
 
         let config = GroupConfig::<Box<u64>>::latest()
             .filter(|value| **value % 10 < 5)
             .overflow(Overflow::DropOldest(20));
         let dropping = topic.subscribe_with_config(config, move |value| {
-            let previous = screen.lock().unwrap().insert(**value % 10, **value);
+            let previous = written.lock().unwrap().insert(**value % 10, **value);
             thread::yield_now();
             assert!(previous < Some(**value));
             Ok(())
