@@ -334,7 +334,7 @@ impl Fixture {
         let member = MemberConfig::new(name);
         match self.driver {
             Driver::Push | Driver::PushBatch | Driver::PushPerPartition => {
-                member.prefetch(prefetch.min(self.capacity.next_power_of_two() as usize))
+                member.prefetch(prefetch.min(self.capacity as usize))
             }
             _ => member,
         }
