@@ -141,7 +141,7 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         None
     }
 
-    /// Returns the size at which the backend removes the oldest records of a partition.
+    /// Returns the size of a partition at which its groups can make publishers wait.
     fn max_disk_bytes(&self) -> Option<u64> {
         None
     }

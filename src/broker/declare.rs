@@ -299,12 +299,11 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
     config.validate(log)?;
 
     if config.settings.window.halts_on_failure {
-        let drops_records = log.when_full == WhenFull::OverwriteOldest
-            || topic.topic.max_age.is_some()
-            || topic.backend.max_disk_bytes().is_some();
+        let drops_records =
+            log.when_full == WhenFull::OverwriteOldest || topic.topic.max_age.is_some();
 
         let reason = "the topic could drop the record at which the group has halted; \
-                      it must not have `overwrite_oldest`, `max_age` or `max_disk_bytes`";
+                      it must not have `overwrite_oldest` or `max_age`";
         Error::require(!drops_records, "halt_on_failure", reason)?;
     }
 

@@ -57,8 +57,8 @@ impl OutputSource<'_> {
             log.is_some_and(|log| log.config().when_full != WhenFull::OverwriteOldest);
         let group_blocks = match group.settings.window.overflow {
             Some(_) => !group.settings.window.drops_records(),
-            // A group that falls behind a stored log reads from the storage instead.
-            None => group.log(0).external().is_none(),
+            // A group that falls behind a stored log reads from the storage, until that is full.
+            None => group.log(0).external().is_none() || from.backend.max_disk_bytes().is_some(),
         };
 
         let edge = OutputEdge {

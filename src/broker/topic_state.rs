@@ -114,9 +114,12 @@ impl TopicState {
             return true;
         }
 
-        let name = log.gating_group(limit).and_then(|gating| gating.name);
-        let Some(group) = name.and_then(|name| self.find_group(&name)) else {
+        let Some(gating) = log.gating_group(limit) else {
             return false;
+        };
+        let Some(group) = gating.name.and_then(|name| self.find_group(&name)) else {
+            // The disk is full, or keeps its records for a group that is not declared.
+            return gating.lacks_room;
         };
 
         let is_stuck =

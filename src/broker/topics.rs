@@ -205,7 +205,7 @@ impl Broker {
         let ring = RingConfig {
             single_producer,
             preparation: config.preparation(single_producer.is_some()),
-            ..config.log.ring(SlotLayout::of::<T>())
+            ..config.log_in_memory().ring(SlotLayout::of::<T>())
         };
 
         let partitions = config.partition_count();
@@ -215,7 +215,7 @@ impl Broker {
         for partition in 0..partitions {
             let external = backend.external_log(partition, config.log.capacity)?;
 
-            let mut log_config = config.log;
+            let mut log_config = config.log_in_memory();
             if external.is_some() {
                 // The backend removes the old records.
                 log_config.max_age = None;

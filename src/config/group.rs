@@ -366,7 +366,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     ///
     /// The group must be in partition order, and must not set a [retry policy](Self::retry) or an
     /// [overflow policy](Self::overflow) that drops records. The topic must not be remote, or have
-    /// `overwrite_oldest`, `max_age` or `max_disk_bytes`. The setting is not stored, so declare it on
+    /// `overwrite_oldest` or `max_age`. The setting is not stored, so declare it on
     /// every start; it takes precedence over a stored retry policy.
     ///
     /// # Examples

@@ -214,9 +214,9 @@ impl<T> TopicConfig<T> {
     /// settings. It needs [prepared threads](crate::executor::prepare_thread) and enough
     /// [spares](Self::spares), and a change of the members allocates again.
     ///
-    /// This is rejected for a remote topic, and together with [`max_bytes`](Self::max_bytes) or
-    /// [`RetentionPolicy::Unacked`], which drop the values. If `factory` panics, the result is that
-    /// of a [failed allocation](Self::capacity).
+    /// This is rejected for a remote topic, and together with [`max_bytes`](Self::max_bytes) or, unless
+    /// the topic is durable, [`RetentionPolicy::Unacked`]. Both drop the values. If `factory` panics,
+    /// the result is that of a [failed allocation](Self::capacity).
     ///
     /// # Examples
     ///
@@ -390,6 +390,9 @@ impl<T> TopicConfig<T> {
     /// This applies to all groups, whereas [`Overflow::DropOldest`](crate::Overflow::DropOldest)
     /// drops records for one group only.
     ///
+    /// A durable topic must also have a `max_disk_bytes`, and drops its oldest records at that limit.
+    /// Its publishers still wait until the earlier records are stored.
+    ///
     /// # Examples
     ///
     /// ```
@@ -518,7 +521,17 @@ impl<T> TopicConfig<T> {
         Error::require(is_in_range, "spares", "must be from 1 to 1,024")?;
 
         let reason = "a topic with `max_bytes` or `Unacked` retention keeps no values for reuse";
-        Error::require(!self.log.removes_early(), "factory", reason)
+        Error::require(!self.log_in_memory().removes_early(), "factory", reason)
+    }
+
+    /// Returns the settings that apply to the rings. Those of a stored topic are only a cache, so
+    /// its backend applies `Unacked` retention instead.
+    pub(crate) fn log_in_memory(&self) -> LogConfig {
+        let mut log = self.log;
+        if self.codec.is_some() && log.retention == RetentionPolicy::Unacked {
+            log.retention = RetentionPolicy::Recent;
+        }
+        log
     }
 
     /// Returns what a topic with a factory allocates in advance.
@@ -541,11 +554,10 @@ impl<T> TopicConfig<T> {
         let is_large_enough = self.max_disk_bytes.is_none_or(|limit| limit >= 1 << 16);
         Error::require(is_large_enough, "max_disk_bytes", "must be at least 65,536")?;
 
-        let reason = "a durable topic must store each record; limit it with `max_disk_bytes`";
         let overwrites = self.log.when_full == WhenFull::OverwriteOldest;
-        let drops_acked = self.log.retention == RetentionPolicy::Unacked;
-        Error::require(!overwrites, "overwrite_oldest", reason)?;
-        Error::require(!drops_acked, "retention", reason)
+        let is_applied = !overwrites || self.max_disk_bytes.is_some();
+        let reason = "a stored topic overwrites records only at its `max_disk_bytes`";
+        Error::require(is_applied, "overwrite_oldest", reason)
     }
 
     fn validate_priorities(&self) -> Result<(), Error> {
@@ -624,9 +636,9 @@ impl<T> TopicConfig<T> {
     /// same number of partitions. [`capacity`](Self::capacity) and [`max_bytes`](Self::max_bytes)
     /// limit only the records in memory, and publishers wait when that many are not on disk yet.
     ///
-    /// It keeps every record unless you set [`max_disk_bytes`](Self::max_disk_bytes) or
-    /// [`max_age`](Self::max_age). It has [timestamps](Self::timestamps). It cannot
-    /// [overwrite its oldest records](Self::overwrite_oldest) or use [`RetentionPolicy::Unacked`].
+    /// It keeps every record unless you set [`RetentionPolicy::Unacked`],
+    /// [`max_disk_bytes`](Self::max_disk_bytes) or [`max_age`](Self::max_age). It has
+    /// [timestamps](Self::timestamps).
     ///
     /// # Examples
     ///
@@ -678,10 +690,18 @@ impl<T> TopicConfig<T> {
     /// Limits the disk space of each partition of a durable or remote topic, in bytes. The limit
     /// must be at least 65,536, and by default there is none.
     ///
-    /// The oldest records are removed, even if a group has not received them, though groups can
-    /// still read those that are in memory. The group counts them as
-    /// [skipped](crate::stats::Counters::skipped) and reports a [gap](crate::Record::gap). The
-    /// limit includes the database's overhead. The compressed payloads use about two thirds of it,
+    /// At the limit, a durable topic removes its oldest records, up to the first one that a group has
+    /// not committed. Stored groups count even if they are not declared, and groups whose
+    /// [overflow policy](crate::Overflow) drops records do not. If that frees too little, the
+    /// partition is [full](crate::PublishErrorKind::Full), also for delayed records that are due, so
+    /// one record that waits for a retry can fill it. What was accepted is always stored, which can
+    /// exceed the limit by [`capacity`](Self::capacity) records.
+    ///
+    /// A remote topic, and one with [`overwrite_oldest`](Self::overwrite_oldest), removes the oldest
+    /// records even if a group has not received them. The group counts them as
+    /// [skipped](crate::stats::Counters::skipped) and reports a [gap](crate::Record::gap).
+    ///
+    /// The limit includes the database's overhead. The compressed payloads use about two thirds of it,
     /// or a third if each small record is synced separately. The data file also has free space. With
     /// limits of 4 MiB or more, it uses at most twice the limits of all partitions together.
     /// Dead letters and delayed records need space in addition, and have limits of their own.

@@ -24,6 +24,7 @@ use crate::sync::atomic::Ordering::Relaxed;
 use crate::time::Timestamp;
 use crate::types::dead_letter::DeadLetterId;
 use crate::types::error::Error;
+use crate::types::policy::WhenFull;
 use crate::types::stats::{RedriveReport, StorageStats};
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::types::{Extent, Position};
@@ -122,7 +123,9 @@ impl TopicBackend for StoredTopic {
     }
 
     fn max_disk_bytes(&self) -> Option<u64> {
-        self.row.settings.max_bytes
+        let blocks = self.log.when_full != WhenFull::OverwriteOldest;
+
+        self.row.settings.max_bytes.filter(|_| blocks)
     }
 
     fn check_value(&self, value: &dyn Any) -> Result<(), StorageError> {

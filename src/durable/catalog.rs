@@ -140,7 +140,7 @@ pub(super) fn describe_topic(
 }
 
 /// Returns the names of a topic's groups, including the deleted ones.
-fn group_names(store: &dyn Store, log_id: u64) -> Result<Vec<String>, StorageError> {
+pub(super) fn group_names(store: &dyn Store, log_id: u64) -> Result<Vec<String>, StorageError> {
     let mut names = Vec::new();
     let Range { mut start, end } = Key::of_topic(log_id, TopicField::Group).prefixed();
 

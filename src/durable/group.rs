@@ -1,6 +1,5 @@
 //! One group's offsets and dead letters in the store: restoring them and saving them.
 
-use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use super::catalog::{read_group, read_row};
@@ -8,6 +7,7 @@ use super::dead_letters::{DeadLetterSnapshot, DeadLetterWriter, restore_ids};
 use super::format::{GroupField, GroupRow, Key, corrupt};
 use super::retries::{self, PartitionSnapshot};
 use super::store::{Change, Store};
+use super::withheld;
 use crate::backend::AnyCodec;
 use crate::backend::group::{Checkpoint, PartitionHandle, Resumed, Withheld, take_changes};
 use crate::group::{GroupState, RestoredGroup, TopicLogs};
@@ -54,9 +54,9 @@ pub(super) fn restore_partition(
 ) -> Result<(u64, Resumed), StorageError> {
     let key = |field| group.field(field).number(partition);
     let offset: Option<u64> = read_row(store, &key(GroupField::Offset))?;
-    let ranges: Option<Vec<Range<u64>>> = read_row(store, &key(GroupField::Withheld))?;
+    let withheld = withheld::restore(store, group, partition)?;
 
-    let Some((offset, ranges)) = offset.zip(ranges) else {
+    let Some((offset, withheld)) = offset.zip(withheld) else {
         let name = Key::group_name_in(&group.0).unwrap_or_default();
         return Err(corrupt(format!(
             "some offsets of group `{name}` are missing"
@@ -64,7 +64,7 @@ pub(super) fn restore_partition(
     };
 
     let resumed = Resumed {
-        withheld: Withheld::from_ranges(ranges),
+        withheld,
         unsettled: retries::restore(store, group, partition, log_end, clock)?,
     };
     Ok((offset, resumed))
@@ -78,6 +78,12 @@ pub(super) struct Snapshot {
     is_first: bool,
 }
 
+impl Snapshot {
+    pub(super) fn committed(&self, partition: usize) -> u64 {
+        self.partitions[partition].checkpoint.committed
+    }
+}
+
 /// The writer's state for one group: what the store has, or will have after the next commit.
 pub(super) struct GroupWriter {
     group: Weak<GroupState>,
@@ -89,7 +95,7 @@ pub(super) struct GroupWriter {
     /// Whether the retry queues have been saved, so that only their changes need to be.
     has_saved_queues: bool,
     pub(super) dead_letters: DeadLetterWriter,
-    row: GroupRow,
+    pub(super) row: GroupRow,
     saved_row: Option<GroupRow>,
 }
 
@@ -139,6 +145,13 @@ impl GroupWriter {
     /// Returns `true` if the group has not been saved since it was created or restored.
     pub(super) fn is_new(&self) -> bool {
         self.partitions.is_empty()
+    }
+
+    /// Returns the committed offset that is saved for each partition.
+    pub(super) fn saved_offsets(&self) -> Vec<u64> {
+        let partitions = self.partitions.iter();
+
+        partitions.map(|saved| saved.checkpoint.committed).collect()
     }
 
     /// Returns `true` if the group differs from what is stored. `read` returns a committed offset.
@@ -314,8 +327,6 @@ pub(super) fn save_checkpoint(
         changes.push(key(GroupField::Offset).put(&new.offset()));
     }
 
-    if old.is_none_or(|old| old.withheld != new.withheld) {
-        let ranges = Vec::from_iter(new.withheld.ranges());
-        changes.push(key(GroupField::Withheld).put(&ranges));
-    }
+    let old = old.map(|old| &old.withheld);
+    withheld::save(group, partition, old, &new.withheld, changes);
 }

@@ -75,8 +75,14 @@
 //! publishers wait unless it has [`Overflow::Block`](crate::Overflow::Block). Its members read and
 //! decode about 64 KiB at a time on their own threads, even in `try_recv`. For an async member, a
 //! thread of the broker does that.
-//! Records are kept until [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes) or
-//! [`max_age`](crate::TopicConfig::max_age) removes them.
+//!
+//! # Retention
+//!
+//! By default every record is kept. [`Unacked`](crate::config::RetentionPolicy::Unacked) retention
+//! and [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes) remove the records that all groups have
+//! finished, and no crash makes a group miss one of them. A group that resumes from an offset store
+//! is protected only from the offset that the directory has. [`max_age`](crate::TopicConfig::max_age)
+//! and [`overwrite_oldest`](crate::TopicConfig::overwrite_oldest) also remove unfinished records.
 //!
 //! # Delayed records
 //!
@@ -119,7 +125,8 @@
 //!   [`PublishErrorKind::Storage`](crate::PublishErrorKind::Storage), and the records that were not
 //!   stored fail to confirm and are never delivered. The stored groups stop too, and their
 //!   deliveries are [fenced](crate::error::SettleError::Fenced). What was stored is intact. To
-//!   continue, remove the cause and open a new broker.
+//!   continue, remove the cause and open a new broker. That works even if the disk is still full;
+//!   see below.
 //! - **Reading.** If a stored record cannot be read or decoded, the group stops at that record, in
 //!   that partition only. A [seek](crate::Group::seek) makes it try again or pass the record. A
 //!   group can also [dead-letter](crate::GroupConfig::dead_letter_undecodable) the records that
@@ -132,6 +139,15 @@
 //! [`Group::diagnose`](crate::Group::diagnose) and
 //! [`CloseReport::store_errors`](crate::CloseReport::store_errors) have the error, and a drain
 //! returns it.
+//!
+//! # A full disk
+//!
+//! The directory has a file of 4 MiB that only reserves space. A broker that is opened on a full disk
+//! gives it up, so that groups can receive and acknowledge records and retention can remove them.
+//! Until the disk has 5 MiB free, which the broker checks every second, every durable topic is
+//! [full](crate::PublishErrorKind::Full), even for handlers. The data file can keep the space of the
+//! removed records until you [compact](Directory::compact) it. The reserve does not help if another
+//! program, new dead letters or new delayed records use up its space.
 
 // The backend of durable topics: a directory with one redb database, and the job that writes it.
 //
@@ -140,8 +156,8 @@
 // | Layer | Modules |
 // |---|---|
 // | An ordered map of bytes | `store`, `database`, `memory` |
-// | What the rows mean | `format`, `catalog`, `chunks` |
-// | The writer | `writer`, `topic`, `partition`, `group`, `activity`, `share`, `deletion`, `delayed` |
+// | What the rows mean | `format`, `catalog`, `chunks`, `withheld` |
+// | The writer | `writer`, `topic`, `partition`, `group`, `retention`, `activity`, `share`, `deletion`, `delayed` |
 // | The broker's side | `backend`, `storage`, `stored_topic`, `config`, `handles` |
 // | Inspection and repair | `inspection`, `tools` |
 
@@ -163,6 +179,7 @@ mod inspection;
 #[cfg(any(ringlog_loom, miri))]
 mod memory;
 mod partition;
+mod retention;
 mod retries;
 mod share;
 mod storage;
@@ -171,6 +188,7 @@ mod stored_topic;
 #[cfg(not(ringlog_loom))]
 pub(crate) mod tools;
 mod topic;
+mod withheld;
 mod writer;
 
 pub use config::StorageConfig;

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use super::chunks::Chunks;
 use super::format::{Chunk, ChunkBuilder, DelayedRow, Key, PartitionRow, TopicRow, corrupt};
+use super::retention::Removable;
 use super::store::Change;
 use crate::backend::AnyCodec;
-use crate::log::{ExternalLog, Log, expiry};
+use crate::log::{ExternalLog, Log, NoRoom, expiry};
 use crate::ring::Reader;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::ContainedArc;
@@ -57,6 +58,9 @@ pub(super) struct PartitionWriter {
     oldest: Option<OldestChunk>,
     /// When retention tries again, if it has failed to read that chunk.
     read_again_at: Option<Timestamp>,
+    pub(super) removable: Removable,
+    /// Why publishers are stopped, and the key of the gating sequence that stops them.
+    no_room: Option<(NoRoom, usize)>,
     record_waiter: Option<Registration>,
     commit_waiter: Option<Registration>,
 }
@@ -87,6 +91,8 @@ impl PartitionWriter {
             checkpoint_end: row.end,
             oldest: None,
             read_again_at: None,
+            removable: Removable::default(),
+            no_room: None,
             record_waiter: None,
             commit_waiter: None,
         }
@@ -133,12 +139,12 @@ impl PartitionWriter {
     /// Returns when retention will next have a chunk to remove, or `Timestamp::MAX` if never. The
     /// chunk is then in `oldest`, unless reading it has failed.
     pub(super) fn next_removal(&mut self, now: Timestamp) -> Timestamp {
-        let is_too_large = self.max_bytes.is_some_and(|max| self.row.footprint > max);
+        let removable_end = self.removable_end();
         let can_expire = self.max_age.is_some();
 
         // Retention removes only the chunks that an earlier transaction has stored.
         let has_stored_chunks = self.row.start != self.stored.end;
-        if !has_stored_chunks || !(is_too_large || can_expire) {
+        if !has_stored_chunks || !(removable_end > self.row.start || can_expire) {
             return Timestamp::MAX;
         }
         if let Some(time) = self.read_again_at.filter(|&time| time > now) {
@@ -146,7 +152,7 @@ impl PartitionWriter {
         }
 
         match self.oldest() {
-            Ok(_) if is_too_large => Timestamp::ZERO,
+            Ok(oldest) if oldest.end <= removable_end => Timestamp::ZERO,
             Ok(oldest) => self.expiry_deadline(oldest),
             // A failed read delays the retention of this partition, and must not stop the writer.
             Err(error) => {
@@ -156,6 +162,54 @@ impl PartitionWriter {
                 self.read_again_at = Some(time);
                 time
             }
+        }
+    }
+
+    /// Returns the size limit, if the partition exceeds it.
+    fn exceeded_limit(&self) -> Option<u64> {
+        self.max_bytes.filter(|&max| self.row.footprint > max)
+    }
+
+    /// Returns the offset below which a chunk is removed now, whatever its age is.
+    fn removable_end(&self) -> u64 {
+        match self.exceeded_limit() {
+            Some(_) => self.removable.unneeded_end,
+            None => self.removable.finished_end,
+        }
+    }
+
+    /// Returns `true` if the size limit has stopped the publishers.
+    pub(super) fn is_at_limit(&self) -> bool {
+        matches!(self.no_room, Some((NoRoom::Limit { .. }, _)))
+    }
+
+    /// Stops the publishers if the disk has no room for their records, and otherwise lets them
+    /// continue.
+    pub(super) fn update_room(&mut self, now: Timestamp) {
+        let is_needed = self.removable.unneeded_end < self.row.end;
+
+        let cause = match self.exceeded_limit() {
+            _ if self.chunks.store.is_disk_full() => Some(NoRoom::DiskFull),
+            // The next round shows whether the removal frees enough.
+            Some(_) if self.is_removal_due(now) => return,
+            Some(max_bytes) if is_needed => Some(NoRoom::Limit {
+                max_bytes,
+                group: self.removable.group.clone(),
+            }),
+            _ => None,
+        };
+        if cause.as_ref() == self.no_room.as_ref().map(|(cause, _)| cause) {
+            return;
+        }
+
+        // If only the cause has changed, no claim may succeed between the two sequences.
+        let previous = self.no_room.take();
+        if let Some(cause) = cause {
+            let key = self.log.stop_publishers(&cause);
+            self.no_room = Some((cause, key));
+        }
+        if let Some((_, key)) = previous {
+            self.log.resume_publishers(key);
         }
     }
 
@@ -341,7 +395,7 @@ impl PartitionWriter {
         self.next_removal(now).is_due_at(now)
     }
 
-    /// Removes some of the stored chunks that are too old or that exceed the size limit. Returns
+    /// Removes some of the stored chunks that [retention](super::retention) does not keep. Returns
     /// `true` if there were any.
     pub(super) fn apply_retention(&mut self, now: Timestamp, changes: &mut Vec<Change>) -> bool {
         // The result is not needed, but the call notes the wall time. If the clock steps forward
@@ -352,17 +406,14 @@ impl PartitionWriter {
 
         let mut removed_bytes = 0;
         while removed_bytes < MAX_REMOVED_BYTES && self.is_removal_due(now) {
-            let oldest = self
-                .oldest
-                .take()
-                .expect("a chunk that is due has been read");
-            removed_bytes += oldest.footprint;
-
-            self.row.start = oldest.end;
-            self.row.footprint = self.row.footprint.saturating_sub(oldest.footprint);
-            if self.has_expired(oldest) {
-                self.row.expired_end = oldest.end;
+            let oldest = self.oldest.expect("a chunk that is due has been read");
+            if !self.advance_start(oldest) {
+                break;
             }
+
+            self.oldest = None;
+            self.row.footprint = self.row.footprint.saturating_sub(oldest.footprint);
+            removed_bytes += oldest.footprint;
         }
 
         let start = self.row.start;
@@ -370,15 +421,34 @@ impl PartitionWriter {
             return false;
         }
 
-        // The log's start advances before the commit that removes the chunks.
-        self.log.advance_external_start(LogStart {
-            offset: start,
-            expired_end: self.row.expired_end,
-        });
+        // A drain may be waiting for a group that has lost these records.
+        self.log.wake_commit_waiters();
 
         // The key of a chunk has its end, so this includes the chunk that ends at `start`.
         let keys = self.chunks.key().numbered(0..start + 1);
         changes.push(Change::Remove(keys));
+        true
+    }
+
+    /// Moves the start past a chunk that is due, before the commit that removes it. Returns `false`
+    /// if a group has just joined or moved to that chunk.
+    fn advance_start(&mut self, oldest: OldestChunk) -> bool {
+        let has_expired = self.has_expired(oldest);
+        if has_expired {
+            self.row.expired_end = oldest.end;
+        }
+
+        if has_expired || oldest.end > self.removable_end() {
+            // The chunk is due because of its age, so no group keeps it.
+            self.log.advance_external_start(LogStart {
+                offset: oldest.end,
+                expired_end: self.row.expired_end,
+            });
+        } else if !self.log.try_advance_external_start(oldest.end) {
+            return false;
+        }
+
+        self.row.start = oldest.end;
         true
     }
 

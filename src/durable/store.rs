@@ -42,6 +42,15 @@ pub(crate) trait Store: Send + Sync {
     /// Returns the disk space that retention charges for a row of this size.
     fn footprint(&self, key_len: usize, value_len: usize) -> u64;
 
+    /// Returns `true` if the store is using the space that it had reserved for a full disk. It must
+    /// then get no new records.
+    fn is_disk_full(&self) -> bool {
+        false
+    }
+
+    /// Tries to reserve that space again.
+    fn restore_reserve(&self) {}
+
     /// Returns the counters of the store's file.
     fn stats(&self) -> StorageStats;
 

@@ -14,12 +14,13 @@ use super::group::restore;
 #[cfg(feature = "admin")]
 use super::inspection::Inspector;
 use super::partition::PartitionWriter;
+use super::retention::Retention;
 use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewGroup, NewTopic, TopicHost};
 use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
-use crate::log::{Epochs, ExternalLog, Weigher};
+use crate::log::{Epochs, ExternalLog, LogConfig, Weigher};
 use crate::sync::unwind::ContainedArc;
 use crate::types::LogStart;
 use crate::types::error::Error;
@@ -38,6 +39,8 @@ pub(crate) struct StoredTopic {
     pub(super) row: TopicRow,
     pub(super) codec: ContainedArc<dyn AnyCodec>,
     weigher: Option<ContainedArc<Weigher>>,
+    /// The declared settings, which include those of retention that are not stored.
+    pub(super) log: LogConfig,
     pub(super) inbox: Arc<Inbox>,
     #[cfg(feature = "admin")]
     pub(super) inspector: Inspector,
@@ -69,6 +72,7 @@ impl StoredTopic {
             row,
             codec,
             weigher: topic.weigher.clone(),
+            log: topic.log,
             inbox: Inbox::new(storage.writer.clone()),
             previous,
         })
@@ -155,8 +159,13 @@ impl StoredTopic {
         let activity = Activity::new(self.storage.writer.clone());
         let codec = self.codec.clone();
         let row = self.row.clone();
-        let writer = TopicWriter::new(row, codec, host, partitions, delayed, activity);
+        let retention = Retention::open(&*self.storage.store, &row, &self.log)?;
+        let mut writer =
+            TopicWriter::new(row, codec, host, partitions, delayed, retention, activity);
         let retention_applied = writer.retention_applied();
+
+        // Otherwise each start could add another ring of records to a topic that is full.
+        writer.check_retention(self.storage.clock.now());
 
         self.storage.request(Request::AddTopic(Box::new(writer)));
         Ok(retention_applied)

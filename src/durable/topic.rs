@@ -11,6 +11,7 @@ use super::delayed::DelayWriter;
 use super::format::TopicRow;
 use super::group::{GroupWriter, Snapshot};
 use super::partition::PartitionWriter;
+use super::retention::Retention;
 use super::share::{Shares, Usage};
 use super::store::{Change, Store};
 use crate::backend::group::PartitionHandle;
@@ -31,13 +32,14 @@ pub(super) struct TopicWriter {
     partitions: Vec<PartitionWriter>,
     pub(super) delayed: DelayWriter,
     groups: BTreeMap<Arc<str>, GroupWriter>,
+    retention: Retention,
 
     activity: Arc<Activity>,
     /// Whether the topic takes part in rounds. An idle one waits for its activity to be woken.
     is_active: bool,
     /// Whether some group is known to differ from what is stored.
     has_unsaved_groups: bool,
-    /// When retention has a chunk to remove, as of the time at which the topic became idle.
+    /// When retention needs a round, as of the time at which the topic became idle.
     next_removal: Timestamp,
     /// Cancelled once retention has removed the records that were due when the topic was added, or
     /// once the writer has stopped writing the topic.
@@ -61,6 +63,7 @@ impl TopicWriter {
         host: Arc<dyn TopicHost>,
         partitions: Vec<PartitionWriter>,
         delayed: DelayWriter,
+        retention: Retention,
         activity: Arc<Activity>,
     ) -> Self {
         Self {
@@ -70,6 +73,7 @@ impl TopicWriter {
             partitions,
             delayed,
             groups: BTreeMap::new(),
+            retention,
             activity,
             is_active: true,
             has_unsaved_groups: false,
@@ -97,6 +101,10 @@ impl TopicWriter {
 
     pub(super) fn retention_applied(&self) -> CancellationToken {
         self.retention_applied.clone()
+    }
+
+    pub(super) fn activate(&mut self) {
+        self.is_active = true;
     }
 
     pub(super) fn activate_if_woken(&mut self) {
@@ -160,13 +168,25 @@ impl TopicWriter {
             self.has_unsaved_groups = self.has_changed_group(GatingSequence::synchronize);
         }
 
-        let now = clock.now();
+        self.check_retention(clock.now());
+        self.is_active = false;
+    }
+
+    /// Finds out when retention needs a round, and whether publishers must stop until then.
+    pub(super) fn check_retention(&mut self, now: Timestamp) {
+        self.read_running_groups();
+        self.update_removable();
+
         self.next_removal = Timestamp::MAX;
         for partition in &mut self.partitions {
+            partition.update_room(now);
             self.next_removal = self.next_removal.min(partition.next_removal(now));
-        }
 
-        self.is_active = false;
+            // Only a saved offset makes room, so publishers must not wait for the save interval.
+            if self.has_unsaved_groups && partition.is_at_limit() {
+                self.next_removal = Timestamp::ZERO;
+            }
+        }
     }
 
     /// Returns `true` if some group differs from what is stored. `read` returns a committed offset.
@@ -212,6 +232,10 @@ impl TopicWriter {
     /// saves the whole state of that group again.
     pub(super) fn forget_group(&mut self, name: &str) {
         self.groups.remove(name);
+
+        // The group may have kept records that retention can now remove.
+        self.retention.note_erased(name);
+        self.is_active = true;
     }
 
     /// Returns the state for this group, but not that for an earlier one with its name.
@@ -300,8 +324,25 @@ impl TopicWriter {
         self.usage
     }
 
-    /// Adds the changes for retention, and the partitions' rows (step 4).
+    /// Reads the offsets that retention must not pass. This must precede step 5.
+    pub(super) fn read_running_groups(&mut self) {
+        let logs = self.partitions.iter().map(|partition| &*partition.log);
+
+        self.retention.read_running(logs, || self.host.groups());
+    }
+
+    fn update_removable(&mut self) {
+        for (index, partition) in self.partitions.iter_mut().enumerate() {
+            let snapshots = self.snapshots.iter();
+            let unsaved = snapshots.map(|(group, snapshot)| (&**group, snapshot.committed(index)));
+
+            partition.removable = self.retention.removable(index, unsaved);
+        }
+    }
+
+    /// Adds the changes for retention, and the partitions' rows (step 6).
     pub(super) fn apply_retention(&mut self, now: Timestamp, changes: &mut Vec<Change>) {
+        self.update_removable();
         let mut has_more = false;
 
         for (index, partition) in (0..).zip(&mut self.partitions) {
@@ -312,6 +353,7 @@ impl TopicWriter {
             }
 
             has_more |= partition.is_removal_due(now);
+            partition.update_room(now);
             partition.save_row(changes);
         }
 
@@ -340,6 +382,9 @@ impl TopicWriter {
 
             if let Some(writer) = writer.filter(|writer| writer.is_for(&group)) {
                 writer.save(snapshot, &ends, &*self.codec, changes);
+                self.retention
+                    .note_saved(&group.name, &writer.row, writer.saved_offsets());
+
                 self.save_stage_in_upstream_rows(&group, changes);
                 self.saved.push(group);
             }
@@ -359,6 +404,9 @@ impl TopicWriter {
             if let Some(writer) = writer.filter(|writer| writer.is_new() && !group.is_restored) {
                 let snapshot = writer.snapshot_at_start(&group);
                 writer.save(snapshot, &ends, &*self.codec, changes);
+                self.retention
+                    .note_saved(&group.name, &writer.row, writer.saved_offsets());
+
                 self.save_stage_in_upstream_rows(&group, changes);
             }
         }
@@ -374,7 +422,7 @@ impl TopicWriter {
         }
     }
 
-    /// Lets groups and publishers continue, now that the round is on disk (step 6).
+    /// Lets groups and publishers continue, now that the round is on disk (step 7).
     pub(super) fn finish_commit(&mut self) {
         // This comes first, so that a handler which receives a delayed record can use its place.
         self.delayed.finish_commit(self.usage != Usage::Nothing);

@@ -14,10 +14,11 @@
 //! 3. It adds the topics that have been created meanwhile, pushes the [delayed](super::delayed)
 //!    records that are due into their rings, and reads the ends of the partitions. The new delayed
 //!    records count as one more partition.
-//! 4. It encodes a [share](super::share) of each topic's new records, and applies retention.
+//! 4. It encodes a [share](super::share) of each topic's new records.
 //! 5. It saves the checkpoint, if the records up to the ends that were read in the checkpoint's
 //!    first round are now stored or encoded. In any case, it saves the starts of new groups.
-//! 6. It commits and raises the high watermarks. If it has saved the checkpoint, it tells the
+//! 6. It applies [retention](super::retention), which depends on the offsets that step 5 has saved.
+//! 7. It commits and raises the high watermarks. If it has saved the checkpoint, it tells the
 //!    topics which groups it has erased, and then completes the requests of step 1.
 //!
 //! Only the topics that are [active](super::activity) take part, so an idle one costs little.
@@ -73,6 +74,9 @@ const LINGER_INTERVAL: Duration = Duration::from_micros(5);
 /// a damaged transaction if it is the last, because a crash could have interrupted it.
 const EMPTY_COMMIT_DELAY: Duration = Duration::from_secs(1);
 
+/// How often the writer checks whether a full disk has room again.
+const FULL_DISK_INTERVAL: Duration = Duration::from_secs(1);
+
 thread_local! {
     #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
     static IS_WRITING: Cell<bool> = Cell::new(false);
@@ -121,6 +125,8 @@ struct Writer {
     save_at: Option<Timestamp>,
     /// When the last transaction is followed by an empty one.
     empty_commit_at: Option<Timestamp>,
+    /// When the writer next checks whether the disk has room, if it is full.
+    check_disk_at: Option<Timestamp>,
     request_waiter: Option<Registration>,
     /// The reason for stopping. The destructor reports it.
     outcome: Result<(), StorageError>,
@@ -146,6 +152,8 @@ impl Writer {
             deletions.add(log_id);
         }
 
+        let check_disk_at = storage.store.is_disk_full().then_some(Timestamp::ZERO);
+
         Self {
             storage,
             topics: Vec::new(),
@@ -154,6 +162,7 @@ impl Writer {
             checkpoint: None,
             save_at: None,
             empty_commit_at: None,
+            check_disk_at,
             request_waiter: None,
             outcome: Err(stopped),
         }
@@ -199,7 +208,8 @@ impl Writer {
         }
 
         let mut until = next_removal;
-        for time in [self.save_at, self.empty_commit_at].into_iter().flatten() {
+        let timers = [self.save_at, self.empty_commit_at, self.check_disk_at];
+        for time in timers.into_iter().flatten() {
             until = until.min(time);
         }
 
@@ -273,6 +283,8 @@ impl Writer {
         }
 
         let time = self.read_clock();
+        self.check_full_disk(time.now);
+
         for topic in &mut self.topics {
             topic.activate_for_round(begins_checkpoint, time);
 
@@ -283,18 +295,20 @@ impl Writer {
         }
 
         // Step 4.
-        self.append_and_remove(time.now, &mut changes);
+        self.append(&mut changes);
         let is_complete = self.active_topics().all(|t| t.has_checkpoint_records());
 
-        // Step 5.
+        // Steps 5 and 6.
         for topic in self.active_topics() {
+            topic.read_running_groups();
             if is_complete {
                 topic.save_checkpoint(&mut changes);
             }
             topic.save_new_groups(&*store, &mut changes);
+            topic.apply_retention(time.now, &mut changes);
         }
 
-        // Step 6.
+        // Step 7.
         self.commit(&changes)?;
         if !is_complete {
             self.checkpoint = Some(checkpoint);
@@ -315,11 +329,24 @@ impl Writer {
         Ok(!checkpoint.is_last)
     }
 
-    /// Adds the changes for the new records and for retention (step 4).
-    fn append_and_remove(&mut self, now: Timestamp, changes: &mut Vec<Change>) {
+    /// Lets the publishers of all topics continue if a full disk has room again.
+    fn check_full_disk(&mut self, now: Timestamp) {
+        if self.check_disk_at.take_if(|time| *time <= now).is_none() {
+            return;
+        }
+
+        self.storage.store.restore_reserve();
+        if self.storage.store.is_disk_full() {
+            self.check_disk_at = Some(now.saturating_add(FULL_DISK_INTERVAL));
+        } else {
+            self.topics.iter_mut().for_each(TopicWriter::activate);
+        }
+    }
+
+    /// Adds the changes for the new records (step 4).
+    fn append(&mut self, changes: &mut Vec<Change>) {
         for topic in self.topics.iter_mut().filter(|topic| topic.is_active()) {
             topic.append(&self.shares, changes);
-            topic.apply_retention(now, changes);
         }
 
         let active = self.topics.iter().filter(|topic| topic.is_active());

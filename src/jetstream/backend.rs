@@ -31,6 +31,7 @@ use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
+use crate::types::policy::{RetentionPolicy, WhenFull};
 use crate::types::stats::{Diagnosis, Limit, PartitionStatus, RedriveReport, Retry};
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::types::{Extent, Position};
@@ -52,6 +53,13 @@ impl Backend for Arc<Connection> {
                 "a remote topic needs a codec",
             )));
         };
+
+        if topic.log.retention == RetentionPolicy::Unacked {
+            return ready(Err(unsupported("retention")));
+        }
+        if topic.log.when_full == WhenFull::OverwriteOldest {
+            return ready(Err(unsupported("overwrite_oldest")));
+        }
 
         let server = self.server.clone();
         let name = topic.name.to_owned();

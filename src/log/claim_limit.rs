@@ -127,7 +127,7 @@ impl Log {
             has_full_group |= sequence.group.is_some() && self.is_limited_by(sequence);
         });
 
-        self.external().is_some() && !has_full_group
+        self.external().is_some() && !has_full_group && !self.lacks_room(|_| true)
     }
 }
 
@@ -137,7 +137,7 @@ impl Log {
     /// Returns `true` if a record of the average weight must wait until `sequence`, which is a
     /// group's committed offset, advances.
     pub(crate) fn is_full_for(&self, sequence: &GatingSequence) -> bool {
-        if self.is_limited_by(sequence) {
+        if self.is_limited_by(sequence) || self.lacks_room(|group| *group == sequence.group) {
             return true;
         }
         if self.config.max_bytes.is_none() || !sequence.retains_bytes() {
@@ -156,10 +156,11 @@ impl Log {
         self.lacks_bytes(sequence, average_weight)
     }
 
-    /// Returns `true` if publishers must wait for the storage, or for the log's first group.
+    /// Returns `true` if publishers must wait for the storage, for room in it, or for the log's
+    /// first group.
     pub(crate) fn is_full_without_groups(&self) -> bool {
         if let Some(external) = self.external() {
-            return self.is_limited_by(&external.high_watermark);
+            return self.is_limited_by(&external.high_watermark) || self.lacks_room(|_| true);
         }
 
         let stats = self.stats();

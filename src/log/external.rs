@@ -23,6 +23,7 @@ use std::sync::{Arc, OnceLock};
 use super::epochs::Epochs;
 use super::retention_clock::RetentionClock;
 use crate::ring::{CopiedRecords, GatingSequence};
+use crate::sync::Mutex;
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::time::Timestamp;
@@ -84,6 +85,8 @@ pub(crate) struct ExternalLog {
     pub(super) retention_clock: RetentionClock,
     /// The first stored record.
     pub(super) start: AtomicU64,
+    /// The lowest target of a join or a seek since the last [removal](super::disk) began.
+    pub(super) lowest_target: Mutex<u64>,
     /// The end of the records that had been removed by age when the log was opened.
     pub(super) initial_expired_end: u64,
 }
@@ -105,6 +108,7 @@ impl ExternalLog {
             failure: OnceLock::new(),
             retention_clock: RetentionClock::default(),
             start: AtomicU64::new(start.offset),
+            lowest_target: Mutex::new(u64::MAX),
             initial_expired_end: start.expired_end,
         })
     }

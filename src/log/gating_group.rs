@@ -9,16 +9,40 @@ use crate::types::stats::PartitionStatus;
 
 /// The group that keeps publishers waiting.
 pub(crate) struct GatingGroup {
-    /// `None` if publishers wait for the high watermark.
+    /// `None` if publishers wait for the high watermark, or if no group is to blame for a lack of
+    /// room on the disk.
     pub(crate) name: Option<Arc<str>>,
     /// The capacity that the group has used up.
     pub(crate) capacity: u64,
     pub(crate) status: PartitionStatus,
+    /// Whether the disk has no room. The group then need not be declared.
+    pub(crate) lacks_room: bool,
+    /// The size limit on disk that the log exceeds.
+    pub(crate) max_disk_bytes: Option<u64>,
+}
+
+impl GatingGroup {
+    fn of(sequence: &GatingSequence) -> Self {
+        let max_disk_bytes = match sequence.role {
+            GatingRole::NoRoom { max_bytes } => max_bytes,
+            _ => None,
+        };
+
+        Self {
+            name: sequence.group.clone(),
+            capacity: sequence.capacity,
+            status: sequence.status(),
+            lacks_room: sequence.role.is_no_room(),
+            max_disk_bytes,
+        }
+    }
 }
 
 /// How a gating sequence relates to the record that was refused, from most to least to blame.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Blame {
+    /// The disk has no room.
+    NoRoom,
     /// It is at a limit that no publisher can raise.
     Full,
     /// It is the full queue of a group that filters, and has refused this record.
@@ -47,7 +71,7 @@ impl Log {
     pub(crate) fn gating_group(&self, limit: Limit) -> Option<GatingGroup> {
         let end = self.ring.end();
 
-        let mut lowest: Option<(Rank, PartitionStatus)> = None;
+        let mut lowest: Option<(Rank, GatingGroup)> = None;
         self.gating.for_each(|sequence| {
             let can_refuse = match limit {
                 Limit::Bytes => sequence.retains_bytes(),
@@ -59,21 +83,27 @@ impl Log {
 
             let rank = self.rank(sequence, limit, end);
             if lowest.as_ref().is_none_or(|(lowest, _)| rank < *lowest) {
-                lowest = Some((rank, sequence.status()));
+                lowest = Some((rank, GatingGroup::of(sequence)));
             }
         });
+        let (_, mut gating) = lowest?;
 
-        let (rank, status) = lowest?;
-        Some(GatingGroup {
-            name: rank.name,
-            capacity: rank.capacity,
-            status,
-        })
+        // If the group is running, its own sequence says what it waits for.
+        if gating.lacks_room {
+            self.gating.for_each(|sequence| {
+                let is_group = matches!(sequence.role, GatingRole::Committed { .. });
+                if is_group && sequence.group == gating.name {
+                    gating.status = sequence.status();
+                }
+            });
+        }
+        Some(gating)
     }
 
     fn rank(&self, sequence: &GatingSequence, limit: Limit, end: u64) -> Rank {
         let claim_limit = self.limit_of(sequence);
         let blame = match QueueId::of_sequence(sequence) {
+            _ if sequence.role.is_no_room() => Blame::NoRoom,
             _ if claim_limit > end => Blame::HasRoom,
             None => Blame::Full,
             Some(queue) if limit == Limit::Queue(queue) => Blame::RefusingQueue,

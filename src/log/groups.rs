@@ -43,6 +43,7 @@ impl Log {
         let sequence = GatingSequence::new(GatingRole::Target, group.clone(), offset, capacity);
         sequence.set_status(PartitionStatus::Pending);
         let key = self.gating.insert(&sequence);
+        self.note_target(offset);
 
         // Publishers may have advanced before they saw the sequence, so read the bounds again.
         let mut end = self.ring.invalidate_limit();

@@ -1,7 +1,7 @@
 //! One partition's log: a ring with retention, backpressure and the lists of waiting threads.
 //!
-//! The log decides the claim limit from its policies and from the groups' gating sequences. It has
-//! no lock, but a publisher that finds it full may call into a group, which has one.
+//! The log decides the claim limit from its policies and from the groups' gating sequences. A
+//! publisher takes no lock of the log, but one that finds it full may call into a group, which has one.
 //!
 //! `state` defines [`Log`], and each of the next files adds the methods of one concern:
 //!
@@ -12,6 +12,7 @@
 //! | `byte_limit` | Reserving a record's weight, and removing old records to make room for it |
 //! | `retention` | Where the log starts, and removing records that are too old or acknowledged |
 //! | `groups` | Joins, seeks and leaves, which race with publishers and with removals |
+//! | `disk` | Removing stored records during those, and stopping publishers at a disk limit |
 //! | `gating_group` | Which group is to blame for a full log |
 //! | `stats` | Counting what has happened to the records |
 //!
@@ -22,6 +23,7 @@ mod append;
 mod byte_limit;
 mod claim_limit;
 mod config;
+mod disk;
 mod epochs;
 mod external;
 mod gating_group;
@@ -42,4 +44,4 @@ pub(crate) use retention_clock::{ClockReading, expiry};
 pub(crate) use state::Log;
 
 #[allow(unused_imports, reason = "only the storage backends use these")]
-pub(crate) use {epochs::Epochs, external::ReadStored};
+pub(crate) use {disk::NoRoom, disk::RunningOffset, epochs::Epochs, external::ReadStored};

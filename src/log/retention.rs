@@ -8,7 +8,7 @@ use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::fence;
 use crate::time::Timestamp;
 use crate::types::LogStart;
-use crate::types::policy::RetentionPolicy;
+use crate::types::policy::{RetentionPolicy, WhenFull};
 use crate::types::storage::StorageError;
 use crate::wait::Sleep;
 
@@ -20,9 +20,16 @@ impl Log {
             return in_ring;
         };
 
+        // A group must not start at a record that a restart would lose, unless the topic drops
+        // records anyway. Its groups may then read what the ring still has.
+        let mut start = external.start();
+        if self.config.when_full == WhenFull::OverwriteOldest {
+            start = start.min(in_ring);
+        }
+
         // Storage frees whole chunks, so it can still have records that have expired.
         let expired_end = self.counters.expired_end.load(Relaxed);
-        in_ring.min(external.start()).max(expired_end).min(end)
+        start.max(expired_end).min(end)
     }
 
     /// Returns the offset below which no gating sequence retains a record.
@@ -85,7 +92,7 @@ impl Log {
         self.wake_commit_waiters();
     }
 
-    fn set_external_start(&self, offset: u64) {
+    pub(super) fn set_external_start(&self, offset: u64) {
         if let Some(external) = self.external() {
             // Relaxed: the caller's commit or lock orders this store. Pairs with
             // `ExternalLog::start`.

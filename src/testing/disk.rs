@@ -3,6 +3,7 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io, mem};
 
+use rangemap::RangeSet;
 use redb::{BackendError, StorageBackend};
 
 use crate::durable::StorageConfig;
@@ -57,6 +58,7 @@ struct State {
     current: Vec<u8>,
     synced: Vec<u8>,
     unsynced: Vec<Operation>,
+    space: Space,
     /// Whether the data file has been created completely.
     is_created: bool,
     is_open: bool,
@@ -71,6 +73,49 @@ struct State {
     pauses_syncs: bool,
     paused_syncs: usize,
     syncs: u64,
+    bytes_read: u64,
+}
+
+/// The space that the files use. A crash frees none of it.
+#[derive(Clone, Default)]
+struct Space {
+    limit: Option<u64>,
+    /// The bytes of the data file that have been written. Its other bytes need no space.
+    written: RangeSet<u64>,
+    reserve_len: u64,
+}
+
+impl Space {
+    fn used(&self) -> u64 {
+        let written = self.written.iter().map(|bytes| bytes.end - bytes.start);
+
+        written.sum::<u64>() + self.reserve_len
+    }
+
+    /// Fails unless this many more bytes fit.
+    fn check(&self, len: u64) -> io::Result<()> {
+        match self.limit {
+            Some(limit) if len > 0 && self.used() + len > limit => {
+                Err(io::ErrorKind::StorageFull.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Takes or frees the space for an operation on the data file.
+    fn apply(&mut self, operation: &Operation) -> io::Result<()> {
+        match *operation {
+            Operation::Write(offset, ref data) => {
+                let bytes = offset as u64..(offset + data.len()) as u64;
+                let new = self.written.gaps(&bytes).map(|gap| gap.end - gap.start);
+
+                self.check(new.sum())?;
+                self.written.insert(bytes);
+            }
+            Operation::Resize(len) => self.written.remove(len as u64..u64::MAX),
+        }
+        Ok(())
+    }
 }
 
 enum Operation {
@@ -117,6 +162,7 @@ impl SimulatedDisk {
             seed: rng.u64(..),
             current: contents.clone(),
             synced: contents,
+            space: state.space.clone(),
             is_created: state.is_created,
             ..State::default()
         })
@@ -193,7 +239,9 @@ impl SimulatedDisk {
         }
         drop(state);
 
-        let store = RedbStore::with_backend(Backend { disk: self.clone() }, cache_bytes)?;
+        let backend = Backend { disk: self.clone() };
+        let reserve = Arc::new(ReserveFile { disk: self.clone() });
+        let store = RedbStore::with_backend(backend, Some(reserve), cache_bytes)?;
         self.state().is_created = true;
         Ok(store)
     }
@@ -242,6 +290,7 @@ impl SimulatedDisk {
             return Err(io::Error::from(kind).into());
         }
 
+        state.space.apply(&operation)?;
         operation.apply(&mut state.current);
         state.unsynced.push(operation);
         Ok(())
@@ -251,6 +300,12 @@ impl SimulatedDisk {
 /// These are for ringlog's own tests, because they depend on when the storage reads and syncs.
 #[doc(hidden)]
 impl SimulatedDisk {
+    /// Makes the disk full once its files use `bytes` more than now. A restart keeps that limit.
+    pub fn set_free_space(&self, bytes: u64) {
+        let space = &mut self.state().space;
+        space.limit = Some(space.used().saturating_add(bytes));
+    }
+
     /// Makes reads block until [`resume_reads`](Self::resume_reads) is called or the power fails.
     pub fn pause_reads(&self) {
         self.state().pauses_reads = true;
@@ -290,6 +345,11 @@ impl SimulatedDisk {
     /// A test of recovery should fail on such a disk, which shows that it can detect lost data.
     pub fn ignore_syncs(&self) {
         self.state().ignores_syncs = true;
+    }
+
+    /// Returns the number of bytes that have been read since the last restart.
+    pub fn bytes_read(&self) -> u64 {
+        self.state().bytes_read
     }
 
     /// Returns the number of syncs that have reported success.
@@ -410,6 +470,7 @@ impl StorageBackend for Backend {
             return Err(io::Error::other("the simulated disk has failed a read").into());
         }
 
+        state.bytes_read += out.len() as u64;
         let data = state
             .current
             .get(offset as usize..offset as usize + out.len());
@@ -451,5 +512,39 @@ impl StorageBackend for Backend {
 impl Drop for Backend {
     fn drop(&mut self) {
         self.disk.state().is_open = false;
+    }
+}
+
+/// The file that reserves space on a disk. It has a length, but no contents.
+#[derive(Debug)]
+struct ReserveFile {
+    disk: SimulatedDisk,
+}
+
+impl StorageBackend for ReserveFile {
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.disk.state().space.reserve_len)
+    }
+
+    fn read(&self, _: u64, _: &mut [u8]) -> Result<(), BackendError> {
+        Err(BackendError::Unsupported)
+    }
+
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        self.disk.state().space.reserve_len = len;
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        let space = &mut self.disk.state().space;
+        let added = (offset + data.len() as u64).saturating_sub(space.reserve_len);
+
+        space.check(added)?;
+        space.reserve_len += added;
+        Ok(())
+    }
+
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(())
     }
 }

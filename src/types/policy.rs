@@ -179,12 +179,19 @@ pub enum RetentionPolicy {
     /// Keeps records as [`Recent`](Self::Recent) does, but a topic without groups becomes full, so
     /// that the first group can read everything that was published.
     ///
-    /// A durable or remote topic does not become full, because it keeps those records in storage.
+    /// A durable or remote topic keeps those records in storage. A durable one becomes full only at
+    /// its `max_disk_bytes`.
     Backlog,
     /// Drops each payload as soon as all groups have acknowledged it and no batch borrows it.
     /// Nothing can be replayed. While the topic has no groups, records are counted as dropped.
     ///
     /// This makes each publish and each ack several times as expensive.
+    ///
+    /// On a durable topic it applies to the disk instead, and memory is used as for `Recent`. A
+    /// record is removed when the acks of all groups are saved, including those of stored groups
+    /// that are not declared. Records leave in order and in blocks of up to 64 KiB, and none does
+    /// while the topic has no stored group. The policy is not stored, so declare it on every start.
+    /// A remote topic rejects it.
     Unacked,
 }
 

@@ -86,8 +86,8 @@ pub enum PublishErrorKind {
         /// What the gating group is waiting for. [`Group::diagnose`](crate::Group::diagnose) has
         /// the details.
         reason: Option<PartitionStatus>,
-        /// Whether the partition has reached its [byte limit](crate::TopicConfig::max_bytes), and
-        /// not a limit on the number of records.
+        /// Whether the partition has reached its [byte limit](crate::TopicConfig::max_bytes) or its
+        /// `max_disk_bytes`, and not a limit on the number of records.
         is_byte_limit: bool,
         /// The limit that was reached: the byte limit, the partition's capacity, or the gating
         /// group's [own](crate::Overflow::Block).

@@ -35,6 +35,9 @@ pub enum PartitionStatus {
     WaitingForStorage,
     /// The topic is durable or remote, and the record cannot be stored or read.
     StorageFailed,
+    /// The disk of a durable topic was full when the broker was opened, and still is. Only a
+    /// publisher's error has this status.
+    DiskFull,
     /// The topic is remote, and this process does not own the partition, so it knows nothing about
     /// its records.
     NotOwned,
@@ -58,6 +61,7 @@ impl PartitionStatus {
             WaitingForUpstream,
             WaitingForStorage,
             StorageFailed,
+            DiskFull,
             NotOwned,
         ];
 
@@ -81,6 +85,7 @@ impl fmt::Display for PartitionStatus {
             Self::WaitingForUpstream => "an upstream group has not committed the oldest record",
             Self::WaitingForStorage => "the oldest record is waiting for storage",
             Self::StorageFailed => "the storage has failed",
+            Self::DiskFull => "the disk is full",
             Self::NotOwned => "this process does not own the partition",
         })
     }

@@ -475,6 +475,9 @@ fn backlog(backend: &Backend<'_>, settings: Settings) -> Result<()> {
 fn unacked(backend: &Backend<'_>, settings: Settings) -> Result<()> {
     let mut scenario = filled(backend, settings, [1, 2])?;
     scenario.consume(1)?;
+
+    // On a disk, the ack must be saved first. A topic in memory has nothing to flush.
+    let _ = scenario.local_topic().flush();
     assert_eq!(oldest(&*scenario.topic)?, 2);
     Ok(())
 }

@@ -664,7 +664,13 @@ fn settings_that_could_pass_a_failed_record_are_rejected() -> TestResult {
         ("a", TopicConfig::new().overwrite_oldest()),
         ("b", TopicConfig::new().max_age(secs(1))),
         ("c", TopicConfig::new().durable().max_age(secs(1))),
-        ("d", TopicConfig::new().durable().max_disk_bytes(1 << 20)),
+        (
+            "d",
+            TopicConfig::new()
+                .durable()
+                .max_disk_bytes(1 << 20)
+                .overwrite_oldest(),
+        ),
     ] {
         let topic = broker.create_topic(name, config)?;
         assert_eq!(

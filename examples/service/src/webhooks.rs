@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ringlog::config::RetentionPolicy;
 use ringlog::future::OwnedRecord;
 use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, RetryPolicy, Topic, TopicConfig};
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,10 @@ pub const CONCURRENCY: usize = 50;
 pub const RETRY: RetryPolicy = RetryPolicy::exponential(23, Duration::from_secs(2))
     .max_delay(Duration::from_secs(3600))
     .jitter(0.1);
+
+/// An event that waits for a retry keeps the later ones on disk, so this must hold the events of those
+/// 12 hours. Beyond it, the service refuses new events.
+const MAX_DISK_BYTES: u64 = 4 << 30;
 
 /// Something that a customer must be told.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -41,6 +46,8 @@ impl Webhooks {
     pub fn open(broker: &Broker) -> Result<Self, Error> {
         let config = TopicConfig::<Event>::new()
             .durable()
+            .retention(RetentionPolicy::Unacked)
+            .max_disk_bytes(MAX_DISK_BYTES)
             .key(|event| &event.customer)
             .block(Duration::from_secs(1));
         let events = broker.create_topic("events", config)?;

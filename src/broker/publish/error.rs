@@ -38,17 +38,23 @@ impl Publisher {
         let log = &self.logs[partition as usize];
         let gating = log.gating_group(limit);
 
-        let is_byte_limit = limit == Limit::Bytes;
-        let capacity = match (log.config().max_bytes, &gating) {
-            (Some(max_bytes), _) if is_byte_limit => max_bytes,
+        let max_bytes = match limit {
+            Limit::Bytes => log.config().max_bytes,
+            _ => gating.as_ref().and_then(|group| group.max_disk_bytes),
+        };
+        let capacity = match (max_bytes, &gating) {
+            (Some(max_bytes), _) => max_bytes,
             (_, Some(group)) => group.capacity,
             (_, None) => log.ring().capacity(),
         };
 
+        // Without a group, a disk limit keeps the backlog for the first one, which has no status.
+        let gating = gating.filter(|group| group.name.is_some() || group.max_disk_bytes.is_none());
+
         PublishErrorKind::Full {
             topic: self.state.topic.name.clone(),
             partition,
-            is_byte_limit,
+            is_byte_limit: max_bytes.is_some(),
             capacity,
             timeout: self.max_wait(log, timeout),
             reason: gating.as_ref().map(|group| group.status),

@@ -21,6 +21,7 @@ pub(super) const DATA_FILE: &str = "ringlog.redb";
 pub(super) const NEW_FILE: &str = "ringlog.redb.new";
 /// The name of a copy of a data file until it is complete.
 pub(super) const PARTIAL_FILE: &str = "ringlog.redb.partial";
+pub(super) const RESERVE_FILE: &str = "ringlog.reserve";
 const LOCK_FILE: &str = "ringlog.lock";
 
 /// What the caller may do to a directory.
@@ -161,6 +162,19 @@ impl LockedDirectory {
             Access::Write,
             Some(self.clone()),
         )
+    }
+
+    /// Opens the file of the [reserve](super::reserve), and creates it if there is none.
+    pub(super) fn open_reserve(&self) -> Result<Arc<dyn StorageBackend>, StorageError> {
+        let path = self.path.join(RESERVE_FILE);
+        let file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&path)
+            .map_err(|error| io_error(path.display(), &error))?;
+
+        Ok(Arc::new(FileBackend::new(file)))
     }
 
     /// Creates an empty file, which [`install`](Self::install) can later make the data file.

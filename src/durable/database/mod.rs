@@ -25,6 +25,7 @@ mod frame;
 mod history;
 mod new_file;
 mod redb_store;
+mod reserve;
 #[cfg(all(test, feature = "testing"))]
 mod tests;
 mod unsynced;

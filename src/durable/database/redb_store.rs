@@ -11,13 +11,14 @@ use super::directory::{Access, LockedDirectory, LockedFile, NEW_FILE, has_data_f
 use super::file::{BLOCK_LEN, DataFile, FileStats};
 use super::frame::{self, Frame};
 use super::history::{self, History};
+use super::reserve::Reserve;
 use crate::durable::store::{Change, Row, Store, Visitor};
 use crate::sync::Mutex;
 use crate::types::stats::StorageStats;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The version of the format, which includes the contents of the rows.
-pub(super) const FORMAT_VERSION: u32 = 3;
+pub(super) const FORMAT_VERSION: u32 = 4;
 pub(super) const VERSION: TableDefinition<'_, (), u32> = TableDefinition::new("ringlog.version");
 pub(super) const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("ringlog.rows");
 
@@ -30,6 +31,8 @@ pub(crate) struct RedbStore {
     stats: Arc<FileStats>,
     /// Whether the first opening has discarded a transaction.
     rolled_back: bool,
+    /// Present if the store is that of a directory that may be changed.
+    reserve: Option<Reserve>,
     /// Scans and commits share this lock. Opening the database again and closing it do not.
     state: RwLock<State>,
 }
@@ -57,17 +60,26 @@ impl RedbStore {
         access: Access,
         cache_bytes: usize,
     ) -> Result<Self, StorageError> {
-        if access != Access::Create {
-            return Self::load(LockedFile::open(directory, access)?, access, cache_bytes);
-        }
+        let file = if access == Access::Create {
+            let directory = LockedDirectory::acquire(directory)?;
+            if !has_data_file(&directory.path)? {
+                initialize(&directory.create_file(NEW_FILE)?)?;
+                directory.install(NEW_FILE)?;
+            }
+            directory.open_data_file()?
+        } else {
+            LockedFile::open(directory, access)?
+        };
 
-        let directory = LockedDirectory::acquire(directory)?;
-        if !has_data_file(&directory.path)? {
-            initialize(&directory.create_file(NEW_FILE)?)?;
-            directory.install(NEW_FILE)?;
-        }
+        // Recovery may need the space of the reserve, so that comes first.
+        let reserve = match &file.directory {
+            Some(directory) => Some(Reserve::new(directory.open_reserve()?)),
+            None => None,
+        };
 
-        Self::load(directory.open_data_file()?, access, cache_bytes)
+        let mut store = Self::load(file, access, cache_bytes)?;
+        store.reserve = reserve;
+        Ok(store)
     }
 
     /// Opens the store in `backend`, and creates it if the backend is empty. The caller must
@@ -75,6 +87,7 @@ impl RedbStore {
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn with_backend(
         backend: impl redb::StorageBackend,
+        reserve: Option<Arc<dyn redb::StorageBackend>>,
         cache_bytes: usize,
     ) -> Result<Self, StorageError> {
         let file = LockedFile {
@@ -86,7 +99,10 @@ impl RedbStore {
             initialize(&file)?;
         }
 
-        Self::load(file, Access::Write, cache_bytes)
+        let reserve = reserve.map(Reserve::new);
+        let mut store = Self::load(file, Access::Write, cache_bytes)?;
+        store.reserve = reserve;
+        Ok(store)
     }
 
     /// Verifies and opens an initialized file. It changes nothing unless it accepts the file.
@@ -103,6 +119,7 @@ impl RedbStore {
             cache_bytes,
             stats,
             rolled_back,
+            reserve: None,
             state: RwLock::new(State {
                 database: Ok(database),
                 file: Some(file),
@@ -407,6 +424,16 @@ impl Store for RedbStore {
         // The margin suffices if a commit adds at most a fifth of the limit. If rows become much
         // larger, the scattered pages of the earlier ones can make the file double once more.
         leaf_bytes as u64 * 5 / 4
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.reserve.as_ref().is_some_and(Reserve::is_released)
+    }
+
+    fn restore_reserve(&self) {
+        if let Some(reserve) = &self.reserve {
+            reserve.restore();
+        }
     }
 
     fn stats(&self) -> StorageStats {

@@ -361,7 +361,7 @@ impl MemoryFile {
 
     /// Opens a store without a cache, so that every read reaches the file.
     fn open(&self) -> Result<RedbStore, StorageError> {
-        RedbStore::with_backend(self.clone(), 0)
+        RedbStore::with_backend(self.clone(), None, 0)
     }
 }
 
@@ -547,7 +547,7 @@ fn error_of_a_damaged_file_describes_the_damage() {
 fn with_damaged_last_commit() -> (RedbStore, MemoryFile) {
     // Without a cache, redb overwrites the pages of a commit as soon as the next one is on disk.
     let file = MemoryFile::default();
-    let store = RedbStore::with_backend(file.clone(), CACHE_BYTES).unwrap();
+    let store = RedbStore::with_backend(file.clone(), None, CACHE_BYTES).unwrap();
 
     // These do not fit in the cache.
     let rows = Vec::from_iter((10..50).map(|index| put(index, 60_000)));
@@ -640,7 +640,7 @@ fn retention_by_footprint_keeps_the_file_within_twice_the_limit() {
     // Alternating sizes waste the most space.
     for lens in [[300, 300], [3000, 1100], [4100, 40], [33_000, 33_000]] {
         let file = MemoryFile::default();
-        let store = RedbStore::with_backend(file.clone(), CACHE_BYTES).unwrap();
+        let store = RedbStore::with_backend(file.clone(), None, CACHE_BYTES).unwrap();
         let len_of = |index: u64| lens[index as usize % 2];
         let footprint = |index| store.footprint(key(index).len(), len_of(index));
 

@@ -31,6 +31,7 @@ pub(crate) enum GroupField {
     Offset = b'o',
     Waiting = b'r',
     Unsettled = b'u',
+    WithheldBlock = b'v',
     Withheld = b'w',
     HasOwnOffsets = b'x',
 }

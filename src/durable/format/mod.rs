@@ -12,8 +12,8 @@
 //! 0 topic 'g' group 0 'o' partition       the committed offset
 //! 0 topic 'g' group 0 'r' partition offset   WaitingRow: a record of the retry queue
 //! 0 topic 'g' group 0 'u' partition       UnsettledRow, unless the offset is enough
-//! 0 topic 'g' group 0 'w' partition       the withheld records, as ranges; it is unknown which
-//!                                         records below the first range are withheld
+//! 0 topic 'g' group 0 'v' partition block    the withheld records of an earlier block, as ranges
+//! 0 topic 'g' group 0 'w' partition       WithheldRow
 //! 0 topic 'g' group 0 'x'                 nothing; present if it resumes from its offset store
 //! 0 topic 'p' partition                   PartitionRow
 //! 1 topic partition end                   Chunk: the records before `end`
@@ -40,5 +40,6 @@ pub(super) use chunk::{Chunk, ChunkBuilder};
 pub(super) use delayed::{DelayKey, DelaySummary, DelayedRow, RemovedRows};
 pub(super) use key::{GroupField, Key, TopicField};
 pub(super) use rows::{
-    GroupRow, PartitionRow, TopicRow, UnsettledRow, WaitingRow, corrupt, count_ids, parse,
+    GroupRow, PartitionRow, TopicRow, UnsettledRow, WaitingRow, WithheldRow, corrupt, count_ids,
+    parse,
 };

@@ -49,6 +49,17 @@ pub(crate) struct UnsettledRow {
     pub(crate) failed: Vec<(u64, WaitingRow)>,
 }
 
+/// The records that a group withholds from its stages in one partition.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct WithheldRow {
+    /// It is unknown which records below this range are withheld.
+    pub(crate) first: Range<u64>,
+    /// The numbers among which the earlier blocks are, and the checksum of their ranges.
+    pub(crate) blocks: Range<u64>,
+    pub(crate) checksum: u64,
+    pub(crate) last_block: Vec<Range<u64>>,
+}
+
 /// A record that waits for a retry or for its key.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct WaitingRow {

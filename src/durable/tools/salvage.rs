@@ -13,13 +13,16 @@ use serde::de::DeserializeOwned;
 
 use super::progress::Reporter;
 use super::salvage_delayed::FoundDelayed;
+use crate::backend::group::Withheld;
 use crate::backend::topic_settings::TopicSettings;
 use crate::durable::database::{CarvedRows, NewFile};
 use crate::durable::dead_letters::{block_key, id_rows};
 use crate::durable::format::{
-    Chunk, GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, count_ids, parse,
+    Chunk, GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, WithheldRow, count_ids,
+    parse,
 };
 use crate::durable::store::Change;
+use crate::durable::withheld;
 use crate::group::dead_letters::DeadLetterIds;
 use crate::types::MAX_PARTITIONS;
 use crate::types::storage::StorageError;
@@ -213,19 +216,23 @@ impl Salvage<'_> {
         let mut is_reset = false;
         for (partition, min_end) in (0_u32..).zip(min_ends) {
             let offset_key = key.field(GroupField::Offset).number(partition);
-            let withheld_key = key.field(GroupField::Withheld).number(partition);
 
             // Without the withheld records, a stage would receive what this group has rejected.
-            let withheld = self.row::<Vec<Range<u64>>>(&withheld_key);
+            let withheld = self.withheld(&key, partition);
             let position = self.row::<u64>(&offset_key).zip(withheld);
             is_reset |= position.is_none();
 
             // The rows of the unsettled records are left out. They could be from different
             // transactions, and a record that none of them mentions would count as settled.
-            let (offset, withheld) = position.unwrap_or_default();
+            let (offset, withheld) = position.unwrap_or((0, Withheld::new(0)));
             *min_end = offset.max(*min_end);
             self.target.apply(offset_key.put(&offset))?;
-            self.target.apply(withheld_key.put(&withheld))?;
+
+            let mut changes = Vec::new();
+            withheld::save(&key, partition, None, &withheld, &mut changes);
+            for change in changes {
+                self.target.apply(change)?;
+            }
         }
 
         if is_reset {
@@ -237,6 +244,25 @@ impl Salvage<'_> {
             self.report.lost_dead_letters.push((label, lost));
         }
         Ok(())
+    }
+
+    /// Returns the records that a group withholds in a partition, if all of their rows are found.
+    fn withheld(&mut self, group: &Key, partition: u32) -> Option<Withheld> {
+        let key = group.field(GroupField::Withheld).number(partition);
+        let row: WithheldRow = self.row(&key)?;
+
+        // Other blocks have been removed.
+        let rows = self.rows;
+        let keys = withheld::block_prefix(group, partition).numbered(row.blocks.clone());
+        if keys.is_empty() {
+            return withheld::join(row, Vec::new());
+        }
+
+        let mut blocks = Vec::new();
+        for key in rows.keys(keys) {
+            blocks.push(self.row(&Key(key.to_vec()))?);
+        }
+        withheld::join(row, blocks)
     }
 
     /// Copies the dead letters that a group has not removed. Returns the number that are lost.

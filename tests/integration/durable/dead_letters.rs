@@ -18,7 +18,7 @@ use ringlog::{
 };
 
 use super::{DATA_FILE, config, salvage_with_stale_rows, simulator_on, storage_kind, store, take};
-use crate::support::{TestResult, WATCHDOG, at, dead_letter_ids, secs};
+use crate::support::{TestResult, WATCHDOG, at, consume, dead_letter_ids, secs};
 
 /// One run of a program that declares the topic and the group.
 struct Run {
@@ -671,5 +671,54 @@ fn late_erase_of_a_group_keeps_the_dead_letters_of_its_successor() -> TestResult
 
     let run = Run::start(&disk.restart(), None);
     assert!(run.payloads() == Vec::from_iter(0..1100));
+    Ok(())
+}
+
+#[test]
+fn further_dead_letter_of_a_group_with_a_stage_costs_as_much_as_an_early_one() -> TestResult {
+    const COUNT: u64 = 20_000;
+
+    let directory = tempfile::tempdir().unwrap();
+    let open = |path: &Path| -> Result<_, Error> {
+        let storage = StorageConfig::new(path);
+        let simulator = Simulator::open(1, storage, BrokerConfig::new())?;
+        let topic = simulator.broker().create_topic("t", config())?;
+        let group = topic.group("g", GroupConfig::earliest())?;
+        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
+
+        Ok((simulator, topic, group, stage))
+    };
+
+    let (simulator, topic, group, _) = open(directory.path())?;
+    group.subscribe("m", |record| match *record % 2 {
+        0 => Ok(()),
+        _ => Err(Failure::reject("odd")),
+    })?;
+    let bytes_for = |values: Range<u64>| {
+        let written = || simulator.broker().stats().storage.unwrap().bytes_written;
+        store(&topic, values);
+        let before = written();
+
+        simulator.run_until_idle();
+        topic.flush().unwrap();
+        written() - before
+    };
+
+    let early = bytes_for(0..2);
+    bytes_for(2..COUNT - 2);
+    let late = bytes_for(COUNT - 2..COUNT);
+    simulator.broker().close_timeout(secs(0));
+
+    // The B-tree has become deeper.
+    assert!(late <= early + 10 * 4096, "{early} and {late} bytes");
+
+    let (salvaged, report) = salvage_with_stale_rows(directory.path(), &[]);
+    assert!(report.reset_groups.is_empty());
+
+    for path in [directory.path(), salvaged.path()] {
+        let (_simulator, _, _, stage) = open(path)?;
+        let received = consume(&mut stage.consumer("m")?);
+        assert!(received.into_iter().eq((0..COUNT).step_by(2)));
+    }
     Ok(())
 }

@@ -11,7 +11,6 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use ringlog::PublishErrorKind::{Full, Storage};
 use ringlog::codec::{Codec, CodecError, MessagePack, Postcard};
-use ringlog::config::RetentionPolicy;
 use ringlog::error::{SettleError, StorageErrorKind};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
@@ -350,10 +349,6 @@ fn settings_that_would_lose_records_are_rejected() -> TestResult {
     assert_eq!(
         field(broker, config().overwrite_oldest()),
         "overwrite_oldest"
-    );
-    assert_eq!(
-        field(broker, config().retention(RetentionPolicy::Unacked)),
-        "retention"
     );
     assert_eq!(
         field(broker, config().max_disk_bytes(1000)),

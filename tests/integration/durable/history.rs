@@ -241,7 +241,7 @@ fn size_retention_removes_the_oldest_records_and_reports_a_gap() -> TestResult {
     let config = TopicConfig::<Vec<u8>>::new()
         .durable_with(RawBytes)
         .capacity(4);
-    let config = config.max_disk_bytes(100_000);
+    let config = config.max_disk_bytes(100_000).overwrite_oldest();
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config.clone())?;
     let live = topic.group("live", GroupConfig::earliest())?;
@@ -274,7 +274,8 @@ fn close_reports_the_unsettled_records_that_retention_has_removed_from_disk() ->
         let config = TopicConfig::<Vec<u8>>::new()
             .durable_with(RawBytes)
             .capacity(capacity)
-            .max_disk_bytes(100_000);
+            .max_disk_bytes(100_000)
+            .overwrite_oldest();
 
         let simulator = simulator_on(&disk);
         let topic = simulator.broker().create_topic("t", config.clone())?;
@@ -304,7 +305,8 @@ fn close_reports_the_records_of_a_stopped_wildcard_that_retention_has_removed() 
         let config = TopicConfig::<Vec<u8>>::new()
             .durable_with(RawBytes)
             .capacity(capacity)
-            .max_disk_bytes(100_000);
+            .max_disk_bytes(100_000)
+            .overwrite_oldest();
 
         let simulator = simulator_on(&disk);
         let broker = simulator.broker();

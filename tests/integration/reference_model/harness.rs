@@ -1199,6 +1199,7 @@ impl Harness {
         self.check_idle_members();
         self.check_idle_delays();
         self.check_idle_writer();
+        self.follow_removals();
         self.check_waiters();
         if reads_stats {
             (0..self.groups.len()).for_each(|group| self.check_group(group));
@@ -1438,8 +1439,7 @@ impl Harness {
             .any(|d| d.is_borrowed && d.partition == partition);
         let has_limit = self.model.spec.max_bytes.is_some();
         assert_eq!(stats.bytes, if has_limit { log.bytes() } else { 0 });
-        let is_eager =
-            (has_limit || self.model.spec.retention == RetentionPolicy::Unacked) && !is_borrowed;
+        let is_eager = (has_limit || self.model.spec.drops_acked_payloads()) && !is_borrowed;
 
         // The ring has a decoded copy of a stored delayed record. The end of the run checks that.
         if self.model.spec.is_durable && self.model.spec.delay_capacity.is_some() {

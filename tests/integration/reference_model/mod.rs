@@ -18,7 +18,7 @@
 //! - A drop-oldest stage has only pull members.
 //! - A topic with delayed records has no age limit. A group has only pull members there if an empty
 //!   receive could change the next append.
-//! - A durable topic has no retention limit and no wildcard subscriptions. It does not crash with
+//! - A durable topic has no limit on size or age, and no wildcard subscriptions. It does not crash with
 //!   unsaved changes. In key order, or with a lease and a limit on attempts, its groups do not both
 //!   filter and drop. In key order, each of its async members reads only one partition.
 //! - In partition order with a lease, only push and async members wait for records.
@@ -500,6 +500,7 @@ fn durable_topics_match_model() {
     }
 
     let all = combinations(|_| true);
+    runner.reach(&all, &[DURABLE], [Event::RemovedFromDisk]);
     runner.reach(
         &all,
         &[DURABLE, FILTERING_STAGE],

@@ -89,6 +89,7 @@ pub(super) enum Event {
     WaitedForStorage,
     /// A delivered record was no longer in memory.
     ReadFromDisk,
+    RemovedFromDisk,
     /// After a restart, the group resumed between the start and the end of a log.
     Resumed,
     DeadLetterRestored,
@@ -406,7 +407,11 @@ pub(super) fn weight(payload: usize) -> u64 {
 impl Log {
     /// Returns the first record that the capacity and the byte limit apply to.
     pub(super) fn memory_start(&self) -> u64 {
-        self.start.max(self.evicted_end)
+        // The ring of a durable topic keeps the records that have left the disk.
+        if self.stored_end > 0 {
+            return self.evicted_end;
+        }
+        self.start
     }
 
     /// Returns the weight of the records in memory.
@@ -1007,7 +1012,7 @@ impl Model {
                 self.apply_overflow(group, partition);
                 self.update_positions(group, partition);
             }
-            if self.spec.retention == RetentionPolicy::Unacked {
+            if self.spec.drops_acked_payloads() {
                 let committed = self
                     .min_committed(partition)
                     .unwrap_or(self.logs[partition].end());

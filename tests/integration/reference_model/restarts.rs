@@ -9,7 +9,7 @@ use std::mem;
 use std::sync::{Arc, Mutex};
 
 use ringlog::codec::{Codec, CodecError};
-use ringlog::config::BrokerConfig;
+use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::{SimulatedDisk, Simulator};
 
 use super::super::model::Model;
@@ -98,9 +98,33 @@ impl Harness {
         }
     }
 
+    fn removes_stored_records(&self) -> bool {
+        self.model.spec.is_durable && self.model.spec.retention == RetentionPolicy::Unacked
+    }
+
+    /// Tells the model which records the writer has removed.
+    pub(super) fn follow_removals(&mut self) {
+        if self.removes_stored_records() {
+            for (partition, stats) in self.topic.stats().partitions.iter().enumerate() {
+                self.model.remove_stored(partition, stats.start);
+            }
+        }
+    }
+
+    /// Checks that a flush has emptied each partition that all groups have finished.
+    fn check_finished_partitions(&self) {
+        for (partition, log) in self.model.logs.iter().enumerate() {
+            let is_finished = self.model.min_committed(partition) == Some(log.end());
+
+            if is_finished && self.removes_stored_records() {
+                assert_eq!(log.start, log.end(), "finished records are on the disk");
+            }
+        }
+    }
+
     /// Replaces the broker, and declares the same topic, groups and members again.
     pub(super) fn restart(&mut self, closes: bool) {
-        let old = self.model.clone();
+        let mut old = self.model.clone();
 
         // The model drops a record at once, and the broker does when it next uses the group.
         for (group, modeled) in self.groups.iter().zip(&old.groups) {
@@ -114,6 +138,12 @@ impl Harness {
             self.check_waiters();
         } else {
             self.topic.flush().unwrap();
+        }
+
+        self.follow_removals();
+        self.check_finished_partitions();
+        for (old, log) in old.logs.iter_mut().zip(&self.model.logs) {
+            old.start = log.start;
         }
 
         // Cutting the power shows whether the close or the flush has synced everything. It also

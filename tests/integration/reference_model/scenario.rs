@@ -125,17 +125,16 @@ pub(super) struct TopicSpec {
 }
 
 impl TopicSpec {
+    /// Returns whether `Unacked` retention applies to the ring, and not to the disk.
+    pub(super) fn drops_acked_payloads(&self) -> bool {
+        self.retention == RetentionPolicy::Unacked && !self.is_durable
+    }
+
     /// Returns a durable topic with as many of these settings as possible.
     fn durable(self) -> Self {
-        let retention = match self.retention {
-            RetentionPolicy::Unacked => RetentionPolicy::Recent,
-            retention => retention,
-        };
-
         Self {
             is_durable: true,
-            // A durable topic refuses these settings.
-            retention,
+            // A durable topic needs a size limit for this, and the model has no sizes on disk.
             drop_oldest: false,
             // The model knows neither when the writer removes old records, nor the state that a
             // stopped wildcard subscription leaves on the disk.

@@ -1,7 +1,7 @@
 //! The model's rules for durable topics.
 //!
-//! The disk keeps every record, so the capacity and the byte limit decide only which records are
-//! also in memory. A group receives a record once it is stored, and does not make publishers wait
+//! The disk keeps every record that a group needs, so the capacity and the byte limit decide only
+//! which records are also in memory. A group receives a record once it is stored, and does not make publishers wait
 //! unless its overflow policy blocks.
 
 use super::super::scenario::Policy;
@@ -83,6 +83,25 @@ impl Model {
         self.apply_retention();
     }
 
+    /// Notes that `Unacked` retention has removed the records below `start` from the disk. The model
+    /// does not know the chunks, so it checks only that no group needs one of those records.
+    pub(in super::super) fn remove_stored(&mut self, partition: usize, start: u64) {
+        let log = &self.logs[partition];
+        if start == log.start {
+            return;
+        }
+
+        let needed = self.min_committed(partition).unwrap_or(log.stored_end);
+        assert!(
+            (log.start..=needed).contains(&start),
+            "partition {partition} starts at {start}, and a group needs {needed}"
+        );
+
+        self.logs[partition].start = start;
+        self.note(Event::RemovedFromDisk);
+        self.apply_retention();
+    }
+
     pub(super) fn is_full_of_unstored(&self, partition: usize) -> bool {
         let log = &self.logs[partition];
         self.spec.is_durable && log.end() - log.stored_end == self.spec.capacity
@@ -111,6 +130,7 @@ impl Model {
     pub(in super::super) fn reopened(&self) -> Self {
         let reopen = |log: &Log| Log {
             records: log.records.clone(),
+            start: log.start,
             stored_end: log.end(),
             evicted_end: log.end(),
             ..Log::default()

@@ -37,7 +37,7 @@ impl Service {
         let broker = Broker::open_with_config(storage, config).unwrap();
 
         // The ring holds less than one round of jobs, so retries read from the disk. The disk holds
-        // about 20 rounds, so retention never removes the jobs of a failing key.
+        // about 20 rounds, so the jobs of a failing key never fill it.
         let config = TopicConfig::new()
             .partitions(PARTITIONS)
             .capacity(32)
