@@ -27,13 +27,33 @@ pub(crate) struct StoredRecords {
 
 #[derive(Default)]
 struct State {
-    /// The result of the last read, which the members share, with the offsets that it is for.
-    last: Option<(Range<u64>, Read)>,
+    /// The results of the last reads, which the members share, with the offsets that they are for.
+    /// The one that was used last comes first. There are two because retries alternate with new
+    /// records, which are elsewhere in the log.
+    recent: [Option<(Range<u64>, Read)>; 2],
     /// The records that could not be read. They are not read again until the group seeks. The filter
     /// and each retry can stop at a different one.
     unreadable: BTreeMap<u64, StorageError>,
     /// Whether a job is reading in the background.
     is_loading: bool,
+}
+
+impl State {
+    /// Returns a recent result that has the record at `offset`, and marks it as used.
+    fn find(&mut self, offset: u64) -> Option<Read> {
+        let has_record = |(offsets, read): &(Range<u64>, Read)| match read {
+            // The copies end before the first record that has failed to decode.
+            Read::Records(copies) => copies.contains(offset),
+            _ => offsets.contains(&offset),
+        };
+
+        let mut recent = self.recent.iter();
+        let index = recent.position(|result| result.as_ref().is_some_and(has_record))?;
+        self.recent.swap(0, index);
+
+        let (_, read) = self.recent[0].as_ref()?;
+        Some(read.clone())
+    }
 }
 
 impl StoredRecords {
@@ -78,14 +98,8 @@ impl StoredRecords {
             return Some(Fetched::Failed);
         }
 
-        let (offsets, read) = self.state.lock().last.clone()?;
-        let has_record = match &read {
-            // The copies end before the first record that has failed to decode.
-            Read::Records(copies) => copies.contains(offset),
-            _ => offsets.contains(&offset),
-        };
-
-        has_record.then(|| supply(read, reader))
+        let read = self.state.lock().find(offset)?;
+        Some(supply(read, reader))
     }
 
     /// Gives `reader` a copy of the record at `offset`, if it can be read. Unlike
@@ -118,7 +132,11 @@ impl StoredRecords {
             Read::NotYet => return Some(read),
         };
 
-        let old = self.state.lock().last.replace((offsets, read.clone()));
+        let mut state = self.state.lock();
+        state.recent.swap(0, 1);
+        let old = state.recent[0].replace((offsets, read.clone()));
+
+        drop(state);
         drop(old);
         Some(read)
     }
@@ -178,11 +196,12 @@ impl StoredRecords {
         self.external().records.timestamp(offset)
     }
 
-    /// Drops the copies if all of them are below `committed`. Returns `true` if the group has
+    /// Drops each read whose copies are all below `committed`. Returns `true` if the group has
     /// reached or passed an unreadable record, so that the members which wait at it must be woken.
     pub(super) fn after_commit(&self, committed: u64) -> bool {
         let mut state = self.state.lock();
-        let old = state.last.take_if(|(offsets, _)| offsets.end <= committed);
+        let recent = state.recent.each_mut();
+        let old = recent.map(|result| result.take_if(|(offsets, _)| offsets.end <= committed));
 
         let first_unreadable = state.unreadable.keys().next();
         let is_reached = first_unreadable.is_some_and(|&offset| offset <= committed);
@@ -198,7 +217,7 @@ impl StoredRecords {
     /// Drops the copies, and lets the group try an unreadable record again.
     pub(super) fn clear(&self) {
         let mut state = self.state.lock();
-        let old = state.last.take();
+        let old = mem::take(&mut state.recent);
         state.unreadable.clear();
 
         drop(state);
