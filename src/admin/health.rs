@@ -198,7 +198,12 @@ impl Symptoms<'_> {
         let time = describe_duration(self.unchanged.next);
 
         if let Some(limit @ (Limit::MaxWaiting(_) | Limit::MaxBytes(_))) = diagnosis.limit {
-            let reason = format!("Too many records wait for a retry: {limit}.");
+            let cause = if diagnosis.waiting > 0 {
+                "a retry"
+            } else {
+                "their key"
+            };
+            let reason = format!("Too many records wait for {cause}: {limit}.");
             return Assessment::stalled(StallCause::RetryQueueFull, reason);
         }
 
@@ -238,16 +243,13 @@ impl Symptoms<'_> {
             stats, diagnosis, ..
         } = self;
 
-        let mut reason = if stats.waiting == 0 {
+        let reason = if stats.waiting == 0 {
             let attempts = count(diagnosis.failed_attempts.into(), "attempt");
             format!("Record {} has failed {attempts}", self.oldest())
         } else {
             describe_waiting(stats.waiting, stats.delayed_keys)
         };
 
-        if let Some(limit @ Limit::Throttle(_)) = diagnosis.limit {
-            reason = format!("{reason}, and {limit}");
-        }
         reason + "."
     }
 }

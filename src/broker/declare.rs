@@ -20,6 +20,9 @@ use crate::types::failure::Failure;
 use crate::types::policy::{Order, WhenFull};
 use crate::types::storage::{StorageError, StorageErrorKind};
 
+/// The default `max_waiting` on a topic whose waiting records are read again from its storage.
+const DEFAULT_STORED_MAX_WAITING: u64 = 65_536;
+
 impl<T: Send + Sync + 'static> Topic<T> {
     /// Returns the group with this name, creating it if there is none.
     ///
@@ -288,6 +291,8 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
 ) -> Result<GroupSettings, Error> {
     require_capabilities(topic, &config)?;
 
+    config.apply_defaults(default_max_waiting(&topic.topic, log));
+
     let retry_payloads = retry_payloads(&topic.topic, log, &config.settings);
     let is_saved = config.settings.is_stored();
 
@@ -324,6 +329,16 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
         Error::require(settings.hash_keys.is_some(), "order", reason)?;
     }
     Ok(settings)
+}
+
+/// Returns the `max_waiting` of a group that does not set one.
+fn default_max_waiting(topic: &TopicLogs, log: &LogConfig) -> u64 {
+    // In memory the waiting records keep their payloads, which the capacity is meant to bound.
+    if topic.has_storage() {
+        DEFAULT_STORED_MAX_WAITING
+    } else {
+        log.capacity as u64
+    }
 }
 
 /// Decides where a group keeps the payloads of the records in its retry queue.

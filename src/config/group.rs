@@ -121,6 +121,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             Some(Arc::new(copy(value)?) as Arc<dyn Any + Send + Sync>)
         });
 
+        // `apply_defaults` completes this once the order and the topic are known.
         let window = WindowConfig {
             order: Order::Partition,
             overflow: None,
@@ -128,7 +129,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             retry: RetryPolicy::default(),
             halts_on_failure: false,
             max_in_flight: 1024,
-            max_waiting: 65_536,
+            max_waiting: u64::MAX,
             max_waiting_bytes: u64::MAX,
             retry_payloads: RetryPayloads::Ring,
             tracks_unsaved: false,
@@ -326,12 +327,21 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         self
     }
 
-    /// Sets how failed records are retried. The default is 5 attempts with an exponential backoff
-    /// from 100 ms.
+    /// Sets how failed records are retried. Return [`Failure::reject`](crate::Failure::reject) for
+    /// an error that no retry can fix, so that its record becomes a dead letter at once.
     ///
-    /// In partition order, a record that waits for a retry holds its slot, by default for up to 1.5
-    /// seconds. With a backoff that approaches the topic's [wait](crate::TopicConfig::block),
-    /// lengthen that wait too.
+    /// The default depends on the [order](Self::order):
+    ///
+    /// | Order | Attempts | Delay | The last attempt is made after |
+    /// |---|---|---|---|
+    /// | Partition | 5 | doubles from 100 ms | 1.5 seconds |
+    /// | Shared and key | 20 | doubles from 100 ms up to 10 minutes, with a jitter of 0.25 | 55 to 74 minutes |
+    ///
+    /// For that long, a record that always fails holds up its key, later [stages](Self::after) and
+    /// [`drain`](crate::Broker::drain). An outage that lasts longer makes dead letters.
+    ///
+    /// In partition order, a record that waits for a retry also holds its slot. With a backoff that
+    /// approaches the topic's [wait](crate::TopicConfig::block), lengthen that wait too.
     pub fn retry(mut self, retry: RetryPolicy) -> Self {
         Arc::make_mut(&mut self.settings.window).retry = retry;
         self.declared.retry = Some(retry);
@@ -429,28 +439,32 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         self
     }
 
-    /// Sets how many records of a partition may be in flight or waiting, apart from those that have
-    /// left for the [retry queue](Self::max_waiting). The default is 1,024, and the minimum is 1.
+    /// Sets how many records of a partition the members may have at once. The default is 1,024, and
+    /// the minimum is 1.
     ///
-    /// After this many failed attempts without an ack, a partition starts only this many records a
-    /// second until one succeeds. Retries are not limited, and rejections do not count.
+    /// A record whose handler has found another topic full still counts while it waits, which passes
+    /// the backpressure on. In partition order, so does a record that waits for a retry.
     pub fn max_in_flight(mut self, max_in_flight: usize) -> Self {
         Arc::make_mut(&mut self.settings.window).max_in_flight = max_in_flight as u64;
         self.declared.max_in_flight = Some(max_in_flight);
         self
     }
 
-    /// Limits the retry queue of each partition. The limit must be at least 1, and is 65,536 by
-    /// default.
+    /// Sets how many records of a partition may wait for a retry or for their key, whether that key
+    /// is failing or only slow. The minimum is 1. The default is the topic's
+    /// [capacity](crate::TopicConfig::capacity) in memory, and 65,536 on a durable topic.
     ///
-    /// In shared and key order, a record that waits for a retry moves to that queue, and so do the
-    /// later records of its key. It then delays neither other records nor publishers. At this
-    /// limit, or when the queue weighs as much as the topic's
-    /// [`max_bytes`](crate::TopicConfig::max_bytes), the group receives no new records until one is
-    /// settled. Records that it has already received can still exceed the limit, so none is lost.
-    /// On a remote topic, the limit for the queue's encoded records is 64 MiB.
+    /// At this limit the group receives no new records, so one key with that many stops the others.
+    /// Records that it has already received can still exceed the limit, so none is lost.
     ///
-    /// On an in-memory topic, the queue has a clone of each record.
+    /// A record that waits for a retry moves to the group's *retry queue*, and so do the later
+    /// records of its key. They count until they are settled, and do not delay publishers. The group
+    /// also receives no new records while that queue weighs as much as the topic's
+    /// [`max_bytes`](crate::TopicConfig::max_bytes), or on a remote topic has 64 MiB of encoded
+    /// records.
+    ///
+    /// On an in-memory topic, the queue has a clone of each record. The records behind a key that is
+    /// only slow are not cloned, and keep their slots.
     /// [`RetryBlocking`](crate::stats::RetryBlocking) lists the cases in which a waiting record
     /// still delays others. A group in partition order rejects this setting.
     ///
@@ -582,6 +596,21 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         }
         self.settings.dead_letters.capacity = combined.dead_letter_capacity.unwrap_or(usize::MAX);
         self
+    }
+
+    /// Applies the defaults that depend on the order or on the topic, where no setting is declared
+    /// or stored.
+    pub(crate) fn apply_defaults(&mut self, max_waiting: u64) {
+        let origin = self.settings.stored.as_deref();
+        let chosen = origin.map_or(self.declared, SettingsOrigin::combined);
+        let window = Arc::make_mut(&mut self.settings.window);
+
+        if chosen.retry.is_none() && !window.is_partition_order() {
+            window.retry = RetryPolicy::QUEUE_DEFAULT;
+        }
+        if chosen.max_waiting.is_none() {
+            window.max_waiting = max_waiting;
+        }
     }
 
     /// Calls `hook` with each dead letter, for example to log it or to publish it to another topic.
@@ -816,7 +845,7 @@ impl<T> fmt::Debug for GroupConfig<T> {
             .field("start", &self.settings.start)
             .field("order", &self.settings.window.order)
             .field("overflow", &self.settings.window.overflow)
-            .field("retry", &self.settings.window.retry)
+            .field("retry", &self.declared.retry)
             .field("halt_on_failure", &self.settings.window.halts_on_failure)
             .field("lease", &self.settings.window.lease)
             .field("after", &self.after)

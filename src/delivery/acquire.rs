@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::intake::Check;
 use super::progress::Progress;
 use super::wake_on::WakeOn;
-use super::window::{DeliveryId, Eligible, Exhausted, FailedAttempts, Moment, RecordCopy};
+use super::window::{DeliveryId, Eligible, Exhausted, FailedAttempts, Moment, RecordCopy, Turn};
 use crate::time::Timestamp;
 use crate::types::MemberId;
 
@@ -173,27 +173,28 @@ impl Progress {
             return Acquired::Exhausted(exhausted);
         }
 
-        // The retries that have just had a turn go again only if nothing else can be delivered.
-        let mut first_retry = self.window.next_retry();
+        let mut turn = self.window.turn();
         loop {
-            match self.acquire_from(first_retry, member, available, max, moment.now, failed) {
-                Acquired::Empty(_) if first_retry > 0 => first_retry = 0,
-                acquired => return acquired,
+            let acquired = self.acquire_in_turn(turn, member, available, max, moment.now, failed);
+
+            match (&acquired, turn.fallback()) {
+                (Acquired::Empty(_), Some(fallback)) => turn = fallback,
+                _ => return acquired,
             }
         }
     }
 
-    /// Does the work of [`acquire`](Self::acquire), passing over the retries below `first_retry`.
-    fn acquire_from(
+    /// Does the work of [`acquire`](Self::acquire) with the records that `turn` selects.
+    fn acquire_in_turn(
         &mut self,
-        first_retry: u64,
+        turn: Turn,
         member: MemberId,
         available: &mut impl Available,
         max: u64,
         now: Timestamp,
         failed: &mut FailedAttempts,
     ) -> Acquired {
-        let mut eligible = self.window.eligible(first_retry, now);
+        let mut eligible = self.window.eligible(turn, now);
 
         if available.fills_batches() {
             if let Some(wake_on) = self.wait_for_batch(&eligible, available, now) {
@@ -204,8 +205,9 @@ impl Progress {
         // In key order, a delivery of new records must start with one whose key is known and free.
         let mut needs_keys = false;
         if eligible.offsets.is_empty() && self.window.is_key_order() {
-            if self.window.may_have_busy_keys() {
-                eligible.room -= self.admit_blocked(available, eligible.room);
+            if self.window.may_have_busy_keys() && eligible.room > 0 {
+                self.admit_blocked(available);
+                eligible.room = self.window.room();
             }
             if self.window.has_arrivals() {
                 return Acquired::Arrivals;
@@ -239,7 +241,6 @@ impl Progress {
         }
 
         let wanted = eligible.offsets.end - first + new;
-        let max = max.min(eligible.max_len);
 
         // Even a `max` of zero must fetch a record, to find out whether there is one.
         let min_fetch = if needs_keys { MIN_KEYS } else { 1 };
@@ -326,12 +327,10 @@ impl Progress {
         Some(wake_on)
     }
 
-    /// In key order, admits up to `max` new records whose keys are busy, so that the records after
-    /// them can be delivered. Returns their number.
-    fn admit_blocked(&mut self, available: &impl Available, max: u64) -> u64 {
-        let mut count = 0;
-
-        while count < max && self.intake.admissible(&self.window) > 0 {
+    /// In key order, admits the next new records for as long as their keys are busy, so that the
+    /// records after them can be delivered.
+    fn admit_blocked(&mut self, available: &impl Available) {
+        while self.intake.admissible(&self.window) > 0 {
             let offset = self.window.next();
             let Some(key) = available.key_hash(offset) else {
                 break;
@@ -348,7 +347,6 @@ impl Progress {
             }
 
             self.intake.remove_admitted(&mut self.window, offset + 1);
-            count += 1;
 
             // Only its copy shows whether this record has brought the queue to the byte limit.
             // The cursor may also have passed a redriven record, which then goes first.
@@ -358,8 +356,6 @@ impl Progress {
                 break;
             }
         }
-
-        count
     }
 
     /// Returns what will end the wait of a member that has found nothing to deliver.

@@ -8,7 +8,7 @@ use crate::types::retry::RetryPolicy;
 /// Where the payload of a record is while it waits in the retry queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryPayloads {
-    /// Where it was before. The record keeps its slot, and counts towards `max_in_flight`.
+    /// Where it was before. The record keeps its slot.
     Ring,
     /// In a clone that the queue owns.
     Copies,
@@ -28,7 +28,7 @@ pub(crate) struct WindowConfig {
     /// Whether a failure halts the partition instead of following `retry`.
     pub(crate) halts_on_failure: bool,
     pub(crate) max_in_flight: u64,
-    /// The number of records in the retry queue at which no new record is admitted.
+    /// The number of records that wait for a time or for their key at which no new one is admitted.
     pub(crate) max_waiting: u64,
     /// The same limit for the weight of the queue's copies.
     pub(crate) max_waiting_bytes: u64,

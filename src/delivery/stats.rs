@@ -36,7 +36,7 @@ impl Progress {
         let (mut diagnosis, member) = self.window.diagnose(end);
 
         diagnosis.limit = if self.window.next() < end {
-            self.window.reached_limit(now)
+            self.window.reached_limit()
         } else {
             self.window.limit_on_own_records(now)
         };

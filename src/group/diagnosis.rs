@@ -87,18 +87,16 @@ impl GroupState {
             let is_waiting = status == PartitionStatus::RetryScheduled;
             return is_waiting.then_some(RetryBlocking::PartitionOrder);
         }
-        if !window.is_occupied_by_retry() {
+
+        // In these cases no publisher waits for the record's slot.
+        let overwrites = self.log(0).config().when_full == WhenFull::OverwriteOldest;
+        if config.drops_records() || overwrites || self.source(0).is_storage() {
             return None;
         }
 
-        let overwrites = self.log(0).config().when_full == WhenFull::OverwriteOldest;
-        if config.drops_records() || overwrites {
-            Some(RetryBlocking::DropsRecords)
-        } else if self.source(0).is_storage() {
-            None
-        } else {
-            Some(RetryBlocking::NoClone)
-        }
+        window
+            .has_retry_without_copy()
+            .then_some(RetryBlocking::NoClone)
     }
 
     pub(crate) fn partition_stats(&self, partition: u32) -> GroupPartitionStats {

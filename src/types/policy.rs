@@ -52,7 +52,7 @@ pub enum StartAt {
 ///
 /// # Examples
 ///
-/// A work queue, in which a record that is slow or fails delays no other record:
+/// A work queue, in which the other records pass one that is slow or fails:
 ///
 /// ```
 /// use ringlog::{Broker, GroupConfig, Order, TopicConfig};
@@ -76,12 +76,13 @@ pub enum Order {
     /// delays the rest of the partition.
     #[default]
     Partition,
-    /// Any member can receive any record, oldest first. A backoff delays no other record, and
-    /// retries that are due take turns with the other records.
+    /// Any member can receive any record, oldest first. Retries that are due alternate with the
+    /// other deliveries.
     ///
-    /// A record that waits for a retry moves to the [retry queue](crate::GroupConfig::max_waiting).
-    /// Any other unsettled record holds its slot, so publishers wait once they are a full partition
-    /// ahead of it.
+    /// A record that waits for a retry moves to the retry queue, where it delays no other record
+    /// until [`max_waiting`](crate::GroupConfig::max_waiting) is reached. In memory, any other
+    /// unsettled record holds its slot, so publishers wait once they are a full partition ahead of
+    /// it.
     #[doc(alias = "work_queue")]
     Shared,
     /// As [`Shared`](Self::Shared), but a record is delivered only when all earlier records of its
@@ -89,8 +90,9 @@ pub enum Order {
     /// key. Records whose key is `None` are not ordered. The topic must have a key function, even
     /// if it has only one partition.
     ///
-    /// A retry delays only its own key. The records behind a key that is merely busy count towards
-    /// [`max_in_flight`](crate::GroupConfig::max_in_flight). Keys are compared by a 64-bit hash.
+    /// A key that fails or is slow does not keep an idle member from the other keys, until
+    /// [`max_waiting`](crate::GroupConfig::max_waiting) records wait in its partition. One key with
+    /// that many stops the others. Keys are compared by a 64-bit hash.
     #[doc(alias = "key_shared")]
     Key,
 }

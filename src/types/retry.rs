@@ -7,8 +7,9 @@ use std::time::Duration;
 /// Attempts are numbered from 1 and include the first delivery. A record that fails its last
 /// attempt becomes a dead letter.
 ///
-/// The default policy allows 5 attempts, with delays of 100, 200, 400 and 800 ms between them. No
-/// policy has a maximum delay or jitter unless you set one.
+/// [`RetryPolicy::default`] allows 5 attempts, with delays of 100, 200, 400 and 800 ms between them.
+/// A group in shared or key order has a [longer default](crate::GroupConfig::retry). No constructor
+/// sets a maximum delay or jitter.
 ///
 /// The methods of this type accept any value. Creating a group fails if its policy allows no
 /// attempt, or if the multiplier or the jitter is out of range.
@@ -47,6 +48,11 @@ pub struct RetryPolicy {
 }
 
 impl RetryPolicy {
+    /// The default in shared and key order, whose delays add up to between 55 and 74 minutes.
+    pub(crate) const QUEUE_DEFAULT: Self = Self::exponential(20, Duration::from_millis(100))
+        .max_delay(Duration::from_secs(600))
+        .jitter(0.25);
+
     /// Creates a policy whose delay starts at `first_delay` and doubles after each attempt.
     pub const fn exponential(max_attempts: u32, first_delay: Duration) -> Self {
         Self::fixed(max_attempts, first_delay).multiplier(2.0)

@@ -61,9 +61,6 @@ pub enum Limit {
     /// The limit for the weight of the waiting records, which has this value. It is the topic's
     /// [`max_bytes`](crate::TopicConfig::max_bytes), or the fixed limit of a remote topic.
     MaxBytes(u64),
-    /// Every recent attempt has failed, so the group starts only this many records a second until
-    /// one succeeds.
-    Throttle(u64),
 }
 
 impl fmt::Display for Limit {
@@ -75,12 +72,6 @@ impl fmt::Display for Limit {
                 write!(
                     f,
                     "the waiting records have reached their limit of {max} bytes"
-                )
-            }
-            Self::Throttle(rate) => {
-                write!(
-                    f,
-                    "every attempt fails, so at most {rate} records start each second"
                 )
             }
         }
@@ -98,8 +89,6 @@ pub enum RetryBlocking {
     /// The record could not be cloned, so it keeps its slot. The group was created without `Clone`,
     /// or the clone has panicked.
     NoClone,
-    /// The group or its topic drops records, so the record counts towards `max_in_flight`.
-    DropsRecords,
     /// The record waits in an upstream group, and this stage cannot pass it.
     Upstream,
 }
@@ -109,9 +98,6 @@ impl fmt::Display for RetryBlocking {
         f.write_str(match self {
             Self::PartitionOrder => "in partition order, later records wait for a retry",
             Self::NoClone => "a waiting record keeps its slot, because it cannot be cloned",
-            Self::DropsRecords => {
-                "waiting records count towards `max_in_flight`, because records can be dropped"
-            }
             Self::Upstream => "that record waits for a retry in the upstream group",
         })
     }

@@ -55,6 +55,7 @@ mod presets;
 mod priorities;
 mod publish;
 mod pull;
+mod queue_limits;
 mod read_ahead;
 mod rebalance;
 mod redeclaration;

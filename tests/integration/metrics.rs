@@ -558,6 +558,7 @@ fn cursor_age_tells_a_failing_key_from_a_stalled_group() -> TestResult {
 
     let config = GroupConfig::earliest()
         .order(ringlog::Order::Key)
+        .max_waiting(3)
         .retry(RetryPolicy::fixed(2, secs(3600)));
     let group = topic.group("g", config)?;
     group.subscribe("m", |record| match *record {

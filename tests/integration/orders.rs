@@ -253,7 +253,8 @@ fn nack_and_release_affect_only_their_own_records() {
             Err(SettleError::NotInFlight { .. })
         ));
 
-        for expected in [(0, 1), (1, 2)] {
+        // It is the turn of the retry.
+        for expected in [(1, 2), (0, 1)] {
             let batch = b.try_recv(9)?;
             assert_eq!(contents(&batch), [expected]);
             batch.ack()?;
@@ -324,24 +325,18 @@ fn without_clone_publishers_wait_once_the_ring_is_full_after_a_failing_record() 
 }
 
 #[test]
-fn without_clone_failing_key_delays_other_keys_only_once_it_fills_the_window() {
+fn without_clone_failing_key_delays_other_keys_only_at_max_waiting() {
     each_driver_with(&[Order::Key], &[1000], |f| {
         let topic = f.topic(TopicConfig::new());
-        let group = f.group(&topic, "g", retrying_without_clone().max_in_flight(4))?;
+        let group = f.group(&topic, "g", retrying_without_clone().max_waiting(4))?;
         let member = f.join_with(&group, "m", zero_fails_once);
-        // Three records of key 0 leave one place in the window, which other keys use in turn.
+        // Three records of key 0 let the other keys continue, and the fourth stops them.
         f.publish(&topic, [0, 10, 20, 1, 2, 11, 30, 3]);
         f.advance(9);
         assert_eq!(member.values(), [0, 1, 2, 11]);
         assert_eq!(group.delivery_state(at(0, 1))?, DeliveryState::Pending);
         f.advance(1);
-        // `run` starts record 3 as soon as it enters the window, beside the handler for key 0.
-        let rest = if f.driver == Driver::Run {
-            [0, 10, 3, 20, 30]
-        } else {
-            [0, 10, 20, 30, 3]
-        };
-        assert_eq!(member.values()[4..], rest);
+        assert_eq!(member.values()[4..], [0, 3, 10, 20, 30]);
         assert_eq!(
             (
                 group.lag().unwrap(),

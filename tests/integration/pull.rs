@@ -307,7 +307,8 @@ fn publish_wakes_every_group_and_a_commit_wakes_no_consumer() -> TestResult {
 #[test]
 fn poll_ready_wakes_when_a_backoff_ends() {
     each_order(|order| {
-        let (simulator, _, _, mut consumer) = setup(GroupConfig::earliest().order(order), 1);
+        let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, millis(100)));
+        let (simulator, _, _, mut consumer) = setup(config.order(order), 1);
         let waker = Arc::new(CountingWaker::default());
         consumer.try_recv(1)?.nack("unavailable")?;
         assert!(waker.poll(&mut consumer).is_pending());

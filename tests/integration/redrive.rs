@@ -188,7 +188,6 @@ fn failing_redriven_record_holds_up_no_record_of_another_key() {
             p.receive(value).nack("down")?;
         }
 
-        // These exceed what a throttled group would deliver.
         for value in 5..10 {
             p.reject(value);
         }

@@ -70,7 +70,7 @@ fn attempts_follow_the_backoff_schedule() {
         (handbook::group(), &[0, 1, 3]),
         (with(capped), &[0, 2, 6, 11, 16]),
         (with(RetryPolicy::linear(4, millis(2))), &[0, 2, 6, 12]),
-        (GroupConfig::earliest(), &[0, 100, 300, 700, 1500]),
+        (with(RetryPolicy::default()), &[0, 100, 300, 700, 1500]),
     ];
     for (config, times) in cases {
         each_driver_and_order(|f| {

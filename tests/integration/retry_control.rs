@@ -157,7 +157,7 @@ fn dead_letter_now_takes_a_record_from_the_middle_of_its_key() -> TestResult {
     let keyed = TopicConfig::new().capacity(1).key_with(|value| value % 10);
     let topic = simulator.broker().create_topic("t", keyed)?;
     let config = GroupConfig::earliest().order(Order::Key).max_in_flight(1);
-    let group = topic.group("g", hourly(config))?;
+    let group = topic.group("g", hourly(config).max_waiting(4))?;
     let mut consumer = group.consumer("m")?;
 
     topic.publish(0_u64)?;
@@ -191,7 +191,7 @@ fn dead_letter_now_takes_a_record_from_the_middle_of_its_key() -> TestResult {
 
 #[test]
 fn diagnosis_names_the_limit_the_keys_and_their_errors() -> TestResult {
-    use Limit::{MaxInFlight, MaxWaiting};
+    use Limit::MaxWaiting;
 
     let keyed = || GroupConfig::earliest().order(Order::Key);
     let no_clone = GroupConfig::without_clone(StartAt::Earliest).order(Order::Key);
@@ -201,14 +201,11 @@ fn diagnosis_names_the_limit_the_keys_and_their_errors() -> TestResult {
         (keyed().max_waiting(3), Some(MaxWaiting(3)), None),
         (
             no_clone.max_in_flight(3),
-            Some(MaxInFlight(3)),
+            None,
             Some(RetryBlocking::NoClone),
         ),
-        (
-            dropping.max_in_flight(3),
-            Some(MaxInFlight(3)),
-            Some(RetryBlocking::DropsRecords),
-        ),
+        (dropping.clone().max_in_flight(3), None, None),
+        (dropping.max_waiting(3), Some(MaxWaiting(3)), None),
     ];
 
     for (config, limit, blocking) in cases {
@@ -235,15 +232,11 @@ fn diagnosis_names_the_limit_the_keys_and_their_errors() -> TestResult {
 }
 
 #[test]
-fn diagnosis_names_partition_order_an_upstream_retry_and_the_throttle() -> TestResult {
+fn diagnosis_names_partition_order_and_an_upstream_retry() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, ordered) = failing_group(&simulator, GroupConfig::earliest())?;
     let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
     stage.subscribe("m", |_| Ok(()))?;
-
-    let config = GroupConfig::earliest().order(Order::Shared);
-    let shared = topic.group("shared", hourly(config.max_in_flight(2)))?;
-    shared.subscribe("m", two_keys_fail)?;
 
     topic.publish_batch(&mut vec![100; 9])?;
     simulator.run_until_idle();
@@ -260,7 +253,6 @@ fn diagnosis_names_partition_order_an_upstream_retry_and_the_throttle() -> TestR
         stage.diagnose(0)?.retry_blocking,
         Some(RetryBlocking::Upstream)
     );
-    assert_eq!(shared.diagnose(0)?.limit, Some(Limit::Throttle(2)));
     Ok(())
 }
 
@@ -321,7 +313,7 @@ fn seek_during_dead_letter_now_leaves_the_record_in_the_order_of_its_key() -> Te
         let group = in_hook.lock().unwrap().take().unwrap();
         group.seek(0, StartAt::Earliest).unwrap();
     });
-    let group = topic.group("g", config.order(Order::Key))?;
+    let group = topic.group("g", config.order(Order::Key).max_waiting(3))?;
     *this.lock().unwrap() = Some(group.clone());
     let mut consumer = group.consumer("m")?;
 
@@ -357,27 +349,6 @@ fn diagnosis_names_max_in_flight_when_it_holds_back_a_due_retry() -> TestResult 
 
     simulator.advance(secs(3600));
     assert_eq!(group.diagnose(0)?.limit, Some(Limit::MaxInFlight(1)));
-    Ok(())
-}
-
-#[test]
-fn diagnosis_names_the_throttle_when_all_records_are_in_the_queue() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::new().key_with(|_: &u64| 0_u8))?;
-    let config = GroupConfig::earliest().order(Order::Key).max_in_flight(1);
-    let group = topic.group("g", config.retry(RetryPolicy::fixed(2, millis(10))))?;
-    group.subscribe("m", two_keys_fail)?;
-
-    topic.publish_batch(&mut vec![100; 2])?;
-    simulator.run_until_idle();
-    topic.publish(100)?;
-    simulator.advance(millis(500));
-
-    let stats = group.stats().partitions.remove(0);
-    assert_eq!((stats.cursor, stats.waiting), (3, 1));
-    assert_eq!(group.diagnose(0)?.limit, Some(Limit::Throttle(1)));
     Ok(())
 }
 

@@ -16,10 +16,12 @@ use crate::support::*;
 const HOUR: Duration = secs(3600);
 const SHARED_AND_KEY: [Order; 2] = [Order::Shared, Order::Key];
 
+/// Returns settings whose retry queue is not limited by a small topic.
 fn hourly<T: Clone + Send + Sync + 'static>() -> GroupConfig<T> {
     GroupConfig::earliest()
         .order(Order::Shared)
         .retry(RetryPolicy::fixed(3, HOUR))
+        .max_waiting(10_000)
 }
 
 /// Fails the first attempt of each value that `fails` selects.
@@ -165,7 +167,7 @@ fn copies_count_towards_the_byte_limit() -> TestResult {
     assert!(consume(&mut consumer).is_empty());
 
     simulator.advance(HOUR);
-    assert_eq!(consume(&mut consumer), [0, 1, 2, 3]);
+    assert_eq!(consume(&mut consumer), [0, 2, 3, 1]);
     Ok(())
 }
 
@@ -180,45 +182,6 @@ fn max_waiting_is_rejected_where_it_would_be_ignored() {
     ] {
         assert_eq!(invalid_field(topic.group("g", config)), "max_waiting");
     }
-}
-
-#[test]
-fn total_outage_is_throttled_until_a_record_succeeds() {
-    each_driver_and_order(|f| {
-        let topic = f.topic(TopicConfig::new());
-        let config = GroupConfig::earliest()
-            .retry(RetryPolicy::immediate(1))
-            .max_in_flight(5);
-        let group = f.group(&topic, "g", config)?;
-
-        let is_down = Arc::new(AtomicBool::new(true));
-        let outage = is_down.clone();
-        f.join_with(&group, "m", move |_| {
-            if outage.load(SeqCst) {
-                return Err("unavailable".into());
-            }
-            Ok(())
-        });
-
-        f.publish(&topic, 0..500);
-        f.run();
-        let dead_lettered = || group.stats().counters.dead_lettered;
-        let at_first = dead_lettered();
-        assert!((5..15).contains(&at_first), "{at_first}");
-
-        for seconds in 1..4 {
-            f.simulator.advance(secs(1));
-            f.run();
-            assert!(dead_lettered() <= at_first + 5 * seconds);
-        }
-        assert!(dead_lettered() > at_first);
-
-        is_down.store(false, SeqCst);
-        f.simulator.advance(secs(1));
-        f.run();
-        assert_eq!(group.lag()?, 0);
-        Ok(())
-    });
 }
 
 #[test]
@@ -427,7 +390,8 @@ fn close_does_not_wait_for_what_is_due_after_its_deadline() {
     each_order(|order| {
         let simulator = Simulator::new(0);
         let topic = keyed_topic(simulator.broker());
-        let group = topic.group("first", hourly().order(order))?;
+        let config = GroupConfig::earliest().retry(RetryPolicy::fixed(3, HOUR));
+        let group = topic.group("first", config.order(order))?;
         let stage = topic.group("second", GroupConfig::earliest().after(["first"]))?;
         stage.subscribe("m", |_| Ok(()))?;
         group.subscribe("m", |record| match (*record, record.attempt()) {
@@ -504,21 +468,6 @@ fn record_whose_filter_has_failed_is_filtered_again_after_a_seek() -> TestResult
     simulator.advance(HOUR);
     assert_eq!(consume(&mut consumer), [1]);
     assert_eq!(group.stats().counters.filtered, 1);
-    Ok(())
-}
-
-#[test]
-fn ack_restarts_the_count_of_failures_that_begins_the_throttle() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = topic_with(&simulator, TopicConfig::new());
-    let group = topic.group("g", hourly().max_in_flight(5))?;
-    group.subscribe("m", fail_once(|value| value != 4))?;
-
-    topic.publish_batch(&mut Vec::from_iter(0..30))?;
-    simulator.run_until_idle();
-
-    // Four fail before the ack and five after it. The throttle then allows five in this second.
-    assert_eq!(group.stats().counters.retried, 14);
     Ok(())
 }
 

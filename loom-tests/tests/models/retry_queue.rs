@@ -13,6 +13,7 @@ const BACKOFF: Duration = Duration::from_secs(1);
 fn retrying(fixture: &Fixture) -> (Group<Payload>, Consumer<Payload>) {
     let config = GroupConfig::earliest()
         .order(Order::Shared)
+        .max_waiting(4)
         .retry(RetryPolicy::fixed(5, BACKOFF));
 
     fixture.consumer_with("first", config)

@@ -111,7 +111,7 @@ impl Window {
     }
 
     /// Returns the limit that would keep a new record from being delivered now, if there is one.
-    pub(in crate::delivery) fn reached_limit(&self, now: Timestamp) -> Option<Limit> {
+    pub(in crate::delivery) fn reached_limit(&self) -> Option<Limit> {
         let config = &self.config;
 
         if self.has_max_waiting() {
@@ -120,8 +120,6 @@ impl Window {
             Some(Limit::MaxBytes(config.max_waiting_bytes))
         } else if self.room() == 0 {
             Some(Limit::MaxInFlight(config.max_in_flight))
-        } else if self.budget(now) == 0 {
-            Some(Limit::Throttle(config.max_in_flight))
         } else {
             None
         }
@@ -133,29 +131,20 @@ impl Window {
         let retries = self.retries.as_deref();
 
         let is_due = retries.is_some_and(|retries| retries.has_due() || retries.next_due() <= now);
-        if is_due && self.spans.unsettled() >= max_in_flight {
-            return Some(Limit::MaxInFlight(max_in_flight));
-        }
+        let is_held_back = is_due && self.room_in_flight() == 0;
 
-        // The throttle applies only to first attempts.
-        let pending = self.spans.first_of(Class::Pending);
-        let in_window = pending.is_some_and(|span| span.attempts == 0);
-        let in_queue = retries.is_some_and(|retries| retries.due_first_attempt(0).is_some());
-
-        let is_throttled = (in_window || in_queue) && self.budget(now) == 0;
-        is_throttled.then_some(Limit::Throttle(max_in_flight))
+        is_held_back.then_some(Limit::MaxInFlight(max_in_flight))
     }
 
-    /// Returns `true` if a record that has failed counts towards `max_in_flight` while it waits.
-    pub(crate) fn is_occupied_by_retry(&self) -> bool {
+    /// Returns `true` if a record that has failed has no copy, and is not about to get one.
+    pub(crate) fn has_retry_without_copy(&self) -> bool {
         let Some(retries) = &self.retries else {
             return false;
         };
 
-        // A record that a member is about to clone does not count, and neither does backpressure.
         let oldest = retries.first_without_copy().and_then(|at| retries.get(at));
         let has_failed = oldest.is_some_and(|entry| !entry.is_only_deferred());
-        has_failed && retries.occupying() > 0 && !retries.has_arrivals()
+        has_failed && !retries.has_arrivals()
     }
 }
 

@@ -6,6 +6,30 @@ use super::spans::{Class, Spans, State};
 use crate::delivery::config::WindowConfig;
 use crate::time::Timestamp;
 
+/// Which records an attempt to acquire prefers. If it finds none, the next attempt uses the
+/// [fallback](Self::fallback).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Turn {
+    /// Only the records outside the retry queue.
+    Others,
+    /// The due record of the queue that follows the last one delivered, so that records which keep
+    /// failing cannot starve the later ones.
+    Retry,
+    /// The lowest record of either kind. A retry that cannot be read must not hold that one up.
+    Lowest,
+}
+
+impl Turn {
+    #[inline]
+    pub(in crate::delivery) fn fallback(self) -> Option<Self> {
+        match self {
+            Self::Others => Some(Self::Retry),
+            Self::Retry => Some(Self::Lowest),
+            Self::Lowest => None,
+        }
+    }
+}
+
 /// The lowest consecutive records in the window that may be delivered together.
 pub(crate) struct Eligible {
     /// An empty range at the end of the window if there are none.
@@ -13,9 +37,7 @@ pub(crate) struct Eligible {
     /// How many new records may join the delivery. If any may, `offsets` ends where the window
     /// does.
     pub(crate) room: u64,
-    /// The most records that the throttle allows in the delivery.
-    pub(crate) max_len: u64,
-    /// When the next retry is due or the throttle allows more, or `Timestamp::MAX`.
+    /// When the next retry is due, or `Timestamp::MAX`.
     pub(crate) next_due: Timestamp,
 }
 
@@ -25,7 +47,6 @@ impl Eligible {
         Self {
             offsets,
             room,
-            max_len: u64::MAX,
             next_due: Timestamp::MAX,
         }
     }
@@ -93,7 +114,6 @@ impl Eligible {
             offsets,
             room: if has_room { self.room } else { 0 },
             next_due,
-            ..self
         }
     }
 }

@@ -96,7 +96,6 @@ impl Window {
         // The stored number can be anything, and the next attempt must not overflow it.
         record.attempts = record.attempts.min(u32::MAX - 1);
 
-        self.failures.get_or_insert_default();
         self.retries_mut().inherit(offset, record);
     }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use super::Window;
 use super::spans::{Class, DeliveryId, InFlight, Span, State};
-use crate::delivery::config::RetryPayloads;
 use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::stats::{DeliveryState, Diagnosis, PartitionStatus};
@@ -178,13 +177,7 @@ impl Window {
         }
 
         let retries = self.retries.as_ref()?;
-        let has_no_room = match self.config.retry_payloads {
-            // A member may be about to make room by cloning a record.
-            RetryPayloads::Copies => self.is_retry_queue_full(),
-            RetryPayloads::Ring | RetryPayloads::Storage => self.room() == 0,
-        };
-
-        let has_new_records = self.next() < end && !has_no_room;
+        let has_new_records = self.next() < end && self.room() > 0;
         let has_work = has_new_records || retries.has_due() || self.spans.unsettled() > 0;
         (!has_work).then(|| retries.next_due())
     }
@@ -218,7 +211,7 @@ impl Window {
 
         match self.status_of(state) {
             _ if state == Some(State::Halted) => PartitionStatus::Halted,
-            PartitionStatus::Pending if state.is_none() && self.is_retry_queue_full() => {
+            PartitionStatus::Pending if state.is_none() && self.is_at_waiting_limit() => {
                 PartitionStatus::RetryQueueFull
             }
             status => status,

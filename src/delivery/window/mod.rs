@@ -39,7 +39,8 @@
 //! 3. In partition order one member has records in flight. In key order a key has at most one
 //!    record in flight, and that is its oldest unsettled record.
 //! 4. Attempts are stored in the spans and the queue, so they survive a rebalance.
-//! 5. At most `max_in_flight` records have spans, apart from those that an operator has exhausted.
+//! 5. At most `max_in_flight` records have spans that are not Blocked, apart from those that an
+//!    operator has exhausted, and until the window is read-only.
 //! 6. A delivery is in `deliveries` for exactly as long as it has a span in flight.
 
 mod control;
@@ -71,7 +72,7 @@ use crate::types::MemberId;
 use crate::types::policy::Order;
 use crate::types::stats::Counters;
 use deliveries::{DeliveryInfo, DeliveryMap};
-pub(super) use eligible::Eligible;
+pub(super) use eligible::{Eligible, Turn};
 use failures::Failures;
 pub(crate) use failures::LastError;
 use keys::Keys;
@@ -122,12 +123,12 @@ pub(crate) struct Window {
     leases: Option<Box<Leases>>,
     /// Present while records wait for a retry in shared or key order, or are inherited.
     retries: Option<Box<Retries>>,
-    /// Present once a record has failed, which it has if there is a retry queue.
+    /// Present once a record has failed.
     failures: Option<Box<Failures>>,
-    /// The end of the last delivery if that came from the retry queue, and otherwise zero. Due
-    /// records below it let one other delivery go first, so that records which keep failing cannot
-    /// starve the later ones.
+    /// The end of the last delivery from the retry queue, where the search for the next one starts.
     next_retry: u64,
+    /// Whether the last delivery came from the retry queue.
+    was_retry_last: bool,
     last_id: DeliveryId,
     /// The member that may acquire in partition order, once no other has records in flight. In the
     /// other orders it is any member that reads the partition.
@@ -138,7 +139,8 @@ pub(crate) struct Window {
     read_only: bool,
     /// Whether an acquire has been refused for a reason that an ack could remove.
     awaiting_ack: bool,
-    /// Whether the window is paused, is sealed or has a retry queue. One flag is cheaper to test.
+    /// Whether the window is paused, is sealed, has a retry queue or may be at `max_waiting`. One
+    /// flag is cheaper to test.
     needs_checks: bool,
     /// The window counts the outcomes of deliveries. A caller that skips records, or seeks, counts
     /// those.
@@ -159,6 +161,7 @@ impl Window {
             retries: None,
             failures: None,
             next_retry: 0,
+            was_retry_last: false,
             last_id: DeliveryId::default(),
             assigned: None,
             paused: false,
@@ -221,7 +224,8 @@ impl Window {
     }
 
     fn update_needs_checks(&mut self) {
-        self.needs_checks = self.paused || self.is_sealed() || self.has_retry_queue();
+        self.needs_checks =
+            self.paused || self.is_sealed() || self.has_retry_queue() || self.has_max_waiting();
     }
 
     fn wake(&mut self) {
@@ -302,7 +306,7 @@ impl Window {
         let exhausted = spans.filter(|span| matches!(span.state, State::Exhausted(_)));
         let exhausted: u64 = exhausted.map(Span::len).sum();
         assert!(
-            unsettled - exhausted <= self.config.max_in_flight,
+            self.spans.unblocked() - exhausted <= self.config.max_in_flight || self.read_only,
             "invariant 5"
         );
     }
@@ -347,21 +351,19 @@ impl Window {
         })
     }
 
-    /// Returns the offset below which retries should let one other delivery go first, or zero.
-    pub(super) fn next_retry(&self) -> u64 {
-        self.next_retry
+    /// Returns `true` if the last delivery came from the retry queue.
+    pub(super) fn was_retry_last(&self) -> bool {
+        self.was_retry_last
     }
 
-    /// Returns the records that may be delivered next, passing over the due records of the retry
-    /// queue below `first_retry`.
+    /// Returns the records that may be delivered next.
     #[inline]
-    pub(super) fn eligible(&mut self, first_retry: u64, now: Timestamp) -> Eligible {
-        let eligible = Eligible::find(&self.spans, &self.config, self.room(), now);
-
-        match self.failures {
-            None => eligible,
-            Some(_) => self.eligible_after_failures(eligible, first_retry, now),
+    pub(super) fn eligible(&mut self, turn: Turn, now: Timestamp) -> Eligible {
+        if self.needs_checks {
+            return self.eligible_with_checks(turn, now);
         }
+
+        Eligible::find(&self.spans, &self.config, self.room_in_flight(), now)
     }
 
     pub(super) fn is_key_order(&self) -> bool {
@@ -388,13 +390,12 @@ impl Window {
 
     /// Returns `false` if no record is unsettled, so that every key is free.
     pub(super) fn may_have_busy_keys(&self) -> bool {
-        self.spans.unsettled() > 0 || self.has_retry_queue()
+        self.spans.unblocked() > 0 || self.has_retry_queue()
     }
 
     /// If `key` is busy, adds the next new record as Blocked and returns `true`.
     pub(super) fn admit_if_busy(&mut self, key: u64) -> bool {
-        // A full queue takes no more records, and neither does the window.
-        if self.has_retry_queue() && self.is_retry_queue_full() {
+        if self.needs_checks && self.is_at_waiting_limit() {
             return false;
         }
         if self.follow_key(key) {
@@ -409,6 +410,7 @@ impl Window {
         }
 
         self.spans.extend_to(self.next() + 1, State::Blocked);
+        self.needs_checks |= self.has_max_waiting();
         true
     }
 
@@ -449,10 +451,7 @@ impl Window {
         now: Timestamp,
         failed: &mut FailedAttempts,
     ) -> DeliveryId {
-        let mut is_from_queue = false;
-        if self.failures.is_some() {
-            is_from_queue = self.prepare_delivery(offsets.clone(), now);
-        }
+        self.was_retry_last = self.has_retry_queue() && self.prepare_delivery(offsets.clone());
 
         let next = self.next();
         debug_assert!(offsets.start <= next, "invariant 1");
@@ -466,9 +465,7 @@ impl Window {
         }
 
         self.spans.extend_to(offsets.end, state);
-        self.add_delivery(id, member, offsets.clone(), now);
-
-        self.next_retry = if is_from_queue { offsets.end } else { 0 };
+        self.add_delivery(id, member, offsets, now);
 
         self.debug_assert_invariants();
         id
@@ -528,11 +525,6 @@ impl Window {
     pub(super) fn reserve_fast_path(&mut self, member: MemberId) -> Option<DeliveryId> {
         let is_empty = self.cursor() == self.next() && !self.has_retry_queue();
         if !is_empty || self.is_sealed() || !self.may_deliver_to(member) {
-            return None;
-        }
-
-        // The fast path does not count the records that it delivers.
-        if self.is_throttled() {
             return None;
         }
 
@@ -745,7 +737,7 @@ impl Window {
 
         self.spans.replace_with_next(offset);
         self.counters.acked += 1;
-        self.next_retry = 0;
+        self.was_retry_last = false;
 
         delivery.offsets = next..next + 1;
         if let Some(leases) = &mut self.leases {
@@ -830,7 +822,7 @@ impl Window {
         let are_several = records.next().is_some();
         drop(records);
 
-        // A redriven record is outside the partition's order, and is no sign of an outage.
+        // A redriven record is outside the partition's order.
         let is_redriven = self.is_redriven(lowest);
 
         let now = moment.now;
@@ -846,9 +838,6 @@ impl Window {
                 span.attempts = span.attempts.saturating_add(1);
             }
             let attempts = span.attempts;
-            if !is_redriven {
-                self.count_failure(outcome, span.len());
-            }
 
             span.state = match outcome {
                 Outcome::Release => State::Pending,
@@ -880,6 +869,9 @@ impl Window {
             self.put_back(span);
         }
 
+        if !is_redriven && matches!(outcome, Outcome::Nack(_) | Outcome::Defer(_)) {
+            self.failures.get_or_insert_default().changes += 1;
+        }
         if halts {
             self.halt_at(lowest);
         }
@@ -891,20 +883,6 @@ impl Window {
             self.wake();
         }
         true
-    }
-
-    /// Notes that `count` records have been returned with `outcome`.
-    fn count_failure(&mut self, outcome: Outcome, count: u64) {
-        // A rejection is a decision about one record, and no sign of an outage.
-        let failed = match outcome {
-            Outcome::Nack(_) => count,
-            Outcome::Defer(_) => 0,
-            _ => return,
-        };
-
-        let failures = self.failures.get_or_insert_default();
-        failures.add(failed, self.counters.acked);
-        failures.changes += 1;
     }
 
     /// Returns the records in flight among `offsets` to Pending, if `applies_to` their member.
@@ -983,12 +961,11 @@ impl Window {
             return false;
         };
 
-        // No handler has seen the record, so it has used neither its turn nor the throttle.
-        self.next_retry = offset;
-        if let Some(failures) = &mut self.failures {
-            if span.attempts == 0 {
-                failures.cancel_first_attempt();
-            }
+        // No handler has seen the record, so it has not used its turn.
+        let is_from_queue = self.entry(offset).is_some();
+        self.was_retry_last = !is_from_queue;
+        if is_from_queue {
+            self.next_retry = offset;
         }
 
         self.put_back(Span {
@@ -1212,10 +1189,10 @@ impl Window {
         self.reset_retry_queue(keep_from..offset);
 
         if let Some(failures) = &mut self.failures {
-            failures.end_throttle();
             failures.changes += 1;
         }
         self.next_retry = 0;
+        self.was_retry_last = false;
 
         self.wake();
     }

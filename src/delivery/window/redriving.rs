@@ -4,12 +4,12 @@
 //! from the start, and is delivered, retried and exhausted as any other entry is.
 //!
 //! It differs in two ways. Its ack and its dead letter are handled here, because they must not count
-//! the record again. Its delivery and its failure do not affect the throttle or partition order.
+//! the record again. Its delivery and its failure do not affect partition order.
 //!
 //! # Invariants
 //!
 //! 1. The record was settled when it entered the queue, and the offsets, the counters of settled
-//!    records, the limits and the throttle all continue to treat it so.
+//!    records and the limits all continue to treat it so.
 //! 2. It is delivered only while it is below the cursor, so its span cannot hold the cursor back.
 //! 3. In key order, it is delivered only while its key has no record outside the queue. The key's
 //!    new records follow it into the queue, so the older ones in the window cannot delay it forever.
@@ -56,10 +56,7 @@ impl Window {
         }
 
         // The record has had no turn yet, and the fast path does not reset this.
-        self.next_retry = 0;
-
-        // An acquire looks at the queue only in a window that has had failures.
-        self.failures.get_or_insert_default();
+        self.was_retry_last = false;
         self.wake();
     }
 

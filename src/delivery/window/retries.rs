@@ -142,13 +142,8 @@ impl Entry {
     }
 
     /// Returns `true` if the record counts towards `max_in_flight` although it has no span.
-    fn occupies_window(&self, payloads: RetryPayloads) -> bool {
-        let needs_ring = match payloads {
-            RetryPayloads::Ring | RetryPayloads::Copies => self.copy.is_none(),
-            RetryPayloads::Storage => self.is_only_deferred(),
-        };
-
-        needs_ring && !self.state.has_span()
+    fn occupies_window(&self) -> bool {
+        self.is_only_deferred() && !self.state.has_span()
     }
 }
 
@@ -208,17 +203,14 @@ impl RedrivenEntries {
 
 #[derive(Clone, Debug)]
 pub(super) struct Retries {
-    payloads: RetryPayloads,
     /// The unsettled records.
     entries: BTreeMap<u64, Entry>,
     redriven: RedrivenEntries,
 
     /// The Scheduled records, by due time.
     scheduled: BTreeSet<(Timestamp, u64)>,
-    /// The Due records that have failed before.
-    due_retries: BTreeSet<u64>,
-    /// The other Due records. The throttle applies only to these.
-    due_first_attempts: BTreeSet<u64>,
+    /// The Due records.
+    due: BTreeSet<u64>,
     /// The Blocked records, by key hash.
     blocked: BTreeSet<(u64, u64)>,
     /// The offset of each key's active record.
@@ -342,9 +334,10 @@ impl Retries {
 
     /// Returns the Due records that have failed, and then the Scheduled ones by due time.
     pub(super) fn by_due_time(&self) -> impl Iterator<Item = u64> {
+        let has_failed = |offset: &u64| self.entries[offset].attempts > 0;
         let scheduled = self.scheduled.iter().map(|&(_, offset)| offset);
 
-        self.due_retries.iter().copied().chain(scheduled)
+        self.due.iter().copied().filter(has_failed).chain(scheduled)
     }
 
     pub(super) fn has_blocked(&self) -> bool {
@@ -353,9 +346,7 @@ impl Retries {
 
     /// Returns `true` if any record is Due, redriven or not.
     pub(super) fn has_due(&self) -> bool {
-        !self.due_retries.is_empty()
-            || !self.due_first_attempts.is_empty()
-            || !self.redriven.due.is_empty()
+        !self.due.is_empty() || !self.redriven.due.is_empty()
     }
 
     /// Returns the earliest due time of a Scheduled record, or `Timestamp::MAX`.
@@ -365,14 +356,9 @@ impl Retries {
             .map_or(Timestamp::MAX, |&(due, _)| due)
     }
 
-    /// Returns the lowest Due record from `offset` on that has failed before.
-    pub(super) fn due_retry(&self, offset: u64) -> Option<u64> {
-        self.due_retries.range(offset..).next().copied()
-    }
-
-    /// Returns the lowest Due record from `offset` on that has not failed.
-    pub(super) fn due_first_attempt(&self, offset: u64) -> Option<u64> {
-        self.due_first_attempts.range(offset..).next().copied()
+    /// Returns the lowest Due record from `offset` on that is not redriven.
+    pub(super) fn due_from(&self, offset: u64) -> Option<u64> {
+        self.due.range(offset..).next().copied()
     }
 
     pub(super) fn has_arrivals(&self) -> bool {
@@ -401,12 +387,10 @@ impl Retries {
 impl Retries {
     pub(super) fn new(config: &WindowConfig) -> Self {
         Self {
-            payloads: config.retry_payloads,
             entries: BTreeMap::new(),
             redriven: RedrivenEntries::default(),
             scheduled: BTreeSet::new(),
-            due_retries: BTreeSet::new(),
-            due_first_attempts: BTreeSet::new(),
+            due: BTreeSet::new(),
             blocked: BTreeSet::new(),
             active: FxHashMap::default(),
             postponed_keys: BTreeMap::new(),
@@ -620,7 +604,7 @@ impl Retries {
 
     fn put_unsettled(&mut self, offset: u64, entry: Entry) {
         if entry.state == RetryState::Due {
-            self.due_set(&entry).insert(offset);
+            self.due.insert(offset);
         }
 
         if let Some(copy) = &entry.copy {
@@ -630,7 +614,7 @@ impl Retries {
         }
 
         self.in_flight += u64::from(entry.state.has_span());
-        self.occupying += u64::from(entry.occupies_window(self.payloads));
+        self.occupying += u64::from(entry.occupies_window());
         self.entries.insert(offset, entry);
     }
 
@@ -638,7 +622,7 @@ impl Retries {
         let entry = self.entries.remove(&offset)?;
 
         if entry.state == RetryState::Due {
-            self.due_set(&entry).remove(&offset);
+            self.due.remove(&offset);
         }
 
         if let Some(copy) = &entry.copy {
@@ -648,16 +632,8 @@ impl Retries {
         }
 
         self.in_flight -= u64::from(entry.state.has_span());
-        self.occupying -= u64::from(entry.occupies_window(self.payloads));
+        self.occupying -= u64::from(entry.occupies_window());
         Some(entry)
-    }
-
-    fn due_set(&mut self, entry: &Entry) -> &mut BTreeSet<u64> {
-        if entry.attempts > 0 {
-            &mut self.due_retries
-        } else {
-            &mut self.due_first_attempts
-        }
     }
 }
 
@@ -680,17 +656,13 @@ impl Retries {
         let blocked = blocked.map(|(at, entry)| (blocked_key(entry), at));
         assert_eq!(self.scheduled, BTreeSet::from_iter(scheduled));
         assert_eq!(self.blocked, BTreeSet::from_iter(blocked));
-        assert_eq!(self.due_retries, offsets(&|e| is_due(e) && e.attempts > 0));
-        assert_eq!(
-            self.due_first_attempts,
-            offsets(&|e| is_due(e) && e.attempts == 0)
-        );
+        assert_eq!(self.due, offsets(&is_due));
         assert_eq!(
             BTreeSet::from_iter(self.without_copy(0)),
             offsets(&|entry| entry.copy.is_none())
         );
 
-        let occupying = select(&|entry| entry.occupies_window(self.payloads));
+        let occupying = select(&|entry| entry.occupies_window());
         let copies = self.entries.values().flat_map(|entry| &entry.copy);
         assert_eq!(
             self.in_flight,

@@ -14,6 +14,14 @@
 //!    and exhaustion treat it as any other span. Its entry stays in the queue, with its copy.
 //! 4. If it is released or fails again, it loses the span. If it is settled, it leaves the queue.
 //!
+//! # Limits and turns
+//!
+//! `max_waiting` counts the records of the queue and the Blocked ones in the window.
+//! `max_in_flight` counts the window's other records, which members have or receive next. A new
+//! record enters only below both limits, and a due record is delivered only below the second.
+//!
+//! Deliveries from the queue alternate with the others, as [`Turn`] describes.
+//!
 //! # Invariants
 //!
 //! 1. A record of the queue has a span exactly while its state there says so, and that span is in
@@ -26,7 +34,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::Window;
-use super::eligible::Eligible;
+use super::eligible::{Eligible, Turn};
 use super::failures::LastError;
 use super::outcome::Skipped;
 use super::retries::{Entry, RecordCopy, Retries, RetryState};
@@ -122,11 +130,11 @@ impl Window {
         })
     }
 
-    /// Returns `true` if the queue has reached its limit of records.
+    /// Returns `true` if `max_waiting` records are in the queue or Blocked.
     pub(super) fn has_max_waiting(&self) -> bool {
         let len = self.retries.as_ref().map_or(0, |retries| retries.len());
 
-        len >= self.config.max_waiting
+        len + self.spans.blocked() >= self.config.max_waiting
     }
 
     /// Returns `true` if the queue's copies have reached the topic's byte limit.
@@ -151,103 +159,93 @@ impl Window {
         }
     }
 
-    pub(super) fn is_retry_queue_full(&self) -> bool {
+    pub(super) fn is_at_waiting_limit(&self) -> bool {
         self.has_max_waiting() || self.has_max_bytes()
     }
 
-    /// Returns how many new records may enter the window.
-    #[inline]
+    /// Returns how many new records may be put in flight.
     pub(in crate::delivery) fn room(&self) -> u64 {
+        if self.is_at_waiting_limit() {
+            return 0;
+        }
+
+        self.room_in_flight().saturating_sub(self.occupying())
+    }
+
+    /// Returns how many more spans `max_in_flight` allows.
+    #[inline]
+    pub(super) fn room_in_flight(&self) -> u64 {
         let max_in_flight = self.config.max_in_flight;
-        let room = max_in_flight.saturating_sub(self.spans.unsettled());
 
-        match &self.retries {
-            None => room,
-            Some(_) if self.is_retry_queue_full() => 0,
-            Some(retries) => room.saturating_sub(retries.occupying()),
-        }
+        max_in_flight.saturating_sub(self.spans.unblocked())
     }
 
-    pub(super) fn is_throttled(&self) -> bool {
-        self.failures.as_ref().is_some_and(|failures| {
-            failures.is_throttled(self.config.max_in_flight, self.counters.acked)
-        })
-    }
-
-    /// Returns how many first attempts the [throttle](super::failures) allows now.
-    pub(super) fn budget(&self, now: Timestamp) -> u64 {
-        match &self.failures {
-            Some(failures) if self.is_throttled() => {
-                failures.budget(self.config.max_in_flight, now)
-            }
-            _ => u64::MAX,
-        }
+    /// Returns the number of deferred records that count towards `max_in_flight` while they wait.
+    fn occupying(&self) -> u64 {
+        self.retries.as_deref().map_or(0, Retries::occupying)
     }
 }
 
 /// Delivering.
 impl Window {
-    /// Applies the throttle to the window's `eligible` records, and puts a due record of the queue
-    /// in their place if that is lower. It passes over the due records below `first_retry`.
+    /// Returns the records that an acquire must try first.
+    #[inline]
+    pub(in crate::delivery) fn turn(&self) -> Turn {
+        if !self.has_retry_queue() {
+            Turn::Lowest
+        } else if self.was_retry_last {
+            Turn::Others
+        } else {
+            Turn::Retry
+        }
+    }
+
+    /// Does what [`eligible`](Self::eligible) does, in a window that may have waiting records.
     #[cold]
-    pub(super) fn eligible_after_failures(
-        &mut self,
-        mut eligible: Eligible,
-        first_retry: u64,
-        now: Timestamp,
-    ) -> Eligible {
-        let budget = self.budget(now);
-        if eligible.offsets.is_empty() || self.failed_attempts(eligible.offsets.start) == 0 {
-            eligible.max_len = budget;
-        }
+    pub(super) fn eligible_with_checks(&mut self, turn: Turn, now: Timestamp) -> Eligible {
+        // An ack does not notice that it has taken the window below `max_waiting`.
+        self.update_needs_checks();
 
-        if eligible.max_len == 0 {
-            let failures = self.failures.as_ref().expect("the window is throttled");
-
-            eligible = Eligible {
-                next_due: eligible.next_due.min(failures.period_end()),
-                ..Eligible::new(self.next()..self.next(), 0)
-            };
-        }
-
+        let mut eligible = Eligible::find(&self.spans, &self.config, self.room(), now);
         let Some(retries) = &mut self.retries else {
             return eligible;
         };
         retries.advance_time(now);
         eligible.next_due = eligible.next_due.min(retries.next_due());
 
-        // The waiting records that occupy the window do not count here. They might all be waiting
-        // for the one that is due.
-        if self.spans.unsettled() >= self.config.max_in_flight {
+        // The deferred records do not count here, because the due one may be among them.
+        if self.room_in_flight() == 0 {
             return eligible;
         }
 
-        let retry = retries.due_retry(first_retry);
-        let first_attempt = retries.due_first_attempt(first_retry);
-        let first_attempt = first_attempt.filter(|_| budget > 0);
+        let due = match turn {
+            Turn::Others => None,
+            Turn::Retry => self.due_from(self.next_retry).or_else(|| self.due_from(0)),
+            Turn::Lowest => self.due_from(0).filter(|&due| due < eligible.offsets.start),
+        };
 
-        let redriven = self.deliverable_redriven(first_retry);
-
-        match [retry, first_attempt, redriven].into_iter().flatten().min() {
-            Some(offset) if offset < eligible.offsets.start => Eligible {
+        match due {
+            Some(offset) => Eligible {
                 next_due: eligible.next_due,
                 ..Eligible::new(offset..offset + 1, 0)
             },
-            _ => eligible,
+            None => eligible,
         }
+    }
+
+    /// Returns the lowest record of the queue from `first` on that may be delivered now.
+    fn due_from(&mut self, first: u64) -> Option<u64> {
+        let unsettled = self.retries.as_ref()?.due_from(first);
+        let redriven = self.deliverable_redriven(first);
+
+        unsettled.into_iter().chain(redriven).min()
     }
 
     /// Prepares the delivery of `offsets`. If that is a record of the queue, it gets a Pending span,
     /// which the caller must put in flight, and the result is `true`.
     #[cold]
-    pub(super) fn prepare_delivery(&mut self, offsets: Range<u64>, now: Timestamp) -> bool {
+    pub(super) fn prepare_delivery(&mut self, offsets: Range<u64>) -> bool {
         let offset = offsets.start;
-
-        if self.is_throttled() && self.failed_attempts(offset) == 0 && !self.is_redriven(offset) {
-            let failures = self.failures.as_mut().expect("the window is throttled");
-            failures.start_first_attempts(offsets.end - offset, now);
-        }
-
         let Some(entry) = self.entry(offset) else {
             return false;
         };
@@ -256,6 +254,7 @@ impl Window {
         self.spans.put(span_of_entry(offset, entry, State::Pending));
         self.retries_mut()
             .update(offset, |entry| entry.state = RetryState::InFlight);
+        self.next_retry = offsets.end;
         true
     }
 
@@ -263,7 +262,7 @@ impl Window {
     /// at `now`, of the new record that has this `key`.
     #[cold]
     pub(super) fn allows_advance(&self, acked: u64, key: Option<u64>, now: Timestamp) -> bool {
-        if self.paused || self.is_sealed() {
+        if self.paused || self.is_sealed() || self.is_at_waiting_limit() {
             return false;
         }
         let Some(retries) = &self.retries else {
@@ -279,8 +278,9 @@ impl Window {
 
         let has_work = retries.has_arrivals() || retries.has_due() || retries.next_due() <= now;
         let is_key_waiting = key.is_some_and(|key| retries.active_record(key).is_some());
+        let has_room = self.spans.unblocked() + self.occupying() <= self.config.max_in_flight;
 
-        !has_work && !is_key_waiting && !self.is_retry_queue_full()
+        !has_work && !is_key_waiting && has_room
     }
 
     /// If `key` has records in the queue, adds the next new record to those and returns `true`.
@@ -422,8 +422,6 @@ impl Window {
         };
         retries.attach_copy(offset, copy)?;
 
-        // The record no longer occupies the window, which a member may be waiting for.
-        self.commit();
         Ok(())
     }
 

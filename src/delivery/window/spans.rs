@@ -116,8 +116,10 @@ impl Span {
 pub(super) struct Spans {
     cursor: u64,
     next: u64,
-    /// The number of records in all spans.
-    unsettled: u64,
+    /// The number of records in the spans that are not Blocked.
+    unblocked: u64,
+    /// The number of records in the other spans.
+    blocked: u64,
     /// The spans of each [`Class`]. The key is the span's end, which stays the same while its
     /// records are settled in order.
     classes: [SortedMap<u64, Span>; 3],
@@ -136,7 +138,16 @@ impl Spans {
 
     /// Returns the number of records that are not Done.
     pub(super) fn unsettled(&self) -> u64 {
-        self.unsettled
+        self.unblocked + self.blocked
+    }
+
+    /// Returns the number of those records that are not Blocked.
+    pub(super) fn unblocked(&self) -> u64 {
+        self.unblocked
+    }
+
+    pub(super) fn blocked(&self) -> u64 {
+        self.blocked
     }
 
     /// Returns the number of spans.
@@ -256,20 +267,31 @@ impl Spans {
         Self {
             cursor,
             next: cursor,
-            unsettled: 0,
+            unblocked: 0,
+            blocked: 0,
             classes: [SortedMap::new(), SortedMap::new(), SortedMap::new()],
         }
     }
 
     /// Removes all spans and sets both `cursor` and `next` to `offset`.
     pub(super) fn reset(&mut self, offset: u64) {
-        if self.unsettled > 0 {
+        // A Blocked record waits for one that is not.
+        if self.unblocked > 0 {
             self.classes.iter_mut().for_each(SortedMap::clear);
+            self.unblocked = 0;
+            self.blocked = 0;
         }
 
         self.cursor = offset;
         self.next = offset;
-        self.unsettled = 0;
+    }
+
+    #[inline]
+    fn count_mut(&mut self, class: Class) -> &mut u64 {
+        match class {
+            Class::InFlight | Class::Pending => &mut self.unblocked,
+            Class::Blocked => &mut self.blocked,
+        }
     }
 
     /// Adds the offsets from `next` to `end`, if there are any.
@@ -319,7 +341,7 @@ impl Spans {
             span.offsets.start = offsets.start;
         }
 
-        self.unsettled -= span.len();
+        *self.count_mut(class) -= span.len();
         Some(span)
     }
 
@@ -328,9 +350,11 @@ impl Spans {
     #[inline(always)]
     pub(super) fn put(&mut self, span: Span) {
         debug_assert!(span.offsets.end <= self.next);
-        self.unsettled += span.len();
 
-        match span.state.class() {
+        let class = span.state.class();
+        *self.count_mut(class) += span.len();
+
+        match class {
             Class::InFlight => {
                 self.classes[Class::InFlight as usize].insert(span.offsets.end, span)
             }
@@ -389,7 +413,7 @@ impl Spans {
         }
 
         span.offsets.start += 1;
-        self.unsettled -= 1;
+        self.unblocked -= 1;
         if self.cursor == offsets.start {
             self.cursor += 1;
         }

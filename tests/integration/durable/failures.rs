@@ -431,6 +431,33 @@ fn waiting_consumer_is_woken_when_its_group_reaches_an_undecodable_record() -> T
 }
 
 #[test]
+fn retries_that_alternate_with_new_records_do_not_repeat_their_reads() -> TestResult {
+    let simulator = simulator(1);
+    let decoded = Arc::new(AtomicU32::new(0));
+    let count = decoded.clone();
+    let decode = move |value| {
+        count.fetch_add(1, Relaxed);
+        accept(value)
+    };
+    let config = config().durable_with(Checked(accept, decode)).capacity(64);
+    let topic = simulator.broker().create_topic("t", config)?;
+    store(&topic, 0..3000);
+
+    let config = GroupConfig::earliest().order(Order::Shared);
+    let mut consumer = topic.group("g", config)?.consumer("m")?;
+    for _ in 0..1500 {
+        consumer.try_recv(1)?.nack("down")?;
+    }
+
+    simulator.advance(secs(1));
+    decoded.store(0, Relaxed);
+
+    assert_eq!(consume(&mut consumer).len(), 3000);
+    assert!(decoded.load(Relaxed) < 2 * 3000, "{decoded:?}");
+    Ok(())
+}
+
+#[test]
 fn unreadable_retry_and_unreadable_new_record_give_an_error() -> TestResult {
     let simulator = simulator(1);
     let (is_broken, failures) = (

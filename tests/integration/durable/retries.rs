@@ -116,8 +116,7 @@ fn zero_fails(record: Record<'_, u64>) -> Result<(), Failure> {
 
 #[test]
 fn redrive_after_a_restart_lets_the_earlier_records_of_its_key_go_first() -> TestResult {
-    let config = || hourly(Order::Key).max_waiting(1);
-    let process = Process::new(config())?;
+    let process = Process::new(hourly(Order::Key))?;
     let mut consumer = process.group.consumer("m")?;
     process.process([2, 12, 22]);
 
@@ -130,7 +129,7 @@ fn redrive_after_a_restart_lets_the_earlier_records_of_its_key_go_first() -> Tes
     drop(consumer);
 
     // The full queue keeps the window from reaching the redriven record until 2 is settled.
-    let process = process.restart(Stop::Crash, config())?;
+    let process = process.restart(Stop::Crash, hourly(Order::Key).max_waiting(1))?;
     _ = process.group.redrive(dead_letter_ids(&process.group))?;
     process.subscribe(zero_fails)?;
     assert_eq!(process.calls(), [(2, 2, 0), (12, 1, 0), (22, 1, 0)]);
@@ -441,23 +440,6 @@ fn record_that_is_filtered_again_keeps_its_turn() -> TestResult {
     process.process([3]);
     process.subscribe(|_| Ok(()))?;
     assert_eq!(process.calls(), [(0, 2, 3600), (3, 1, 3600)]);
-    Ok(())
-}
-
-#[test]
-fn filtering_a_record_again_does_not_use_the_throttle() -> TestResult {
-    let config = hourly(Order::Shared).filter(|_| true);
-    let process = Process::new(config.clone())?;
-    let mut consumer = process.group.consumer("m")?;
-    process.process(0..3);
-
-    let receipt = consumer.try_recv(3)?.detach();
-    receipt.settle(2, Ok(()))?;
-
-    let config = config.max_in_flight(1).replace_stored_settings();
-    let process = process.restart(Stop::Crash, config)?;
-    process.subscribe(|_| Err("unavailable".into()))?;
-    assert_eq!(process.calls(), [(0, 1, 0), (1, 1, 0)]);
     Ok(())
 }
 

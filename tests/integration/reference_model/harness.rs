@@ -671,7 +671,6 @@ impl Harness {
             Operation::DeleteDeadLetters(selection) => self.delete_dead_letters(selection)?,
             Operation::Control { record, call } => self.control(record, call)?,
             Operation::Advance(millis) => self.advance(millis),
-            Operation::AwaitThrottle => self.advance_to(self.model.next_throttle_period()?),
             Operation::Close => self.close(),
             Operation::Restart { closes } => self.restart(closes),
         }
@@ -694,40 +693,6 @@ impl Harness {
             self.finish_step(true);
             self.model.end_tick();
         }
-    }
-
-    /// Advances the clock to `end`, which must not be after the end of any throttle's wait. To save
-    /// time, this makes a single step for the milliseconds in which nothing can happen.
-    fn advance_to(&mut self, end: u64) {
-        while self.model.now < end {
-            let idle = end - self.model.now - 1;
-
-            if idle > 0 && !self.has_timer_until(end) {
-                self.simulator.advance(ms(idle));
-                self.model.now += idle;
-                self.run_tasks();
-                self.finish_step(true);
-            }
-            self.advance(1);
-        }
-    }
-
-    /// Returns whether anything other than a throttle can happen by itself until `end`.
-    fn has_timer_until(&self, end: u64) -> bool {
-        let mut times = self.model.timers();
-        times.extend(self.delayed.iter().map(|delayed| delayed.due));
-        times.extend(self.publishers.iter().map(|publisher| publisher.deadline));
-
-        // An async member that has no handler keeps renewing its deadline.
-        for member in self.model.groups.iter().flat_map(|group| &group.members) {
-            if !member.spec.driver.is_async() || !self.deliveries_of(member.id).is_empty() {
-                times.push(member.poll_deadline);
-            }
-        }
-
-        times
-            .iter()
-            .any(|&time| self.model.now < time && time <= end)
     }
 
     /// Replaces a drop after the close, which would also end the consumer, by a release.
@@ -1257,7 +1222,13 @@ impl Harness {
             self.check_priority(group, member, partition);
             let others = self.model.groups[group].partitions[partition].in_flight_len();
             let actual = in_flight.map_or(records.len(), |all| all - others);
-            let max = self.model.prefetch(group, member);
+            let mut max = self.model.prefetch(group, member);
+            if self
+                .model
+                .ends_prefetch(group, member, first + actual as u64)
+            {
+                max = max.min(actual);
+            }
             let max = self.batch_limit(group, max, actual);
             let id = self
                 .model

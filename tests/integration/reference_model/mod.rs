@@ -665,7 +665,7 @@ fn redrives_with_other_features_match_model() {
         other.order == Order::Shared && other.driver == Driver::Pull && other.capacity.is_none()
     });
 
-    let cases: [(&[Combination], &[Condition], &[Event]); 10] = [
+    let cases: [(&[Combination], &[Condition], &[Event]); 9] = [
         (
             &any,
             &[],
@@ -684,7 +684,6 @@ fn redrives_with_other_features_match_model() {
         (&any, &[SHORT_LEASE], &[RedriveLeaseExpired]),
         (&any, &[FILTERS], &[RedrivenPastFilter]),
         (&any, &[STAGES], &[RedrivenToStage]),
-        (&any, &[SMALL_WINDOW], &[RedrivenWhileThrottled]),
         (&any, &[SHORT_QUEUE], &[RedrivenAtLimit]),
         (
             &any,
@@ -710,23 +709,17 @@ fn redrives_with_other_features_match_model() {
 
 #[test]
 #[ignore = "slow; run by `.ci/run model`"]
-fn throttles_match_model() {
+fn limits_and_turns_match_model() {
     let mut runner = Runner::fixed();
-    let conditions = [FAILS, SMALL_WINDOW];
 
-    for order in scenario::ORDERS {
+    for order in [Order::Shared, Order::Key] {
         let all = combinations(|combination| combination.order == order);
-        runner.reach(
-            &all,
-            &conditions,
-            [Event::ThrottleRenewed, Event::ThrottleEnded],
-        );
+        runner.reach(&all, &[FAILS], [Event::RetryGaveWay, Event::RetriesRotated]);
     }
 
-    for capacity in scenario::CAPACITIES {
-        let all = combinations(|combination| combination.capacity == capacity);
-        runner.reach(&all, &conditions, [Event::Throttled]);
-    }
+    let keyed = combinations(|combination| combination.order == Order::Key);
+    runner.reach(&keyed, &[SMALL_WINDOW], [Event::PassedSlowKey]);
+    runner.reach(&keyed, &[SHORT_QUEUE], [Event::SlowKeyAtLimit]);
 }
 
 #[test]

@@ -15,8 +15,6 @@ mod redrives;
 mod retries;
 #[path = "storage.rs"]
 mod storage;
-#[path = "throttle.rs"]
-mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::ops::Range;
@@ -27,7 +25,7 @@ use ringlog::{Order, StartAt};
 
 use super::scenario::{Driver, Fault, GroupSpec, MemberSpec, Policy, TopicSpec};
 use redrives::Redriven;
-use throttle::Throttle;
+use retries::Turn;
 
 /// Something that has happened to a group. The tests check that their scenarios reach these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -129,12 +127,14 @@ pub(super) enum Event {
     InheritedWhileFull,
     /// A record from before a restart was delivered after the filter had seen it again.
     Rechecked,
-    /// A record had to wait, because the throttle had no budget left.
-    Throttled,
-    /// The throttle let records through again, because its period had ended.
-    ThrottleRenewed,
-    /// An ack ended a throttle that had no budget left.
-    ThrottleEnded,
+    /// A new record was delivered although `max_in_flight` records were in flight or behind those.
+    PassedSlowKey,
+    /// A new record had to wait, because records behind a slow key had used up `max_waiting`.
+    SlowKeyAtLimit,
+    /// A record of the retry queue was due, and another record was delivered first.
+    RetryGaveWay,
+    /// A record of the retry queue was delivered before a lower one that was due too.
+    RetriesRotated,
     /// A member received a redriven record.
     Redriven(Driver),
     RedriveAcked,
@@ -148,7 +148,6 @@ pub(super) enum Event {
     RedrivenAfterRestart,
     /// A redriven record was delivered, although the retry queue had `max_waiting` records.
     RedrivenAtLimit,
-    RedrivenWhileThrottled,
     /// In partition order, a redriven record was delivered while a later one waited for a retry.
     RedrivenDuringBackoff,
     /// A group with a filter received a redriven record.
@@ -327,15 +326,16 @@ pub(super) struct Progress {
     redriven: BTreeMap<u64, Redriven>,
     /// For each key that has a redriven record, the record whose turn it is.
     key_turns: BTreeMap<u8, u64>,
-    throttle: Throttle,
     pub(super) counters: Counters,
     /// The lost records that no delivery has reported as a gap.
     unreported: Vec<u64>,
     /// The records that were settled before an earlier one, or just after its loss. If that one is
     /// overwritten, the broker commits both only when it next uses the group.
     settled_early: HashSet<u64>,
-    /// In shared and key order, the retries below this offset let another delivery go first.
+    /// The end of the last delivery from the retry queue.
     next_retry: u64,
+    /// Whether the last delivery came from the retry queue.
+    was_retry_last: bool,
     /// With a filter, the queued records from this offset on are not checked yet.
     checked_end: u64,
     /// If the group keeps copies, the end of the log when a publisher last checked its records.
@@ -1411,6 +1411,16 @@ impl Model {
         })
     }
 
+    /// Returns whether a push member prefetches nothing beyond `end`. The loop that calls a handler
+    /// for each record reads one page of the ring at a time.
+    pub(super) fn ends_prefetch(&mut self, group: usize, member: usize, end: u64) -> bool {
+        let max_page_len = if self.spec.single_producer { 1024 } else { 256 };
+        let page_len = self.spec.capacity.next_power_of_two().min(max_page_len);
+        let driver = self.groups[group].member(member).spec.driver;
+
+        driver != Driver::PushBatches && end.is_multiple_of(page_len)
+    }
+
     /// Returns whether a prefetched record has become too old for a handler.
     pub(super) fn is_too_old(&self, partition: usize, offset: u64) -> bool {
         let age = self.now - self.logs[partition].records[offset as usize].time;
@@ -1467,9 +1477,10 @@ impl Model {
         }
 
         while !self.has_ended(group, partition) {
-            let batch = [self.groups[group].partitions[partition].next_retry, 0]
-                .into_iter()
-                .map(|first_retry| self.choose_batch(group, partition, size, first_retry))
+            let batch = self.groups[group].partitions[partition]
+                .turns()
+                .iter()
+                .map(|&turn| self.choose_batch(group, partition, size, turn))
                 .find(|batch| !batch.is_empty());
 
             let Some(batch) = batch else {
@@ -1522,6 +1533,7 @@ impl Model {
             self.groups[group].events.insert(Event::Redriven(driver));
             self.note_redriven(group, partition, offsets.start);
         }
+        self.note_limits_and_turns(group, partition, offsets.start);
 
         let Group {
             partitions, events, ..
@@ -1536,23 +1548,17 @@ impl Model {
         events.extend(is_rechecked.then_some(Event::Rechecked));
 
         let first = progress.describe(offsets.start);
-        if first.failures == 0 && !is_redriven {
-            let throttle = &mut progress.throttle;
-            let is_renewed = throttle.charge(batch.len(), spec.max_in_flight, self.now);
-            events.extend(is_renewed.then_some(Event::ThrottleRenewed));
-        }
-
         let attempts = Vec::from_iter(batch.into_iter().map(|offset| {
             progress.admit(offset);
             progress.entry(offset).is_inherited = false;
             progress.entry(offset).state = State::InFlight { delivery };
             progress.entry(offset).failures + 1
         }));
-        progress.next_retry = if first.is_in_retry_queue {
-            offsets.end
-        } else {
-            0
-        };
+        progress.was_retry_last = first.is_in_retry_queue;
+        if first.is_in_retry_queue {
+            progress.next_retry = offsets.end;
+        }
+
         // A dropped record counts only once the records that were queued before it have entered the
         // window. Otherwise a drop-newest group that stays behind would never report a gap.
         let limit = first_queued.unwrap_or(u64::MAX).max(offsets.start);
@@ -1610,24 +1616,30 @@ impl Model {
         group: usize,
         partition: usize,
         size: BatchSize,
-        first_retry: u64,
+        turn: Turn,
     ) -> Vec<u64> {
         let end = self.visible_end(group, partition);
         let spec = self.groups[group].spec;
-        let progress = &self.groups[group].partitions[partition];
-        let mut offsets = Vec::from_iter(progress.unsettled());
-        let budget = progress.throttle.budget(spec.max_in_flight, self.now);
-        let has_room_for_retry = progress.window_len() < spec.max_in_flight;
+        let may_retry = turn != Turn::Others && self.room_in_flight(group, partition) > 0;
+
+        if may_retry && turn == Turn::Retry {
+            if let Some(offset) = self.next_retry(group, partition) {
+                let progress = &self.groups[group].partitions[partition];
+                let has_copy = progress.has_copy(offset) || progress.is_redriven(offset);
+                return Vec::from_iter((offset < end || has_copy).then_some(offset));
+            }
+        }
+
+        let mut offsets = Vec::from_iter(self.groups[group].partitions[partition].unsettled());
 
         // Only the due records of the retry queue can go before a redriven one.
-        let redriven = self.next_redriven(group, partition, first_retry);
-        if let Some(redriven) = redriven.filter(|_| has_room_for_retry) {
+        let redriven = self.next_redriven(group, partition, 0);
+        if let Some(redriven) = redriven.filter(|_| may_retry) {
             offsets.retain(|&offset| offset < redriven);
             offsets.push(redriven);
         }
 
         let (mut batch, mut busy_keys) = (Vec::new(), Vec::new());
-        let mut max_len = size.max;
         let mut new_in_batch = 0;
         for offset in offsets {
             let progress = &self.groups[group].partitions[partition];
@@ -1640,8 +1652,8 @@ impl Model {
 
             // An inherited record is admitted first, and is then chosen like any other that waits.
             if progress.inherited.contains_key(&offset) {
-                if batch.is_empty() && budget > 0 && self.admit_inherited(group, partition) {
-                    return self.choose_batch(group, partition, size, first_retry);
+                if batch.is_empty() && self.admit_inherited(group, partition) {
+                    return self.choose_batch(group, partition, size, turn);
                 }
                 break;
             }
@@ -1663,15 +1675,10 @@ impl Model {
             let events = &mut self.groups[group].events;
             events.extend(is_key_busy.then_some(Event::WaitedForKey));
 
-            let is_due = entry.is_due(self.now);
-            // Only the first record of a batch decides whether the throttle applies.
-            let is_throttled = batch.is_empty() && budget == 0 && entry.failures == 0 && is_due;
-            events.extend(is_throttled.then_some(Event::Throttled));
-
-            let may_go = !entry.is_in_retry_queue || (has_room_for_retry && offset >= first_retry);
-            let is_eligible = is_due && may_go && !is_key_busy && !is_throttled;
+            let may_go = may_retry || !entry.is_in_retry_queue;
+            let is_eligible = entry.is_due(self.now) && may_go && !is_key_busy;
             let holds_back_later = spec.order == Order::Partition && entry.is_waiting();
-            if (is_new && is_throttled) || (holds_back_later && !is_eligible) {
+            if holds_back_later && !is_eligible {
                 break;
             }
 
@@ -1698,19 +1705,18 @@ impl Model {
                     self.clone_retries(group, partition);
 
                     // That can have moved the cursor past a redriven record.
-                    if self.next_redriven(group, partition, first_retry).is_some() {
-                        return self.choose_batch(group, partition, size, first_retry);
+                    if may_retry && self.next_redriven(group, partition, 0).is_some() {
+                        return self.choose_batch(group, partition, size, turn);
                     }
                 }
                 continue;
             }
 
-            if batch.is_empty() && entry.failures == 0 {
-                max_len = max_len.min(budget);
-            }
             batch.push(offset);
             new_in_batch += usize::from(is_new);
-            if is_alone || batch.len() >= max_len || self.ends_batch(group, partition, &batch, size)
+            if is_alone
+                || batch.len() >= size.max
+                || self.ends_batch(group, partition, &batch, size)
             {
                 break;
             }
@@ -1816,7 +1822,7 @@ impl Model {
         } = self.deliveries[id];
         let spec = self.groups[group].spec;
 
-        // A redriven record is outside the partition's order, and does not concern the throttle.
+        // A redriven record is outside the partition's order.
         let is_redriven = self.groups[group].partitions[partition].is_redriven(offsets[0]);
 
         for &offset in offsets {
@@ -1829,16 +1835,12 @@ impl Model {
             // A ring has up to twice as many slots as its capacity needs.
             let is_lapped = progress.end - offset > 3 * 2 * self.spec.capacity;
             events.extend(is_lapped.then_some(Event::Lapped));
-            progress.throttle.failures += usize::from(settlement.is_nack() && !is_redriven);
             let entry = progress.entry(offset);
             match settlement {
                 Settlement::Ack if is_redriven => {
                     self.groups[group].ack_redriven(partition, offset)
                 }
                 Settlement::Ack => {
-                    let was_closed = progress.throttle.budget(spec.max_in_flight, self.now) == 0;
-                    events.extend(was_closed.then_some(Event::ThrottleEnded));
-                    progress.throttle = Throttle::default();
                     progress.window.remove(&offset);
                     progress.counters.acked += 1;
                 }
@@ -1984,36 +1986,6 @@ impl Model {
         {
             self.groups[group].member(id).former_partitions = (former != current).then_some(former);
         }
-    }
-
-    /// Returns the earliest time at which a throttle that has no budget left gets a new one.
-    pub(super) fn next_throttle_period(&self) -> Option<u64> {
-        let ends = self.live_groups().flat_map(|group| {
-            let throttles = group.partitions.iter().map(|progress| &progress.throttle);
-            throttles.filter_map(|t| t.closed_until(group.spec.max_in_flight, self.now))
-        });
-        ends.min()
-    }
-
-    /// Returns the times, past or future, at which leases end, retries are due and records expire.
-    pub(super) fn timers(&self) -> Vec<u64> {
-        let mut times = Vec::new();
-
-        for progress in self.live_groups().flat_map(|group| &group.partitions) {
-            for (_, entry) in progress.entries() {
-                match entry.state {
-                    State::Backoff { due } => times.push(due),
-                    State::InFlight { delivery } => times.push(self.deliveries[delivery].deadline),
-                    State::Ready | State::Exhausted => {}
-                }
-            }
-        }
-
-        if let Some(max_age) = self.spec.max_age {
-            let newest = self.logs.iter().filter_map(|log| log.records.last());
-            times.extend(newest.map(|record| record.time + max_age + 1));
-        }
-        times
     }
 
     /// Notes that everything that the last tick has woken has run.

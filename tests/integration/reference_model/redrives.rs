@@ -137,7 +137,7 @@ impl Model {
             key,
         };
         progress.redriven.insert(offset, redriven);
-        progress.next_retry = 0;
+        progress.was_retry_last = false;
 
         // Although the record may be older, it does not take the turn of another.
         progress.key_turns.extend(key.zip(turn));
@@ -379,7 +379,6 @@ impl Model {
         let is_full = spec
             .max_waiting
             .is_some_and(|max| progress.retry_queue_len() >= max);
-        let is_throttled = progress.throttle.budget(spec.max_in_flight, self.now) == 0;
         let is_stopped = spec.order == Order::Partition
             && (progress.window.values()).any(|e| e.is_waiting() && !e.is_due(self.now));
 
@@ -391,7 +390,6 @@ impl Model {
                 dead_letters.iter().any(is_restored),
             ),
             (Event::RedrivenAtLimit, is_full),
-            (Event::RedrivenWhileThrottled, is_throttled),
             (Event::RedrivenDuringBackoff, is_stopped),
             (Event::RedrivenPastFilter, spec.filter.is_some()),
         ];

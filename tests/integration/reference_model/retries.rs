@@ -4,14 +4,24 @@
 //! admitted records with a mark, and the rules here decide what the mark changes: the room in the
 //! window, the offset that gates publishers, and what a seek keeps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ringlog::{Order, StartAt};
 
 use super::{Entry, Event, Group, Model, Progress, Settlement, State, weight};
 
-/// The default of `GroupConfig::max_waiting`.
-const DEFAULT_MAX_WAITING: usize = 65_536;
+/// The default of `GroupConfig::max_waiting` on a durable topic.
+const DURABLE_MAX_WAITING: usize = 65_536;
+
+/// The records that a member prefers.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Turn {
+    /// Only those outside the retry queue.
+    Others,
+    /// The due one that follows the last retry.
+    Retry,
+    Lowest,
+}
 
 impl Entry {
     pub(super) fn is_waiting(&self) -> bool {
@@ -57,6 +67,15 @@ impl Progress {
 
     pub(super) fn window_len(&self) -> usize {
         self.entries().filter(|(_, e)| e.is_in_window()).count()
+    }
+
+    /// Returns what a member tries, in order.
+    pub(super) fn turns(&self) -> &'static [Turn] {
+        if self.was_retry_last {
+            &[Turn::Others, Turn::Retry, Turn::Lowest]
+        } else {
+            &[Turn::Retry, Turn::Lowest]
+        }
     }
 
     /// Moves the cursor over the records that are settled or wait in the retry queue.
@@ -164,8 +183,94 @@ impl Model {
         }
     }
 
-    /// Returns how many new records may be admitted, apart from the throttle.
+    /// Returns the admitted records that are behind another admitted record of their key.
+    fn behind_their_keys(&self, group: usize, partition: usize) -> Vec<u64> {
+        let mut keys = BTreeSet::new();
+        let admitted = self.groups[group].partitions[partition].window.keys();
+        let is_behind = |&offset: &u64| {
+            let key = self.ordering_key(group, partition, offset);
+            key.is_some_and(|key| !keys.insert(key))
+        };
+
+        admitted.copied().filter(is_behind).collect()
+    }
+
+    /// Returns the number of records that wait for their key outside the retry queue.
+    fn blocked_len(&self, group: usize, partition: usize) -> usize {
+        let window = &self.groups[group].partitions[partition].window;
+        let behind = self.behind_their_keys(group, partition).into_iter();
+
+        behind.filter(|at| !window[at].is_in_retry_queue).count()
+    }
+
+    /// Returns how many more records `max_in_flight` allows.
+    pub(super) fn room_in_flight(&self, group: usize, partition: usize) -> usize {
+        let Group {
+            spec, partitions, ..
+        } = &self.groups[group];
+        let used = partitions[partition].window_len() - self.blocked_len(group, partition);
+
+        spec.max_in_flight.saturating_sub(used)
+    }
+
+    /// Returns the lowest record of the retry queue from `first` on that may be delivered.
+    fn due_from(&mut self, group: usize, partition: usize, first: u64) -> Option<u64> {
+        let redriven = self.next_redriven(group, partition, first);
+        let behind = self.behind_their_keys(group, partition);
+        let progress = &self.groups[group].partitions[partition];
+
+        let unsettled = progress.retry_queue().find(|(offset, entry)| {
+            let key = self.ordering_key(group, partition, *offset);
+            let is_key_busy = behind.contains(offset) || progress.is_held_by_redrive(key);
+
+            *offset >= first && entry.is_due(self.now) && !is_key_busy
+        });
+
+        let unsettled = unsettled.map(|(offset, _)| offset);
+        unsettled.into_iter().chain(redriven).min()
+    }
+
+    /// Returns the due record of the retry queue whose turn it is.
+    pub(super) fn next_retry(&mut self, group: usize, partition: usize) -> Option<u64> {
+        let first = self.groups[group].partitions[partition].next_retry;
+
+        self.due_from(group, partition, first)
+            .or_else(|| self.due_from(group, partition, 0))
+    }
+
+    /// Notes which records a delivery passes that is about to start at `first`.
+    pub(super) fn note_limits_and_turns(&mut self, group: usize, partition: usize, first: u64) {
+        let lowest_due = self.due_from(group, partition, 0);
+        let Group {
+            spec,
+            partitions,
+            events,
+            ..
+        } = &mut self.groups[group];
+        let progress = &partitions[partition];
+
+        if progress.describe(first).is_in_retry_queue {
+            events.extend((lowest_due != Some(first)).then_some(Event::RetriesRotated));
+            return;
+        }
+
+        let passes_key =
+            first == progress.next_new() && progress.window_len() >= spec.max_in_flight;
+        events.extend(passes_key.then_some(Event::PassedSlowKey));
+
+        let has_given_way = lowest_due.is_some() && progress.was_retry_last;
+        events.extend(has_given_way.then_some(Event::RetryGaveWay));
+    }
+
+    /// Returns how many new records may be admitted.
     pub(super) fn room(&mut self, group: usize, partition: usize) -> usize {
+        let blocked = self.blocked_len(group, partition);
+        let default_max_waiting = if self.spec.is_durable {
+            DURABLE_MAX_WAITING
+        } else {
+            self.spec.capacity as usize
+        };
+
         let Group {
             spec,
             partitions,
@@ -174,8 +279,12 @@ impl Model {
         } = &mut self.groups[group];
         let (progress, log) = (&partitions[partition], &self.logs[partition]);
 
-        if progress.retry_queue_len() >= spec.max_waiting.unwrap_or(DEFAULT_MAX_WAITING) {
-            events.extend((!progress.queue.is_empty()).then_some(Event::RetryQueueFull));
+        if progress.retry_queue_len() + blocked >= spec.max_waiting.unwrap_or(default_max_waiting) {
+            let event = match blocked {
+                0 => Event::RetryQueueFull,
+                _ => Event::SlowKeyAtLimit,
+            };
+            events.extend((!progress.queue.is_empty()).then_some(event));
 
             let next = progress.queue.front();
             let is_inherited = next.is_some_and(|next| progress.inherited.contains_key(next));
@@ -192,12 +301,7 @@ impl Model {
             return 0;
         }
 
-        // A record that can be read again from the disk needs no copy.
-        let is_on_disk = self.spec.is_durable && !spec.drops();
-        let uses_room = |entry: &&Entry| !(entry.is_in_window() || entry.has_copy || is_on_disk);
-        let used = progress.window_len() + progress.window.values().filter(uses_room).count();
-
-        spec.max_in_flight.saturating_sub(used)
+        self.room_in_flight(group, partition)
     }
 
     /// Removes and returns the records that a seek keeps, because only their copies remain.

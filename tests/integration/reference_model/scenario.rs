@@ -399,8 +399,6 @@ pub(super) enum Operation {
         call: Control,
     },
     Advance(u64),
-    /// Advances the clock until a throttle that has no budget left gets a new one.
-    AwaitThrottle,
     Close,
     /// Opens a new broker on the same disk, after a close or else after a flush. Only one restart
     /// of a scenario does without the close.
@@ -573,7 +571,7 @@ fn group(
     let largest = (topic.capacity as usize - 1).max(1);
     let limits: usize = u.int_in_range(0..=24)?;
     let max_in_flight = [1024, 1024, 1, 2, 5][limits % 5];
-    let max_waiting = [None, None, None, Some(1), Some(3)][limits / 5];
+    let max_waiting = [None, Some(1024), Some(1024), Some(1), Some(3)][limits / 5];
 
     Ok(GroupSpec {
         start: if policy == Some(Policy::DropNewest) {
@@ -779,13 +777,11 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
             record: index(u)?,
             call: *u.choose(&[Control::RetryNow, Control::DeadLetterNow])?,
         },
-        194..=199 if topic.fails_often => Operation::AwaitThrottle,
         130..=199 => Operation::Settle {
             delivery: index(u)?,
             call: settle(u, topic)?,
         },
-        200 => Operation::AwaitThrottle,
-        201..=219 => Operation::Advance(*u.choose(&[1, 1, 2, 4])?),
+        200..=219 => Operation::Advance(*u.choose(&[1, 1, 2, 4])?),
         220..=225 => Operation::AckThrough {
             member: index(u)?,
             partition: partition(u, topic)?,

@@ -55,9 +55,7 @@ fn run(setup: &Setup, order: Order, waiting: u64) -> Sample {
     let config = GroupConfig::earliest()
         .order(order)
         .retry(RetryPolicy::fixed(2, Duration::from_secs(3600)))
-        .max_waiting(1 << 20)
-        // Otherwise so many failures in a row would be throttled.
-        .max_in_flight(1 << 20);
+        .max_waiting(1 << 20);
     let group = topic.group("group", config).unwrap();
     let mut consumer = group.consumer("member").unwrap();
 

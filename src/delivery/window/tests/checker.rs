@@ -13,9 +13,10 @@ use super::fixture::{A, B, Fixture};
 use super::indexes::check_indexes;
 use super::operations::{Operation, configs, operations};
 use crate::delivery::acquire::{Acquired, Available};
-use crate::delivery::config::{RetryPayloads, WindowConfig};
+use crate::delivery::config::WindowConfig;
 use crate::delivery::intake::{FilterResult, SkipReason};
 use crate::delivery::progress::Progress;
+use crate::delivery::window::retries::RetryState;
 use crate::delivery::window::spans::{InFlight, State};
 use crate::delivery::window::{
     Arrival, DeliveryId, Exhausted, Outcome, ReadAhead, Resume, SettleErrorKind, Suspension, Window,
@@ -126,7 +127,7 @@ impl Checker {
             let flags = (
                 window.awaiting_ack,
                 window.notifications.wake,
-                window.next_retry,
+                window.was_retry_last,
             );
 
             let offsets = (window.committed(), window.gating_offset());
@@ -368,7 +369,6 @@ impl Checker {
         if !window.is_deleted() {
             assert_eq!((window.gating_offset(), window.next()), (to, to));
             assert_eq!(Vec::from_iter(window.unsettled_records().flatten()), kept);
-            assert!(!window.is_throttled());
         }
     }
 
@@ -410,9 +410,11 @@ impl Checker {
                 if progress.window.entries(offsets.clone()).next().is_some() {
                     assert_eq!(offsets.end, offsets.start + 1, "a retry is not alone");
                 }
-                if progress.window.failed_attempts(offsets.start) == 0 {
-                    assert!(offsets.end - offsets.start <= before.window().budget(moment.now));
-                }
+                check_turn(&before, progress, member, offsets.start);
+
+                let is_new = offsets.end > before.window().next();
+                let has_skipped = progress.window.counters != before.window().counters;
+                assert!(!is_new || has_skipped || !progress.window.has_max_waiting());
 
                 let is_partition_order = self.config.order == Order::Partition;
                 assert!(!is_partition_order || progress.window.assigned == Some(member));
@@ -584,18 +586,17 @@ impl Checker {
         } = &self.fixture;
 
         assert!(progress.window.next() <= log.end());
-        assert!(progress.window.spans.unsettled() <= self.config.max_in_flight);
+        assert!(
+            progress.window.spans.unblocked() <= self.config.max_in_flight
+                || progress.window.is_read_only()
+        );
 
-        // Only the records that were in the window can take the queue beyond its limit.
+        // Only the records that were in flight can take the waiting ones beyond their limit.
         let max_waiting = self
             .config
             .max_waiting
             .saturating_add(self.config.max_in_flight);
         assert!(progress.window.unsettled() < max_waiting);
-
-        if self.config.retry_payloads == RetryPayloads::Ring {
-            assert!(progress.window.unsettled() <= self.config.max_in_flight);
-        }
 
         let stats = progress.stats(log.end(), moment.now);
         let Counters {
@@ -819,6 +820,48 @@ impl Checker {
             "the records are never finished: {:?}",
             self.fixture.progress
         );
+    }
+}
+
+/// Checks that a delivery which starts at `first` has not taken the turn of another record.
+fn check_turn(before: &Fixture, after: &Progress, member: MemberId, first: u64) {
+    let window = before.window();
+    let records = before.records();
+
+    // The acquire has also dropped records, which changes what is due.
+    if after.window.counters != window.counters {
+        return;
+    }
+
+    let is_due = |&offset: &u64| match records[offset as usize].0 {
+        State::Retry(due) => due <= before.moment.now,
+        state => state == State::Pending,
+    };
+    let queued = window.entries(0..u64::MAX).map(|(offset, _)| offset);
+    let due = Vec::from_iter(queued.filter(is_due));
+
+    if !due.contains(&first) {
+        let may_pass = window.was_retry_last || window.room_in_flight() == 0;
+        assert!(due.is_empty() || may_pass, "{first} has passed {due:?}");
+        return;
+    }
+
+    let following = due.iter().find(|&&offset| offset >= window.next_retry);
+    assert_eq!(first, *following.unwrap_or(&due[0]));
+
+    // Two retries follow each other only if a member that has had one would find nothing else.
+    if window.was_retry_last {
+        let mut fixture = before.clone();
+        let retries = fixture.progress.window.retries_mut();
+        for offset in due {
+            retries.update(offset, |entry| {
+                entry.state = RetryState::Scheduled;
+                entry.due = Timestamp::MAX;
+            });
+        }
+
+        let acquired = fixture.acquire(member, 1);
+        assert!(matches!(acquired, Acquired::Empty(_)), "{acquired:?}");
     }
 }
 

@@ -251,31 +251,23 @@ fn records_that_a_lease_has_exhausted_are_claimed_in_order() {
 }
 
 #[test]
-fn throttle_applies_to_records_that_have_followed_their_key() {
+fn try_advance_refuses_a_new_record_at_max_waiting() {
     let config = WindowConfig {
-        max_in_flight: 1,
-        retry_payloads: RetryPayloads::Copies,
+        max_waiting: 1,
         ..config(Order::Key)
     };
-    let mut fixture = Fixture::new(config, [7; 3]);
+    let keys = [1, 2, 2, 3];
+    let mut fixture = Fixture::new(config, keys);
+    let first = fixture.receive(A, 1, 0..1);
+    fixture.receive(B, 1, 1..2);
+    assert!(fixture.is_empty_for(B));
 
-    // The first failure starts the throttle, and the second record uses its budget.
-    for offset in 0..2 {
-        let id = fixture.receive(A, 1, offset..offset + 1);
-        fixture.settle(id, Outcome::Nack(None)).unwrap();
-        assert!(fixture.is_empty_for(A));
-
-        fixture.advance(10);
-        let id = fixture.receive(A, 1, offset..offset + 1);
-        let exhausted = fixture.settle(id, Outcome::Nack(None)).unwrap();
-        assert!(fixture.progress.dead_letter(exhausted[0]));
-    }
-
-    assert_eq!(fixture.window().waiting(), 1);
-    assert!(fixture.is_empty_for(A));
-
-    fixture.advance(1000);
-    fixture.receive(A, 1, 2..3);
+    let read_ahead = ReadAhead {
+        end: 4,
+        key_hashes: &keys,
+    };
+    let (window, now) = (&mut fixture.progress.window, fixture.moment.now);
+    assert_eq!(window.try_advance(first, 0, read_ahead, now), None);
 }
 
 #[test]

@@ -72,6 +72,9 @@ fn check_spans(window: &Window, spans: &[&Span]) {
     );
     assert_eq!(window.unsettled(), all.iter().map(Span::len).sum::<u64>());
 
+    let blocked = window.spans.of_class(Class::Blocked).map(Span::len);
+    assert_eq!(window.spans.blocked(), blocked.sum::<u64>());
+
     let offsets = all.iter().map(|span| span.offsets.clone());
     assert!(window.unsettled_records().eq(offsets));
 

@@ -163,8 +163,6 @@ pub(super) fn operations() -> impl Strategy<Value = Operation> {
         15 => Just(Operation::TakeArrivals),
         15 => any::<Index>().prop_map(Operation::AttachCopy),
         25 => (1..5_u64).prop_map(Operation::Advance),
-        // This ends a period of the throttle.
-        3 => Just(Operation::Advance(1000)),
         10 => Just(Operation::Expire),
         8 => any::<Index>().prop_map(Operation::Suspend),
         8 => Just(Operation::Resume),
