@@ -212,6 +212,15 @@ impl Server {
         self.try_restart().unwrap_or_else(|error| panic!("{error}"));
     }
 
+    /// Restarts the server with a further line in its configuration file, which overrides the others.
+    pub(crate) fn restart_with(&mut self, extra_config: &str) {
+        let path = self.dir.path().join("server.conf");
+        let config = fs::read_to_string(&path).unwrap();
+
+        fs::write(path, format!("{config}{extra_config}\n")).unwrap();
+        self.restart();
+    }
+
     fn try_restart(&mut self) -> io::Result<()> {
         self.kill();
         let log = fs::File::create(self.dir.path().join("log"))?;

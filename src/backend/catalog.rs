@@ -69,7 +69,7 @@ pub struct StoredTopicInfo {
 pub struct StoredGroupInfo {
     /// The group's name.
     pub name: String,
-    /// Its order. A server does not store it.
+    /// Its order, unless a server has not stored its settings yet.
     pub order: Option<Order>,
     /// Its overflow policy, if it has one of its own.
     pub overflow: Option<Overflow>,

@@ -18,7 +18,6 @@ use crate::log::LogConfig;
 use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::{Order, WhenFull};
-use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The default `max_waiting` on a topic whose waiting records are read again from its storage.
 const DEFAULT_STORED_MAX_WAITING: u64 = 65_536;
@@ -216,15 +215,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
             _ => (StoredSettings::default(), 0),
         };
 
-        // A change can affect only the records that are still waiting.
-        let change = config.declared.or(stored).risky_change_from(&stored);
-        if let Some(setting) = change.filter(|_| backlog > 0) {
-            let details = format!(
-                "{}/{name} has a backlog of {backlog}, and is stored with another `{setting}`; \
-                 drain it first, or use `GroupConfig::replace_stored_settings`",
-                self.name()
-            );
-            return Err(StorageError::new(StorageErrorKind::SettingsMismatch, details).into());
+        if let Some(setting) = config.declared.or(stored).risky_change_from(&stored) {
+            StoredSettings::check_change(self.name(), name, setting, backlog)?;
         }
 
         self.settings_for(config.inherit(stored))
@@ -372,8 +364,9 @@ fn require_capabilities<T>(topic: &TopicState, config: &GroupConfig<T>) -> Resul
         "the topic is in memory",
     )?;
 
-    let is_applied = settings.is_stored() || !config.replaces_settings;
-    let reason = "only the named groups of a durable topic have stored settings";
+    let has_stored_settings = settings.is_stored() || topic.backend.is_remote();
+    let is_applied = has_stored_settings || !config.replaces_settings;
+    let reason = "only the named groups of a durable or remote topic have stored settings";
     Error::require(is_applied, "replace_stored_settings", reason)?;
 
     for (is_used, capability) in [

@@ -543,8 +543,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         self
     }
 
-    /// Replaces the settings that a durable topic has stored for the group. This needs the
-    /// `durable` feature.
+    /// Replaces the settings that a durable or remote topic has stored for the group. This needs the
+    /// `durable` or the `jetstream` feature.
     ///
     /// Without this, the stored [order](Self::order), [overflow policy](Self::overflow),
     /// [retry policy](Self::retry), [lease](Self::lease), [`max_in_flight`](Self::max_in_flight),
@@ -567,20 +567,26 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// # }
     /// # Ok::<(), Error>(())
     /// ```
-    #[cfg(feature = "durable")]
+    #[cfg(any(feature = "durable", feature = "jetstream"))]
     pub fn replace_stored_settings(mut self) -> Self {
         self.replaces_settings = true;
         self
     }
 
-    /// Applies those of the `stored` settings that the user has not chosen.
+    /// Makes this a group that a durable topic stores, and applies the `stored` settings.
     pub(crate) fn inherit(mut self, stored: StoredSettings) -> Self {
         let origin = SettingsOrigin {
             declared: self.declared,
             inherited: stored,
         };
-        let combined = origin.combined();
         self.settings.stored = Some(Arc::new(origin));
+
+        self.apply_stored(stored)
+    }
+
+    /// Applies those of the `stored` settings that the user has not chosen.
+    pub(crate) fn apply_stored(mut self, stored: StoredSettings) -> Self {
+        let combined = self.declared.or(stored);
 
         let window = Arc::make_mut(&mut self.settings.window);
         window.order = combined.order.unwrap_or(window.order);

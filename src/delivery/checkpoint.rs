@@ -6,9 +6,6 @@
 //! The records of the retry queue are part of a checkpoint too, but there can be too many to copy
 //! each time. A backend reads them from the window under the same lock, either all of them or the
 //! [unsaved](super::window::Window::take_unsaved) ones.
-//!
-//! Leaving things out is safe in one way only: a checkpoint can be cut at any lower end, which
-//! repeats the records above it.
 
 use std::ops::Range;
 

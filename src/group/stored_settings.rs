@@ -1,11 +1,13 @@
-//! The settings of a group that a durable topic keeps across restarts.
+//! The settings of a group that a durable or remote topic keeps across restarts.
 
 use std::time::Duration;
 
 use crate::types::policy::{Order, Overflow};
 use crate::types::retry::RetryPolicy;
+use crate::types::storage::{StorageError, StorageErrorKind};
 
-/// The settings that a declaration has set explicitly. The fields are part of the file format.
+/// The settings that a declaration has set explicitly. The fields are part of the file format,
+/// and of the layout on a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct StoredSettings {
@@ -42,6 +44,28 @@ impl StoredSettings {
         } else {
             None
         }
+    }
+
+    /// Fails if a group has a backlog, which a [risky change](Self::risky_change_from) of `setting`
+    /// would affect.
+    pub(crate) fn check_change(
+        topic: &str,
+        group: &str,
+        setting: &str,
+        backlog: u64,
+    ) -> Result<(), StorageError> {
+        if backlog == 0 {
+            return Ok(());
+        }
+
+        let details = format!(
+            "{topic}/{group} has a backlog of {backlog}, and is stored with another `{setting}`; \
+             drain it first, or use `GroupConfig::replace_stored_settings`"
+        );
+        Err(StorageError::new(
+            StorageErrorKind::SettingsMismatch,
+            details,
+        ))
     }
 }
 

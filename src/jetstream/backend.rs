@@ -164,20 +164,6 @@ impl ServerTopic {
         self.connection.server.client.clone()
     }
 
-    /// Creates the entries of a group, unless the server has them.
-    pub(crate) async fn create_group(
-        &self,
-        name: &str,
-        start: StartAt,
-        waits: Waits<'_>,
-    ) -> Result<(), Error> {
-        let streams = self.outbox.streams.clone();
-        let name = name.to_owned();
-        let create = async move { Coordinator::create_entries(&streams, &name, start).await };
-
-        self.connection.tasks.run(waits, create).await
-    }
-
     /// Returns the owner and the committed offset of each partition of a group.
     pub(crate) fn owners<'a>(
         &'a self,
@@ -343,7 +329,6 @@ impl TopicBackend for ServerTopic {
             *max = MAX_WAITING_BYTES as u64;
         }
 
-        diagnosis.checkpoint_cut_at = coordinator.checkpoint_cut_at(partition);
         if !coordinator.is_owned(partition) {
             diagnosis.status = PartitionStatus::NotOwned;
         }

@@ -7,9 +7,11 @@ use futures_util::future::try_join_all;
 
 use super::partition::Entry;
 use super::server::Server;
+use super::stored_settings;
 use super::stream_config;
 use super::streams::{PartitionStream, read_key};
 use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};
+use crate::group::StoredSettings;
 use crate::types::storage::StorageError;
 
 /// The state of a partition's stream. The default is that of one which is missing, as it is while
@@ -124,9 +126,12 @@ async fn describe_group(
         return Ok(None);
     }
 
+    let key = stream_config::key(topic, &name, stored_settings::KEY);
+    let (_, settings) = read_key::<StoredSettings>(server, bucket, &key).await?;
+
     let mut group = StoredGroupInfo {
         name,
-        order: None,
+        order: settings.map(|settings| settings.order.unwrap_or_default()),
         overflow: None,
         committed: Vec::new(),
         unacked: 0,

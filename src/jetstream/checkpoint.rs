@@ -10,18 +10,49 @@ use std::time::Duration;
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
-use crate::backend::group::{PartitionState, Unsettled, WaitingRecord};
+use crate::backend::group::{PartitionState, Unsettled, WaitingRecord, WindowConfig};
 use crate::log::ClockReading;
 use crate::ring::UNLIMITED;
 use crate::time::Timestamp;
+use crate::types::error::Error;
 
-/// The most bytes that a list may have as JSON. An owner rewrites it several times a second.
-pub(super) const MAX_BYTES: usize = 32 << 10;
-/// No more items fit in that size.
-const MAX_ITEMS: usize = MAX_BYTES / "[0,1],".len();
+/// The default and the maximum of `max_waiting`. An owner rewrites its list several times a second.
+pub(super) const MAX_WAITING: u64 = 8192;
+
+/// The part of the server's `max_payload` that a group needs for each unsettled record. An item has
+/// at most 48 bytes as JSON, which leaves a quarter for the requests and the entry's other fields.
+const BYTES_PER_RECORD: u64 = 64;
 
 /// Offsets must stay far below `UNLIMITED`, although any NATS client can write an entry.
 pub(super) const MAX_OFFSET: u64 = UNLIMITED / 2;
+
+/// Fails if a group could have more unsettled records than a message of `max_payload` bytes can list.
+pub(super) fn check_limits(window: &WindowConfig, max_payload: usize) -> Result<(), Error> {
+    let max_waiting = if window.is_partition_order() {
+        0
+    } else {
+        window.max_waiting
+    };
+
+    let reason = format!("a remote group allows at most {MAX_WAITING}");
+    Error::require(max_waiting <= MAX_WAITING, "max_waiting", &reason)?;
+
+    let max_records = max_payload as u64 / BYTES_PER_RECORD;
+    if window.max_in_flight.saturating_add(max_waiting) <= max_records {
+        return Ok(());
+    }
+
+    let larger_limit = if max_waiting > window.max_in_flight {
+        "max_waiting"
+    } else {
+        "max_in_flight"
+    };
+    let reason = format!(
+        "with the server's `max_payload` of {max_payload} bytes, the limits on the records in \
+         flight and waiting may add up to at most {max_records}"
+    );
+    Err(Error::invalid(larger_limit, reason))
+}
 
 /// Unsettled records. The first number is their distance from the end of the previous item, or
 /// their offset if there is none.
@@ -47,18 +78,6 @@ impl Item {
         let end = start.checked_add(len)?;
         (len > 0).then_some(start..end)
     }
-
-    fn json_len(self) -> usize {
-        let digits = |number: u64| number.checked_ilog10().unwrap_or(0) as usize + 1;
-
-        match self {
-            Self::Pending(distance, len) => "[,],".len() + digits(distance) + digits(len),
-            Self::Failed(distance, attempts, wait) => {
-                let wait_len = wait.map_or("null".len(), digits);
-                "[,,],".len() + digits(distance) + digits(attempts.into()) + wait_len
-            }
-        }
-    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -83,7 +102,7 @@ impl StoredCheckpoint {
 
     /// Returns `true` if an owner could have stored this together with the offset `committed`.
     pub(super) fn is_valid(&self, committed: u64) -> bool {
-        if self.end >= MAX_OFFSET || self.unsettled.len() > MAX_ITEMS {
+        if self.end >= MAX_OFFSET {
             return false;
         }
 
@@ -146,32 +165,14 @@ pub(super) struct Snapshot {
     /// The window's [number of changes](crate::delivery::window::Version::changes).
     pub(super) changes: u64,
     unsettled: Unsettled,
-    is_cut: bool,
-}
-
-/// The result of [`Snapshot::encode`].
-pub(super) struct Encoded {
-    /// This is `None` if the committed offset is enough.
-    pub(super) checkpoint: Option<StoredCheckpoint>,
-    /// Whether the end is lower than the group's, because the list was too long.
-    pub(super) is_cut: bool,
 }
 
 impl Snapshot {
     pub(super) fn take(state: PartitionState<'_>) -> Self {
         let checkpoint = state.checkpoint();
         let mut unsettled = checkpoint.unsettled;
-        let mut is_cut = false;
 
-        let mut items = 0;
         for offset in state.retry_queue() {
-            // The caller holds the window's lock, so it reads no more than can be stored.
-            if items > MAX_ITEMS {
-                unsettled.end = unsettled.end.min(offset);
-                is_cut = true;
-                break;
-            }
-
             // An inherited record keeps its attempts even if the window has not reached it.
             if offset >= unsettled.end {
                 unsettled.pending.push(unsettled.end..offset + 1);
@@ -181,7 +182,6 @@ impl Snapshot {
             let record = state.waiting_record(offset);
             if let Some(record) = record.filter(|record| record.attempts > 0) {
                 unsettled.waiting.push((offset, record));
-                items += 1;
                 continue;
             }
 
@@ -189,10 +189,7 @@ impl Snapshot {
             match unsettled.pending.last_mut() {
                 Some(last) if last.end == offset => last.end += 1,
                 Some(last) if last.contains(&offset) => {}
-                _ => {
-                    unsettled.pending.push(offset..offset + 1);
-                    items += 1;
-                }
+                _ => unsettled.pending.push(offset..offset + 1),
             }
         }
 
@@ -200,18 +197,15 @@ impl Snapshot {
             committed: checkpoint.committed,
             changes: checkpoint.version.changes(),
             unsettled,
-            is_cut,
         }
     }
 
-    /// Lists as many of the unsettled records as fit in `max_bytes`.
-    pub(super) fn encode(&self, clock: ClockReading, max_bytes: usize) -> Encoded {
-        let mut is_cut = self.is_cut;
+    /// Lists the unsettled records. Returns `None` if the committed offset is enough.
+    pub(super) fn encode(&self, clock: ClockReading) -> Option<StoredCheckpoint> {
         let mut end = self.unsettled.end;
 
         let mut items = Vec::new();
         let mut previous_end = 0;
-        let mut bytes = 0;
 
         for (offsets, failed) in self.records() {
             let distance = offsets.start - previous_end;
@@ -227,13 +221,6 @@ impl Snapshot {
                 break;
             }
 
-            bytes += item.json_len();
-            if bytes > max_bytes {
-                end = offsets.start;
-                is_cut = true;
-                break;
-            }
-
             items.push(item);
             previous_end = offsets.end;
         }
@@ -245,32 +232,57 @@ impl Snapshot {
         });
         debug_assert!(checkpoint.iter().all(|new| new.is_valid(self.committed)));
 
-        Encoded { checkpoint, is_cut }
+        checkpoint
     }
 
     /// Returns the unsettled records in order: each one that has failed, and runs of the others.
     fn records(&self) -> Vec<(Range<u64>, Option<&WaitingRecord>)> {
         let stored = self.committed..self.unsettled.end;
 
-        let mut pending = RangeSet::new();
-        for offsets in &self.unsettled.pending {
-            let offsets = offsets.start.max(stored.start)..offsets.end.min(stored.end);
-            if !offsets.is_empty() {
-                pending.insert(offsets);
-            }
-        }
+        let mut waiting = Vec::from_iter(&self.unsettled.waiting);
+        waiting.retain(|(offset, _)| stored.contains(offset));
+        waiting.sort_by_key(|(offset, _)| offset);
+        let mut waiting = waiting.into_iter().peekable();
 
         let mut records = Vec::new();
-        for &(offset, ref record) in &self.unsettled.waiting {
-            if stored.contains(&offset) {
-                pending.remove(offset..offset + 1);
+        for mut run in self.runs() {
+            while let Some(&(offset, ref record)) = waiting.next_if(|(at, _)| *at < run.end) {
+                if run.start < offset {
+                    records.push((run.start..offset, None));
+                }
+
                 records.push((offset..offset + 1, Some(record)));
+                run.start = offset + 1;
+            }
+
+            if !run.is_empty() {
+                records.push((run, None));
             }
         }
-
-        records.extend(pending.into_iter().map(|offsets| (offsets, None)));
-        records.sort_by_key(|(offsets, _)| offsets.start);
         records
+    }
+
+    /// Returns the runs of consecutive unsettled records, in order. Each commit needs them, and a
+    /// `RangeSet` would take most of its time.
+    fn runs(&self) -> Vec<Range<u64>> {
+        let waiting = self.unsettled.waiting.iter();
+        let mut ranges = Vec::from_iter(waiting.map(|&(offset, _)| offset..offset + 1));
+        ranges.extend_from_slice(&self.unsettled.pending);
+        ranges.sort_by_key(|offsets| offsets.start);
+
+        let mut runs = Vec::<Range<u64>>::new();
+        for offsets in ranges {
+            let offsets = offsets.start.max(self.committed)..offsets.end.min(self.unsettled.end);
+            if offsets.is_empty() {
+                continue;
+            }
+
+            match runs.last_mut() {
+                Some(last) if offsets.start <= last.end => last.end = last.end.max(offsets.end),
+                _ => runs.push(offsets),
+            }
+        }
+        runs
     }
 }
 
@@ -290,16 +302,36 @@ pub(super) fn check_round_trip(stored: &StoredCheckpoint, committed: u64) {
         committed,
         changes: 0,
         unsettled: stored.restore(clock),
-        is_cut: false,
     };
 
-    let Some(new) = snapshot.encode(clock, MAX_BYTES).checkpoint else {
+    let Some(new) = snapshot.encode(clock) else {
         return;
     };
-    let json = serde_json::to_vec(&new.unsettled).expect("the list has only numbers");
-    assert!(new.is_valid(committed) && json.len() <= MAX_BYTES + 1);
+    assert!(new.is_valid(committed));
 
     let mut expected = stored.settled();
     expected.remove(new.end..u64::MAX);
     assert_eq!(new.settled(), expected);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn longest_item_leaves_a_quarter_of_its_share() {
+        let record = WaitingRecord {
+            due: Timestamp::from_nanos(u64::MAX),
+            ..WaitingRecord::default()
+        };
+        let wait = wait_of(&record, ClockReading::default());
+
+        for item in [
+            Item::Failed(MAX_OFFSET, u32::MAX, wait),
+            Item::Pending(MAX_OFFSET, MAX_OFFSET),
+        ] {
+            let len = serde_json::to_vec(&item).unwrap().len() + ",".len();
+            assert!(len as u64 <= BYTES_PER_RECORD / 4 * 3, "{len}");
+        }
+    }
 }

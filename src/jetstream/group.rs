@@ -16,7 +16,7 @@ use super::dead_letters::DeadLetterStream;
 use super::outbox::Outboxes;
 use super::partition::{Partition, Placement, Shared};
 use super::redrive::Candidate;
-use super::sessions::{Observations, Sessions};
+use super::sessions::{Observations, ReadFailures, Sessions};
 use super::streams::Streams;
 use super::tasks::{AbortOnDrop, BackgroundError, POLL_INTERVAL, unfinished, unique_id};
 use crate::backend::{AnyCodec, Backlog};
@@ -49,6 +49,7 @@ struct Session {
     /// The id to use if that session has ended. A failed heartbeat may have listed it already.
     next_id: Arc<str>,
     observations: Observations,
+    read_failures: ReadFailures,
 }
 
 pub(crate) struct Coordinator {
@@ -63,7 +64,7 @@ pub(crate) struct Coordinator {
 
 impl Coordinator {
     /// Creates the entries of a group, unless the server has them.
-    pub(crate) async fn create_entries(
+    pub(super) async fn create_entries(
         streams: &Streams,
         name: &str,
         start: StartAt,
@@ -104,6 +105,7 @@ impl Coordinator {
             id: None,
             next_id: session_id(&streams),
             observations: Observations::new(),
+            read_failures: ReadFailures::default(),
         };
 
         let dead_letters = DeadLetterStream::new(group.clone(), streams.clone(), codec);
@@ -156,10 +158,6 @@ impl Coordinator {
 
     pub(crate) fn is_owned(&self, partition: u32) -> bool {
         self.partitions[partition as usize].is_owned()
-    }
-
-    pub(super) fn checkpoint_cut_at(&self, partition: u32) -> Option<u64> {
-        self.partitions[partition as usize].checkpoint_cut_at()
     }
 
     /// Makes the process join the group without delay, because it has a new member.
@@ -216,6 +214,21 @@ impl Coordinator {
         }
     }
 
+    fn partitions_to_decline(&self, session: &mut Session) -> BTreeSet<u32> {
+        let timeout = self.shared.streams.server.config.session_timeout;
+
+        let mut unreadable = BTreeSet::new();
+        for (index, partition) in (0..).zip(&self.partitions) {
+            if partition.is_unreadable() {
+                unreadable.insert(index);
+            }
+        }
+
+        session
+            .read_failures
+            .update(&unreadable, Instant::now(), timeout)
+    }
+
     fn assign(&self, session: &Option<Arc<str>>, partitions: &BTreeSet<u32>) {
         for (index, partition) in (0..).zip(&self.partitions) {
             let new = Placement {
@@ -243,6 +256,7 @@ impl Coordinator {
                 Err(error) => {
                     // The other processes may have been unable to write too.
                     session.observations.clear();
+                    session.read_failures.interrupt();
                     self.shared.streams.server.note_failure(&error);
                     break Err(error);
                 }
@@ -294,6 +308,7 @@ impl Coordinator {
 
             let is_stalled = self.probe_members();
             sessions.set_stalled(&id, is_stalled);
+            sessions.set_declined(&id, self.partitions_to_decline(session));
         } else {
             sessions.remove(&id);
         }

@@ -1,6 +1,7 @@
 //! Connecting a broker to NATS JetStream, and the handle of a remote topic.
 
 use std::any::{Any, TypeId, type_name};
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -9,12 +10,14 @@ use std::time::Duration;
 use async_nats::ToServerAddrs;
 
 use super::backend::{ServerTopic, unsupported};
+use super::checkpoint;
 use super::config::JetStreamConfig;
 use super::connection::Connection;
 use super::dependents::Dependents;
 use super::group::PartitionOwner;
 use super::layout::Layout;
 use super::outbox::{Confirmation, NotAccepted, OutgoingRecord};
+use super::stored_settings::GroupDeclaration;
 use crate::backend::{Backend, Operation, TopicBackend};
 use crate::broker::any_topic::{AnyTopic, ConfirmFuture, Sealed};
 use crate::broker::declare::{declare_group, find_group, group_settings};
@@ -27,7 +30,7 @@ use crate::config::router::Router;
 use crate::config::{GroupConfig, TopicConfig};
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::current::RunningHandler;
-use crate::group::{BlockedCaller, TopicLogs};
+use crate::group::{BlockedCaller, GroupSettings, StoredSettings, TopicLogs};
 use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::confirm_error::ConfirmError;
@@ -228,6 +231,7 @@ impl Broker {
             state: state.clone(),
             server,
             router: config.router(),
+            inherited: tokio::sync::Mutex::default(),
         });
         let topic = RemoteTopic {
             inner,
@@ -366,6 +370,68 @@ struct TopicInner<T> {
     /// The same backend as that of `state`.
     server: Arc<ServerTopic>,
     router: Router<T>,
+    /// The stored settings that each open group has inherited. A declaration holds this lock, so
+    /// that the backend opens each group only once.
+    inherited: tokio::sync::Mutex<HashMap<String, StoredSettings>>,
+}
+
+impl<T: Send + Sync + 'static> TopicInner<T> {
+    async fn declare_group(
+        self: Arc<Self>,
+        name: String,
+        config: GroupConfig<T>,
+    ) -> Result<Group<T>, Error> {
+        let declaration = GroupDeclaration {
+            name: name.clone(),
+            start: config.settings.start,
+            declared: config.declared,
+            replaces_settings: config.replaces_settings,
+        };
+        let settings = |inherited| self.group_settings(config.clone(), inherited);
+
+        let mut open_groups = self.inherited.lock().await;
+        let inherited = match open_groups.get(&name) {
+            // A second declaration must inherit the same as the first, to be comparable with it.
+            Some(&inherited) => declaration.inherited(inherited),
+            None => {
+                let streams = &self.server.outbox.streams;
+                let validate = |inherited| settings(inherited).map(drop);
+                declaration.store(streams, validate).await?
+            }
+        };
+
+        let group = declare_group(&self.state, &name, || settings(inherited))?;
+        open_groups.entry(name).or_insert(inherited);
+        Ok(group)
+    }
+
+    /// Completes and checks the settings of the local group.
+    fn group_settings(
+        &self,
+        config: GroupConfig<T>,
+        inherited: StoredSettings,
+    ) -> Result<GroupSettings, Error> {
+        let Self { state, server, .. } = self;
+        let chosen = config.declared.or(inherited);
+
+        // The server keeps every dead letter that it receives, and the local queue holds only those
+        // that are on their way there. A group can therefore keep all of them or none.
+        let reason = "a remote group keeps all of its dead letters, or none with a capacity of 0";
+        let is_supported = matches!(chosen.dead_letter_capacity, None | Some(0));
+        Error::require(is_supported, "dead_letter_capacity", reason)?;
+
+        // The server applies the start. The local group moves there when it claims a partition.
+        let config = config.start(StartAt::Earliest).apply_stored(inherited);
+        let history = server.log.capacity as u64;
+        let mut settings = group_settings(state, &self.router, &server.log, history, config)?;
+
+        if chosen.max_waiting.is_none() {
+            Arc::make_mut(&mut settings.window).max_waiting = checkpoint::MAX_WAITING;
+        }
+        checkpoint::check_limits(&settings.window, server.client().max_payload())?;
+
+        Ok(settings)
+    }
 }
 
 impl<T: Send + Sync + 'static> RemoteTopic<T> {
@@ -407,7 +473,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// # Errors
     ///
     /// Returns [`PublishErrorKind::Full`] if the wait ends, [`PublishErrorKind::TooLarge`] if the
-    /// encoded value exceeds the server's `max_payload` less 128 bytes,
+    /// encoded value exceeds the server's `max_payload` less 128 bytes or the topic's
+    /// [`max_disk_bytes`](TopicConfig::max_disk_bytes) less 384,
     /// [`PublishErrorKind::Storage`] if the codec fails or the stream is known to
     /// [refuse the record](Self#failed-records), and [`PublishErrorKind::Closed`] if the broker is
     /// closing. Every error contains the value. [`Broker::storage_errors`] explains why records are
@@ -690,17 +757,23 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// Returns a [group](Group#remote-groups), which is created on the server if it is new. This
     /// blocks until the server has the group.
     ///
-    /// The server keeps only the group's offsets and dead letters, so the start position applies
-    /// only to a new group, and the other settings apply only to this process. If the process has
-    /// already opened the group, this returns that one, and compares the settings as
-    /// [`Topic::group`](crate::Topic::group) does.
+    /// The start position applies only to a new group. The server
+    /// [stores the main settings](GroupConfig::replace_stored_settings), as a durable topic does,
+    /// and they apply unless `config` has its own. Processes that are running keep the settings
+    /// with which they opened the group. If this process has already opened it, this returns that
+    /// one, and compares the settings as [`Topic::group`](crate::Topic::group) does.
     ///
     /// # Errors
     ///
     /// Returns [`Error::InvalidConfig`] if the name is not 1 to 128 ASCII letters,
     /// digits, `-` and `_`, or if `config` is ephemeral or has an overflow policy, an offset store,
-    /// upstream groups or a dead-letter capacity other than 0. Returns [`Error::Storage`] if the
-    /// server is unavailable, and otherwise fails as [`Topic::group`](crate::Topic::group) does.
+    /// upstream groups, halting or a dead-letter capacity other than 0. It also does so if
+    /// [`max_waiting`](GroupConfig::max_waiting) exceeds 8,192, or if the server's `max_payload`
+    /// has less than 64 bytes for each record that may be in flight or waiting.
+    ///
+    /// Returns [`Error::Storage`] if the server is unavailable, or if `config` would change the
+    /// order of a group that has a backlog. Otherwise it fails as
+    /// [`Topic::group`](crate::Topic::group) does.
     pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
         complete(self.group_in(Mode::Block, name, config))
     }
@@ -724,43 +797,12 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         name: &str,
         config: GroupConfig<T>,
     ) -> Result<Group<T>, Error> {
-        let TopicInner {
-            state,
-            server,
-            router,
-            ..
-        } = &*self.inner;
+        let TopicInner { state, server, .. } = &*self.inner;
         validate_remote_name("group name", name)?;
-
-        // The server keeps every dead letter that it receives, and the local queue holds only those
-        // that are on their way there. A group can therefore keep all of them or none.
-        let keeps_none = config.settings.dead_letters.capacity == 0;
-        let reason = "a remote group keeps all of its dead letters, or none with a capacity of 0";
-        let is_supported = keeps_none || config.declared.dead_letter_capacity.is_none();
-        Error::require(is_supported, "dead_letter_capacity", reason)?;
-        let local_capacity = if keeps_none { 0 } else { usize::MAX };
-
-        // The server applies the start. The local group moves there when it claims a partition.
-        let start = config.settings.start;
-        let config = config
-            .start(StartAt::Earliest)
-            .dead_letter_capacity(local_capacity);
-
-        let history = server.log.capacity as u64;
-        let settings = group_settings(state, router, &server.log, history, config)?;
-
-        let waits = state.context.waits(mode);
         state.context.check_running()?;
-        if state.find_group(name).is_none() {
-            server.create_group(name, start, waits).await?;
-        }
 
-        // The backend must open each group only once. Its tasks share one thread, so declaring the
-        // group in a task keeps two declarations from overlapping.
-        let state = state.clone();
-        let name = name.to_owned();
-        let declare = async move { declare_group(&state, &name, || Ok(settings.clone())) };
-
+        let declare = self.inner.clone().declare_group(name.to_owned(), config);
+        let waits = state.context.waits(mode);
         server.connection.tasks.run(waits, declare).await
     }
 

@@ -44,7 +44,8 @@
 //!
 //! The broker retries publishes, fetches and commits for as long as it is open, and
 //! [`Broker::storage_errors`](crate::Broker::storage_errors) returns the failures in the meantime. A record that cannot be decoded
-//! stops its partition, [as on a durable topic](crate::durable#failures), until the group seeks past it.
+//! stops its partition, [as on a durable topic](crate::durable#failures), until the group seeks past it
+//! or a process that can decode it takes over.
 //! Records that the server's retention has removed are reported as a [gap](crate::Record::gap).
 
 // `handles` has the public handle. The other modules do not know the payload type.
@@ -66,8 +67,8 @@
 //    seek therefore fences all later commits of records that were delivered before it.
 // 3. A new owner receives the checkpoint's unsettled records and then those from its end on, in
 //    order, and all others are settled. Each key's records are therefore first delivered in order,
-//    even if a fenced owner is still running. A checkpoint that is cut, or ignored because it is
-//    invalid, only repeats records.
+//    even if a fenced owner is still running. A checkpoint that is ignored because it is invalid
+//    only repeats records.
 // 4. A record is committed as settled only after the server has confirmed the dead letters and the
 //    remote publishes that the process made before it settled that record, and that the group
 //    depends on. The checkpoint is therefore taken before that wait. If such a
@@ -112,6 +113,7 @@ mod requests;
 mod server;
 mod sessions;
 mod stored_message;
+mod stored_settings;
 mod stream_config;
 mod stream_reader;
 mod streams;

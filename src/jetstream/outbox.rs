@@ -208,10 +208,9 @@ impl Outbox {
         outbox
     }
 
-    /// Returns the size of the largest payload that the server accepts.
+    /// Returns the size of the largest payload that the server accepts and keeps.
     pub(crate) fn max_payload(&self) -> usize {
-        let client = &self.streams.server.client;
-        client.max_payload().saturating_sub(HEADER_LEN)
+        self.streams.max_record_len().saturating_sub(HEADER_LEN)
     }
 
     /// Accepts a record. If the outbox is full, `waker` is woken when it may have capacity.

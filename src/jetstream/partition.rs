@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::buffer::{Buffer, Generation, SessionDeadline};
-use super::checkpoint::{self, MAX_OFFSET, Snapshot, StoredCheckpoint};
+use super::checkpoint::{MAX_OFFSET, Snapshot, StoredCheckpoint};
 use super::control::{Action, Control};
 use super::dead_letters::DeadLetterStream;
 use super::dependents::{GroupId, Publishes};
@@ -118,16 +118,8 @@ struct Commit {
     offset: u64,
     last_record: Option<RecordId>,
     checkpoint: Option<StoredCheckpoint>,
-    version: CommitVersion,
-}
-
-/// How much of the local group's progress a commit has.
-#[derive(Clone, Copy)]
-struct CommitVersion {
     /// The window's number of changes when the commit was prepared.
     changes: u64,
-    /// The checkpoint's end, if it has been cut.
-    cut_at: Option<u64>,
 }
 
 /// The reason why an owner starts to deliver from its entry.
@@ -181,8 +173,9 @@ pub(super) struct Partition {
     /// This lock is held during requests. A cancelled operation leaves the same state as a failed
     /// one.
     state: tokio::sync::Mutex<State>,
-    /// The commit that the server has, while this process owns the partition.
-    stored: Mutex<Option<CommitVersion>>,
+    /// The window's number of changes in the commit that the server has, while this process owns
+    /// the partition.
+    stored_changes: Mutex<Option<u64>>,
     /// Set when a heartbeat has reported a seek. Only the connection's thread uses it.
     has_seek: AtomicBool,
     commit_error: BackgroundError,
@@ -200,7 +193,7 @@ impl Partition {
             buffer,
             assignment: tokio::sync::watch::Sender::default(),
             state: tokio::sync::Mutex::default(),
-            stored: Mutex::default(),
+            stored_changes: Mutex::default(),
             has_seek: AtomicBool::new(false),
             commit_error: BackgroundError::default(),
             fetch_error: Arc::default(),
@@ -225,8 +218,8 @@ impl Partition {
         self.has_seek.store(true, Relaxed);
     }
 
-    fn stored(&self) -> Option<CommitVersion> {
-        *self.stored.lock()
+    fn stored_changes(&self) -> Option<u64> {
+        *self.stored_changes.lock()
     }
 
     pub(super) fn is_assigned(&self) -> bool {
@@ -234,17 +227,21 @@ impl Partition {
     }
 
     pub(super) fn is_owned(&self) -> bool {
-        self.stored().is_some()
+        self.stored_changes().is_some()
     }
 
     /// Returns `true` if records have been settled or have failed since the last commit.
     pub(super) fn has_uncommitted(&self) -> bool {
-        self.stored()
-            .is_some_and(|stored| stored.changes < self.progress().changes)
+        self.stored_changes()
+            .is_some_and(|stored| stored < self.progress().changes)
     }
 
-    pub(super) fn checkpoint_cut_at(&self) -> Option<u64> {
-        self.stored()?.cut_at
+    /// Returns `true` if this process owns the partition, and fails to fetch or to decode a record.
+    pub(super) fn is_unreadable(&self) -> bool {
+        let group = &self.shared.group;
+        let is_undecodable = || group.storage_error_to_report(self.index).is_some();
+
+        self.is_owned() && (self.fetch_error.get().is_some() || is_undecodable())
     }
 
     pub(super) fn errors(&self) -> Vec<StorageError> {
@@ -455,7 +452,7 @@ impl Partition {
         add: impl Fn(&mut Entry, usize) -> Result<R, StorageError>,
     ) -> Result<(R, Option<String>), StorageError> {
         let streams = &self.shared.streams;
-        let limit = max_requests(streams.max_list_bytes().await?);
+        let limit = max_requests(streams.server.client.max_payload());
 
         loop {
             let (revision, mut entry) = self.read().await?;
@@ -533,9 +530,9 @@ impl Partition {
         let start = Instant::now();
 
         let changes = self.progress().changes;
-        let is_behind = |stored: CommitVersion| stored.changes < changes;
+        let is_behind = |stored: u64| stored < changes;
 
-        while self.stored().is_some_and(is_behind) && start.elapsed() < request_timeout {
+        while self.stored_changes().is_some_and(is_behind) && start.elapsed() < request_timeout {
             if self.reconcile(false).await.is_err() {
                 return;
             }
@@ -628,15 +625,12 @@ impl Partition {
 
         // No record can be delivered until the buffer is open, so the entry is still up to date.
         let mut needed = self.handle().read(Needed::of);
-        let version = CommitVersion {
-            changes: self.progress().changes,
-            cut_at: None,
-        };
+        let changes = self.progress().changes;
         let committable = Commit {
             offset,
             last_record,
             checkpoint: entry.checkpoint().cloned(),
-            version,
+            changes,
         };
 
         let session = entry.owner.as_deref().expect("this process is the owner");
@@ -654,14 +648,14 @@ impl Partition {
             last_record,
         };
 
-        *self.stored.lock() = Some(version);
+        *self.stored_changes.lock() = Some(changes);
         state.ownership = Some(Ownership {
             revision,
             entry,
             verified: Instant::now(),
             next_commit: None,
             committable,
-            trimmed: version.changes,
+            trimmed: changes,
             failed_publishes,
             redrives: Redrives::new(group.clone(), dead_letters.clone(), self.index),
             control: Control::new(group.clone(), self.index),
@@ -673,7 +667,7 @@ impl Partition {
     /// Stops delivering records, and fences the deliveries in flight.
     fn revoke(&self, state: &mut State) {
         *state = State::default();
-        *self.stored.lock() = None;
+        *self.stored_changes.lock() = None;
         self.buffer.close(self.log());
 
         // The window of a partition that the process does not own stays at the end of its log.
@@ -710,7 +704,7 @@ impl Partition {
         let advanced = self.advance_commit(own, local.changes).await;
         let advanced = advanced.and(self.advance_redrives(own).await);
 
-        let is_current = own.committable.version.changes == local.changes;
+        let is_current = own.committable.changes == local.changes;
         let is_drained = local.is_idle && is_current && !own.redrives.has_settled();
         let handover_timeout = self.handover_timeout(&own.entry, config.session_timeout);
         let is_release = state
@@ -723,7 +717,7 @@ impl Partition {
         new.checkpoint.clone_from(&own.committable.checkpoint);
         own.redrives.remove_finished(&mut new.requests);
         own.control
-            .remove_finished(&mut new.requests, own.committable.version.changes);
+            .remove_finished(&mut new.requests, own.committable.changes);
 
         if is_release || self.has_lost_publish(own) {
             new.owner = None;
@@ -828,7 +822,7 @@ impl Partition {
     /// Notes that `own.committable` is stored, if the entry has it.
     fn note_if_stored(&self, own: &Ownership) {
         if own.entry.has(&own.committable) {
-            *self.stored.lock() = Some(own.committable.version);
+            *self.stored_changes.lock() = Some(own.committable.changes);
         }
     }
 
@@ -858,31 +852,19 @@ impl Partition {
     }
 
     /// Returns the group's current progress. `previous` is the last commit.
-    async fn prepare_commit(&self, previous: &Commit) -> Result<Commit, StorageError> {
+    fn prepare_commit(&self, previous: &Commit) -> Commit {
         let snapshot = self.handle().read(Snapshot::take);
-        let clock = self.log().read_clock();
-        let mut encoded = snapshot.encode(clock, checkpoint::MAX_BYTES);
+        let checkpoint = snapshot.encode(self.log().read_clock());
+        let end = checkpoint
+            .as_ref()
+            .map_or(snapshot.committed, StoredCheckpoint::end);
 
-        // Finding the server's limit can take a request, which most commits do not need.
-        if encoded.checkpoint.is_some() {
-            let max_bytes = self.shared.streams.max_list_bytes().await?;
-            if max_bytes < checkpoint::MAX_BYTES {
-                encoded = snapshot.encode(clock, max_bytes);
-            }
-        }
-
-        let checkpoint = encoded.checkpoint.as_ref();
-        let end = checkpoint.map_or(snapshot.committed, StoredCheckpoint::end);
-
-        Ok(Commit {
+        Commit {
             offset: snapshot.committed,
             last_record: RecordId::later(self.buffer.last_record(end), previous.last_record),
-            checkpoint: encoded.checkpoint,
-            version: CommitVersion {
-                changes: snapshot.changes,
-                cut_at: encoded.is_cut.then_some(end),
-            },
-        })
+            checkpoint,
+            changes: snapshot.changes,
+        }
     }
 
     /// Tries to make `own.committable` include the window's `changes`. If the server needs longer to
@@ -891,14 +873,11 @@ impl Partition {
         let shared = &*self.shared;
 
         // The dead letters are shared by all partitions, and must not make each of them write.
-        let has_changed = changes > own.committable.version.changes;
+        let has_changed = changes > own.committable.changes;
         let has_work = has_changed || shared.dead_letters.unsent() > 0;
 
         if has_work && own.next_commit.is_none() {
-            let mut commit = None;
-            if has_changed {
-                commit = Some(self.prepare_commit(&own.committable).await?);
-            }
+            let commit = has_changed.then(|| self.prepare_commit(&own.committable));
 
             // The commit has been prepared already, so both waits cover its records (invariant 4).
             let publishes = shared.outboxes.finished(shared.needed_publishes());

@@ -19,9 +19,10 @@ const MAX_REQUESTS: usize = 2048;
 /// No request has more bytes as JSON.
 const MAX_JSON_LEN: usize = 64;
 
-/// Returns the most requests that an entry may have if it has `max_bytes` for them.
-pub(super) fn max_requests(max_bytes: usize) -> usize {
-    MAX_REQUESTS.min(max_bytes / MAX_JSON_LEN)
+/// Returns the most requests that an entry may have. They may use an eighth of a message, because
+/// the [checkpoint](super::checkpoint) needs most of it.
+pub(super) fn max_requests(max_payload: usize) -> usize {
+    MAX_REQUESTS.min(max_payload / 8 / MAX_JSON_LEN)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

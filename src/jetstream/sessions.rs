@@ -7,6 +7,9 @@
 //! A process whose members have stopped asking for records marks its session as stalled. It then has
 //! no partitions, unless all other sessions are stalled too.
 //!
+//! A process that cannot read a partition declines it for a while. Another session then gets that
+//! partition, unless all have declined it.
+//!
 //! A seek also notes its partition in the owner's session. An idle owner thus learns of it from its
 //! heartbeat, and need not poll the entry of each partition.
 
@@ -16,6 +19,10 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+/// For how many session timeouts a process declines a partition. Only as the owner can it find out
+/// whether it still cannot read the partition.
+const DECLINED_TIMEOUTS: u32 = 6;
+
 #[derive(Default, Serialize, Deserialize)]
 struct Session {
     heartbeat: u64,
@@ -23,6 +30,8 @@ struct Session {
     partitions: BTreeSet<u32>,
     #[serde(default)]
     stalled: bool,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    declined: BTreeSet<u32>,
     /// The partitions whose entries a seek has changed since the last heartbeat.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     seeks: BTreeSet<u32>,
@@ -34,6 +43,44 @@ pub(super) struct Sessions(BTreeMap<String, Session>);
 
 /// The last heartbeat of each session that this process has seen, and when it first saw it.
 pub(super) type Observations = HashMap<String, (u64, Instant)>;
+
+/// The partitions that this process has failed to read.
+#[derive(Default)]
+pub(super) struct ReadFailures {
+    /// The first of the consecutive heartbeats at which each partition has been unreadable.
+    since: HashMap<u32, Instant>,
+    /// The last heartbeat at which that had lasted for a session timeout.
+    declined_at: HashMap<u32, Instant>,
+}
+
+impl ReadFailures {
+    /// Notes the partitions that are unreadable at a heartbeat, and returns those to decline.
+    pub(super) fn update(
+        &mut self,
+        unreadable: &BTreeSet<u32>,
+        now: Instant,
+        timeout: Duration,
+    ) -> BTreeSet<u32> {
+        self.since.retain(|index, _| unreadable.contains(index));
+
+        // A short failure, such as the election of a leader, must not move the partition.
+        for &index in unreadable {
+            let since = *self.since.entry(index).or_insert(now);
+            if now - since >= timeout {
+                self.declined_at.insert(index, now);
+            }
+        }
+
+        let duration = timeout.saturating_mul(DECLINED_TIMEOUTS);
+        self.declined_at.retain(|_, &mut at| now - at < duration);
+        self.declined_at.keys().copied().collect()
+    }
+
+    /// Forgets how long the current failures have lasted, because the process has had no server.
+    pub(super) fn interrupt(&mut self) {
+        self.since.clear();
+    }
+}
 
 impl Sessions {
     /// Returns the timeout of a session, or `None` if the session has ended.
@@ -61,6 +108,12 @@ impl Sessions {
     pub(super) fn set_stalled(&mut self, id: &str, is_stalled: bool) {
         if let Some(session) = self.0.get_mut(id) {
             session.stalled = is_stalled;
+        }
+    }
+
+    pub(super) fn set_declined(&mut self, id: &str, declined: BTreeSet<u32>) {
+        if let Some(session) = self.0.get_mut(id) {
+            session.declined = declined;
         }
     }
 
@@ -109,7 +162,7 @@ impl Sessions {
         });
     }
 
-    /// Spreads the partitions evenly, and moves as few as possible.
+    /// Assigns each partition to a session, and moves as few as possible.
     pub(super) fn rebalance(&mut self, partitions: u32) {
         let are_all_stalled = self.0.values().all(|session| session.stalled);
 
@@ -118,35 +171,70 @@ impl Sessions {
             if session.stalled && !are_all_stalled {
                 session.partitions.clear();
             } else {
-                sessions.push(&mut session.partitions);
+                sessions.push(session);
             }
         }
 
-        // The sessions that have the most partitions get the larger quotas.
-        sessions.sort_by_key(|own| Reverse(own.len()));
-
-        let total = partitions as usize;
-        let count = sessions.len();
-        let quota = |index| total / count + usize::from(index < total % count);
-
-        // Each session keeps what it has, up to its quota.
-        let mut unassigned: BTreeSet<_> = (0..partitions).collect();
-        for (index, own) in sessions.iter_mut().enumerate() {
-            for partition in std::mem::take(*own) {
-                if own.len() < quota(index) && unassigned.contains(&partition) {
-                    unassigned.remove(&partition);
-                    own.insert(partition);
-                }
+        // A partition that has been declined counts towards no quota, so that it can go to any session.
+        let mut unassigned = BTreeSet::new();
+        let mut declined = Vec::new();
+        for partition in 0..partitions {
+            if sessions.iter().any(|s| s.declined.contains(&partition)) {
+                declined.push((partition, choose_for_declined(&sessions, partition)));
+            } else {
+                unassigned.insert(partition);
             }
         }
 
-        for (index, own) in sessions.iter_mut().enumerate() {
-            while own.len() < quota(index) {
-                let partition = unassigned
-                    .pop_first()
-                    .expect("the quotas add up to the total");
+        let assigned = sessions.iter_mut().map(|session| &mut session.partitions);
+        spread(assigned.collect(), unassigned);
+
+        for (partition, index) in declined {
+            sessions[index].partitions.insert(partition);
+        }
+    }
+}
+
+/// Returns the index of the session that gets a partition which some of `sessions` have declined.
+fn choose_for_declined(sessions: &[&mut Session], partition: u32) -> usize {
+    // The best session has not declined it, has it already, or else has the fewest others.
+    let rank = |&index: &usize| {
+        let session = &sessions[index];
+        let has_declined = session.declined.contains(&partition);
+        let would_move = !session.partitions.contains(&partition);
+
+        (has_declined, would_move, session.partitions.len())
+    };
+
+    let best = (0..sessions.len()).min_by_key(rank);
+    best.expect("a session has declined the partition")
+}
+
+/// Divides `unassigned` evenly among the sets, which lose all other partitions.
+fn spread(mut sessions: Vec<&mut BTreeSet<u32>>, mut unassigned: BTreeSet<u32>) {
+    // The sessions that have the most partitions get the larger quotas.
+    sessions.sort_by_cached_key(|own| Reverse(own.intersection(&unassigned).count()));
+
+    let total = unassigned.len();
+    let count = sessions.len();
+    let quota = |index| total / count + usize::from(index < total % count);
+
+    // Each session keeps what it has, up to its quota.
+    for (index, own) in sessions.iter_mut().enumerate() {
+        for partition in std::mem::take(*own) {
+            if own.len() < quota(index) && unassigned.contains(&partition) {
+                unassigned.remove(&partition);
                 own.insert(partition);
             }
+        }
+    }
+
+    for (index, own) in sessions.iter_mut().enumerate() {
+        while own.len() < quota(index) {
+            let partition = unassigned
+                .pop_first()
+                .expect("the quotas add up to the total");
+            own.insert(partition);
         }
     }
 }
@@ -197,6 +285,48 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn declined_partition_moves_until_all_sessions_have_declined_it() {
+        let mut sessions = Sessions::default();
+        let rebalance = |sessions: &mut Sessions| {
+            // A second heartbeat must move nothing.
+            let [first, second] = [(); 2].map(|()| {
+                sessions.rebalance(4);
+                ["a", "b"].map(|id| Vec::from_iter(sessions.partitions(id)))
+            });
+            assert_eq!(first, second);
+            first
+        };
+
+        sessions.renew("a", TIMEOUT);
+        sessions.renew("b", TIMEOUT);
+        assert_eq!(rebalance(&mut sessions), [vec![0, 1], vec![2, 3]]);
+
+        sessions.set_declined("a", [0].into());
+        assert_eq!(rebalance(&mut sessions), [vec![1], vec![0, 2, 3]]);
+
+        sessions.set_declined("b", [0].into());
+        assert_eq!(rebalance(&mut sessions), [vec![1], vec![0, 2, 3]]);
+
+        sessions.set_declined("a", [].into());
+        assert_eq!(rebalance(&mut sessions), [vec![0, 1], vec![2, 3]]);
+    }
+
+    #[test]
+    fn partition_is_declined_after_one_timeout_of_failures_and_for_six() {
+        let mut failures = ReadFailures::default();
+        let start = Instant::now();
+        let mut update = |timeouts: u32, unreadable: &[u32]| {
+            let unreadable = unreadable.iter().copied().collect();
+            Vec::from_iter(failures.update(&unreadable, start + TIMEOUT * timeouts, TIMEOUT))
+        };
+
+        assert!(update(0, &[0, 1]).is_empty());
+        assert_eq!(update(1, &[0]), [0]);
+        assert_eq!(update(6, &[1]), [0]);
+        assert!(update(7, &[]).is_empty());
     }
 
     #[test]

@@ -7,7 +7,8 @@
 //! A message with malformed [headers](super::headers) is such an irregularity, and may also break
 //! the connection. The reader therefore requests the next record before it creates a consumer. If
 //! that record is malformed, it continues to request each record separately, until it has seen no
-//! such record for a while.
+//! such record for a while. It does the same for a record that is too large for a consumer's request,
+//! which can happen once the server's `max_payload` has been lowered.
 //!
 //! After a takeover, the unsettled records below the checkpoint's end are also requested separately,
 //! because any number of settled ones can lie between them.
@@ -26,6 +27,7 @@ use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::buffer::{Buffer, FetchedRecord, Generation};
+use super::checkpoint::MAX_WAITING;
 use super::dead_letters::DeadLetterStream;
 use super::headers::{Defect, Headers};
 use super::server::{request_failed, timestamp};
@@ -47,9 +49,13 @@ const MAX_REQUEST_BYTES: usize = 2 << 20;
 const MIN_REQUEST_RECORDS: usize = 512;
 /// The most records to request separately at the same time.
 const MAX_LOOKUPS: usize = 32;
+/// About the most inherited records to request between two checks of the stream's history.
+const MAX_UNCHECKED: usize = 1024;
+/// The most inherited records that may be active in the buffer, unless its capacity is higher.
+const MAX_INHERITED: usize = 2 * MAX_WAITING as usize;
 /// The most records to append at once.
 const MAX_CHUNK: usize = 256;
-/// How long the reader uses no consumer after a malformed record.
+/// How long the reader uses no consumer after a record that a consumer cannot deliver.
 const CONSUMER_PAUSE: Duration = Duration::from_secs(60);
 
 /// The messages that a consumer had ready at one time.
@@ -129,7 +135,7 @@ impl StreamReader {
             .pass_settled(self.log(), self.generation, self.next);
 
         let next = self.stream().next_stored(self.next).await?;
-        if next.is_some_and(|message| message.defect.is_some()) {
+        if next.is_some_and(|message| self.needs_lookup(&message)) {
             return self.read_without_consumer().await;
         }
 
@@ -190,17 +196,13 @@ impl StreamReader {
 
     /// Appends the records that the previous owner has left unsettled below its checkpoint's end.
     async fn read_inherited(&mut self) -> Result<(), StorageError> {
-        // The sizes of the records are unknown until some have arrived.
-        let mut count = 1;
-        let mut largest = 1;
+        // No new record is delivered before all of these are fetched, and a member that only moves one to the
+        // retry queue does not wake the reader. A small capacity would therefore add many pauses.
+        let capacity = self.log().config().capacity.max(MAX_INHERITED);
 
         while self.next < self.needed.end && !self.group.deleted.is_cancelled() {
-            self.wait_for_capacity().await;
-
-            let offsets = self.needed.below_end.iter().cloned().flatten();
-            let offsets = Vec::from_iter(offsets.take(count));
-            let lookups = offsets.iter().map(|&at| self.stream().next_stored(at));
-            let messages = try_join_all(lookups).await?;
+            self.wait_until_below(capacity).await;
+            let messages = self.look_up_inherited().await?;
 
             // A record that is missing, or is another one, may show that the stream has lost its
             // last records (invariant 6).
@@ -212,7 +214,6 @@ impl StreamReader {
                     self.skip_to(self.needed.end).await;
                     break;
                 };
-                largest = largest.max(message.body.len());
 
                 // The reply has a later record if the requested one is gone.
                 let offset = message.sequence.saturating_sub(1);
@@ -223,18 +224,58 @@ impl StreamReader {
                     self.next = self.needed.advance_to(self.next);
                 }
             }
-
-            count = (MAX_REQUEST_BYTES / largest).clamp(1, MAX_LOOKUPS);
         }
 
         Ok(())
     }
 
-    /// Appends records until none has been malformed for [`CONSUMER_PAUSE`].
-    async fn read_without_consumer(&mut self) -> Result<(), StorageError> {
-        let mut last_defect = Instant::now();
+    /// Requests the next inherited records. Each reply is the first stored record from one of their
+    /// offsets on.
+    async fn look_up_inherited(&self) -> Result<Vec<Option<StoredMessage>>, StorageError> {
+        let mut offsets = self.needed.below_end.iter().cloned().flatten().peekable();
+        let mut messages = Vec::new();
+        let mut bytes = 0;
 
-        while last_defect.elapsed() < CONSUMER_PAUSE {
+        // The sizes of the records are unknown until some have arrived.
+        let mut count = 1;
+        let mut largest = 1;
+
+        while offsets.peek().is_some()
+            && messages.len() < MAX_UNCHECKED
+            && bytes < MAX_REQUEST_BYTES
+        {
+            let next_offsets = Vec::from_iter(offsets.by_ref().take(count));
+            let lookups = next_offsets.iter().map(|&at| self.stream().next_stored(at));
+            let replies = try_join_all(lookups).await?;
+
+            for message in replies.iter().flatten() {
+                bytes += message.body.len();
+                largest = largest.max(message.body.len());
+            }
+
+            messages.extend(replies);
+            count = (MAX_REQUEST_BYTES / largest).clamp(1, MAX_LOOKUPS);
+        }
+
+        Ok(messages)
+    }
+
+    /// Returns the most bytes that a consumer asks for at once.
+    fn max_request_bytes(&self) -> usize {
+        MAX_REQUEST_BYTES.max(2 * self.streams.server.client.max_payload())
+    }
+
+    /// Returns `true` if a consumer may be unable to deliver the message.
+    fn needs_lookup(&self, message: &StoredMessage) -> bool {
+        // The other half is for the headers, which count towards the request too.
+        message.defect.is_some() || message.body.len() > self.max_request_bytes() / 2
+    }
+
+    /// Appends records until none has needed a lookup for [`CONSUMER_PAUSE`].
+    async fn read_without_consumer(&mut self) -> Result<(), StorageError> {
+        let mut last_needed = Instant::now();
+
+        while last_needed.elapsed() < CONSUMER_PAUSE {
             self.wait_for_capacity().await;
             if self.group.deleted.is_cancelled() {
                 break;
@@ -253,8 +294,8 @@ impl StreamReader {
             // No consumer ends if the stream loses records, so each one needs a check (invariant 6).
             self.check_last_record().await?;
 
-            if message.defect.is_some() {
-                last_defect = Instant::now();
+            if self.needs_lookup(&message) {
+                last_needed = Instant::now();
             }
 
             self.skip_to(message.sequence - 1).await;
@@ -360,7 +401,7 @@ impl StreamReader {
         consumer
             .stream()
             .max_messages_per_batch(capacity.clamp(MIN_REQUEST_RECORDS, MAX_REQUEST_RECORDS))
-            .max_bytes_per_batch(MAX_REQUEST_BYTES.max(2 * server.client.max_payload()))
+            .max_bytes_per_batch(self.max_request_bytes())
             .expires(request_timeout * 30)
             .heartbeat(request_timeout / 2)
             .messages()
@@ -448,8 +489,11 @@ impl StreamReader {
 
     /// Waits while the buffer is full, or while too many dead letters are unconfirmed.
     async fn wait_for_capacity(&self) {
-        let capacity = self.log().config().capacity;
+        self.wait_until_below(self.log().config().capacity).await;
+    }
 
+    /// Does what [`wait_for_capacity`](Self::wait_for_capacity) does for another number of records.
+    async fn wait_until_below(&self, capacity: usize) {
         while self.buffer.middle_if_full(capacity).is_some() && !self.group.deleted.is_cancelled() {
             let version = self.handle().read(|state| state.version());
             self.buffer.trim_active(&self.group);

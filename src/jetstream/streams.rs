@@ -30,11 +30,12 @@ use crate::types::storage::{StorageError, StorageErrorKind as Kind};
 const NO_REVISION: u64 = 0;
 
 /// The size of a bucket in an account that requires one. An entry has about 200 bytes, apart from
-/// its [lists](Streams::max_list_bytes).
+/// its checkpoint and its requests.
 const BUCKET_BYTES: u64 = 16 << 20;
 
-/// How long the result of a query for the free space in a bucket is used.
-const FREE_SPACE_LIFETIME: Duration = Duration::from_secs(1);
+/// An upper bound for what a stream counts for a message besides its headers and its body. That
+/// includes the subject.
+const STORED_OVERHEAD: u64 = 256;
 
 /// Returns a stream that has the settings in `config` which matter to ringlog. `required_bytes` is
 /// the limit of a new stream if the account requires one.
@@ -339,9 +340,6 @@ pub(crate) struct Streams {
     /// The stream of the key-value bucket. Reading through it reaches the leader, whereas a
     /// key-value client may read an old value from any replica.
     pub(super) bucket: Stream,
-    /// The bucket's free bytes for each key, and when that result expires. This lock is held during
-    /// the query, so that other partitions wait for its result.
-    free_per_key: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
 
 impl Streams {
@@ -381,7 +379,6 @@ impl Streams {
             partitions,
             dead_letters,
             bucket: open_stream(&server, bucket, Some(BUCKET_BYTES)).await?,
-            free_per_key: tokio::sync::Mutex::default(),
             settings,
             layout,
             server,
@@ -424,37 +421,16 @@ impl Streams {
         stream_config::key(&self.topic, group, name)
     }
 
-    /// Returns the most bytes that a partition's entry may use now for each of its two lists: the
-    /// checkpoint and the requests.
-    ///
-    /// The lists must never fill the bucket, which would refuse the commits and heartbeats of all
-    /// groups. Cutting a list only after a refused write would be too late for the others. With
-    /// this limit, half of the free space remains even if all lists grow at once.
-    pub(super) async fn max_list_bytes(&self) -> Result<usize, StorageError> {
-        let share = self.free_per_key().await? / 4;
-        let share = usize::try_from(share).unwrap_or(usize::MAX);
+    /// Returns the most bytes that the headers and the body of a record may have together.
+    pub(super) fn max_record_len(&self) -> usize {
+        let max_payload = self.server.client.max_payload();
+        let Some(max_bytes) = self.settings.max_bytes else {
+            return max_payload;
+        };
 
-        // One message must have room for both lists and the other fields.
-        Ok(share.min(self.server.client.max_payload() / 3))
-    }
-
-    async fn free_per_key(&self) -> Result<u64, StorageError> {
-        let mut recent = self.free_per_key.lock().await;
-        if let Some((bytes, _)) = recent.filter(|&(_, expires)| Instant::now() < expires) {
-            return Ok(bytes);
-        }
-
-        self.server.check_connected()?;
-        let info = self.bucket.get_info().await;
-        let info = info.map_err(|error| request_failed("query the bucket", &error))?;
-
-        // Both zero and a negative number mean that there is no limit.
-        let limit = u64::try_from(info.config.max_bytes).ok();
-        let limit = limit.filter(|&limit| limit > 0).unwrap_or(u64::MAX);
-        let bytes = limit.saturating_sub(info.state.bytes) / info.state.messages.max(1);
-
-        *recent = Some((bytes, Instant::now() + FREE_SPACE_LIFETIME));
-        Ok(bytes)
+        // A stream confirms a larger record, and then removes it together with all earlier ones.
+        let storable = max_bytes.saturating_sub(STORED_OVERHEAD);
+        storable.min(max_payload as u64) as usize
     }
 
     /// Calls [`read_key`] for the topic's bucket.

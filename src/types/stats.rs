@@ -109,9 +109,6 @@ pub struct Diagnosis {
     /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed), or if the
     /// group has stopped at a later record that it cannot read.
     pub storage_error: Option<StorageError>,
-    /// Set if a remote partition has more waiting records than fit in its stored checkpoint. Its
-    /// next owner would repeat all records from this offset on, as first attempts.
-    pub checkpoint_cut_at: Option<u64>,
     /// Set if a limit keeps new records or due retries from being delivered.
     pub limit: Option<Limit>,
     /// The number of records in the retry queue.
@@ -139,9 +136,6 @@ impl fmt::Display for Diagnosis {
         }
         if self.was_deferred {
             f.write_str(" (deferred by backpressure)")?;
-        }
-        if let Some(offset) = self.checkpoint_cut_at {
-            write!(f, " (the checkpoint is cut at offset {offset})")?;
         }
 
         match self.failed_attempts {

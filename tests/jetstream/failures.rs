@@ -1,6 +1,5 @@
 //! Failures and rejected settings are reported with a specific error (A-E7).
 
-use std::fmt::Debug;
 use std::net::TcpListener;
 use std::sync::Mutex;
 
@@ -18,7 +17,7 @@ use ringlog::{Failure, Receipt, TopicConfig};
 
 use crate::nats::{self, Server};
 use crate::support::{Admin, Event, Json, WATCHDOG, assert_clean, at, connect, consume};
-use crate::support::{declare_group, retry_timeouts, storage_kind, wait_until};
+use crate::support::{assert_invalid, declare_group, retry_timeouts, storage_kind, wait_until};
 use crate::support::{event, keyed, millis, open, publish, run, settings, short_timeouts};
 
 #[test]
@@ -242,13 +241,70 @@ fn oversized_record_is_returned() {
 
         // The largest accepted record is stored, and can also become a dead letter.
         assert_eq!(topic.publish(vec![7; max_bytes as usize])?.await?, at(0, 0));
-        let group = topic.group_async("g", GroupConfig::earliest()).await?;
+        let config = GroupConfig::earliest().max_in_flight(64);
+        let group = topic.group_async("g", config).await?;
         group.subscribe("m", |_| Err(ringlog::Failure::reject("x".repeat(10_000))))?;
         broker.drain_async(WATCHDOG).await.unwrap();
         assert_eq!(
             group.dead_letters_async(None, usize::MAX).await?[0].position(),
             at(0, 0)
         );
+        Ok(())
+    });
+}
+
+#[test]
+fn record_above_max_disk_bytes_is_returned() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let broker = connect(&server.url(), settings("a")).await?;
+        let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+
+        // The stream also counts the subject, which has the topic's name.
+        let name = "t".repeat(128);
+        let stream = format!("ringlog_{name}_0");
+        let config = config.max_disk_bytes(64 << 10);
+        let topic = broker.remote_topic_async(&name, config).await?;
+
+        let refused = topic.publish(vec![7; 100_000]).map(drop).unwrap_err();
+        let TooLarge { max_bytes, .. } = refused.kind else {
+            panic!("the record was not rejected as too large");
+        };
+
+        // The largest accepted record does not remove itself.
+        topic.publish(vec![7; max_bytes as usize])?.await?;
+        assert_eq!(admin.state(&stream).await?.messages, 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn record_above_a_lowered_max_payload_is_delivered() {
+    const LENS: [usize; 5] = [1, 3 << 20, 2, 3 << 20, 3];
+
+    run(async {
+        let mut server = Server::start_with(nats::binary(), "max_payload: 4MB");
+        let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = broker.remote_topic_async("t", config.clone()).await?;
+        for len in LENS {
+            topic.publish(vec![7; len])?.await?;
+        }
+        assert_clean(broker.close_async().await);
+
+        server.restart_with("max_payload: 1MB");
+        let broker = connect(&server.url(), short_timeouts("a")).await?;
+        let topic = retry_timeouts(async || broker.remote_topic_async("t", config.clone()).await);
+        let topic = topic.await?;
+        let group = retry_timeouts(async || topic.group_async("g", GroupConfig::earliest()).await);
+        let mut consumer = group.await?.consumer("m")?;
+
+        for len in LENS {
+            let batch = consumer.recv_async(1).await?;
+            assert_eq!(batch.iter().next().unwrap().len(), len);
+            batch.ack()?;
+        }
         Ok(())
     });
 }
@@ -342,16 +398,6 @@ fn undecodable_record_stops_partition_until_seek() {
     });
 }
 
-#[track_caller]
-fn assert_invalid<T: Debug>(result: Result<T, Error>, expected: &str) {
-    let is_invalid =
-        matches!(&result, Err(Error::InvalidConfig { field, .. }) if *field == expected);
-    assert!(
-        is_invalid,
-        "expected {expected} to be invalid, got {result:?}"
-    );
-}
-
 #[test]
 fn unsupported_settings_are_rejected() {
     run(async {
@@ -385,6 +431,8 @@ fn unsupported_settings_are_rejected() {
         );
         let delayed = keyed(1).delay_capacity(8192);
         assert_invalid(open(&broker, delayed).await, "delay_capacity");
+        let prepared = keyed(1).factory(|| event(0));
+        assert_invalid(open(&broker, prepared).await, "factory");
 
         let topic = open(&broker, keyed(2)).await?;
         let group = topic.group_async("g", GroupConfig::earliest()).await?;
@@ -403,6 +451,7 @@ fn unsupported_settings_are_rejected() {
                 "offset_store",
             ),
             (GroupConfig::earliest().ephemeral(), "ephemeral"),
+            (GroupConfig::earliest().halt_on_failure(), "halt_on_failure"),
             (
                 GroupConfig::earliest().dead_letter_capacity(1024),
                 "dead_letter_capacity",

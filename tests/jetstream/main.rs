@@ -29,4 +29,5 @@ mod recovery;
 mod retries;
 mod runtime;
 mod stalls;
+mod stored_settings;
 mod support;

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_nats::jetstream::stream::Config;
+use futures::StreamExt;
 use ringlog::error::StorageErrorKind;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::stats::{Limit, PartitionStatus, Retry};
@@ -738,88 +739,67 @@ fn new_owner_lists_the_keys_of_inherited_records() {
 }
 
 #[test]
-fn checkpoint_that_is_too_large_is_cut_and_loses_nothing() {
-    const COUNT: u64 = 6000;
+fn new_owner_fetches_thousands_of_waiting_records_at_once_and_repeats_nothing() {
+    const WAITING: u64 = 6000;
+    const COUNT: u64 = 2 * WAITING;
+
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let mut service = Service::new(&server, hourly(Order::Key), zero_fails_once);
+        service.topic = keyed(1);
+        let process = service.start().await?;
+
+        // Every second record has the key that fails.
+        store(&admin, 0..COUNT, |id| id % 2).await?;
+        service.take_calls(&process, WAITING as usize + 1).await;
+        process.broker.close_async().await;
+        store(&admin, COUNT..COUNT + 1, |_| 1).await?;
+
+        // The member asks for nothing, and the capacity is far below the number of those records.
+        service.topic = keyed(1).capacity(64);
+        let process = service.open().await?;
+        let lookups = "$JS.API.STREAM.MSG.GET.ringlog_t_0";
+        let lookups = admin.client.subscribe(lookups).await?;
+        admin.client.flush().await?;
+
+        let mut consumer = process.group.consumer("m")?;
+        lookups.take(WAITING as usize).count().await;
+
+        assert_eq!(consume(&mut consumer, 1).await?, [COUNT]);
+        Ok(())
+    });
+}
+
+#[test]
+fn checkpoint_that_a_full_bucket_refuses_is_reported_and_loses_nothing() {
+    const COUNT: u64 = 800;
 
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
         let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
         let process = service.start().await?;
+        let limit = |config: &mut Config| config.max_bytes = 4096;
+        let unlimited = admin.update(BUCKET, limit).await?;
+
         store(&admin, 0..COUNT, |id| id % 2).await?;
         service.take_calls(&process, COUNT as usize).await;
+        wait_until("the error", async || {
+            let errors = process.broker.storage_errors();
+            errors
+                .iter()
+                .any(|e| e.kind() == StorageErrorKind::Rejected)
+        })
+        .await;
 
-        process.group.lag_async().await?;
-        let cut = process.group.diagnose(0)?.checkpoint_cut_at.unwrap();
-        let entry = admin.entry("g.0").await?;
-        let size = entry.to_string().len();
-        assert!((32_000..33_500).contains(&size), "{size}");
-        assert_eq!(entry["checkpoint"]["end"], cut);
+        admin.context.update_stream(unlimited).await?;
+        service.wait_for_commit(&process).await?;
 
         let process = service.replace(process, Move::Restart).await?;
-        let calls = service.take_calls(&process, (COUNT - cut) as usize).await;
-        assert_eq!(calls, attempts(cut..COUNT, 1));
-
         service.clock.advance(HOUR);
         let calls = service.take_calls(&process, COUNT as usize / 2).await;
         assert_eq!(calls, attempts((0..COUNT).step_by(2), 2));
-
-        assert_eq!(process.group.lag_async().await?, 0);
-        assert_eq!(process.group.diagnose(0)?.checkpoint_cut_at, None);
-        Ok(())
-    });
-}
-
-#[test]
-fn checkpoints_and_requests_leave_room_in_a_bucket_that_has_a_limit() {
-    const COUNT: u64 = 800;
-    const LIMIT: u64 = 16 << 10;
-
-    run(async {
-        let server = Server::start();
-        let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
-        let process = service.open().await?;
-        let limit = |config: &mut Config| config.max_bytes = LIMIT as i64;
-        admin.update(BUCKET, limit).await?;
-        store(&admin, 0..COUNT, |id| id % 2).await?;
-
-        // Three whole checkpoints would fill the bucket.
-        let mut groups = Vec::new();
-        for name in ["a", "b", "c", "d", "e"] {
-            let group = process.topic.group_async(name, service.group.clone());
-            let group = group.await?;
-            group.subscribe("m", |record| zero_fails_once(&record))?;
-
-            let has_passed = async || group.stats().counters.acked == COUNT / 2;
-            wait_until("the healthy records", has_passed).await;
-            group.lag_async().await?;
-            assert_eq!(process.broker.storage_errors(), [], "{name}");
-            groups.push(group);
-        }
-
-        for group in &groups {
-            let cut = group.diagnose(0)?.checkpoint_cut_at;
-            assert!(cut.is_some_and(|cut| cut > 10), "{cut:?}");
-        }
-        assert!(admin.state(BUCKET).await?.bytes < LIMIT * 3 / 4);
-
-        // No process owns this group's partition, so its requests stay.
-        let mut entry = admin.entry("g.0").await?;
-        let unsettled = vec![[0, 1, 9]; 100];
-        entry["checkpoint"] = json!({"end": 100, "saved_at": 0, "unsettled": unsettled});
-        admin.write_entry("g.0", &entry).await?;
-
-        let mut results = (0..100).map(|offset| process.group.dead_letter_now(at(0, offset)));
-        assert!(results.next().unwrap()?);
-        let refused = results.find(Result::is_err).unwrap();
-        assert_eq!(storage_kind(refused), StorageErrorKind::Rejected);
-
-        service.clock.advance(HOUR);
-        for group in &groups {
-            let is_committed = async || group.lag_async().await.unwrap() == 0;
-            wait_until("the commit", is_committed).await;
-        }
         Ok(())
     });
 }
@@ -987,7 +967,6 @@ fn invalid_checkpoint_only_repeats_records() {
         (4, json!([[0, 1], [max, 1, 1]])),
         (4, json!([[0, 1], [1, max]])),
         (max, json!([[0, 1]])),
-        (9000, json!(vec![[0, 1]; 6000])),
     ];
 
     run(async {

@@ -1,14 +1,16 @@
-//! Processes whose members stop asking for records, and attempts that move with a partition.
+//! Processes that cannot make progress, and attempts that move with a partition.
 
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
+use ringlog::codec::{Codec, CodecError};
+use ringlog::error::StorageErrorKind;
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::ManualClock;
 use ringlog::{Broker, Failure, Group, GroupConfig, Order, RetryPolicy, StartAt};
 
-use crate::nats::Server;
+use crate::nats::{self, Server};
 use crate::support::*;
 
 const LEASE: Duration = Duration::from_secs(3600);
@@ -210,5 +212,81 @@ fn attempts_survive_a_restart_but_not_a_seek() {
         let batch = consumer.recv_async(1).await?;
         assert_eq!(Vec::from_iter(batch.iter().map(|r| r.attempt())), [1]);
         Ok(batch.ack()?)
+    });
+}
+
+/// The codec of an older release, which cannot decode the event with the id 1.
+struct OldJson;
+
+impl Codec<Event> for OldJson {
+    fn name(&self) -> &str {
+        Json.name()
+    }
+
+    fn encode(&self, value: &Event, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        Json.encode(value, buffer)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<Event, CodecError> {
+        match Json.decode(bytes)? {
+            Event { id: 1, .. } => Err("unknown variant".into()),
+            event => Ok(event),
+        }
+    }
+}
+
+#[test]
+fn process_that_cannot_decode_a_record_gives_the_partition_to_one_that_can() {
+    run(async {
+        let server = start_with_records(3).await?;
+        let old = connect(&server.url(), short_timeouts("old")).await?;
+        let config = keyed(1).durable_with(OldJson);
+        let topic = retry_timeouts(async || old.remote_topic_async("t", config.clone()).await);
+        let group = declare_group(&topic.await?).await?;
+        group.subscribe("m", |_| Ok(()))?;
+
+        wait_until("the error", async || {
+            let errors = old.storage_errors();
+            errors.iter().any(|e| e.kind() == StorageErrorKind::Decode)
+        })
+        .await;
+
+        // An even spread would leave the only partition with its owner.
+        let new = connect(&server.url(), settings("new")).await?;
+        let group = declare_group(&open(&new, keyed(1)).await?).await?;
+        assert_eq!(consume(&mut group.consumer("m")?, 2).await?, [1, 2]);
+        Ok(())
+    });
+}
+
+#[test]
+fn process_that_cannot_fetch_records_gives_the_partition_to_one_that_can() {
+    const USERS: &str = r#"
+        authorization { users: [
+            { user: full, password: p },
+            { user: limited, password: p, permissions: { publish: { deny: "$JS.API.CONSUMER.>" } } }
+        ] }
+        no_auth_user: full
+    "#;
+
+    run(async {
+        let server = Server::start_with(nats::binary(), USERS);
+        let options = connect_options().user_and_password("limited".into(), "p".into());
+        let config = short_timeouts("limited").connect_options(options);
+        let limited = connect(&server.url(), config).await?;
+        let topic = open(&limited, keyed(1)).await?;
+        publish(&topic, 0..3).await?;
+
+        let group = declare_group(&topic).await?;
+        group.subscribe("m", |_| Ok(()))?;
+        wait_until("the claim", async || {
+            group.diagnose(0).unwrap().status != PartitionStatus::NotOwned
+        })
+        .await;
+
+        let full = connect(&server.url(), settings("full")).await?;
+        let group = declare_group(&open(&full, keyed(1)).await?).await?;
+        assert_eq!(consume(&mut group.consumer("m")?, 3).await?, [0, 1, 2]);
+        Ok(())
     });
 }

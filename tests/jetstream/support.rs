@@ -233,6 +233,16 @@ pub(crate) fn storage_kind<T: Debug>(result: Result<T, Error>) -> StorageErrorKi
     }
 }
 
+#[track_caller]
+pub(crate) fn assert_invalid<T: Debug>(result: Result<T, Error>, expected: &str) {
+    let is_invalid =
+        matches!(&result, Err(Error::InvalidConfig { field, .. }) if *field == expected);
+    assert!(
+        is_invalid,
+        "expected {expected} to be invalid, got {result:?}"
+    );
+}
+
 /// A plain client that reads and changes the server's state by the documented layout.
 pub(crate) struct Admin {
     pub(crate) client: Client,

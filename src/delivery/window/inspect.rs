@@ -276,7 +276,6 @@ impl Window {
             was_deferred: oldest.is_some_and(|span| span.was_deferred),
             retry_at,
             storage_error: None,
-            checkpoint_cut_at: None,
             limit: None,
             waiting: self.waiting(),
             delayed_keys: self.delayed_keys(),
