@@ -51,6 +51,8 @@ pub struct GroupConfig<T> {
     filters: Vec<ContainedArc<Filter<T>>>,
     /// The settings that the user has chosen, which take precedence over stored ones.
     pub(crate) declared: StoredSettings,
+    /// The stored settings that have been applied.
+    inherited: StoredSettings,
     pub(crate) replaces_settings: bool,
 }
 
@@ -169,6 +171,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             after: Vec::new(),
             filters: Vec::new(),
             declared: StoredSettings::default(),
+            inherited: StoredSettings::default(),
             replaces_settings: false,
         }
     }
@@ -452,7 +455,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
     /// Sets how many records of a partition may wait for a retry or for their key, whether that key
     /// is failing or only slow. The minimum is 1. The default is the topic's
-    /// [capacity](crate::TopicConfig::capacity) in memory, and 65,536 on a durable topic.
+    /// [capacity](crate::TopicConfig::capacity) in memory, and 65,536 on a durable topic. On a
+    /// remote topic, 8,192 is the default and the maximum.
     ///
     /// At this limit the group receives no new records, so one key with that many stops the others.
     /// Records that it has already received can still exceed the limit, so none is lost.
@@ -586,6 +590,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
     /// Applies those of the `stored` settings that the user has not chosen.
     pub(crate) fn apply_stored(mut self, stored: StoredSettings) -> Self {
+        self.inherited = stored;
         let combined = self.declared.or(stored);
 
         let window = Arc::make_mut(&mut self.settings.window);
@@ -607,8 +612,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// Applies the defaults that depend on the order or on the topic, where no setting is declared
     /// or stored.
     pub(crate) fn apply_defaults(&mut self, max_waiting: u64) {
-        let origin = self.settings.stored.as_deref();
-        let chosen = origin.map_or(self.declared, SettingsOrigin::combined);
+        let chosen = self.declared.or(self.inherited);
         let window = Arc::make_mut(&mut self.settings.window);
 
         if chosen.retry.is_none() && !window.is_partition_order() {

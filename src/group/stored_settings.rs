@@ -77,6 +77,7 @@ pub(crate) struct SettingsOrigin {
 }
 
 impl SettingsOrigin {
+    #[cfg_attr(not(feature = "durable"), allow(dead_code))]
     pub(crate) fn combined(&self) -> StoredSettings {
         self.declared.or(self.inherited)
     }

@@ -45,7 +45,8 @@ fn stored_settings_apply_unless_a_process_declares_others() {
     run(async {
         let server = Server::start();
         let default = GroupConfig::earliest;
-        let attempts = |count| default().retry(RetryPolicy::immediate(count));
+        let shared = || default().order(Order::Shared);
+        let attempts = |count| shared().retry(RetryPolicy::immediate(count));
 
         assert_eq!(count_attempts(&server, attempts(30)).await?, 30);
         assert_eq!(count_attempts(&server, default()).await?, 30);
