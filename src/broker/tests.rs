@@ -212,3 +212,24 @@ fn idle_work_queues_on_a_pool_share_its_relay() {
     broker.drain(Duration::MAX).unwrap();
     assert!(groups.iter().all(|group| group.stats().counters.acked == 1));
 }
+
+#[cfg(all(feature = "durable", feature = "testing", not(miri)))]
+#[test]
+fn removal_does_not_pass_a_group_that_has_joined_since_it_began() {
+    use crate::testing::{SimulatedDisk, Simulator};
+
+    let storage = SimulatedDisk::new(1).storage();
+    let simulator = Simulator::open(1, storage, crate::config::BrokerConfig::new()).unwrap();
+    let config = TopicConfig::<u64>::new().durable();
+    let topic = simulator.broker().create_topic("t", config).unwrap();
+    topic.publish_batch(&mut vec![0; 4]).unwrap();
+    topic.flush().unwrap();
+
+    let log = &topic.state().topic.logs[0];
+    assert!(log.begin_removal().is_empty());
+    let start = crate::StartAt::Offset(2);
+    topic.group("g", GroupConfig::new(start)).unwrap();
+
+    assert!(!log.try_advance_external_start(3));
+    assert!(log.try_advance_external_start(2));
+}

@@ -313,23 +313,62 @@ fn unacked_durable_topic_can_have_a_factory() -> TestResult {
     Ok(())
 }
 
+/// Runs the first round of a checkpoint that needs several more.
+fn begin_long_checkpoint(simulator: &Simulator) -> TestResult {
+    let other = simulator.broker().create_topic("other", limited())?;
+    other.publish_batch(&mut vec![vec![0; 20_000]; 5])?;
+
+    while simulator.broker().stats().storage.unwrap().unconfirmed == 5 {
+        assert!(simulator.step());
+    }
+    Ok(())
+}
+
 #[test]
-fn seek_that_is_not_saved_yet_keeps_its_records() -> TestResult {
+fn seek_during_a_checkpoint_keeps_the_records_that_the_checkpoint_has_passed() -> TestResult {
     let simulator = simulator(1);
     let topic = simulator
         .broker()
         .create_topic("t", config().retention(Unacked))?;
-    let other = topic.group("other", GroupConfig::earliest())?;
-    let group = topic.group("g", GroupConfig::latest())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
     let mut consumer = group.consumer("m")?;
+    store(&topic, 0..3);
+    take(&mut consumer, 3);
+
+    begin_long_checkpoint(&simulator)?;
+    group.seek_all(StartAt::Earliest)?;
+    simulator.run_until_idle();
+    assert_eq!(consume(&mut consumer), [0, 1, 2]);
+    Ok(())
+}
+
+#[test]
+fn checkpoint_of_a_seek_keeps_its_records_although_the_group_has_passed_them() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let simulator = simulator_on(&disk);
+    let topic = simulator
+        .broker()
+        .create_topic("t", config().retention(Unacked))?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let mut consumer = group.consumer("m")?;
+    let ephemeral = topic.consumer(GroupConfig::earliest())?;
     store(&topic, 0..3);
     take(&mut consumer, 3);
     topic.flush()?;
 
     group.seek_all(StartAt::Earliest)?;
-    other.delete()?;
-    simulator.run_until_idle();
-    assert_eq!(consume(&mut consumer), [0, 1, 2]);
+    begin_long_checkpoint(&simulator)?;
+    take(&mut consumer, 3);
+    drop(ephemeral);
+
+    // The power fails once the checkpoint is saved, and before the later acks are.
+    while simulator.broker().stats().storage.unwrap().unconfirmed > 0 {
+        assert!(simulator.step());
+    }
+    let restarted = simulator_on(&disk.restart());
+    let topic = restarted.broker().create_topic("t", config())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    assert_eq!(consume(&mut group.consumer("m")?), [0, 1, 2]);
     Ok(())
 }
 
