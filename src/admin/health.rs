@@ -207,6 +207,12 @@ impl Symptoms<'_> {
             return Assessment::stalled(StallCause::RetryQueueFull, reason);
         }
 
+        if diagnosis.is_postponed && next == self.oldest() {
+            let reason =
+                format!("Its handler has been postponing record {next} for at least {time}.");
+            return Assessment::stalled(StallCause::Other, reason);
+        }
+
         if self.is_blocked_by_failure() {
             let attempts = count(diagnosis.failed_attempts.into(), "attempt");
             let reason = format!(

@@ -57,7 +57,8 @@ struct GroupFacts<'a> {
 impl GroupFacts<'_> {
     /// Returns what the next record waits for, in a partition that has no record in flight.
     fn wait_of(&self, partition: u32, offset: u64, diagnosis: &Diagnosis) -> Wait {
-        let was_tried = diagnosis.failed_attempts > 0 || diagnosis.was_deferred;
+        let was_tried =
+            diagnosis.failed_attempts > 0 || diagnosis.was_deferred || diagnosis.is_postponed;
         let lacks_room = matches!(
             diagnosis.limit,
             Some(Limit::MaxWaiting(_) | Limit::MaxBytes(_))

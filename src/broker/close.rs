@@ -178,10 +178,11 @@ async fn catch_up_before_seal(
 ) -> Result<(), Error> {
     set_phase(topics, ClosePhase::Draining);
 
-    // No batch waits to fill, because the records that it lacks may never be published.
     for group in groups_of(topics) {
         for partition in group.partitions() {
+            // No batch waits to fill, because the records that it lacks may never be published.
             group.make_due(partition, u64::MAX);
+            group.hold_postponed(partition);
         }
     }
 

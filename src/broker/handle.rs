@@ -156,8 +156,8 @@ impl Broker {
     /// The call does not wait for a group that has no members or has
     /// [halted](crate::GroupConfig::halt_on_failure), and the report counts that group's records as
     /// unacknowledged. A publish that finds its partition full because of such a group fails with
-    /// `Closed`. The call also does not wait for a retry that is due after the timeout, or for the
-    /// records that wait behind such a retry.
+    /// `Closed`. The call also does not wait for a retry that is due after the timeout, for a
+    /// [postponed](crate::Failure::postpone) record, or for the records that wait behind either.
     ///
     /// A close publishes the [delayed](crate::Topic::publish_after) records that are due, and
     /// does not wait for the others. It reports those, unless a durable topic has stored them.

@@ -357,7 +357,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// A failure is an error, a panic, a nack, an expired lease, or a batch or receipt that is
     /// dropped before a close has begun. That includes an error because another topic is full, so let
     /// the handler wait for capacity, for example through an [output](crate::Group::output).
-    /// [`Failure::reject`](crate::Failure::reject) still makes a dead letter and continues.
+    /// [`Failure::reject`](crate::Failure::reject) still makes a dead letter and continues, and a
+    /// record can be [postponed](crate::Failure::postpone).
     ///
     /// The group halts at the failed record, or at the first unsettled record of a failed batch. A
     /// batch handler that has state must therefore [settle](crate::Batch::settle) each record that it

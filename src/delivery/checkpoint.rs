@@ -73,8 +73,8 @@ impl Progress {
             unsettled.pending.push(gap);
         }
 
-        for (offsets, attempts) in self.window.own_records() {
-            if attempts > 0 {
+        for (offsets, has_waited) in self.window.own_records() {
+            if has_waited {
                 let describe = |offset| Some((offset, self.window.waiting_record(offset)?));
                 unsettled
                     .waiting

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::catalog::read_row;
-use super::format::{GroupField, Key, UnsettledRow, WaitingRow, corrupt, parse};
+use super::format::{GroupField, Key, UnsettledRow, WaitingKind, WaitingRow, corrupt, parse};
 use super::store::{Change, Store};
 use crate::backend::group::{
     Checkpoint, LastError, PartitionChanges, PartitionHandle, Unsettled, Version, WaitingRecord,
@@ -147,9 +147,17 @@ fn encode(record: &WaitingRecord, clock: ClockReading) -> WaitingRow {
     let time_left = record.due.saturating_duration_since(clock.now);
     let error = record.error.as_deref();
 
+    let kind = if record.is_exhausted {
+        WaitingKind::Exhausted
+    } else if record.is_postponed {
+        WaitingKind::Postponed
+    } else {
+        WaitingKind::Retry
+    };
+
     WaitingRow {
         attempts: record.attempts,
-        is_exhausted: record.is_exhausted,
+        kind,
         saved_at: clock.timestamp.as_nanos(),
         time_left: Timestamp::ZERO.saturating_add(time_left).as_nanos(),
         key_hash: record.key,
@@ -192,7 +200,8 @@ impl Decoder {
 
         WaitingRecord {
             attempts: row.attempts,
-            is_exhausted: row.is_exhausted,
+            is_exhausted: row.kind == WaitingKind::Exhausted,
+            is_postponed: row.kind == WaitingKind::Postponed,
             due: self.clock.time_after(saved_at, time_left),
             key: row.key_hash,
             key_name: row.key.map(Arc::from),

@@ -17,7 +17,7 @@ use crate::types::refusal::{Backpressure, Closed, Refusal};
 /// The delay of a deferred record whose failure has none.
 const DEFAULT_DELAY: Duration = Duration::from_millis(100);
 
-/// The shortest delay of a deferred record. Without one, its member would spin.
+/// The shortest delay of a deferred or postponed record. Without one, its member would spin.
 const MIN_DELAY: Duration = Duration::from_millis(1);
 
 impl GroupState {
@@ -32,6 +32,7 @@ impl GroupState {
         let delay = match failure.disposition() {
             Disposition::Retry => None,
             Disposition::RetryAfter(delay) => Some(delay),
+            Disposition::Postpone(delay) => return (Outcome::Postpone(delay.max(MIN_DELAY)), None),
             Disposition::Reject => return (Outcome::Reject, None),
         };
 

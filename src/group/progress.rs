@@ -68,6 +68,11 @@ impl GroupState {
         }
     }
 
+    /// Delivers no postponed record of a partition from now on.
+    pub(crate) fn hold_postponed(&self, partition: u32) {
+        self.update(partition, |progress| progress.window.hold_postponed());
+    }
+
     /// Returns `true` if the group can do nothing with the records of a partition below `end` until
     /// after `deadline`, because they wait for a retry here or in an upstream group.
     pub(crate) fn waits_beyond(&self, partition: u32, end: u64, deadline: Timestamp) -> bool {
@@ -105,7 +110,9 @@ impl GroupState {
             let committed = progress.window.committed();
             let idle_until = progress.window.idle_until(end.min(limit));
 
-            let waits = committed >= limit || idle_until.is_some_and(|due| due > deadline);
+            // A wait without a timeout does not reach `Timestamp::MAX` either.
+            let is_too_late = |due| due > deadline || due == Timestamp::MAX;
+            let waits = committed >= limit || idle_until.is_some_and(is_too_late);
             waits.then_some(committed)
         })
     }

@@ -20,7 +20,7 @@ use crate::types::error::Error;
 pub(super) const MAX_WAITING: u64 = 8192;
 
 /// The part of the server's `max_payload` that a group needs for each unsettled record. An item has
-/// at most 48 bytes as JSON, which leaves a quarter for the requests and the entry's other fields.
+/// at most 50 bytes as JSON, which leaves a fifth for the requests and the entry's other fields.
 const BYTES_PER_RECORD: u64 = 64;
 
 /// Offsets must stay far below `UNLIMITED`, although any NATS client can write an entry.
@@ -64,14 +64,26 @@ enum Item {
     /// One record with its failed attempts, and the milliseconds until its retry. It has no retry
     /// if it only needs its dead letter.
     Failed(u64, u32, Option<u64>),
+    /// The same for a record that its handler has postponed. The last number is zero, and only
+    /// gives the item a length of its own.
+    Postponed(u64, u32, u64, u8),
 }
 
 impl Item {
+    fn waiting(distance: u64, record: &WaitingRecord, clock: ClockReading) -> Self {
+        match wait_of(record, clock) {
+            Some(wait) if record.is_postponed => {
+                Self::Postponed(distance, record.attempts, wait, 0)
+            }
+            wait => Self::Failed(distance, record.attempts, wait),
+        }
+    }
+
     /// Returns the item's records, unless they are impossible.
     fn offsets(self, previous_end: u64) -> Option<Range<u64>> {
         let (distance, len) = match self {
             Self::Pending(distance, len) => (distance, len),
-            Self::Failed(distance, ..) => (distance, 1),
+            Self::Failed(distance, ..) | Self::Postponed(distance, ..) => (distance, 1),
         };
 
         let start = previous_end.checked_add(distance)?;
@@ -97,7 +109,7 @@ impl StoredCheckpoint {
     pub(super) fn has_failed_records(&self) -> bool {
         let mut items = self.unsettled.iter();
 
-        items.any(|item| matches!(item, Item::Failed(..)))
+        items.any(|item| !matches!(item, Item::Pending(..)))
     }
 
     /// Returns `true` if an owner could have stored this together with the offset `committed`.
@@ -140,9 +152,13 @@ impl StoredCheckpoint {
         };
 
         for (offsets, item) in self.items() {
-            let Item::Failed(_, attempts, wait) = item else {
-                unsettled.pending.push(offsets);
-                continue;
+            let (attempts, wait) = match item {
+                Item::Failed(_, attempts, wait) => (attempts, wait),
+                Item::Postponed(_, attempts, wait, _) => (attempts, Some(wait)),
+                Item::Pending(..) => {
+                    unsettled.pending.push(offsets);
+                    continue;
+                }
             };
 
             // If this process's wall clock is behind, the retry still waits at most this long.
@@ -150,6 +166,7 @@ impl StoredCheckpoint {
             let record = WaitingRecord {
                 attempts,
                 is_exhausted: wait.is_none(),
+                is_postponed: matches!(item, Item::Postponed(..)),
                 due: clock.time_after(self.saved_at, time_left),
                 ..WaitingRecord::default()
             };
@@ -180,7 +197,7 @@ impl Snapshot {
             }
 
             let record = state.waiting_record(offset);
-            if let Some(record) = record.filter(|record| record.attempts > 0) {
+            if let Some(record) = record.filter(WaitingRecord::has_due_time) {
                 unsettled.waiting.push((offset, record));
                 continue;
             }
@@ -210,7 +227,7 @@ impl Snapshot {
         for (offsets, failed) in self.records() {
             let distance = offsets.start - previous_end;
             let item = match failed {
-                Some(record) => Item::Failed(distance, record.attempts, wait_of(record, clock)),
+                Some(record) => Item::waiting(distance, record, clock),
                 None => Item::Pending(distance, offsets.end - offsets.start),
             };
 
@@ -319,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn longest_item_leaves_a_quarter_of_its_share() {
+    fn longest_item_leaves_a_fifth_of_its_share() {
         let record = WaitingRecord {
             due: Timestamp::from_nanos(u64::MAX),
             ..WaitingRecord::default()
@@ -328,10 +345,11 @@ mod tests {
 
         for item in [
             Item::Failed(MAX_OFFSET, u32::MAX, wait),
+            Item::Postponed(MAX_OFFSET, u32::MAX, wait.unwrap(), 0),
             Item::Pending(MAX_OFFSET, MAX_OFFSET),
         ] {
             let len = serde_json::to_vec(&item).unwrap().len() + ",".len();
-            assert!(len as u64 <= BYTES_PER_RECORD / 4 * 3, "{len}");
+            assert!(len as u64 <= BYTES_PER_RECORD * 4 / 5, "{len}");
         }
     }
 }

@@ -82,6 +82,8 @@ pub(crate) enum Disposition {
     Retry,
     /// Retry after this delay. The retry policy still limits the attempts.
     RetryAfter(Duration),
+    /// Deliver the record again after this delay, without using an attempt.
+    Postpone(Duration),
     /// Dead-letter the record without another attempt.
     Reject,
 }
@@ -95,7 +97,7 @@ impl Failure {
     /// Creates a failure that retries the record after `delay` instead of the policy's delay.
     ///
     /// The failure uses an attempt, as any other [does](Self#backpressure-and-shutdown). If that
-    /// was the last one, the record is dead-lettered.
+    /// was the last one, the record is dead-lettered. To use none, see [`postpone`](Self::postpone).
     ///
     /// # Examples
     ///
@@ -108,6 +110,40 @@ impl Failure {
     /// ```
     pub fn retry_after<E: Into<Box<dyn Error + Send + Sync>>>(delay: Duration, error: E) -> Self {
         Self::new(Disposition::RetryAfter(delay), error)
+    }
+
+    /// Delivers the record again after `delay`, which is at least 1 ms, as if this delivery had not
+    /// happened. Use it if the record cannot be processed yet, as under a rate limit.
+    ///
+    /// This uses no attempt, does not lengthen the backoff, and does not
+    /// [halt](crate::GroupConfig::halt_on_failure) the group, so a record can be postponed forever.
+    /// Otherwise it waits as a retry does, together with the records that must follow it, and a
+    /// durable or remote topic stores its due time.
+    ///
+    /// Once a close has begun, a postponed record is not delivered again. The close does not wait
+    /// for it, and reports it as unacknowledged. A drain does wait.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// let emails = broker.create_topic("emails", TopicConfig::<&str>::new())?;
+    /// let senders = emails.group("senders", GroupConfig::earliest().order(Order::Shared))?;
+    /// let mut consumer = senders.consumer("worker")?;
+    /// emails.publish("hello")?;
+    ///
+    /// consumer.recv(1)?.nack(Failure::postpone(Duration::from_millis(5)))?;
+    /// assert_eq!(consumer.recv(1)?.iter().next().unwrap().attempt(), 1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[doc(alias = "snooze", alias = "defer")]
+    pub fn postpone(delay: Duration) -> Self {
+        let mut failure = Self::internal("Postponed", "the handler has postponed the record");
+
+        failure.0.disposition = Disposition::Postpone(delay);
+        failure
     }
 
     /// Creates a retryable failure that the library detected, such as an expired lease.
@@ -183,7 +219,7 @@ impl Failure {
         // A rejection dead-letters the record even if a publish was to blame.
         let refusal = match disposition {
             Disposition::Retry | Disposition::RetryAfter(_) => Refusal::find(&*error),
-            Disposition::Reject => None,
+            Disposition::Postpone(_) | Disposition::Reject => None,
         };
 
         Self(Box::new(Inner {

@@ -104,6 +104,8 @@ pub struct Diagnosis {
     /// in this way, as it does if it needs more room than the topic has and does not wait. It is
     /// also set if a [`Deduplicator`](crate::dedup::Deduplicator) had the key in progress.
     pub was_deferred: bool,
+    /// Whether the record waits because its handler has [postponed](crate::Failure::postpone) it.
+    pub is_postponed: bool,
     /// When the record's retry is due, if it is waiting for one.
     pub retry_at: Option<Timestamp>,
     /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed), or if the
@@ -136,6 +138,9 @@ impl fmt::Display for Diagnosis {
         }
         if self.was_deferred {
             f.write_str(" (deferred by backpressure)")?;
+        }
+        if self.is_postponed {
+            f.write_str(" (postponed by its handler)")?;
         }
 
         match self.failed_attempts {

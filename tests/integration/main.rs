@@ -50,6 +50,7 @@ mod orders;
 mod overflow;
 mod paused_time;
 mod pool;
+mod postpone;
 mod prepared;
 mod presets;
 mod priorities;

@@ -398,6 +398,42 @@ fn backoff_continues_with_the_next_owner() {
 }
 
 #[test]
+fn postponement_continues_with_the_next_owner() {
+    for order in [Order::Key, Order::Partition] {
+        run(async {
+            let server = Server::start();
+            let admin = Admin::connect(&server).await?;
+            let postpone = |_: &Record<'_, Event>| Err(Failure::postpone(30 * SECOND));
+            let service = Service::new(&server, hourly(order), postpone);
+            let mut process = service.start().await?;
+
+            store(&admin, 0..1, |_| 0).await?;
+            service.take_calls(&process, 1).await;
+
+            for how in MOVES {
+                process = service.replace(process, how).await?;
+
+                let diagnosis = process.group.diagnose(0)?;
+                let due = diagnosis.retry_at.map(|due| due.as_nanos());
+                assert_eq!(
+                    (diagnosis.is_postponed, due),
+                    (true, Some(30_000_000_000)),
+                    "{how:?}"
+                );
+            }
+
+            service.clock.advance(30 * SECOND);
+            let calls = service.take_details(&process, 1).await;
+            assert_eq!(
+                (calls.len(), calls[0].attempt, calls[0].seconds),
+                (1, 1, 30)
+            );
+            Ok(())
+        });
+    }
+}
+
+#[test]
 fn owner_that_has_not_reached_an_inherited_record_passes_its_attempts_on() {
     run(async {
         let server = Server::start();

@@ -52,7 +52,8 @@ impl Webhooks {
             .block(Duration::from_secs(1));
         let events = broker.create_topic("events", config)?;
 
-        // In key order, a customer whose endpoint is down delays no other customer.
+        // In key order, a customer whose endpoint is down delays no other customer, until
+        // `max_waiting` events are waiting.
         let config = GroupConfig::earliest().order(Order::Key).retry(RETRY);
         let group = events.group("webhooks", config)?;
 

@@ -92,7 +92,7 @@ impl Batcher {
         now: Timestamp,
     ) -> Option<WakeOn> {
         // The wait starts again only when all records that it was for are gone. Otherwise records
-        // that expire, or go to other members, could postpone the later ones forever.
+        // that expire, or go to other members, could delay the later ones forever.
         if new.first >= self.seen_end {
             self.deadline = now.saturating_add(self.limits.max_wait);
         }

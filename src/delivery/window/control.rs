@@ -12,7 +12,7 @@ use crate::types::stats::{Limit, Retry};
 impl Window {
     /// Describes up to `limit` records from `from` on that have failed or are in the retry queue.
     pub(crate) fn retries(&self, from: Position, limit: usize) -> Vec<Retry> {
-        let failed = self.own_records().filter(|&(_, attempts)| attempts > 0);
+        let failed = self.own_records().filter(|&(_, has_waited)| has_waited);
         let failed = failed.flat_map(|(offsets, _)| offsets.start.max(from.offset)..offsets.end);
 
         let mut offsets = Vec::from_iter(failed.take(limit));

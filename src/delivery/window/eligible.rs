@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use super::spans::{Class, Spans, State};
-use crate::delivery::config::WindowConfig;
+use super::Window;
+use super::spans::{Class, Deferral, State};
 use crate::time::Timestamp;
 
 /// Which records an attempt to acquire prefers. If it finds none, the next attempt uses the
@@ -53,18 +53,20 @@ impl Eligible {
 
     /// Finds the eligible records of a window that has `room` for new ones.
     #[inline]
-    pub(super) fn find(spans: &Spans, config: &WindowConfig, room: u64, now: Timestamp) -> Self {
+    pub(super) fn find(window: &Window, room: u64, now: Timestamp) -> Self {
+        let spans = &window.spans;
         let only_new = Self::new(spans.next()..spans.next(), room);
 
         if spans.has(Class::Pending) {
-            only_new.with_pending_spans(spans, config, now)
+            only_new.with_pending_spans(window, now)
         } else {
             only_new
         }
     }
 
     /// Puts the window's own records before the new ones.
-    fn with_pending_spans(self, spans: &Spans, config: &WindowConfig, now: Timestamp) -> Self {
+    fn with_pending_spans(self, window: &Window, now: Timestamp) -> Self {
+        let Window { spans, config, .. } = window;
         let assigns_blame = config.retry.max_attempts().is_some() || config.halts_on_failure;
 
         let mut found: Option<Range<u64>> = None;
@@ -74,9 +76,10 @@ impl Eligible {
         for span in spans.of_class(Class::Pending) {
             // Only partition order has such spans, and there no record may overtake a retry.
             let waits_until = match span.state {
-                State::Retry(due) if due > now => Some(due),
                 State::Halted => Some(Timestamp::MAX),
-                _ => None,
+                _ => span
+                    .retry_time(window.holds_postponed)
+                    .filter(|&due| due > now),
             };
             if let Some(due) = waits_until {
                 next_due = due;
@@ -87,7 +90,8 @@ impl Eligible {
             // A record that has failed and could be exhausted or halt is delivered alone, so that
             // its failure is not blamed on the records beside it. So is a deferred record: its batch
             // might never succeed, if the batch's output exceeds the capacity of a topic.
-            let is_alone = (assigns_blame && span.attempts > 0) || span.was_deferred;
+            let is_alone =
+                (assigns_blame && span.attempts > 0) || span.deferral == Deferral::Backpressure;
             let first = span.offsets.start;
 
             if let Some(offsets) = &mut found {

@@ -12,17 +12,23 @@ use std::ops::Range;
 use super::Window;
 use super::outcome::Exhausted;
 use super::retries::Entry;
-use super::spans::{Class, Span, State};
+use super::spans::{Class, Deferral, Span, State};
 use super::waiting::WaitingRecord;
 
 /// Passing records on.
 impl Window {
-    /// Returns the records that have spans and are not in the retry queue, in order.
-    pub(in crate::delivery) fn own_records(&self) -> impl Iterator<Item = (Range<u64>, u32)> {
+    /// Returns the records that have spans and are not in the retry queue, in order. The flag is set
+    /// for those that have failed or are postponed.
+    pub(in crate::delivery) fn own_records(&self) -> impl Iterator<Item = (Range<u64>, bool)> {
         self.spans
             .iter()
             .filter(|span| self.entry(span.offsets.start).is_none())
-            .map(|span| (span.offsets.clone(), span.attempts))
+            .map(|span| {
+                (
+                    span.offsets.clone(),
+                    span.attempts > 0 || span.is_postponed(),
+                )
+            })
     }
 
     /// Returns the offsets of the retry queue's records from `offset` on, including the inherited
@@ -51,10 +57,12 @@ impl Window {
         let mut record = WaitingRecord {
             attempts: span.attempts,
             is_exhausted: span.state == State::Exhausted(None),
+            is_postponed: span.is_postponed(),
             ..WaitingRecord::default()
         };
 
         if let Some(entry) = self.entry(offset) {
+            record.is_postponed = entry.deferral == Deferral::Postponed;
             record.due = entry.due;
             record.key = entry.key;
             record.key_name.clone_from(&entry.key_name);
@@ -169,7 +177,7 @@ impl Window {
             // The record reaches no handler, so it enters without its key if that is busy.
             let id = claim.unwrap_or_else(|| self.new_id());
             self.reserve_free_keys(offset + 1, |_| key);
-            self.admit_span(State::Exhausted(Some(id)), record.attempts);
+            self.admit_span(State::Exhausted(Some(id)), &record);
 
             return claim.is_none().then_some(Exhausted {
                 id,
@@ -180,8 +188,8 @@ impl Window {
 
         if self.config.is_partition_order() {
             let failures = self.failures.get_or_insert_default();
-            failures.error_in_window = record.error;
-            self.admit_span(State::Retry(record.due), record.attempts);
+            failures.error_in_window = record.error.clone();
+            self.admit_span(State::Retry(record.due), &record);
             return None;
         }
 
@@ -191,7 +199,7 @@ impl Window {
     }
 
     /// Gives the next new record a span.
-    fn admit_span(&mut self, state: State, attempts: u32) {
+    fn admit_span(&mut self, state: State, record: &WaitingRecord) {
         let offset = self.next();
         self.spans.extend_to(offset + 1, State::Pending);
 
@@ -200,7 +208,8 @@ impl Window {
             .take(Class::Pending, offset..offset + 1, |_| true);
         self.spans.put(Span {
             state,
-            attempts,
+            attempts: record.attempts,
+            deferral: record.deferral(),
             ..span.expect("the record has just been added")
         });
     }

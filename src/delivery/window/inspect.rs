@@ -6,7 +6,7 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use super::Window;
-use super::spans::{Class, DeliveryId, InFlight, Span, State};
+use super::spans::{Class, Deferral, DeliveryId, InFlight, Span, State};
 use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::stats::{DeliveryState, Diagnosis, PartitionStatus};
@@ -170,10 +170,7 @@ impl Window {
     pub(crate) fn idle_until(&self, end: u64) -> Option<Timestamp> {
         if let Some(oldest) = self.spans.first() {
             // In partition order, all other records wait behind a retry.
-            let State::Retry(due) = oldest.state else {
-                return None;
-            };
-            return Some(due);
+            return oldest.retry_time(self.holds_postponed);
         }
 
         let retries = self.retries.as_ref()?;
@@ -273,7 +270,8 @@ impl Window {
             status,
             member: None,
             failed_attempts: oldest.map_or(0, |span| span.attempts),
-            was_deferred: oldest.is_some_and(|span| span.was_deferred),
+            was_deferred: oldest.is_some_and(|span| span.deferral == Deferral::Backpressure),
+            is_postponed: oldest.is_some_and(Span::is_postponed),
             retry_at,
             storage_error: None,
             limit: None,

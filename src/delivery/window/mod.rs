@@ -88,7 +88,7 @@ pub(crate) use retries::RecordCopy;
 use retries::Retries;
 pub(crate) use retrying::Arrival;
 pub(crate) use spans::DeliveryId;
-use spans::{Class, InFlight, Span, Spans, State};
+use spans::{Class, Deferral, InFlight, Span, Spans, State};
 pub(crate) use waiting::WaitingRecord;
 
 /// The range that selects every record of a delivery.
@@ -134,6 +134,8 @@ pub(crate) struct Window {
     /// other orders it is any member that reads the partition.
     assigned: Option<MemberId>,
     paused: bool,
+    /// Whether postponed records are no longer delivered, because the broker is closing.
+    holds_postponed: bool,
     /// The end of the records that the group will ever receive, once that is known.
     final_end: Option<u64>,
     read_only: bool,
@@ -165,6 +167,7 @@ impl Window {
             last_id: DeliveryId::default(),
             assigned: None,
             paused: false,
+            holds_postponed: false,
             final_end: None,
             read_only: false,
             awaiting_ack: false,
@@ -363,7 +366,7 @@ impl Window {
             return self.eligible_with_checks(turn, now);
         }
 
-        Eligible::find(&self.spans, &self.config, self.room_in_flight(), now)
+        Eligible::find(self, self.room_in_flight(), now)
     }
 
     pub(super) fn is_key_order(&self) -> bool {
@@ -836,13 +839,21 @@ impl Window {
         while let Some(mut span) = self.take_in_flight(id, &mut offsets) {
             if matches!(outcome, Outcome::Nack(_) | Outcome::Reject) {
                 span.attempts = span.attempts.saturating_add(1);
+
+                if span.deferral == Deferral::Postponed {
+                    span.deferral = Deferral::None;
+                }
             }
             let attempts = span.attempts;
 
             span.state = match outcome {
                 Outcome::Release => State::Pending,
                 Outcome::Defer(delay) => {
-                    span.was_deferred = true;
+                    span.deferral = Deferral::Backpressure;
+                    State::Retry(now.saturating_add(delay))
+                }
+                Outcome::Postpone(delay) => {
+                    span.deferral = Deferral::Postponed;
                     State::Retry(now.saturating_add(delay))
                 }
                 // `halt_at` then makes the first of these records Halted.
@@ -869,7 +880,11 @@ impl Window {
             self.put_back(span);
         }
 
-        if !is_redriven && matches!(outcome, Outcome::Nack(_) | Outcome::Defer(_)) {
+        let has_scheduled = matches!(
+            outcome,
+            Outcome::Nack(_) | Outcome::Defer(_) | Outcome::Postpone(_)
+        );
+        if !is_redriven && has_scheduled {
             self.failures.get_or_insert_default().changes += 1;
         }
         if halts {
@@ -1009,7 +1024,7 @@ impl Window {
             skipped = self.skip_without_copy(offsets.clone());
 
             // Only a skip moves the end of the window over a settled record, such as a redriven one.
-            self.retries_mut().apply_postponed_keys(offsets.end);
+            self.retries_mut().apply_pending_keys(offsets.end);
         }
 
         // The blocked records come first, so that no record in `offsets` is unblocked on the way.
@@ -1172,6 +1187,18 @@ impl Window {
     /// Returns `true` if `member` has records in flight.
     pub(crate) fn is_holder(&self, member: MemberId) -> bool {
         self.holders().any(|holder| holder == member)
+    }
+
+    /// Delivers no postponed record from now on. Each keeps its due time for a checkpoint.
+    ///
+    /// A handler that postpones every record would otherwise always have one in flight, so a close
+    /// could never find the group idle.
+    pub(crate) fn hold_postponed(&mut self) {
+        self.holds_postponed = true;
+
+        if let Some(retries) = &mut self.retries {
+            retries.hold_postponed();
+        }
     }
 
     pub(crate) fn set_paused(&mut self, paused: bool) {

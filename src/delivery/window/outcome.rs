@@ -20,8 +20,10 @@ pub(crate) enum Outcome {
     Reject,
     /// Returns the records without using an attempt.
     Release,
-    /// Retries after this delay without using an attempt.
+    /// Retries after this delay without using an attempt, because of backpressure.
     Defer(Duration),
+    /// Does the same because the handler has asked for it.
+    Postpone(Duration),
     /// Moves the deadline to at least this long from now.
     Extend(Duration),
 }

@@ -51,8 +51,8 @@ impl Window {
 
         // Invariant 4.
         if let Some(key) = record.key {
-            retries.postpone_key(record.offset, key);
-            retries.apply_postponed_keys(next);
+            retries.add_pending_key(record.offset, key);
+            retries.apply_pending_keys(next);
         }
 
         // The record has had no turn yet, and the fast path does not reset this.
@@ -96,7 +96,7 @@ impl Window {
 
         retries
             .flat_map(move |retries| retries.redriven().iter_from(first))
-            .filter(|(_, entry)| entry.attempts > 0 || entry.state == RetryState::Blocked)
+            .filter(|(_, entry)| entry.has_due_time() || entry.state == RetryState::Blocked)
             .map(|(offset, _)| offset)
     }
 

@@ -30,7 +30,7 @@ use std::{iter, mem};
 use rustc_hash::FxHashMap;
 
 use super::failures::LastError;
-use super::spans::DeliveryId;
+use super::spans::{Deferral, DeliveryId};
 use super::waiting::WaitingRecord;
 use crate::delivery::config::{RetryPayloads, WindowConfig};
 use crate::time::Timestamp;
@@ -85,7 +85,7 @@ pub(super) struct Entry {
     pub(super) state: RetryState,
     /// The number of attempts that have failed.
     pub(super) attempts: u32,
-    pub(super) was_deferred: bool,
+    pub(super) deferral: Deferral,
     /// When the last retry was or will be due.
     pub(super) due: Timestamp,
     /// The key hash, in key order.
@@ -103,7 +103,7 @@ impl Entry {
         Self {
             state: RetryState::Due,
             attempts: 0,
-            was_deferred: false,
+            deferral: Deferral::None,
             due: Timestamp::ZERO,
             key,
             key_name: None,
@@ -118,6 +118,7 @@ impl Entry {
         Self {
             state: RetryState::Scheduled,
             attempts: record.attempts,
+            deferral: record.deferral(),
             due: record.due,
             key_name: record.key_name,
             error: record.error,
@@ -138,7 +139,12 @@ impl Entry {
     /// Returns `true` if the record has met backpressure and has never failed. It must then pass
     /// that backpressure on, so it stays in the ring and counts towards `max_in_flight`.
     pub(super) fn is_only_deferred(&self) -> bool {
-        self.was_deferred && self.attempts == 0
+        self.deferral == Deferral::Backpressure && self.attempts == 0
+    }
+
+    /// Returns `true` if a delivery has given the record a time to wait for.
+    pub(super) fn has_due_time(&self) -> bool {
+        self.attempts > 0 || self.deferral != Deferral::None
     }
 
     /// Returns `true` if the record counts towards `max_in_flight` although it has no span.
@@ -209,6 +215,8 @@ pub(super) struct Retries {
 
     /// The Scheduled records, by due time.
     scheduled: BTreeSet<(Timestamp, u64)>,
+    /// Whether the postponed records are Scheduled for a time that never comes.
+    holds_postponed: bool,
     /// The Due records.
     due: BTreeSet<u64>,
     /// The Blocked records, by key hash.
@@ -216,7 +224,7 @@ pub(super) struct Retries {
     /// The offset of each key's active record.
     active: FxHashMap<u64, u64>,
     /// The key hashes of the redriven records that the window has not passed, by offset.
-    postponed_keys: BTreeMap<u64, u64>,
+    pending_keys: BTreeMap<u64, u64>,
     /// The records that have no copy, if the group makes copies. In other groups no record has one.
     without_copy: Option<BTreeSet<u64>>,
 
@@ -385,15 +393,16 @@ impl Retries {
 
 /// Changes.
 impl Retries {
-    pub(super) fn new(config: &WindowConfig) -> Self {
+    pub(super) fn new(config: &WindowConfig, holds_postponed: bool) -> Self {
         Self {
             entries: BTreeMap::new(),
             redriven: RedrivenEntries::default(),
             scheduled: BTreeSet::new(),
+            holds_postponed,
             due: BTreeSet::new(),
             blocked: BTreeSet::new(),
             active: FxHashMap::default(),
-            postponed_keys: BTreeMap::new(),
+            pending_keys: BTreeMap::new(),
             without_copy: (config.retry_payloads == RetryPayloads::Copies).then(BTreeSet::new),
             in_flight: 0,
             occupying: 0,
@@ -427,14 +436,14 @@ impl Retries {
     }
 
     /// Notes the key of a record that has been added without it.
-    pub(super) fn postpone_key(&mut self, offset: u64, key: u64) {
-        self.postponed_keys.insert(offset, key);
+    pub(super) fn add_pending_key(&mut self, offset: u64, key: u64) {
+        self.pending_keys.insert(offset, key);
     }
 
-    /// Gives the records below `end` their postponed keys.
-    pub(super) fn apply_postponed_keys(&mut self, end: u64) {
-        while let Some((&offset, _)) = self.postponed_keys.range(..end).next() {
-            let key = self.postponed_keys.remove(&offset);
+    /// Gives the records below `end` their pending keys.
+    pub(super) fn apply_pending_keys(&mut self, end: u64) {
+        while let Some((&offset, _)) = self.pending_keys.range(..end).next() {
+            let key = self.pending_keys.remove(&offset);
             let entry = self.take(offset).expect("the record is in the queue");
 
             self.insert(offset, Entry { key, ..entry });
@@ -460,7 +469,7 @@ impl Retries {
             return false;
         };
         self.discarded.extend(entry.copy.map(|copy| *copy));
-        self.postponed_keys.remove(&offset);
+        self.pending_keys.remove(&offset);
         self.note_unsaved(offset);
 
         match entry.key {
@@ -481,11 +490,9 @@ impl Retries {
         self.update(next, |entry| {
             // A record can have failed before it was blocked, if it is inherited or the key's
             // active record is redriven.
-            let has_due_time = entry.attempts > 0 || entry.was_deferred;
-
             entry.state = if entry.state.has_span() {
                 RetryState::InFlight
-            } else if has_due_time {
+            } else if entry.has_due_time() {
                 RetryState::Scheduled
             } else {
                 RetryState::Due
@@ -519,7 +526,7 @@ impl Retries {
     /// Makes the Scheduled records Due whose time has come.
     pub(super) fn advance_time(&mut self, now: Timestamp) {
         while let Some(&(due, offset)) = self.scheduled.first() {
-            if due > now {
+            if due > now || due == Timestamp::MAX {
                 break;
             }
             self.update(offset, |entry| entry.state = RetryState::Due);
@@ -574,12 +581,50 @@ impl Retries {
         unsaved.into_iter().flatten().collect()
     }
 
+    /// Implements [`Window::hold_postponed`](super::Window::hold_postponed).
+    pub(super) fn hold_postponed(&mut self) {
+        let all = self.entries.iter().chain(&self.redriven.entries);
+        let postponed = all.filter(|(_, entry)| entry.deferral == Deferral::Postponed);
+        let offsets = Vec::from_iter(postponed.map(|(&offset, _)| offset));
+
+        // The flag changes their keys in the index, so they must be out of it meanwhile.
+        let take = |offset| {
+            (
+                offset,
+                self.take(offset).expect("the record is in the queue"),
+            )
+        };
+        let entries = Vec::from_iter(offsets.into_iter().map(take));
+
+        self.holds_postponed = true;
+        for (offset, entry) in entries {
+            self.put(offset, entry);
+        }
+    }
+
+    fn is_held(&self, entry: &Entry) -> bool {
+        self.holds_postponed && entry.deferral == Deferral::Postponed
+    }
+
+    /// Returns the time at which a Scheduled record becomes Due.
+    fn scheduled_time(&self, entry: &Entry) -> Timestamp {
+        if self.is_held(entry) {
+            Timestamp::MAX
+        } else {
+            entry.due
+        }
+    }
+
     /// Adds a record to every index other than `active`.
-    fn put(&mut self, offset: u64, entry: Entry) {
+    fn put(&mut self, offset: u64, mut entry: Entry) {
+        if entry.state == RetryState::Due && self.is_held(&entry) {
+            entry.state = RetryState::Scheduled;
+        }
+
         if entry.state.is_blocked() {
             self.blocked.insert((blocked_key(&entry), offset));
         } else if entry.state == RetryState::Scheduled {
-            self.scheduled.insert((entry.due, offset));
+            self.scheduled.insert((self.scheduled_time(&entry), offset));
         }
 
         if entry.is_redriven {
@@ -597,7 +642,8 @@ impl Retries {
         if entry.state.is_blocked() {
             self.blocked.remove(&(blocked_key(&entry), offset));
         } else if entry.state == RetryState::Scheduled {
-            self.scheduled.remove(&(entry.due, offset));
+            self.scheduled
+                .remove(&(self.scheduled_time(&entry), offset));
         }
         Some(entry)
     }

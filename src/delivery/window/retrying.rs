@@ -104,7 +104,7 @@ impl Window {
         let entry = self.entry(offset)?;
         let state = match entry.state {
             RetryState::Blocked => State::Blocked,
-            _ if entry.attempts > 0 || entry.was_deferred => State::Retry(entry.due),
+            _ if entry.has_due_time() => State::Retry(entry.due),
             _ => State::Pending,
         };
 
@@ -115,7 +115,7 @@ impl Window {
         self.needs_checks = true;
 
         self.retries
-            .get_or_insert_with(|| Box::new(Retries::new(&self.config)))
+            .get_or_insert_with(|| Box::new(Retries::new(&self.config, self.holds_postponed)))
     }
 }
 
@@ -206,7 +206,7 @@ impl Window {
         // An ack does not notice that it has taken the window below `max_waiting`.
         self.update_needs_checks();
 
-        let mut eligible = Eligible::find(&self.spans, &self.config, self.room(), now);
+        let mut eligible = Eligible::find(self, self.room(), now);
         let Some(retries) = &mut self.retries else {
             return eligible;
         };
@@ -547,7 +547,7 @@ fn span_of_entry(offset: u64, entry: &Entry, state: State) -> Span {
     Span {
         offsets: offset..offset + 1,
         attempts: entry.attempts,
-        was_deferred: entry.was_deferred,
+        deferral: entry.deferral,
         state,
     }
 }
@@ -555,7 +555,7 @@ fn span_of_entry(offset: u64, entry: &Entry, state: State) -> Span {
 fn span_of_inherited(offset: u64, record: &WaitingRecord, claim: Option<DeliveryId>) -> Span {
     let state = if record.is_exhausted || claim.is_some() {
         State::Exhausted(claim)
-    } else if record.attempts > 0 {
+    } else if record.has_due_time() {
         State::Retry(record.due)
     } else {
         State::Pending
@@ -564,7 +564,7 @@ fn span_of_inherited(offset: u64, record: &WaitingRecord, claim: Option<Delivery
     Span {
         offsets: offset..offset + 1,
         attempts: record.attempts,
-        was_deferred: false,
+        deferral: record.deferral(),
         state,
     }
 }
@@ -572,7 +572,7 @@ fn span_of_inherited(offset: u64, record: &WaitingRecord, claim: Option<Delivery
 /// Gives `entry` the state of a span that is Pending, or in Retry.
 fn apply_span(entry: &mut Entry, span: &Span) {
     entry.attempts = span.attempts;
-    entry.was_deferred = span.was_deferred;
+    entry.deferral = span.deferral;
     entry.state = entry.state.without_span();
 
     if let State::Retry(due) = span.state {

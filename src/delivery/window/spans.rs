@@ -73,13 +73,22 @@ pub(super) struct InFlight {
     pub(super) member: MemberId,
 }
 
+/// Why a record has waited without using an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Deferral {
+    None,
+    /// A delivery has ended with [`Outcome::Defer`](super::outcome::Outcome::Defer).
+    Backpressure,
+    /// Its handler has postponed it, and it has not failed since.
+    Postponed,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Span {
     pub(super) offsets: Range<u64>,
     /// The number of attempts that have failed.
     pub(super) attempts: u32,
-    /// Whether a delivery has ended with [`Outcome::Defer`](super::outcome::Outcome::Defer).
-    pub(super) was_deferred: bool,
+    pub(super) deferral: Deferral,
     pub(super) state: State,
 }
 
@@ -89,7 +98,7 @@ impl Span {
         Self {
             offsets,
             attempts: 0,
-            was_deferred: false,
+            deferral: Deferral::None,
             state,
         }
     }
@@ -98,12 +107,27 @@ impl Span {
         self.offsets.end - self.offsets.start
     }
 
+    /// Returns `true` if the records wait for the time that their handler has asked for.
+    pub(super) fn is_postponed(&self) -> bool {
+        self.deferral == Deferral::Postponed && matches!(self.state, State::Retry(_))
+    }
+
+    /// Returns when a span in the state Retry may be delivered. While the window `holds_postponed`
+    /// records, that is never for those.
+    pub(super) fn retry_time(&self, holds_postponed: bool) -> Option<Timestamp> {
+        match self.state {
+            State::Retry(_) if holds_postponed && self.is_postponed() => Some(Timestamp::MAX),
+            State::Retry(due) => Some(due),
+            _ => None,
+        }
+    }
+
     /// Returns `true` if `upper` follows this span directly, and differs only in its offsets.
     pub(super) fn can_merge_with(&self, upper: &Self) -> bool {
         self.offsets.end == upper.offsets.start
             && self.state == upper.state
             && self.attempts == upper.attempts
-            && self.was_deferred == upper.was_deferred
+            && self.deferral == upper.deferral
     }
 }
 
@@ -434,7 +458,7 @@ impl Spans {
 
         span.offsets = new;
         span.attempts = 0;
-        span.was_deferred = false;
+        span.deferral = Deferral::None;
 
         // Unlike `commit`, this need not look for a Pending span.
         debug_assert!(!self.has(Class::Pending));

@@ -10,7 +10,7 @@
 //! 0 topic 'g' group 0 'e'                 the lowest id of a dead letter, and the next id
 //! 0 topic 'g' group 0 'f' block           the ids of the dead letters in a block, as ranges
 //! 0 topic 'g' group 0 'o' partition       the committed offset
-//! 0 topic 'g' group 0 'r' partition offset   WaitingRow: a record of the retry queue
+//! 0 topic 'g' group 0 'r' partition offset   WaitingKind, WaitingRow: a record of the retry queue
 //! 0 topic 'g' group 0 'u' partition       UnsettledRow, unless the offset is enough
 //! 0 topic 'g' group 0 'v' partition block    the withheld records of an earlier block, as ranges
 //! 0 topic 'g' group 0 'w' partition       WithheldRow
@@ -40,6 +40,6 @@ pub(super) use chunk::{Chunk, ChunkBuilder};
 pub(super) use delayed::{DelayKey, DelaySummary, DelayedRow, RemovedRows};
 pub(super) use key::{GroupField, Key, TopicField};
 pub(super) use rows::{
-    GroupRow, PartitionRow, TopicRow, UnsettledRow, WaitingRow, WithheldRow, corrupt, count_ids,
-    parse,
+    GroupRow, PartitionRow, TopicRow, UnsettledRow, WaitingKind, WaitingRow, WithheldRow, corrupt,
+    count_ids, parse,
 };

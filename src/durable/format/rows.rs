@@ -64,7 +64,7 @@ pub(crate) struct WithheldRow {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct WaitingRow {
     pub(crate) attempts: u32,
-    pub(crate) is_exhausted: bool,
+    pub(crate) kind: WaitingKind,
     /// The wall time of the save, and the time from then until the record is due, in nanoseconds.
     pub(crate) saved_at: u64,
     pub(crate) time_left: u64,
@@ -72,6 +72,17 @@ pub(crate) struct WaitingRow {
     pub(crate) key: Option<String>,
     /// The kind and the message of the last error.
     pub(crate) error: Option<(String, String)>,
+}
+
+/// What happens to a waiting record next.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) enum WaitingKind {
+    /// It is delivered when it is due and its key is free.
+    Retry,
+    /// It only needs its dead letter.
+    Exhausted,
+    /// As for a retry, but not during a close.
+    Postponed,
 }
 
 /// Returns the number of ids in a stored list of ranges, which may be malformed.

@@ -186,7 +186,7 @@ impl Membership {
                 // A consumer does not renew its deadline while it is alone, so it needs a new one
                 // when a second member joins.
                 if was_alone || worker.member.id == id {
-                    deadline.postpone(time);
+                    deadline.raise_to(time);
                     changed.push(worker.clone());
                 }
             }
@@ -477,7 +477,7 @@ impl Membership {
                 };
 
                 if !worker.member.is_consumer() && worker.covers(partition) {
-                    deadline.postpone(time);
+                    deadline.raise_to(time);
                     deadline.set_exempt(false);
 
                     // An idle worker wakes up and asks for its assignment, which exempts it again.

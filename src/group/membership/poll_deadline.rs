@@ -42,7 +42,7 @@ pub(crate) struct PollDeadline {
 }
 
 impl PollDeadline {
-    /// Returns a deadline that has passed. The caller must [`postpone`](Self::postpone) it.
+    /// Returns a deadline that has passed. The caller must [`raise_to`](Self::raise_to) it.
     pub(super) fn new(clock: Arc<dyn Clock>, lease: Duration, is_exempt: bool) -> Self {
         Self {
             clock,
@@ -56,13 +56,13 @@ impl PollDeadline {
     }
 
     /// Moves the deadline to at least `time`.
-    pub(super) fn postpone(&self, time: Timestamp) {
+    pub(super) fn raise_to(&self, time: Timestamp) {
         self.deadline.fetch_max(time.as_nanos(), Relaxed);
     }
 
     /// Moves the deadline to at least `by` from now.
     pub(crate) fn extend(&self, by: Duration) {
-        self.postpone(self.clock.now().saturating_add(by));
+        self.raise_to(self.clock.now().saturating_add(by));
     }
 
     /// Records that a fetch begins.
@@ -84,7 +84,7 @@ impl PollDeadline {
         if let Some(until) = self.sleep_end() {
             // If the sleep has already ended, the lease began then.
             let awake_since = self.clock.now().min(until);
-            self.postpone(awake_since.saturating_add(self.lease));
+            self.raise_to(awake_since.saturating_add(self.lease));
         }
 
         self.is_woken.store(true, Relaxed);
@@ -102,7 +102,7 @@ impl PollDeadline {
 
     /// Ends one suspension, after which the worker has one lease to fetch again.
     pub(super) fn resume(&self, now: Timestamp) {
-        self.postpone(now.saturating_add(self.lease));
+        self.raise_to(now.saturating_add(self.lease));
 
         let suspensions = self.suspensions.fetch_sub(1, Relaxed);
         debug_assert!(suspensions > 0);

@@ -331,6 +331,7 @@ fn failure(fault: Fault) -> Failure {
     match fault {
         Fault::Retry => "failed".into(),
         Fault::RetryAfter(delay) => Failure::retry_after(ms(delay), "failed"),
+        Fault::Postpone(delay) => Failure::postpone(ms(delay)),
         Fault::Reject => Failure::reject("failed"),
     }
 }

@@ -27,19 +27,23 @@ impl Progress {
         let mut inherited = self.inherited.clone();
 
         for (&offset, entry) in &self.window {
-            if !entry.is_in_retry_queue && entry.failures == 0 {
+            // Outside the retry queue, a postponement is stored only while the record waits.
+            let is_stored = entry.is_in_retry_queue || matches!(entry.state, State::Backoff { .. });
+            let is_postponed = entry.is_postponed && is_stored;
+            if !is_stored && entry.failures == 0 {
                 continue;
             }
 
             // The restart ends a delivery without using an attempt.
             let state = match entry.state {
                 State::Backoff { .. } | State::Exhausted => entry.state,
-                _ if entry.failures > 0 => State::Backoff { due: 0 },
+                _ if entry.failures > 0 || is_postponed => State::Backoff { due: 0 },
                 _ => State::Ready,
             };
             let entry = Entry {
                 state,
                 failures: entry.failures,
+                is_postponed,
                 is_in_retry_queue: order != Order::Partition,
                 has_copy: false,
                 is_inherited: true,

@@ -601,6 +601,11 @@ fn restarts_with_unsettled_records_match_model() {
             .into_iter()
             .chain([Event::DeliveredInherited]);
         runner.reach(&in_order(order), &[FAILS, DURABLE], events);
+
+        let pulling = combinations(|other| {
+            other.order == order && other.policy.is_none() && other.driver == Driver::Pull
+        });
+        runner.reach(&pulling, &[FAILS, DURABLE], [Event::DeliveredPostponed]);
     }
 
     let cases = [

@@ -121,6 +121,8 @@ pub(super) enum Event {
     DeliveredInherited,
     /// The same happened in some stage.
     DeliveredInheritedToStage,
+    /// A record that had been postponed before a restart was delivered.
+    DeliveredPostponed,
     /// A record whose last lease had expired before a restart became a dead letter.
     InheritedExhausted,
     /// An inherited record had to wait, because the retry queue had `max_waiting` records.
@@ -356,6 +358,8 @@ pub(super) struct Progress {
 struct Entry {
     state: State,
     failures: u32,
+    /// Whether the record has been postponed, and has not failed since.
+    is_postponed: bool,
     /// This stays set while the record is in flight again.
     is_in_retry_queue: bool,
     has_copy: bool,
@@ -1580,6 +1584,9 @@ impl Model {
                 self.note(Event::DeliveredCopyToStage);
             }
         }
+        if first.is_inherited && first.is_postponed {
+            self.groups[group].events.insert(Event::DeliveredPostponed);
+        }
         if first.is_inherited && first.failures > 0 {
             self.groups[group].events.insert(Event::DeliveredInherited);
             if spec.after != 0 {
@@ -1676,7 +1683,7 @@ impl Model {
             events.extend(is_key_busy.then_some(Event::WaitedForKey));
 
             let may_go = may_retry || !entry.is_in_retry_queue;
-            let is_eligible = entry.is_due(self.now) && may_go && !is_key_busy;
+            let is_eligible = entry.is_due(self.now, self.closed) && may_go && !is_key_busy;
             let holds_back_later = spec.order == Order::Partition && entry.is_waiting();
             if holds_back_later && !is_eligible {
                 break;
@@ -1846,7 +1853,17 @@ impl Model {
                 }
                 Settlement::Release => entry.release(),
                 Settlement::Extend(by) => return self.extend(id, self.now + by),
+                Settlement::Fail(Fault::Postpone(delay), _) => {
+                    entry.is_postponed = true;
+                    entry.state = State::Backoff {
+                        due: self.now + delay.max(1),
+                    };
+                    if !is_redriven {
+                        self.move_to_retry_queue(group, partition, offset);
+                    }
+                }
                 Settlement::Fail(fault, kind) => {
+                    entry.is_postponed = false;
                     entry.failures += 1;
                     let is_last = spec.max_attempts.is_some_and(|max| entry.failures >= max);
                     if fault != Fault::Reject && !(is_last && offsets.len() == 1) {

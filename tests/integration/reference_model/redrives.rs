@@ -343,7 +343,7 @@ impl Model {
 
         for (offset, Redriven { entry, key, .. }) in redriven {
             let progress = &self.groups[group].partitions[partition];
-            if !entry.is_due(self.now) {
+            if !entry.is_due(self.now, self.closed) {
                 continue;
             }
 
@@ -380,7 +380,8 @@ impl Model {
             .max_waiting
             .is_some_and(|max| progress.retry_queue_len() >= max);
         let is_stopped = spec.order == Order::Partition
-            && (progress.window.values()).any(|e| e.is_waiting() && !e.is_due(self.now));
+            && (progress.window.values())
+                .any(|e| e.is_waiting() && !e.is_due(self.now, self.closed));
 
         let circumstances = [
             (Event::RedriveRetried, entry.failures > 0),

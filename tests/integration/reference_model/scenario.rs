@@ -258,6 +258,7 @@ impl MemberSpec {
 pub(super) enum Fault {
     Retry,
     RetryAfter(u64),
+    Postpone(u64),
     Reject,
 }
 
@@ -545,6 +546,15 @@ fn fault(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Fault> {
         .copied()
 }
 
+/// Returns the fault of a call on a batch or a receipt. A script cannot postpone its record, because
+/// it counts the attempts.
+fn fault_of_call(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Fault> {
+    Ok(match fault(u, topic)? {
+        Fault::RetryAfter(delay) if u.arbitrary()? => Fault::Postpone(delay),
+        fault => fault,
+    })
+}
+
 fn script(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Script> {
     let failures = if topic.fails_often {
         [0, 0, 1, 1, 2, 2, 4, 4]
@@ -702,15 +712,15 @@ fn join(
 fn settle(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Settle> {
     let offset = *u.choose(&[0, 0, 0, 1, 1, 2, 3, 5])?;
     Ok(match u.int_in_range(0..=15)? {
-        1 | 2 | 7 | 9 if topic.fails_often => Settle::Nack(fault(u, topic)?),
+        1 | 2 | 7 | 9 if topic.fails_often => Settle::Nack(fault_of_call(u, topic)?),
         0..=2 => Settle::Ack,
-        3 => Settle::Nack(fault(u, topic)?),
+        3 => Settle::Nack(fault_of_call(u, topic)?),
         4 => Settle::Release,
         5 => Settle::Drop,
         6 => Settle::Extend(u.int_in_range(0..=9)?),
         7..=8 => Settle::AckThrough(offset),
         9..=11 => Settle::One(offset, None),
-        12..=13 => Settle::One(offset, Some(fault(u, topic)?)),
+        12..=13 => Settle::One(offset, Some(fault_of_call(u, topic)?)),
         _ => Settle::Detach,
     })
 }
