@@ -1,22 +1,22 @@
 //! The model's rules for durable topics.
 //!
 //! The disk keeps every record that a group needs, so the capacity and the byte limit decide only
-//! which records are also in memory. A group receives a record once it is stored, and does not make publishers wait
-//! unless its overflow policy blocks.
+//! which records are also in memory. A group receives a record once it is stored, and does not make
+//! publishers wait unless its overflow policy blocks.
 
 use super::super::scenario::Policy;
 use super::{Event, Group, Log, Model, Progress};
 
 impl Group {
     /// Returns how far before `end` a restarted group must begin in order to find a gap again that
-    /// ends there, and that no delivery has reported. Only a drop-oldest group does that.
+    /// ends there, and that no delivery has reported. A drop-newest group does not do that.
     fn gap_before(&self, partition: usize, end: u64) -> u64 {
         let progress = &self.partitions[partition];
         let next_new = progress.next_new();
         let lost = Vec::from_iter(progress.unreported.iter().filter(|&&at| at < next_new));
 
         let ends_there = lost.iter().max().is_some_and(|&&last| last + 1 == end);
-        if ends_there && self.spec.policy == Some(Policy::DropOldest) {
+        if ends_there && self.spec.policy != Some(Policy::DropNewest) {
             lost.len() as u64
         } else {
             0
