@@ -14,6 +14,7 @@ use crate::group::current::RunningHandler;
 use crate::group::{GroupList, GroupSettings, GroupState, StoredSettings, TopicLogs};
 use crate::log::Limit;
 use crate::sync::Mutex;
+use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::error::Error;
 use crate::types::message::{MESSAGE_PREFIX, Message};
@@ -105,7 +106,7 @@ impl TopicState {
     }
 
     /// Returns `true` if a record that has reached `limit` in a partition cannot be appended until
-    /// a member joins, or a group that has failed continues.
+    /// a member joins or a group that has failed continues, or ever, because of a postponed record.
     pub(super) fn is_stuck_full(&self, partition: u32, limit: Limit) -> bool {
         let log = &self.topic.logs[partition as usize];
 
@@ -121,6 +122,12 @@ impl TopicState {
             // The disk is full, or keeps its records for a group that is not declared.
             return gating.lacks_room;
         };
+
+        // During a close, a postponed record is never due.
+        let end = log.ring().end();
+        if group.committed(partition) < end && group.waits_beyond(partition, end, Timestamp::MAX) {
+            return true;
+        }
 
         let is_stuck =
             |group: &GroupState| group.is_unattended(partition) || group.has_failed(partition);

@@ -18,6 +18,7 @@ type BoxError = Box<dyn Error + Send + Sync>;
 /// |---|---|
 /// | `?` or `into()` | retried according to the group's [`RetryPolicy`](crate::RetryPolicy) |
 /// | [`Failure::retry_after`] | retried after the given delay, if it has attempts left |
+/// | [`Failure::postpone`] | delivered again after the given delay, without using an attempt |
 /// | [`Failure::reject`] | dead-lettered without another attempt |
 ///
 /// In a group that [halts](crate::GroupConfig::halt_on_failure), the first two stop the partition.
@@ -121,7 +122,8 @@ impl Failure {
     /// durable or remote topic stores its due time.
     ///
     /// Once a close has begun, a postponed record is not delivered again. The close does not wait
-    /// for it, and reports it as unacknowledged. A drain does wait.
+    /// for it, and reports it as unacknowledged. A publish that finds its partition full
+    /// behind it then fails with `Closed`. A drain does wait.
     ///
     /// # Examples
     ///

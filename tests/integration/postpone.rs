@@ -163,6 +163,34 @@ fn close_waits_for_a_retry_but_not_for_a_postponed_record() {
 }
 
 #[test]
+fn close_does_not_wait_for_a_handler_that_publishes_behind_a_postponed_record() {
+    each_order(|order| {
+        for waits in [false, true] {
+            let simulator = Simulator::new(0);
+            let broker = simulator.broker();
+            let input = broker.create_topic("input", TopicConfig::<u64>::new())?;
+            let config = TopicConfig::<u64>::new().capacity(2).key_with(|_| 0);
+            let output = broker.create_topic("output", config.block(Duration::MAX))?;
+
+            let limited = output.group("g", GroupConfig::earliest().order(order))?;
+            limited.subscribe("m", |_| Err(Failure::postpone(MINUTE)))?;
+
+            let forwarder = input.group("g", GroupConfig::earliest())?;
+            forwarder.subscribe("m", move |record| {
+                let timeout = if waits { 10 * MINUTE } else { Duration::ZERO };
+                output.publish_timeout(*record, timeout)?;
+                Ok(())
+            })?;
+            input.publish_batch(&mut (0..20).collect())?;
+
+            assert_eq!(broker.close_timeout(60 * MINUTE).unacked(), 20);
+            assert!(simulator.now().as_nanos() < MINUTE.as_nanos() as u64);
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn jobs_that_are_postponed_at_shutdown_all_run_after_the_restart() {
     each_order(|order| {
         let disk = SimulatedDisk::new(0);
@@ -172,12 +200,16 @@ fn jobs_that_are_postponed_at_shutdown_all_run_after_the_restart() {
         let shutdown = CancellationToken::new();
         let token = shutdown.clone();
         topic.group("g", config())?.subscribe("m", move |_| {
-            assert!(token.is_cancelled());
-            Err(Failure::postpone(Duration::ZERO))
+            if token.is_cancelled() {
+                return Err(Failure::postpone(Duration::ZERO));
+            }
+            Ok(())
         })?;
+        topic.publish_batch(&mut (0..10).collect())?;
+        simulator.broker().drain(MINUTE)?;
 
+        topic.publish_batch(&mut (10..110).collect())?;
         shutdown.cancel();
-        topic.publish_batch(&mut (0..100).collect())?;
         let start = simulator.now();
         assert_eq!(simulator.broker().close().unacked(), 100);
         assert!(simulator.now() < start.saturating_add(secs(1)));
