@@ -14,7 +14,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// On a [remote topic](Self#remote-groups), only the partition's owner knows the keys, the
     /// errors since it took over, and the records that wait for their key. Any other process blocks
-    /// to ask the server, and receives only the failed records of the owner's last commit.
+    /// to ask the server, and receives only the failed and postponed records of the owner's last
+    /// commit.
     ///
     /// # Errors
     ///

@@ -1,8 +1,8 @@
 //! Ending the wait of a failed record in a partition that any process may own.
 //!
 //! The caller makes a [request](super::requests) if the entry's checkpoint lists the record as
-//! failed. The owner then does what a local call does. A request for a dead letter waits while the
-//! record is in flight or has not been fetched, and during a handover.
+//! failed or postponed. The owner then does what a local call does. A request for a dead letter waits
+//! while the record is in flight or has not been fetched, and during a handover.
 //!
 //! A request leaves the entry with the first commit that has its result, so a takeover cannot lose
 //! it. Carrying it out twice is harmless: a retry names the attempt that it follows, and a
@@ -72,7 +72,7 @@ impl Control {
 
             match request {
                 Request::Retry(offset, attempts) => self.retry(offset, attempts),
-                Request::DeadLetter(offset) if self.failed_attempts(offset) > 0 => {
+                Request::DeadLetter(offset) if self.has_waited(offset) => {
                     to_dead_letter.push(offset);
                 }
                 Request::DeadLetter(_) => self.finish(request),
@@ -116,6 +116,15 @@ impl Control {
     /// Returns zero for a record that is settled.
     fn failed_attempts(&self, offset: u64) -> u32 {
         self.handle().read(|state| state.failed_attempts(offset))
+    }
+
+    /// Returns `true` if the record is unsettled, and has failed or is postponed.
+    fn has_waited(&self, offset: u64) -> bool {
+        self.handle().read(|state| {
+            let record = state.waiting_record(offset);
+
+            state.failed_attempts(offset) > 0 || record.is_some_and(|record| record.is_postponed)
+        })
     }
 
     fn can_dead_letter(&self, offset: u64) -> bool {
