@@ -198,12 +198,7 @@ impl Symptoms<'_> {
         let time = describe_duration(self.unchanged.next);
 
         if let Some(limit @ (Limit::MaxWaiting(_) | Limit::MaxBytes(_))) = diagnosis.limit {
-            let cause = if diagnosis.waiting > 0 {
-                "a retry"
-            } else {
-                "their key"
-            };
-            let reason = format!("Too many records wait for {cause}: {limit}.");
+            let reason = format!("Too many records wait for a retry or for their key: {limit}.");
             return Assessment::stalled(StallCause::RetryQueueFull, reason);
         }
 

@@ -141,9 +141,9 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         None
     }
 
-    /// Returns the size of a partition at which its groups can make publishers wait.
-    fn max_disk_bytes(&self) -> Option<u64> {
-        None
+    /// Returns `true` if the groups can make publishers wait at a limit of the stored bytes.
+    fn blocks_at_disk_limit(&self) -> bool {
+        false
     }
 
     /// Fails if the backend could not store a value of the payload type. This runs the codec.

@@ -10,7 +10,6 @@ use super::topic_state::TopicState;
 use crate::backend::Capability;
 use crate::config::router::Router;
 use crate::config::{GroupConfig, validate_name};
-use crate::delivery::config::RetryPayloads;
 use crate::driver::consumer::Consumer;
 use crate::driver::record::Record;
 use crate::group::{GroupList, GroupSettings, GroupState, StoredSettings, TopicLogs};
@@ -285,13 +284,13 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
 
     config.apply_defaults(default_max_waiting(&topic.topic, log));
 
-    let retry_payloads = retry_payloads(&topic.topic, log, &config.settings);
+    let copies_retries = copies_retries(&topic.topic, log, &config.settings);
     let is_saved = config.settings.is_stored();
 
     let window = Arc::make_mut(&mut config.settings.window);
     window.tracks_unsaved = is_saved;
     window.history = history;
-    window.retry_payloads = retry_payloads;
+    window.copies_retries = copies_retries;
     window.max_waiting_bytes = log.max_bytes.unwrap_or(u64::MAX);
     config.validate(log)?;
 
@@ -333,23 +332,17 @@ fn default_max_waiting(topic: &TopicLogs, log: &LogConfig) -> u64 {
     }
 }
 
-/// Decides where a group keeps the payloads of the records in its retry queue.
-fn retry_payloads(topic: &TopicLogs, log: &LogConfig, settings: &GroupSettings) -> RetryPayloads {
+/// Returns `true` if a group's retry queue keeps clones of its records.
+fn copies_retries(topic: &TopicLogs, log: &LogConfig, settings: &GroupSettings) -> bool {
     let window = &settings.window;
+    if window.is_partition_order() || topic.has_storage() {
+        return false;
+    }
 
     // These settings bound how many old records are kept, which a queue of copies would undo.
-    let drops_records = window.drops_records();
-    let overwrites_records = log.when_full == WhenFull::OverwriteOldest;
+    let loses_records = window.drops_records() || log.when_full == WhenFull::OverwriteOldest;
 
-    if window.is_partition_order() || drops_records {
-        RetryPayloads::Ring
-    } else if topic.has_storage() {
-        RetryPayloads::Storage
-    } else if overwrites_records || settings.copy_records.is_none() {
-        RetryPayloads::Ring
-    } else {
-        RetryPayloads::Copies
-    }
+    !loses_records && settings.copy_records.is_some()
 }
 
 /// Rejects the settings that the topic's backend does not support.

@@ -254,7 +254,8 @@ impl Broker {
 
     /// Returns the failures that have stopped the storage of durable topics, any group or a delayed
     /// record. For remote topics, it also has the failures of the requests that the broker is
-    /// retrying. The result is empty while the broker is healthy, and if all topics are in memory.
+    /// retrying. The result is empty if all topics are in memory. A broker that was opened on a full
+    /// disk has not failed, although its publishers get `Full`.
     ///
     /// # Examples
     ///

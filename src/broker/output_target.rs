@@ -58,7 +58,7 @@ impl OutputSource<'_> {
         let group_blocks = match group.settings.window.overflow {
             Some(_) => !group.settings.window.drops_records(),
             // A group that falls behind a stored log reads from the storage, until that is full.
-            None => group.log(0).external().is_none() || from.backend.max_disk_bytes().is_some(),
+            None => group.log(0).external().is_none() || from.backend.blocks_at_disk_limit(),
         };
 
         let edge = OutputEdge {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::checks::validate_capacity;
-use crate::delivery::config::{RetryPayloads, WindowConfig};
+use crate::delivery::config::WindowConfig;
 use crate::delivery::intake::FilterResult;
 use crate::group::{
     BatchFilter, CopyPayload, CopyToRecord, DeadLetterConfig, GroupSettings, SettingsOrigin,
@@ -133,7 +133,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             max_in_flight: 1024,
             max_waiting: u64::MAX,
             max_waiting_bytes: u64::MAX,
-            retry_payloads: RetryPayloads::Ring,
+            copies_retries: false,
             tracks_unsaved: false,
             has_filter: false,
             history: 0,
@@ -341,7 +341,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// | Shared and key | 20 | doubles from 100 ms up to 10 minutes, with a jitter of 0.25 | 55 to 74 minutes |
     ///
     /// For that long, a record that always fails holds up its key, later [stages](Self::after) and
-    /// [`drain`](crate::Broker::drain). An outage that lasts longer makes dead letters.
+    /// [`drain`](crate::Broker::drain). With any [`RetryBlocking`](crate::stats::RetryBlocking), such
+    /// as a stage, it can hold up publishers too. An outage that lasts longer makes dead letters.
     ///
     /// In partition order, a record that waits for a retry also holds its slot. With a backoff that
     /// approaches the topic's [wait](crate::TopicConfig::block), lengthen that wait too.
@@ -463,7 +464,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// Records that it has already received can still exceed the limit, so none is lost.
     ///
     /// A record that waits for a retry moves to the group's *retry queue*, and so do the later
-    /// records of its key. They count until they are settled, and do not delay publishers. The group
+    /// records of its key. They count until they are settled, and do not delay publishers, unless a
+    /// durable topic reaches its `max_disk_bytes` behind one of them. The group
     /// also receives no new records while that queue weighs as much as the topic's
     /// [`max_bytes`](crate::TopicConfig::max_bytes), or on a remote topic has 64 MiB of encoded
     /// records.

@@ -93,7 +93,7 @@ impl<T> TopicConfig<T> {
             capacity: 8192,
             max_bytes: None,
             // This must far exceed the stalls that the other defaults allow: 1.5 seconds of retries
-            // for one record, and a session timeout of 10 seconds on a remote topic.
+            // in partition order, and a session timeout of 10 seconds on a remote topic.
             when_full: WhenFull::Block(Duration::from_secs(30)),
             retention: RetentionPolicy::default(),
             max_age: None,
@@ -704,7 +704,7 @@ impl<T> TopicConfig<T> {
     /// The limit includes the database's overhead. The compressed payloads use about two thirds of it,
     /// or a third if each small record is synced separately. The data file also has free space. With
     /// limits of 4 MiB or more, it uses at most twice the limits of all partitions together.
-    /// Dead letters and delayed records need space in addition, and have limits of their own.
+    /// Dead letters and delayed records need space in addition. Dead letters stay until you delete them.
     pub fn max_disk_bytes(self, limit: u64) -> Self {
         Self {
             max_disk_bytes: Some(limit),

@@ -5,17 +5,6 @@ use std::time::Duration;
 use crate::types::policy::{Order, Overflow};
 use crate::types::retry::RetryPolicy;
 
-/// Where the payload of a record is while it waits in the retry queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RetryPayloads {
-    /// Where it was before. The record keeps its slot.
-    Ring,
-    /// In a clone that the queue owns.
-    Copies,
-    /// In the topic's storage, from which it is read again.
-    Storage,
-}
-
 /// The settings that the windows and the intakes of a group share.
 ///
 /// The methods that interpret `overflow` are in `intake/overflow.rs`.
@@ -32,7 +21,8 @@ pub(crate) struct WindowConfig {
     pub(crate) max_waiting: u64,
     /// The same limit for the weight of the queue's copies.
     pub(crate) max_waiting_bytes: u64,
-    pub(crate) retry_payloads: RetryPayloads,
+    /// Whether the retry queue clones its records. Otherwise they stay in the ring or the storage.
+    pub(crate) copies_retries: bool,
     /// Whether the retry queue remembers which records have changed, for a backend that saves those.
     pub(crate) tracks_unsaved: bool,
     /// Whether the group has a filter. A new record then waits until its
@@ -49,7 +39,7 @@ impl WindowConfig {
 
     /// Returns `true` if the retry queue has copies, and a limit for their weight.
     pub(crate) fn weighs_copies(&self) -> bool {
-        self.retry_payloads == RetryPayloads::Copies && self.max_waiting_bytes != u64::MAX
+        self.copies_retries && self.max_waiting_bytes != u64::MAX
     }
 
     /// Returns `true` in partition order without an overflow policy or a filter. The committed

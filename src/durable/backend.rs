@@ -122,10 +122,10 @@ impl TopicBackend for StoredTopic {
         self.row.settings.max_age
     }
 
-    fn max_disk_bytes(&self) -> Option<u64> {
+    fn blocks_at_disk_limit(&self) -> bool {
         let blocks = self.log.when_full != WhenFull::OverwriteOldest;
 
-        self.row.settings.max_bytes.filter(|_| blocks)
+        blocks && self.row.settings.max_bytes.is_some()
     }
 
     fn check_value(&self, value: &dyn Any) -> Result<(), StorageError> {

@@ -115,7 +115,8 @@ impl GroupWriter {
         has_stages |= previous.is_some_and(|previous| previous.row.has_stages);
 
         let origin = group.settings.stored.as_ref();
-        let settings = origin.map(|origin| origin.combined()).unwrap_or_default();
+        let settings = origin.map(|origin| origin.declared.or(origin.inherited));
+        let settings = settings.unwrap_or_default();
 
         Self {
             group: Arc::downgrade(group),

@@ -10,6 +10,7 @@
 //! that is missing or outdated, so a salvage must notice that.
 
 use std::collections::BTreeMap;
+use std::hash::Hasher;
 use std::ops::Range;
 
 use xxhash_rust::xxh3::Xxh3;
@@ -122,8 +123,8 @@ fn split(withheld: &Withheld) -> (WithheldRow, Blocks) {
 fn checksum<'a>(blocks: impl Iterator<Item = &'a Vec<Range<u64>>>) -> u64 {
     let mut hasher = Xxh3::new();
     for range in blocks.flatten() {
-        hasher.update(&range.start.to_le_bytes());
-        hasher.update(&range.end.to_le_bytes());
+        hasher.write(&range.start.to_le_bytes());
+        hasher.write(&range.end.to_le_bytes());
     }
 
     hasher.digest()

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use super::filter::PartitionFilter;
 use super::loading::DiskAccess;
 use super::state::GroupState;
-use crate::delivery::config::RetryPayloads;
 use crate::delivery::intake::SkipReason;
 use crate::delivery::source::{Fetched, Redriven, UpstreamState};
 use crate::delivery::wake_on::WakeOn;
@@ -88,7 +87,7 @@ impl GroupState {
     }
 
     fn has_retry_copies(&self) -> bool {
-        self.settings.window.retry_payloads == RetryPayloads::Copies
+        self.settings.window.copies_retries
     }
 
     /// Deals with a record that `reader` has failed to fetch, so that the next acquire gets

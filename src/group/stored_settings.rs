@@ -75,10 +75,3 @@ pub(crate) struct SettingsOrigin {
     /// What was stored when the group was declared.
     pub(crate) inherited: StoredSettings,
 }
-
-impl SettingsOrigin {
-    #[cfg_attr(not(feature = "durable"), allow(dead_code))]
-    pub(crate) fn combined(&self) -> StoredSettings {
-        self.declared.or(self.inherited)
-    }
-}

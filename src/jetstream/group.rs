@@ -226,7 +226,7 @@ impl Coordinator {
 
         session
             .read_failures
-            .update(&unreadable, Instant::now(), timeout)
+            .note(&unreadable, Instant::now(), timeout)
     }
 
     fn assign(&self, session: &Option<Arc<str>>, partitions: &BTreeSet<u32>) {

@@ -55,7 +55,7 @@ pub(super) struct ReadFailures {
 
 impl ReadFailures {
     /// Notes the partitions that are unreadable at a heartbeat, and returns those to decline.
-    pub(super) fn update(
+    pub(super) fn note(
         &mut self,
         unreadable: &BTreeSet<u32>,
         now: Instant,
@@ -320,7 +320,7 @@ mod tests {
         let start = Instant::now();
         let mut update = |timeouts: u32, unreadable: &[u32]| {
             let unreadable = unreadable.iter().copied().collect();
-            Vec::from_iter(failures.update(&unreadable, start + TIMEOUT * timeouts, TIMEOUT))
+            Vec::from_iter(failures.note(&unreadable, start + TIMEOUT * timeouts, TIMEOUT))
         };
 
         assert!(update(0, &[0, 1]).is_empty());

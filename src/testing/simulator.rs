@@ -71,6 +71,9 @@ impl Simulator {
     /// [`SimulatedDisk`](super::SimulatedDisk). Each transaction is one step. This needs the
     /// `durable` feature.
     ///
+    /// The clock starts at zero, even on a disk that another simulator has used. To simulate a
+    /// restart, advance it to that simulator's time.
+    ///
     /// # Errors
     ///
     /// See [`Broker::open`].

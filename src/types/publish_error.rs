@@ -193,6 +193,14 @@ impl fmt::Display for PublishErrorKind {
         match self {
             Self::Full {
                 topic,
+                reason: Some(reason @ PartitionStatus::DiskFull),
+                ..
+            } => write!(
+                f,
+                "{topic} needs free space or a compacted directory: {reason}"
+            ),
+            Self::Full {
+                topic,
                 partition,
                 capacity,
                 is_byte_limit,

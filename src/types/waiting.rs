@@ -79,6 +79,9 @@ impl fmt::Display for Limit {
 }
 
 /// The reason why a record that waits for a retry can delay records of other keys, or publishers.
+///
+/// Apart from these, such a record delays publishers once a durable topic has reached its
+/// `max_disk_bytes` behind it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]

@@ -350,7 +350,8 @@ fn full_retry_queue_is_named_as_the_reason_for_a_stall() -> TestResult {
     assert!(consumer.try_recv(1).is_err());
 
     watch(&simulator, &admin);
-    let reason = "Too many records wait for a retry: `max_waiting` (1) is reached.";
+    let reason =
+        "Too many records wait for a retry or for their key: `max_waiting` (1) is reached.";
     assert_stalled(&admin, "g", StallCause::RetryQueueFull, reason);
     Ok(())
 }

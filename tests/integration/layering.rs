@@ -76,7 +76,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 const STORAGE_INDEPENDENT: [&str; 5] = ["delivery", "driver", "group", "log", "ring"];
 
 /// The settings of the delivery state machines, apart from the types named `...Config`.
-const DELIVERY_SETTINGS: &[&str] = &["FilterResult", "RetryPayloads"];
+const DELIVERY_SETTINGS: &[&str] = &["FilterResult"];
 
 /// The types that hold a group's delivery state, which backends use only through `backend::group`.
 const DELIVERY_STATE: [&str; 3] = ["Cursor", "Progress", "Window"];

@@ -19,7 +19,7 @@ mod state;
 #[allow(unused_imports, reason = "each backend needs only some of these")]
 pub(crate) use crate::delivery::{
     checkpoint::{Checkpoint, Resumed, Unsettled},
-    config::{RetryPayloads, WindowConfig},
+    config::WindowConfig,
     window::{LastError, Version, WaitingRecord},
     withheld::Withheld,
 };

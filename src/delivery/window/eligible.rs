@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use super::Window;
-use super::spans::{Class, Deferral, State};
+use super::spans::{Class, Deferral, Spans, State};
+use crate::delivery::config::WindowConfig;
 use crate::time::Timestamp;
 
 /// Which records an attempt to acquire prefers. If it finds none, the next attempt uses the
@@ -53,20 +53,30 @@ impl Eligible {
 
     /// Finds the eligible records of a window that has `room` for new ones.
     #[inline]
-    pub(super) fn find(window: &Window, room: u64, now: Timestamp) -> Self {
-        let spans = &window.spans;
+    pub(super) fn find(
+        spans: &Spans,
+        config: &WindowConfig,
+        holds_postponed: bool,
+        room: u64,
+        now: Timestamp,
+    ) -> Self {
         let only_new = Self::new(spans.next()..spans.next(), room);
 
         if spans.has(Class::Pending) {
-            only_new.with_pending_spans(window, now)
+            only_new.with_pending_spans(spans, config, holds_postponed, now)
         } else {
             only_new
         }
     }
 
     /// Puts the window's own records before the new ones.
-    fn with_pending_spans(self, window: &Window, now: Timestamp) -> Self {
-        let Window { spans, config, .. } = window;
+    fn with_pending_spans(
+        self,
+        spans: &Spans,
+        config: &WindowConfig,
+        holds_postponed: bool,
+        now: Timestamp,
+    ) -> Self {
         let assigns_blame = config.retry.max_attempts().is_some() || config.halts_on_failure;
 
         let mut found: Option<Range<u64>> = None;
@@ -77,9 +87,7 @@ impl Eligible {
             // Only partition order has such spans, and there no record may overtake a retry.
             let waits_until = match span.state {
                 State::Halted => Some(Timestamp::MAX),
-                _ => span
-                    .retry_time(window.holds_postponed)
-                    .filter(|&due| due > now),
+                _ => span.retry_time(holds_postponed).filter(|&due| due > now),
             };
             if let Some(due) = waits_until {
                 next_due = due;

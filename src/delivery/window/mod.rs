@@ -366,7 +366,13 @@ impl Window {
             return self.eligible_with_checks(turn, now);
         }
 
-        Eligible::find(self, self.room_in_flight(), now)
+        Eligible::find(
+            &self.spans,
+            &self.config,
+            self.holds_postponed,
+            self.room_in_flight(),
+            now,
+        )
     }
 
     pub(super) fn is_key_order(&self) -> bool {

@@ -32,7 +32,7 @@ use rustc_hash::FxHashMap;
 use super::failures::LastError;
 use super::spans::{Deferral, DeliveryId};
 use super::waiting::WaitingRecord;
-use crate::delivery::config::{RetryPayloads, WindowConfig};
+use crate::delivery::config::WindowConfig;
 use crate::time::Timestamp;
 
 /// A clone of one record, which lets publishers overwrite the original.
@@ -215,7 +215,7 @@ pub(super) struct Retries {
 
     /// The Scheduled records, by due time.
     scheduled: BTreeSet<(Timestamp, u64)>,
-    /// Whether the postponed records are Scheduled for a time that never comes.
+    /// Whether the postponed records stay Scheduled, and are left out of that index.
     holds_postponed: bool,
     /// The Due records.
     due: BTreeSet<u64>,
@@ -403,7 +403,7 @@ impl Retries {
             blocked: BTreeSet::new(),
             active: FxHashMap::default(),
             pending_keys: BTreeMap::new(),
-            without_copy: (config.retry_payloads == RetryPayloads::Copies).then(BTreeSet::new),
+            without_copy: config.copies_retries.then(BTreeSet::new),
             in_flight: 0,
             occupying: 0,
             bytes: 0,
@@ -526,7 +526,7 @@ impl Retries {
     /// Makes the Scheduled records Due whose time has come.
     pub(super) fn advance_time(&mut self, now: Timestamp) {
         while let Some(&(due, offset)) = self.scheduled.first() {
-            if due > now || due == Timestamp::MAX {
+            if due > now {
                 break;
             }
             self.update(offset, |entry| entry.state = RetryState::Due);
@@ -587,32 +587,15 @@ impl Retries {
         let postponed = all.filter(|(_, entry)| entry.deferral == Deferral::Postponed);
         let offsets = Vec::from_iter(postponed.map(|(&offset, _)| offset));
 
-        // The flag changes their keys in the index, so they must be out of it meanwhile.
-        let take = |offset| {
-            (
-                offset,
-                self.take(offset).expect("the record is in the queue"),
-            )
-        };
-        let entries = Vec::from_iter(offsets.into_iter().map(take));
-
         self.holds_postponed = true;
-        for (offset, entry) in entries {
-            self.put(offset, entry);
+        for offset in offsets {
+            // Putting the record back applies the flag.
+            self.update(offset, |_| {});
         }
     }
 
     fn is_held(&self, entry: &Entry) -> bool {
         self.holds_postponed && entry.deferral == Deferral::Postponed
-    }
-
-    /// Returns the time at which a Scheduled record becomes Due.
-    fn scheduled_time(&self, entry: &Entry) -> Timestamp {
-        if self.is_held(entry) {
-            Timestamp::MAX
-        } else {
-            entry.due
-        }
     }
 
     /// Adds a record to every index other than `active`.
@@ -623,8 +606,8 @@ impl Retries {
 
         if entry.state.is_blocked() {
             self.blocked.insert((blocked_key(&entry), offset));
-        } else if entry.state == RetryState::Scheduled {
-            self.scheduled.insert((self.scheduled_time(&entry), offset));
+        } else if entry.state == RetryState::Scheduled && !self.is_held(&entry) {
+            self.scheduled.insert((entry.due, offset));
         }
 
         if entry.is_redriven {
@@ -642,8 +625,7 @@ impl Retries {
         if entry.state.is_blocked() {
             self.blocked.remove(&(blocked_key(&entry), offset));
         } else if entry.state == RetryState::Scheduled {
-            self.scheduled
-                .remove(&(self.scheduled_time(&entry), offset));
+            self.scheduled.remove(&(entry.due, offset));
         }
         Some(entry)
     }

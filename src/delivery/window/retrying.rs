@@ -8,7 +8,7 @@
 //! 1. A failure moves the record to the queue. In key order, the key's Blocked records move with
 //!    it, and its new records follow for as long as any of them is there.
 //! 2. A member [takes the arrivals](Window::take_arrivals). Without the lock, it clones each one if
-//!    the group [keeps copies](RetryPayloads::Copies), and attaches the result. Until then the
+//!    the group [keeps copies](crate::delivery::config::WindowConfig::copies_retries), and attaches the result. Until then the
 //!    record holds back the [gating offset](Window::gating_offset), so it is still in the ring.
 //! 3. A due record is delivered as a span of one, which may lie below the cursor. Leases, fencing
 //!    and exhaustion treat it as any other span. Its entry stays in the queue, with its copy.
@@ -40,7 +40,6 @@ use super::outcome::Skipped;
 use super::retries::{Entry, RecordCopy, Retries, RetryState};
 use super::spans::{Class, DeliveryId, Span, State};
 use super::waiting::WaitingRecord;
-use crate::delivery::config::RetryPayloads;
 use crate::time::Timestamp;
 
 /// A record of the queue for which a member has work to do without the lock.
@@ -206,7 +205,13 @@ impl Window {
         // An ack does not notice that it has taken the window below `max_waiting`.
         self.update_needs_checks();
 
-        let mut eligible = Eligible::find(self, self.room(), now);
+        let mut eligible = Eligible::find(
+            &self.spans,
+            &self.config,
+            self.holds_postponed,
+            self.room(),
+            now,
+        );
         let Some(retries) = &mut self.retries else {
             return eligible;
         };
@@ -397,7 +402,7 @@ impl Window {
         let Some(retries) = &mut self.retries else {
             return Vec::new();
         };
-        let keeps_copies = self.config.retry_payloads == RetryPayloads::Copies;
+        let keeps_copies = self.config.copies_retries;
 
         let mut arrivals = Vec::new();
         for offset in retries.take_arrivals() {
@@ -420,9 +425,8 @@ impl Window {
         let Some(retries) = &mut self.retries else {
             return Err(copy);
         };
-        retries.attach_copy(offset, copy)?;
 
-        Ok(())
+        retries.attach_copy(offset, copy)
     }
 
     pub(crate) fn set_key_name(&mut self, offset: u64, name: Arc<str>) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use crate::backend::dead_letter::DeadLetterRow;
-use crate::backend::group::{Resumed, ResumedPartition, RetryPayloads, WindowConfig, Withheld};
+use crate::backend::group::{Resumed, ResumedPartition, WindowConfig, Withheld};
 use crate::durable::database;
 use crate::durable::format::{
     Chunk, DelayKey, DelaySummary, DelayedRow, GroupRow, Key, PartitionRow, TopicRow, UnsettledRow,
@@ -77,7 +77,7 @@ fn resume(restart: Restart) {
         max_in_flight: 4,
         max_waiting: 4,
         max_waiting_bytes: u64::MAX,
-        retry_payloads: RetryPayloads::Storage,
+        copies_retries: false,
         tracks_unsaved: true,
         has_filter: restart.has_filter,
         history: u64::MAX,

@@ -9,7 +9,7 @@ use super::directory::Directory;
 use crate::backend::catalog::StoredTopicInfo;
 use crate::backend::dead_letter::DeadLetterRow;
 use crate::backend::encoded::EncodedRecords;
-use crate::backend::group::{ResumedPartition, RetryPayloads, WindowConfig};
+use crate::backend::group::{ResumedPartition, WindowConfig};
 use crate::durable::catalog::{describe_topic, read_group, read_partition};
 use crate::durable::chunks::Chunks;
 use crate::durable::delayed::DelayedRows;
@@ -202,7 +202,7 @@ impl<'a> StoppedTopic<'a> {
             max_in_flight: 1,
             max_waiting: u64::MAX,
             max_waiting_bytes: u64::MAX,
-            retry_payloads: RetryPayloads::Storage,
+            copies_retries: false,
             tracks_unsaved: false,
             has_filter: false,
             history: u64::MAX,

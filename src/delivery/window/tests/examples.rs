@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::fixture::{A, B, Fixture, MEMBERS, ms};
 use crate::delivery::acquire::Acquired;
 use crate::delivery::checkpoint::Unsettled;
-use crate::delivery::config::{RetryPayloads, WindowConfig};
+use crate::delivery::config::WindowConfig;
 use crate::delivery::progress::Progress;
 use crate::delivery::window::spans::State;
 use crate::delivery::window::{Exhausted, LastError, Outcome, ReadAhead, SettleErrorKind};
@@ -26,7 +26,7 @@ fn config(order: Order) -> WindowConfig {
         max_in_flight: 100,
         max_waiting: u64::MAX,
         max_waiting_bytes: u64::MAX,
-        retry_payloads: RetryPayloads::Ring,
+        copies_retries: false,
         has_filter: false,
         tracks_unsaved: false,
         history: 100,

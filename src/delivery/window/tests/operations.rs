@@ -5,7 +5,7 @@ use proptest::sample::{Index, select};
 use proptest::{collection, option};
 
 use super::fixture::{MEMBERS, ms};
-use crate::delivery::config::{RetryPayloads, WindowConfig};
+use crate::delivery::config::WindowConfig;
 use crate::delivery::window::Outcome;
 use crate::types::policy::{Order, Overflow};
 use crate::types::retry::RetryPolicy;
@@ -66,27 +66,18 @@ pub(super) enum Operation {
 }
 
 pub(super) fn configs() -> impl Strategy<Value = WindowConfig> {
-    let payloads = select(vec![
-        RetryPayloads::Ring,
-        RetryPayloads::Copies,
-        RetryPayloads::Copies,
-        RetryPayloads::Storage,
-    ]);
+    let payloads = select(vec![false, true]);
     let limit = || select(vec![1, 3, u64::MAX, u64::MAX]);
 
     let settings = (configs_without_retry_queue(), payloads, limit(), limit());
-    settings.prop_map(|(config, retry_payloads, max_waiting, max_waiting_bytes)| {
+    settings.prop_map(|(config, copies_retries, max_waiting, max_waiting_bytes)| {
         // The broker keeps the payloads of these groups in the ring.
         let is_in_ring = config.is_partition_order() || config.drops_records();
 
         WindowConfig {
             max_waiting,
             max_waiting_bytes,
-            retry_payloads: if is_in_ring {
-                RetryPayloads::Ring
-            } else {
-                retry_payloads
-            },
+            copies_retries: copies_retries && !is_in_ring,
             ..config
         }
     })
@@ -122,7 +113,7 @@ fn configs_without_retry_queue() -> impl Strategy<Value = WindowConfig> {
             max_in_flight,
             max_waiting: u64::MAX,
             max_waiting_bytes: u64::MAX,
-            retry_payloads: RetryPayloads::Ring,
+            copies_retries: false,
             has_filter,
             tracks_unsaved: false,
             history: 100,

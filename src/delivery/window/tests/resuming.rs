@@ -7,7 +7,7 @@ use proptest::sample::select;
 use super::fixture::{A, Fixture};
 use crate::delivery::acquire::Acquired;
 use crate::delivery::checkpoint::Unsettled;
-use crate::delivery::config::{RetryPayloads, WindowConfig};
+use crate::delivery::config::WindowConfig;
 use crate::delivery::window::{Outcome, WaitingRecord};
 use crate::types::policy::Order;
 use crate::types::retry::RetryPolicy;
@@ -75,7 +75,7 @@ proptest! {
             max_in_flight: limit,
             max_waiting: limit,
             max_waiting_bytes: u64::MAX,
-            retry_payloads: RetryPayloads::Storage,
+            copies_retries: false,
             tracks_unsaved: true,
             has_filter: false,
             history: 100,
