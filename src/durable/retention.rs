@@ -144,8 +144,10 @@ impl Retention {
 
     /// Notes that this round saves a group with these offsets (step 2).
     pub(super) fn note_saved(&mut self, name: &Arc<str>, row: &GroupRow, offsets: Vec<u64>) {
-        self.saved
-            .insert(name.clone(), SavedGroup::new(row, offsets));
+        if self.is_enabled {
+            let group = SavedGroup::new(row, offsets);
+            self.saved.insert(name.clone(), group);
+        }
     }
 
     /// Notes that this round erases a group.
