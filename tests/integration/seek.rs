@@ -1,9 +1,11 @@
 //! Start positions, seeks, conditional commits and offset stores.
 
+use ringlog::config::BrokerConfig;
 use ringlog::config::MemberConfig;
 use ringlog::error::SettleError;
 use ringlog::executor::Threads;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
+use ringlog::testing::SimulatedDisk;
 use ringlog::testing::{BlockingHandler, RecordingHandler, Simulator};
 use ringlog::time::Timestamp;
 use ringlog::{Error, Group, GroupConfig, Order, StartAt, TopicConfig};
@@ -339,5 +341,37 @@ fn seek_to_a_time_skips_an_older_waiting_record_behind_one_in_flight() -> TestRe
 
     let stats = group.stats();
     assert_eq!((stats.counters.skipped, stats.unacked), (2, 0));
+    Ok(())
+}
+
+/// No offset moves, and the record has not entered the window, so nothing else makes the writer save.
+#[test]
+fn seek_that_only_discards_an_inherited_retry_is_stored() -> TestResult {
+    let mut disk = SimulatedDisk::new(0);
+    let mut restart = || {
+        disk = disk.restart();
+        let simulator = Simulator::open(0, disk.storage(), BrokerConfig::new())?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::<u64>::new().durable())?;
+        let group = topic.group("g", GroupConfig::earliest().order(ringlog::Order::Shared))?;
+
+        Ok::<_, ringlog::Error>((simulator, topic, group))
+    };
+
+    let (simulator, topic, group) = restart()?;
+    topic.publish(7)?;
+    topic.flush()?;
+    group.consumer("m")?.try_recv(1)?.nack("down")?;
+    simulator.broker().close();
+
+    let (simulator, topic, group) = restart()?;
+    topic.flush()?;
+    assert_eq!(group.stats().partitions[0].waiting, 1);
+    group.seek(0, StartAt::Earliest)?;
+    simulator.broker().close();
+
+    let (_simulator, _topic, group) = restart()?;
+    assert_eq!(group.stats().partitions[0].waiting, 0);
     Ok(())
 }

@@ -104,6 +104,9 @@ impl Window {
         // The stored number can be anything, and the next attempt must not overflow it.
         record.attempts = record.attempts.min(u32::MAX - 1);
 
+        // A seek counts there that it has discarded this record, so that a backend saves that.
+        self.failures.get_or_insert_default();
+
         self.retries_mut().inherit(offset, record);
     }
 

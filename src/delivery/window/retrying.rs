@@ -8,8 +8,8 @@
 //! 1. A failure moves the record to the queue. In key order, the key's Blocked records move with
 //!    it, and its new records follow for as long as any of them is there.
 //! 2. A member [takes the arrivals](Window::take_arrivals). Without the lock, it clones each one if
-//!    the group [keeps copies](crate::delivery::config::WindowConfig::copies_retries), and attaches the result. Until then the
-//!    record holds back the [gating offset](Window::gating_offset), so it is still in the ring.
+//!    the group keeps copies, and attaches the result. Until then the record holds back
+//!    the [gating offset](Window::gating_offset), so it is still in the ring.
 //! 3. A due record is delivered as a span of one, which may lie below the cursor. Leases, fencing
 //!    and exhaustion treat it as any other span. Its entry stays in the queue, with its copy.
 //! 4. If it is released or fails again, it loses the span. If it is settled, it leaves the queue.
