@@ -1,12 +1,10 @@
 //! Start positions, seeks, conditional commits and offset stores.
 
-use ringlog::config::BrokerConfig;
-use ringlog::config::MemberConfig;
+use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::error::SettleError;
 use ringlog::executor::Threads;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
-use ringlog::testing::SimulatedDisk;
-use ringlog::testing::{BlockingHandler, RecordingHandler, Simulator};
+use ringlog::testing::{BlockingHandler, RecordingHandler, SimulatedDisk, Simulator};
 use ringlog::time::Timestamp;
 use ringlog::{Error, Group, GroupConfig, Order, StartAt, TopicConfig};
 
@@ -354,9 +352,9 @@ fn seek_that_only_discards_an_inherited_retry_is_stored() -> TestResult {
         let topic = simulator
             .broker()
             .create_topic("t", TopicConfig::<u64>::new().durable())?;
-        let group = topic.group("g", GroupConfig::earliest().order(ringlog::Order::Shared))?;
+        let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
 
-        Ok::<_, ringlog::Error>((simulator, topic, group))
+        Ok::<_, Error>((simulator, topic, group))
     };
 
     let (simulator, topic, group) = restart()?;
