@@ -266,7 +266,8 @@ fn try_advance_refuses_a_new_record_at_max_waiting() {
         end: 4,
         key_hashes: &keys,
     };
-    let (window, now) = (&mut fixture.progress.window, fixture.moment.now);
+    let window = &mut fixture.progress.window;
+    let now = fixture.moment.now;
     assert_eq!(window.try_advance(first, 0, read_ahead, now), None);
 }
 
