@@ -180,7 +180,7 @@ fn group_that_passes_the_end_during_a_call_and_has_a_backlog_is_not_idle() -> Te
 }
 
 #[test]
-fn lease_and_custom_threshold_postpone_a_stall() -> TestResult {
+fn lease_and_custom_threshold_delay_a_stall() -> TestResult {
     let (simulator, admin, topic) = setup(config(8));
     let patient = Admin::with_stall_threshold(simulator.broker(), secs(60));
 

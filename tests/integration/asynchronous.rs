@@ -733,7 +733,7 @@ mod stream {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn extend_postpones_the_lease() -> TestResult {
+    async fn extend_prolongs_the_lease() -> TestResult {
         let broker = paused_broker();
         let topic = keyed_topic(&broker);
         let group = topic.group("g", GroupConfig::earliest().lease(secs(2)))?;

@@ -48,7 +48,7 @@ pub(super) struct Report {
     /// The requests that it has completed.
     pub(super) completed: Requests,
     pub(super) rows: u64,
-    /// The number of those rows that are postponed or damaged.
+    /// The number of those rows that are undecodable or damaged.
     pub(super) failed_rows: u64,
     /// The latest failure of one of those, if this broker has seen one.
     pub(super) error: Option<StorageError>,

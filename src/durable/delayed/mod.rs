@@ -8,9 +8,9 @@
 //!    ring if that has room. It never waits.
 //! 4. The transaction that stores the record's offset removes the row.
 //!
-//! A record that cannot be decoded is *postponed*: step 4 replaces its row with one for a later
-//! time, until it can be decoded or an operator removes it. A row whose checksum does not match
-//! stays where it is, and this broker passes over it.
+//! If the value cannot be decoded, step 4 replaces its row with one for a later time, until it can
+//! be decoded or an operator removes it. Such a row is *undecodable*. A row whose checksum does not
+//! match is *damaged*: it stays where it is, and this broker passes over it.
 //!
 //! # Invariants
 //!

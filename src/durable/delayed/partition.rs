@@ -20,8 +20,8 @@ use crate::wait::{Registration, Sleep};
 /// How long a partition waits after a failed read.
 const READ_BACKOFF: Duration = Duration::from_secs(1);
 
-/// A record that cannot be decoded is postponed by a second, and then by twice as long each time.
-/// The delay stops growing after this many failures, at about 17 minutes.
+/// A record that cannot be decoded is tried again after a second, and then after twice as long
+/// each time. The delay stops growing after this many failures, at about 17 minutes.
 const MAX_DOUBLINGS: u32 = 10;
 
 /// What all partitions of a topic need in order to promote their records in one round.
@@ -85,7 +85,7 @@ impl NextAttempt {
 struct Promoted {
     key: DelayKey,
     row: DelayedRow,
-    /// The record's offset, or `None` if it must be postponed.
+    /// The record's offset, or `None` if it could not be decoded.
     offset: Option<u64>,
 }
 
@@ -148,9 +148,9 @@ impl DelayedPartition {
         self.next_attempt.is_some() && self.was_full
     }
 
-    /// Returns the number of rows that are postponed or damaged.
+    /// Returns the number of rows that are undecodable or damaged.
     pub(super) fn failed_rows(&self) -> u64 {
-        self.summary.postponed + self.damaged.len() as u64
+        self.summary.undecodable + self.damaged.len() as u64
     }
 
     /// Adds the row of a new record (step 2).
@@ -339,7 +339,7 @@ impl DelayedPartition {
             self.is_summary_saved = false;
             changes.push(Change::Remove(key.within(&prefix).prefixed()));
 
-            // The record could not be decoded, so it is postponed.
+            // The record could not be decoded, so it gets a row for a later attempt.
             if offset.is_none() {
                 let delay = Duration::from_secs(1 << row.failures.min(MAX_DOUBLINGS));
                 row.failures = row.failures.saturating_add(1);

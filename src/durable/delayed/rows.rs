@@ -66,8 +66,8 @@ impl DelayedRows {
         prefix.number(self.partition).put(summary)
     }
 
-    /// Adds the removal of all postponed rows to `changes`. No writer may be running.
-    pub(crate) fn remove_postponed(
+    /// Adds the removal of all undecodable rows to `changes`. No writer may be running.
+    pub(crate) fn remove_undecodable(
         &self,
         mut summary: DelaySummary,
         changes: &mut Vec<Change>,
@@ -81,7 +81,7 @@ impl DelayedRows {
             next = key.next();
         }
 
-        summary.remove_postponed();
+        summary.remove_undecodable();
         changes.push(self.put_summary(&summary));
         Ok(())
     }

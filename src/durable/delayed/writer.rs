@@ -56,7 +56,7 @@ pub(crate) struct DelayWriter {
     /// The earliest times among the partitions, so that an idle topic need not visit them.
     next_due: Timestamp,
     next_attempt: NextAttempt,
-    /// The latest failure of a row that is still postponed or damaged.
+    /// The latest failure of a row that is still undecodable or damaged.
     error: Option<StorageError>,
 }
 
@@ -311,7 +311,7 @@ impl DelayWriter {
             has_promoted_rows |= partition.has_promoted_rows();
         }
 
-        // A promoted row counts as failed only when it has been postponed.
+        // A promoted row counts as failed only when an undecodable row has replaced it.
         if failed_rows == 0 && !has_promoted_rows {
             self.error = None;
         }

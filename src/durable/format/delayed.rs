@@ -62,11 +62,11 @@ impl DelayKey {
 
 /// A delayed record. The payload follows the other fields without a length.
 pub(crate) struct DelayedRow {
-    /// The sequence of the record's first row. Postponing a record gives it a new row.
+    /// The sequence of the record's first row. Each failure to decode it gives it a new row.
     pub(crate) id: u64,
     /// The wall time that the publisher has asked for.
     pub(crate) due: Timestamp,
-    /// How often the record has been postponed, because it could not be decoded.
+    /// How often the record could not be decoded.
     pub(crate) failures: u32,
     pub(crate) payload: Vec<u8>,
 }
@@ -96,13 +96,13 @@ impl DelayedRow {
 pub(crate) struct DelaySummary {
     /// The number of rows.
     pub(crate) len: u64,
-    /// The number of those that have been postponed.
-    pub(crate) postponed: u64,
+    /// The number of those whose record could not be decoded.
+    pub(crate) undecodable: u64,
     pub(crate) next_sequence: u64,
     /// The trace of the removed rows, for a salvage. No entry covers an earlier one.
     removed: Vec<RemovedRows>,
-    /// Another trace: no postponed row with a lower sequence is left.
-    postponed_start: u64,
+    /// Another trace: no undecodable row with a lower sequence is left.
+    undecodable_start: u64,
 }
 
 /// States that no row is left whose sequence and key are both below these ends.
@@ -127,28 +127,28 @@ impl DelaySummary {
     /// Counts a row that already has a key.
     pub(crate) fn count(&mut self, row: &DelayedRow) {
         self.len += 1;
-        self.postponed += u64::from(row.failures > 0);
+        self.undecodable += u64::from(row.failures > 0);
     }
 
     /// Takes note of the removal of `row`, after which `removed` holds.
     pub(crate) fn remove(&mut self, row: &DelayedRow, removed: RemovedRows) {
         self.len = self.len.saturating_sub(1);
-        self.postponed = self.postponed.saturating_sub(u64::from(row.failures > 0));
+        self.undecodable = self.undecodable.saturating_sub(u64::from(row.failures > 0));
 
         // The ends of the sequences never decrease, so the keys decide what is covered.
         self.removed.retain(|old| old.key_end > removed.key_end);
         self.removed.push(removed);
     }
 
-    /// Takes note of the removal of all postponed rows.
-    pub(crate) fn remove_postponed(&mut self) {
-        self.len = self.len.saturating_sub(self.postponed);
-        self.postponed = 0;
-        self.postponed_start = self.next_sequence;
+    /// Takes note of the removal of all undecodable rows.
+    pub(crate) fn remove_undecodable(&mut self) {
+        self.len = self.len.saturating_sub(self.undecodable);
+        self.undecodable = 0;
+        self.undecodable_start = self.next_sequence;
     }
 
     pub(crate) fn has_removed(&self, key: DelayKey, row: &DelayedRow) -> bool {
-        if row.failures > 0 && key.sequence < self.postponed_start {
+        if row.failures > 0 && key.sequence < self.undecodable_start {
             return true;
         }
 

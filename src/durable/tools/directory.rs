@@ -237,11 +237,11 @@ impl Directory {
 
             let mut count = 0_u64;
             for (partition, summary) in DelayedRows::summaries(&**store, topic)? {
-                if summary.postponed > 0 {
-                    count = count.saturating_add(summary.postponed);
+                if summary.undecodable > 0 {
+                    count = count.saturating_add(summary.undecodable);
 
                     let rows = DelayedRows::new(store.clone(), topic, partition);
-                    rows.remove_postponed(summary, changes)?;
+                    rows.remove_undecodable(summary, changes)?;
                 }
             }
             Ok(count)

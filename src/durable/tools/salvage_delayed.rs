@@ -14,7 +14,7 @@ use crate::types::storage::StorageError;
 pub(super) struct FoundDelayed<'a> {
     rows: &'a CarvedRows,
     summary_key: Key,
-    /// The key of one row for each id. A postponed record can have several.
+    /// The key of one row for each id. An undecodable record can have several.
     waiting: BTreeMap<u64, &'a [u8]>,
     /// A number above every sequence and id so far.
     next_sequence: u64,

@@ -321,7 +321,7 @@ fn seek_discards_the_stored_retries() -> TestResult {
 }
 
 #[test]
-fn clock_that_has_stepped_back_does_not_postpone_a_retry_by_the_step() -> TestResult {
+fn clock_that_has_stepped_back_does_not_delay_a_retry_by_the_step() -> TestResult {
     let process = Process::open(SimulatedDisk::new(0), 100 * HOUR, hourly(Order::Shared))?;
     process.subscribe(zero_fails)?;
     process.process([0]);
