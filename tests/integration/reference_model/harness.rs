@@ -1224,12 +1224,13 @@ impl Harness {
             let others = self.model.groups[group].partitions[partition].in_flight_len();
             let actual = in_flight.map_or(records.len(), |all| all - others);
             let mut max = self.model.prefetch(group, member);
-            if self
-                .model
-                .ends_prefetch(group, member, first + actual as u64)
-            {
-                max = max.min(actual);
+
+            // Only records from outside the ring can exceed this.
+            let rest_of_page = (self.model.prefetch_end(group, member, first) - first) as usize;
+            if actual <= rest_of_page {
+                max = max.min(rest_of_page);
             }
+
             let max = self.batch_limit(group, max, actual);
             let id = self
                 .model

@@ -1415,14 +1415,17 @@ impl Model {
         })
     }
 
-    /// Returns whether a push member prefetches nothing beyond `end`. The loop that calls a handler
-    /// for each record reads one page of the ring at a time.
-    pub(super) fn ends_prefetch(&mut self, group: usize, member: usize, end: u64) -> bool {
+    /// Returns the offset at which a push member's prefetch ends, if it starts at `first` in the
+    /// ring. The loop that calls a handler for each record reads one page at a time.
+    pub(super) fn prefetch_end(&mut self, group: usize, member: usize, first: u64) -> u64 {
+        if self.groups[group].member(member).spec.driver == Driver::PushBatches {
+            return u64::MAX;
+        }
+
         let max_page_len = if self.spec.single_producer { 1024 } else { 256 };
         let page_len = self.spec.capacity.next_power_of_two().min(max_page_len);
-        let driver = self.groups[group].member(member).spec.driver;
 
-        driver != Driver::PushBatches && end.is_multiple_of(page_len)
+        (first + 1).next_multiple_of(page_len)
     }
 
     /// Returns whether a prefetched record has become too old for a handler.
