@@ -523,7 +523,7 @@ impl Checker {
         let releases_later = self.config.order == Order::Partition
             && matches!(
                 outcome,
-                Outcome::Nack(_) | Outcome::Release | Outcome::Defer(_)
+                Outcome::Nack(_) | Outcome::Release | Outcome::Defer(_) | Outcome::Postpone(_)
             );
         let now = before.moment.now;
         let retry = self.config.retry;
@@ -561,7 +561,7 @@ impl Checker {
                     assert!(before.window().entry(offset).is_some());
                     assert!(due <= now && new.1 == old.1);
                 }
-                (Outcome::Defer(delay), ..) => {
+                (Outcome::Defer(delay) | Outcome::Postpone(delay), ..) => {
                     assert_eq!(new, (State::Retry(now.saturating_add(delay)), old.1));
                 }
                 (Outcome::Release, ..) => assert_eq!(new, (State::Pending, old.1)),

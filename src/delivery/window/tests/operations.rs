@@ -132,6 +132,7 @@ pub(super) fn operations() -> impl Strategy<Value = Operation> {
         Outcome::Reject,
         Outcome::Release,
         Outcome::Defer(ms(2)),
+        Outcome::Postpone(ms(2)),
         Outcome::Extend(ms(6)),
     ]);
     let settle = (any::<Index>(), option::of((0..3_u64, 1..3_u64)), outcome);
