@@ -5,7 +5,8 @@
 //!
 //! Most tests here also check that their scenarios reach certain events. Any number of random
 //! scenarios can miss an event by chance, so those tests always use the same scenarios. Only
-//! `random_scenarios_match_model` and the test of the disk limit read `PROPTEST_RNG_SEED` and `PROPTEST_CASES`.
+//! `random_scenarios_match_model` and the test of the disk limit read `PROPTEST_RNG_SEED` and
+//! `PROPTEST_CASES`.
 //!
 //! Searching for those events is slow, so the tests that do it are ignored. `.ci/run model` runs
 //! them. A plain `cargo test` covers the same features through `random_scenarios_match_model`.
@@ -19,9 +20,9 @@
 //! - A topic with delayed records has no age limit. A group has only pull members there if an empty
 //!   receive could change the next append.
 //! - A durable topic has no wildcard subscriptions and no age limit, and its size limit has a
-//!   [model of its own](disk_limit). It does not crash with unsaved changes.
-//!   In key order, or with a lease and a limit on attempts, its groups do not both
-//!   filter and drop. In key order, each of its async members reads only one partition.
+//!   [model of its own](disk_limit). It does not crash with unsaved changes. In key order, or with
+//!   a lease and a limit on attempts, its groups do not both filter and drop. In key order, each of
+//!   its async members reads only one partition.
 //! - In partition order with a lease, only push and async members wait for records.
 //! - A publish is omitted if it would reach both a limit that makes it filter records and another
 //!   limit, because the broker may check either one first.
