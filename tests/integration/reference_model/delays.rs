@@ -94,6 +94,11 @@ impl Harness {
                 self.replay_append(partition);
             }
 
+            // The start of a durable log is that of the disk, and says nothing about the ring.
+            if self.model.spec.is_durable {
+                continue;
+            }
+
             // A record that does not fit has still removed the older ones that it could.
             if self.replay_removals(partition, bounds.start) {
                 self.model.note(Event::DueOutOfBytes);
