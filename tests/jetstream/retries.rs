@@ -796,13 +796,21 @@ fn new_owner_fetches_thousands_of_waiting_records_at_once_and_repeats_nothing() 
         service.topic = keyed(1).capacity(64);
         let process = service.open().await?;
         let lookups = "$JS.API.STREAM.MSG.GET.ringlog_t_0";
-        let lookups = admin.client.subscribe(lookups).await?;
+        let mut lookups = admin.client.subscribe(lookups).await?;
         admin.client.flush().await?;
 
         let mut consumer = process.group.consumer("m")?;
-        lookups.take(WAITING as usize).count().await;
+        lookups.by_ref().take(WAITING as usize).count().await;
 
         assert_eq!(consume(&mut consumer, 1).await?, [COUNT]);
+
+        // This reply arrives after the copies of all earlier lookups.
+        admin.state(STREAM).await?;
+        lookups.unsubscribe().await?;
+
+        // A settled record needs no lookup, and a check of the stream's history rarely needs one.
+        let further = lookups.count().await as u64;
+        assert!(further <= WAITING / 500, "{further} further lookups");
         Ok(())
     });
 }
