@@ -121,7 +121,12 @@ impl Available for Supply<'_> {
     // Part of the inlined path of `PartitionReader::acquire_locked`.
     #[inline(always)]
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
-        let batch_len = self.batch_len(offset, max);
+        // The call would cost a member without a batcher about 20 instructions.
+        let batch_len = if self.fills_batches() {
+            self.batch_len(offset, max)
+        } else {
+            0
+        };
 
         match self.fetch_loaded(offset, max)? {
             0 => Some(0),
