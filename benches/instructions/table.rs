@@ -37,7 +37,7 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("shared order, handler, 1 available", 1200.0, |broker| {
         receive::handler(broker, Shared, 1)
     })
-    .known_miss(1655.0),
+    .known_miss(1623.0),
     Scenario::new("shared order, handler, 64 available", 260.0, |broker| {
         receive::handler(broker, Shared, 64)
     }),
