@@ -44,6 +44,8 @@
 //!
 //! # Finding the right API
 //!
+//! One table lists [every way to publish and consume](guides::concepts#ways-to-publish-and-consume).
+//!
 //! | Task | API |
 //! |---|---|
 //! | Build a work queue | [`Order::Shared`], [`GroupConfig::lease`] |
@@ -69,7 +71,8 @@
 //! | Spread a group over several processes | The `jetstream` module (needs the `jetstream` feature) |
 //! | Shut down gracefully | [`Broker::close_timeout`], [`CloseReport`] |
 //! | Run thousands of handlers on a few threads | [`executor::Pool`] |
-//! | Reduce latency | [`Producer`], [`config::WaitStrategy`], [`executor::PinnedThreads`] |
+//! | Stop at the first failure | [`GroupConfig::halt_on_failure`] |
+//! | Reduce latency | [`Producer`], [`TopicConfig::factory`], [`config::WaitStrategy`], [`executor::PinnedThreads`] |
 //! | Publish and receive in async code | The `future` module (needs the `async` feature) |
 //! | Wait for several consumers on one thread | [`select`] |
 //! | Monitor groups, or explain a stall | [`stats`], [`Group::diagnose`] |
@@ -115,7 +118,7 @@
 //! # Tracing
 //!
 //! With the `tracing` feature, ringlog reports these events to the subscriber of the `tracing`
-//! crate. The first five also have the fields `topic`, `group` and `partition`.
+//! crate. The first six also have the fields `topic`, `group` and `partition`.
 //!
 //! | Target | Level | Occurs when | Fields |
 //! |---|---|---|---|
@@ -248,14 +251,8 @@ pub mod error {
 /// and be members of one group. The broker's timer thread wakes a task at the end of a backoff, a
 /// lease or a timeout.
 ///
-/// | Task | API |
-/// |---|---|
-/// | Publish | [`Topic::publish_async`], [`Topic::publish_batch_async`] |
-/// | Run an async handler for each record | [`Consumer::run`] |
-/// | Receive borrowed batches, which is fastest | [`Consumer::recv_async`] |
-/// | Use stream combinators | [`Consumer::into_stream`] |
-/// | Process dead letters again | [`Group::redrive_async`] |
-/// | Shut down | [`Broker::close_async`], [`Broker::drain_async`] |
+/// See the [ways to publish and consume](crate::guides::concepts#ways-to-publish-and-consume), and
+/// the [guide to async code](crate::guides::async_code).
 ///
 /// Async code calls the `try_` methods, settles records and reads stats directly. These take at
 /// most a short lock, but a nack can run the group's dead-letter hook.

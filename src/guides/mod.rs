@@ -60,22 +60,16 @@ pub mod job_queue {}
 pub mod low_latency {}
 
 #[doc = include_str!("links.md")]
-#[cfg_attr(
-    any(not(doctest), feature = "async"),
-    doc = include_str!("../../docs/guides/migrating-from-tokio.md")
-)]
+#[doc = include_str!("../../docs/guides/migrating-from-tokio.md")]
 pub mod migrating_from_tokio {}
 
 #[doc = include_str!("links.md")]
-#[cfg_attr(
-    any(not(doctest), feature = "metrics"),
-    doc = include_str!("../../docs/guides/operating.md")
-)]
+#[doc = include_str!("../../docs/guides/operating.md")]
 pub mod operating {}
 
 #[doc = include_str!("links.md")]
 #[cfg_attr(
-    any(not(doctest), all(feature = "testing", feature = "tokio")),
+    any(not(doctest), feature = "tokio"),
     doc = include_str!("../../docs/guides/recipes.md")
 )]
 pub mod recipes {}
