@@ -987,8 +987,10 @@ impl Model {
             }
             for group in self.groups.iter_mut().filter(|group| !group.deleted) {
                 let (progress, policy) = (&mut group.partitions[partition], group.spec.policy);
-                // A group keeps its copies of overwritten records until they are too old.
-                let is_kept = |at| group.spec.keeps_copies() || progress.has_copy(at);
+                // A group keeps its copies of overwritten records until they are too old. On a
+                // durable topic it reads from the disk instead.
+                let keeps_copies = group.spec.keeps_copies() && !self.spec.is_durable;
+                let is_kept = |at| keeps_copies || progress.has_copy(at);
                 let is_expired =
                     |at| at < log.expired_end || (is_kept(at) && is_old(&log.records[at as usize]));
                 let is_lost = |&at: &u64| is_expired(at) || (at < log.start && !is_kept(at));
