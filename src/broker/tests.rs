@@ -7,14 +7,17 @@ use std::time::Duration;
 use super::Broker;
 use super::topic::Topic;
 use crate::config::{GroupConfig, MemberConfig, TopicConfig};
+use crate::driver::consumer::Consumer;
 use crate::executor::{Pool, Step};
 use crate::sync::LOCKS_TAKEN;
 use crate::time::ManualClock;
-use crate::types::policy::{Order, RetentionPolicy};
+use crate::types::policy::{Order, RetentionPolicy, StartAt};
+use crate::types::retry::RetryPolicy;
 
 const CAPACITY: usize = 300;
 
-/// Delivers what `publish` produces to a consumer and to both kinds of handler, for many laps.
+/// Delivers what `publish` produces to a consumer, to both kinds of handler and to a stage after
+/// those, for many laps.
 #[track_caller]
 fn assert_takes_no_lock(topic: &Topic<u64>, mut publish: impl FnMut(u64)) {
     let groups =
@@ -23,7 +26,14 @@ fn assert_takes_no_lock(topic: &Topic<u64>, mut publish: impl FnMut(u64)) {
     let member = MemberConfig::new("m").executor(sender);
     let mut consumer = groups[0].consumer("m").unwrap();
     groups[1].subscribe(member.clone(), |_| Ok(())).unwrap();
-    groups[2].subscribe_batch(member, |_| Ok(())).unwrap();
+    groups[2]
+        .subscribe_batch(member.clone(), |_| Ok(()))
+        .unwrap();
+
+    let config = GroupConfig::latest().after(["record", "batch"]);
+    let stage = topic.group("stage", config.halt_on_failure()).unwrap();
+    stage.subscribe(member, |_| Ok(())).unwrap();
+
     let mut tasks: Vec<_> = tasks.try_iter().collect();
     let waker = Waker::noop().clone();
     let mut locks_in = |rounds| {
@@ -44,7 +54,7 @@ fn assert_takes_no_lock(topic: &Topic<u64>, mut publish: impl FnMut(u64)) {
         "the first receive enters the fast path under the lock"
     );
     assert_eq!(locks_in(10 * CAPACITY as u64), 0);
-    for stats in groups.map(|group| group.stats()) {
+    for stats in groups.iter().chain([&stage]).map(|group| group.stats()) {
         assert!(stats.lag == 0 && stats.counters.acked > 10 * CAPACITY as u64);
     }
 }
@@ -68,8 +78,51 @@ fn healthy_publish_and_delivery_take_no_lock() {
         .unwrap();
     assert_takes_no_lock(&topic, |value| assert!(topic.publish(value).is_ok()));
 
-    let (topic, mut producer) = broker.create_single_producer("producer", config).unwrap();
+    let (topic, mut producer) = broker
+        .create_single_producer("producer", config.clone())
+        .unwrap();
     assert_takes_no_lock(&topic, |value| assert!(producer.publish(value).is_ok()));
+
+    let (topic, mut producer) = broker
+        .create_single_producer("prepared", config.factory(|| 0))
+        .unwrap();
+    assert_takes_no_lock(&topic, |value| {
+        producer.publish_in_place(|slot| *slot = value).unwrap();
+    });
+}
+
+#[test]
+fn group_takes_no_lock_again_after_a_failure_a_pause_or_a_seek() {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new()).unwrap();
+    let config = GroupConfig::earliest().retry(RetryPolicy::immediate(2));
+    let group = topic.group("g", config).unwrap();
+    let mut consumer = group.consumer("m").unwrap();
+
+    let locks_for_a_record = |consumer: &mut Consumer<u64>| {
+        let before = LOCKS_TAKEN.get();
+        topic.publish(0).unwrap();
+        while let Ok(batch) = consumer.try_recv(1) {
+            batch.ack().unwrap();
+        }
+        LOCKS_TAKEN.get() - before
+    };
+    let assert_recovers = |consumer: &mut Consumer<u64>| {
+        assert!(locks_for_a_record(consumer) > 0);
+        assert_eq!(locks_for_a_record(consumer), 0);
+        assert_eq!(group.stats().lag, 0);
+    };
+
+    topic.publish(0).unwrap();
+    consumer.try_recv(1).unwrap().nack("failed").unwrap();
+    assert_recovers(&mut consumer);
+
+    group.pause();
+    group.resume();
+    assert_recovers(&mut consumer);
+
+    group.seek(0, StartAt::Earliest).unwrap();
+    assert_recovers(&mut consumer);
 }
 
 #[test]

@@ -63,6 +63,8 @@ mod changes;
 mod config;
 mod handle;
 mod state;
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests;
 mod writer;
 
 pub use changes::Changes;

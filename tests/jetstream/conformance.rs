@@ -155,7 +155,7 @@ struct Purchase {
     cents: i64,
 }
 
-/// A program like the README's first example, from the point at which it has a topic.
+/// A small program with a retry policy and a dead letter, from the point at which it has a topic.
 fn quick_start(broker: &Broker, orders: &impl AnyTopic<Purchase>) -> TestResult {
     let retry = RetryPolicy::exponential(3, millis(10));
     let billing = orders.declare_group("billing", GroupConfig::earliest().retry(retry))?;
