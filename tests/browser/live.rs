@@ -28,7 +28,7 @@ async fn rates_and_charts_follow_the_counters_on_the_brokers_clock() {
     })
     .await;
     browser.wait_for(".node", "topic · 25/s").await;
-    browser.click(".node", "7.5/s · lag 70").await;
+    browser.click(".node", "70 unsettled · 7.5/s").await;
     browser.wait_for(".chart svg", "Acked: 7.5/s").await;
 
     // In the last 4 of 60 seconds, the lag has risen from 0 to 70. The axis ends at 80.

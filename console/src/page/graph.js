@@ -217,7 +217,7 @@ function groupNode(group) {
     "a",
     props,
     h("strong", {}, icon(recentHealth(group)), name(group.name)),
-    h("small", {}, `${activity} · lag ${format.compact(group.lag)}`),
+    h("small", {}, `${format.compact(group.unacked)} unsettled · ${activity}`),
     backpressureTag(group),
   );
 }

@@ -9,11 +9,12 @@ import { groupLink, healthBadge, numberColumn, table } from "./widgets.js";
 const COLUMNS = [
   { label: "Group", style: "title", cell: groupLink },
   { label: "Health", cell: (group) => healthBadge(recentHealth(group)) },
-  { label: "Acked", style: "number", cell: (group) => format.rate(ackRate(group)) },
-  numberColumn("Lag", (group) => group.lag),
+  numberColumn("Unsettled", (group) => group.unacked),
   numberColumn("In flight", (group) => group.in_flight),
   numberColumn("Retries", (group) => group.waiting),
   { label: "Dead letters", style: "number", cell: deadLetterCount },
+  { label: "Acked", style: "number", cell: (group) => format.rate(ackRate(group)) },
+  numberColumn("Lag", (group) => group.lag),
   numberColumn("Members", (group) => group.members),
 ];
 

@@ -14,8 +14,8 @@ import { can } from "./session.js";
 import * as ui from "./widgets.js";
 
 const LAG_EXPLANATION =
-  "The lag counts every record from the oldest unacked one on, so one waiting record raises it. " +
-  "Only the unacked records are left to process.";
+  "Only the unsettled records are left to process. The lag also counts the settled records after " +
+  "the oldest unsettled one, so one waiting record raises it.";
 
 const HUNG_HANDLER_ADVICE =
   "Nothing can interrupt a handler. If it stays hung, restart the program. " +
@@ -78,12 +78,12 @@ export class GroupView {
         summary.stall_cause?.slow_handler && h("p", {}, HUNG_HANDLER_ADVICE),
       ),
       ui.figures([
-        ["Lag", format.number(summary.lag)],
-        ["Unacked", format.number(summary.unacked)],
+        ["Unsettled", format.number(summary.unacked)],
         ["In flight", format.number(summary.in_flight)],
         ["Retries", format.number(summary.waiting)],
         ["Dead letters", format.number(summary.dead_letters)],
         ["Acked", format.number(summary.counters.acked)],
+        ["Lag", format.number(summary.lag)],
       ]),
       summary.waiting > 0 && h("p", { class: "muted" }, LAG_EXPLANATION),
       h("div", { class: "charts" }, charts(summary, format.toSeconds(time))),
@@ -129,8 +129,8 @@ export class GroupView {
     const action = paused ? "Pause" : "Resume";
     const group = ui.name(this.#names.group);
     const effect = paused
-      ? "Its members in this process finish what they have, and receive nothing more. Its lag " +
-        "grows, and publishers may have to wait once the topic is full."
+      ? "Its members in this process finish what they have, and receive nothing more. Unsettled " +
+        "records accumulate, and publishers may have to wait once the topic is full."
       : "Its members receive records again, starting where the group has stopped.";
 
     confirmChange(this.#app, {
@@ -271,11 +271,11 @@ function partitionTable({ summary, partitions }) {
     { label: "Partition", cell: (row) => row.partition },
     { label: "Health", cell: (row) => ui.healthBadge(row.health) },
     { label: "Reason", style: "wide", cell: (row) => ui.prose(row.reason) },
-    { label: "Committed", style: "number", cell: committed },
-    { label: "End", style: "number", cell: (row) => row.end },
-    ui.numberColumn("Unacked", (row) => row.unacked),
+    ui.numberColumn("Unsettled", (row) => row.unacked),
     ui.numberColumn("In flight", (row) => row.in_flight),
     ui.numberColumn("Retries", (row) => row.waiting),
+    { label: "Committed", style: "number", cell: committed },
+    { label: "End", style: "number", cell: (row) => row.end },
   ];
   return ui.table("Partitions", columns, partitions, (row) => row.partition);
 }

@@ -17,8 +17,12 @@ fn topics_and_groups_are_listed_and_described() {
         run("topics orders").prints("NEXT OFFSET RETAINED 0 0 3 3");
         assert_eq!(run("topics --json").json()["topics"][0]["published"], 3);
 
-        run("groups").prints("0 1 0 2 orders mail");
-        run("groups orders mail").prints("0 3 3 0 1");
+        run("groups")
+            .prints("HEALTH UNSETTLED RETRIES DEAD LETTERS MEMBERS")
+            .prints("1 0 2 0 orders mail");
+        run("groups orders mail")
+            .prints("HEALTH UNSETTLED IN FLIGHT RETRIES COMMITTED END")
+            .prints("3 0 1 0 3");
         let billing = run("groups orders billing --json").json();
         assert_eq!(billing["summary"]["dead_letters"], 2);
 

@@ -159,20 +159,20 @@ fn print_groups(groups: &[GroupSummary], out: &Output) {
         Text("TOPIC"),
         Text("GROUP"),
         Word("HEALTH"),
-        Number("MEMBERS"),
-        Number("UNACKED"),
+        Number("UNSETTLED"),
         Number("RETRIES"),
         Number("DEAD LETTERS"),
+        Number("MEMBERS"),
     ];
     let rows = groups.iter().map(|group| {
         [
             group.topic.clone(),
             group.name.clone(),
             group.health.to_string(),
-            group.members.to_string(),
             group.unacked.to_string(),
             group.waiting.to_string(),
             group.dead_letters.to_string(),
+            group.members.to_string(),
         ]
     });
 
@@ -209,21 +209,21 @@ fn print_partitions(group: &GroupDescription, out: &Output) {
     let columns = [
         Number("PARTITION"),
         Word("HEALTH"),
-        Number("COMMITTED"),
-        Number("END"),
-        Number("UNACKED"),
+        Number("UNSETTLED"),
         Number("IN FLIGHT"),
         Number("RETRIES"),
+        Number("COMMITTED"),
+        Number("END"),
     ];
     let rows = group.partitions.iter().map(|partition| {
         [
             partition.partition.to_string(),
             partition.health.to_string(),
-            partition.committed.to_string(),
-            partition.end.to_string(),
             partition.unacked.to_string(),
             partition.in_flight.to_string(),
             partition.waiting.to_string(),
+            partition.committed.to_string(),
+            partition.end.to_string(),
         ]
     });
 
