@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::health::report_dead_letters;
 use super::running::Running;
 use super::target::{GroupName, Target};
 use super::views::{
@@ -119,6 +120,7 @@ impl Admin {
         let mut overview = self.0.overview()?;
 
         let groups = &mut overview.groups;
+        groups.iter_mut().for_each(report_dead_letters);
         groups.sort_by(|a, b| (a.health, &a.topic, &a.name).cmp(&(b.health, &b.topic, &b.name)));
         Ok(overview)
     }
@@ -164,7 +166,10 @@ impl Admin {
 
     /// Returns a group's totals, its members, and its health in each partition.
     pub fn group(&self, topic: &str, group: &str) -> Result<GroupDescription, Error> {
-        self.0.group(GroupName { topic, group })
+        let mut description = self.0.group(GroupName { topic, group })?;
+
+        report_dead_letters(&mut description.summary);
+        Ok(description)
     }
 
     /// Does what [`Group::diagnose`](crate::Group::diagnose) does.

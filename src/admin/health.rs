@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::stalls::{Pending, Unchanged, Wait};
-use super::views::{Health, StallCause, StorageProblem};
+use super::views::{GroupSummary, Health, StallCause, StorageProblem};
 use crate::types::Position;
 use crate::types::stats::{Diagnosis, GroupPartitionStats, Limit, PartitionStatus};
 use crate::types::storage::{StorageError, StorageErrorKind};
@@ -253,6 +253,20 @@ impl Symptoms<'_> {
 
         reason + "."
     }
+}
+
+/// Keeps a group with dead letters from appearing healthy. They belong to none of its partitions.
+pub(super) fn report_dead_letters(group: &mut GroupSummary) {
+    if group.dead_letters == 0 || group.health < Health::DeadLetters {
+        return;
+    }
+
+    let dead_letters = count(group.dead_letters, "dead letter");
+    group.health = Health::DeadLetters;
+    group.reason = format!(
+        "It has {dead_letters} to redrive or delete. {}",
+        group.reason
+    );
 }
 
 /// Returns a clause such as "3 records of 1 key wait for a retry".

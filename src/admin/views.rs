@@ -92,6 +92,9 @@ pub enum Health {
     Paused,
     /// The group has unsettled records in a directory that no program has open.
     Stopped,
+    /// The group would be working or idle, but has dead letters to redrive or delete. A partition
+    /// never has this state.
+    DeadLetters,
     /// The group has unsettled records, and is not known to be stalled.
     Working,
     /// Every record is settled.
@@ -105,6 +108,7 @@ impl fmt::Display for Health {
             Self::Retrying => "retrying",
             Self::Paused => "paused",
             Self::Stopped => "stopped",
+            Self::DeadLetters => "dead letters",
             Self::Working => "working",
             Self::Idle => "idle",
         })
@@ -145,7 +149,7 @@ pub struct GroupSummary {
     pub topic: String,
     /// The group's name.
     pub name: String,
-    /// The health of the partition that needs attention most.
+    /// The health of the partition that needs attention most, or [`Health::DeadLetters`].
     pub health: Health,
     /// The reason for that health, as one or two sentences.
     pub reason: String,

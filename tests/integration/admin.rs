@@ -308,7 +308,8 @@ fn hung_redrive_is_stalled_although_every_record_is_settled() -> TestResult {
     );
 
     let mut consumer = group.consumer("worker")?;
-    assert_eq!(summary(&admin, "g").health, Health::Working);
+    let reason = "It has 1 dead letter to redrive or delete. Records are being delivered.";
+    assert_health(&admin, "g", Health::DeadLetters, reason);
     let _batch = consumer.try_recv(1)?;
 
     watch(&simulator, &admin);
