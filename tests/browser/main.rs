@@ -10,6 +10,8 @@
 mod access;
 mod brokers;
 mod browser;
+mod dead_letters;
+mod layout;
 mod live;
 mod operating;
 mod overview;

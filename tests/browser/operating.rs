@@ -37,7 +37,7 @@ async fn an_operator_finds_the_failing_customer_and_repairs_its_deliveries() {
     browser.click(".tabs a", "Dead letters").await;
     browser.wait_for("tbody tr", "410 Gone").await;
     browser.click("tbody tr:last-child input", "").await;
-    browser.click("button", "Redrive").await;
+    browser.click("button", "Redrive selected").await;
     browser.wait_for("dialog", "Redrive 1 dead letter?").await;
     assert_eq!(site.statuses(&Method::POST), [0; 0]);
     browser.confirm("Accepted 1 dead letter").await;
@@ -71,7 +71,7 @@ async fn the_keyboard_alone_signs_in_and_deletes_a_dead_letter() {
     browser.press(" ").await;
 
     // The dialog starts at its harmless button, and gives the focus back.
-    browser.tab_to("button", "Delete").await;
+    browser.tab_to("button", "Delete selected").await;
     browser.press(&Key::Enter).await;
     browser.wait_for("dialog :focus", "Cancel").await;
     browser.press(&Key::Escape).await;
@@ -99,7 +99,7 @@ async fn dead_letters_are_paged_and_a_refused_redrive_is_reported() {
 
     // The selection on the first page is not part of this change.
     browser.click("label", "Select page").await;
-    browser.click("button", "Redrive").await;
+    browser.click("button", "Redrive selected").await;
     browser.wait_for("dialog", "Redrive 2 dead letters?").await;
 
     let last_page = &webhooks.deliveries.dead_letters(None, usize::MAX).unwrap()[25..];

@@ -16,6 +16,8 @@ use serde_json::json;
 
 use crate::brokers::{Event, in_key_order};
 use crate::browser::Browser;
+use crate::dead_letters::Outage;
+use crate::layout::LENGTHEN_NUMBERS;
 use crate::site::{Network, OPERATOR, Site, VIEWER, tokens};
 
 const CUSTOMERS: [&str; 5] = ["acme", "initech", "hooli", "umbrella", "wayne"];
@@ -158,7 +160,7 @@ async fn save_screenshots() {
     browser.click("summary", "").await;
     browser.click("tbody input", "").await;
     save(&browser, "dead-letters").await;
-    browser.click("button", "Redrive").await;
+    browser.click("button", "Redrive selected").await;
     browser.click("dialog button", "Redrive").await;
     browser.wait_for("#notice", "Accepted").await;
     browser.click("button", "Seek").await;
@@ -180,4 +182,30 @@ async fn save_screenshots() {
 
     traffic.abort();
     release.wait();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "it saves screenshots and checks nothing"]
+async fn save_screenshots_of_a_repair() {
+    std::fs::create_dir_all(directory()).unwrap();
+
+    let outage = Outage::new(1000);
+    let site = Site::new(&outage.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.evaluate(LENGTHEN_NUMBERS).await;
+    save(&browser, "repair-overview").await;
+
+    browser.click(".attention a", "deliveries").await;
+    browser.wait_for(".errors", "status").await;
+    save(&browser, "repair-errors").await;
+
+    browser.click("tbody a", "globex").await;
+    browser.click("button", "Redrive 143 matching").await;
+    browser.wait_for("dialog[open]", "Redrive").await;
+    save(&browser, "repair-question").await;
+
+    browser.click("dialog button", "Cancel").await;
+    browser.click(".errors a", "no account").await;
+    browser.wait_for_count(".errors li", 1).await;
+    save(&browser, "repair-filtered").await;
 }

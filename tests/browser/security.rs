@@ -82,6 +82,12 @@ async fn visit_every_view_of_hostile_data(network: Network, width: u64) {
     assert_inert(&browser, "#notice", "key").await;
 
     browser.click(".tabs a", "Dead letters").await;
+    assert_inert(&browser, ".errors", "error").await;
+    browser.click("tbody a", "key").await;
+    browser.click("button", "Delete 1 matching").await;
+    assert_inert(&browser, "dialog[open]", "key").await;
+    assert_inert(&browser, "dialog[open]", "error").await;
+    browser.click("dialog button", "Cancel").await;
     browser.click("summary", "payload").await;
     assert_inert(&browser, "pre", "payload").await;
     browser.wait_for("pre", r"\u202e").await;

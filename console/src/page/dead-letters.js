@@ -1,25 +1,31 @@
-// A group's tab for dead letters.
+// A group's tab for dead letters: a filter, the errors of the matches, and one page of the matches.
 
-import { get } from "./api.js";
-import { confirmChange } from "./dialog.js";
+import { get, isRefusal } from "./api.js";
+import { confirmDelete, confirmRedrive } from "./dead-letter-changes.js";
+import { notify } from "./dialog.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
-import { PagedList } from "./paged-list.js";
 import { payloadView } from "./payload.js";
+import { numberParameter, parameter, setParameters, urlWith } from "./router.js";
+import { searchInput } from "./search-input.js";
+import { can, whyNot } from "./session.js";
 import * as ui from "./widgets.js";
 
-const REFUSALS = new Map([
-  ["not_found", "it no longer exists"],
-  ["no_payload", "it has no usable payload"],
-  ["filtered", "the filter or the key function does not accept the payload"],
-  ["not_settled", "the group is going to deliver the record anyway"],
-  ["too_many", "the partition has too many redriven records, so try again later"],
-]);
+/** A search reads many dead letters, so it is repeated only after this multiple of its duration. */
+const PAUSE_FACTOR = 10;
+
+const MAX_ERRORS_IN_DIALOG = 3;
+
+const GROUPING_RULE =
+  "Errors are grouped if they differ only in the key and in words with a digit, shown as *.";
 
 export class DeadLettersTab {
   #app;
   #names;
-  #list;
+
+  /** The parameters of the last search, and its answer as either `matches` or `failure`. */
+  #loaded;
+  #reloadAt = 0;
 
   /** The ids of the selected dead letters, which are all on the current page. */
   #selected = new Set();
@@ -27,55 +33,212 @@ export class DeadLettersTab {
   constructor(app, names) {
     this.#app = app;
     this.#names = names;
-    this.#list = new PagedList(app, (previous, limit, signal) =>
-      get("dead-letters", { ...names, after: previous?.id, limit }, signal),
-    );
   }
 
   async load(signal) {
-    await this.#list.load(signal);
+    const query = { filter: routeFilter(), after: parameter("after") };
+    const skip = numberParameter("skip") ?? 0;
+    const id = JSON.stringify([query, skip]);
 
-    // A change must never apply to a dead letter that cannot be seen.
-    const ids = (this.#list.items ?? []).map(({ id }) => id);
+    const start = performance.now();
+    if (!can("read_data") || (id === this.#loaded?.id && start < this.#reloadAt)) {
+      return;
+    }
+
+    try {
+      this.#loaded = { id, ...query, ...(await this.#loadPage(query, skip, signal)) };
+    } catch (failure) {
+      if (!isRefusal(failure)) {
+        throw failure;
+      }
+      this.#loaded = { id, ...query, failure };
+    }
+    this.#reloadAt = performance.now() + (performance.now() - start) * PAUSE_FACTOR;
+
+    // A selection must never include a dead letter that cannot be seen.
+    const ids = (this.#loaded.matches?.page ?? []).map(({ id }) => id);
     this.#selected = new Set(ids.filter((id) => this.#selected.has(id)));
   }
 
-  render({ time }) {
+  async #loadPage(query, skip, signal) {
+    const matches = await this.#search(query, { skip, limit: ui.PAGE_SIZE }, signal);
+    if (skip === 0 || matches.page.length > 0) {
+      return { skip, matches };
+    }
+
+    // Everything from this page on has been removed.
+    const lastPage = Math.floor(Math.max(matches.ids.length - 1, 0) / ui.PAGE_SIZE);
+    return this.#loadPage(query, lastPage * ui.PAGE_SIZE, signal);
+  }
+
+  #search({ filter, after }, page, signal) {
+    return get("search-dead-letters", { ...this.#names, ...filter, after, ...page }, signal);
+  }
+
+  render({ time, summary }) {
+    if (!can("read_data")) {
+      return ui.emptyState("Keys and errors are hidden", whyNot("read_data"));
+    }
+    if (!this.#loaded) {
+      return ui.loading();
+    }
+
+    const { filter, after, skip, matches, failure } = this.#loaded;
+    if (failure) {
+      return ui.emptyState("The list cannot be read", ui.prose(format.sentence(failure.message)));
+    }
+    if (matches.examined === 0 && !isSet(filter) && after === undefined) {
+      return ui.emptyState(
+        "No dead letters",
+        "A record appears here when a handler rejects it or its last attempt fails.",
+      );
+    }
+
+    return [
+      this.#filterBar(),
+      this.#rangePager(summary.dead_letters),
+      matches.ids.length === 0
+        ? ui.emptyState("Nothing matches", "An error must contain its text, and a key must be equal.")
+        : [this.#errors(time), this.#table(time), ui.skipPager(skip, matches.ids.length)],
+    ];
+  }
+
+  #filterBar() {
+    const { filter, after, matches } = this.#loaded;
+    const count = format.number(matches.ids.length);
+
+    let subject = `all ${count}`;
+    if (isSet(filter)) {
+      subject = `${count} matching`;
+    } else if (after !== undefined || matches.next !== null) {
+      subject = `these ${count}`;
+    }
+
+    const disabled = matches.ids.length === 0 && "Nothing matches.";
+    const propose = (confirm) => () => this.#proposeForMatches(confirm, filter);
+    const clear = () =>
+      setParameters({ error: undefined, key: undefined, pattern: undefined, skip: undefined });
+
+    return h(
+      "div",
+      { class: "toolbar filters" },
+      searchInput("error", "Error contains"),
+      searchInput("key", "Key is"),
+      isSet(filter) && ui.button("Clear", clear, { description: "Clear the filter" }),
+      h(
+        "div",
+        { class: "buttons" },
+        ui.changeButton(`Redrive ${subject}…`, propose(confirmRedrive), {
+          disabled,
+          style: "primary",
+        }),
+        ui.changeButton(`Delete ${subject}…`, propose(confirmDelete), { disabled }),
+      ),
+      filter.pattern && h("p", {}, "Only the errors like ", ui.key(filter.pattern)),
+    );
+  }
+
+  /** Says so if the group has more dead letters than one search examines, and leads to the rest. */
+  #rangePager(total) {
+    const { after, matches } = this.#loaded;
+    if (after === undefined && matches.next === null) {
+      return null;
+    }
+
+    const count = format.number(matches.examined);
+    const range = after === undefined ? `the oldest ${count}` : `a later ${count}`;
+    const startAfter = (id) => () => setParameters({ after: id, skip: undefined });
+
+    return h(
+      "div",
+      { class: "pager range" },
+      h("p", {}, `This covers only ${range} of ${format.count(total, "dead letter")}.`),
+      ui.button("Oldest", startAfter(undefined), {
+        disabled: after === undefined && "These are the oldest.",
+      }),
+      ui.button("Newer", startAfter(matches.next), {
+        disabled: matches.next === null && "These are the newest.",
+      }),
+    );
+  }
+
+  #errors(now) {
+    const { filter, matches } = this.#loaded;
+
+    const item = ({ pattern, count, first_failed_at: first, last_failed_at: last }) => {
+      const href = urlWith({ pattern, skip: undefined });
+      const button = (action, confirm) =>
+        ui.changeButton(
+          `${action}…`,
+          () => this.#proposeForMatches(confirm, { ...filter, pattern }),
+          { description: `${action} ${format.count(count, "dead letter")} with this error` },
+        );
+
+      return h(
+        "li",
+        { key: JSON.stringify([pattern, String(first)]) },
+        h("strong", {}, format.number(count)),
+        h("a", { class: "failure", href }, h("bdi", {}, pattern || "(no message)")),
+        h("small", {}, "First ", ui.time(first, now), ", last ", ui.time(last, now)),
+        h(
+          "div",
+          { class: "buttons" },
+          button("Redrive", confirmRedrive),
+          button("Delete", confirmDelete),
+        ),
+      );
+    };
+
+    const others = countOthers(matches.ids, matches.errors);
+    const rest = others > 0 && `Other errors have ${format.count(others, "dead letter")}. `;
+
+    return [
+      h("ul", { class: "errors", "aria-label": "Errors" }, matches.errors.map(item)),
+      h("p", { class: "card-note" }, rest, GROUPING_RULE),
+    ];
+  }
+
+  #table(now) {
+    const { page } = this.#loaded.matches;
+
     const checkbox = ({ id }) => this.#checkbox(`Select dead letter ${id}`, [id]);
+    const keyLink = ({ key }) =>
+      key ? h("a", { href: urlWith({ key, skip: undefined }) }, ui.key(key)) : ui.key(key);
     const columns = [
       { label: "Id", style: "select", cell: (row) => h("label", {}, checkbox(row), row.id) },
       { label: "Record", cell: (row) => ui.recordLink(this.#names.topic, row.position) },
-      { label: "Key", cell: (row) => ui.key(row.key) },
+      { label: "Key", cell: keyLink },
       {
         label: "Error and payload",
         style: "wide",
         cell: (row) => [ui.failure(row), payloadView(row.payload)],
       },
       ui.numberColumn("Attempts", (row) => row.attempts),
-      { label: "Failed", cell: (row) => ui.time(row.failed_at, time) },
+      { label: "Failed", cell: (row) => ui.time(row.failed_at, now) },
     ];
-    const empty = ui.emptyState(
-      "No dead letters",
-      "A record appears here when a handler rejects it or its last attempt fails.",
-    );
 
-    return this.#list.render(empty, (rows) => [
-      this.#toolbar(rows.map(({ id }) => id)),
-      ui.table("Dead letters", columns, rows, ({ id }) => id),
-    ]);
+    return [
+      this.#selectionBar(page.map(({ id }) => id)),
+      ui.table("Dead letters", columns, page, ({ id }) => id),
+    ];
   }
 
-  #toolbar(ids) {
+  #selectionBar(ids) {
     const { size } = this.#selected;
     const disabled = size === 0 && "Select dead letters first.";
+    const propose = (confirm) => () => this.#propose(confirm, [...this.#selected]);
 
     return h(
       "div",
-      { class: "toolbar" },
+      { class: "toolbar selection" },
       h("label", {}, this.#checkbox(null, ids), "Select page"),
       h("span", { class: "muted" }, `${size} selected`),
-      ui.changeButton("Redrive…", () => this.#redrive(), { disabled, style: "primary" }),
-      ui.changeButton("Delete…", () => this.#delete(), { disabled }),
+      h(
+        "div",
+        { class: "buttons" },
+        ui.changeButton("Redrive selected…", propose(confirmRedrive), { disabled }),
+        ui.changeButton("Delete selected…", propose(confirmDelete), { disabled }),
+      ),
     );
   }
 
@@ -102,51 +265,60 @@ export class DeadLettersTab {
     this.#app.redraw();
   }
 
-  #redrive() {
-    const ids = [...this.#selected];
-    const effect =
-      "The group's members receive the selected records again, and no other group does. " +
-      "A dead letter stays in this list until its record is settled.";
+  /** Searches again, so that the question has the current number of matches. */
+  async #proposeForMatches(confirm, filter) {
+    const route = location.hash;
 
-    confirmChange(this.#app, {
-      title: `Redrive ${format.count(ids.length, "dead letter")}?`,
-      action: "Redrive",
-      content: () => h("p", {}, effect),
-      route: "redrive",
-      body: () => ({ ...this.#names, ids }),
-      report: (report) => {
-        this.#selected = new Set(report.refused.map(([id]) => id));
-        return describeRedrive(report);
-      },
-    });
+    let matches;
+    try {
+      matches = await this.#search({ filter, after: this.#loaded.after }, { limit: 0 });
+    } catch (error) {
+      notify({ text: `The search has failed. ${format.sentence(error.message)}`, isWarning: true });
+      return;
+    }
+
+    if (matches.ids.length === 0) {
+      notify({ text: "These dead letters no longer exist." });
+    } else if (location.hash === route) {
+      this.#propose(confirm, matches.ids, describeMatches(filter, matches));
+    }
   }
 
-  #delete() {
-    const ids = [...this.#selected];
+  #propose(confirm, ids, description) {
+    const onDone = (refused) => {
+      this.#selected = new Set(refused.filter((id) => this.#selected.has(id)));
+      this.#reloadAt = 0;
+    };
 
-    confirmChange(this.#app, {
-      title: `Delete ${format.count(ids.length, "dead letter")}?`,
-      action: "Delete",
-      isDestructive: true,
-      content: () => h("p", {}, "A deleted dead letter cannot be redriven. This cannot be undone."),
-      route: "delete-dead-letters",
-      body: () => ({ ...this.#names, ids }),
-      report: (deleted) => {
-        const missing = ids.length - deleted;
-        const rest = missing > 0 ? ` ${missing} no longer existed.` : "";
-        return { text: `Deleted ${format.count(deleted, "dead letter")}.${rest}` };
-      },
-    });
+    confirm(this.#app, this.#names, { ids, description, onDone });
   }
 }
 
-function describeRedrive({ accepted, refused }) {
-  const sentences = [`Accepted ${format.count(accepted, "dead letter")} for redrive.`];
+function routeFilter() {
+  return { error: parameter("error"), key: parameter("key"), pattern: parameter("pattern") };
+}
 
-  for (const reason of new Set(refused.map(([, reason]) => reason))) {
-    const ids = refused.filter(([, other]) => other === reason).map(([id]) => id);
-    const subject = `${ids.length === 1 ? "id" : "each of the ids"} ${ids.join(", ")}`;
-    sentences.push(`Refused ${subject}: ${REFUSALS.get(reason) ?? reason}.`);
-  }
-  return { text: sentences.join(" "), isWarning: refused.length > 0 };
+function isSet(filter) {
+  return Object.values(filter).some((value) => value !== undefined);
+}
+
+/** Returns the number of dead letters that are in none of these groups of errors. */
+function countOthers(ids, errors) {
+  return errors.reduce((rest, { count }) => rest - count, ids.length);
+}
+
+function describeMatches({ key }, { ids, errors }) {
+  const shown = errors.slice(0, MAX_ERRORS_IN_DIALOG);
+  const others = countOthers(ids, shown);
+  const line = (count, text) => [h("dt", {}, format.number(count)), h("dd", {}, text)];
+
+  return [
+    key !== undefined && h("p", {}, "They have the key ", ui.key(key), "."),
+    h(
+      "dl",
+      { class: "effect counts" },
+      shown.map(({ count, pattern }) => line(count, ui.name(pattern))),
+      others > 0 && line(others, "with other errors"),
+    ),
+  ];
 }

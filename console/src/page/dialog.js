@@ -40,8 +40,8 @@ export function closeDialog() {
  * - `title`, and the label of the confirming button as `action`
  * - `isDestructive`: whether that button warns
  * - `content()`: what the dialog says. It is called again after each input.
- * - `route` and `body()`: the request
- * - `report(output)`: returns the argument of `notify`
+ * - `route` and `body()`: the request. A change that takes several has `bodies()` instead.
+ * - `report(...outputs)`: returns the argument of `notify`
  */
 export function confirmChange(app, change) {
   new Confirmation(app, change).open();
@@ -110,30 +110,33 @@ class Confirmation {
       return;
     }
 
-    const { route, body, report } = this.#change;
+    const { route, body, bodies = () => [body()], report } = this.#change;
+    const outputs = [];
     this.#isSending = true;
     this.#failure = null;
     this.#draw();
 
     try {
-      const output = await post(route, body(), this.#idempotencyKey);
+      for (const [index, part] of bodies().entries()) {
+        outputs.push(await post(route, part, `${this.#idempotencyKey}-${index}`));
+      }
       if (this.#isOpen) {
         closeDialog();
       }
-      notify(report(output));
+      notify(report(...outputs));
     } catch (error) {
       this.#isSending = false;
-      this.#fail(error);
+      this.#fail(error, outputs.length > 0);
     }
     this.#app.refresh();
   }
 
-  #fail(error) {
+  #fail(error, isPartial) {
     let title = "There was no answer";
     let text = "The change may have been made.";
 
     if (error instanceof ApiError) {
-      title = "The request has failed";
+      title = isPartial ? "Only a part of the change has been made" : "The request has failed";
       text = prose(sentence(error.message));
 
       // With the same key, another attempt would only get this answer again.

@@ -11,7 +11,7 @@ const MAX_GROUPS = 12;
 const MAX_TOPICS = 12;
 
 // In pixels. The margin has room for a node's tag, its focus ring and an edge that leads back.
-const NODE_WIDTH = 184;
+const NODE_WIDTH = 194;
 const NODE_HEIGHT = 54;
 const COLUMN_GAP = 44;
 const ROW_GAP = 22;

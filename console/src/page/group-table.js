@@ -35,7 +35,8 @@ function deadLetterCount(group) {
  * between working and idle, which must not move its row.
  */
 export function sortGroups(groups) {
-  const rank = (group) => ({ stalled: 0, retrying: 1, paused: 2, stopped: 3 })[group.health] ?? 4;
+  const ranks = { stalled: 0, retrying: 1, paused: 2, stopped: 3, dead_letters: 4 };
+  const rank = (group) => ranks[group.health] ?? 5;
   const byName = (a, b) => a.localeCompare(b, "en", { numeric: true });
 
   return [...groups].sort(

@@ -67,12 +67,13 @@ export class GroupView {
   render() {
     const { summary, time } = this.#page.group;
     const health = recentHealth(summary);
+    const title = health === "dead_letters" ? "Needs attention" : format.capitalize(health);
 
     return [
       this.#heading(),
       ui.callout(
         health,
-        [format.capitalize(health), ui.backpressureTag(summary)],
+        [title, ui.backpressureTag(summary)],
         h("p", {}, ui.prose(summary.reason)),
         this.#diagnosis && describeCause(this.#diagnosis),
         summary.stall_cause?.slow_handler && h("p", {}, HUNG_HANDLER_ADVICE),

@@ -6,13 +6,13 @@ import { h } from "./dom.js";
 import * as format from "./format.js";
 import { graphCard } from "./graph.js";
 import { groupTable, sortGroups } from "./group-table.js";
-import { numberParameter, overviewUrl, parameter, setParameters } from "./router.js";
+import { numberParameter, overviewUrl, parameter } from "./router.js";
 import { addSamples, identify, publishRate } from "./samples.js";
+import { searchInput } from "./search-input.js";
 import { offersBackups } from "./session.js";
 import * as ui from "./widgets.js";
 
 const MAX_ATTENTION = 5;
-const SEARCH_DELAY_MS = 250;
 
 const TOPIC_COLUMNS = [
   {
@@ -33,7 +33,6 @@ export class OverviewView {
 
   #app;
   #loaded;
-  #searchTimer;
 
   constructor(app) {
     this.#app = app;
@@ -81,36 +80,10 @@ export class OverviewView {
       h(
         "div",
         { class: "buttons" },
-        h("input", {
-          type: "search",
-          placeholder: "Search topics and groups",
-          "aria-label": "Search topics and groups",
-          value: this.#searchText(),
-          oninput: (event) => this.#search(event.target),
-        }),
+        searchInput("search", "Search topics and groups"),
         offersBackups() && ui.changeButton("Back up…", () => confirmBackup(this.#app)),
       ),
     );
-  }
-
-  /** Returns the route's search, unless that would overwrite what is being typed. */
-  #searchText() {
-    const input = document.activeElement;
-
-    return input.type === "search" && this.#searchTimer ? input.value : (parameter("search") ?? "");
-  }
-
-  #search(input) {
-    clearTimeout(this.#searchTimer);
-
-    this.#searchTimer = setTimeout(() => {
-      this.#searchTimer = undefined;
-
-      // Another view may have replaced this one in the meantime.
-      if (input.isConnected) {
-        setParameters({ search: input.value, skip: undefined });
-      }
-    }, SEARCH_DELAY_MS);
   }
 
   #tables() {
@@ -184,7 +157,9 @@ function byUrgency(groups) {
 
 function attentionCard({ overview, stalled_groups: stalled }) {
   const needsAttention = (group) =>
-    group.starts_backpressure || ["stalled", "retrying"].includes(group.health);
+    group.starts_backpressure ||
+    group.dead_letters > 0 ||
+    ["stalled", "retrying"].includes(group.health);
 
   const groups = byUrgency(overview.groups).filter(needsAttention).slice(0, MAX_ATTENTION);
   if (groups.length === 0) {
@@ -197,7 +172,7 @@ function attentionCard({ overview, stalled_groups: stalled }) {
       { key: identify(group.topic, group.name) },
       ui.healthBadge(group.health),
       h("div", {}, ui.groupLink(group), ui.backpressureTag(group)),
-      h("p", {}, ui.prose(group.reason)),
+      h("p", {}, ui.prose(group.reason), mentionDeadLetters(group)),
     );
   const note = `${format.number(stalled)} groups are stalled. The table below lists them first.`;
 
@@ -207,6 +182,11 @@ function attentionCard({ overview, stalled_groups: stalled }) {
     h("ul", { class: "attention" }, groups.map(item)),
     stalled > MAX_ATTENTION && h("p", { class: "card-note" }, note),
   );
+}
+
+/** Mentions the dead letters of a group whose reason is about something more urgent. */
+function mentionDeadLetters({ health, dead_letters: count }) {
+  return count > 0 && health !== "dead_letters" && ` It has ${format.count(count, "dead letter")}.`;
 }
 
 function graph(page) {

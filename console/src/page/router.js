@@ -38,11 +38,16 @@ export function groupUrl(topic, group, parameters = {}) {
   return url("group", { topic, group, ...parameters });
 }
 
-/** Changes parameters of the current route, without adding an entry to the history. */
-export function setParameters(changes) {
+/** Returns the URL of the current route with other values of some parameters. */
+export function urlWith(changes) {
   const { view, parameters } = currentRoute();
 
-  location.replace(url(view, { ...Object.fromEntries(parameters), ...changes }));
+  return url(view, { ...Object.fromEntries(parameters), ...changes });
+}
+
+/** Changes parameters of the current route, without adding an entry to the history. */
+export function setParameters(changes) {
+  location.replace(urlWith(changes));
 }
 
 /** Returns the token of a URL that ends with `#token=...`, and removes it from the history. */

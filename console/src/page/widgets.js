@@ -13,6 +13,7 @@ const ICONS = {
   retrying: "M13.5 8A5.5 5.5 0 1 1 11.9 4.1L13.5 5.7M13.5 2.2v3.5H10",
   paused: "M5.5 3.5v9M10.5 3.5v9",
   stopped: "M4 4h8v8H4Z",
+  dead_letters: "M2 3.5h12v9H2ZM2.5 4 8 8.5 13.5 4",
   working: "M5 3.2v9.6L12.5 8Z",
   idle: "M3 8.5 6.5 12 13 4.5",
   topic: "M2.5 4h11M2.5 8h11M2.5 12h11",
@@ -25,7 +26,7 @@ export function icon(name) {
 }
 
 export function healthBadge(health) {
-  return h("span", { class: `badge ${health}` }, icon(health), health);
+  return h("span", { class: `badge ${health}` }, icon(health), health.replace("_", " "));
 }
 
 export function warningTag(text) {

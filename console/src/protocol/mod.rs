@@ -34,13 +34,17 @@
 
 mod call;
 mod changes;
+mod error_groups;
 mod reads;
+mod search;
 
 pub use self::call::{Call, Permission, Problem, Session};
 pub use self::changes::{
     Backup, BackupReport, DeadLetterNow, DeleteDeadLetters, Redrive, RetryNow, Seek, SetPaused,
 };
+pub use self::error_groups::{ErrorGroup, ErrorGroups};
 pub use self::reads::{
     GetDeadLetters, GetDelayedKeys, GetDiagnosis, GetGroup, GetOverview, GetRecords, GetRetries,
     GetTopic, GroupPage, OverviewPage,
 };
+pub use self::search::{DeadLetterFilter, DeadLetterMatches, SearchDeadLetters};

@@ -12,19 +12,19 @@ use serde::{Deserialize, Serialize};
 
 use super::call::{Call, Permission, Sealed};
 
-fn default_limit() -> usize {
+pub(super) fn default_limit() -> usize {
     100
 }
 
-/// Fails if a page that this module cuts out would exceed the limit of the admin API's own pages.
-fn check_limit(limit: usize) -> Result<(), Error> {
-    if limit <= Admin::MAX_PAGE {
+/// Fails if a page that the console cuts out would exceed the limit of the admin API's own pages.
+pub(super) fn check_limit(limit: usize, max: usize) -> Result<(), Error> {
+    if limit <= max {
         return Ok(());
     }
 
     Err(Error::InvalidConfig {
         field: "limit",
-        reason: format!("{limit} exceeds the maximum of {}", Admin::MAX_PAGE),
+        reason: format!("{limit} exceeds the maximum of {max}"),
     })
 }
 
@@ -86,7 +86,7 @@ impl Call for GetOverview {
 impl GetOverview {
     /// Cuts the page out of a whole overview.
     pub(crate) fn select(&self, mut overview: Overview) -> Result<OverviewPage, Error> {
-        check_limit(self.limit)?;
+        check_limit(self.limit, Admin::MAX_PAGE)?;
 
         let search = self.search.to_lowercase();
         let matches = |name: &str| name.to_lowercase().contains(&search);
@@ -136,7 +136,7 @@ impl Call for GetTopic {
     type Output = TopicDescription;
 
     fn run(&self, admin: &Admin) -> Result<TopicDescription, Error> {
-        check_limit(self.limit)?;
+        check_limit(self.limit, Admin::MAX_PAGE)?;
 
         let mut topic = admin.topic(&self.topic)?;
         keep_page(&mut topic.partitions, self.skip, self.limit);
@@ -179,7 +179,7 @@ impl Call for GetGroup {
     type Output = GroupPage;
 
     fn run(&self, admin: &Admin) -> Result<GroupPage, Error> {
-        check_limit(self.limit)?;
+        check_limit(self.limit, Admin::MAX_PAGE)?;
         let mut group = admin.group(&self.topic, &self.group)?;
 
         keep_page(&mut group.members, self.skip, self.limit);

@@ -25,6 +25,7 @@ pub(super) fn all() -> Vec<Route> {
         Route::new::<protocol::GetRetries>(),
         Route::new::<protocol::GetDelayedKeys>(),
         Route::new::<protocol::GetDeadLetters>(),
+        Route::new::<protocol::SearchDeadLetters>(),
         Route::new::<protocol::SetPaused>(),
         Route::new::<protocol::Seek>(),
         Route::new::<protocol::RetryNow>(),

@@ -11,8 +11,8 @@ const EXAMPLES: &str = "\
 Examples:
   export RINGLOG_URL=http://127.0.0.1:8080/console/ RINGLOG_TOKEN=...
   ringlog diagnose
-  ringlog dead-letters orders billing
-  ringlog redrive orders billing --all
+  ringlog dead-letters orders billing --by-error
+  ringlog redrive orders billing --error 'timed out'
   ringlog --dir /var/lib/shop verify
 
 Exit status:
@@ -68,7 +68,7 @@ pub(crate) enum Command {
     /// List the records that wait for a retry
     Retries(retries::ListArgs),
 
-    /// List the dead letters of a group, oldest first
+    /// List the dead letters of a group, oldest first, or count them by error
     DeadLetters(dead_letters::ListArgs),
 
     /// Deliver dead letters to their group again (running program)
@@ -76,12 +76,12 @@ pub(crate) enum Command {
     /// A dead letter stays in the list until its record is acknowledged. If the record fails
     /// again, it gets a new id, and the same command does not redrive it a second time.
     #[command(verbatim_doc_comment)]
-    #[command(override_usage = "ringlog redrive [OPTIONS] <TOPIC> <GROUP> <ID...|--all>")]
+    #[command(override_usage = "ringlog redrive [OPTIONS] <TOPIC> <GROUP> <ID...|FILTER...|--all>")]
     Redrive(dead_letters::RedriveArgs),
 
     /// Delete dead letters permanently (running program)
     #[command(
-        override_usage = "ringlog delete-dead-letters [OPTIONS] <TOPIC> <GROUP> <ID...|--all>"
+        override_usage = "ringlog delete-dead-letters [OPTIONS] <TOPIC> <GROUP> <ID...|FILTER...|--all>"
     )]
     DeleteDeadLetters(dead_letters::Selection),
 

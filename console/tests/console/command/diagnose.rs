@@ -115,7 +115,7 @@ fn dead_letters_are_quoted_with_the_command_that_redrives_them() {
     let printed = Program::shop().command("diagnose").exits(UNHEALTHY);
 
     printed
-        .prints("The oldest dead letter failed with: the endpoint is down")
+        .prints("2 dead letters: the endpoint is down")
         .prints("Once the cause is fixed: ringlog redrive --all orders billing");
 }
 

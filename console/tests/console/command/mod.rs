@@ -2,6 +2,7 @@
 
 mod changes;
 mod connection;
+mod dead_letters;
 mod diagnose;
 mod directories;
 mod reads;

@@ -120,7 +120,9 @@ impl Fixture {
             "group" => read(Permission::View, group),
             "diagnosis" => read(Permission::ReadData, &format!("{group}&partition=0")),
             "records" => read(Permission::ReadData, "topic=jobs&partition=0"),
-            "retries" | "delayed-keys" | "dead-letters" => read(Permission::ReadData, group),
+            "retries" | "delayed-keys" | "dead-letters" | "search-dead-letters" => {
+                read(Permission::ReadData, group)
+            }
             "set-paused" => change(json!({ "paused": true })),
             "seek" => change(json!({ "to": "earliest" })),
             "retry-now" | "dead-letter-now" => change(json!({ "position": position })),

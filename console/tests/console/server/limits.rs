@@ -17,7 +17,7 @@ async fn every_page_has_a_limit() {
             continue;
         }
 
-        let has_payloads = name == "records" || name == "dead-letters";
+        let has_payloads = name == "records" || name.ends_with("dead-letters");
         let max = if has_payloads { 100 } else { 1000 };
 
         for (limit, status) in [(max, 200), (max + 1, 422)] {

@@ -1,13 +1,17 @@
 //! `dead-letters`, `redrive` and `delete-dead-letters`.
 
 use std::collections::HashSet;
+use std::ops::ControlFlow;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use clap::builder::NonEmptyStringValueParser;
 use ringlog::DeadLetterId;
 use ringlog::admin::{DeadLetterView, GroupDescription};
 use ringlog::stats::RedriveReport;
-use ringlog_console::protocol::{DeleteDeadLetters, GetDeadLetters, Redrive};
+use ringlog_console::protocol::{
+    DeadLetterFilter, DeleteDeadLetters, ErrorGroup, ErrorGroups, GetDeadLetters, Redrive,
+};
 use serde_json::json;
 
 use super::group_name::GroupName;
@@ -15,15 +19,54 @@ use super::pages::{Limit, PAGE, PAYLOAD_PAGE};
 use crate::error::{CommandError, Result, Status};
 use crate::output::Column::{Number, Text, Word};
 use crate::output::Output;
-use crate::target::Target;
+use crate::target::{Kind, Target};
 use crate::text::{self, count};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The most errors that a question lists.
+const MAX_ERRORS_IN_PLAN: usize = 5;
+
+// An empty text is refused, because that of an unset shell variable would select everything.
+#[derive(clap::Args)]
+#[command(next_help_heading = "Filters, all of which must match")]
+struct Filter {
+    /// The error contains this text, ignoring case
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    error: Option<String>,
+
+    /// The key is exactly this (running program)
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    key: Option<String>,
+
+    /// The error belongs to this row of `dead-letters --by-error`
+    #[arg(long)]
+    pattern: Option<String>,
+}
+
+impl Filter {
+    fn build(&self, target: &Target) -> Result<DeadLetterFilter> {
+        if self.key.is_some() && matches!(target.kind, Kind::Directory { .. }) {
+            let message = "--key needs a running program, because a directory has no keys";
+            return Err(CommandError::usage(message));
+        }
+
+        Ok(DeadLetterFilter {
+            error: self.error.clone(),
+            key: self.key.clone(),
+            pattern: self.pattern.clone(),
+        })
+    }
+}
 
 #[derive(clap::Args)]
 pub(crate) struct ListArgs {
     #[command(flatten)]
     name: GroupName,
+
+    /// Count them by error. Errors that differ only in the key and in words with a digit share a row
+    #[arg(long, conflicts_with_all = ["long", "after"])]
+    by_error: bool,
 
     /// Show each dead letter with its payload and its whole error
     #[arg(short, long)]
@@ -33,9 +76,12 @@ pub(crate) struct ListArgs {
     #[arg(long, value_name = "ID")]
     after: Option<DeadLetterId>,
 
-    /// The most dead letters to list, or `all`
+    /// The most dead letters or errors to list, or `all`
     #[arg(long, default_value = "100")]
     limit: Limit,
+
+    #[command(flatten)]
+    filter: Filter,
 }
 
 #[derive(clap::Args)]
@@ -43,22 +89,27 @@ pub(crate) struct Selection {
     #[command(flatten)]
     name: GroupName,
 
-    /// The ids that `dead-letters` lists. Pass either these or --all
-    #[arg(value_name = "ID", required_unless_present = "all")]
+    /// The ids that `dead-letters` lists. Pass either these, or filters, or --all
+    #[arg(
+        value_name = "ID",
+        required_unless_present_any = ["all", "error", "key", "pattern"],
+        conflicts_with_all = ["all", "error", "key", "pattern"]
+    )]
     ids: Vec<DeadLetterId>,
 
-    /// Select all dead letters that the group has now. The token must be allowed to read them
-    #[arg(long, conflicts_with = "ids")]
+    /// Select all dead letters that the group has now. For this and for a filter, the token must be
+    /// allowed to read them
+    #[arg(long, conflicts_with_all = ["error", "key", "pattern"])]
     all: bool,
+
+    #[command(flatten)]
+    filter: Filter,
 }
 
 #[derive(clap::Args)]
 pub(crate) struct RedriveArgs {
-    #[command(flatten)]
-    selection: Selection,
-
-    /// With --all, dead letters are redriven 1,000 at a time. Stop if the group settles none of
-    /// them for this long
+    /// With --all or a filter, dead letters are redriven 1,000 at a time. Stop if the group settles
+    /// none of them for this long
     #[arg(
         long,
         default_value = "30s",
@@ -66,37 +117,128 @@ pub(crate) struct RedriveArgs {
         conflicts_with = "ids"
     )]
     wait: humantime::Duration,
+
+    #[command(flatten)]
+    selection: Selection,
 }
 
-fn read_page(
+/// Passes the dead letters after an id to `visit`, until that breaks or there are no more.
+fn scan(
     name: &GroupName,
-    after: Option<DeadLetterId>,
-    limit: usize,
+    mut after: Option<DeadLetterId>,
     target: &Target,
-) -> Result<Vec<DeadLetterView>> {
-    let mut page: Vec<DeadLetterView> = Vec::new();
-
+    mut visit: impl FnMut(DeadLetterView) -> ControlFlow<()>,
+) -> Result<()> {
     loop {
-        let wanted = PAYLOAD_PAGE.min(limit - page.len());
-        let part = target.call(&GetDeadLetters {
+        let page = target.call(&GetDeadLetters {
             topic: name.topic.clone(),
             group: name.group.clone(),
-            after: page.last().map(|last| last.id).or(after),
-            limit: wanted,
+            after,
+            limit: PAYLOAD_PAGE,
         })?;
 
-        let is_last = part.len() < wanted;
-        page.extend(part);
-        if is_last || page.len() >= limit {
-            return Ok(page);
+        let is_last = page.len() < PAYLOAD_PAGE;
+        after = page.last().map(|last| last.id);
+
+        if page.into_iter().try_for_each(&mut visit).is_break() || is_last {
+            return Ok(());
         }
+    }
+}
+
+/// The dead letters that a filter or the user has selected.
+struct Matches {
+    /// In ascending order.
+    ids: Vec<DeadLetterId>,
+    errors: Vec<ErrorGroup>,
+}
+
+impl Matches {
+    /// Searches the dead letters that a group had at the time of its description.
+    fn find(
+        filter: &DeadLetterFilter,
+        group: &GroupDescription,
+        target: &Target,
+        out: &Output,
+    ) -> Result<Self> {
+        let name = GroupName::new(&group.summary.topic, &group.summary.name);
+        let expected = group.summary.dead_letters;
+        let bar = out.bar("Reading the dead letters", expected);
+
+        let mut ids = Vec::new();
+        let mut errors = ErrorGroups::default();
+        let mut examined = 0;
+
+        scan(&name, None, target, |dead_letter| {
+            // A group can add dead letters faster than this reads them, so the list may never end.
+            // Reaching the expected count is not enough, because a remote group's can be outdated.
+            if dead_letter.failed_at > group.time && examined >= expected {
+                return ControlFlow::Break(());
+            }
+
+            examined += 1;
+            bar.set_position(examined);
+
+            if filter.matches(&dead_letter) {
+                ids.push(dead_letter.id);
+                errors.add(&dead_letter);
+            }
+            ControlFlow::Continue(())
+        })?;
+
+        let errors = errors.finish();
+        Ok(Self { ids, errors })
+    }
+
+    /// Returns the number of dead letters that are in none of `errors`.
+    fn count_others(&self, errors: &[ErrorGroup]) -> u64 {
+        self.ids.len() as u64 - errors.iter().map(|error| error.count).sum::<u64>()
+    }
+
+    /// Shows `action` with the most common errors, and fails unless the user agrees.
+    fn confirm(&self, action: String, out: &Output) -> Result<()> {
+        if self.ids.is_empty() {
+            return Ok(());
+        }
+
+        let shown = &self.errors[..self.errors.len().min(MAX_ERRORS_IN_PLAN)];
+        let mut plan = vec![action];
+        for error in shown {
+            plan.push(format!("{:>8}  {}", error.count, error.pattern));
+        }
+
+        let others = self.count_others(shown);
+        if others > 0 && !shown.is_empty() {
+            plan.push(format!("{others:>8}  with other errors"));
+        }
+        out.confirm(&plan)
     }
 }
 
 pub(crate) fn list(args: &ListArgs, target: &Target, out: &Output) -> Result<Status> {
     let name = &args.name;
+    let filter = args.filter.build(target)?;
+
+    if args.by_error {
+        let matches = Matches::find(&filter, &name.look_up(target)?, target, out)?;
+        print_errors(args, &filter, &matches, out);
+        return Ok(Status::Success);
+    }
+
     let read = |last: Option<&DeadLetterView>, limit| {
-        read_page(name, last.map(|last| last.id).or(args.after), limit, target)
+        let mut page = Vec::new();
+        let after = last.map(|last| last.id).or(args.after);
+
+        scan(name, after, target, |dead_letter| {
+            if filter.matches(&dead_letter) {
+                page.push(dead_letter);
+            }
+            if page.len() == limit {
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(page)
     };
 
     if out.is_json() {
@@ -109,12 +251,58 @@ pub(crate) fn list(args: &ListArgs, target: &Target, out: &Output) -> Result<Sta
     let shown = args.limit.show_pages(out, read, |page| print(page, out))?;
 
     if shown == 0 {
-        let later = if args.after.is_some() { "later " } else { "" };
-        out.note(&format!("Group {name} has no {later}dead letters."));
+        note_none(args, &filter, out);
     } else if !args.long {
-        out.note("Pass --long to see the payloads and the details.");
+        out.note("Pass --by-error to count them by error, or --long to see the payloads.");
     }
     Ok(Status::Success)
+}
+
+fn note_none(args: &ListArgs, filter: &DeadLetterFilter, out: &Output) {
+    let later = if args.after.is_some() { "later " } else { "" };
+    let is_filtered = *filter != DeadLetterFilter::default();
+    let matching = if is_filtered { "matching " } else { "" };
+
+    let name = &args.name;
+    out.note(&format!(
+        "Group {name} has no {later}{matching}dead letters."
+    ));
+}
+
+fn print_errors(args: &ListArgs, filter: &DeadLetterFilter, matches: &Matches, out: &Output) {
+    let columns = [
+        Number("COUNT"),
+        Word("FIRST"),
+        Word("LAST"),
+        Text("PATTERN"),
+    ];
+    let row = |error: &ErrorGroup| {
+        [
+            error.count.to_string(),
+            text::time(error.first_failed_at),
+            text::time(error.last_failed_at),
+            error.pattern.clone(),
+        ]
+    };
+
+    args.limit.show(&matches.errors, out, |errors| {
+        if out.is_json() {
+            errors.iter().for_each(|error| out.json(error));
+        } else if errors.is_empty() {
+            note_none(args, filter, out);
+        } else {
+            out.table(columns, errors.iter().map(row));
+            out.note("To redrive a row, pass its pattern to `redrive --pattern`, in quotes.");
+        }
+    });
+
+    let others = matches.count_others(&matches.errors);
+    if others > 0 {
+        let others = count(others, "dead letter");
+        out.note(&format!(
+            "There are too many errors, so this leaves out {others}."
+        ));
+    }
 }
 
 fn print_table(dead_letters: &[DeadLetterView], out: &Output) {
@@ -160,37 +348,19 @@ fn print_long(dead_letters: &[DeadLetterView], out: &Output) {
 }
 
 impl Selection {
-    /// Returns the selected ids. They are all known before anything changes, so that the user
-    /// confirms exactly these, and a redriven record that fails again is not among them.
-    fn resolve(
-        &self,
-        group: &GroupDescription,
-        target: &Target,
-        out: &Output,
-    ) -> Result<Vec<DeadLetterId>> {
-        if !self.all {
-            let mut ids = self.ids.clone();
-            ids.sort();
-            ids.dedup();
-            return Ok(ids);
+    /// Returns the selected dead letters. They are all known before anything changes, so that the
+    /// user confirms exactly these, and a redriven record that fails again is not among them.
+    fn resolve(&self, group: &GroupDescription, target: &Target, out: &Output) -> Result<Matches> {
+        if self.ids.is_empty() {
+            return Matches::find(&self.filter.build(target)?, group, target, out);
         }
 
-        let expected = group.summary.dead_letters;
-        let bar = out.bar("Listing the dead letters", expected);
-        let mut ids = Vec::new();
+        let mut ids = self.ids.clone();
+        ids.sort();
+        ids.dedup();
 
-        loop {
-            let page = read_page(&self.name, ids.last().copied(), PAGE, target)?;
-            ids.extend(page.iter().map(|dead_letter| dead_letter.id));
-            bar.set_position(ids.len() as u64);
-
-            // A group can add dead letters faster than this reads them, so the list may never end.
-            // Reaching the expected count is not enough, because a remote group's can be outdated.
-            let is_newer = page.last().is_some_and(|last| last.failed_at > group.time);
-            if page.len() < PAGE || (is_newer && ids.len() as u64 >= expected) {
-                return Ok(ids);
-            }
-        }
+        let errors = Vec::new();
+        Ok(Matches { ids, errors })
     }
 }
 
@@ -211,15 +381,17 @@ fn mention_progress(failure: CommandError, verb: &str, number: usize) -> Command
 pub(crate) fn redrive(args: &RedriveArgs, target: &Target, out: &Output) -> Result<Status> {
     let name = &args.selection.name;
     let group = name.look_up(target)?;
-    let ids = args.selection.resolve(&group, target, out)?;
+    let matches = args.selection.resolve(&group, target, out)?;
+    let ids = &matches.ids;
 
-    if !ids.is_empty() {
-        let selected = dead_letters(ids.len());
-        out.confirm(&[format!("This delivers {selected} to group {name} again.")])?;
-    }
+    let selected = dead_letters(ids.len());
+    matches.confirm(
+        format!("This delivers {selected} to group {name} again."),
+        out,
+    )?;
 
     let mut report = RedriveReport::default();
-    redrive_in_batches(args, &ids, &mut report, target, out)
+    redrive_in_batches(args, ids, &mut report, target, out)
         .map_err(|failure| mention_progress(failure, "redriven", report.accepted))?;
     let remaining = ids
         .len()
@@ -264,7 +436,7 @@ fn redrive_in_batches(
         bar.inc(batch.len() as u64);
 
         // The program keeps redriven payloads in memory, so it must not get all of them at once.
-        let must_wait = args.selection.all && batch.last() != ids.last();
+        let must_wait = args.selection.ids.is_empty() && batch.last() != ids.last();
         if must_wait && !wait_for_batch(args, previous, &accepted, target)? {
             break;
         }
@@ -281,12 +453,21 @@ fn wait_for_batch(
     redriven: &HashSet<DeadLetterId>,
     target: &Target,
 ) -> Result<bool> {
+    let last = redriven.iter().max().copied();
     let mut fewest = redriven.len();
     let mut last_progress = Instant::now();
 
     loop {
-        let page = read_page(&args.selection.name, after, PAGE, target)?;
-        let left = page.iter().filter(|it| redriven.contains(&it.id)).count();
+        // With a filter, other dead letters lie between the redriven ones.
+        let mut left = 0;
+        scan(&args.selection.name, after, target, |dead_letter| {
+            if Some(dead_letter.id) > last {
+                return ControlFlow::Break(());
+            }
+
+            left += usize::from(redriven.contains(&dead_letter.id));
+            ControlFlow::Continue(())
+        })?;
 
         if left <= PAGE / 2 {
             return Ok(true);
@@ -333,14 +514,12 @@ fn print_redrive(report: &RedriveReport, remaining: usize, out: &Output) {
 
 pub(crate) fn delete(selection: &Selection, target: &Target, out: &Output) -> Result<Status> {
     let name = &selection.name;
-    let ids = selection.resolve(&name.look_up(target)?, target, out)?;
+    let matches = selection.resolve(&name.look_up(target)?, target, out)?;
+    let ids = &matches.ids;
 
-    if !ids.is_empty() {
-        let selected = dead_letters(ids.len());
-        out.confirm(&[format!(
-            "This permanently deletes {selected} of group {name}."
-        )])?;
-    }
+    let selected = dead_letters(ids.len());
+    let action = format!("This permanently deletes {selected} of group {name}.");
+    matches.confirm(action, out)?;
 
     let bar = out.bar("Deleting", ids.len() as u64);
     let mut deleted = 0;

@@ -9,7 +9,7 @@ use ringlog::admin::{Admin, BackendKind, DelayedKey, GroupSummary, Health, Overv
 use ringlog::error::StorageErrorKind;
 use ringlog::stats::{BrokerState, Retry};
 use ringlog::time::Timestamp;
-use ringlog_console::protocol::{GetDeadLetters, GetDelayedKeys, GetRetries};
+use ringlog_console::protocol::{GetDelayedKeys, GetRetries, SearchDeadLetters};
 use serde::Serialize;
 use serde_json::json;
 
@@ -25,7 +25,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The most groups that get details, which take further calls, and that people are shown.
 const MAX_GROUPS: usize = 20;
-/// The most failing keys, records or losses that a finding lists.
+/// The most failing keys, records, errors or losses that a finding lists.
 const MAX_EXAMPLES: usize = 3;
 
 #[derive(clap::Args)]
@@ -353,7 +353,8 @@ fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
         let message = "makes progress, but is slower than its publishers.".into();
         (Kind::Backpressure, message)
     } else if group.dead_letters > 0 {
-        (Kind::DeadLetters, format!("has {dead_letters}."))
+        let message = format!("needs attention: it has {dead_letters}.");
+        (Kind::DeadLetters, message)
     } else {
         return None;
     };
@@ -381,7 +382,7 @@ fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
     Some(finding)
 }
 
-/// Adds the failing keys or records, and the oldest dead letter.
+/// Adds the failing keys or records, and the most common errors of the dead letters.
 fn quote_errors(group: &GroupSummary, finding: &mut Finding, target: &Target) -> Result<()> {
     let name = GroupName::new(&group.topic, &group.name);
     let failures = describe_failures(group, target)?;
@@ -397,20 +398,37 @@ fn quote_errors(group: &GroupSummary, finding: &mut Finding, target: &Target) ->
         .extend(failures.into_iter().map(|(_, text)| text));
 
     if group.dead_letters > 0 {
-        let page = target.call(&GetDeadLetters {
-            topic: group.topic.clone(),
-            group: group.name.clone(),
-            after: None,
-            limit: 1,
-        })?;
-
-        for oldest in page {
-            let detail = format!("The oldest dead letter failed with: {}", oldest.error);
-            finding.details.push(detail);
-        }
+        finding
+            .details
+            .extend(describe_dead_letters(group, target)?);
         finding.repairs.push(name.suggest(target, "redrive --all"));
     }
     Ok(())
+}
+
+fn describe_dead_letters(group: &GroupSummary, target: &Target) -> Result<Vec<String>> {
+    let matches = target.call(&SearchDeadLetters {
+        topic: group.topic.clone(),
+        group: group.name.clone(),
+        error: None,
+        key: None,
+        pattern: None,
+        after: None,
+        skip: 0,
+        limit: 0,
+    })?;
+
+    let mut lines = Vec::new();
+    for error in matches.errors.iter().take(MAX_EXAMPLES) {
+        let dead_letters = count(error.count, "dead letter");
+        lines.push(format!("{dead_letters}: {}", error.pattern));
+    }
+
+    if matches.next.is_some() {
+        let examined = HumanCount(matches.examined as u64);
+        lines.push(format!("Those counts cover only the oldest {examined}."));
+    }
+    Ok(lines)
 }
 
 /// Describes the keys that have the most waiting records, or else the first such records. Each
@@ -479,7 +497,7 @@ fn suggest_reads(group: &GroupSummary, finding: &mut Finding, target: &Target) {
     }
 
     if group.dead_letters > 0 {
-        commands.push(name.suggest(target, "dead-letters"));
+        commands.push(name.suggest(target, "dead-letters --by-error"));
     }
 }
 
@@ -539,7 +557,12 @@ fn summarize(overview: &Overview) -> String {
 
     let by_health = groups.chunk_by(|a, b| a.health == b.health);
     let counts: Vec<_> = by_health
-        .map(|same| format!("{} {}", HumanCount(same.len() as u64), same[0].health))
+        .map(
+            |same| match (HumanCount(same.len() as u64), same[0].health) {
+                (number, Health::DeadLetters) => format!("{number} with dead letters"),
+                (number, health) => format!("{number} {health}"),
+            },
+        )
         .collect();
     format!("{examined}: {}.", counts.join(", "))
 }

@@ -58,7 +58,7 @@ pub(crate) fn topics(args: &TopicsArgs, target: &Target, out: &Output) -> Result
     Ok(Status::Success)
 }
 
-/// Mentions what a table does not explain: failures of the storage, and groups that make no progress.
+/// Mentions what a table does not explain: failures of the storage, and groups that need attention.
 fn note_trouble(overview: &Overview, target: &Target, out: &Output) {
     if out.is_json() {
         return;
@@ -70,8 +70,10 @@ fn note_trouble(overview: &Overview, target: &Target, out: &Output) {
     }
 
     let has_group = |health| overview.groups.iter().any(|it| it.health == health);
+    let has_dead_letters = overview.groups.iter().any(|it| it.dead_letters > 0);
+
     match target.kind {
-        Kind::Console(_) if has_group(Health::Stalled) || problem.is_some() => {
+        Kind::Console(_) if has_group(Health::Stalled) || has_dead_letters || problem.is_some() => {
             out.note(&format!(
                 "To see what is wrong: {}",
                 target.suggest("diagnose", &[])
