@@ -11,8 +11,10 @@ import { searchInput } from "./search-input.js";
 import { can, whyNot } from "./session.js";
 import * as ui from "./widgets.js";
 
-/** A search reads many dead letters, so it is repeated only after this multiple of its duration. */
-const PAUSE_FACTOR = 10;
+// A search of more dead letters than this is not repeated at each poll, but after a multiple of its
+// duration. That keeps it below 3% of a core.
+const MAX_EXAMINED_AT_EACH_POLL = 100;
+const PAUSE_FACTOR = 35;
 
 const MAX_ERRORS_IN_DIALOG = 3;
 
@@ -53,7 +55,10 @@ export class DeadLettersTab {
       }
       this.#loaded = { id, ...query, failure };
     }
-    this.#reloadAt = performance.now() + (performance.now() - start) * PAUSE_FACTOR;
+
+    const end = performance.now();
+    const isLarge = this.#loaded.matches?.examined > MAX_EXAMINED_AT_EACH_POLL;
+    this.#reloadAt = isLarge ? end + (end - start) * PAUSE_FACTOR : end;
 
     // A selection must never include a dead letter that cannot be seen.
     const ids = (this.#loaded.matches?.page ?? []).map(({ id }) => id);
@@ -98,7 +103,7 @@ export class DeadLettersTab {
       this.#filterBar(),
       this.#rangePager(summary.dead_letters),
       matches.ids.length === 0
-        ? ui.emptyState("Nothing matches", "An error must contain its text, and a key must be equal.")
+        ? ui.emptyState("Nothing matches", "A part of an error is enough, but a key must be exact.")
         : [this.#errors(time), this.#table(time), ui.skipPager(skip, matches.ids.length)],
     ];
   }

@@ -186,7 +186,9 @@ function attentionCard({ overview, stalled_groups: stalled }) {
 
 /** Mentions the dead letters of a group whose reason is about something more urgent. */
 function mentionDeadLetters({ health, dead_letters: count }) {
-  return count > 0 && health !== "dead_letters" && ` It has ${format.count(count, "dead letter")}.`;
+  const isOmitted = count > 0 && health !== "dead_letters";
+
+  return isOmitted && ` It has ${format.count(count, "dead letter")}.`;
 }
 
 function graph(page) {

@@ -102,7 +102,7 @@ fn create_groups(broker: &Broker, groups: usize, is_durable: bool) -> Vec<Consum
 #[ignore = "a measurement"]
 fn console_of_100_groups_takes_under_3_percent_of_a_core() {
     let group = "topic=topic-0&group=group-0";
-    let group_page = ["group", "retries", "delayed-keys", "dead-letters"];
+    let group_page = ["group", "retries", "delayed-keys", "search-dead-letters"];
     let group_page = group_page.map(|call| format!("/api/{call}?{group}"));
     let both_pages = Vec::from_iter(group_page.iter().map(String::as_str).chain([OVERVIEW]));
 

@@ -64,7 +64,8 @@ pub(crate) struct ListArgs {
     #[command(flatten)]
     name: GroupName,
 
-    /// Count them by error. Errors that differ only in the key and in words with a digit share a row
+    /// Count them by error. Errors share a row if they differ only in the key and in words that
+    /// contain a digit
     #[arg(long, conflicts_with_all = ["long", "after"])]
     by_error: bool,
 
