@@ -22,6 +22,9 @@ impl Broker {
     /// The call blocks while it verifies the checksums of all stored data. The broker has no topics
     /// until you [create](Self::create_topic) them again. It locks the directory until it closes.
     ///
+    /// On Unix, only their owner can access the directories and files that ringlog creates. Existing
+    /// ones keep their permissions.
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Storage`] if the directory is locked, damaged, in an unknown format or not

@@ -4,7 +4,7 @@
 //! lock on the data file, so that no other program that uses redb opens it. A reader takes only that
 //! one, as a shared lock, and creates nothing.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::ops::Bound::Unbounded;
 use std::path::{Path, PathBuf};
@@ -66,7 +66,7 @@ impl LockedFile {
         access: Access,
         directory: Option<Arc<LockedDirectory>>,
     ) -> Result<Self, StorageError> {
-        let file = File::options()
+        let file = private_file()
             .read(true)
             .write(access != Access::Read)
             .create(access == Access::Create)
@@ -136,7 +136,7 @@ impl LockedDirectory {
         create_dir(&directory).map_err(directory_error)?;
 
         let path = directory.join(LOCK_FILE);
-        let lock_file = File::options()
+        let lock_file = private_file()
             .write(true)
             .create(true)
             .truncate(false)
@@ -167,7 +167,7 @@ impl LockedDirectory {
     /// Opens the file of the [reserve](super::reserve), and creates it if there is none.
     pub(super) fn open_reserve(&self) -> Result<Arc<dyn StorageBackend>, StorageError> {
         let path = self.path.join(RESERVE_FILE);
-        let file = File::options()
+        let file = private_file()
             .write(true)
             .create(true)
             .truncate(false)
@@ -229,12 +229,27 @@ fn locked_error(path: &Path) -> StorageError {
     StorageError::new(StorageErrorKind::Locked, details)
 }
 
-/// Creates a directory and its missing ancestors.
+/// Returns options with which a new file is only for its owner, because records can be confidential.
+fn private_file() -> OpenOptions {
+    #[cfg_attr(not(unix), allow(unused_mut, reason = "only Unix has modes"))]
+    let mut options = File::options();
+
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options
+}
+
+/// Creates a directory and its missing ancestors, which are only for their owner.
 fn create_dir(dir: &Path) -> io::Result<()> {
     if dir.exists() && !dir.is_dir() {
         return Err(io::ErrorKind::NotADirectory.into());
     }
-    fs::create_dir_all(dir)
+
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+
+    builder.recursive(true).create(dir)
 }
 
 /// Makes the path to `dir` permanent.

@@ -595,11 +595,39 @@ fn compaction_keeps_the_permissions_of_the_data_file() -> TestResult {
 
     let directory = directory_with(&samples()?[0]);
     let path = directory.path().join(DATA_FILE);
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
 
     Directory::compact(&directory, |_| {})?;
     let mode = fs::metadata(&path).unwrap().permissions().mode();
-    assert_eq!(mode & 0o777, 0o600);
+    assert_eq!(mode & 0o777, 0o640);
+    Ok(())
+}
+
+#[test]
+#[cfg(unix)]
+fn new_directories_and_files_are_only_for_their_owner() -> TestResult {
+    use std::os::unix::fs::PermissionsExt;
+
+    let parent = new_directory();
+    let [data, backup, salvaged] = ["data", "backup", "salvaged"].map(|it| parent.path().join(it));
+
+    let broker = Broker::open(&data)?;
+    broker.create_topic("t", TopicConfig::<u32>::new().durable())?;
+    broker.backup(&backup, |_| {})?;
+    broker.close();
+    Directory::salvage(&data, &salvaged, |_| {})?;
+    Directory::compact(&data, |_| {})?;
+
+    let mode = |path: &std::path::Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    for directory in [data, backup, salvaged] {
+        assert_eq!(mode(&directory), 0o700, "{directory:?}");
+        assert!(directory.join(DATA_FILE).exists());
+
+        for entry in fs::read_dir(&directory).unwrap() {
+            let file = entry.unwrap().path();
+            assert_eq!(mode(&file), 0o600, "{file:?}");
+        }
+    }
     Ok(())
 }
 
