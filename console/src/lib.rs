@@ -45,6 +45,8 @@
 //!
 //! - An [`AccessPolicy`] gives each request its [permissions](Permission). Only the page's own
 //!   files, which contain no data, need none.
+//! - Only [`ReadData`](Permission::ReadData) reveals payloads, keys, and the errors of user code.
+//! - [`serve`](Console::serve) bounds its connections, so they cannot use up the program's files.
 //! - The `Host` must be a loopback name or an [allowed](Console::allow_host) one.
 //! - A browser's requests from other sites are refused, so a policy can rely on a cookie.
 //! - Every change is [logged](Console::log_changes_with), and a repeated request is carried out once.

@@ -90,8 +90,11 @@ impl Tasks {
     ) -> Result<T, Error> {
         match self.wait(waits, &mut task.0).await? {
             Ok(result) => result,
-            // The task has panicked.
-            Err(error) => Err(StorageError::new(StorageErrorKind::Closed, error).into()),
+            // The message of a panic could quote a record, which this kind of error must not.
+            Err(_) => {
+                let details = "a task has panicked or has been cancelled";
+                Err(StorageError::new(StorageErrorKind::Closed, details).into())
+            }
         }
     }
 

@@ -19,7 +19,7 @@ mod sealed {
 pub enum Permission {
     /// Seeing names, counts, offsets and health.
     View,
-    /// Reading payloads, keys and the error messages of handlers.
+    /// Reading payloads, keys, and the error messages of handlers, codecs and offset stores.
     ReadData,
     /// Pausing, resuming, seeking, retrying, redriving, deleting and backing up.
     Change,
@@ -44,7 +44,8 @@ pub struct Session {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Problem {
-    /// What has gone wrong, for people.
+    /// What has gone wrong, for people. It quotes user code only to a caller with
+    /// [`ReadData`](Permission::ReadData).
     pub error: String,
     /// Whether a part of the change has been made nevertheless.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

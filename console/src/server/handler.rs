@@ -9,6 +9,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 
+use super::connections::Credentials;
 use super::hosts::Hosts;
 use super::log::ChangeLog;
 use super::repeats::Repeats;
@@ -51,6 +52,10 @@ impl Handler {
         let needed = route.map(|route| route.permission);
         let access = self.authorize(&request.headers, needed)?;
 
+        if let Some(credentials) = request.extensions.get::<Credentials>() {
+            credentials.note_accepted();
+        }
+
         let Some(route) = route else {
             return self.answer_without_route(name, &access, request);
         };
@@ -62,11 +67,11 @@ impl Handler {
         }
 
         let reply = if is_change {
-            self.change(route, access, request, body).await?
+            self.change(route, &access, request, body).await?
         } else {
             self.read(route, request).await?
         };
-        Ok(reply.into_response())
+        Ok(reply.for_caller(&access).into_response())
     }
 
     /// Enforces the access policy. If `needed` is `None`, any permission is enough.
@@ -121,7 +126,7 @@ impl Handler {
     async fn change(
         self: &Arc<Self>,
         route: &Route,
-        access: Access,
+        access: &Access,
         request: &Parts,
         body: Body,
     ) -> Result<Reply, Reply> {

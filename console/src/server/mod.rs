@@ -9,6 +9,7 @@
 //! 5. The call runs on a thread of its own ([`threads`]), which also logs a change ([`log`]).
 //! 6. The reply gets the security headers ([`reply`]).
 
+mod connections;
 pub(crate) mod console;
 mod handler;
 mod hosts;

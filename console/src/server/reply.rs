@@ -4,9 +4,11 @@ use axum::body::Bytes;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use ringlog::Error;
+use ringlog::error::StorageErrorKind;
 use serde::Serialize;
 
-use crate::protocol::Problem;
+use crate::access::Access;
+use crate::protocol::{Permission, Problem};
 
 /// Text cannot become markup or script: nothing inline runs, and without a Trusted Types policy the
 /// browser refuses `innerHTML` and its relatives.
@@ -34,9 +36,21 @@ pub(super) fn secure(response: impl IntoResponse) -> Response {
 pub(super) struct Reply {
     pub(super) status: StatusCode,
     pub(super) body: Bytes,
+    /// The body for a caller that may read data, if it is the reply to an error.
+    detailed_body: Option<Bytes>,
 }
 
 impl Reply {
+    /// Returns the reply with all the details that a caller may see.
+    pub(super) fn for_caller(mut self, access: &Access) -> Self {
+        if let Some(body) = self.detailed_body.take()
+            && access.permissions().contains(&Permission::ReadData)
+        {
+            self.body = body;
+        }
+        self
+    }
+
     pub(super) fn output(output: &impl Serialize) -> Self {
         Self::json(StatusCode::OK, output)
     }
@@ -62,6 +76,7 @@ impl Reply {
             Ok(body) => Self {
                 status,
                 body: body.into(),
+                detailed_body: None,
             },
             Err(error) => Self::problem(StatusCode::INTERNAL_SERVER_ERROR, error),
         }
@@ -80,12 +95,50 @@ impl From<Error> for Reply {
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
 
-        let problem = Problem {
-            error: error.to_string(),
-            partial: matches!(error, Error::PartialSeek { .. }),
-        };
-        Self::json(status, &problem)
+        let partial = matches!(error, Error::PartialSeek { .. });
+        let reply = |error| Self::json(status, &Problem { error, partial });
+
+        Self {
+            detailed_body: Some(reply(error.to_string()).body),
+            ..reply(without_user_text(&error))
+        }
     }
+}
+
+/// Returns the message of an error without the text of any handler, codec, offset store or executor,
+/// which can quote application data.
+fn without_user_text(error: &Error) -> String {
+    use StorageErrorKind::{Decode, Encode};
+
+    let summary = match error {
+        Error::Storage(error) if matches!(error.kind(), Decode | Encode) => {
+            error.kind().to_string()
+        }
+        Error::OffsetStore(_) => "the offset store failed".into(),
+        Error::PartialSeek {
+            partition, cause, ..
+        } => {
+            return format!(
+                "the seek has moved the partitions below {partition}, and has failed in that one: {}",
+                without_user_text(cause)
+            );
+        }
+
+        // The library has written all of these messages itself.
+        Error::InvalidConfig { .. }
+        | Error::TopicNotFound(_)
+        | Error::GroupNotFound(_)
+        | Error::PartitionNotFound(_)
+        | Error::OffsetOutOfRange { .. }
+        | Error::Closed
+        | Error::TimedOut
+        | Error::WouldDeadlock
+        | Error::Storage(_) => return error.to_string(),
+
+        _ => "the call has failed".into(),
+    };
+
+    format!("{summary}; the details need the permission `ReadData`")
 }
 
 impl IntoResponse for Reply {

@@ -10,6 +10,8 @@ use tokio::net::TcpListener;
 use tokio::runtime::{self, Runtime};
 use tokio::sync::oneshot;
 
+use super::connections;
+
 /// A console that is being [served](crate::Console::serve).
 ///
 /// Dropping it closes the port and all connections, which is quick enough for async code. A change
@@ -60,7 +62,7 @@ fn listen(router: Router, port: u16) -> io::Result<(Runtime, SocketAddr)> {
     let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, port)))?;
     let address = listener.local_addr()?;
 
-    runtime.spawn(axum::serve(listener, router).into_future());
+    runtime.spawn(connections::serve(listener, router));
     Ok((runtime, address))
 }
 

@@ -9,3 +9,5 @@ mod limits;
 mod permissions;
 mod serving;
 mod tokens;
+#[cfg(feature = "durable")]
+mod user_text;

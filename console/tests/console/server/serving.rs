@@ -1,5 +1,6 @@
 //! Mounting a console in a router, and serving it on its own.
 
+use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 
@@ -121,4 +122,71 @@ async fn async_code_can_start_a_server_and_drop_it_during_a_hung_call() {
     drop(server);
     assert_eq!(stream.read(&mut [0]).unwrap(), 0);
     gate.open();
+}
+
+#[tokio::test]
+async fn connections_without_a_token_displace_only_each_other() {
+    const KEPT: usize = 32;
+
+    let fixture = Fixture::new();
+    let gate = Gate::default();
+    let formatter = gate.clone();
+    let config = TopicConfig::<u8>::new().format_with(move |_| formatter.pass());
+    let slow = fixture.broker.create_topic("slow", config).unwrap();
+    slow.publish(0).unwrap();
+
+    let server = fixture.console().serve(0).unwrap();
+    let running = start_request(&server, "/api/records?topic=slow&partition=0");
+    gate.wait_for_arrivals(1).await;
+
+    // The strangers send nothing, half a request, or a whole one that is refused.
+    let whole = "GET /api/overview HTTP/1.1\r\nhost: localhost\r\n\r\n";
+    let mut open = VecDeque::new();
+    for request in ["", &whole[..20], whole].iter().cycle().take(1024) {
+        let mut stream = TcpStream::connect(address(&server)).unwrap();
+        stream.set_read_timeout(Some(WATCHDOG)).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+        open.push_back(stream);
+
+        if open.len() > KEPT {
+            assert_closed(open.pop_front().unwrap());
+        }
+    }
+
+    assert_eq!(status(&server, "/api/overview"), "200");
+
+    gate.open();
+    let response = io::read_to_string(running).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+}
+
+#[test]
+fn idle_connections_with_a_token_are_bounded_too() {
+    const KEPT: usize = 64;
+
+    let fixture = Fixture::new();
+    let server = fixture.console().serve(0).unwrap();
+    let request = "GET /api/session HTTP/1.1\r\nhost: localhost\r\n\
+                   user: ada\r\npermissions: [\"view\"]\r\n\r\n";
+
+    let mut open = VecDeque::new();
+    for _ in 0..=KEPT {
+        let mut stream = TcpStream::connect(address(&server)).unwrap();
+        stream.set_read_timeout(Some(WATCHDOG)).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+        open.push_back(stream);
+    }
+    assert_closed(open.pop_front().unwrap());
+}
+
+#[track_caller]
+fn assert_closed(stream: TcpStream) {
+    // A socket that is closed with unread data resets its connection.
+    if let Err(error) = io::read_to_string(stream) {
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+    }
 }
