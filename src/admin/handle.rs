@@ -112,10 +112,14 @@ impl Admin {
     /// [stall threshold](Self::STALL_THRESHOLD). A missing member and a failure of the storage show
     /// in the first call.
     ///
-    /// For a remote topic, this sends one request for the dead letters, one for each partition, and
-    /// one for each partition of a group that this process does not own. All are sent at once. If
-    /// the server does not answer within one request timeout, the result has this process's own
-    /// figures, and says so among its [problems](Overview::problems).
+    /// The topics are those that the broker has declared. Their groups include the stored ones that
+    /// this process has not [opened](crate::admin::GroupSummary::is_open).
+    ///
+    /// For a remote topic, this sends two requests, one for each partition, and one for each
+    /// partition of an open group that this process does not own. All are sent at once. The other
+    /// groups take at most 100 requests a second, because their figures are used again for 10 ms for
+    /// each request. If the server does not answer within one request timeout, the result has this
+    /// process's own figures, and says so among its [problems](Overview::problems).
     pub fn overview(&self) -> Result<Overview, Error> {
         let mut overview = self.0.overview()?;
 

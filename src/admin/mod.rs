@@ -48,6 +48,7 @@ mod survey;
 mod target;
 mod text;
 mod transcode;
+mod unopened;
 mod views;
 
 pub use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};

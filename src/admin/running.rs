@@ -1,5 +1,6 @@
 //! The admin API of a running broker.
 
+use std::collections::HashMap;
 use std::iter;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -11,28 +12,37 @@ use super::remote::ServerAnswers;
 use super::stalls::Stalls;
 use super::survey::Survey;
 use super::target::{GroupName, Target};
+use super::unopened;
 use super::views::{
     DeadLetterView, DelayedKey, DelayedRecordView, GroupDescription, Overview, RecordPage,
     TopicDescription,
 };
 use crate::backend::catalog::StoredTopicInfo;
+use crate::broker::context::Context;
 use crate::broker::declare::find_group;
 use crate::broker::group::Group;
-use crate::broker::handle::{Broker, Inner};
+use crate::broker::handle::{self, Broker, Inner};
 use crate::broker::registry::Registry;
 use crate::broker::topic_state::{Entry, TopicState, storage_stats};
 use crate::executor::mode::{Mode, complete};
+use crate::sync::ArcCell;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetterId;
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
 use crate::types::stats::{Diagnosis, RedriveReport, Retry};
+use crate::wait::CancellationToken;
 
 /// A handle of a group for the methods that do not use the payload type.
 type UntypedGroup = Group<()>;
 
+/// Only a backup holds the broker itself. If another call did, the program could drop its last handle
+/// during that call, and exit while the broker is closing on the caller's thread.
 pub(super) struct Running {
     broker: Weak<Inner>,
+    context: Weak<Context>,
+    topics: Weak<ArcCell<Registry>>,
+    stopped: CancellationToken,
     stalls: Stalls,
     stall_threshold: Duration,
 }
@@ -41,25 +51,30 @@ impl Running {
     pub(super) fn new(broker: &Broker, stall_threshold: Duration) -> Self {
         Self {
             broker: Arc::downgrade(&broker.0),
+            context: Arc::downgrade(&broker.0.context),
+            topics: Arc::downgrade(&broker.0.topics),
+            stopped: broker.0.stopped.clone(),
             stalls: Stalls::default(),
             stall_threshold,
         }
     }
 
-    fn broker(&self) -> Result<Broker, Error> {
-        self.broker.upgrade().map(Broker).ok_or(Error::Closed)
+    /// Returns a part of the broker, unless the broker has been dropped.
+    fn upgrade<T>(&self, part: &Weak<T>) -> Result<Arc<T>, Error> {
+        let part = part.upgrade().filter(|_| self.broker.strong_count() > 0);
+
+        part.ok_or(Error::Closed)
     }
 
     fn registry(&self) -> Result<Registry, Error> {
-        Ok(self.broker()?.0.topics.read(Registry::clone))
+        Ok(self.upgrade(&self.topics)?.read(Registry::clone))
     }
 
     fn survey(&self, registry: &Registry, server: ServerAnswers) -> Result<Survey<'_>, Error> {
-        let broker = self.broker()?;
-        let context = &broker.0.context;
+        let context = self.upgrade(&self.context)?;
 
         Ok(Survey::new(
-            context,
+            &context,
             registry,
             server,
             &self.stalls,
@@ -68,15 +83,24 @@ impl Running {
     }
 
     fn find_topic(&self, name: &str) -> Result<Entry, Error> {
-        let broker = self.broker()?;
-        let entry = broker.0.topics.read(|all| all.by_name.get(name).cloned());
+        let topics = self.upgrade(&self.topics)?;
+        let entry = topics.read(|all| all.by_name.get(name).cloned());
 
         entry.ok_or_else(|| Error::TopicNotFound(name.into()))
     }
 
     fn find_group(&self, name: GroupName<'_>) -> Result<UntypedGroup, Error> {
-        find_group(&self.find_topic(name.topic)?.state, name.group)
+        find_open_group(&self.find_topic(name.topic)?.state, name.group)
     }
+}
+
+fn find_open_group(topic: &Arc<TopicState>, name: &str) -> Result<UntypedGroup, Error> {
+    find_group(topic, name).or_else(|_| {
+        unopened::find(topic, name)?;
+
+        let reason = format!("this process has not opened `{name}`, and can only describe it");
+        Err(Error::invalid("group", reason))
+    })
 }
 
 fn group_names(topic: &TopicState) -> Vec<Arc<str>> {
@@ -88,32 +112,50 @@ fn group_names(topic: &TopicState) -> Vec<Arc<str>> {
 impl Target for Running {
     fn overview(&self) -> Result<Overview, Error> {
         let registry = self.registry()?;
-        let topics = registry.by_name.values().map(|entry| &*entry.state);
-        let server = ServerAnswers::query(topics.map(|topic| (topic, group_names(topic))));
+        let states = || registry.by_name.values().map(|entry| &*entry.state);
+
+        // All queries begin before the first wait, so an outage costs one timeout in all.
+        let queries = Vec::from_iter(states().map(unopened::query_all));
+        let server = ServerAnswers::query(states().map(|topic| (topic, group_names(topic))));
+        let answers = Vec::from_iter(queries.into_iter().map(complete));
         let mut survey = self.survey(&registry, server)?;
 
         let mut topics = Vec::new();
         let mut groups = Vec::new();
-        for entry in registry.by_name.values() {
-            topics.push(survey.topic(entry)?.summary);
+        let mut failures = HashMap::new();
+        for (entry, answer) in registry.by_name.values().zip(answers) {
+            let topic = &entry.state;
+            let mut unopened = answer.unwrap_or_else(|error| {
+                failures.insert(&*topic.topic.name, error);
+                Vec::new()
+            });
 
-            for group in entry.state.groups() {
-                groups.push(survey.group(&entry.state, &group)?.summary);
+            let open = topic.groups();
+            for group in &open {
+                groups.push(survey.group(topic, group)?.summary);
             }
+
+            // The program may have opened a group during the query.
+            unopened.retain(|group| open.iter().all(|open| open.name != group.name));
+            for group in &unopened {
+                groups.push(survey.unopened_group(topic, group).summary);
+            }
+            topics.push(survey.topic(entry, &unopened)?.summary);
         }
 
-        let broker = self.broker()?;
-        let mut problems = Vec::from_iter(broker.storage_errors().iter().map(storage_problem));
+        let context = self.upgrade(&self.context)?;
+        let errors = handle::storage_errors(&context, &registry.topics());
+        let mut problems = Vec::from_iter(errors.iter().map(storage_problem));
 
-        let storage = storage_stats(&broker.0.context, &registry.topics());
+        let storage = storage_stats(&context, &registry.topics());
         if storage.as_ref().is_some_and(|stats| stats.damaged) {
             report_damage(&mut problems);
         }
-        problems.extend(survey.server.problems());
+        problems.extend(survey.server.problems(&failures));
 
         Ok(Overview {
             time: survey.now,
-            state: broker.state(),
+            state: handle::state(&context, &self.stopped),
             storage,
             problems,
             topics,
@@ -122,8 +164,7 @@ impl Target for Running {
     }
 
     fn stored_topics(&self) -> Result<Vec<StoredTopicInfo>, Error> {
-        let broker = self.broker()?;
-        let context = &broker.0.context;
+        let context = self.upgrade(&self.context)?;
 
         let mut topics = Vec::new();
         for backend in context.backends() {
@@ -137,13 +178,27 @@ impl Target for Running {
 
         // Unlike an overview, a description has no list of problems. It must therefore fail if the
         // server does not answer.
+        let query = unopened::query_all(&topic.state);
         let server = ServerAnswers::query(iter::once((&*topic.state, Vec::new()))).check()?;
 
-        self.survey(&self.registry()?, server)?.topic(&topic)
+        // The rest of the description does not need the directory, which may be closed.
+        let unopened = match complete(query) {
+            Err(error) if topic.state.backend.is_remote() => return Err(error),
+            answer => answer.unwrap_or_default(),
+        };
+
+        self.survey(&self.registry()?, server)?
+            .topic(&topic, &unopened)
     }
 
     fn group(&self, name: GroupName<'_>) -> Result<GroupDescription, Error> {
-        let group = self.find_group(name)?;
+        let topic = self.find_topic(name.topic)?.state;
+
+        let Ok(group) = find_group::<()>(&topic, name.group) else {
+            let group = unopened::find(&topic, name.group)?;
+            let survey = self.survey(&self.registry()?, ServerAnswers::default())?;
+            return Ok(survey.unopened_group(&topic, &group));
+        };
         let server = ServerAnswers::query(iter::once((&*group.topic, vec![name.group.into()])));
 
         let mut survey = self.survey(&self.registry()?, server)?;
@@ -203,7 +258,7 @@ impl Target for Running {
         limit: usize,
     ) -> Result<Vec<DeadLetterView>, Error> {
         let topic = self.find_topic(name.topic)?;
-        let group: UntypedGroup = find_group(&topic.state, name.group)?;
+        let group: UntypedGroup = find_open_group(&topic.state, name.group)?;
 
         let backend = &topic.state.backend;
         let waits = group.waits(Mode::Block);
@@ -272,6 +327,6 @@ impl Target for Running {
         target: &std::path::Path,
         progress: &mut dyn FnMut(crate::durable::tools::Progress),
     ) -> Result<(), Error> {
-        self.broker()?.backup(target, progress)
+        Broker(self.upgrade(&self.broker)?).backup(target, progress)
     }
 }

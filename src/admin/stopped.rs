@@ -314,6 +314,7 @@ fn describe_group(
 
         partitions.push(PartitionDescription {
             partition,
+            owner: None,
             health: assessment.health,
             reason: assessment.reason,
             stall_cause: assessment.stall_cause,
@@ -331,6 +332,7 @@ fn describe_group(
     let summary = GroupSummary {
         topic: topic_info.name.clone(),
         name: info.name.clone(),
+        is_open: false,
         health: assessment.health,
         reason: assessment.reason,
         stall_cause: assessment.stall_cause,

@@ -218,13 +218,7 @@ impl Broker {
 
     /// Returns the broker's lifecycle state.
     pub fn state(&self) -> BrokerState {
-        if self.0.stopped.is_cancelled() {
-            BrokerState::Stopped
-        } else if self.0.context.closing.is_cancelled() {
-            BrokerState::Draining
-        } else {
-            BrokerState::Running
-        }
+        state(&self.0.context, &self.0.stopped)
     }
 
     /// Returns the stats of all topics and groups. A remote topic has the groups that this process
@@ -266,13 +260,27 @@ impl Broker {
     /// }
     /// ```
     pub fn storage_errors(&self) -> Vec<StorageError> {
-        let mut errors = catch_up::storage_errors(&self.0.topics(), &self.0.groups());
-
-        for backend in self.0.context.backends() {
-            catch_up::add_distinct(&mut errors, backend.errors());
-        }
-        errors
+        storage_errors(&self.0.context, &self.0.topics())
     }
+}
+
+pub(crate) fn state(context: &Context, stopped: &CancellationToken) -> BrokerState {
+    if stopped.is_cancelled() {
+        BrokerState::Stopped
+    } else if context.closing.is_cancelled() {
+        BrokerState::Draining
+    } else {
+        BrokerState::Running
+    }
+}
+
+pub(crate) fn storage_errors(context: &Context, topics: &[Arc<TopicState>]) -> Vec<StorageError> {
+    let mut errors = catch_up::storage_errors(topics, &catch_up::groups_of(topics));
+
+    for backend in context.backends() {
+        catch_up::add_distinct(&mut errors, backend.errors());
+    }
+    errors
 }
 
 impl Inner {

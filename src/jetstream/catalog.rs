@@ -92,7 +92,7 @@ async fn read_partition(
 }
 
 /// Returns the names of the groups that have or had an entry for the first partition, in order.
-async fn group_names(
+pub(super) async fn group_names(
     server: &Server,
     bucket: &Stream,
     topic: &str,

@@ -947,3 +947,36 @@ fn formatter_is_rejected_for_topics_that_are_created_automatically() {
 
     assert_eq!(invalid_field(broker.topic::<u64>("t")), "format_with");
 }
+
+/// Otherwise the program could exit while its broker is closing on the thread of a console.
+#[test]
+fn overview_does_not_delay_the_close_of_a_dropped_broker() {
+    /// A clock that drops a broker when it is read, and then tries to publish to its topic.
+    #[derive(Clone, Default)]
+    struct DroppingClock {
+        victim: Arc<std::sync::Mutex<Option<(Broker, Topic<u64>)>>>,
+        refusals: Arc<AtomicU32>,
+    }
+
+    impl ringlog::time::Clock for DroppingClock {
+        fn now(&self) -> ringlog::time::Timestamp {
+            let victim = self.victim.lock().unwrap().take();
+
+            if let Some((broker, topic)) = victim {
+                drop(broker);
+                let is_refused = topic.publish(1).is_err();
+                self.refusals.fetch_add(is_refused.into(), Relaxed);
+            }
+            ringlog::time::Timestamp::ZERO
+        }
+    }
+
+    let clock = DroppingClock::default();
+    let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+    let topic = broker.create_topic("t", config(8)).unwrap();
+    let admin = Admin::new(&broker);
+    *clock.victim.lock().unwrap() = Some((broker, topic));
+
+    assert!(matches!(admin.overview(), Err(Error::Closed)));
+    assert_eq!(clock.refusals.load(Relaxed), 1);
+}

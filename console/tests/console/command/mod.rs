@@ -7,3 +7,4 @@ mod diagnose;
 mod directories;
 mod reads;
 mod support;
+mod unopened;

@@ -1,5 +1,7 @@
 //! `topics` and `groups`.
 
+use std::collections::BTreeMap;
+
 use ringlog::admin::{
     GroupDescription, GroupSummary, Health, Overview, TopicDescription, TopicSummary,
 };
@@ -200,6 +202,7 @@ fn print_group(group: &GroupDescription, out: &Output) {
 
     out.line("");
     print_partitions(group, out);
+    print_owners(group, out);
 
     if !group.members.is_empty() {
         out.line("");
@@ -230,6 +233,29 @@ fn print_partitions(group: &GroupDescription, out: &Output) {
     });
 
     out.table(columns, rows);
+}
+
+/// Prints nothing unless the topic is remote, and some process owns a partition.
+fn print_owners(group: &GroupDescription, out: &Output) {
+    let mut owners = BTreeMap::<_, Vec<_>>::new();
+    for partition in &group.partitions {
+        if let Some(owner) = &partition.owner {
+            owners.entry(owner).or_default().push(partition.partition);
+        }
+    }
+    if owners.is_empty() {
+        return;
+    }
+
+    let rows = owners.into_iter().map(|(owner, mut partitions)| {
+        partitions.sort_unstable();
+
+        let indexes: Vec<_> = partitions.iter().map(u32::to_string).collect();
+        [owner.clone(), indexes.join(", ")]
+    });
+
+    out.line("");
+    out.table([Text("OWNER"), Text("PARTITIONS")], rows);
 }
 
 fn print_members(group: &GroupDescription, out: &Output) {
