@@ -45,6 +45,7 @@ const FILES: &[File] = &[
     module!("dom.js"),
     module!("format.js"),
     module!("graph.js"),
+    module!("group-charts.js"),
     module!("group-table.js"),
     module!("group.js"),
     module!("layout.js"),

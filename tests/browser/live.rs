@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
+use ringlog::admin::Admin;
 use ringlog::config::BrokerConfig;
 use ringlog::time::ManualClock;
 use ringlog::{Broker, GroupConfig, TopicConfig};
+use ringlog_console::Console;
 
 use crate::brokers::{DELIVERIES, Event, Webhooks};
-use crate::site::{Network, OPERATOR, Site};
+use crate::site::{Network, OPERATOR, Site, tokens};
 
 #[tokio::test]
-async fn rates_and_charts_follow_the_counters_on_the_brokers_clock() {
+async fn rates_follow_the_counters_on_the_brokers_clock() {
     let clock = ManualClock::new();
     let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
     let jobs = broker.create_topic("jobs", TopicConfig::new()).unwrap();
@@ -30,10 +32,44 @@ async fn rates_and_charts_follow_the_counters_on_the_brokers_clock() {
     browser.wait_for(".node", "topic · 25/s").await;
     browser.click(".node", "70 unsettled · 7.5/s").await;
     browser.wait_for(".chart svg", "Acked: 7.5/s").await;
+    browser.assert_no_errors().await;
+}
 
-    // In the last 4 of 60 seconds, the lag has risen from 0 to 70. The axis ends at 80.
-    let line = "document.querySelector('.chart .line').getAttribute('d')";
-    assert_eq!(browser.evaluate(line).await, "M93.33,120.0 100.00,15.0h0");
+#[tokio::test]
+async fn a_page_that_is_opened_after_an_incident_shows_it() {
+    let clock = ManualClock::new();
+    let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+    let jobs = broker.create_topic("jobs", TopicConfig::new()).unwrap();
+    let workers = jobs.group("workers", GroupConfig::earliest()).unwrap();
+    let mut consumer = workers.consumer("worker").unwrap();
+
+    let console = Console::new(Admin::new(&broker), tokens());
+    let sample = console.history_trigger();
+    let site = Site::with_console(console).await;
+
+    // The group has 60 unsettled records for one of 90 steps, which take an hour.
+    for step in 0..90 {
+        match step {
+            45 => _ = jobs.publish_batch(&mut vec![7; 60]).unwrap(),
+            46 => consumer.recv(60).unwrap().ack().unwrap(),
+            _ => {}
+        }
+        assert!(sample());
+        clock.advance(Duration::from_secs(40));
+    }
+
+    let browser = site.open_as(OPERATOR).await;
+    browser.click(".node", "workers").await;
+    browser.wait_for(".chart", "60 min ago").await;
+    browser.wait_for(".chart:first-child h2", "Unsettled").await;
+
+    // The axes end at 60 records and at 2 records a second, and the bottom is at 120.
+    let lines = "[...document.querySelectorAll('.first .line')].map((it) => it.getAttribute('d'))";
+    let lines = browser.evaluate(lines).await;
+    let [unsettled, acked] = [0, 1].map(|index| lines[index].as_str().unwrap());
+    assert!(unsettled.starts_with("M0.00,120.0 "), "{unsettled}");
+    assert!(unsettled.contains(" 48.89,120.0 50.00,0.0 51.11,120.0 "));
+    assert!(acked.contains(" 50.00,120.0 51.11,30.0 52.22,120.0 "));
     browser.assert_no_errors().await;
 }
 

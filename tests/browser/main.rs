@@ -18,3 +18,4 @@ mod overview;
 mod screenshots;
 mod security;
 mod site;
+mod unopened;

@@ -1,15 +1,17 @@
-// A line chart of the last minutes.
+// A line chart of up to the last hour.
 //
 // Horizontal positions are percentages, so the chart fits any width without scaling its text.
 
 import { h, svg } from "./dom.js";
 import * as format from "./format.js";
-import { HISTORY_SECONDS } from "./samples.js";
 
 const HEIGHT = 120;
 
-/** A line is interrupted where there was no poll for this long, as when the tab was hidden. */
-const MAX_STEP_SECONDS = 20;
+/** A chart covers the shortest of these times that has room for all of its points. */
+const SPANS_IN_MINUTES = [2, 10, 30, 60];
+
+/** A line is interrupted where samples are missing for this long. */
+const MAX_STEP_SECONDS = 60;
 
 /**
  * Each of the `lines` has a `label`, a CSS class as `style`, its `current` value as text, and
@@ -20,7 +22,7 @@ export function chart({ title, unit, now, lines }) {
   const age = now - Math.min(now, ...points.map((point) => point.time));
   const scale = {
     now,
-    span: [60, 120].find((span) => age <= span) ?? HISTORY_SECONDS,
+    span: 60 * (SPANS_IN_MINUTES.find((span) => age <= 60 * span) ?? SPANS_IN_MINUTES.at(-1)),
     top: axisTop(Math.max(0, ...points.map((point) => point.value))),
   };
 
@@ -75,8 +77,8 @@ function timeAxis({ span }) {
     svg("text", { x, y: HEIGHT + 18, "text-anchor": anchor }, text);
 
   return [
-    label("0%", "start", `${span} s ago`),
-    label("50%", "middle", `${span / 2} s ago`),
+    label("0%", "start", `${span / 60} min ago`),
+    label("50%", "middle", `${span / 120} min ago`),
     label("100%", "end", "now"),
   ];
 }
@@ -87,7 +89,7 @@ function drawLine({ points, style }, { now, span, top }) {
 
   let line = "";
   let area = "";
-  for (const run of splitAtGaps(points)) {
+  for (const run of splitAtGaps(points.filter((point) => now - point.time <= span))) {
     const coordinates = run.map((point) => `${x(point)},${y(point)}`).join(" ");
 
     // The step of length zero makes a single point visible.

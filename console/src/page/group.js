@@ -1,14 +1,14 @@
 // The view of one group.
 
 import { get, isRefusal } from "./api.js";
-import { chart } from "./chart.js";
 import { DeadLettersTab } from "./dead-letters.js";
 import { confirmChange } from "./dialog.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
+import { GroupCharts } from "./group-charts.js";
 import { DelayedKeysTab, RetriesTab, describeRecord } from "./retries.js";
 import { groupUrl, numberParameter, parameter } from "./router.js";
-import { ackRate, addSamples, groupSamples, rateAt, recentHealth } from "./samples.js";
+import { addSamples, recentHealth } from "./samples.js";
 import { confirmSeek } from "./seek.js";
 import { can } from "./session.js";
 import * as ui from "./widgets.js";
@@ -21,6 +21,10 @@ const HUNG_HANDLER_ADVICE =
   "Nothing can interrupt a handler. If it stays hung, restart the program. " +
   "A restart loses the records of all topics in memory.";
 
+const NOT_OPEN =
+  "This process has not opened the group, so these are its stored figures. " +
+  "To read its errors or to change it, use the console of a process that has.";
+
 export class GroupView {
   #app;
   #names;
@@ -28,6 +32,7 @@ export class GroupView {
   #skip;
   #diagnosis;
   #defaultTab;
+  #charts;
 
   /** The tabs that need requests of their own, by id. */
   #lists;
@@ -36,6 +41,7 @@ export class GroupView {
     this.title = `${topic} / ${group}`;
     this.#app = app;
     this.#names = { topic, group };
+    this.#charts = new GroupCharts(this.#names);
     this.#lists = new Map([
       ["delayed-keys", new DelayedKeysTab(app, this.#names)],
       ["retries", new RetriesTab(app, this.#names)],
@@ -54,10 +60,13 @@ export class GroupView {
     const page = await get("group", { ...this.#names, skip, limit: ui.PAGE_SIZE }, signal);
     const { time, summary } = page.group;
     addSamples({ time, groups: [summary] });
+    await this.#charts.load(time, signal);
 
     // It is chosen once, so that the tab does not change while someone reads it.
     this.#defaultTab ??= mostRelevantTab(summary);
-    await this.#lists.get(this.#tab)?.load(signal);
+    if (summary.is_open) {
+      await this.#lists.get(this.#tab)?.load(signal);
+    }
 
     this.#diagnosis = await diagnose(page.group, signal);
     this.#page = page;
@@ -65,9 +74,12 @@ export class GroupView {
   }
 
   render() {
-    const { summary, time } = this.#page.group;
+    const { summary } = this.#page.group;
     const health = recentHealth(summary);
     const title = health === "dead_letters" ? "Needs attention" : format.capitalize(health);
+
+    // Only a process that has opened the group knows these.
+    const ownFigure = (value) => (summary.is_open ? format.number(value) : "–");
 
     return [
       this.#heading(),
@@ -77,17 +89,18 @@ export class GroupView {
         h("p", {}, ui.prose(summary.reason)),
         this.#diagnosis && describeCause(this.#diagnosis),
         summary.stall_cause?.slow_handler && h("p", {}, HUNG_HANDLER_ADVICE),
+        !summary.is_open && h("p", {}, NOT_OPEN),
       ),
       ui.figures([
         ["Unsettled", format.number(summary.unacked)],
-        ["In flight", format.number(summary.in_flight)],
+        ["In flight", ownFigure(summary.in_flight)],
         ["Retries", format.number(summary.waiting)],
         ["Dead letters", format.number(summary.dead_letters)],
-        ["Acked", format.number(summary.counters.acked)],
+        ["Acked", ownFigure(summary.counters.acked)],
         ["Lag", format.number(summary.lag)],
       ]),
       summary.waiting > 0 && h("p", { class: "muted" }, LAG_EXPLANATION),
-      h("div", { class: "charts" }, charts(summary, format.toSeconds(time))),
+      this.#charts.render(this.#page.group),
       this.#details(),
     ];
   }
@@ -96,6 +109,7 @@ export class GroupView {
     const { summary, order } = this.#page.group;
     const { topic, group } = this.#names;
 
+    const options = { disabled: summary.is_open ? undefined : NOT_OPEN };
     const sibling = (other) => h("a", { href: groupUrl(topic, other) }, ui.name(other));
     const relation = (label, links) =>
       links.length > 0 && [` · ${label} `, links.map((link, index) => [index > 0 && ", ", link])];
@@ -118,10 +132,12 @@ export class GroupView {
       h(
         "div",
         { class: "buttons" },
-        ui.changeButton(summary.paused ? "Resume…" : "Pause…", () =>
-          this.#setPaused(!summary.paused),
+        ui.changeButton(
+          summary.paused ? "Resume…" : "Pause…",
+          () => this.#setPaused(!summary.paused),
+          options,
         ),
-        ui.changeButton("Seek…", () => confirmSeek(this.#app, this.#names)),
+        ui.changeButton("Seek…", () => confirmSeek(this.#app, this.#names), options),
       ),
     );
   }
@@ -172,6 +188,9 @@ export class GroupView {
       case "members":
         return [memberTable(group), ui.skipPager(this.#skip, group.summary.members)];
       default:
+        if (!group.summary.is_open) {
+          return ui.emptyState("The list is not available here", NOT_OPEN);
+        }
         return this.#lists.get(this.#tab).render(group);
     }
   }
@@ -180,7 +199,7 @@ export class GroupView {
 /** Gets the errors that a group's reason leaves out, because they can quote application data. */
 async function diagnose({ summary, partitions }, signal) {
   const failing = partitions.find(({ health }) => health === "stalled" || health === "retrying");
-  if (!failing || !can("read_data")) {
+  if (!failing || !summary.is_open || !can("read_data")) {
     return null;
   }
 
@@ -215,7 +234,7 @@ function describeCause({ storage_error: storageError, next_retries: retries }) {
 }
 
 function mostRelevantTab(summary) {
-  if (!can("read_data")) {
+  if (!summary.is_open || !can("read_data")) {
     return "partitions";
   }
   if (summary.delayed_keys > 0) {
@@ -227,49 +246,19 @@ function mostRelevantTab(summary) {
   return summary.dead_letters > 0 && summary.health !== "stalled" ? "dead-letters" : "partitions";
 }
 
-function charts(summary, now) {
-  const samples = groupSamples(summary);
-  const rates = (counter) =>
-    samples.map(({ time }, index) => ({ time, value: rateAt(samples, index, counter) })).slice(1);
-
-  const lag = samples.map(({ time, lag }) => ({ time, value: lag }));
-  const failed = rates("failed");
-
-  return [
-    chart({
-      title: "Lag",
-      unit: "records",
-      now,
-      lines: [{ label: "Lag", style: "first", points: lag, current: format.number(summary.lag) }],
-    }),
-    chart({
-      title: "Throughput",
-      unit: "records per second",
-      now,
-      lines: [
-        {
-          label: "Acked",
-          style: "first",
-          points: rates("acked"),
-          current: format.rate(ackRate(summary)),
-        },
-        {
-          label: "Failed",
-          style: "second",
-          points: failed,
-          current: format.rate(failed.at(-1)?.value),
-        },
-      ],
-    }),
-  ];
-}
-
 function partitionTable({ summary, partitions }) {
   const committed = ({ partition, committed: offset, end }) =>
     offset < end ? ui.recordLink(summary.topic, { partition, offset }, offset) : offset;
 
+  // Only the partitions of a remote topic have owners.
+  const owner = {
+    label: "Owner",
+    cell: (row) => (row.owner ? ui.name(row.owner) : h("span", { class: "muted" }, "none")),
+  };
+
   const columns = [
     { label: "Partition", cell: (row) => row.partition },
+    ...(partitions.some((row) => row.owner !== null) ? [owner] : []),
     { label: "Health", cell: (row) => ui.healthBadge(row.health) },
     { label: "Reason", style: "wide", cell: (row) => ui.prose(row.reason) },
     ui.numberColumn("Unsettled", (row) => row.unacked),

@@ -1,11 +1,12 @@
-// The recent counters of topics and groups, from which rates and charts are computed.
+// The counters that the page has polled, from which it computes the current rates.
 //
-// The broker keeps no history, so this has only what the page has polled. All views share it, so a
-// group's charts start with what the overview has seen.
+// The console's own history is too coarse for those. All views share this, so a group's view starts
+// with the rate that the overview has shown.
 
 import { toSeconds } from "./format.js";
 
-export const HISTORY_SECONDS = 300;
+/** This is several times the longest pause between polls. */
+const KEEP_SECONDS = 60;
 
 /** A rate is the average over at least this time, so that it can be read while it changes. */
 const RATE_SECONDS = 3;
@@ -30,13 +31,15 @@ export function addSamples({ time: timestamp, topics = [], groups = [] }) {
   for (const { name, published } of topics) {
     add(identify(name), { time, published });
   }
-  for (const { topic, name, lag, counters } of groups) {
+
+  // A group counts only what it does in this process.
+  for (const { topic, name, counters } of groups.filter((group) => group.is_open)) {
     const failed = counters.retried + counters.dead_lettered;
-    add(identify(topic, name), { time, lag, acked: counters.acked, failed });
+    add(identify(topic, name), { time, acked: counters.acked, failed });
   }
 
   for (const [id, samples] of histories) {
-    const recent = samples.filter((sample) => sample.time >= time - HISTORY_SECONDS);
+    const recent = samples.filter((sample) => sample.time >= time - KEEP_SECONDS);
     if (recent.length > 0) {
       histories.set(id, recent);
     } else {
@@ -63,36 +66,28 @@ function add(id, sample) {
   }
 }
 
-export function groupSamples(group) {
-  return histories.get(identify(group.topic, group.name)) ?? [];
-}
-
-/** Returns a counter's increase per second at a sample, or `undefined` for the first one. */
-export function rateAt(samples, index, counter) {
-  if (index < 1) {
+/** Returns a counter's increase per second, or `undefined` if there are not two samples yet. */
+function rate(id, counter) {
+  const samples = histories.get(id) ?? [];
+  if (samples.length < 2) {
     return undefined;
   }
 
-  const end = samples[index];
-  let first = index - 1;
-  while (first > 0 && end.time - samples[first].time < RATE_SECONDS) {
-    first -= 1;
-  }
-
-  const start = samples[first];
+  const end = samples.at(-1);
+  const start = samples.findLast(({ time }) => end.time - time >= RATE_SECONDS) ?? samples[0];
   return (end[counter] - start[counter]) / (end.time - start.time);
 }
 
 export function publishRate(topicName) {
-  const samples = histories.get(identify(topicName)) ?? [];
-
-  return rateAt(samples, samples.length - 1, "published");
+  return rate(identify(topicName), "published");
 }
 
 export function ackRate(group) {
-  const samples = groupSamples(group);
+  return rate(identify(group.topic, group.name), "acked");
+}
 
-  return rateAt(samples, samples.length - 1, "acked");
+export function failureRate(group) {
+  return rate(identify(group.topic, group.name), "failed");
 }
 
 /** A group that keeps up is idle at most moments. It counts as working while it acks records. */

@@ -44,7 +44,7 @@ pub use self::changes::{
 };
 pub use self::error_groups::{ErrorGroup, ErrorGroups};
 pub use self::reads::{
-    GetDeadLetters, GetDelayedKeys, GetDiagnosis, GetGroup, GetOverview, GetRecords, GetRetries,
-    GetTopic, GroupPage, OverviewPage,
+    GetDeadLetters, GetDelayedKeys, GetDiagnosis, GetGroup, GetHistory, GetOverview, GetRecords,
+    GetRetries, GetTopic, GroupPage, OverviewPage, Sample,
 };
 pub use self::search::{DeadLetterFilter, DeadLetterMatches, SearchDeadLetters};

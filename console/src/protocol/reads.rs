@@ -7,6 +7,7 @@ use ringlog::admin::{
     TopicDescription,
 };
 use ringlog::stats::{Diagnosis, Retry};
+use ringlog::time::Timestamp;
 use ringlog::{DeadLetterId, Error, Position};
 use serde::{Deserialize, Serialize};
 
@@ -194,6 +195,49 @@ impl Call for GetGroup {
         Ok(GroupPage {
             total_partitions: keep_page(partitions, self.skip, self.limit),
             group,
+        })
+    }
+}
+
+/// Gets a group's samples of the last hour, oldest first. They are about 10 seconds apart.
+///
+/// A console keeps them in memory for at most 1,000 groups, which takes 12 MB. With more groups, it
+/// prefers those that have needed attention most recently. The output is empty for any other group,
+/// and for an unknown one. Only a console has samples, so [`run`](Call::run) fails.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetHistory {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+}
+
+/// The figures of a group at one time. Its counts start again if it is created again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Sample {
+    /// The time on the broker's clock.
+    pub time: Timestamp,
+    /// The records that were not settled.
+    pub unacked: u64,
+    /// The records that it had acknowledged so far, in this process.
+    pub acked: u64,
+    /// The retries and dead letters that it had had so far, in this process.
+    pub failed: u64,
+}
+
+impl Sealed for GetHistory {}
+
+impl Call for GetHistory {
+    const NAME: &str = "history";
+    const PERMISSION: Permission = Permission::View;
+    type Output = Vec<Sample>;
+
+    fn run(&self, _: &Admin) -> Result<Vec<Sample>, Error> {
+        Err(Error::InvalidConfig {
+            field: "history",
+            reason: "only a console keeps one".into(),
         })
     }
 }

@@ -9,6 +9,7 @@ use axum::routing::any;
 use ringlog::admin::Admin;
 
 use super::handler::Handler;
+use super::history::History;
 use super::hosts::Hosts;
 use super::log::ChangeLog;
 use super::overviews::Overviews;
@@ -19,8 +20,10 @@ use crate::access::AccessPolicy;
 
 /// The web page and the [JSON API](crate::protocol) of a broker.
 ///
-/// See the [crate documentation](crate) for examples. A console does not keep its broker open,
-/// and uses no CPU time between requests.
+/// See the [crate documentation](crate) for examples. A console does not keep its broker open.
+///
+/// Until it is dropped, a console takes an [overview](Admin::overview) every 10 seconds on a thread
+/// of its own, for the [history](crate::protocol::GetHistory) in the page's charts.
 ///
 /// Each call runs on a thread of its own, outside the async runtime. At most eight calls of one
 /// route run at once and further ones get status 503, so calls that hang affect no other route.
@@ -29,9 +32,14 @@ pub struct Console(Handler);
 
 impl Console {
     /// Creates a console whose requests can do what `policy` allows.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the operating system cannot start a thread.
     pub fn new(admin: Admin, policy: impl AccessPolicy) -> Self {
         Self(Handler {
             context: Context {
+                history: History::start(admin.clone()),
                 admin,
                 overviews: Overviews::default(),
                 backup_directory: None,
@@ -69,7 +77,7 @@ impl Console {
     /// Passes the log of changes to `write` instead of the standard error stream.
     ///
     /// Each change that has run, successfully or not, has one line with its control characters
-    /// escaped. A request that is refused or repeated has none.
+    /// escaped. A request that is refused or repeated has none. No line quotes user code.
     ///
     /// ```text
     /// caller="ada" call=set-paused parameters={"topic":"jobs","group":"workers","paused":true} status=200 result=null
@@ -97,8 +105,15 @@ impl Console {
         self.0.routes.iter().map(|route| route.name)
     }
 
+    /// Returns a function with which tests end the wait for the next sample of the history. It
+    /// returns `true` once that has been taken, or `false` if the thread has ended.
+    #[doc(hidden)]
+    pub fn history_trigger(&self) -> impl Fn() -> bool + Send + Sync + use<> {
+        self.0.context.history.trigger()
+    }
+
     /// Returns a router that serves the console at `path` and everything below it.
-    /// [Merge](Router::merge) it into the program's router.
+    /// [Merge](Router::merge) it into the program's router, whose server must bound the connections.
     ///
     /// # Panics
     ///
@@ -124,6 +139,9 @@ impl Console {
 
     /// Serves the console at `127.0.0.1:port` until the [`Server`] is dropped. Port 0 is any free
     /// port. The server has its own thread, so the program needs no async runtime.
+    ///
+    /// It keeps at most 32 connections that have not shown valid credentials, and 32 that have. A
+    /// further one closes the oldest of its kind, so idle connections lock nobody out.
     ///
     /// # Errors
     ///

@@ -12,6 +12,7 @@
 mod connections;
 pub(crate) mod console;
 mod handler;
+mod history;
 mod hosts;
 mod log;
 mod overviews;

@@ -9,10 +9,13 @@ use axum::http::StatusCode;
 use ringlog::Error;
 use ringlog::admin::Admin;
 
+use super::history::History;
 use super::overviews::Overviews;
 use super::reply::Reply;
 use super::threads::Threads;
-use crate::protocol::{self, Backup, Call, GetOverview, OverviewPage, Permission};
+use crate::protocol::{
+    self, Backup, Call, GetHistory, GetOverview, OverviewPage, Permission, Sample,
+};
 
 /// Returns all routes.
 pub(super) fn all() -> Vec<Route> {
@@ -20,6 +23,7 @@ pub(super) fn all() -> Vec<Route> {
         Route::with(overview),
         Route::new::<protocol::GetTopic>(),
         Route::new::<protocol::GetGroup>(),
+        Route::with(history),
         Route::new::<protocol::GetDiagnosis>(),
         Route::new::<protocol::GetRecords>(),
         Route::new::<protocol::GetRetries>(),
@@ -40,6 +44,7 @@ pub(super) fn all() -> Vec<Route> {
 pub(super) struct Context {
     pub(super) admin: Admin,
     pub(super) overviews: Overviews,
+    pub(super) history: History,
     pub(super) backup_directory: Option<PathBuf>,
 }
 
@@ -49,6 +54,10 @@ fn overview(call: &GetOverview, context: &Context) -> Result<OverviewPage, Error
         .get(Instant::now(), || context.admin.overview())?;
 
     call.select(Arc::unwrap_or_clone(overview))
+}
+
+fn history(call: &GetHistory, context: &Context) -> Result<Vec<Sample>, Error> {
+    Ok(context.history.samples(&call.topic, &call.group))
 }
 
 fn back_up(backup: &Backup, context: &Context) -> Result<protocol::BackupReport, Error> {
@@ -140,8 +149,10 @@ mod tests {
     /// The library contains the panics of user code, so no real call can show this.
     #[test]
     fn call_that_panics_has_status_500_without_the_message() {
+        let admin = Admin::new(&ringlog::Broker::new());
         let context = Context {
-            admin: Admin::new(&ringlog::Broker::new()),
+            history: History::start(admin.clone()),
+            admin,
             overviews: Overviews::default(),
             backup_directory: None,
         };

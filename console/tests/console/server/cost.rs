@@ -125,6 +125,25 @@ fn console_of_100_groups_takes_under_3_percent_of_a_core() {
 
 #[test]
 #[ignore = "a measurement"]
+fn history_of_1000_groups_takes_under_1_percent_of_a_core() {
+    let broker = Broker::new();
+    let _members = create_groups(&broker, 1000, false);
+    let console = Console::new(Admin::new(&broker), trust_headers);
+    let sample = console.history_trigger();
+
+    let start = process_cpu_time();
+    for _ in 0..UPDATES {
+        assert!(sample());
+    }
+    let cpu_time = (process_cpu_time() - start) / UPDATES as u32;
+
+    let percent = 100.0 * cpu_time.div_duration_f64(Duration::from_secs(10));
+    println!("1,000 groups, no page: {percent:.2}% of a core, and {cpu_time:.1?} for a sample");
+    assert!(percent < 1.0);
+}
+
+#[test]
+#[ignore = "a measurement"]
 fn further_pages_share_the_overview_of_10_000_groups() {
     let broker = Broker::new();
     let _members = create_groups(&broker, 10_000, false);

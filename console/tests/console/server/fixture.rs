@@ -117,7 +117,7 @@ impl Fixture {
         match name {
             "overview" => read(Permission::View, ""),
             "topic" => read(Permission::View, "topic=jobs"),
-            "group" => read(Permission::View, group),
+            "group" | "history" => read(Permission::View, group),
             "diagnosis" => read(Permission::ReadData, &format!("{group}&partition=0")),
             "records" => read(Permission::ReadData, "topic=jobs&partition=0"),
             "retries" | "delayed-keys" | "dead-letters" | "search-dead-letters" => {

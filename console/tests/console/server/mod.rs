@@ -5,6 +5,7 @@ mod changes;
 mod cost;
 mod cross_site;
 mod fixture;
+mod history;
 mod limits;
 mod permissions;
 mod serving;
