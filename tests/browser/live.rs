@@ -50,7 +50,7 @@ async fn a_page_that_is_opened_after_an_incident_shows_it() {
     // The group has 60 unsettled records for one of 90 steps, which take an hour.
     for step in 0..90 {
         match step {
-            45 => _ = jobs.publish_batch(&mut vec![7; 60]).unwrap(),
+            45 => jobs.publish_batch(&mut vec![7; 60]).unwrap(),
             46 => consumer.recv(60).unwrap().ack().unwrap(),
             _ => {}
         }
