@@ -15,7 +15,8 @@ use super::progress::Reporter;
 use super::salvage_delayed::FoundDelayed;
 use crate::backend::group::Withheld;
 use crate::backend::topic_settings::TopicSettings;
-use crate::durable::database::{CarvedRows, NewFile};
+use crate::durable::catalog::Catalog;
+use crate::durable::database::{Access, CarvedRows, NewFile, RedbStore};
 use crate::durable::dead_letters::{block_key, id_rows};
 use crate::durable::format::{
     Chunk, GroupField, GroupRow, Key, PartitionRow, TopicField, TopicRow, WithheldRow, count_ids,
@@ -25,7 +26,7 @@ use crate::durable::store::Change;
 use crate::durable::withheld;
 use crate::group::dead_letters::DeadLetterIds;
 use crate::types::MAX_PARTITIONS;
-use crate::types::storage::StorageError;
+use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// What a [salvage](crate::durable::Directory::salvage) could not recover.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
@@ -75,10 +76,18 @@ pub(super) fn salvage(
     };
 
     // The file is read once to find the rows, and once to copy them.
-    let rows = CarvedRows::search(damaged, is_progress, &mut |searched, file_len| {
+    let search = CarvedRows::search(damaged, is_progress, &mut |searched, file_len| {
         reporter.set_total(2 * file_len);
         reporter.advance_to(searched);
-    })?;
+    });
+    let rows = match search {
+        // Without any row, the search cannot tell which version has written the file.
+        Err(error) if error.kind() == StorageErrorKind::UnknownVersion && is_empty(damaged) => {
+            NewFile::create(target)?.finish()?;
+            return Ok(SalvageReport::default());
+        }
+        search => search?,
+    };
 
     let mut salvage = Salvage {
         rows: &rows,
@@ -92,6 +101,14 @@ pub(super) fn salvage(
 
     salvage.target.finish()?;
     Ok(salvage.report)
+}
+
+/// Returns whether a directory can be opened, and has no topic.
+fn is_empty(directory: &Path) -> bool {
+    // The catalog is read only once, so it needs no cache.
+    let catalog = RedbStore::open(directory, Access::Read, 0).and_then(|it| Catalog::read(&it));
+
+    catalog.is_ok_and(|catalog| catalog.topics.is_empty())
 }
 
 struct Salvage<'a> {

@@ -829,3 +829,16 @@ fn salvage_neither_repeats_a_delayed_record_nor_loses_one_silently() -> TestResu
     assert_eq!(salvage(&damaged)?, (expected, vec![("t/0".into(), 1)]));
     Ok(())
 }
+
+#[test]
+#[cfg(unix)]
+fn salvage_copies_a_directory_that_never_had_a_topic() -> TestResult {
+    let directory = new_directory();
+    open(&directory)?.broker().close();
+
+    let target = new_directory();
+    let report = Directory::salvage(&directory, &target, |_| {})?;
+    assert_eq!(report, SalvageReport::default());
+    assert_eq!(Admin::open(&target)?.stored_topics()?, []);
+    Ok(())
+}
