@@ -24,21 +24,21 @@ const MAX_OF_EACH_KIND: usize = 32;
 /// Whether the access policy has accepted a request of a connection. Each request has this as an
 /// extension. The flag orders nothing.
 #[derive(Clone, Default)]
-pub(super) struct Credentials(Arc<AtomicBool>);
+pub(super) struct AuthenticatedFlag(Arc<AtomicBool>);
 
-impl Credentials {
-    pub(super) fn note_accepted(&self) {
+impl AuthenticatedFlag {
+    pub(super) fn set(&self) {
         self.0.store(true, Relaxed);
     }
 
-    fn are_accepted(&self) -> bool {
+    fn is_set(&self) -> bool {
         self.0.load(Relaxed)
     }
 }
 
 struct Connection {
     task: JoinHandle<()>,
-    credentials: Credentials,
+    authenticated: AuthenticatedFlag,
 }
 
 /// Serves `router` until the runtime is dropped.
@@ -61,22 +61,32 @@ pub(super) async fn serve(mut listener: TcpListener, router: Router) {
 
 /// Returns the index of the oldest connection of a kind that exceeds its limit.
 fn find_excess(connections: &[Connection]) -> Option<usize> {
-    [false, true].into_iter().find_map(|are_accepted| {
-        let is_of_kind = |it: &&Connection| it.credentials.are_accepted() == are_accepted;
+    let mut authenticated = Vec::new();
+    let mut anonymous = Vec::new();
 
-        if connections.iter().filter(is_of_kind).count() <= MAX_OF_EACH_KIND {
-            return None;
+    for (index, connection) in connections.iter().enumerate() {
+        if connection.authenticated.is_set() {
+            authenticated.push(index);
+        } else {
+            anonymous.push(index);
         }
-        connections.iter().position(|it| is_of_kind(&it))
-    })
+    }
+
+    if anonymous.len() > MAX_OF_EACH_KIND {
+        Some(anonymous[0])
+    } else if authenticated.len() > MAX_OF_EACH_KIND {
+        Some(authenticated[0])
+    } else {
+        None
+    }
 }
 
 impl Connection {
     fn start(stream: TcpStream, router: Router) -> Self {
-        let credentials = Credentials::default();
+        let authenticated = AuthenticatedFlag::default();
 
         let router = TowerToHyperService::new(router);
-        let extension = credentials.clone();
+        let extension = authenticated.clone();
         let service = service_fn(move |mut request: hyper::Request<_>| {
             request.extensions_mut().insert(extension.clone());
             router.call(request)
@@ -86,7 +96,10 @@ impl Connection {
         let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
         let task = tokio::spawn(async { _ = connection.await });
 
-        Self { task, credentials }
+        Self {
+            task,
+            authenticated,
+        }
     }
 
     /// Returns once the file descriptor is free.

@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 
-use super::connections::Credentials;
+use super::connections::AuthenticatedFlag;
 use super::hosts::Hosts;
 use super::log::ChangeLog;
 use super::repeats::Repeats;
@@ -52,8 +52,8 @@ impl Handler {
         let needed = route.map(|route| route.permission);
         let access = self.authorize(&request.headers, needed)?;
 
-        if let Some(credentials) = request.extensions.get::<Credentials>() {
-            credentials.note_accepted();
+        if let Some(authenticated) = request.extensions.get::<AuthenticatedFlag>() {
+            authenticated.set();
         }
 
         let Some(route) = route else {

@@ -36,7 +36,7 @@ pub(super) fn secure(response: impl IntoResponse) -> Response {
 pub(super) struct Reply {
     pub(super) status: StatusCode,
     pub(super) body: Bytes,
-    /// The body for a caller that may read data, if it is the reply to an error.
+    /// The body for a caller that may read data, if `body` leaves out the text of user code.
     detailed_body: Option<Bytes>,
 }
 
@@ -98,33 +98,27 @@ impl From<Error> for Reply {
         let partial = matches!(error, Error::PartialSeek { .. });
         let reply = |error| Self::json(status, &Problem { error, partial });
 
+        let detailed = reply(error.to_string());
+        if !may_quote_user_code(&error) {
+            return detailed;
+        }
+
+        let summary = "the call has failed; the details need the permission `ReadData`";
         Self {
-            detailed_body: Some(reply(error.to_string()).body),
-            ..reply(without_user_text(&error))
+            detailed_body: Some(detailed.body),
+            ..reply(summary.into())
         }
     }
 }
 
-/// Returns the message of an error without the text of any handler, codec, offset store or executor,
-/// which can quote application data.
-fn without_user_text(error: &Error) -> String {
+/// Returns whether the message of an error can have the text of a handler, codec, offset store or
+/// executor, which can quote application data.
+fn may_quote_user_code(error: &Error) -> bool {
     use StorageErrorKind::{Decode, Encode};
 
-    let summary = match error {
-        Error::Storage(error) if matches!(error.kind(), Decode | Encode) => {
-            error.kind().to_string()
-        }
-        Error::OffsetStore(_) => "the offset store failed".into(),
-        Error::PartialSeek {
-            partition, cause, ..
-        } => {
-            return format!(
-                "the seek has moved the partitions below {partition}, and has failed in that one: {}",
-                without_user_text(cause)
-            );
-        }
-
-        // The library has written all of these messages itself.
+    match error {
+        Error::Storage(error) => matches!(error.kind(), Decode | Encode),
+        Error::PartialSeek { cause, .. } => may_quote_user_code(cause),
         Error::InvalidConfig { .. }
         | Error::TopicNotFound(_)
         | Error::GroupNotFound(_)
@@ -132,13 +126,9 @@ fn without_user_text(error: &Error) -> String {
         | Error::OffsetOutOfRange { .. }
         | Error::Closed
         | Error::TimedOut
-        | Error::WouldDeadlock
-        | Error::Storage(_) => return error.to_string(),
-
-        _ => "the call has failed".into(),
-    };
-
-    format!("{summary}; the details need the permission `ReadData`")
+        | Error::WouldDeadlock => false,
+        _ => true,
+    }
 }
 
 impl IntoResponse for Reply {

@@ -91,7 +91,7 @@ async fn error_of_an_offset_store_needs_read_data() {
         // This repeats the request, and so gets the reply that the console has remembered.
         let answer = seek.allowed(&WITHOUT_READ_DATA).send(&router).await;
         assert_eq!(answer.status, 503);
-        assert!(answer.body.contains("offset store"), "{answer:?}");
+        assert!(answer.body.contains("`ReadData`"), "{answer:?}");
         assert!(!answer.body.contains(SECRET), "{answer:?}");
         assert!(!log.lock().unwrap().contains(SECRET));
     }
