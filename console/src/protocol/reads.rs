@@ -201,9 +201,9 @@ impl Call for GetGroup {
 
 /// Gets a group's samples of the last hour, oldest first. They are about 10 seconds apart.
 ///
-/// A console keeps them in memory for at most 1,000 groups, which takes 12 MB. With more groups, it
-/// prefers those that have needed attention most recently. The output is empty for any other group,
-/// and for an unknown one. Only a console has samples, so [`run`](Call::run) fails.
+/// A console keeps them in memory for at most 1,000 groups, which takes 12 MB. While it has that
+/// many, it adds no other group, and it forgets a group an hour after its last sample. The output is
+/// empty for a group that it does not have. Only a console has samples, so [`run`](Call::run) fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetHistory {

@@ -22,8 +22,8 @@ use crate::access::AccessPolicy;
 ///
 /// See the [crate documentation](crate) for examples. A console does not keep its broker open.
 ///
-/// Until it is dropped, a console takes an [overview](Admin::overview) every 10 seconds on a thread
-/// of its own, for the [history](crate::protocol::GetHistory) in the page's charts.
+/// Until it is dropped or its broker is closed, a console takes an [overview](Admin::overview) every
+/// 10 seconds on a thread of its own, for the [history](crate::protocol::GetHistory) in the charts.
 ///
 /// Each call runs on a thread of its own, outside the async runtime. At most eight calls of one
 /// route run at once and further ones get status 503, so calls that hang affect no other route.

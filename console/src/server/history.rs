@@ -1,13 +1,13 @@
 //! The last hour of each group, so that a page that is opened after an incident can show it.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use ringlog::admin::{Admin, GroupSummary, Health, Overview};
+use ringlog::Error;
+use ringlog::admin::{Admin, GroupSummary, Overview};
 use ringlog::stats::BrokerState;
 use ringlog::time::Timestamp;
 
@@ -21,7 +21,7 @@ const MAX_GROUPS: usize = 1000;
 // The documentation of `GetHistory` states this bound.
 const _: () = assert!(MAX_GROUPS * MAX_SAMPLES * size_of::<Sample>() < 12_000_000);
 
-/// The samples, and the thread that takes them until this is dropped.
+/// The samples, and the thread that takes them until this is dropped or the broker is closed.
 pub(super) struct History {
     groups: Arc<Mutex<Groups>>,
     commands: Sender<Command>,
@@ -80,14 +80,18 @@ fn take_samples(admin: &Admin, groups: &Mutex<Groups>, commands: &Receiver<Comma
             Ok(Command::Stop) | Err(RecvTimeoutError::Disconnected) => return,
         };
 
-        // A failure leaves a gap in the charts. The page's own requests report its cause.
-        if let Ok(overview) = admin.overview() {
-            lock(groups).add(&overview);
+        match admin.overview() {
+            Ok(overview) => {
+                lock(groups).add(&overview);
 
-            // Nothing changes any more.
-            if overview.state == BrokerState::Stopped {
-                return;
+                // Nothing changes any more.
+                if overview.state == BrokerState::Stopped {
+                    return;
+                }
             }
+            Err(Error::Closed) => return,
+            // This leaves a gap in the charts. The page's own requests report the cause.
+            Err(_) => {}
         }
 
         if let Some(done) = done {
@@ -107,54 +111,27 @@ struct Groups(BTreeMap<(String, String), Series>);
 #[derive(Default)]
 struct Series {
     samples: VecDeque<Sample>,
-    /// The time of the last overview that had the group.
-    seen_at: Option<Timestamp>,
-    /// The time of the last one in which it needed attention.
-    needed_attention_at: Option<Timestamp>,
 }
 
 impl Groups {
     fn add(&mut self, overview: &Overview) {
         let now = overview.time;
-        let key = |group: &GroupSummary| (group.topic.clone(), group.name.clone());
 
-        // A new series has no samples, so it takes little memory until it is known to stay.
-        for group in &overview.groups {
-            let series = self.0.entry(key(group)).or_default();
-
-            series.seen_at = Some(now);
-            if !matches!(group.health, Health::Working | Health::Idle) {
-                series.needed_attention_at = Some(now);
-            }
-        }
-        self.remove_excess();
-
-        for group in &overview.groups {
-            if let Some(series) = self.0.get_mut(&key(group)) {
-                series.add(now, group);
-            }
-        }
-
-        // A group that is missing keeps its samples, because only its server may be unavailable.
+        // A group that is missing keeps its samples, because it may be created again.
         self.0.retain(|_, series| {
             let is_recent = |it: &Sample| now.saturating_duration_since(it.time) <= MAX_AGE;
 
             series.samples.retain(is_recent);
             !series.samples.is_empty()
         });
-    }
 
-    /// Keeps the groups that have needed attention most recently. Among equals, it keeps those that
-    /// still exist, and then those that have samples, so that healthy groups do not take turns.
-    fn remove_excess(&mut self) {
-        if self.0.len() <= MAX_GROUPS {
-            return;
+        for group in &overview.groups {
+            let key = (group.topic.clone(), group.name.clone());
+
+            if self.0.len() < MAX_GROUPS || self.0.contains_key(&key) {
+                self.0.entry(key).or_default().add(now, group);
+            }
         }
-
-        let mut all = Vec::from_iter(std::mem::take(&mut self.0));
-        all.sort_by_key(|(_, it)| Reverse((it.needed_attention_at, it.seen_at, it.samples.len())));
-
-        self.0.extend(all.into_iter().take(MAX_GROUPS));
     }
 }
 

@@ -89,27 +89,33 @@ async fn history_has_at_most_an_hour_and_360_samples() {
 }
 
 #[tokio::test]
-async fn group_that_needs_attention_takes_the_place_of_one_of_1000_others() {
+async fn further_group_has_no_history_until_one_of_1000_others_is_forgotten() {
     let (_broker, jobs, console, sample_after) = start();
     let router = console.router("/");
 
-    let names = Vec::from_iter((0..1000).map(|index| format!("healthy-{index:03}")));
-    for name in &names {
-        jobs.group(name, GroupConfig::earliest()).unwrap();
-    }
+    let declare = |name: &str| jobs.group(name, GroupConfig::earliest()).unwrap();
+    let groups = Vec::from_iter((0..1000).map(|index| declare(&format!("group-{index}"))));
     sample_after(INTERVAL);
 
-    let extra = jobs.group("extra", GroupConfig::earliest()).unwrap();
-    sample_after(INTERVAL);
+    declare("extra");
+    groups[0].clone().delete().unwrap();
+    sample_after(360 * INTERVAL);
     assert_eq!(history(&router, "extra").await, []);
 
-    // It keeps its place after the incident.
-    extra.pause();
     sample_after(INTERVAL);
-    extra.resume();
-    sample_after(INTERVAL);
+    assert_eq!(history(&router, "group-0").await, []);
+    assert_eq!(history(&router, "group-999").await.len(), 2);
+    assert_eq!(history(&router, "extra").await.len(), 1);
+}
 
-    assert_eq!(history(&router, "extra").await.len(), 2);
-    assert_eq!(history(&router, &names[998]).await.len(), 4);
-    assert_eq!(history(&router, &names[999]).await, []);
+#[test]
+fn thread_ends_when_the_broker_is_closed_or_dropped() {
+    let (broker, _jobs, _console, sample_after) = start();
+    assert!(sample_after(INTERVAL));
+    broker.close();
+    assert!(!sample_after(INTERVAL));
+
+    let (broker, _jobs, _console, sample_after) = start();
+    drop(broker);
+    assert!(!sample_after(INTERVAL));
 }
