@@ -63,6 +63,7 @@ const FILES: &[File] = &[
     module!("session.js"),
     module!("sign-in.js"),
     module!("topic.js"),
+    module!("unopened.js"),
     module!("widgets.js"),
 ];
 

@@ -105,21 +105,18 @@ impl Admin {
         Ok(Self(Arc::new(stopped)))
     }
 
-    /// Returns the totals of all topics and groups, with the stalled groups first.
+    /// Returns the totals of all topics and groups, with the stalled groups first. A running broker
+    /// has only those that it has opened; [`stored_topics`](Self::stored_topics) has the others.
     ///
     /// Deliveries do not read the clock, so a handler that hangs is recognized by comparing calls.
     /// Its group is stalled once this handle has seen no progress for the
     /// [stall threshold](Self::STALL_THRESHOLD). A missing member and a failure of the storage show
     /// in the first call.
     ///
-    /// The topics are those that the broker has declared. Their groups include the stored ones that
-    /// this process has not [opened](crate::admin::GroupSummary::is_open).
-    ///
-    /// For a remote topic, this sends two requests, one for each partition, and one for each
-    /// partition of an open group that this process does not own. All are sent at once. The other
-    /// groups take at most 100 requests a second, because their figures are used again for 10 ms for
-    /// each request. If the server does not answer within one request timeout, the result has this
-    /// process's own figures, and says so among its [problems](Overview::problems).
+    /// For a remote topic, this sends one request for the dead letters, one for each partition, and
+    /// one for each partition of a group that this process does not own. All are sent at once. If
+    /// the server does not answer within one request timeout, the result has this process's own
+    /// figures, and says so among its [problems](Overview::problems).
     pub fn overview(&self) -> Result<Overview, Error> {
         let mut overview = self.0.overview()?;
 

@@ -48,7 +48,6 @@ mod survey;
 mod target;
 mod text;
 mod transcode;
-mod unopened;
 mod views;
 
 pub use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::health::{Assessment, describe_duration, describe_waiting, storage_problem};
 use super::stalls::{Pending, Unchanged, Wait};
 use super::views::{Health, StallCause, StorageProblem};
-use crate::backend::inspection::{ServerStatus, StoredProgress};
+use crate::backend::inspection::{PartitionOnServer, ServerStatus};
 use crate::broker::topic_state::TopicState;
 use crate::executor::mode::{Mode, complete};
 use crate::time::Timestamp;
@@ -22,7 +22,10 @@ pub(super) struct ServerAnswers(HashMap<Arc<str>, ServerStatus>);
 
 /// A partition of a remote group that this process does not own.
 pub(super) enum Elsewhere<'a> {
-    Known(&'a StoredProgress),
+    Known {
+        state: &'a PartitionOnServer,
+        end: u64,
+    },
     /// The server has not answered.
     Unknown,
 }
@@ -58,17 +61,14 @@ impl ServerAnswers {
         Ok(Self(answers))
     }
 
-    /// Returns a problem for each way in which queries have failed. `unopened` has the errors of the
-    /// queries for [unopened groups](super::unopened), by the name of the topic.
-    pub(super) fn problems(&self, unopened: &HashMap<&str, Error>) -> Vec<StorageProblem> {
+    /// Returns a problem for each way in which queries have failed.
+    pub(super) fn problems(&self) -> Vec<StorageProblem> {
         let mut by_message = BTreeMap::new();
         for (name, status) in &self.0 {
-            let error = status.groups.as_ref().err().or(unopened.get(&**name));
-
-            let StorageProblem { kind, message, .. } = match error {
-                None => continue,
-                Some(Error::Storage(error)) => storage_problem(error),
-                Some(error) => StorageProblem {
+            let StorageProblem { kind, message, .. } = match &status.groups {
+                Ok(_) => continue,
+                Err(Error::Storage(error)) => storage_problem(error),
+                Err(error) => StorageProblem {
                     kind: None,
                     message: format!("The query has failed: {error}."),
                     remedy: None,
@@ -116,7 +116,11 @@ impl ServerAnswers {
                 local.committed = stored.committed;
                 local.end = offsets.end.max(stored.committed);
                 local.unacked = stored.unsettled;
-                local.waiting = stored.waiting(order);
+
+                // In partition order, a failed record is not in the retry queue.
+                if order != Order::Partition {
+                    local.waiting = stored.failed.len() as u64;
+                }
             } else if offsets.end > local.end {
                 // This process does not know about the latest records yet.
                 local.unacked += offsets.end - local.end;
@@ -145,7 +149,8 @@ impl ServerAnswers {
         };
 
         let state = groups.get(&*stats.name)?.partitions[partition as usize].as_ref()?;
-        Some(Elsewhere::Known(state))
+        let end = status.partitions[partition as usize].end;
+        Some(Elsewhere::Known { state, end })
     }
 }
 
@@ -153,13 +158,13 @@ impl Elsewhere<'_> {
     /// Returns the record that the owner must settle or retry next. Returns `None` if there is no
     /// owner or no such record.
     pub(super) fn pending(&self, now: Timestamp) -> Option<Pending> {
-        let Self::Known(state) = self else {
+        let Self::Known { state, end } = self else {
             return None;
         };
         state.owner.as_ref()?;
 
         // The cursor passes the failed records, which are pending once they are due.
-        let next = if state.cursor < state.end {
+        let next = if state.cursor < *end {
             state.cursor
         } else if state.failed.is_empty() && state.unsettled > 0 {
             state.committed
@@ -183,7 +188,7 @@ impl Elsewhere<'_> {
         unchanged: Unchanged,
         stall_threshold: Duration,
     ) -> Assessment {
-        let Self::Known(state) = self else {
+        let Self::Known { state, .. } = self else {
             let reason = format!("The server has not said who owns partition {partition}.");
             return Assessment::stalled(StallCause::Other, reason);
         };

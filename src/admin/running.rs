@@ -1,6 +1,5 @@
 //! The admin API of a running broker.
 
-use std::collections::HashMap;
 use std::iter;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,7 +11,6 @@ use super::remote::ServerAnswers;
 use super::stalls::Stalls;
 use super::survey::Survey;
 use super::target::{GroupName, Target};
-use super::unopened;
 use super::views::{
     DeadLetterView, DelayedKey, DelayedRecordView, GroupDescription, Overview, RecordPage,
     TopicDescription,
@@ -90,17 +88,8 @@ impl Running {
     }
 
     fn find_group(&self, name: GroupName<'_>) -> Result<UntypedGroup, Error> {
-        find_open_group(&self.find_topic(name.topic)?.state, name.group)
+        find_group(&self.find_topic(name.topic)?.state, name.group)
     }
-}
-
-fn find_open_group(topic: &Arc<TopicState>, name: &str) -> Result<UntypedGroup, Error> {
-    find_group(topic, name).or_else(|_| {
-        unopened::find(topic, name)?;
-
-        let reason = format!("this process has not opened `{name}`, and can only describe it");
-        Err(Error::invalid("group", reason))
-    })
 }
 
 fn group_names(topic: &TopicState) -> Vec<Arc<str>> {
@@ -112,35 +101,18 @@ fn group_names(topic: &TopicState) -> Vec<Arc<str>> {
 impl Target for Running {
     fn overview(&self) -> Result<Overview, Error> {
         let registry = self.registry()?;
-        let states = || registry.by_name.values().map(|entry| &*entry.state);
-
-        // All queries begin before the first wait, so an outage costs one timeout in all.
-        let queries = Vec::from_iter(states().map(unopened::query_all));
-        let server = ServerAnswers::query(states().map(|topic| (topic, group_names(topic))));
-        let answers = Vec::from_iter(queries.into_iter().map(complete));
+        let topics = registry.by_name.values().map(|entry| &*entry.state);
+        let server = ServerAnswers::query(topics.map(|topic| (topic, group_names(topic))));
         let mut survey = self.survey(&registry, server)?;
 
         let mut topics = Vec::new();
         let mut groups = Vec::new();
-        let mut failures = HashMap::new();
-        for (entry, answer) in registry.by_name.values().zip(answers) {
-            let topic = &entry.state;
-            let mut unopened = answer.unwrap_or_else(|error| {
-                failures.insert(&*topic.topic.name, error);
-                Vec::new()
-            });
+        for entry in registry.by_name.values() {
+            topics.push(survey.topic(entry)?.summary);
 
-            let open = topic.groups();
-            for group in &open {
-                groups.push(survey.group(topic, group)?.summary);
+            for group in entry.state.groups() {
+                groups.push(survey.group(&entry.state, &group)?.summary);
             }
-
-            // The program may have opened a group during the query.
-            unopened.retain(|group| open.iter().all(|open| open.name != group.name));
-            for group in &unopened {
-                groups.push(survey.unopened_group(topic, group).summary);
-            }
-            topics.push(survey.topic(entry, &unopened)?.summary);
         }
 
         let context = self.upgrade(&self.context)?;
@@ -151,7 +123,7 @@ impl Target for Running {
         if storage.as_ref().is_some_and(|stats| stats.damaged) {
             report_damage(&mut problems);
         }
-        problems.extend(survey.server.problems(&failures));
+        problems.extend(survey.server.problems());
 
         Ok(Overview {
             time: survey.now,
@@ -178,27 +150,13 @@ impl Target for Running {
 
         // Unlike an overview, a description has no list of problems. It must therefore fail if the
         // server does not answer.
-        let query = unopened::query_all(&topic.state);
         let server = ServerAnswers::query(iter::once((&*topic.state, Vec::new()))).check()?;
 
-        // The rest of the description does not need the directory, which may be closed.
-        let unopened = match complete(query) {
-            Err(error) if topic.state.backend.is_remote() => return Err(error),
-            answer => answer.unwrap_or_default(),
-        };
-
-        self.survey(&self.registry()?, server)?
-            .topic(&topic, &unopened)
+        self.survey(&self.registry()?, server)?.topic(&topic)
     }
 
     fn group(&self, name: GroupName<'_>) -> Result<GroupDescription, Error> {
-        let topic = self.find_topic(name.topic)?.state;
-
-        let Ok(group) = find_group::<()>(&topic, name.group) else {
-            let group = unopened::find(&topic, name.group)?;
-            let survey = self.survey(&self.registry()?, ServerAnswers::default())?;
-            return Ok(survey.unopened_group(&topic, &group));
-        };
+        let group = self.find_group(name)?;
         let server = ServerAnswers::query(iter::once((&*group.topic, vec![name.group.into()])));
 
         let mut survey = self.survey(&self.registry()?, server)?;
@@ -258,7 +216,7 @@ impl Target for Running {
         limit: usize,
     ) -> Result<Vec<DeadLetterView>, Error> {
         let topic = self.find_topic(name.topic)?;
-        let group: UntypedGroup = find_open_group(&topic.state, name.group)?;
+        let group: UntypedGroup = find_group(&topic.state, name.group)?;
 
         let backend = &topic.state.backend;
         let waits = group.waits(Mode::Block);

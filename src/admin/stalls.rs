@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::broker::topic_state::TopicState;
 use crate::group::{GroupState, InFlightRecord};
 use crate::sync::Mutex;
 use crate::time::Timestamp;
@@ -74,60 +73,32 @@ impl Unchanged {
 #[derive(Default)]
 pub(super) struct Stalls(Mutex<HashMap<PartitionId, Observed>>);
 
-/// A group whose progress is measured.
-#[derive(Clone, Copy)]
-pub(super) enum Watched<'a> {
-    Open(&'a Arc<GroupState>),
-    /// The group of a topic with this name, which this process has not opened.
-    Unopened(&'a Arc<TopicState>, &'a Arc<str>),
-}
-
-impl Watched<'_> {
-    fn partition_id(self, partition: u32) -> PartitionId {
-        match self {
-            Self::Open(group) => (Arc::as_ptr(group).addr(), None, partition),
-            Self::Unopened(topic, name) => {
-                (Arc::as_ptr(topic).addr(), Some(name.clone()), partition)
-            }
-        }
-    }
-
-    fn allocation(self) -> Weak<dyn Send + Sync> {
-        match self {
-            Self::Open(group) => Arc::<GroupState>::downgrade(group),
-            Self::Unopened(topic, _) => Arc::<TopicState>::downgrade(topic),
-        }
-    }
-}
-
-/// The address of a group, or that of a topic with the name of an unopened group, and a partition.
-type PartitionId = (usize, Option<Arc<str>>, u32);
+/// The address of a group, and a partition.
+type PartitionId = (usize, u32);
 
 struct Observed {
-    /// This keeps another group or topic from getting the same address.
-    allocation: Weak<dyn Send + Sync>,
+    /// This keeps another group from getting the same address.
+    group: Weak<GroupState>,
     pending: Pending,
     in_flight_since: Timestamp,
     next_since: Timestamp,
 }
 
 impl Stalls {
-    /// Returns for how long a partition has waited for these records. Without any, it forgets those
-    /// of earlier calls.
+    /// Compares a partition's pending records with those of the previous call.
     pub(super) fn observe(
         &self,
-        group: Watched<'_>,
+        group: &Arc<GroupState>,
         partition: u32,
-        pending: Option<&Pending>,
+        pending: &Pending,
         now: Timestamp,
-    ) -> Option<Unchanged> {
-        let id = group.partition_id(partition);
+    ) -> Unchanged {
+        let id = partition_id(group, partition);
         let mut partitions = self.0.lock();
         let old = partitions.remove(&id);
-        let pending = pending?;
 
         let mut new = Observed {
-            allocation: group.allocation(),
+            group: Arc::downgrade(group),
             pending: pending.clone(),
             in_flight_since: now,
             next_since: now,
@@ -150,13 +121,22 @@ impl Stalls {
 
         // Deleted groups are removed only when the table is full, which amortizes the scan.
         if partitions.len() == partitions.capacity() {
-            partitions.retain(|_, observed| observed.allocation.strong_count() > 0);
+            partitions.retain(|_, observed| observed.group.strong_count() > 0);
 
             let len = partitions.len();
             partitions.reserve(len);
         }
         partitions.insert(id, new);
 
-        Some(unchanged)
+        unchanged
     }
+
+    /// Notes that a partition is not expected to make progress.
+    pub(super) fn forget(&self, group: &Arc<GroupState>, partition: u32) {
+        self.0.lock().remove(&partition_id(group, partition));
+    }
+}
+
+fn partition_id(group: &Arc<GroupState>, partition: u32) -> PartitionId {
+    (Arc::as_ptr(group).addr(), partition)
 }

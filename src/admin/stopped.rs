@@ -332,7 +332,6 @@ fn describe_group(
     let summary = GroupSummary {
         topic: topic_info.name.clone(),
         name: info.name.clone(),
-        is_open: false,
         health: assessment.health,
         reason: assessment.reason,
         stall_cause: assessment.stall_cause,

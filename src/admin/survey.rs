@@ -7,14 +7,12 @@ use std::time::Duration;
 use super::health::{Assessment, Symptoms, describe_waiting};
 use super::records::retained_offsets;
 use super::remote::{Elsewhere, ServerAnswers};
-use super::stalls::{Pending, Stalls, Unchanged, Wait, Watched};
-use super::unopened;
+use super::stalls::{Pending, Stalls, Unchanged, Wait};
 use super::views::{
     GroupDescription, GroupSummary, Health, PartitionDescription, StallCause, TopicDescription,
     TopicSummary,
 };
 use crate::backend::catalog::BackendKind;
-use crate::backend::inspection::UnopenedGroup;
 use crate::broker::context::Context;
 use crate::broker::registry::Registry;
 use crate::broker::topic_state::{Entry, TopicState};
@@ -97,11 +95,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    pub(super) fn topic(
-        &mut self,
-        entry: &Entry,
-        unopened: &[UnopenedGroup],
-    ) -> Result<TopicDescription, Error> {
+    pub(super) fn topic(&mut self, entry: &Entry) -> Result<TopicDescription, Error> {
         let topic = &entry.state;
         let on_server = self.server.retained(&topic.topic.name);
         let partitions = on_server.unwrap_or_else(|| retained_offsets(entry));
@@ -118,7 +112,7 @@ impl<'a> Survey<'a> {
             name: topic.topic.name.to_string(),
             backend,
             partitions: partitions.len() as u32,
-            groups: (topic.groups().len() + unopened.len()) as u64,
+            groups: topic.groups().len() as u64,
             published: partitions.iter().map(|offsets| offsets.end).sum(),
             retained: partitions.iter().map(|at| at.end - at.start).sum(),
             delayed: topic.delayed(),
@@ -226,14 +220,6 @@ impl<'a> Survey<'a> {
         })
     }
 
-    pub(super) fn unopened_group(
-        &self,
-        topic: &Arc<TopicState>,
-        group: &UnopenedGroup,
-    ) -> GroupDescription {
-        unopened::describe(topic, group, self.stalls, self.stall_threshold)
-    }
-
     /// Returns the name of the process that owns a partition of a remote topic.
     fn owner(
         &self,
@@ -246,7 +232,7 @@ impl<'a> Survey<'a> {
         let is_owned = diagnosis.status != PartitionStatus::NotOwned;
 
         match self.server.elsewhere(stats, partition, is_owned) {
-            Some(Elsewhere::Known(state)) => state.owner.clone(),
+            Some(Elsewhere::Known { state, .. }) => state.owner.clone(),
             _ => is_owned.then(|| server.process_name().into()),
         }
     }
@@ -328,14 +314,20 @@ impl<'a> Survey<'a> {
         })
     }
 
+    /// Returns for how long a partition has waited for these records. Without any, it forgets those
+    /// of earlier calls.
     fn watch(
         &self,
         group: &Arc<GroupState>,
         partition: u32,
         pending: Option<&Pending>,
     ) -> Option<Unchanged> {
-        self.stalls
-            .observe(Watched::Open(group), partition, pending, self.now)
+        let Some(pending) = pending else {
+            self.stalls.forget(group, partition);
+            return None;
+        };
+
+        Some(self.stalls.observe(group, partition, pending, self.now))
     }
 
     /// Returns the records on which the progress of a partition depends.
@@ -436,7 +428,6 @@ fn summarize(stats: &GroupStats, partitions: &[PartitionDescription]) -> GroupSu
     GroupSummary {
         topic: stats.topic.clone(),
         name: stats.name.clone(),
-        is_open: true,
         health: worst.health,
         reason,
         stall_cause: worst.stall_cause,

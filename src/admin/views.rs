@@ -56,7 +56,7 @@ pub struct TopicSummary {
     pub backend: BackendKind,
     /// The number of its partitions.
     pub partitions: u32,
-    /// The number of its groups, including those that this process has not opened.
+    /// The number of its groups.
     pub groups: u64,
     /// The number of records that have ever been published to it.
     pub published: u64,
@@ -149,10 +149,6 @@ pub struct GroupSummary {
     pub topic: String,
     /// The group's name.
     pub name: String,
-    /// Whether this process has opened it. If not, its figures are the stored ones, and a running
-    /// broker can neither change it nor list its retries and dead letters. On a durable topic, such
-    /// a broker does not count its `waiting` records either.
-    pub is_open: bool,
     /// The health of the partition that needs attention most, or [`Health::DeadLetters`].
     pub health: Health,
     /// The reason for that health, as one or two sentences.

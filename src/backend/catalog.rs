@@ -75,6 +75,9 @@ pub struct StoredGroupInfo {
     pub overflow: Option<Overflow>,
     /// Its committed offset in each partition.
     pub committed: Vec<u64>,
+    /// On a server, the name of the process that has claimed each partition, which may have died
+    /// since. In a directory, this is empty.
+    pub owners: Vec<Option<String>>,
     /// The number of stored records that it has not settled. This can be too high if retention has
     /// removed some of them.
     pub unacked: u64,

@@ -87,31 +87,19 @@ pub(super) fn backlog(
     let mut backlog = 0_u64;
 
     for (partition, (&committed, offsets)) in (0_u32..).zip(committed.iter().zip(partitions)) {
-        let count = partition_backlog(store, group, partition, committed, offsets)?;
+        let first = committed.max(offsets.start);
+        let mut count = offsets.end.saturating_sub(first);
+
+        // Any record that retention has removed may have been one of the settled ones.
+        let key = group.field(GroupField::Unsettled).number(partition);
+        if let Some(row) = read_row::<UnsettledRow>(store, &key)? {
+            let retained = row.settled.saturating_sub(first - committed);
+            count = count.saturating_sub(retained);
+        }
 
         backlog = backlog.saturating_add(count);
     }
     Ok(backlog)
-}
-
-/// Returns the number of a group's unsettled records among the `offsets` of one partition.
-pub(super) fn partition_backlog(
-    store: &dyn Store,
-    group: &Key,
-    partition: u32,
-    committed: u64,
-    offsets: &Range<u64>,
-) -> Result<u64, StorageError> {
-    let first = committed.max(offsets.start);
-    let mut count = offsets.end.saturating_sub(first);
-
-    // Any record that retention has removed may have been one of the settled ones.
-    let key = group.field(GroupField::Unsettled).number(partition);
-    if let Some(row) = read_row::<UnsettledRow>(store, &key)? {
-        let retained = row.settled.saturating_sub(first - committed);
-        count = count.saturating_sub(retained);
-    }
-    Ok(count)
 }
 
 pub(super) fn describe_topic(
@@ -166,8 +154,7 @@ pub(super) fn group_names(store: &dyn Store, log_id: u64) -> Result<Vec<String>,
     Ok(names)
 }
 
-/// Returns `None` if the group has been deleted.
-pub(super) fn describe_group(
+fn describe_group(
     store: &dyn Store,
     log_id: u64,
     name: String,
@@ -187,6 +174,7 @@ pub(super) fn describe_group(
         overflow: settings.overflow,
         unacked: backlog(store, &key, &committed, partitions)?,
         committed,
+        owners: Vec::new(),
         dead_letters: Some(count_ids(&ids.concat())),
     }))
 }

@@ -5,6 +5,7 @@ use std::ops::Range;
 use async_nats::jetstream::stream::Stream;
 use futures_util::future::try_join_all;
 
+use super::group::process_name;
 use super::partition::Entry;
 use super::server::Server;
 use super::stored_settings;
@@ -92,7 +93,7 @@ async fn read_partition(
 }
 
 /// Returns the names of the groups that have or had an entry for the first partition, in order.
-pub(super) async fn group_names(
+async fn group_names(
     server: &Server,
     bucket: &Stream,
     topic: &str,
@@ -134,6 +135,7 @@ async fn describe_group(
         order: settings.map(|settings| settings.order.unwrap_or_default()),
         overflow: None,
         committed: Vec::new(),
+        owners: Vec::new(),
         unacked: 0,
         dead_letters: None,
     };
@@ -142,11 +144,13 @@ async fn describe_group(
         let entry = entry.filter(|entry| entry.log_id == *log_id);
         let Some(entry) = entry else {
             group.committed.push(bounds.start);
+            group.owners.push(None);
             group.unacked += bounds.end.saturating_sub(bounds.start);
             continue;
         };
 
         group.committed.push(entry.committed);
+        group.owners.push(entry.owner.as_deref().map(process_name));
         group.unacked += entry.backlog(bounds.clone()).unsettled_below(bounds.end);
     }
     Ok(Some(group))

@@ -7,21 +7,22 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use futures_util::TryStreamExt;
 use futures_util::future::{try_join_all, try_join3};
+use tokio::time::timeout;
 
 use super::connection::Connection;
 use super::dead_letters;
-use super::group::Coordinator;
+use super::group::{Coordinator, process_name};
 use super::layout::{Layout, split_envelope};
 use super::partition::Entry;
-use super::status::{count_dead_letters, describe_partition, in_time, read_bounds};
+use super::server::request_failed;
 use super::streams::Streams;
 use super::tasks::AbortOnDrop;
-use super::unopened::UnopenedGroups;
 use crate::backend::AnyCodec;
 use crate::backend::encoded::{EncodedRecord, EncodedRecords};
 use crate::backend::inspection::{
-    GroupOnServer, GroupQuery, Inspect, InspectServer, ServerStatus, UnopenedGroup,
+    GroupOnServer, Inspect, InspectServer, PartitionOnServer, ServerStatus,
 };
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::executor::mode::Waits;
@@ -40,7 +41,6 @@ pub(super) struct Inspector {
     codec: ContainedArc<dyn AnyCodec>,
     /// The offsets of each partition in the last answer.
     last_bounds: Mutex<Vec<Range<u64>>>,
-    unopened: Arc<UnopenedGroups>,
 }
 
 type Groups = HashMap<Arc<str>, GroupOnServer>;
@@ -53,7 +53,6 @@ impl Inspector {
     ) -> Self {
         Self {
             last_bounds: Mutex::new(vec![0..0; streams.partitions.len()]),
-            unopened: Arc::new(UnopenedGroups::new(streams.clone())),
             connection,
             streams,
             codec,
@@ -111,19 +110,6 @@ impl Inspect for Inspector {
         })
     }
 
-    fn unopened_groups<'a>(
-        &'a self,
-        query: GroupQuery,
-        waits: Waits<'a>,
-    ) -> Operation<'a, Vec<UnopenedGroup>> {
-        let unopened = self.unopened.clone();
-        let read = async move { Ok(unopened.get(&query).await?) };
-
-        let tasks = &self.connection.tasks;
-        let mut task = AbortOnDrop(tasks.runtime.spawn(read));
-        Box::pin(async move { tasks.join(waits, &mut task).await })
-    }
-
     fn split_envelope<'b>(&self, bytes: &'b [u8]) -> Option<(Envelope, &'b [u8])> {
         match self.streams.layout {
             Layout::Body => None,
@@ -178,6 +164,12 @@ impl InspectServer for Inspector {
     }
 }
 
+async fn read_bounds(streams: &Streams, index: usize) -> Result<Range<u64>, StorageError> {
+    let Range { start, end } = streams.partitions[index].bounds().await?;
+
+    Ok(start.min(end)..end)
+}
+
 async fn read_records(
     streams: &Streams,
     partition: u32,
@@ -222,14 +214,18 @@ async fn query_status(
         count_dead_letters(&streams),
     );
 
-    let (bounds, entries, dead_letters) = in_time(server, requests).await?;
+    // The client's own timeout does not cover the wait for room in its queue.
+    let Ok(answers) = timeout(server.config.request_timeout, requests).await else {
+        let details = "the server has not answered in time";
+        return Err(StorageError::new(StorageErrorKind::Unreachable, details).into());
+    };
+    let (bounds, entries, dead_letters) = answers?;
 
     let mut described = Groups::new();
     for (coordinator, entries) in groups.iter().zip(entries) {
         let mut partitions = Vec::new();
         for ((index, entry), bounds) in (0..).zip(entries).zip(&bounds) {
-            let clock = coordinator.group().log(index).read_clock();
-            let describe = |entry| describe_partition(&entry, bounds.clone(), clock);
+            let describe = |entry| describe_partition(coordinator, index, &entry, bounds.clone());
             partitions.push(entry.map(describe));
         }
 
@@ -270,4 +266,42 @@ async fn read_entries(
         }
     };
     try_join_all(group.partitions().map(read)).await
+}
+
+/// Returns the number of dead letters that each subject has.
+async fn count_dead_letters(streams: &Streams) -> Result<HashMap<String, usize>, StorageError> {
+    let subjects = dead_letters::subject(&streams.topic, "*");
+
+    let count = async {
+        let counts = streams.dead_letters.info_with_subjects(subjects).await?;
+        counts.try_collect().await
+    };
+    count
+        .await
+        .map_err(|error| request_failed("count the dead letters", &error))
+}
+
+fn describe_partition(
+    coordinator: &Coordinator,
+    index: u32,
+    entry: &Entry,
+    bounds: Range<u64>,
+) -> PartitionOnServer {
+    let backlog = entry.backlog(bounds.clone());
+    let committed = backlog.offsets.start;
+
+    let clock = coordinator.group().log(index).read_clock();
+    let checkpoint = entry.checkpoint().map(|stored| stored.restore(clock));
+    let checkpoint = checkpoint.unwrap_or_default();
+
+    let failed = checkpoint.waiting.iter();
+    let failed = failed.filter(|&&(offset, _)| offset >= committed);
+
+    PartitionOnServer {
+        owner: entry.owner.as_deref().map(process_name),
+        committed,
+        unsettled: backlog.unsettled_below(bounds.end),
+        cursor: checkpoint.end.max(committed),
+        failed: Vec::from_iter(failed.map(|(offset, record)| (*offset, record.due))),
+    }
 }

@@ -112,16 +112,12 @@ mod redrive;
 mod requests;
 mod server;
 mod sessions;
-#[cfg(feature = "admin")]
-mod status;
 mod stored_message;
 mod stored_settings;
 mod stream_config;
 mod stream_reader;
 mod streams;
 mod tasks;
-#[cfg(feature = "admin")]
-mod unopened;
 
 pub use config::JetStreamConfig;
 #[cfg(feature = "testing")]

@@ -245,7 +245,12 @@ async fn a_full_disk_is_announced_in_the_overview() {
     let browser = site.open_as(OPERATOR).await;
     browser.wait_for(".callout", "The disk is full").await;
     browser.wait_for(".callout", "Make room").await;
-    browser.assert_no_errors().await;
+
+    // The stored groups cannot be read either, which affects only their card.
+    browser.wait_for(".card-note", "cannot be listed").await;
+    let errors = browser.take_errors().await;
+    let is_expected = |error: &String| error.contains("api/unopened-groups");
+    assert!(errors.iter().all(is_expected), "{errors:?}");
 }
 
 #[tokio::test]

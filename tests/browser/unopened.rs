@@ -5,7 +5,7 @@ use ringlog::{Broker, GroupConfig, TopicConfig};
 use crate::site::{OPERATOR, Site};
 
 #[tokio::test]
-async fn a_group_that_is_not_open_is_described_and_cannot_be_changed() {
+async fn a_group_that_is_not_open_is_listed_and_its_view_says_so() {
     let directory = tempfile::tempdir().unwrap();
     let start = || {
         let broker = Broker::open(&directory).unwrap();
@@ -23,17 +23,19 @@ async fn a_group_that_is_not_open_is_described_and_cannot_be_changed() {
     let site = Site::new(&broker).await;
     let browser = site.open_as(OPERATOR).await;
 
-    browser.click(".attention a", "old").await;
-    browser.wait_for(".callout", "has not opened").await;
-    browser.wait_for_figure("Unsettled", 5).await;
-    browser.click(".tabs a", "Dead letters").await;
-    browser.wait_for(".empty", "not available here").await;
-
-    let disabled = ".heading button[aria-disabled=true]";
-    assert_eq!(browser.count(disabled).await, 2);
+    let card = "section[aria-label='Not open in this process']";
+    browser.wait_for(&format!("{card} td.number"), "5").await;
+    browser.click(&format!("{card} a"), "old").await;
+    browser.wait_for("h1", "jobs / old").await;
+    browser.wait_for(&format!("{card} td.number"), "5").await;
 
     jobs.group("old", GroupConfig::earliest()).unwrap();
-    browser.wait_for(".empty", "No dead letters").await;
-    assert_eq!(browser.count(disabled).await, 0);
-    browser.assert_no_errors().await;
+    browser.wait_for_figure("Unsettled", 5).await;
+    browser.click(".bar a", "Overview").await;
+    browser.wait_for(".attention a", "old").await;
+    assert_eq!(browser.count(card).await, 0);
+
+    // The browser reports each answer that the group is unknown.
+    let errors = browser.take_errors().await;
+    assert!(errors.iter().all(|it| it.contains("404")), "{errors:?}");
 }

@@ -7,8 +7,7 @@ use ringlog::admin::{self, BackendKind, Health, Payload};
 use ringlog::codec::{Json, MessagePack};
 use ringlog::error::StorageErrorKind;
 use ringlog::message::Message;
-use ringlog::time::ManualClock;
-use ringlog::{Broker, Error, Failure, GroupConfig, Order, RetryPolicy, TopicConfig};
+use ringlog::{Error, Failure, GroupConfig, Order, RetryPolicy, TopicConfig};
 use serde_json::json;
 
 use crate::nats::Server;
@@ -271,8 +270,8 @@ fn overview_asks_about_all_topics_before_it_waits_for_any() {
         let admin = admin::Admin::new(&broker);
         let overview = tokio::task::spawn_blocking(move || admin.overview());
 
-        // Each topic has two partitions, its dead letters and the list of its groups.
-        for _ in 0..3 * 4 {
+        // Each topic has two partitions and its dead letters.
+        for _ in 0..3 * 3 {
             requests.next().await;
         }
         proxy.restore();
@@ -284,15 +283,15 @@ fn overview_asks_about_all_topics_before_it_waits_for_any() {
 }
 
 #[test]
-fn group_of_another_process_is_listed_and_described_with_its_owners() {
+fn group_of_another_process_is_stored_with_its_owners() {
     run(async {
         let server = Server::start();
         let worker = connect(&server.url(), settings("worker")).await?;
         let topic = open(&worker, keyed(2)).await?;
 
-        let retry = RetryPolicy::fixed(5, Duration::from_secs(3600));
-        let config = GroupConfig::earliest().order(Order::Shared).retry(retry);
-        let group = topic.group_async("g", config).await?;
+        let retry = || RetryPolicy::fixed(5, Duration::from_secs(3600));
+        let config = || GroupConfig::earliest().order(Order::Shared).retry(retry());
+        let group = topic.group_async("g", config()).await?;
         topic.group_async("idle", GroupConfig::earliest()).await?;
 
         // An administrator has removed the keys of a third group.
@@ -312,47 +311,44 @@ fn group_of_another_process_is_listed_and_described_with_its_owners() {
         let _in_flight = receive(&mut consumer).await?;
 
         let operator = connect(&server.url(), settings("operator")).await?;
-        open(&operator, keyed(2)).await?;
-        let admin = admin::Admin::with_stall_threshold(&operator, WATCHDOG);
+        let topic = open(&operator, keyed(2)).await?;
+        let admin = admin::Admin::new(&operator);
 
-        let describe = |admin: &admin::Admin| admin.group("t", "g").unwrap();
-        let has_committed = async || describe(&admin).summary.unacked == 2;
-        wait_until("the worker commits", has_committed).await;
+        let stored = || admin.stored_topics().unwrap().remove(0).groups;
+        wait_until("the worker commits", async || stored()[0].unacked == 2).await;
 
-        let overview = admin.overview()?;
-        assert_eq!(overview.topics[0].groups, 2);
-        assert_eq!(admin.topic("t")?.summary.groups, 2);
-
-        let [idle, g] = &overview.groups[..] else {
-            panic!("{overview:?}");
+        let [g, idle] = &stored()[..] else {
+            panic!("{:?}", stored());
         };
-        assert_eq!((idle.health, idle.unacked), (Health::Stalled, 4));
-        assert_eq!((g.health, g.lag), (Health::Retrying, 3));
-        assert_eq!((g.unacked, g.waiting, g.dead_letters), (2, 1, 1));
-        assert_eq!(describe(&admin).order, Order::Shared);
-        assert!(!g.is_open);
+        assert_eq!(g.owners[1].as_deref(), Some("worker"));
+        assert_eq!((&idle.owners[..], idle.unacked), (&[None, None][..], 4));
+
+        #[cfg(any(feature = "browser", feature = "console"))]
+        {
+            use ringlog_console::protocol::{Call, GetUnopenedGroups};
+
+            let unopened = GetUnopenedGroups {}.run(&admin)?;
+            let expected = json!([
+                { "topic": "t", "name": "g", "unacked": 2, "owners": ["worker"] },
+                { "topic": "t", "name": "idle", "unacked": 4, "owners": [] },
+            ]);
+            assert_eq!(json!(unopened), expected);
+        }
+
+        // A process that has opened the group also describes the owners.
+        topic.group_async("g", config()).await?;
 
         for admin in [&admin, &admin::Admin::new(&worker)] {
-            let owner = |name| admin.group("t", name).unwrap().partitions.remove(1).owner;
-            assert_eq!([owner("g"), owner("idle")], [Some("worker".into()), None]);
+            let owner = admin.group("t", "g")?.partitions.remove(1).owner;
+            assert_eq!(owner.as_deref(), Some("worker"));
         }
-
-        for name in ["gone", "*", "g.0 x"] {
-            let result = admin.group("t", name);
-            assert!(matches!(result, Err(Error::GroupNotFound(_))), "{name}");
-        }
-        let error = admin.pause("t", "g").unwrap_err().to_string();
-        assert!(error.contains("has not opened `g`"), "{error}");
-
-        let impatient = admin::Admin::with_stall_threshold(&operator, millis(1));
-        let is_stalled = async || describe(&impatient).summary.health == Health::Stalled;
-        wait_until("the partition counts as stalled", is_stalled).await;
         Ok(())
     });
 }
 
+/// The console takes an overview every 10 seconds for its history, even if no page is open.
 #[test]
-fn overviews_share_one_reading_of_the_groups_of_other_processes() {
+fn overview_and_topic_do_not_read_the_groups_of_other_processes() {
     run(async {
         let server = Server::start();
         let worker = connect(&server.url(), settings("worker")).await?;
@@ -360,11 +356,7 @@ fn overviews_share_one_reading_of_the_groups_of_other_processes() {
         declare_group(&topic).await?;
         worker.close_async().await;
 
-        let clock = ManualClock::new();
-        let operator = Broker::with_config(broker_config().clock(clock.clone()));
-        operator
-            .connect_async(&server.url(), settings("operator"))
-            .await?;
+        let operator = connect(&server.url(), settings("operator")).await?;
         open(&operator, keyed(2)).await?;
         let admin = admin::Admin::new(&operator);
 
@@ -373,17 +365,14 @@ fn overviews_share_one_reading_of_the_groups_of_other_processes() {
         let mut requests = client.client.subscribe(subject).await?;
         client.context.query_account().await?;
 
-        for time in [Duration::ZERO, Duration::from_secs(1)] {
-            clock.advance(time);
-            for _ in 0..10 {
-                assert_eq!(admin.overview()?.groups.len(), 1);
-            }
-        }
+        assert_eq!(admin.overview()?.groups, []);
+        admin.topic("t")?;
+        admin.stored_topics()?;
 
-        // Each reading asks for the group's two partitions and its settings.
+        // Only the last call asks for the group's two partitions and its settings.
         client.context.query_account().await?;
         requests.drain().await?;
-        assert_eq!(requests.count().await, 2 * 3);
+        assert_eq!(requests.count().await, 3);
         Ok(())
     });
 }

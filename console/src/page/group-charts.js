@@ -44,9 +44,9 @@ export class GroupCharts {
     return [
       h(
         "div",
-        { class: summary.is_open ? "charts" : "charts single" },
+        { class: "charts" },
         unsettledChart(samples, summary, now),
-        summary.is_open && throughputChart(samples, summary, now),
+        throughputChart(samples, summary, now),
       ),
       this.#samples.length === 0 && h("p", { class: "muted" }, NO_HISTORY),
     ];

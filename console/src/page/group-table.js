@@ -10,21 +10,13 @@ const COLUMNS = [
   { label: "Group", style: "title", cell: groupLink },
   { label: "Health", cell: (group) => healthBadge(recentHealth(group)) },
   numberColumn("Unsettled", (group) => group.unacked),
-  ownColumn("In flight", (group) => group.in_flight),
+  numberColumn("In flight", (group) => group.in_flight),
   numberColumn("Retries", (group) => group.waiting),
   { label: "Dead letters", style: "number", cell: deadLetterCount },
   { label: "Acked", style: "number", cell: (group) => format.rate(ackRate(group)) },
   numberColumn("Lag", (group) => group.lag),
-  ownColumn("Members", (group) => group.members),
+  numberColumn("Members", (group) => group.members),
 ];
-
-/** A column of numbers that only a process that has opened the group knows. */
-function ownColumn(label, valueOf) {
-  const column = numberColumn(label, valueOf);
-  const unknown = () => h("span", { class: "muted" }, "–");
-
-  return { ...column, cell: (group) => (group.is_open ? column.cell(group) : unknown()) };
-}
 
 function deadLetterCount(group) {
   if (group.dead_letters === 0) {

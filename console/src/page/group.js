@@ -11,6 +11,7 @@ import { groupUrl, numberParameter, parameter } from "./router.js";
 import { addSamples, recentHealth } from "./samples.js";
 import { confirmSeek } from "./seek.js";
 import { can } from "./session.js";
+import { pollUnopened, unopenedCard } from "./unopened.js";
 import * as ui from "./widgets.js";
 
 const LAG_EXPLANATION =
@@ -21,10 +22,6 @@ const HUNG_HANDLER_ADVICE =
   "Nothing can interrupt a handler. If it stays hung, restart the program. " +
   "A restart loses the records of all topics in memory.";
 
-const NOT_OPEN =
-  "This process has not opened the group, so these are its stored figures. " +
-  "To read its errors or to change it, use the console of a process that has.";
-
 export class GroupView {
   #app;
   #names;
@@ -33,6 +30,9 @@ export class GroupView {
   #diagnosis;
   #defaultTab;
   #charts;
+
+  /** While this process has no such group, the stored `groups` with its name, once they are known. */
+  #unopened = null;
 
   /** The tabs that need requests of their own, by id. */
   #lists;
@@ -56,6 +56,24 @@ export class GroupView {
   }
 
   async load(signal) {
+    try {
+      await this.#loadOpen(signal);
+      this.#unopened = null;
+    } catch (error) {
+      if (error.status !== 404) {
+        throw error;
+      }
+
+      const { topic, group } = this.#names;
+      const groups = pollUnopened()?.groups.filter((it) => it.topic === topic && it.name === group);
+      if (groups?.length === 0) {
+        throw error;
+      }
+      this.#unopened = { groups };
+    }
+  }
+
+  async #loadOpen(signal) {
     const skip = numberParameter("skip") ?? 0;
     const page = await get("group", { ...this.#names, skip, limit: ui.PAGE_SIZE }, signal);
     const { time, summary } = page.group;
@@ -64,9 +82,7 @@ export class GroupView {
 
     // It is chosen once, so that the tab does not change while someone reads it.
     this.#defaultTab ??= mostRelevantTab(summary);
-    if (summary.is_open) {
-      await this.#lists.get(this.#tab)?.load(signal);
-    }
+    await this.#lists.get(this.#tab)?.load(signal);
 
     this.#diagnosis = await diagnose(page.group, signal);
     this.#page = page;
@@ -74,12 +90,14 @@ export class GroupView {
   }
 
   render() {
+    if (this.#unopened) {
+      const title = h("div", { class: "heading" }, h("h1", {}, ui.name(this.title)));
+      return this.#unopened.groups ? [title, unopenedCard(this.#unopened)] : ui.loading();
+    }
+
     const { summary } = this.#page.group;
     const health = recentHealth(summary);
     const title = health === "dead_letters" ? "Needs attention" : format.capitalize(health);
-
-    // Only a process that has opened the group knows these.
-    const ownFigure = (value) => (summary.is_open ? format.number(value) : "–");
 
     return [
       this.#heading(),
@@ -89,14 +107,13 @@ export class GroupView {
         h("p", {}, ui.prose(summary.reason)),
         this.#diagnosis && describeCause(this.#diagnosis),
         summary.stall_cause?.slow_handler && h("p", {}, HUNG_HANDLER_ADVICE),
-        !summary.is_open && h("p", {}, NOT_OPEN),
       ),
       ui.figures([
         ["Unsettled", format.number(summary.unacked)],
-        ["In flight", ownFigure(summary.in_flight)],
+        ["In flight", format.number(summary.in_flight)],
         ["Retries", format.number(summary.waiting)],
         ["Dead letters", format.number(summary.dead_letters)],
-        ["Acked", ownFigure(summary.counters.acked)],
+        ["Acked", format.number(summary.counters.acked)],
         ["Lag", format.number(summary.lag)],
       ]),
       summary.waiting > 0 && h("p", { class: "muted" }, LAG_EXPLANATION),
@@ -109,7 +126,6 @@ export class GroupView {
     const { summary, order } = this.#page.group;
     const { topic, group } = this.#names;
 
-    const options = { disabled: summary.is_open ? undefined : NOT_OPEN };
     const sibling = (other) => h("a", { href: groupUrl(topic, other) }, ui.name(other));
     const relation = (label, links) =>
       links.length > 0 && [` · ${label} `, links.map((link, index) => [index > 0 && ", ", link])];
@@ -132,12 +148,10 @@ export class GroupView {
       h(
         "div",
         { class: "buttons" },
-        ui.changeButton(
-          summary.paused ? "Resume…" : "Pause…",
-          () => this.#setPaused(!summary.paused),
-          options,
+        ui.changeButton(summary.paused ? "Resume…" : "Pause…", () =>
+          this.#setPaused(!summary.paused),
         ),
-        ui.changeButton("Seek…", () => confirmSeek(this.#app, this.#names), options),
+        ui.changeButton("Seek…", () => confirmSeek(this.#app, this.#names)),
       ),
     );
   }
@@ -188,9 +202,6 @@ export class GroupView {
       case "members":
         return [memberTable(group), ui.skipPager(this.#skip, group.summary.members)];
       default:
-        if (!group.summary.is_open) {
-          return ui.emptyState("The list is not available here", NOT_OPEN);
-        }
         return this.#lists.get(this.#tab).render(group);
     }
   }
@@ -199,7 +210,7 @@ export class GroupView {
 /** Gets the errors that a group's reason leaves out, because they can quote application data. */
 async function diagnose({ summary, partitions }, signal) {
   const failing = partitions.find(({ health }) => health === "stalled" || health === "retrying");
-  if (!failing || !summary.is_open || !can("read_data")) {
+  if (!failing || !can("read_data")) {
     return null;
   }
 
@@ -234,7 +245,7 @@ function describeCause({ storage_error: storageError, next_retries: retries }) {
 }
 
 function mostRelevantTab(summary) {
-  if (!summary.is_open || !can("read_data")) {
+  if (!can("read_data")) {
     return "partitions";
   }
   if (summary.delayed_keys > 0) {

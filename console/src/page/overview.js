@@ -10,6 +10,7 @@ import { numberParameter, overviewUrl, parameter } from "./router.js";
 import { addSamples, identify, publishRate } from "./samples.js";
 import { searchInput } from "./search-input.js";
 import { offersBackups } from "./session.js";
+import { pollUnopened, unopenedCard } from "./unopened.js";
 import * as ui from "./widgets.js";
 
 const MAX_ATTENTION = 5;
@@ -49,19 +50,36 @@ export class OverviewView {
 
     addSamples(first.overview);
     addSamples(current.overview);
-    this.#loaded = { search, skip, first, current };
+    this.#loaded = { search, skip, first, current, unopened: pollUnopened() };
   }
 
   render() {
     const { search, first } = this.#loaded;
     const isEmpty = first.total_topics === 0;
+    const unopened = this.#unopened();
 
     return [
       this.#heading(),
       h("div", { class: "callouts" }, brokerProblems(first.overview)),
       attentionCard(first),
-      isEmpty ? nothingFound(search) : [graph(first), this.#tables()],
+      isEmpty ? !unopened && nothingFound(search) : [graph(first), this.#tables()],
+      unopened,
     ];
+  }
+
+  #unopened() {
+    const { search, current, unopened } = this.#loaded;
+    if (!unopened) {
+      return null;
+    }
+
+    // The program may have opened a group since the listing.
+    const open = new Set(current.overview.groups.map(({ topic, name }) => identify(topic, name)));
+    const isShown = ({ topic, name }) =>
+      !open.has(identify(topic, name)) &&
+      `${topic}/${name}`.toLowerCase().includes(search.toLowerCase());
+
+    return unopenedCard({ ...unopened, groups: unopened.groups.filter(isShown) });
   }
 
   #heading() {
@@ -103,7 +121,7 @@ export class OverviewView {
     } else if (tab.count > 0) {
       content = groupTable(groups);
     } else {
-      content = ui.emptyState("No groups", "Nothing reads these topics.");
+      content = ui.emptyState("No groups", "Nothing in this process reads these topics.");
     }
 
     return h(

@@ -31,9 +31,7 @@ export function addSamples({ time: timestamp, topics = [], groups = [] }) {
   for (const { name, published } of topics) {
     add(identify(name), { time, published });
   }
-
-  // A group counts only what it does in this process.
-  for (const { topic, name, counters } of groups.filter((group) => group.is_open)) {
+  for (const { topic, name, counters } of groups) {
     const failed = counters.retried + counters.dead_lettered;
     add(identify(topic, name), { time, acked: counters.acked, failed });
   }

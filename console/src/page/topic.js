@@ -78,7 +78,8 @@ export class TopicView {
   #groups() {
     const { summary, groups } = this.#loaded;
     if (summary.groups === 0) {
-      return ui.card("Groups", null, ui.emptyState("No groups", "Nothing reads this topic."));
+      const state = ui.emptyState("No groups", "Nothing in this process reads this topic.");
+      return ui.card("Groups", null, state);
     }
 
     const href = overviewUrl({ search: `${this.#topic}/` });

@@ -37,6 +37,7 @@ mod changes;
 mod error_groups;
 mod reads;
 mod search;
+mod unopened;
 
 pub use self::call::{Call, Permission, Problem, Session};
 pub use self::changes::{
@@ -48,3 +49,4 @@ pub use self::reads::{
     GetRetries, GetTopic, GroupPage, OverviewPage, Sample,
 };
 pub use self::search::{DeadLetterFilter, DeadLetterMatches, SearchDeadLetters};
+pub use self::unopened::{GetUnopenedGroups, UnopenedGroup};

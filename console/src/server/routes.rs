@@ -23,6 +23,7 @@ pub(super) fn all() -> Vec<Route> {
         Route::with(overview),
         Route::new::<protocol::GetTopic>(),
         Route::new::<protocol::GetGroup>(),
+        Route::new::<protocol::GetUnopenedGroups>(),
         Route::with(history),
         Route::new::<protocol::GetDiagnosis>(),
         Route::new::<protocol::GetRecords>(),

@@ -3,6 +3,7 @@
 use ringlog::admin::Admin;
 use ringlog::{Broker, Failure, GroupConfig, TopicConfig};
 use ringlog_console::{BearerTokens, Console, Permission};
+use serde_json::json;
 
 use super::support::*;
 
@@ -39,24 +40,27 @@ fn group_that_is_not_declared_is_listed_and_described() {
         command
     };
 
+    jobs.group("new", GroupConfig::latest()).unwrap();
+
     let listed = command("groups").succeeds();
-    listed.prints("jobs old stalled 4 0 1 0").omits("deleted");
-    command("topics jobs").succeeds().prints("jobs disk 1 1 5");
-
-    let described = command("groups jobs old").succeeds();
-    described.prints("The program has not declared this group");
-    described.prints("0 stalled 4 0 0 1 5");
-
-    let diagnosis = command("diagnose").exits(UNHEALTHY);
-    diagnosis.prints("stalled with 4 unsettled records");
-    diagnosis.omits("cannot be read").omits("redrive");
-
-    let refusal = command("dead-letters jobs old").exits(USAGE);
-    refusal.notes("this process has not opened `old`");
+    listed.prints("jobs new idle").omits("deleted");
+    for output in [listed, command("groups jobs old").succeeds()] {
+        output.prints("not open in this process");
+        output.prints("jobs old 4 -");
+    }
     command("groups jobs deleted").exits(NOT_FOUND);
+
+    let groups = command("groups --json").succeeds().json();
+    let old = json!({ "topic": "jobs", "name": "old", "unacked": 4, "owners": [] });
+    assert_eq!(groups["unopened"], json!([old]));
 
     jobs.group("old", GroupConfig::earliest()).unwrap();
     let groups = command("groups --json").succeeds().json();
-    assert_eq!(groups["total"], 1);
-    assert_eq!(groups["groups"][0]["is_open"], true);
+    assert_eq!(groups["total"], 2);
+    assert_eq!(groups["unopened"], json!([]));
+
+    // A closed directory cannot be read.
+    broker.close();
+    let listed = command("groups").succeeds();
+    listed.prints("jobs new").notes("cannot be listed");
 }

@@ -115,7 +115,7 @@ impl Fixture {
         let dead_letters = self.admin.dead_letters("jobs", "workers", None, 1).unwrap();
 
         match name {
-            "overview" => read(Permission::View, ""),
+            "overview" | "unopened-groups" => read(Permission::View, ""),
             "topic" => read(Permission::View, "topic=jobs"),
             "group" | "history" => read(Permission::View, group),
             "diagnosis" => read(Permission::ReadData, &format!("{group}&partition=0")),

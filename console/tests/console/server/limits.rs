@@ -13,7 +13,7 @@ async fn every_page_has_a_limit() {
 
     for name in routes() {
         let (_, call) = fixture.example(name);
-        if call.method == "POST" || ["diagnosis", "history"].contains(&name) {
+        if call.method == "POST" || ["diagnosis", "history", "unopened-groups"].contains(&name) {
             continue;
         }
 

@@ -304,13 +304,6 @@ fn examine_groups(watched: &Watched, target: &Target) -> Vec<Finding> {
             continue;
         }
 
-        if !group.is_open {
-            let detail = "This process has not opened it, and so knows only its stored figures.";
-            finding.details.push(detail.into());
-            suggest_commands(group, finding, target);
-            continue;
-        }
-
         let mut may_read = true;
         if let Err(failure) = quote_errors(group, finding, target) {
             may_read = failure.status != Status::NotAuthorized;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use ringlog::admin::{
     GroupDescription, GroupSummary, Health, Overview, TopicDescription, TopicSummary,
 };
+use ringlog_console::protocol::{GetUnopenedGroups, UnopenedGroup};
 use serde_json::json;
 
 use super::group_name::GroupName;
@@ -134,8 +135,7 @@ fn print_topic(topic: &TopicDescription, out: &Output) {
 
 pub(crate) fn groups(args: &GroupsArgs, target: &Target, out: &Output) -> Result<Status> {
     if let (Some(topic), Some(group)) = (&args.topic, &args.group) {
-        print_group(&pages::group(target, &GroupName::new(topic, group))?, out);
-        return Ok(Status::Success);
+        return describe_group(&GroupName::new(topic, group), target, out);
     }
 
     // An unknown topic is an error, and not an empty list.
@@ -144,18 +144,112 @@ pub(crate) fn groups(args: &GroupsArgs, target: &Target, out: &Output) -> Result
     }
 
     let overview = pages::overview(target, args.topic.as_deref())?;
-    args.limit.show(&overview.groups, out, |groups| {
-        if out.is_json() {
-            out.json(&json!({ "groups": groups, "total": overview.groups.len() }));
-        } else if groups.is_empty() {
-            out.note("There are no groups.");
-        } else {
-            print_groups(groups, out);
+    let list_unopened = || unopened_groups(args.topic.as_deref(), target, out);
+
+    if out.is_json() {
+        let total = overview.groups.len();
+        let unopened = list_unopened();
+
+        args.limit.show(&overview.groups, out, |groups| {
+            out.json(&json!({ "groups": groups, "total": total, "unopened": unopened }));
+        });
+        return Ok(Status::Success);
+    }
+
+    if !overview.groups.is_empty() {
+        let print = |groups: &[_]| print_groups(groups, out);
+        args.limit.show(&overview.groups, out, print);
+    }
+    note_trouble(&overview, target, out);
+
+    // This comes last, because it is slow if a server is unavailable.
+    let Some(unopened) = list_unopened() else {
+        return Ok(Status::Success);
+    };
+
+    match (overview.groups.is_empty(), unopened.is_empty()) {
+        (true, true) => out.note("There are no groups."),
+        (false, false) => out.line(""),
+        _ => {}
+    }
+    if !unopened.is_empty() {
+        let print = |groups: &[_]| print_unopened(groups, out);
+        args.limit.show(&unopened, out, print);
+    }
+    Ok(Status::Success)
+}
+
+fn describe_group(name: &GroupName, target: &Target, out: &Output) -> Result<Status> {
+    let failure = match pages::group(target, name) {
+        Ok(group) => {
+            print_group(&group, out);
+            return Ok(Status::Success);
         }
+        Err(failure) if failure.status == Status::NotFound => failure,
+        Err(failure) => return Err(failure),
+    };
+
+    let unopened = unopened_groups(Some(&name.topic), target, out).unwrap_or_default();
+    let Some(group) = unopened.into_iter().find(|it| it.name == name.group) else {
+        return Err(failure);
+    };
+
+    if out.is_json() {
+        out.json(&json!({ "unopened": group }));
+    } else {
+        print_unopened(&[group], out);
+    }
+    Ok(Status::Success)
+}
+
+/// Returns the unopened groups of all topics, or of one. A failure is only noted, because the open
+/// groups matter most when the storage has failed.
+fn unopened_groups(
+    topic: Option<&str>,
+    target: &Target,
+    out: &Output,
+) -> Option<Vec<UnopenedGroup>> {
+    // The overview of a directory has all of its groups.
+    if matches!(target.kind, Kind::Directory { .. }) {
+        return Some(Vec::new());
+    }
+
+    match target.call(&GetUnopenedGroups {}) {
+        Ok(mut groups) => {
+            groups.retain(|group| topic.is_none_or(|topic| topic == group.topic));
+            Some(groups)
+        }
+        Err(failure) => {
+            let cause = failure.message;
+            out.note(&format!("The stored groups cannot be listed: {cause}"));
+            None
+        }
+    }
+}
+
+fn print_unopened(groups: &[UnopenedGroup], out: &Output) {
+    let columns = [
+        Text("TOPIC"),
+        Text("GROUP"),
+        Number("UNSETTLED"),
+        Text("OWNERS"),
+    ];
+    let rows = groups.iter().map(|group| {
+        let owners = match &group.owners[..] {
+            [] => text::NONE.into(),
+            owners => owners.join(", "),
+        };
+
+        [
+            group.topic.clone(),
+            group.name.clone(),
+            group.unacked.to_string(),
+            owners,
+        ]
     });
 
-    note_trouble(&overview, target, out);
-    Ok(Status::Success)
+    out.line("Stored, but not open in this process:");
+    out.table(columns, rows);
 }
 
 fn print_groups(groups: &[GroupSummary], out: &Output) {
