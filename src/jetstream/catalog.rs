@@ -25,7 +25,9 @@ struct StoredPartition {
 
 /// Returns the topics of a server in name order.
 pub(super) async fn describe_topics(server: &Server) -> Result<Vec<StoredTopicInfo>, StorageError> {
-    let streams = server.retry(|| server.stream_names()).await?;
+    // A user without this permission gets no answer. Retries would look like an outage, and make the
+    // process move to another server.
+    let streams = server.stream_names().await?;
 
     let mut topics = Vec::new();
     for stream in &streams {
