@@ -28,11 +28,14 @@ export function confirmRedrive(app, names, { ids, description, onDone }) {
   const effect =
     "The group's members receive these records again, and no other group does. Each dead letter " +
     "stays in the list until its record is acked, or fails again with a new id.";
+  const advice =
+    "Fix the cause first. A record that fails again waits for all of its retries, and in key order " +
+    "delays the other records of its key. Redriving it once more does not end that wait.";
 
   confirmChange(app, {
     title: `Redrive ${format.count(ids.length, "dead letter")}?`,
     action: "Redrive",
-    content: () => [description, h("p", {}, effect)],
+    content: () => [description, h("p", {}, effect), h("p", {}, advice)],
     route: "redrive",
     bodies: () => splitRequest(names, ids),
     report: (...reports) => {
@@ -46,7 +49,9 @@ export function confirmRedrive(app, names, { ids, description, onDone }) {
 
 /** Proposes to delete dead letters; see `confirmRedrive`. */
 export function confirmDelete(app, names, { ids, description, onDone }) {
-  const effect = "A deleted dead letter cannot be redriven. This cannot be undone.";
+  const effect =
+    "A deleted dead letter cannot be redriven. This cannot be undone, and does not stop a redrive " +
+    "that has begun.";
 
   confirmChange(app, {
     title: `Delete ${format.count(ids.length, "dead letter")}?`,

@@ -19,7 +19,8 @@ const PAUSE_FACTOR = 35;
 const MAX_ERRORS_IN_DIALOG = 3;
 
 const GROUPING_RULE =
-  "Errors are grouped if they differ only in the key and in words with a digit, shown as *.";
+  "Errors are grouped if they differ only in the key and in words with a digit, shown as *. " +
+  "Status codes stay apart.";
 
 export class DeadLettersTab {
   #app;

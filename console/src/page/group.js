@@ -104,7 +104,7 @@ export class GroupView {
       ui.callout(
         health,
         [title, ui.backpressureTag(summary)],
-        h("p", {}, ui.prose(summary.reason)),
+        h("p", {}, ui.prose(summary.reason), ui.mentionDeadLetters(summary)),
         this.#diagnosis && describeCause(this.#diagnosis),
         summary.stall_cause?.slow_handler && h("p", {}, HUNG_HANDLER_ADVICE),
       ),

@@ -190,7 +190,7 @@ function attentionCard({ overview, stalled_groups: stalled }) {
       { key: identify(group.topic, group.name) },
       ui.healthBadge(group.health),
       h("div", {}, ui.groupLink(group), ui.backpressureTag(group)),
-      h("p", {}, ui.prose(group.reason), mentionDeadLetters(group)),
+      h("p", {}, ui.prose(group.reason), ui.mentionDeadLetters(group)),
     );
   const note = `${format.number(stalled)} groups are stalled. The table below lists them first.`;
 
@@ -200,13 +200,6 @@ function attentionCard({ overview, stalled_groups: stalled }) {
     h("ul", { class: "attention" }, groups.map(item)),
     stalled > MAX_ATTENTION && h("p", { class: "card-note" }, note),
   );
-}
-
-/** Mentions the dead letters of a group whose reason is about something more urgent. */
-function mentionDeadLetters({ health, dead_letters: count }) {
-  const isOmitted = count > 0 && health !== "dead_letters";
-
-  return isOmitted && ` It has ${format.count(count, "dead letter")}.`;
 }
 
 function graph(page) {

@@ -240,3 +240,10 @@ export function failure({ error, error_kind: kind }) {
   const label = kind !== "Error" && h("small", {}, ` (${kind})`);
   return h("div", { class: "failure" }, h("bdi", {}, error), label);
 }
+
+/** Mentions the dead letters of a group whose reason is about something more urgent. */
+export function mentionDeadLetters({ health, dead_letters: count }) {
+  const isOmitted = count > 0 && health !== "dead_letters";
+
+  return isOmitted && ` It has ${format.count(count, "dead letter")}.`;
+}

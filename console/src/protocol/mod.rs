@@ -34,7 +34,7 @@
 
 mod call;
 mod changes;
-mod error_groups;
+mod error_counts;
 mod reads;
 mod search;
 mod unopened;
@@ -43,7 +43,7 @@ pub use self::call::{Call, Permission, Problem, Session};
 pub use self::changes::{
     Backup, BackupReport, DeadLetterNow, DeleteDeadLetters, Redrive, RetryNow, Seek, SetPaused,
 };
-pub use self::error_groups::{ErrorGroup, ErrorGroups};
+pub use self::error_counts::{ErrorCount, ErrorCounts};
 pub use self::reads::{
     GetDeadLetters, GetDelayedKeys, GetDiagnosis, GetGroup, GetHistory, GetOverview, GetRecords,
     GetRetries, GetTopic, GroupPage, OverviewPage, Sample,

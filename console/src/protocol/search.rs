@@ -5,13 +5,13 @@ use ringlog::{DeadLetterId, Error};
 use serde::{Deserialize, Serialize};
 
 use super::call::{Call, Permission, Sealed};
-use super::error_groups::{ErrorGroup, ErrorGroups, matches_pattern};
+use super::error_counts::{ErrorCount, ErrorCounts, matches_pattern};
 use super::reads::{check_limit, default_limit};
 
 /// The most dead letters that one call examines. On a remote topic, each takes a request.
 const MAX_EXAMINED: usize = 5000;
 
-/// The most groups of errors that one call returns.
+/// The most patterns of errors that one call returns.
 const MAX_ERRORS: usize = 10;
 
 /// Selects the dead letters that meet all of its conditions. The default selects all.
@@ -21,8 +21,8 @@ pub struct DeadLetterFilter {
     pub error: Option<String>,
     /// The [key](DeadLetterView::key) is exactly this.
     pub key: Option<String>,
-    /// The whole error matches this [pattern](ErrorGroup::pattern), in which `*` stands for the
-    /// record's key or for one word that contains a digit.
+    /// The whole error matches this [pattern](ErrorCount::pattern), in which `*` stands for the
+    /// record's key or for one word that contains a digit and is not a status code.
     pub pattern: Option<String>,
 }
 
@@ -42,12 +42,13 @@ impl DeadLetterFilter {
     }
 }
 
-/// Applies a [`DeadLetterFilter`] to a group's oldest 5,000 dead letters, and groups the matches by
+/// Applies a [`DeadLetterFilter`] to a group's oldest 5,000 dead letters, and counts the matches by
 /// error.
 ///
 /// To act on the matches, pass their ids to [`Redrive`](super::Redrive) or
 /// [`DeleteDeadLetters`](super::DeleteDeadLetters). A record that fails again gets a new id, so
-/// neither affects a dead letter that is newer than the search.
+/// neither affects a dead letter that is newer than the search. While that happens, a search can find
+/// one record under both ids.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SearchDeadLetters {
@@ -77,8 +78,8 @@ pub struct SearchDeadLetters {
 pub struct DeadLetterMatches {
     /// The ids of all matches, oldest first.
     pub ids: Vec<DeadLetterId>,
-    /// The ten largest groups among the matches, starting with the largest.
-    pub errors: Vec<ErrorGroup>,
+    /// The ten most common errors among the matches, starting with the most common.
+    pub errors: Vec<ErrorCount>,
     /// One page of the matches.
     pub page: Vec<DeadLetterView>,
     /// The number of dead letters that have been examined.
@@ -105,7 +106,7 @@ impl Call for SearchDeadLetters {
         };
 
         let mut ids = Vec::new();
-        let mut errors = ErrorGroups::default();
+        let mut errors = ErrorCounts::default();
         let mut page = Vec::new();
         let mut examined = 0;
         let mut last = self.after;

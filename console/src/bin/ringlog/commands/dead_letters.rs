@@ -10,7 +10,7 @@ use ringlog::DeadLetterId;
 use ringlog::admin::{DeadLetterView, GroupDescription};
 use ringlog::stats::RedriveReport;
 use ringlog_console::protocol::{
-    DeadLetterFilter, DeleteDeadLetters, ErrorGroup, ErrorGroups, GetDeadLetters, Redrive,
+    DeadLetterFilter, DeleteDeadLetters, ErrorCount, ErrorCounts, GetDeadLetters, Redrive,
 };
 use serde_json::json;
 
@@ -65,7 +65,7 @@ pub(crate) struct ListArgs {
     name: GroupName,
 
     /// Count them by error. Errors share a row if they differ only in the key and in words that
-    /// contain a digit
+    /// contain a digit, other than status codes. With --dir, the keys are not known
     #[arg(long, conflicts_with_all = ["long", "after"])]
     by_error: bool,
 
@@ -151,7 +151,7 @@ fn scan(
 struct Matches {
     /// In ascending order.
     ids: Vec<DeadLetterId>,
-    errors: Vec<ErrorGroup>,
+    errors: Vec<ErrorCount>,
 }
 
 impl Matches {
@@ -167,7 +167,7 @@ impl Matches {
         let bar = out.bar("Reading the dead letters", expected);
 
         let mut ids = Vec::new();
-        let mut errors = ErrorGroups::default();
+        let mut errors = ErrorCounts::default();
         let mut examined = 0;
 
         scan(&name, None, target, |dead_letter| {
@@ -192,12 +192,12 @@ impl Matches {
     }
 
     /// Returns the number of dead letters that are in none of `errors`.
-    fn count_others(&self, errors: &[ErrorGroup]) -> u64 {
+    fn count_others(&self, errors: &[ErrorCount]) -> u64 {
         self.ids.len() as u64 - errors.iter().map(|error| error.count).sum::<u64>()
     }
 
-    /// Shows `action` with the most common errors, and fails unless the user agrees.
-    fn confirm(&self, action: String, out: &Output) -> Result<()> {
+    /// Shows `action`, the most common errors and `caution`, and fails unless the user agrees.
+    fn confirm(&self, action: String, caution: &str, out: &Output) -> Result<()> {
         if self.ids.is_empty() {
             return Ok(());
         }
@@ -212,6 +212,8 @@ impl Matches {
         if others > 0 && !shown.is_empty() {
             plan.push(format!("{others:>8}  with other errors"));
         }
+
+        plan.push(caution.into());
         out.confirm(&plan)
     }
 }
@@ -277,7 +279,7 @@ fn print_errors(args: &ListArgs, filter: &DeadLetterFilter, matches: &Matches, o
         Word("LAST"),
         Text("PATTERN"),
     ];
-    let row = |error: &ErrorGroup| {
+    let row = |error: &ErrorCount| {
         [
             error.count.to_string(),
             text::time(error.first_failed_at),
@@ -293,7 +295,10 @@ fn print_errors(args: &ListArgs, filter: &DeadLetterFilter, matches: &Matches, o
             note_none(args, filter, out);
         } else {
             out.table(columns, errors.iter().map(row));
-            out.note("To redrive a row, pass its pattern to `redrive --pattern`, in quotes.");
+            out.note(
+                "To redrive a row, pass its pattern in quotes to `redrive --pattern`, \
+                 with the same filters.",
+            );
         }
     });
 
@@ -386,10 +391,10 @@ pub(crate) fn redrive(args: &RedriveArgs, target: &Target, out: &Output) -> Resu
     let ids = &matches.ids;
 
     let selected = dead_letters(ids.len());
-    matches.confirm(
-        format!("This delivers {selected} to group {name} again."),
-        out,
-    )?;
+    let action = format!("This delivers {selected} to group {name} again.");
+    let caution = "Fix the cause first: a record that fails again waits for all of its retries, \
+                   and redriving it once more does not end that wait.";
+    matches.confirm(action, caution, out)?;
 
     let mut report = RedriveReport::default();
     redrive_in_batches(args, ids, &mut report, target, out)
@@ -460,6 +465,7 @@ fn wait_for_batch(
 
     loop {
         // With a filter, other dead letters lie between the redriven ones.
+        let scan_start = Instant::now();
         let mut left = 0;
         scan(&args.selection.name, after, target, |dead_letter| {
             if Some(dead_letter.id) > last {
@@ -480,7 +486,8 @@ fn wait_for_batch(
             return Ok(false);
         }
 
-        thread::sleep(POLL_INTERVAL);
+        // A long scan must not keep the program, or its server, busy all the time.
+        thread::sleep(POLL_INTERVAL.max(4 * scan_start.elapsed()));
     }
 }
 
@@ -520,7 +527,7 @@ pub(crate) fn delete(selection: &Selection, target: &Target, out: &Output) -> Re
 
     let selected = dead_letters(ids.len());
     let action = format!("This permanently deletes {selected} of group {name}.");
-    matches.confirm(action, out)?;
+    matches.confirm(action, "It does not stop a redrive that has begun.", out)?;
 
     let bar = out.bar("Deleting", ids.len() as u64);
     let mut deleted = 0;

@@ -1,4 +1,4 @@
-//! Grouping dead letters by error.
+//! Counting dead letters by error.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -11,10 +11,15 @@ use serde::{Deserialize, Serialize};
 /// What a pattern has in the place of a part that varies.
 const WILDCARD: &str = "*";
 
-/// Dead letters whose errors differ only in the record's key and in words that contain a digit.
+/// The words that introduce a status code, in any case.
+const STATUS_WORDS: [&str; 3] = ["code", "http", "status"];
+
+/// The dead letters whose errors differ only in the record's key and in words that contain a digit.
+/// Their status codes are equal too: those are numbers of three digits after the word `HTTP`,
+/// `status` or `code`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct ErrorGroup {
+pub struct ErrorCount {
     /// The text of the errors, with `*` where they differ.
     pub pattern: String,
     /// The number of dead letters.
@@ -25,15 +30,15 @@ pub struct ErrorGroup {
     pub last_failed_at: Timestamp,
 }
 
-/// Sorts dead letters into [`ErrorGroup`]s.
+/// Counts dead letters by error.
 ///
-/// To bound its memory, it keeps only the first 1,000 groups. Their counts are exact.
+/// To bound its memory, it keeps only the first 1,000 patterns. Their counts are exact.
 ///
 /// # Examples
 ///
 /// ```
 /// use ringlog::admin::Admin;
-/// use ringlog_console::protocol::ErrorGroups;
+/// use ringlog_console::protocol::ErrorCounts;
 /// # use ringlog::*;
 ///
 /// # let broker = Broker::new();
@@ -43,15 +48,15 @@ pub struct ErrorGroup {
 /// worker.recv(1)?.nack(Failure::reject("job 7: status 503"))?;
 /// worker.recv(1)?.nack(Failure::reject("job 8: status 503"))?;
 ///
-/// let mut groups = ErrorGroups::default();
+/// let mut counts = ErrorCounts::default();
 /// for dead_letter in Admin::new(&broker).dead_letters("jobs", "workers", None, 100)? {
-///     groups.add(&dead_letter);
+///     counts.add(&dead_letter);
 /// }
-/// assert_eq!(groups.finish()[0].pattern, "job *: status 503");
+/// assert_eq!(counts.finish()[0].pattern, "job *: status 503");
 /// # Ok::<(), Error>(())
 /// ```
 #[derive(Debug, Default)]
-pub struct ErrorGroups {
+pub struct ErrorCounts {
     /// The key is the error with a wildcard for each of its variable parts.
     by_shape: HashMap<String, Entry>,
 }
@@ -65,7 +70,7 @@ struct Entry {
     last_failed_at: Timestamp,
 }
 
-impl ErrorGroups {
+impl ErrorCounts {
     const CAPACITY: usize = 1000;
 
     /// Counts a dead letter.
@@ -109,15 +114,15 @@ impl ErrorGroups {
         }
     }
 
-    /// Returns the groups, starting with the largest.
-    pub fn finish(self) -> Vec<ErrorGroup> {
-        let mut groups = Vec::new();
+    /// Returns the counts, starting with the largest.
+    pub fn finish(self) -> Vec<ErrorCount> {
+        let mut counts = Vec::new();
 
         for (shape, entry) in self.by_shape {
             let values = entry.values.iter().map(String::as_str).chain([""]);
             let pieces = shape.split(WILDCARD).zip(values);
 
-            groups.push(ErrorGroup {
+            counts.push(ErrorCount {
                 pattern: pieces.flat_map(<[&str; 2]>::from).collect(),
                 count: entry.count,
                 first_failed_at: entry.first_failed_at,
@@ -125,8 +130,8 @@ impl ErrorGroups {
             });
         }
 
-        groups.sort_by_cached_key(|group| (Reverse(group.count), group.pattern.clone()));
-        groups
+        counts.sort_by_cached_key(|error| (Reverse(error.count), error.pattern.clone()));
+        counts
     }
 }
 
@@ -144,13 +149,14 @@ pub(super) fn matches_pattern(error: &str, key: Option<&str>, pattern: &str) -> 
 /// The record's key, a word, or one other character.
 struct Part<'a> {
     text: &'a str,
-    /// Whether it can differ within a group.
+    /// Whether it can differ between the errors of one pattern.
     is_variable: bool,
 }
 
 fn split<'a>(error: &'a str, key: Option<&'a str>) -> impl Iterator<Item = Part<'a>> {
     let key = key.filter(|key| !key.is_empty());
     let mut rest = error;
+    let mut last_word = "";
 
     iter::from_fn(move || {
         let first = rest.chars().next()?;
@@ -166,10 +172,27 @@ fn split<'a>(error: &'a str, key: Option<&'a str>) -> impl Iterator<Item = Part<
         let (text, after) = rest.split_at(len);
         rest = after;
 
+        let is_status = is_status_code(text, last_word);
+        if word_len > 0 {
+            last_word = text;
+        }
+
         // An asterisk in the error counts as variable, so that each one in a shape has a value.
         let is_variable = key.is_some() || text == WILDCARD || text.contains(char::is_numeric);
-        Some(Part { text, is_variable })
+
+        Some(Part {
+            text,
+            is_variable: is_variable && !is_status,
+        })
     })
+}
+
+fn is_status_code(word: &str, previous: &str) -> bool {
+    let is_introduced = STATUS_WORDS
+        .iter()
+        .any(|it| it.eq_ignore_ascii_case(previous));
+
+    is_introduced && word.len() == 3 && word.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// A UUID is one word, because some of its segments may have no digit.
@@ -196,20 +219,20 @@ fn word_len(text: &str) -> usize {
 mod tests {
     use super::*;
 
-    /// Groups pairs of a key and an error, and checks that each pattern selects just its group.
+    /// Counts pairs of a key and an error, and checks that each pattern selects as many.
     fn patterns(errors: &[(&str, &str)]) -> Vec<String> {
-        let mut groups = ErrorGroups::default();
+        let mut counts = ErrorCounts::default();
         for (key, error) in errors {
-            groups.add_error(error, Some(key), Timestamp::from_nanos(0));
+            counts.add_error(error, Some(key), Timestamp::from_nanos(0));
         }
 
-        let groups = groups.finish();
-        for ErrorGroup { pattern, count, .. } in &groups {
+        let counts = counts.finish();
+        for ErrorCount { pattern, count, .. } in &counts {
             let is_match =
                 |(key, error): &&(&str, &str)| matches_pattern(error, Some(key), pattern);
             assert_eq!(errors.iter().filter(is_match).count() as u64, *count);
         }
-        groups.into_iter().map(|group| group.pattern).collect()
+        counts.into_iter().map(|error| error.pattern).collect()
     }
 
     #[test]
@@ -240,26 +263,48 @@ mod tests {
     }
 
     #[test]
-    fn other_words_separate_groups() {
+    fn other_words_separate_patterns() {
         let errors = [("", "timeout"), ("", "timeout 1"), ("", "timeout again")];
 
         assert_eq!(patterns(&errors), ["timeout", "timeout 1", "timeout again"]);
     }
 
     #[test]
-    fn groups_are_bounded_and_keep_their_counts_and_times() {
-        let mut groups = ErrorGroups::default();
+    fn status_codes_separate_patterns() {
+        let errors = [
+            ("", "HTTP 503 after 100 ms"),
+            ("", "HTTP 503 after 200 ms"),
+            ("", "HTTP 410 after 300 ms"),
+            ("", "status: 404"),
+            ("", "status: 429"),
+            ("", "zip code 10115"),
+            ("", "zip code 80331"),
+        ];
+
+        let expected = [
+            "HTTP 503 after * ms",
+            "zip code *",
+            "HTTP 410 after 300 ms",
+            "status: 404",
+            "status: 429",
+        ];
+        assert_eq!(patterns(&errors), expected);
+    }
+
+    #[test]
+    fn patterns_are_bounded_and_keep_their_counts_and_times() {
+        let mut counts = ErrorCounts::default();
         for time in [5, 3, 9, 7] {
-            for len in 0..=ErrorGroups::CAPACITY {
-                groups.add_error(&"x".repeat(len), None, Timestamp::from_nanos(time));
+            for len in 0..=ErrorCounts::CAPACITY {
+                counts.add_error(&"x".repeat(len), None, Timestamp::from_nanos(time));
             }
         }
 
-        let groups = groups.finish();
-        assert_eq!(groups.len(), ErrorGroups::CAPACITY);
-        for group in groups {
-            let times = [group.first_failed_at, group.last_failed_at];
-            assert_eq!((group.count, times), (4, [3, 9].map(Timestamp::from_nanos)));
+        let counts = counts.finish();
+        assert_eq!(counts.len(), ErrorCounts::CAPACITY);
+        for error in counts {
+            let times = [error.first_failed_at, error.last_failed_at];
+            assert_eq!((error.count, times), (4, [3, 9].map(Timestamp::from_nanos)));
         }
     }
 }
