@@ -274,7 +274,8 @@ pub(super) fn describe_waiting(waiting: u64, delayed_keys: u64) -> String {
     let records = count(waiting, "record");
     let verb = if waiting == 1 { "waits" } else { "wait" };
 
-    if delayed_keys == 0 {
+    // The keys include those of redriven records, which are not among the waiting ones.
+    if delayed_keys == 0 || delayed_keys > waiting {
         return format!("{records} {verb} for a retry");
     }
     format!(

@@ -115,7 +115,7 @@ pub struct Diagnosis {
     pub limit: Option<Limit>,
     /// The number of records in the retry queue.
     pub waiting: u64,
-    /// In key order, the number of keys that those records have.
+    /// In key order, the number of keys that those records have, or that failing redriven records have.
     pub delayed_keys: u64,
     /// Up to five of the records whose retries are next, with their keys and last errors.
     /// [`Group::retries`](crate::Group::retries) has all of them. If the status is

@@ -224,6 +224,35 @@ fn pause_and_replay_restart_the_time_without_progress() -> TestResult {
 }
 
 #[test]
+fn reason_does_not_count_more_keys_than_records_during_a_redrive() -> TestResult {
+    let (simulator, admin, topic) = setup(config(8));
+    let group = topic.group("g", GroupConfig::earliest().order(Order::Key).retry(HOURLY))?;
+
+    let mut calls = 0;
+    group.subscribe("worker", move |_| {
+        calls += 1;
+        match calls {
+            ..=2 => Err(Failure::reject("the endpoint is gone")),
+            _ => Err("the endpoint is down".into()),
+        }
+    })?;
+    publish(&topic, [10, 20, 30]);
+    simulator.run_until_idle();
+
+    let dead_letters = group.dead_letters(None, usize::MAX)?;
+    group.redrive(
+        dead_letters
+            .iter()
+            .filter_map(|dead_letter| dead_letter.id()),
+    )?;
+    simulator.run_until_idle();
+
+    assert_eq!(summary(&admin, "g").delayed_keys, 3);
+    assert_health(&admin, "g", Health::Retrying, "1 record waits for a retry.");
+    Ok(())
+}
+
+#[test]
 fn failing_key_is_retrying_in_key_order_and_stalls_partition_order() -> TestResult {
     let (simulator, admin, topic) = setup(config(8));
     for (name, order) in [("keys", Order::Key), ("partitions", Order::Partition)] {
