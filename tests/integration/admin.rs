@@ -240,11 +240,8 @@ fn reason_does_not_count_more_keys_than_records_during_a_redrive() -> TestResult
     simulator.run_until_idle();
 
     let dead_letters = group.dead_letters(None, usize::MAX)?;
-    group.redrive(
-        dead_letters
-            .iter()
-            .filter_map(|dead_letter| dead_letter.id()),
-    )?;
+    let ids = dead_letters.iter().filter_map(|it| it.id());
+    assert_eq!(group.redrive(ids)?.accepted, 2);
     simulator.run_until_idle();
 
     assert_eq!(summary(&admin, "g").delayed_keys, 3);

@@ -615,7 +615,8 @@ fn new_directories_and_files_are_only_for_their_owner() -> TestResult {
     broker.create_topic("t", TopicConfig::<u32>::new().durable())?;
     broker.backup(&backup, |_| {})?;
     broker.close();
-    Directory::salvage(&data, &salvaged, |_| {})?;
+    let report = Directory::salvage(&data, &salvaged, |_| {})?;
+    assert!(report.lost_records.is_empty());
     Directory::compact(&data, |_| {})?;
 
     let mode = |path: &std::path::Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
