@@ -65,7 +65,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "admin",
         &[
-            "ring", "log", "executor", "group", "backend", "config", "broker", "durable",
+            "ring", "wait", "log", "executor", "group", "backend", "config", "broker", "durable",
         ],
     ),
     ("metrics", &["broker"]),
