@@ -1,7 +1,7 @@
 // Redriving and deleting dead letters.
 //
-// A change has the ids that were known when it was proposed. It therefore affects no later dead
-// letter, such as that of a redriven record which has failed again.
+// A change has the ids that were known when it was proposed. It therefore affects no later
+// dead letter, such as that of a redriven record which has failed again.
 
 import { confirmChange } from "./dialog.js";
 import { h } from "./dom.js";

@@ -141,7 +141,7 @@ impl Console {
     /// port. The server has its own thread, so the program needs no async runtime.
     ///
     /// It keeps at most 32 connections that have not shown valid credentials, and 32 that have. A
-    /// further one closes the oldest of its kind, so idle connections lock nobody out.
+    /// further one closes the oldest of its kind, so idle connections do not lock an operator out.
     ///
     /// # Errors
     ///
