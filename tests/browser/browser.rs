@@ -57,6 +57,13 @@ struct Driver {
 
 impl Driver {
     fn start() -> Self {
+        // chromedriver chooses a port that is free for IPv6, and exits if it is in use for IPv4.
+        let driver = (0..10).find_map(|_| Self::try_start());
+
+        driver.expect("chromedriver has exited")
+    }
+
+    fn try_start() -> Option<Self> {
         let profile = TempDir::new().unwrap();
         let program = env::var_os("CHROMEDRIVER").unwrap_or("chromedriver".into());
         let mut process = Command::new(program)
@@ -75,14 +82,19 @@ impl Driver {
             port.trim_end_matches('.').parse().ok()
         });
 
+        let Some(port) = port else {
+            process.wait().unwrap();
+            return None;
+        };
+
         // The process must not block on a full pipe.
         thread::spawn(move || io::copy(&mut output, &mut io::sink()));
 
-        Self {
+        Some(Self {
             process,
-            port: port.expect("chromedriver has exited"),
+            port,
             profile,
-        }
+        })
     }
 
     fn chromium_options(&self) -> Value {
