@@ -11,7 +11,7 @@ use crate::driver::consumer::Consumer;
 use crate::executor::{Pool, Step};
 use crate::sync::LOCKS_TAKEN;
 use crate::time::ManualClock;
-use crate::types::policy::{Order, RetentionPolicy, StartAt};
+use crate::types::policy::{Order, Overflow, RetentionPolicy, StartAt};
 use crate::types::retry::RetryPolicy;
 
 const CAPACITY: usize = 300;
@@ -123,6 +123,48 @@ fn group_takes_no_lock_again_after_a_failure_a_pause_or_a_seek() {
 
     group.seek(0, StartAt::Earliest).unwrap();
     assert_recovers(&mut consumer);
+}
+
+/// If one of these paths stops taking a lock, update the README's table of locks.
+#[test]
+fn documented_paths_take_a_lock_for_each_record() {
+    let broker = Broker::new();
+    let config = TopicConfig::<u64>::new().key(|value| value);
+    let topic = broker.create_topic("t", config).unwrap();
+
+    let assert_takes_a_lock = |name: &str, call: &mut dyn FnMut()| {
+        // The first record takes a lock on every path.
+        call();
+
+        let before = LOCKS_TAKEN.get();
+        call();
+        assert!(LOCKS_TAKEN.get() > before, "`{name}` took no lock");
+    };
+
+    let latest = GroupConfig::latest;
+    for (name, config) in [
+        ("key", latest().order(Order::Key)),
+        ("shared", latest().order(Order::Shared)),
+        ("filter", latest().filter(|_| true)),
+        ("overflow", latest().overflow(Overflow::DropOldest(8))),
+    ] {
+        let mut consumer = topic.group(name, config).unwrap().consumer("m").unwrap();
+        assert_takes_a_lock(name, &mut || {
+            topic.publish(0).unwrap();
+            consumer.try_recv(1).unwrap().ack().unwrap();
+        });
+    }
+
+    let group = topic.group("receipt", latest()).unwrap();
+    let mut consumer = group.consumer("m").unwrap();
+    assert_takes_a_lock("receipt", &mut || {
+        topic.publish(0).unwrap();
+        consumer.try_recv(1).unwrap().detach().ack().unwrap();
+    });
+
+    assert_takes_a_lock("delayed", &mut || {
+        topic.publish_after(0, Duration::from_secs(3600)).unwrap();
+    });
 }
 
 #[test]

@@ -18,7 +18,8 @@ use ringlog::{Broker, Error, Failure, Group, GroupConfig, PublishError, RetryPol
 use ringlog::{Subscription, TopicConfig};
 
 use crate::fixtures::{JoinableThreads, LiveCounts, Tracked, with_watchdog};
-use crate::support::{TestResult, WATCHDOG, dead_letter_ids, secs, wait_until};
+use crate::support::{TestResult, WATCHDOG, dead_letter_ids, each_driver_and_order};
+use crate::support::{secs, wait_until};
 
 /// A payload or an error whose destructor panics.
 #[derive(Clone, Debug)]
@@ -475,6 +476,45 @@ fn every_kind_of_user_code_can_call_back_into_the_broker() {
             let expected = "error factory handler hook key partitioner payload store waker";
             assert_eq!(Vec::from_iter(completed).join(" "), expected);
         }
+        Ok(())
+    });
+}
+
+/// The handler's calls take the locks of the broker, the topic, the group and its partition, so they
+/// would deadlock if the library held one of those.
+#[test]
+fn no_kind_of_handler_runs_under_a_lock() {
+    with_watchdog(WATCHDOG, || {
+        each_driver_and_order(|f| {
+            let topic = f.topic(TopicConfig::new());
+            let config = GroupConfig::earliest().retry(RetryPolicy::immediate(2));
+            let group = f.group(&topic, "g", config)?;
+
+            let handles = (f.simulator.broker().clone(), topic.clone(), group.clone());
+            let handles = Arc::new(Mutex::new(Some(handles)));
+            let shared = handles.clone();
+            let member = f.join_with(&group, "m", move |record| {
+                let (broker, topic, group) = shared.lock().unwrap().clone().unwrap();
+                broker.stats();
+                group.resume();
+                topic.group("nested", GroupConfig::latest())?.delete()?;
+
+                // In partition order, a retry is delivered on the path that takes the group's lock.
+                if record.attempt() == 1 {
+                    return Err("the first attempt fails".into());
+                }
+                Ok(())
+            });
+
+            f.publish(&topic, [7]);
+            f.run();
+            assert_eq!(member.calls(), [(7, 1), (7, 2)]);
+            assert_eq!(group.stats().counters.acked, 1);
+
+            // The handler would otherwise keep its own broker alive.
+            handles.lock().unwrap().take();
+            Ok(())
+        });
         Ok(())
     });
 }
