@@ -977,10 +977,12 @@ fn formatter_is_rejected_for_topics_that_are_created_automatically() {
 /// Otherwise the program could exit while its broker is closing on the thread of a console.
 #[test]
 fn overview_does_not_delay_the_close_of_a_dropped_broker() {
+    type Victim = (Broker, Topic<u64>);
+
     /// A clock that drops a broker when it is read, and then tries to publish to its topic.
     #[derive(Clone, Default)]
     struct DroppingClock {
-        victim: Arc<std::sync::Mutex<Option<(Broker, Topic<u64>)>>>,
+        victim: Arc<std::sync::Mutex<Option<Victim>>>,
         refusals: Arc<AtomicU32>,
     }
 

@@ -98,7 +98,10 @@ fn threads_that_start_late_do_not_inherit_the_affinity_of_a_pinned_thread() {
         }
 
         let report_from_member = report.clone();
-        ticks.subscribe(move |_| Ok(report_from_member()))?;
+        ticks.subscribe(move |_| {
+            report_from_member();
+            Ok(())
+        })?;
 
         // The pool's only thread pins itself and blocks, so the second handler needs an extra one.
         let on_pool = MemberConfig::new("m").executor(pool);

@@ -275,6 +275,7 @@ self_cell! {
     }
 }
 
+#[expect(clippy::large_enum_variant, reason = "a scenario has few members")]
 enum Handle {
     Idle(Consumer<Payload>),
     /// A consumer with a batch, and the index of that delivery in the model.

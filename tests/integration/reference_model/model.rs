@@ -1634,12 +1634,13 @@ impl Model {
         let spec = self.groups[group].spec;
         let may_retry = turn != Turn::Others && self.room_in_flight(group, partition) > 0;
 
-        if may_retry && turn == Turn::Retry {
-            if let Some(offset) = self.next_retry(group, partition) {
-                let progress = &self.groups[group].partitions[partition];
-                let has_copy = progress.has_copy(offset) || progress.is_redriven(offset);
-                return Vec::from_iter((offset < end || has_copy).then_some(offset));
-            }
+        if may_retry
+            && turn == Turn::Retry
+            && let Some(offset) = self.next_retry(group, partition)
+        {
+            let progress = &self.groups[group].partitions[partition];
+            let has_copy = progress.has_copy(offset) || progress.is_redriven(offset);
+            return Vec::from_iter((offset < end || has_copy).then_some(offset));
         }
 
         let mut offsets = Vec::from_iter(self.groups[group].partitions[partition].unsettled());
