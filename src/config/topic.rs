@@ -671,8 +671,6 @@ impl<T> TopicConfig<T> {
     ///
     /// ```
     /// use ringlog::TopicConfig;
-    /// # #[cfg(not(feature = "durable"))] use ringlog::codec::RawBytes;
-    /// # #[cfg(feature = "durable")]
     /// use ringlog::codec::RawBytes;
     ///
     /// let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);

@@ -19,8 +19,6 @@ pub type CodecError = Box<dyn Error + Send + Sync>;
 /// # Examples
 ///
 /// ```
-/// # #[cfg(not(feature = "durable"))] use ringlog::jetstream::{Codec, CodecError};
-/// # #[cfg(feature = "durable")]
 /// use ringlog::codec::{Codec, CodecError};
 ///
 /// struct BigEndian;
