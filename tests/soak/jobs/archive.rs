@@ -1,4 +1,4 @@
-//! Accounts for the records of the group that retention overtakes.
+//! Accounts for the records of the group that reads its backlog from the disk.
 
 use super::job::{Job, PARTITIONS};
 use super::service::Service;
@@ -8,12 +8,14 @@ use crate::workload::WATCHDOG;
 pub(super) struct Archive {
     /// For each partition, the offset that follows the last record that was received.
     next: [u64; PARTITIONS as usize],
-    pub(super) acked: u64,
-    pub(super) skipped: u64,
 }
 
 impl Archive {
-    /// Reads to the end of the log. Each record must arrive once, or be removed and reported.
+    pub(super) fn acked(&self) -> u64 {
+        self.next.iter().sum()
+    }
+
+    /// Reads to the end of the log. Each record must arrive once, because retention waits for it.
     pub(super) fn catch_up(&mut self, service: &Service) {
         let ends = service.ends();
         let mut consumer = service.archive.consumer("reader").unwrap();
@@ -25,16 +27,9 @@ impl Archive {
                 let position = record.position();
                 let partition = position.partition as usize;
                 assert_eq!(*record.value(), Job::at(position), "{position}");
-                assert_eq!(position.offset, self.next[partition] + record.gap());
+                assert_eq!(position.offset, self.next[partition]);
 
-                if record.gap() > 0 {
-                    let start = service.topic.stats().partitions[partition].start;
-                    assert!(position.offset <= start, "the log has {start}..{position}");
-                }
-
-                self.next[partition] = position.offset + 1;
-                self.skipped += record.gap();
-                self.acked += 1;
+                self.next[partition] += 1;
             }
             batch.ack().unwrap();
         }

@@ -16,9 +16,9 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use ringlog::Position;
 use ringlog::durable::StorageConfig;
 use ringlog::testing::SimulatedDisk;
+use ringlog::{Error, Position};
 use tempfile::TempDir;
 
 use self::archive::Archive;
@@ -35,8 +35,10 @@ const BURST: u64 = 8;
 const BURSTS_PER_ROUND: u32 = 6;
 /// The number of rounds after which a failing key recovers, and another one starts to fail.
 const OUTAGE_ROUNDS: u64 = 5;
-/// The number of rounds between two reads of the [`Archive`]. The disk keeps fewer rounds than that.
-const ARCHIVE_ROUNDS: u64 = 40;
+/// The number of rounds between two reads of the [`Archive`]. The disk has room for more than that.
+const ARCHIVE_ROUNDS: u64 = 5;
+/// The number of rounds that cannot all fit on the disk.
+const ROUNDS_BEYOND_DISK_LIMIT: u64 = 80;
 
 enum Storage {
     Directory(TempDir),
@@ -138,8 +140,8 @@ impl Jobs {
         }
     }
 
-    /// Publishes a burst to each partition. Returns `false` if the storage has failed.
-    fn publish_burst(&self, service: &Service) -> bool {
+    /// Publishes a burst to each partition.
+    fn publish_burst(&self, service: &Service) -> Result<(), Error> {
         for (partition, end) in (0..).zip(service.ends()) {
             for offset in end..end + BURST {
                 let position = Position { partition, offset };
@@ -147,13 +149,11 @@ impl Jobs {
                     ledger.lock().unwrap().before_publish(position);
                 }
 
-                match service.topic.publish_to(partition, Job::at(position)) {
-                    Ok(actual) => assert_eq!(actual, position),
-                    Err(_) => return false,
-                }
+                let actual = service.topic.publish_to(partition, Job::at(position))?;
+                assert_eq!(actual, position);
             }
         }
-        true
+        Ok(())
     }
 
     /// Publishes and confirms the jobs of a round, while the operator makes changes.
@@ -162,7 +162,7 @@ impl Jobs {
         thread::scope(|scope| {
             scope.spawn(|| {
                 for _ in 0..BURSTS_PER_ROUND {
-                    assert!(self.publish_burst(&run.service), "a publish has failed");
+                    self.publish_burst(&run.service).unwrap();
                     run.service.topic.flush().unwrap();
                     thread::sleep(duration / BURSTS_PER_ROUND);
                 }
@@ -197,7 +197,7 @@ impl Jobs {
         {
             // A transaction has about 20 operations, so this can interrupt any step of one.
             disk.cut_power_after(fastrand::u64(..60));
-            while self.publish_burst(service) && service.topic.flush().is_ok() {
+            while self.publish_burst(service).is_ok() && service.topic.flush().is_ok() {
                 self.confirmed = service.ends();
             }
 
@@ -206,7 +206,7 @@ impl Jobs {
         }
 
         // A close stores the jobs that are not confirmed yet, whether or not it waits for members.
-        assert!(self.publish_burst(service), "a publish has failed");
+        self.publish_burst(service).unwrap();
         self.confirmed = service.ends();
 
         // The storage gets its own time after this, so the result does not depend on the load.
@@ -264,13 +264,12 @@ impl Jobs {
             }
         }
 
-        let Archive { acked, skipped, .. } = self.archive;
-        println!("{name}, archive: {acked} acked, {skipped} removed by retention");
-        assert_eq!(acked + skipped, published);
-        assert!(skipped > 0 || rounds < ARCHIVE_ROUNDS);
-        if !self.restarts {
-            assert_eq!(service.archive.stats().counters.skipped, skipped);
-        }
+        assert_eq!(self.archive.acked(), published);
+
+        let partitions = service.topic.stats().partitions;
+        let removed: u64 = partitions.iter().map(|partition| partition.start).sum();
+        println!("{name}: {removed} jobs were removed by retention");
+        assert!(removed > 0 || rounds < ROUNDS_BEYOND_DISK_LIMIT);
     }
 }
 

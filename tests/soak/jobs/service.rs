@@ -24,7 +24,7 @@ pub(super) struct Service {
     pub(super) broker: Broker,
     pub(super) topic: Topic<Job>,
     pub(super) groups: [Group<Job>; 2],
-    /// A group in partition order that reads so seldom that retention overtakes it.
+    /// A group in partition order that reads so seldom that its backlog is only on the disk.
     pub(super) archive: Group<Job>,
     runtime_thread: Option<JoinHandle<()>>,
 }
@@ -37,7 +37,7 @@ impl Service {
         let broker = Broker::open_with_config(storage, config).unwrap();
 
         // The ring holds less than one round of jobs, so retries read from the disk. The disk holds
-        // about 20 rounds, so the jobs of a failing key never fill it.
+        // about 20 rounds, so neither a failing key nor the archive fills it.
         let config = TopicConfig::new()
             .partitions(PARTITIONS)
             .capacity(32)
