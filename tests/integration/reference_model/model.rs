@@ -1408,6 +1408,7 @@ impl Model {
             return 1;
         }
         prefetch.unwrap_or(match driver {
+            Driver::PushBatches if order != Order::Partition => 256,
             Driver::PushBatches => usize::MAX,
             _ if is_lossy && self.spec.max_bytes.is_some() => 1,
             _ if group.spec.has_filter() => 1,
