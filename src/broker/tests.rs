@@ -132,39 +132,42 @@ fn documented_paths_take_a_lock_for_each_record() {
     let config = TopicConfig::<u64>::new().key(|value| value);
     let topic = broker.create_topic("t", config).unwrap();
 
-    let assert_takes_a_lock = |name: &str, call: &mut dyn FnMut()| {
+    let takes_a_lock = |call: &mut dyn FnMut()| {
         // The first record takes a lock on every path.
         call();
 
         let before = LOCKS_TAKEN.get();
         call();
-        assert!(LOCKS_TAKEN.get() > before, "`{name}` took no lock");
+        LOCKS_TAKEN.get() > before
     };
 
+    // The plain group is last, to show that the other groups cause no lock outside their own cases.
     let latest = GroupConfig::latest;
-    for (name, config) in [
-        ("key", latest().order(Order::Key)),
-        ("shared", latest().order(Order::Shared)),
-        ("filter", latest().filter(|_| true)),
-        ("overflow", latest().overflow(Overflow::DropOldest(8))),
+    for (name, config, expected) in [
+        ("key", latest().order(Order::Key), true),
+        ("shared", latest().order(Order::Shared), true),
+        ("filter", latest().filter(|_| true), true),
+        ("overflow", latest().overflow(Overflow::DropOldest(8)), true),
+        ("plain", latest(), false),
     ] {
         let mut consumer = topic.group(name, config).unwrap().consumer("m").unwrap();
-        assert_takes_a_lock(name, &mut || {
+        let actual = takes_a_lock(&mut || {
             topic.publish(0).unwrap();
             consumer.try_recv(1).unwrap().ack().unwrap();
         });
+        assert_eq!(actual, expected, "{name}");
     }
 
     let group = topic.group("receipt", latest()).unwrap();
     let mut consumer = group.consumer("m").unwrap();
-    assert_takes_a_lock("receipt", &mut || {
+    assert!(takes_a_lock(&mut || {
         topic.publish(0).unwrap();
         consumer.try_recv(1).unwrap().detach().ack().unwrap();
-    });
+    }));
 
-    assert_takes_a_lock("delayed", &mut || {
+    assert!(takes_a_lock(&mut || {
         topic.publish_after(0, Duration::from_secs(3600)).unwrap();
-    });
+    }));
 }
 
 #[test]
