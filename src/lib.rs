@@ -149,9 +149,12 @@
 //! subscriber globally. The timer thread passes its events to another thread, so that a slow
 //! subscriber cannot delay leases and timeouts. It discards an event if 1,024 are waiting.
 #![deny(unsafe_code)]
-// The core has no storage `cfg`s, so it keeps the items that only one backend uses. The build with
-// both backends finds the items that nothing uses.
-#![cfg_attr(not(all(feature = "durable", feature = "jetstream")), allow(dead_code))]
+// The core has no storage `cfg`s, so it keeps the items that only one backend uses, and a backend
+// keeps those that only `admin` uses. The build with all three finds the items that nothing uses.
+#![cfg_attr(
+    not(all(feature = "admin", feature = "durable", feature = "jetstream")),
+    allow(dead_code)
+)]
 // On docs.rs, this marks each item with the features and platforms that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg), doc(auto_cfg(hide(ringlog_loom))))]
 
