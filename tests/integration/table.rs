@@ -576,14 +576,15 @@ mod threads {
         Ok(())
     }
 
+    /// Each case has its own watchdog, because together they can take minutes under a sanitizer.
     fn stress(receive: Receive) {
-        with_watchdog(WATCHDOG, move || {
-            for capacity in CAPACITIES {
-                publish_against_readers(capacity, 1, receive)?;
-                publish_against_readers(capacity, 3, receive)?;
+        for capacity in CAPACITIES {
+            for partitions in [1, 3] {
+                with_watchdog(WATCHDOG, move || {
+                    publish_against_readers(capacity, partitions, receive)
+                });
             }
-            Ok(())
-        });
+        }
     }
 
     #[test]
