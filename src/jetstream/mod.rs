@@ -118,6 +118,8 @@ mod stream_config;
 mod stream_reader;
 mod streams;
 mod tasks;
+#[cfg(test)]
+mod tests;
 
 pub use config::JetStreamConfig;
 #[cfg(feature = "testing")]
