@@ -61,14 +61,14 @@ jobs:
       - run: rustup default "$RUST_VERSION" && rustup component add clippy rustfmt
       - run: .ci/run ${{ matrix.steps }}
 
-  # These steps are too slow for .ci/run, but here they run in parallel with it.
+  # This step is too slow for .ci/run, but here it runs in parallel with it.
   extended:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
       - run: rustup default "$RUST_VERSION" && rustup component add clippy
-      - run: scripts/extended lints jetstream
+      - run: scripts/extended lints
 
   # These steps take nats-server and Chromium from Debian, and count instructions in its C library.
   debian:
@@ -84,6 +84,8 @@ jobs:
       - run: apt-get update -qq && apt-get install -y -qq python3-venv
       - run: rustup default "$RUST_VERSION"
       - run: .ci/run ${{ matrix.steps }}
+      - if: matrix.steps == 'jetstream'
+        run: scripts/extended jetstream
 
   advisories:
     runs-on: ubuntu-24.04
