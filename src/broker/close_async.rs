@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::handle::{Broker, Inner};
 use crate::executor::mode::{Mode, complete};
 use crate::sync::unwind;
+use crate::types::close_report::CloseReport;
 use crate::types::error::Error;
-use crate::types::stats::CloseReport;
 
 /// These methods need the `async` feature. They never block the thread.
 impl Broker {
@@ -80,8 +80,7 @@ impl Broker {
     /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
     /// tokio::spawn(workers.consumer("worker")?.run(1, async |_| Ok(())));
     /// jobs.publish_async(1).await?;
-    /// let report = broker.close_timeout_async(Duration::from_secs(60)).await;
-    /// assert!(report.is_drained(), "{report}");
+    /// broker.close_timeout_async(Duration::from_secs(60)).await.into_result()?;
     /// # Ok(())
     /// # }
     /// ```
@@ -101,7 +100,9 @@ struct FinishOnDrop<'a>(&'a Inner);
 impl Drop for FinishOnDrop<'_> {
     fn drop(&mut self) {
         if !self.0.stopped.is_cancelled() {
-            unwind::contain(|| complete(self.0.finish_close(Mode::NoWait, Duration::ZERO, true)));
+            // A later call returns the report.
+            let finish = || complete(self.0.finish_close(Mode::NoWait, Duration::ZERO, true));
+            let _ = unwind::contain(finish);
         }
     }
 }

@@ -72,7 +72,7 @@ use crate::types::stats::{DeliveryState, Diagnosis, GroupStats, RedriveReport};
 ///     billing.subscribe(name, move |order| Ok(println!("{name} bills {order}")))?;
 /// }
 /// orders.publish_batch(&mut (0..100).collect())?;
-/// broker.close_timeout(std::time::Duration::from_secs(60));
+/// broker.close_timeout(std::time::Duration::from_secs(60)).into_result()?;
 /// assert_eq!(billing.stats().counters.acked, 100);
 /// # Ok::<(), ringlog::Error>(())
 /// ```
@@ -393,7 +393,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///     Ok(())
     /// })?;
     /// lines.publish("hello".into())?;
-    /// assert!(broker.close_timeout(std::time::Duration::from_secs(60)).is_drained());
+    /// broker.close_timeout(std::time::Duration::from_secs(60)).into_result()?;
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn output<U, O: OutputTarget<U> + ?Sized>(&self, topic: &O) -> Result<O::Output, Error> {
@@ -574,7 +574,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// let workers = jobs.group("workers", GroupConfig::earliest())?;
     /// jobs.publish_batch(&mut vec![1, 2, 3])?;
     /// workers.consumer("worker")?.recv(1)?.ack()?;
-    /// broker.close();
+    /// assert_eq!(broker.close().unacked(), 2);
     ///
     /// let mut unprocessed = Vec::new();
     /// workers.for_each_unacked(|job| unprocessed.push(*job))?;

@@ -16,7 +16,7 @@ use crate::types::stats::GroupStats;
 /// A handle to a push member.
 ///
 /// Dropping the handle detaches it, as with a thread's `JoinHandle`: the member runs until its
-/// group is deleted or the broker closes.
+/// topic [ends](crate::Topic::finish), its group is deleted or the broker closes.
 ///
 /// # Examples
 ///

@@ -181,7 +181,7 @@ impl MemberConfig {
     /// for number in 0..1200 {
     ///     lines.publish(format!("line {number}"))?;
     /// }
-    /// broker.close();
+    /// broker.close().into_result()?;
     /// assert_eq!(sizes.iter().collect::<Vec<_>>(), [500, 500, 200]);
     /// # Ok::<(), ringlog::Error>(())
     /// ```

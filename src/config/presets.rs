@@ -138,7 +138,7 @@ pub mod lease {
 /// let config = mailbox::group(Overflow::Block(100));
 /// orders.subscribe_with_config(config, |order| Ok(println!("{order}")))?;
 /// orders.publish("o-1".into())?;
-/// assert!(broker.close().is_drained());
+/// broker.close().into_result()?;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub mod mailbox {

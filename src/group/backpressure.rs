@@ -57,7 +57,8 @@ impl GroupState {
                     return (Outcome::Release, Some(member));
                 }
             }
-            // A deleted topic, or one of another broker, says nothing about the other records.
+            // A topic that has ended, is deleted or belongs to another broker says nothing about the
+            // other records.
             Some(_) | None => {}
         }
 

@@ -1,6 +1,6 @@
 //! The handler that this thread is running.
 //!
-//! A *handler* is a push handler, the closure of `Consumer::run` or `Batch::process`, or a
+//! A *handler* is a push handler, the closure of `Consumer::run` or `Consumer::for_each`, or a
 //! dead-letter hook. The library calls those itself, so it knows whose record they are processing.
 //! It knows nothing about any other caller, which must use an [output](crate::Group::output).
 //!
@@ -29,7 +29,7 @@ pub(crate) struct RunningHandler {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HandlerKind {
-    /// A push handler, or the closure of `Batch::process`.
+    /// A push handler, or the closure of `Consumer::for_each`.
     Blocking,
     /// The closure of `Consumer::run`, whose calls can wait independently of each other.
     #[cfg_attr(not(feature = "async"), allow(dead_code))]

@@ -343,6 +343,12 @@ impl DeadLetterQueue {
         self.store.as_ref().expect("invariant 2").read(id.0)
     }
 
+    /// Returns the newest dead letter that is in memory.
+    pub(super) fn newest(&self) -> Option<AnyDeadLetter> {
+        let state = self.state.lock();
+        state.in_memory.values().next_back().cloned()
+    }
+
     pub(super) fn contains(&self, id: DeadLetterId) -> bool {
         self.state.lock().ids.present.contains(&id.0)
     }

@@ -19,7 +19,7 @@
 //! - [`control`]: seeking, pausing and saving offsets.
 //! - [`retries`]: listing the waiting records, and ending the wait of one.
 //! - [`progress`]: whether the group can still advance, for those who wait for it.
-//! - [`diagnosis`], [`full_topics`] and `inspection`: stats and explanations.
+//! - [`diagnosis`], [`full_topics`], [`last_error`] and `inspection`: stats and explanations.
 //!
 //! [`current`] says which group's handler a thread is running.
 
@@ -38,6 +38,7 @@ mod history_guard;
 mod idle_members;
 #[cfg(feature = "admin")]
 mod inspection;
+mod last_error;
 mod lifecycle;
 mod loading;
 mod membership;

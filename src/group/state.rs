@@ -67,6 +67,12 @@ impl GroupState {
         0..self.partitions.len() as u32
     }
 
+    /// Returns `true` if a disk or a server keeps the group's backlog and dead letters for the next
+    /// run.
+    pub(crate) fn survives_restart(&self) -> bool {
+        self.settings.is_stored() || self.log(0).is_remote()
+    }
+
     pub(crate) fn check_partition(&self, partition: u32) -> Result<(), Error> {
         if self.partitions().contains(&partition) {
             Ok(())

@@ -22,7 +22,7 @@
 //!     greeters.subscribe("worker", |name| Ok(println!("hello, {name}")))?;
 //!
 //!     names.publish_async("world".into()).await?;
-//!     println!("{}", broker.close_async().await);
+//!     broker.close_async().await.into_result()?;
 //!     Ok(())
 //! }
 //! ```

@@ -59,6 +59,8 @@ struct Rank {
     is_copies: bool,
     blame: Blame,
     claim_limit: u64,
+    /// Of the groups at the same limit, a halted one is the least likely to advance.
+    can_advance: bool,
     /// A stage that has caught up with its upstream group is waiting for that group.
     depth: usize,
     /// This makes the result independent of the order in which the groups were created.
@@ -119,6 +121,7 @@ impl Log {
             is_copies: matches!(sequence.role, GatingRole::Copies(_)),
             blame,
             claim_limit,
+            can_advance: sequence.status() != PartitionStatus::Halted,
             depth,
             name: sequence.group.clone(),
             capacity: sequence.capacity,

@@ -62,7 +62,8 @@ pub enum Error {
         /// The topic that the output would publish to.
         to: String,
     },
-    /// The broker is closing or closed, or the topic or group has been deleted.
+    /// The broker is closing or closed, or the topic or group has been deleted. A redrive also
+    /// returns this once the topic has [ended](crate::Topic::finish).
     Closed,
     /// The timeout passed first.
     TimedOut,
@@ -78,6 +79,9 @@ pub enum Error {
     /// The call was waiting for records of a partition that a failure has
     /// [halted](crate::GroupConfig::halt_on_failure).
     Halted(Box<Halt>),
+    /// A close has left records that would be lost, or failures that nothing has handled; see
+    /// [`CloseReport::into_result`](crate::CloseReport::into_result).
+    UncleanClose(CloseProblems),
     /// The admin API's seek in all partitions has failed after it had moved some of them.
     #[non_exhaustive]
     PartialSeek {
@@ -161,7 +165,9 @@ impl fmt::Display for Error {
                     "an output from `{from}` to `{to}` would form a cycle of blocking topics"
                 )
             }
-            Self::Closed => f.write_str("the broker is closed, or the topic or group is deleted"),
+            Self::Closed => f.write_str(
+                "the broker is closed, the topic is finished or deleted, or the group is deleted",
+            ),
             Self::WouldDeadlock => {
                 f.write_str("the call would deadlock: it waits for the thread that has made it")
             }
@@ -174,6 +180,7 @@ impl fmt::Display for Error {
                 )
             }
             Self::Halted(halt) => halt.fmt(f),
+            Self::UncleanClose(problems) => write!(f, "the close was not clean: {problems}"),
             Self::PartialSeek { partition, cause } => {
                 write!(f, "the seek has moved the partitions below {partition}, ")?;
                 write!(f, "and has failed in that one: {cause}")
@@ -224,6 +231,24 @@ impl From<SettleError> for Error {
     }
 }
 
+/// What was wrong with a close. It displays as one line that names each group and its cause. The
+/// [`CloseReport`](crate::CloseReport) has the same facts as fields.
+#[derive(Clone)]
+pub struct CloseProblems(pub(super) Vec<String>);
+
+impl fmt::Display for CloseProblems {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.join("; "))
+    }
+}
+
+// `main` and `unwrap` print this, so it shows the message without escaping its quotes.
+impl fmt::Debug for CloseProblems {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
 /// An error from receiving with a [`Consumer`](crate::Consumer).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -234,16 +259,13 @@ pub enum RecvError {
     TimedOut,
     /// There is no record to deliver and the consumer's token has been cancelled.
     Cancelled,
-    /// The group has been deleted, or the broker is closing and the consumer's partitions have no
-    /// more records.
+    /// The topic has [ended](crate::Topic::finish) or the broker is closing, and all records of the
+    /// consumer's partitions are settled. Or the group has been deleted.
     ///
-    /// A consumer that holds [receipts](crate::Receipt) gets this error once all records have been
-    /// delivered. It can still settle them, and can receive again if that leads to a retry. Any
-    /// other consumer gets it once all records are settled.
-    ///
-    /// Records remain if the consumer has ended because it has dropped records during the close, or
-    /// has [nacked them with a publish's `Closed`](crate::Failure#backpressure-and-shutdown). After
-    /// the close has returned, a receive also gets this error whenever it would have to wait.
+    /// Records remain if they are behind a [halt](crate::GroupConfig::halt_on_failure), or if the
+    /// consumer has [nacked some with a publish's `Closed`](crate::Failure#backpressure-and-shutdown).
+    /// After a close has returned, a receive also gets this error whenever it would have to wait.
+    /// The [report](crate::CloseReport::into_result) of the close has those records.
     Closed,
     /// The topic is durable or remote, and the next record of a partition cannot be stored or read.
     /// No other partition has a record to deliver. [`Group::diagnose`](crate::Group::diagnose) has
@@ -260,7 +282,9 @@ impl fmt::Display for RecvError {
             Self::TimedOut => f.write_str("timed out waiting for a record"),
             Self::Cancelled => f.write_str("the receive was cancelled"),
             Self::ZeroMax => f.write_str("a receive must ask for at least one record"),
-            Self::Closed => f.write_str("the broker is closed or the group is deleted"),
+            Self::Closed => {
+                f.write_str("the topic is finished, the broker is closed, or the group is deleted")
+            }
             Self::Storage(kind) => write!(f, "receive failed: {kind}; see `Group::diagnose`"),
         }
     }

@@ -1,6 +1,7 @@
 //! Plain data that several layers share: positions, policies, errors and stats.
 
 pub(crate) mod causes;
+pub(crate) mod close_report;
 pub(crate) mod confirm_error;
 pub(crate) mod dead_letter;
 #[cfg(feature = "serde")]
@@ -11,6 +12,7 @@ mod halt;
 pub mod message;
 pub(crate) mod policy;
 pub(crate) mod publish_error;
+mod record_error;
 pub(crate) mod redrive;
 pub(crate) mod refusal;
 pub(crate) mod retry;

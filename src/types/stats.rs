@@ -23,20 +23,20 @@
 //!
 //! # Serialization
 //!
-//! With the `serde` feature, every type here implements `Serialize`, and all but [`CloseReport`]
-//! implement `Deserialize`. Enum variants are in snake case, errors are their messages, and a
-//! [`Timestamp`] is a number of nanoseconds.
+//! With the `serde` feature, every type here implements `Serialize` and `Deserialize`, and a
+//! [`CloseReport`](crate::CloseReport) implements `Serialize`. Enum variants are in snake case,
+//! errors are their messages, and a [`Timestamp`] is a number of nanoseconds.
 
 use std::fmt;
 use std::ops::AddAssign;
 use std::time::Duration;
 
 pub use super::halt::Halt;
+pub use super::record_error::RecordError;
 pub use super::redrive::{RedriveRefusal, RedriveReport};
 pub use super::status::PartitionStatus;
 pub use super::waiting::{Limit, Retry, RetryBlocking};
 
-use super::error::Error;
 use super::storage::StorageError;
 use crate::time::Timestamp;
 
@@ -425,153 +425,4 @@ pub struct GroupPartitionStats {
     pub oldest_unacked_age: Option<Duration>,
     /// The counters.
     pub counters: Counters,
-}
-
-/// What a broker had and had not delivered when it closed.
-///
-/// It displays as one line for each group, followed by any problems.
-///
-/// # Examples
-///
-/// ```
-/// # use ringlog::*;
-/// # let broker = Broker::new();
-/// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
-/// # let workers = jobs.group("workers", GroupConfig::earliest())?;
-/// jobs.publish(7)?; // The group `workers` has no members.
-/// let report = broker.close();
-/// assert_eq!((report.is_drained(), report.unacked()), (false, 1));
-/// # Ok::<(), Error>(())
-/// ```
-#[derive(Clone, Debug, Default)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize))]
-#[non_exhaustive]
-pub struct CloseReport {
-    /// The stats of every group when the close ended, ordered by topic and then by name.
-    pub groups: Vec<GroupStats>,
-    /// The topics that have [dropped](PartitionStats::dropped) records, with the number of those.
-    ///
-    /// For a durable topic, that includes the uncommitted records that are still in memory, but
-    /// that its size limit has removed from disk. The next run cannot deliver those, although a
-    /// group may still count them as `unacked`.
-    pub dropped: Vec<(String, u64)>,
-    /// The topics that have unpublished [delayed](TopicStats::delayed) records, with the number of
-    /// those. [`Topic::take_delayed`](crate::Topic::take_delayed) returns their values. A durable
-    /// topic is listed only for the records that it has failed to store, which are lost.
-    pub delayed: Vec<(String, u64)>,
-    /// The stored groups, as `topic/group`, that were not declared and have a backlog, with the
-    /// number of its records.
-    pub undeclared: Vec<(String, u64)>,
-    /// The push members, as `topic/group/member`, that were still busy when the timeout passed.
-    /// They stop when their current handler call returns.
-    pub running_members: Vec<String>,
-    /// The errors from offset stores and from the storage of durable and remote topics.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "serialize_messages"))]
-    pub store_errors: Vec<Error>,
-    /// Whether an earlier call is still closing the broker. The report then has only the current
-    /// stats, and offsets and records may not be stored yet.
-    pub in_progress: bool,
-}
-
-#[cfg(feature = "serde")]
-fn serialize_messages<S: serde::Serializer>(errors: &[Error], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(errors.iter().map(Error::to_string))
-}
-
-impl CloseReport {
-    /// Returns the number of records that are not settled, summed over all groups. That includes
-    /// the [undeclared](Self::undeclared) ones.
-    pub fn unacked(&self) -> u64 {
-        let declared = self.groups.iter().map(|group| group.unacked);
-        let undeclared = self.undeclared.iter().map(|&(_, backlog)| backlog);
-
-        declared.chain(undeclared).sum()
-    }
-
-    /// Returns the partitions that a failure has [halted](crate::GroupConfig::halt_on_failure), in
-    /// all groups. If there are any, the broker is not drained.
-    pub fn halts(&self) -> impl Iterator<Item = &Halt> {
-        self.groups.iter().flat_map(|group| &group.halts)
-    }
-
-    /// Returns `true` if every group, with or without members, has settled all of its records,
-    /// no delayed record is left, no offset store or storage has failed, and the close has
-    /// finished. Dead-lettered records count as settled.
-    pub fn is_drained(&self) -> bool {
-        let is_stored = self.store_errors.is_empty() && !self.in_progress;
-        self.unacked() == 0 && self.delayed.is_empty() && is_stored
-    }
-}
-
-impl fmt::Display for CloseReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let unacked = self.unacked();
-        let plural = if unacked == 1 { "" } else { "s" };
-        let state = if self.in_progress {
-            "still closing"
-        } else {
-            "closed"
-        };
-
-        write!(f, "{state} with {unacked} unacknowledged record{plural}")?;
-        if !self.store_errors.is_empty() || self.halts().next().is_some() {
-            f.write_str(" and errors")?;
-        }
-
-        for group in &self.groups {
-            write_group_line(f, group)?;
-        }
-
-        for halt in self.halts() {
-            write!(f, "\n{halt}")?;
-        }
-        for (group, count) in &self.undeclared {
-            write!(f, "\n{group}: {count} unacked, and not declared")?;
-        }
-        for (topic, count) in &self.dropped {
-            write!(f, "\n{topic}: {count} dropped from the log unacknowledged")?;
-        }
-        for (topic, count) in &self.delayed {
-            write!(f, "\n{topic}: {count} delayed and not published")?;
-        }
-        for member in &self.running_members {
-            write!(f, "\n{member} is still running")?;
-        }
-        for error in &self.store_errors {
-            write!(f, "\n{error}")?;
-        }
-
-        Ok(())
-    }
-}
-
-/// Writes a group's line of a [`CloseReport`]. Apart from the acks, it omits counts that are zero.
-fn write_group_line(f: &mut fmt::Formatter<'_>, group: &GroupStats) -> fmt::Result {
-    let counters = &group.counters;
-    write!(
-        f,
-        "\n{}/{}: {} acked",
-        group.topic, group.name, counters.acked
-    )?;
-
-    let counts = [
-        (counters.dead_lettered, "dead-lettered"),
-        (
-            group.dead_letters_evicted,
-            "evicted from the dead-letter queue",
-        ),
-        (counters.skipped, "skipped"),
-        (counters.expired, "expired"),
-        (counters.dropped, "dropped"),
-        (counters.filtered, "filtered"),
-        (counters.withheld, "withheld"),
-        (group.unacked, "unacked"),
-    ];
-    for (count, label) in counts {
-        if count > 0 {
-            write!(f, ", {count} {label}")?;
-        }
-    }
-
-    Ok(())
 }

@@ -104,7 +104,7 @@ fn simulated(config: GroupConfig<u64>) -> Result<(Simulator, Topic<u64>, Group<u
 }
 
 /// Closes a broker that has real threads without a timeout, and fails if that hangs.
-fn close_without_timeout(broker: &Broker) -> ringlog::stats::CloseReport {
+fn close_without_timeout(broker: &Broker) -> ringlog::CloseReport {
     let (sender, report) = mpsc::channel();
     let broker = broker.clone();
     thread::spawn(move || sender.send(broker.close_timeout(Duration::MAX)));

@@ -11,7 +11,7 @@ use std::{env, thread};
 use futures::StreamExt;
 use ringlog::PublishErrorKind::Full;
 use ringlog::config::{BrokerConfig, MemberConfig};
-use ringlog::stats::CloseReport;
+use ringlog::CloseReport;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{

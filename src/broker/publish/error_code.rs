@@ -7,6 +7,8 @@ use crate::log::{AppendError, Limit};
 #[derive(Clone, Copy)]
 pub(in crate::broker) enum ErrorCode {
     Full(Limit),
+    /// A `Full` that has not waited any longer, because a halted group is the cause.
+    Halted(Limit),
     TooLarge,
     OutOfMemory,
     Closed,

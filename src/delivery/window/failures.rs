@@ -17,8 +17,11 @@ pub(crate) struct LastError {
 impl LastError {
     /// Formats a failure, which runs user code.
     pub(crate) fn of(failure: &Failure) -> Arc<Self> {
-        let mut message = failure.message();
+        Self::new(failure.kind(), failure.message())
+    }
 
+    /// Creates an error with the start of `message`.
+    pub(crate) fn new(kind: &str, mut message: String) -> Arc<Self> {
         let mut len = message.len().min(MAX_MESSAGE_LEN);
         while !message.is_char_boundary(len) {
             len -= 1;
@@ -26,7 +29,7 @@ impl LastError {
         message.truncate(len);
 
         Arc::new(Self {
-            kind: failure.kind().into(),
+            kind: kind.into(),
             message: message.into(),
         })
     }

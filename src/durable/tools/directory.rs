@@ -79,7 +79,7 @@ impl Directory {
     /// use ringlog::durable::Directory;
     ///
     /// # let path = tempfile::tempdir().unwrap();
-    /// # ringlog::Broker::open(&path)?.close();
+    /// # ringlog::Broker::open(&path)?.close().into_result()?;
     /// Directory::open(&path)?.verify(|progress| println!("{progress:?}"))?;
     /// # Ok::<(), ringlog::Error>(())
     /// ```
@@ -194,7 +194,7 @@ impl Directory {
     /// use ringlog::durable::Directory;
     ///
     /// # let path = tempfile::tempdir().unwrap();
-    /// # ringlog::Broker::open(&path)?.close();
+    /// # ringlog::Broker::open(&path)?.close().into_result()?;
     /// let report = Directory::compact(&path, |_| {})?;
     /// println!("{} bytes instead of {}", report.new_bytes, report.old_bytes);
     /// # Ok::<(), ringlog::Error>(())
@@ -225,7 +225,7 @@ impl Directory {
     /// # let path = tempfile::tempdir().unwrap();
     /// # let broker = ringlog::Broker::open(&path)?;
     /// # broker.create_topic("reminders", ringlog::TopicConfig::<u32>::new().durable())?;
-    /// # broker.close();
+    /// # broker.close().into_result()?;
     /// let count = Directory::delete_undecodable_delayed(&path, "reminders")?;
     /// println!("deleted {count} reminders");
     /// # Ok::<(), ringlog::Error>(())

@@ -1,0 +1,116 @@
+//! Running a handler on the thread of a consumer.
+
+use super::consumer::Consumer;
+use super::fetch::EndsAt;
+use super::push::{HandlerContext, handle_each};
+use super::record::Record;
+use crate::executor::prepare_thread;
+use crate::group::current::{HandlerKind, HandlerScope};
+use crate::types::error::{Error, RecvError};
+use crate::types::failure::Failure;
+
+impl<T: Send + Sync + 'static> Consumer<T> {
+    /// Calls `handler` for each record, and blocks until there are no more.
+    ///
+    /// This runs the loop of [`Group::subscribe`](crate::Group::subscribe) on the calling thread.
+    /// The handler need be neither `Send` nor `'static`, so it can borrow state that you use
+    /// afterwards. Returning `Ok` acknowledges the record, and an error or a panic nacks it. To
+    /// make that end the call, use [`halt_on_failure`](crate::GroupConfig::halt_on_failure).
+    ///
+    /// The call returns when the topic has [ended](crate::Topic::finish) or the broker is closing,
+    /// and the consumer's records are settled. If its [token](Self::with_cancellation) is
+    /// cancelled, it returns before the next record. The consumer then leaves its group.
+    ///
+    /// Like any handler, `handler` can publish while the broker drains, and keeps its lease while
+    /// it waits for capacity. A loop that you write around a receive has neither property, unless it
+    /// publishes through an [output](crate::Group::output).
+    ///
+    /// On a topic with a [factory](crate::TopicConfig::factory), the call first
+    /// [prepares](crate::executor::prepare_thread) its thread, and then allocates nothing for
+    /// healthy records in partition order.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Halted`] as soon as all of the consumer's partitions have halted. Those are
+    /// its [fixed partitions](crate::config::MemberConfig::partitions), or else all that it could be
+    /// assigned. It also returns that error if one of them, or a group that it runs after, is halted
+    /// when the call ends for another reason. To continue, repair the group and call this on a new
+    /// consumer.
+    ///
+    /// Returns [`Error::Storage`] in the same way after a failure of storage,
+    /// [`Error::Incomplete`] if records remain because the group is deleted or the broker has
+    /// finished closing, and [`Error::InvalidConfig`] if the member has asked for
+    /// [batches](crate::config::MemberConfig::batch).
+    ///
+    /// A dead letter is not an error of this call, but of the
+    /// [close's report](crate::CloseReport::into_result).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let (debits, mut feed) = broker.create_single_producer("debits", TopicConfig::<u32>::new())?;
+    /// let ledger = debits.group("ledger", GroupConfig::earliest().halt_on_failure())?;
+    ///
+    /// // The topic ends when this thread drops `feed`.
+    /// let feeder = std::thread::spawn(move || feed.publish_batch(&mut vec![30, 50]));
+    ///
+    /// let mut balance = 100_u32;
+    /// ledger.consumer("engine")?.for_each(|debit| {
+    ///     balance = balance.checked_sub(*debit).ok_or("overdrawn")?;
+    ///     Ok(())
+    /// })?;
+    ///
+    /// feeder.join().unwrap()?;
+    /// assert_eq!(balance, 20);
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[doc(alias = "process")]
+    pub fn for_each(
+        mut self,
+        mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>,
+    ) -> Result<(), Error> {
+        self.check_per_record()?;
+        let context = self.prepare_for_handler();
+
+        let mut running = Some(self.fetcher.running_handler(HandlerKind::Blocking));
+        let _scope = HandlerScope::enter(&mut running);
+
+        let end = loop {
+            // A receive would still return the records that are available.
+            if context.is_cancelled() {
+                break RecvError::Cancelled;
+            }
+
+            match self.recv(usize::MAX) {
+                Ok(batch) => handle_each(&mut handler, batch, &context, None),
+                Err(end) => break end,
+            }
+        };
+
+        // If an ephemeral group left with this consumer, its publishers would never notice the halt.
+        let outcome = self.fetcher.outcome(end);
+        if let Err(Error::Halted(_)) = outcome {
+            self.fetcher.group.membership.outlive_members();
+        }
+        outcome
+    }
+
+    /// Makes the consumer fetch records as a push member with a per-record handler does.
+    fn prepare_for_handler(&mut self) -> HandlerContext {
+        let token = self.token().cloned();
+        let context = HandlerContext::for_consumer(&mut self.fetcher, token);
+
+        self.fetcher.ends_at = EndsAt::AnyFailure;
+        self.fetcher.restart_readers();
+
+        if self.fetcher.group.topic.is_prepared() {
+            prepare_thread();
+        }
+        self.prepare();
+
+        context
+    }
+}
