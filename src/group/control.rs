@@ -177,6 +177,11 @@ impl GroupState {
                 progress.window.set_paused(self.paused.load(Relaxed))
             });
         }
+
+        // Publishers wait for a halted group only while it is paused.
+        if self.settings.window.halts_on_failure {
+            self.topic.wake_commit_waiters();
+        }
     }
 
     /// Writes the committed offsets to the group's store, if it has one. `before_write` receives
