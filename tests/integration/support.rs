@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use futures::StreamExt;
+use ringlog::CloseReport;
 use ringlog::PublishErrorKind::Full;
 use ringlog::config::{BrokerConfig, MemberConfig};
-use ringlog::CloseReport;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{

@@ -1,0 +1,281 @@
+//! A publish does not wait behind a halt.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use futures::FutureExt;
+use ringlog::stats::PartitionStatus;
+use ringlog::testing::Simulator;
+use ringlog::{
+    Error, Group, GroupConfig, Overflow, Position, PublishError, PublishErrorKind, Topic,
+    TopicConfig,
+};
+
+use crate::local_backends::Backend;
+use crate::support::{CAPACITIES, CountingWaker, TestResult, at, secs};
+
+type Published = Result<Position, PublishError<u64>>;
+
+fn halting() -> GroupConfig<u64> {
+    GroupConfig::earliest().halt_on_failure()
+}
+
+/// A full topic, with a group `engine` that has not received anything yet.
+struct Case {
+    simulator: Simulator,
+    topic: Topic<u64>,
+    engine: Group<u64>,
+}
+
+impl Case {
+    fn new(capacity: u64) -> Result<Self, Error> {
+        let simulator = Simulator::new(1);
+        let config = TopicConfig::new().capacity(capacity as usize);
+        let topic = simulator.broker().create_topic("t", config)?;
+        let engine = topic.group("engine", halting())?;
+        topic.publish_batch(&mut (0..capacity).collect())?;
+
+        Ok(Self {
+            simulator,
+            topic,
+            engine,
+        })
+    }
+
+    fn seconds(&self) -> u64 {
+        self.simulator.now().as_nanos() / 1_000_000_000
+    }
+}
+
+/// Halts a group at its next record, and leaves it without a member.
+fn halt(group: &Group<u64>) -> TestResult {
+    Ok(group.consumer("m")?.recv(1)?.nack("damaged")?)
+}
+
+/// Returns the gating group and the reason of a `Full` error.
+#[track_caller]
+fn cause_of(result: Published) -> (String, PartitionStatus) {
+    match result.unwrap_err().kind {
+        PublishErrorKind::Full {
+            gating_group: Some(group),
+            reason: Some(reason),
+            ..
+        } => (group.to_string(), reason),
+        other => panic!("expected a full topic, found {other:?}"),
+    }
+}
+
+#[track_caller]
+fn assert_halted(result: Published) {
+    assert_eq!(cause_of(result), ("engine".into(), PartitionStatus::Halted));
+}
+
+/// An async publish that is polled only after it has been woken.
+struct Waiting<'a> {
+    publish: Pin<Box<dyn Future<Output = Published> + 'a>>,
+    waker: Arc<CountingWaker>,
+}
+
+impl<'a> Waiting<'a> {
+    #[track_caller]
+    fn start(topic: &'a Topic<u64>) -> Self {
+        let mut waiting = Self {
+            publish: Box::pin(topic.publish_async(99)),
+            waker: Arc::default(),
+        };
+
+        assert!(waiting.poll().is_pending());
+        assert!(waiting.poll_if_woken().is_none());
+        waiting
+    }
+
+    fn poll(&mut self) -> Poll<Published> {
+        let waker = Waker::from(self.waker.clone());
+        self.publish.poll_unpin(&mut Context::from_waker(&waker))
+    }
+
+    fn poll_if_woken(&mut self) -> Option<Published> {
+        while self.waker.take() {
+            if let Poll::Ready(result) = self.poll() {
+                return Some(result);
+            }
+        }
+        None
+    }
+}
+
+#[test]
+fn publish_fails_at_once() -> TestResult {
+    for capacity in CAPACITIES {
+        let case = Case::new(capacity)?;
+        halt(&case.engine)?;
+
+        assert_halted(case.topic.publish(99));
+        assert_halted(case.topic.try_publish(99));
+        assert_halted(pin!(case.topic.publish_async(99)).now_or_never().unwrap());
+
+        assert_eq!(case.seconds(), 0);
+        assert_eq!(case.topic.stats().partitions[0].rejected, 3);
+    }
+    Ok(())
+}
+
+#[test]
+fn publishers_that_are_waiting_are_woken_and_fail() -> TestResult {
+    let case = Case::new(2)?;
+    let waiting = [(); 3].map(|()| Waiting::start(&case.topic));
+    halt(&case.engine)?;
+
+    for mut publisher in waiting {
+        assert_halted(publisher.poll_if_woken().expect("the publisher is woken"));
+    }
+    Ok(())
+}
+
+#[test]
+fn expired_lease_fails_a_waiting_publisher() -> TestResult {
+    let case = Case::new(1)?;
+    case.engine.delete()?;
+    let engine = case.topic.group("engine", halting().lease(secs(5)))?;
+    let mut consumer = engine.consumer("m")?;
+    let _hung = consumer.recv(1)?;
+
+    assert_halted(case.topic.publish(99));
+    assert_eq!(case.seconds(), 5);
+    Ok(())
+}
+
+#[test]
+fn halt_is_named_before_another_group_at_the_same_offset() -> TestResult {
+    let case = Case::new(2)?;
+    case.topic.group("a", GroupConfig::earliest())?;
+    case.topic
+        .group("b", GroupConfig::earliest().after(["engine"]))?;
+    halt(&case.engine)?;
+
+    assert_halted(case.topic.publish(99));
+    assert_eq!(case.seconds(), 0);
+    Ok(())
+}
+
+#[test]
+fn stage_with_its_own_capacity_passes_on_the_halt_that_it_waits_for() -> TestResult {
+    for backend in [Backend::Memory, Backend::Disk] {
+        let simulator = backend.simulator();
+        let topic = simulator.broker().create_topic("t", backend.config())?;
+        let engine = topic.group("engine", halting())?;
+        topic.group("middle", GroupConfig::earliest().after(["engine"]))?;
+
+        let stage = GroupConfig::earliest().after(["middle"]);
+        topic.group("stage", stage.overflow(Overflow::Block(2)))?;
+        topic.publish_batch(&mut vec![0, 1])?;
+        halt(&engine)?;
+
+        let before = simulator.now();
+        assert_halted(topic.publish(99));
+        assert_eq!(simulator.now(), before);
+    }
+    Ok(())
+}
+
+#[test]
+fn publisher_still_waits_for_a_slower_group() -> TestResult {
+    let case = Case::new(2)?;
+    let mut slow = case
+        .topic
+        .group("slow", GroupConfig::earliest())?
+        .consumer("m")?;
+    case.engine.consumer("m")?.recv(1)?.ack()?;
+    halt(&case.engine)?;
+
+    let mut waiting = Waiting::start(&case.topic);
+    slow.recv(1)?.ack()?;
+    assert_eq!(waiting.poll_if_woken(), Some(Ok(at(0, 2))));
+
+    assert_halted(case.topic.publish(99));
+    Ok(())
+}
+
+#[test]
+fn pausing_the_halted_group_makes_publishers_wait_until_it_is_resumed() -> TestResult {
+    let case = Case::new(2)?;
+    halt(&case.engine)?;
+    case.engine.pause();
+
+    let paused = ("engine".into(), PartitionStatus::Paused);
+    assert_eq!(cause_of(case.topic.publish(99)), paused);
+    assert_eq!(case.seconds(), 30);
+
+    let mut waiting = Waiting::start(&case.topic);
+    case.engine.resume();
+    assert_halted(waiting.poll_if_woken().expect("the publisher is woken"));
+    Ok(())
+}
+
+#[test]
+fn publishers_wait_again_after_a_repair() -> TestResult {
+    let case = Case::new(1)?;
+    halt(&case.engine)?;
+    case.engine.retry_now(at(0, 0))?;
+
+    let mut waiting = Waiting::start(&case.topic);
+    case.engine.consumer("m")?.recv(1)?.ack()?;
+    assert_eq!(waiting.poll_if_woken(), Some(Ok(at(0, 1))));
+    Ok(())
+}
+
+#[test]
+fn output_waits_for_the_repair_and_does_not_hide_the_halt_from_others() -> TestResult {
+    let case = Case::new(1)?;
+    let broker = case.simulator.broker();
+    let source = broker.create_topic("source", TopicConfig::<u64>::new())?;
+    let output = source.group("g", halting())?.output(&case.topic)?;
+
+    // The output is the first in the queue of publishers.
+    let mut through_output = Waiting::start(&output);
+    let mut plain = Waiting::start(&case.topic);
+    halt(&case.engine)?;
+
+    assert!(through_output.poll_if_woken().is_none());
+    assert_halted(plain.poll_if_woken().expect("the publisher is woken"));
+
+    case.engine.dead_letter_now(at(0, 0))?;
+    assert_eq!(through_output.poll_if_woken(), Some(Ok(at(0, 1))));
+    Ok(())
+}
+
+/// Subscribes a handler that forwards one record to a topic which a halt keeps full.
+fn forward_to_halted(config: GroupConfig<u64>) -> Result<(Case, Group<u64>), Error> {
+    let case = Case::new(1)?;
+    halt(&case.engine)?;
+
+    let broker = case.simulator.broker();
+    let source = broker.create_topic("source", TopicConfig::<u64>::new())?;
+    let group = source.group("forward", config)?;
+    let target = case.topic.clone();
+    group.subscribe("m", move |record| Ok(target.publish(*record).map(drop)?))?;
+
+    source.publish(7)?;
+    assert!(case.simulator.step());
+    Ok((case, group))
+}
+
+#[test]
+fn halting_handler_halts_in_turn() -> TestResult {
+    let (case, group) = forward_to_halted(halting())?;
+
+    let halts = group.stats().halts;
+    assert!(halts[0].error.contains("group `engine`"), "{halts:?}");
+    assert_eq!(case.seconds(), 0);
+    Ok(())
+}
+
+#[test]
+fn handler_that_does_not_halt_waits_before_it_defers_its_record() -> TestResult {
+    let (case, group) = forward_to_halted(GroupConfig::earliest())?;
+
+    assert!(group.diagnose(0)?.was_deferred);
+    assert_eq!(case.seconds(), 30);
+    Ok(())
+}
