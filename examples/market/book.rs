@@ -50,10 +50,11 @@ pub struct Quote {
 }
 
 /// The shares of one symbol that wait for a buyer or a seller at each price.
-pub(crate) struct Book {
+pub struct Book {
     bids: [u64; LEVELS],
     asks: [u64; LEVELS],
-    quote: Quote,
+    /// The trades so far.
+    pub quote: Quote,
 }
 
 impl Book {

@@ -4,19 +4,20 @@
 #![cfg(target_os = "linux")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::sync::Barrier;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI32, AtomicU64};
+use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use anyhow::Result;
-use market::book::Order;
-use market::{CAPACITY, Feed, Market, Placement, STAGES, wire};
-use ringlog::GroupConfig;
+use market::book::{Order, Quote};
+use market::{CAPACITY, Event, Feed, Market, Placement, STAGES, wire};
 use ringlog::config::WaitStrategy;
+use ringlog::{Consumer, GroupConfig};
 
-const LAPS: usize = 5;
+/// The orders of five laps.
+const ORDERS: usize = 5 * CAPACITY;
 const MAX_PAGE_FAULTS: u64 = 10;
 
 /// The id of each stage's thread, and the allocations that the thread has made.
@@ -82,76 +83,104 @@ fn thread_id(stage: &str) -> Result<i32> {
     Ok(found.expect("the stage has a thread"))
 }
 
-/// Returns the allocations and the minor page faults of each stage so far.
-fn costs() -> [(u64, u64); STAGES.len()] {
-    THREADS.each_ref().map(|(id, allocations)| {
-        let path = format!("/proc/self/task/{}/stat", id.load(Relaxed));
-        let stat = fs::read_to_string(path).unwrap();
-        let (_, after_name) = stat.rsplit_once(')').unwrap();
-        let faults = after_name.split_whitespace().nth(7).unwrap();
+/// Returns the fields that follow the name in the status of a stage's thread, unless it has exited.
+fn stat(stage: usize) -> Option<Vec<String>> {
+    let path = format!("/proc/self/task/{}/stat", THREADS[stage].0.load(Relaxed));
+    let stat = fs::read_to_string(path).ok()?;
+    let (_, after_name) = stat.rsplit_once(')')?;
 
-        (allocations.load(Relaxed), faults.parse().unwrap())
-    })
+    Some(after_name.split_whitespace().map(String::from).collect())
+}
+
+/// Returns the allocations and the minor page faults of a stage so far.
+fn costs(stage: usize) -> (u64, u64) {
+    let faults = stat(stage).unwrap()[7].parse().unwrap();
+
+    (THREADS[stage].1.load(Relaxed), faults)
+}
+
+/// Returns `true` if a stage sleeps, or has used far more clock ticks than its start needs.
+fn is_waiting(stage: usize) -> bool {
+    let stat = stat(stage).unwrap();
+    let ticks = |field: usize| stat[field].parse::<u64>().unwrap();
+
+    stat[0] == "S" || ticks(11) + ticks(12) >= 5
+}
+
+fn wait_until(condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !condition() {
+        assert!(Instant::now() < deadline, "the pipeline is stuck");
+        thread::yield_now();
+    }
+}
+
+fn receive(reader: &mut Consumer<Quote>, mut count: usize) -> Result<()> {
+    while count > 0 {
+        let batch = reader.recv_timeout(count.min(100), Duration::from_secs(60))?;
+        count -= batch.len();
+        batch.ack()?;
+    }
+    Ok(())
 }
 
 /// Sends all orders. The barrier is passed when the feed is ready, may start, and may exit.
-fn run_feed(mut feed: Feed, barrier: &Barrier) {
-    feed.prepare_thread().unwrap();
+fn run_feed(mut feed: Feed, barrier: &Barrier) -> Result<()> {
     barrier.wait();
     barrier.wait();
 
     let mut rng = fastrand::Rng::with_seed(1);
-    for _ in 0..LAPS * CAPACITY {
+    for _ in 0..ORDERS {
         let len = rng.usize(wire::MIN_LEN..=wire::MAX_LEN);
-        let order = Order::random(&mut rng);
-        feed.send(&order, len, Instant::now()).unwrap();
+        feed.send(&Order::random(&mut rng), len, Instant::now())?;
     }
     barrier.wait();
+    Ok(())
 }
 
 fn run_pipeline(wait: WaitStrategy) -> Result<()> {
-    let placement = Placement {
-        wait,
-        ..Placement::default()
-    };
-    let (market, feed) = Market::open(&placement, io::sink())?;
-    let mut slow_reader = market.quotes.consumer(GroupConfig::earliest())?;
+    let cpus = Vec::new();
+    let (market, _) = Market::open(Placement { cpus, wait }, Box::new(io::sink()))?;
+    let orders = market.broker.topic::<Event>("orders")?;
+    let quotes = market.broker.topic::<Quote>("quotes")?;
+    let mut slow_reader = quotes.consumer(GroupConfig::earliest())?;
+    let latencies = market.latencies.clone();
 
-    let barrier = std::sync::Arc::new(Barrier::new(2));
+    let barrier = Arc::new(Barrier::new(2));
     let feed_barrier = barrier.clone();
-    let builder = thread::Builder::new().name("feed".into());
-    let feed = builder.spawn(move || run_feed(feed, &feed_barrier))?;
+    let builder = thread::Builder::new().name("engine".into());
+    let run = builder.spawn(move || market.run(|feed| run_feed(feed, &feed_barrier)))?;
     barrier.wait();
 
-    for (stage, (id, _)) in STAGES.iter().zip(&THREADS) {
-        id.store(thread_id(stage)?, Relaxed);
+    // `for_each` allocates when it starts. It is last, so it cannot sleep on another stage's lock.
+    let stages @ [feed, journal, decoder, engine] = [0, 1, 2, 3];
+    for stage in stages {
+        THREADS[stage].0.store(thread_id(STAGES[stage])?, Relaxed);
+        wait_until(|| is_waiting(stage));
     }
-    let before = costs();
+    let before = stages.map(costs);
     barrier.wait();
 
     // The reader holds up the engine, which holds up the feed, until both rings are full.
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while market.latencies[0].count() < 2 * CAPACITY as u64 {
-        assert!(Instant::now() < deadline, "the rings have not filled");
-        thread::yield_now();
-    }
-    while market.orders.stats().partitions[0].blocked == 0 {
-        thread::yield_now();
-    }
+    wait_until(|| latencies[feed].count() >= 2 * CAPACITY as u64);
+    wait_until(|| orders.stats().partitions[0].blocked > 0);
 
-    let mut received = 0;
-    while received < LAPS * CAPACITY {
-        let batch = slow_reader.recv_timeout(100, Duration::from_secs(60))?;
-        received += batch.len();
-        batch.ack()?;
-    }
-    market.broker.drain(Duration::from_secs(60))?;
-    let after = costs();
+    // The other stages finish, and the engine is left with a backlog of half a ring.
+    let has_finished = |stage: usize| latencies[stage].count() == ORDERS as u64;
+    receive(&mut slow_reader, ORDERS - CAPACITY - CAPACITY / 2)?;
+    wait_until(|| [feed, journal, decoder].into_iter().all(has_finished));
+    let mut after = stages.map(costs);
 
+    // The topic ends. The engine processes its backlog, and waits to publish the last quote.
     barrier.wait();
-    feed.join().unwrap();
-    assert!(market.quotes.stats().partitions[0].blocked > 0);
-    assert!(market.broker.close().is_drained());
+    wait_until(|| stat(feed).is_none());
+    receive(&mut slow_reader, CAPACITY / 2 - 1)?;
+    wait_until(|| has_finished(engine));
+    after[engine] = costs(engine);
+
+    assert!(quotes.stats().partitions[0].blocked > 0);
+    drop(slow_reader);
+    run.join().unwrap()?;
 
     for (stage, (before, after)) in STAGES.iter().zip(before.iter().zip(after)) {
         let (allocations, faults) = (after.0 - before.0, after.1 - before.1);

@@ -20,6 +20,7 @@ pub mod wire;
 
 use std::io::{BufWriter, Write};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -27,7 +28,7 @@ use hdrhistogram::Histogram;
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::executor::{self, PinnedThreads};
 use ringlog::table::{Changes, Table, TableConfig};
-use ringlog::{Broker, Failure, GroupConfig, Producer, StartAt, Topic, TopicConfig};
+use ringlog::{Broker, Consumer, Failure, GroupConfig, Producer, StartAt, TopicConfig};
 
 use crate::book::{Book, Order, Quote, SYMBOLS};
 
@@ -80,30 +81,40 @@ impl Placement {
             None => member,
         }
     }
+
+    fn prepare_thread(&self, stage: &str) -> Result<()> {
+        if let Some(cpu) = self.cpu_of(stage) {
+            executor::pin_thread(&[cpu])?;
+        }
+
+        executor::prepare_thread();
+        Ok(())
+    }
 }
 
-/// The running pipeline, apart from its feed.
+/// The pipeline.
 pub struct Market {
-    /// Closing this waits for the stages.
+    /// It has the topics `orders` and `quotes`.
     pub broker: Broker,
-    /// The messages of the feed.
-    pub orders: Topic<Event>,
-    /// The state of a symbol's book after each order.
-    pub quotes: Topic<Quote>,
     /// The latest quote of each symbol.
     pub prices: Table<usize, Quote>,
-    /// The symbols whose quotes have changed.
-    pub changes: Changes<usize, Quote>,
     /// The latency up to the end of each of the [`STAGES`].
     pub latencies: [Latency; 4],
+    feed: Feed,
+    engine: Consumer<Event>,
+    quoter: Producer<Quote>,
+    placement: Placement,
 }
 
+/// The symbols whose quotes have changed.
+pub type Updates = Changes<usize, Quote>;
+
 impl Market {
-    /// Creates the topics and starts the stages, which are ready when this returns.
-    pub fn open(placement: &Placement, file: impl Write + Send + 'static) -> Result<(Self, Feed)> {
+    /// Creates the topics, and starts the journal and the decoder.
+    pub fn open(placement: Placement, file: Box<dyn Write + Send>) -> Result<(Self, Updates)> {
         let broker = Broker::with_config(BrokerConfig::new().wait_strategy(placement.wait));
         let latencies = STAGES.map(|_| Latency::new());
-        let [sent, stored, decoded, matched] = latencies.clone();
+        let [sent, stored, decoded, _] = latencies.clone();
 
         let config = TopicConfig::new().capacity(CAPACITY).factory(Event::empty);
         let (orders, producer) = broker.create_single_producer("orders", config)?;
@@ -111,7 +122,7 @@ impl Market {
         // The table's handler sleeps, and must not interrupt the pinned threads each time.
         let config = TopicConfig::new().capacity(CAPACITY).without_membarrier();
         let config = config.factory(Quote::default);
-        let (quotes, mut quote_producer) = broker.create_single_producer("quotes", config)?;
+        let (quotes, quoter) = broker.create_single_producer("quotes", config)?;
 
         // No stage may retry or skip a record after a failure, because it has changed its state.
         let stage = || GroupConfig::without_clone(StartAt::Earliest).halt_on_failure();
@@ -130,76 +141,85 @@ impl Market {
         })?;
 
         // A rejection does not halt. The message becomes a dead letter, which the engine skips.
-        let decoder = orders.group("decoder", stage())?;
+        let config = stage().on_dead_letter(|dead_letter| eprintln!("{dead_letter}"));
+        let decoder = orders.group("decoder", config)?;
         decoder.subscribe(placement.member("decoder"), move |event| {
             let order = wire::decode(&event.message).map_err(Failure::reject)?;
-            event.order.get_or_init(|| order);
+            event.order.set(order).or(Err("the slot was not reset"))?;
 
             decoded.record(event.due);
             Ok(())
         })?;
 
-        // The books belong to this closure, so they need no lock.
-        let mut books = SYMBOLS.map(|_| Book::new());
         let engine = orders.group("engine", stage().after(["journal", "decoder"]))?;
-        engine.subscribe(placement.member("engine"), move |event| {
-            let order = event.order.get().expect("the decoder has run");
-            let quote = books[order.symbol].submit(order)?;
-            matched.record(event.due);
-
-            quote_producer.publish(quote)?;
-            Ok(())
-        })?;
 
         // The table's handler is not urgent, so it need not occupy a core.
         let config = TableConfig::new(SYMBOLS.len(), |quote: &Quote| quote.symbol);
         let config = config.wait_strategy(WaitStrategy::Park);
-        let (prices, changes) = Table::new(&quotes, "prices", config)?;
+        let (prices, updates) = Table::new(&quotes, "prices", config)?;
 
-        let feed = Feed {
-            producer,
-            cpu: placement.cpu_of("feed"),
-            latency: sent,
-        };
         let market = Self {
             broker,
-            orders,
-            quotes,
             prices,
-            changes,
             latencies,
+            feed: Feed { producer, sent },
+            engine: engine.consumer("worker")?,
+            quoter,
+            placement,
         };
-        Ok((market, feed))
+        Ok((market, updates))
+    }
+
+    /// Runs `send` on a new thread and the engine on this one. Returns the books when all orders
+    /// are processed, or the error of the stage that has halted.
+    pub fn run(mut self, send: impl FnOnce(Feed) -> Result<()> + Send) -> Result<[Book; 4]> {
+        self.placement.prepare_thread("engine")?;
+        let mut books = SYMBOLS.map(|_| Book::new());
+        let [.., matched] = &self.latencies;
+
+        thread::scope(|scope| {
+            // The feed ends its topic by dropping it: after its last order, or when a publish fails
+            // because a halt keeps the ring full. Each stage then finishes its backlog.
+            let builder = thread::Builder::new().name("feed".into());
+            let feed = builder.spawn_scoped(scope, || {
+                self.placement.prepare_thread("feed")?;
+                send(self.feed)
+            })?;
+
+            // This also returns a halt of an earlier stage. The feed's error would only say `Full`.
+            self.engine.for_each(|event| {
+                let order = event.order.get().expect("the decoder has run");
+                let quote = books[order.symbol].submit(order)?;
+                matched.record(event.due);
+
+                self.quoter.publish(quote)?;
+                Ok(())
+            })?;
+            feed.join().expect("the feed has panicked")
+        })?;
+
+        drop(self.quoter);
+        self.broker.close().into_result()?;
+        Ok(books)
     }
 }
 
 /// The only publisher of orders.
 pub struct Feed {
     producer: Producer<Event>,
-    cpu: Option<usize>,
-    latency: Latency,
+    sent: Latency,
 }
 
 impl Feed {
-    /// Pins and prepares the calling thread, which must be the one that will send.
-    pub fn prepare_thread(&self) -> Result<()> {
-        if let Some(cpu) = self.cpu {
-            executor::pin_thread(&[cpu])?;
-        }
-
-        executor::prepare_thread();
-        Ok(())
-    }
-
     /// Publishes an order as a message of `len` bytes. This waits while the ring is full.
     pub fn send(&mut self, order: &Order, len: usize, due: Instant) -> Result<()> {
-        self.producer.publish_in_place(|event| {
-            wire::encode(order, len, &mut event.message);
-            event.due = due;
-            event.order.take();
-        })?;
+        let mut event = self.producer.reserve()?;
+        wire::encode(order, len, &mut event.message);
+        event.due = due;
+        event.order.take();
+        event.publish()?;
 
-        self.latency.record(due);
+        self.sent.record(due);
         Ok(())
     }
 }
@@ -239,51 +259,4 @@ impl Latency {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::io;
-
-    use super::*;
-    use crate::book::Side::{Buy, Sell};
-    use crate::book::{LEVELS, Side};
-
-    fn send(feed: &mut Feed, side: Side, shares: u32, price: usize) -> Result<()> {
-        let order = Order {
-            symbol: 0,
-            side,
-            shares,
-            price,
-        };
-
-        feed.send(&order, wire::MIN_LEN, Instant::now())
-    }
-
-    #[test]
-    fn engine_halts_at_its_first_failure() -> Result<()> {
-        let (market, mut feed) = Market::open(&Placement::default(), io::sink())?;
-        send(&mut feed, Buy, 10, 100)?;
-        send(&mut feed, Sell, 3, 100)?;
-        send(&mut feed, Sell, 3, LEVELS)?;
-        send(&mut feed, Sell, 3, 100)?;
-
-        let report = market.broker.close();
-        let halted_at = Vec::from_iter(report.halts().map(|halt| halt.position.offset));
-        assert_eq!(halted_at, [2]);
-
-        assert_eq!(market.prices.get(&0).unwrap().volume, 3);
-        assert_eq!(market.latencies.map(|stage| stage.count()), [4, 4, 4, 2]);
-        Ok(())
-    }
-
-    #[test]
-    fn engine_skips_a_message_that_the_decoder_rejects() -> Result<()> {
-        let (market, mut feed) = Market::open(&Placement::default(), io::sink())?;
-        send(&mut feed, Buy, 10, 100)?;
-        feed.producer.publish(Event::empty())?;
-        send(&mut feed, Sell, 3, 100)?;
-
-        assert!(market.broker.close().is_drained());
-        assert_eq!(market.prices.get(&0).unwrap().volume, 3);
-        assert_eq!(market.latencies.map(|stage| stage.count()), [2, 3, 2, 2]);
-        Ok(())
-    }
-}
+mod tests;

@@ -3,16 +3,17 @@
 //! Run it with `cargo run --release -p market`, and append `-- --help` for the options.
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{hint, thread};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::{Parser, value_parser};
 use market::book::{LEVELS, Order, SYMBOLS};
-use market::{Feed, Market, Placement, STAGES, wire};
+use market::{Feed, Latency, Market, Placement, STAGES, Updates, wire};
 use ringlog::config::WaitStrategy;
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
@@ -49,40 +50,28 @@ struct Args {
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let placement = Placement {
-        cpus: args.pin.clone(),
-        wait: wait_strategy(&args)?,
-    };
+    let wait = wait_strategy(&args)?;
     let journal: Box<dyn Write + Send> = match &args.journal {
         Some(path) => Box::new(File::create(path)?),
         None => Box::new(io::sink()),
     };
 
-    let (mut market, feed) = Market::open(&placement, journal)?;
-    let (rate, seconds, wait) = (args.rate, args.seconds, placement.wait);
-    let mut out = io::stdout();
-    writeln!(
-        out,
-        "{rate} orders per second for {seconds} s, waiting with {wait:?}\n"
-    )?;
+    let cpus = args.pin.clone();
+    let (market, updates) = Market::open(Placement { cpus, wait }, journal)?;
+    let latencies = market.latencies.clone();
 
-    let sent = thread::scope(|scope| {
-        let feed = scope.spawn(|| run_feed(feed, &args, wait));
-        while !feed.is_finished() {
-            thread::sleep(REFRESH_INTERVAL);
-            refresh_screen(&mut market, &mut out)?;
-        }
-        feed.join().expect("the feed has panicked")
-    });
+    let (rate, seconds) = (args.rate, args.seconds);
+    println!("{rate} orders per second for {seconds} s, waiting with {wait:?}\n");
 
-    // If a stage has halted, the report says why, and the feed's error only says that it is full.
-    let report = market.broker.close();
-    print_latencies(&market, &mut out)?;
-    ensure!(report.is_drained(), "{report}");
+    // The screen starts before this thread is pinned, so that it does not share the engine's CPU.
+    let books = thread::scope(|scope| {
+        scope.spawn(|| run_screen(updates));
+        market.run(|feed| run_feed(feed, &args, wait))
+    })?;
 
-    let sent = sent?;
-    let has_handled_all = market.latencies.iter().all(|stage| stage.count() == sent);
-    ensure!(has_handled_all, "a stage has missed orders");
+    let volume: u64 = books.iter().map(|book| book.quote.volume).sum();
+    println!("\n{volume} shares were traded.");
+    print_latencies(&latencies);
     Ok(())
 }
 
@@ -104,10 +93,8 @@ fn wait_strategy(args: &Args) -> Result<WaitStrategy> {
     })
 }
 
-/// Sends random orders on a fixed schedule, and returns their number.
-fn run_feed(mut feed: Feed, args: &Args, wait: WaitStrategy) -> Result<u64> {
-    feed.prepare_thread()?;
-
+/// Sends random orders on a fixed schedule.
+fn run_feed(mut feed: Feed, args: &Args, wait: WaitStrategy) -> Result<()> {
     let mut rng = fastrand::Rng::with_seed(1);
     let count = args.seconds * args.rate;
     let start = Instant::now();
@@ -124,7 +111,7 @@ fn run_feed(mut feed: Feed, args: &Args, wait: WaitStrategy) -> Result<u64> {
         wait_until(due, wait);
         feed.send(&order, rng.usize(wire::MIN_LEN..=wire::MAX_LEN), due)?;
     }
-    Ok(count.into())
+    Ok(())
 }
 
 fn wait_until(time: Instant, wait: WaitStrategy) {
@@ -137,38 +124,30 @@ fn wait_until(time: Instant, wait: WaitStrategy) {
     }
 }
 
-/// Prints the newest quote of each symbol that has changed.
-fn refresh_screen(market: &mut Market, out: &mut impl Write) -> io::Result<()> {
-    let mut quotes = Vec::from_iter(market.changes.try_iter());
-    quotes.sort_by_key(|&(symbol, _)| symbol);
+/// Prints the newest quote of each symbol that has changed, until the quotes end.
+fn run_screen(mut updates: Updates) {
+    while let Ok(first) = updates.recv() {
+        thread::sleep(REFRESH_INTERVAL);
+        let mut quotes = BTreeMap::from([first]);
+        quotes.extend(updates.try_iter());
 
-    for (symbol, quote) in quotes {
-        let (name, price, volume) = (SYMBOLS[symbol], quote.price, quote.volume);
-        write!(out, "{name} ${price:<3} {volume:>8} shares   ")?;
+        for (symbol, quote) in quotes {
+            let (name, price, volume) = (SYMBOLS[symbol], quote.price, quote.volume);
+            print!("{name} ${price:<3} {volume:>8} shares   ");
+        }
+        println!();
     }
-    writeln!(out)
 }
 
-fn print_latencies(market: &Market, out: &mut impl Write) -> io::Result<()> {
-    writeln!(
-        out,
-        "\nMicroseconds from the time an order was due to the end of each stage:\n"
-    )?;
-    writeln!(
-        out,
-        "stage       orders       p50       p99     p99.9       max"
-    )?;
+fn print_latencies(latencies: &[Latency]) {
+    println!("\nMicroseconds from the time an order was due to the end of each stage:\n");
+    println!("stage       orders       p50       p99     p99.9       max");
 
-    for (name, latency) in STAGES.iter().zip(&market.latencies) {
-        write!(out, "{name:<8}{:>10}", latency.count())?;
+    for (name, latency) in STAGES.iter().zip(latencies) {
+        print!("{name:<8}{:>10}", latency.count());
         for percent in [50.0, 99.0, 99.9, 100.0] {
-            write!(
-                out,
-                "{:>10.1}",
-                latency.percentile(percent).as_secs_f64() * 1e6
-            )?;
+            print!("{:>10.1}", latency.percentile(percent).as_secs_f64() * 1e6);
         }
-        writeln!(out)?;
+        println!();
     }
-    Ok(())
 }
