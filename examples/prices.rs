@@ -60,7 +60,7 @@ fn main() -> anyhow::Result<()> {
         }
     }
     // Closing delivers the quotes that are still queued.
-    broker.close_timeout(Duration::MAX);
+    broker.close_timeout(Duration::MAX).into_result()?;
 
     writeln!(stdout(), "\n{QUOTES} quotes published")?;
     for (name, subscription) in [("ledger", ledger), ("screen", screen), ("sampler", sampler)] {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ringlog::{Broker, Consumer, GroupConfig, TopicConfig};
 
-/// Adds up the consumer's records until the broker is closed and its backlog is settled.
+/// Adds up the consumer's records until the topic has ended and its backlog is settled.
 fn add_up(mut consumer: Consumer<u64>) -> anyhow::Result<u64> {
     let mut sum = 0;
     while let Ok(batch) = consumer.recv(64) {
@@ -37,11 +37,7 @@ fn main() -> anyhow::Result<()> {
     for number in 1..=10_000 {
         numbers.publish(number)?;
     }
-    writeln!(
-        stdout(),
-        "{}",
-        broker.close_timeout(Duration::from_secs(60))
-    )?;
+    numbers.finish();
 
     let mut total = 0;
     for thread in threads {
@@ -49,5 +45,6 @@ fn main() -> anyhow::Result<()> {
     }
     writeln!(stdout(), "the total is {total}")?;
     assert_eq!(total, 50_005_000);
-    Ok(())
+
+    Ok(broker.close().into_result()?)
 }

@@ -40,7 +40,11 @@ fn main() -> anyhow::Result<()> {
 
     // The two members of this group get one partition each.
     let retry = RetryPolicy::exponential(3, Duration::from_millis(10));
-    let billing = orders.group("billing", GroupConfig::earliest().retry(retry))?;
+    let config = GroupConfig::earliest()
+        .retry(retry)
+        // Without a hook, a dead letter would make the close fail.
+        .on_dead_letter(|dead_letter| eprintln!("{dead_letter}"));
+    let billing = orders.group("billing", config)?;
     billing.subscribe("first", charge)?;
     billing.subscribe("second", charge)?;
 
@@ -63,9 +67,5 @@ fn main() -> anyhow::Result<()> {
 
     let report = broker.close_timeout(Duration::from_secs(60));
     writeln!(stdout(), "{report}")?;
-    for dead_letter in billing.dead_letters(None, usize::MAX)? {
-        writeln!(stdout(), "{dead_letter}")?;
-    }
-    assert!(report.is_drained());
-    Ok(())
+    Ok(report.into_result()?)
 }

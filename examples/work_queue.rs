@@ -71,7 +71,9 @@ fn main() -> anyhow::Result<()> {
         .order(Order::Shared)
         // A job that is not settled within this time counts as failed.
         .lease(Duration::from_millis(500))
-        .retry(RetryPolicy::exponential(5, Duration::from_millis(20)));
+        .retry(RetryPolicy::exponential(5, Duration::from_millis(20)))
+        // Without a hook, a dead letter would make the close fail.
+        .on_dead_letter(|dead_letter| eprintln!("dead letter: {dead_letter}"));
     let workers = jobs.group("workers", config)?;
 
     let (sender, results) = mpsc::channel();
@@ -91,7 +93,7 @@ fn main() -> anyhow::Result<()> {
     broker.drain(Duration::from_secs(30))?;
     // That worker now finishes its job too. Its lease has expired, so the group ignores its ack.
     unblock.wait();
-    broker.close();
+    broker.close().into_result()?;
 
     let (counters, dead_letters) = (
         workers.stats().counters,
@@ -104,9 +106,6 @@ fn main() -> anyhow::Result<()> {
         counters.dead_lettered,
         counters.retried
     )?;
-    for dead_letter in &dead_letters {
-        writeln!(stdout(), "dead letter: {dead_letter}")?;
-    }
 
     // Delivery is at least once: the job that hung ran twice. A set removes the duplicate.
     let completed = BTreeSet::from_iter(results.try_iter());

@@ -17,7 +17,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use flights::{Code, Departure, FlightReader, input};
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
@@ -160,10 +160,7 @@ async fn publish(topic: &RemoteTopic<Departure>, departures: &[Departure]) -> Re
 
 async fn close(broker: &Broker) -> Result<()> {
     let report = broker.close_async().await;
-    report
-        .store_errors
-        .first()
-        .map_or(Ok(()), |error| bail!("cannot close the broker: {error}"))
+    report.into_result().context("cannot close the broker")
 }
 
 /// Prints each change of the partitions' owners until `workers` own equal shares.

@@ -4,7 +4,7 @@ use std::mem::take;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use flights::Departure;
 use ringlog::{
     Broker, Failure, Group, GroupConfig, PublishError, PublishErrorKind, Record, RetryPolicy,
@@ -57,15 +57,14 @@ pub(crate) fn run(
         // Closing the broker waits until the groups have processed their backlog.
         Ok(broker.close_timeout(Duration::MAX))
     })?;
-    if let Some(error) = close_report.store_errors.first() {
-        bail!("{error}");
-    }
+    let drained = close_report.is_drained();
+    close_report.into_result()?;
 
     Ok(Summary {
         published,
         recovered,
         elapsed: start.elapsed(),
-        drained: close_report.is_drained(),
+        drained,
         backpressure,
         groups: subscribers.iter().map(Subscriber::summary).collect(),
         delays: take(&mut lock(&delays).job),
@@ -146,7 +145,9 @@ impl Subscriber {
         let config = GroupConfig::earliest()
             .ephemeral()
             .retry(RetryPolicy::exponential(attempts, FIRST_BACKOFF))
-            .dead_letter_capacity(1);
+            .dead_letter_capacity(1)
+            // The report counts the dead letters. This hook keeps them from failing the close.
+            .on_dead_letter(drop);
         let group = topic.group(name, config)?;
 
         let handler_worker = Arc::clone(&worker);

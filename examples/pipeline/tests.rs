@@ -152,7 +152,7 @@ fn interrupted_run_continues_with_the_same_totals() {
             stored += 1;
         }
     }
-    broker.close();
+    broker.close().into_result().unwrap();
 
     let in_memory = run_with(&[path(&file)]);
     for recovered in [stored, 100] {

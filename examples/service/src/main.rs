@@ -133,8 +133,8 @@ async fn main() -> Result<ExitCode> {
     };
     _ = writeln!(stdout(), "{report}");
 
-    // The events that are left are on disk, and the next start continues with them.
-    let mut is_success = report.store_errors.is_empty();
+    // The events that are left are not an error. They are on disk, and the next start has them.
+    let mut is_success = report.into_result().is_ok();
     worker.abort();
     if worker.await.is_err_and(|error| error.is_panic()) {
         is_success = false;
