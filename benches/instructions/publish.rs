@@ -54,7 +54,7 @@ pub(crate) fn trades_by_producer(broker: &Broker) -> Result<u64> {
     })
 }
 
-pub(crate) fn trades_in_place(broker: &Broker) -> Result<u64> {
+pub(crate) fn trades_in_reserved_slots(broker: &Broker) -> Result<u64> {
     let config = TopicConfig::new().factory(Trade::default);
     let (topic, mut producer) = broker.create_single_producer("topic", config)?;
     let mut consumer = new_consumer(&topic)?;
@@ -63,8 +63,9 @@ pub(crate) fn trades_in_place(broker: &Broker) -> Result<u64> {
     Rounds::long(BURST).run(|measure| {
         measure(&mut || {
             for id in sequence.next_ids(BURST) {
-                let fill = |trade: &mut Trade| *trade = Trade::new(id);
-                assert!(producer.publish_in_place(fill).is_ok());
+                let mut slot = producer.reserve().unwrap();
+                *slot = Trade::new(id);
+                assert!(slot.publish().is_ok());
             }
         });
 

@@ -22,7 +22,7 @@ pub(crate) fn scenarios() -> &'static [Scenario] {
 
 const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("Producer::publish", 45.0, publish::trades_by_producer),
-    Scenario::new("Producer::publish_in_place", 50.0, publish::trades_in_place),
+    Scenario::new("Producer::reserve", 50.0, publish::trades_in_reserved_slots),
     Scenario::new("Topic::publish", 80.0, publish::trades).known_miss(92.0),
     Scenario::new("Topic::publish, u64 key", 150.0, publish::arrays_with_keys),
     Scenario::new("publish_batch of 64", 30.0, publish::batches),
@@ -34,6 +34,7 @@ const DEFAULT_BUILD: &[Scenario] = &[
         receive::handler(broker, Partition, 64)
     })
     .known_miss(27.0),
+    Scenario::new("Consumer::for_each", 30.0, receive::for_each),
     Scenario::new("shared order, handler, 1 available", 1200.0, |broker| {
         receive::handler(broker, Shared, 1)
     })

@@ -39,8 +39,7 @@ pub async fn run(directory: &Path, workload: Workload, handler: Arc<Handler>) ->
     ensure!(stats.unacked == 0 && stats.lag == 0, "{stats:?}");
     ensure!(group.dead_letters_async(None, usize::MAX).await?.is_empty());
 
-    let report = broker.close_async().await;
-    ensure!(report.store_errors.is_empty(), "{report}");
+    broker.close_async().await.into_result()?;
     worker.await??;
 
     Ok(elapsed)

@@ -123,7 +123,7 @@ fn groups(max_groups: usize) -> Result<[Chart; 2]> {
             deliveries[index].1.push(point(0));
             publishes[index].1.push(point(1));
         }
-        broker.close();
+        broker.close().into_result().unwrap();
         (0..groups).for_each(|_| verify(&reports.recv_timeout(WATCHDOG).unwrap(), sent, 0));
     }
     Ok([

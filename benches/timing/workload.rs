@@ -16,7 +16,7 @@ const BATCH: usize = 64;
 pub enum Publish {
     /// `Producer::publish`.
     SingleProducer,
-    /// `Producer::publish_in_place`.
+    /// `Producer::reserve`.
     InPlace,
     /// `Producer::publish_batch`, with 64 records in each batch.
     ProducerBatches,
@@ -115,8 +115,9 @@ impl Workload {
 
         let start = Instant::now();
         publish(records);
-        broker.close();
+        let report = broker.close();
         let elapsed = start.elapsed();
+        report.into_result().unwrap();
 
         for (group, reports) in groups {
             let dropped = if self.drop_oldest {
@@ -139,8 +140,9 @@ impl Workload {
         match self.publish {
             Publish::InPlace => {
                 for n in 0..records {
-                    let result = producer.publish_in_place(|slot| *slot = value(n));
-                    assert!(result.is_ok());
+                    let mut slot = producer.reserve().unwrap();
+                    *slot = value(n);
+                    assert!(slot.publish().is_ok());
                 }
             }
             Publish::ProducerBatches => {

@@ -396,6 +396,9 @@ impl Setup {
                 };
                 sender.send(payload(n));
             }
+
+            // Dropping the sender ends the queue, which must not delay the last record.
+            thread::sleep(Duration::from_millis(1));
             sent
         };
         let receive = |start: &Start| receiver.run(ArrivalLog::new(total), || start.wait()).0;

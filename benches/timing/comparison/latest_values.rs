@@ -183,7 +183,7 @@ pub(crate) fn ringlog(setup: &Setup, reader: Reader) -> Sample {
         let sample = spawn_pinned(scope, 0, feed).join();
 
         IS_FINISHED.store(true, Relaxed);
-        broker.close();
+        broker.close().into_result().unwrap();
         sample.unwrap()
     });
     reader_thread.join().unwrap();

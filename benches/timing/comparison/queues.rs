@@ -137,7 +137,7 @@ pub(crate) mod ringlog {
     pub(crate) enum Publish {
         Topic,
         Producer,
-        /// `Producer::publish_in_place`.
+        /// `Producer::reserve`.
         InPlace,
     }
 
@@ -240,8 +240,9 @@ pub(crate) mod ringlog {
     impl Drop for CloseOnDrop {
         fn drop(&mut self) {
             // In a round trip a handler drops the sender, and closing waits for a handler.
+            // The report is not needed, because the harness verifies what was received.
             let broker = self.0.clone();
-            thread::spawn(move || broker.close());
+            thread::spawn(move || drop(broker.close()));
         }
     }
 
@@ -290,8 +291,9 @@ pub(crate) mod ringlog {
 
         #[inline(always)]
         fn send(&mut self, value: Payload) {
-            let result = self.handle.0.publish_in_place(|slot| *slot = value);
-            assert!(result.is_ok());
+            let mut slot = self.handle.0.reserve().unwrap();
+            *slot = value;
+            assert!(slot.publish().is_ok());
         }
     }
 
