@@ -740,9 +740,10 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the group is deleted or the broker is closing, and
-    /// [`Error::Storage`] if storage fails. Some of the dead letters may have been accepted by
-    /// then. A dead letter that cannot be redriven is not an error: the report has the reason.
+    /// Returns [`Error::Closed`] if the group is deleted, its topic has
+    /// [ended](crate::Topic::finish) or the broker is closing, and [`Error::Storage`] if storage
+    /// fails. Some of the dead letters may have been accepted by then. A dead letter that cannot be
+    /// redriven is not an error: the report has the reason.
     ///
     /// # Examples
     ///

@@ -69,12 +69,13 @@ impl Broker {
         self.create(name, config, None)
     }
 
-    /// Creates a topic to which only the returned [`Producer`] can publish.
+    /// Creates a topic to which only the returned [`Producer`] can publish. Dropping that producer
+    /// [ends the topic](Topic::finish).
     ///
     /// This allocates and touches the topic's slots, and registers for `membarrier` (see
     /// [`TopicConfig::without_membarrier`]), so that the first publish does neither. If a seccomp
-    /// filter denies `membarrier` after that, creating a group, seeking, closing and waiting for
-    /// records panic.
+    /// filter denies `membarrier` after that, creating a group, seeking, closing, dropping the
+    /// producer and waiting for records panic.
     ///
     /// # Errors
     ///

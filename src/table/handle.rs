@@ -24,8 +24,8 @@ use crate::wait::{Parker, Sleep};
 ///
 /// # Stopping
 ///
-/// A table stops when the broker has closed, which first delivers the remaining records to it, or
-/// when its topic or its group is deleted. It then keeps its values.
+/// A table stops after its remaining records when the broker closes or its topic
+/// [ends](Topic::finish), and at once when its topic or its group is deleted. It keeps its values.
 ///
 /// Dropping a table deletes its group, and does not wait for the handler. Its [`Changes`] still
 /// receives the keys that had changed by then.
