@@ -354,8 +354,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///   record's attempts or its [lease](crate::GroupConfig::lease). The wait ends with
     ///   `Closed` if the group is deleted, the calling push member is stopped, or the broker
     ///   finishes closing.
-    /// - It keeps working while the broker drains, so a graceful close delivers every record to the
-    ///   end of the pipeline.
+    /// - It keeps working while the broker drains.
     ///
     /// `topic` can be any [`AnyTopic`](crate::AnyTopic), local or remote. A commit waits until
     /// the published records are stored only if this group's topic and `topic` are both durable or
@@ -363,7 +362,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// [`publish_confirmed`](crate::AnyTopic::publish_confirmed), or a crash can lose
     /// records that the group has acknowledged.
     ///
-    /// A pull consumer needs an output to publish during a close, and to keep its leases while it
+    /// A loop around a receive needs an output to publish during a close, and to keep its leases while it
     /// waits. So does any thread or task to which a handler passes its work. Only the deliveries
     /// that are in flight when the wait begins keep their leases.
     ///

@@ -22,8 +22,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// cancelled, it returns before the next record. The consumer then leaves its group.
     ///
     /// Like any handler, `handler` can publish while the broker drains, and keeps its lease while
-    /// it waits for capacity. A loop that you write around a receive has neither property, unless it
-    /// publishes through an [output](crate::Group::output).
+    /// it waits for capacity.
     ///
     /// On a topic with a [factory](crate::TopicConfig::factory), the call first
     /// [prepares](crate::executor::prepare_thread) its thread, and then allocates nothing for

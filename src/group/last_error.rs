@@ -37,10 +37,9 @@ impl GroupState {
 
     fn error_of_dead_letter(&self) -> Option<RecordError> {
         let details = self.dead_letters.newest()?.details;
-        let error = LastError::new(details.kind, WithCauses(&*details.error).to_message());
+        let message = LastError::shorten(WithCauses(&*details.error).to_message());
 
-        let kind = error.kind.to_string();
-        Some(self.record_error(details.position, kind, error.message.to_string()))
+        Some(self.record_error(details.position, details.kind.into(), message))
     }
 
     fn record_error(&self, position: Position, error_kind: String, error: String) -> RecordError {

@@ -1,6 +1,5 @@
 //! The report of a close, and the rule for whether that close was clean.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use super::error::{CloseProblems, Error};
@@ -55,26 +54,9 @@ pub struct CloseReport {
     /// Whether an earlier call is still closing the broker. The report then has only the current
     /// stats, and offsets and records may not be stored yet.
     pub in_progress: bool,
-    /// The groups whose backlogs and dead letters are on disk or on a server.
+    /// A description of each group that has records or dead letters which an exit would lose.
     #[cfg_attr(feature = "serde", serde(skip))]
-    pub(crate) stored_groups: GroupNames,
-    /// The groups that have passed their dead letters to a hook.
-    #[cfg_attr(feature = "serde", serde(skip))]
-    pub(crate) groups_with_hooks: GroupNames,
-}
-
-/// A set of groups.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct GroupNames(BTreeSet<(String, String)>);
-
-impl GroupNames {
-    pub(crate) fn insert(&mut self, group: &GroupStats) {
-        self.0.insert((group.topic.clone(), group.name.clone()));
-    }
-
-    fn contains(&self, group: &GroupStats) -> bool {
-        self.0.contains(&(group.topic.clone(), group.name.clone()))
-    }
+    pub(crate) losses: Vec<String>,
 }
 
 #[cfg(feature = "serde")]
@@ -147,7 +129,7 @@ impl CloseReport {
         // Halts and errors of storage come first, because they cause the backlogs of other groups.
         let mut problems = Vec::from_iter(self.halts().map(Halt::to_string));
         problems.extend(self.store_errors.iter().map(Error::to_string));
-        problems.extend(self.groups.iter().filter_map(|group| self.loss_of(group)));
+        problems.extend(self.losses);
 
         for (topic, count) in &self.delayed {
             let records = counted(*count, "delayed record");
@@ -163,33 +145,40 @@ impl CloseReport {
         Err(Error::UncleanClose(CloseProblems(problems)))
     }
 
-    /// Describes the records and dead letters of a group that an exit would lose, if it has any.
-    fn loss_of(&self, group: &GroupStats) -> Option<String> {
-        if self.stored_groups.contains(group) {
-            return None;
-        }
-
-        let mut losses = Vec::new();
+    /// Adds a group whose backlog and dead letters are only in memory. `has_hook` says whether it
+    /// has passed its dead letters to a hook.
+    pub(crate) fn add_unstored_group(
+        &mut self,
+        group: GroupStats,
+        last_error: Option<RecordError>,
+        has_hook: bool,
+    ) {
+        let mut counts = Vec::new();
         if group.unacked > 0 {
-            losses.push(counted(group.unacked, "unacknowledged record"));
+            counts.push(counted(group.unacked, "unacknowledged record"));
         }
 
         let dead_letters = group.dead_letters + group.dead_letters_evicted;
-        if dead_letters > 0 && !self.groups_with_hooks.contains(group) {
-            losses.push(counted(dead_letters, "dead letter"));
-        }
-        if losses.is_empty() {
-            return None;
+        if dead_letters > 0 && !has_hook {
+            counts.push(counted(dead_letters, "dead letter"));
         }
 
-        let GroupStats { topic, name, .. } = group;
-        let loss = format!("{topic}/{name} has {}", losses.join(" and "));
+        if !counts.is_empty() {
+            let loss = format!(
+                "{}/{} has {}",
+                group.topic,
+                group.name,
+                counts.join(" and ")
+            );
 
-        let mut errors = self.last_errors.iter();
-        match errors.find(|error| error.topic == *topic && error.group == *name) {
-            Some(error) => Some(format!("{loss}, and {}", error.without_names())),
-            None => Some(loss),
+            self.losses.push(match &last_error {
+                Some(error) => format!("{loss}, and {}", error.without_names()),
+                None => loss,
+            });
         }
+
+        self.last_errors.extend(last_error);
+        self.groups.push(group);
     }
 }
 

@@ -7,7 +7,7 @@ use crate::log::{AppendError, Limit};
 #[derive(Clone, Copy)]
 pub(in crate::broker) enum ErrorCode {
     Full(Limit),
-    /// A `Full` that has not waited any longer, because a halted group is the cause.
+    /// The partition is full because a group has halted.
     Halted(Limit),
     TooLarge,
     OutOfMemory,

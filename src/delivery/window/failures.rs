@@ -17,21 +17,21 @@ pub(crate) struct LastError {
 impl LastError {
     /// Formats a failure, which runs user code.
     pub(crate) fn of(failure: &Failure) -> Arc<Self> {
-        Self::new(failure.kind(), failure.message())
+        Arc::new(Self {
+            kind: failure.kind().into(),
+            message: Self::shorten(failure.message()).into(),
+        })
     }
 
-    /// Creates an error with the start of `message`.
-    pub(crate) fn new(kind: &str, mut message: String) -> Arc<Self> {
+    /// Returns as much of the start of `message` as an error keeps.
+    pub(crate) fn shorten(mut message: String) -> String {
         let mut len = message.len().min(MAX_MESSAGE_LEN);
         while !message.is_char_boundary(len) {
             len -= 1;
         }
-        message.truncate(len);
 
-        Arc::new(Self {
-            kind: kind.into(),
-            message: message.into(),
-        })
+        message.truncate(len);
+        message
     }
 
     pub(super) fn lease_expired() -> Arc<Self> {
