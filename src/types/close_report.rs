@@ -54,7 +54,8 @@ pub struct CloseReport {
     /// Whether an earlier call is still closing the broker. The report then has only the current
     /// stats, and offsets and records may not be stored yet.
     pub in_progress: bool,
-    /// A description of each group that has records or dead letters which an exit would lose.
+    /// A description of each group that has records or dead letters which an exit would lose, and
+    /// of the timeout if that has ended the wait.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) losses: Vec<String>,
 }

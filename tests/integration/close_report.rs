@@ -105,6 +105,19 @@ fn dead_letter_is_an_error_only_in_memory() {
 }
 
 #[test]
+fn timeout_is_named_as_the_cause_of_a_backlog() -> TestResult {
+    let (simulator, topic) = simulated()?;
+    let _slow = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+    topic.publish(0)?;
+
+    assert_eq!(
+        problems(simulator.broker().close()),
+        "t/g has 1 unacknowledged record; the close has timed out after 2s"
+    );
+    Ok(())
+}
+
+#[test]
 fn last_error_is_that_of_a_waiting_retry_or_else_of_the_newest_dead_letter() -> TestResult {
     let (simulator, topic) = simulated()?;
     let config = || GroupConfig::earliest().order(Order::Shared);
