@@ -54,8 +54,8 @@ pub struct CloseReport {
     /// Whether an earlier call is still closing the broker. The report then has only the current
     /// stats, and offsets and records may not be stored yet.
     pub in_progress: bool,
-    /// A description of each group that has records or dead letters which an exit would lose, and
-    /// of the timeout if that has ended the wait.
+    /// Descriptions of the backlogs and dead letters that an exit would lose, and of the timeout if
+    /// that has ended the wait.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) losses: Vec<String>,
 }
@@ -100,12 +100,14 @@ impl CloseReport {
     ///
     /// Returns [`Error::UncleanClose`], which names each group and its last error, if there is:
     ///
-    /// - an unsettled or [delayed](Self::delayed) record that is not stored;
+    /// - an unsettled or [delayed](Self::delayed) record that is not stored. A topic without groups
+    ///   has unsettled records only under [`Backlog`](crate::config::RetentionPolicy::Backlog);
     /// - a [halt](Self::halts), an error of [storage](Self::store_errors), or a close that is still
     ///   [in progress](Self::in_progress);
     /// - a dead letter that is not stored, even a rejection or one that has been evicted. If you
     ///   expect those, handle them with [`on_dead_letter`](crate::GroupConfig::on_dead_letter), or
-    ///   [delete](crate::Group::delete_dead_letters) them before the close.
+    ///   [delete](crate::Group::delete_dead_letters) them before the close. A hook counts even if it
+    ///   panics.
     ///
     /// # Examples
     ///

@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{error, fmt};
 
 use futures::FutureExt;
-use ringlog::config::BrokerConfig;
+use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
@@ -223,6 +223,31 @@ fn backlog_of_an_undeclared_group_is_no_error() -> TestResult {
     let report = open()?.broker().close();
     assert_eq!(report.unacked(), 1);
     report.into_result()
+}
+
+#[test]
+fn backlog_that_a_topic_keeps_for_its_first_group_is_an_error_only_in_memory() -> TestResult {
+    let simulator = Backend::Disk.simulator();
+    let broker = simulator.broker();
+    let config = || TopicConfig::<u64>::new().retention(RetentionPolicy::Backlog);
+
+    broker.create_topic("unread", config())?.publish(0)?;
+    broker
+        .create_topic("stored", config().durable())?
+        .publish(0)?;
+    broker
+        .create_topic("recent", TopicConfig::new())?
+        .publish(0)?;
+
+    let read = broker.create_topic("read", config())?;
+    read.publish(0)?;
+    read.subscribe_with_config(GroupConfig::earliest(), |_| Ok(()))?;
+
+    assert_eq!(
+        problems(broker.close()),
+        "unread has no group for its backlog of 1"
+    );
+    Ok(())
 }
 
 #[test]

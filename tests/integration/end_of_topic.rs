@@ -114,6 +114,40 @@ fn groups_and_members_that_join_after_the_end_get_their_backlog() {
 }
 
 #[test]
+fn members_that_join_after_the_end_share_the_partitions() {
+    each_backend_and_driver(&[Order::Partition], &[1000], |fixture, topic, _| {
+        let group = fixture.group(topic, "g", retrying())?;
+        fill(fixture, topic);
+        topic.finish();
+
+        let members = ["a", "b"].map(|name| fixture.join(&group, name));
+        fixture.advance(2);
+
+        assert_eq!(members.map(|member| member.values().len()), [5, 5]);
+        Ok(())
+    });
+}
+
+#[test]
+fn no_partition_moves_to_a_consumer_that_has_been_closed() -> TestResult {
+    let simulator = Simulator::new(1);
+    let config = TopicConfig::<u64>::new().partitions(5);
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", retrying())?;
+    topic.publish_to(4, 7)?;
+    topic.finish();
+
+    // With a third member, the assignor would give partition 4 to the second.
+    let mut first = group.consumer("a")?;
+    let mut second = group.consumer("b")?;
+    assert_eq!(second.try_recv(1).unwrap_err(), RecvError::Closed);
+    let _third = group.consumer("c")?;
+
+    assert_eq!(consume(&mut first), [7]);
+    Ok(())
+}
+
+#[test]
 fn member_with_a_task_for_each_partition_finishes_its_slowest_partition() {
     each_backend_and_driver(&[Order::Partition], &[1000], |fixture, topic, _| {
         let group = fixture.group(topic, "g", retrying())?;
@@ -273,6 +307,18 @@ fn dead_letters_of_an_ephemeral_group_reach_the_report() -> TestResult {
     simulator.run_until_idle();
     assert_eq!(subscription.stats().members, []);
     assert_eq!(simulator.broker().close().groups[0].dead_letters, 3);
+    Ok(())
+}
+
+#[test]
+fn dead_letters_of_a_member_that_is_unsubscribed_after_the_end_reach_the_report() -> TestResult {
+    let (simulator, topic) = finished_topic()?;
+    let reject = |_: Record<'_, u64>| Err(Failure::reject("invalid"));
+    let subscription = topic.subscribe_with_config(GroupConfig::earliest(), reject)?;
+
+    // The call stops the member before that has seen the end itself.
+    subscription.unsubscribe(secs(1))?;
+    assert!(simulator.broker().close().into_result().is_err());
     Ok(())
 }
 
