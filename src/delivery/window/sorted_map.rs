@@ -89,6 +89,11 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
         Self { entries: None }
     }
 
+    /// Allocates now what the first entry would.
+    pub(super) fn prepare(&mut self) {
+        self.entries.get_or_insert_with(Parts::new);
+    }
+
     #[inline]
     pub(super) fn len(&self) -> usize {
         match &self.entries {

@@ -297,6 +297,11 @@ impl Spans {
         }
     }
 
+    /// Allocates now what the first span in flight would.
+    pub(super) fn prepare(&mut self) {
+        self.classes[Class::InFlight as usize].prepare();
+    }
+
     /// Removes all spans and sets both `cursor` and `next` to `offset`.
     pub(super) fn reset(&mut self, offset: u64) {
         // A Blocked record waits for one that is not.
