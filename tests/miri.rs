@@ -12,8 +12,8 @@ use ringlog::executor::Pool;
 use ringlog::table::{Table, TableConfig};
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, Consumer, Error, Failure, GroupConfig, Overflow, RecvError, RetryPolicy, Topic,
-    TopicConfig,
+    Broker, Consumer, Error, Failure, GroupConfig, Overflow, RecvError, ReservedSlot, RetryPolicy,
+    Topic, TopicConfig,
 };
 
 type Payload = Box<u8>;
@@ -131,10 +131,62 @@ fn single_producer_reuses_values_in_place() -> TestResult {
     let mut consumer = topic.consumer(GroupConfig::latest())?;
 
     for value in 0..5 {
-        producer.publish_in_place(|old| **old = value)?;
+        let mut slot = producer.reserve()?;
+        **slot = value;
+        slot.publish()?;
+
         assert_eq!(consume(&mut consumer), [value]);
     }
     Ok(())
+}
+
+/// Passes a filled slot to `abandon` before each publish, for a few laps and before the last drop.
+#[allow(
+    clippy::replace_box,
+    reason = "the old value must be dropped exactly once"
+)]
+fn abandon_slots(abandon: fn(ReservedSlot<'_, Payload>)) -> TestResult {
+    let broker = Broker::new();
+    let (topic, mut producer) =
+        broker.create_single_producer("t", config(2).factory(Box::default))?;
+    let mut consumer = topic.consumer(GroupConfig::latest())?;
+
+    for value in 0..9 {
+        let mut slot = producer.reserve()?;
+        *slot = Box::new(100 + value);
+        abandon(slot);
+        assert!(consume(&mut consumer).is_empty());
+
+        // The slot still has that value, which either kind of publish must drop.
+        if value % 3 == 0 {
+            producer.publish(Box::new(value))?;
+        } else {
+            let mut slot = producer.reserve()?;
+            assert_eq!(**slot, 100 + value);
+            *slot = Box::new(value);
+            slot.publish()?;
+        }
+        assert_eq!(consume(&mut consumer), [value]);
+    }
+
+    abandon(producer.reserve()?);
+    drop(producer);
+    assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Closed));
+    Ok(())
+}
+
+#[test]
+fn dropped_slot_publishes_nothing() -> TestResult {
+    abandon_slots(|slot| drop(slot))
+}
+
+#[test]
+#[allow(
+    clippy::forget_non_drop,
+    reason = "this must stay sound if the guard gets a destructor"
+)]
+fn forgotten_slot_publishes_nothing() -> TestResult {
+    abandon_slots(|slot| std::mem::forget(slot))
 }
 
 /// Publishes a few laps by value and in place, and compares each record with the value of `new`.
@@ -151,7 +203,9 @@ where
 
         for number in 0..9 {
             if is_prepared && number % 4 == 3 {
-                producer.publish_in_place(|old| *old = new(number))?;
+                let mut slot = producer.reserve()?;
+                *slot = new(number);
+                slot.publish()?;
             } else {
                 producer.publish(new(number))?;
             }
@@ -238,7 +292,10 @@ fn prepared_durable_topic_reuses_its_first_page() -> TestResult {
         let multi = broker.create_topic("multi", config.clone())?;
 
         for value in values {
-            producer.publish_in_place(|old| **old = value)?;
+            let mut slot = producer.reserve()?;
+            **slot = value;
+            slot.publish()?;
+
             assert!(multi.publish_swap(Box::new(value))?.1.is_some());
             single.flush()?;
             multi.flush()?;
@@ -316,6 +373,31 @@ mod threads {
 
         let report = broker.close_timeout(Duration::MAX);
         assert!(report.groups.iter().all(|group| group.counters.acked == 6));
+        Ok(())
+    }
+
+    #[test]
+    fn reserved_slot_is_published_or_dropped_on_another_thread() -> TestResult {
+        let broker = parking_broker();
+        let (topic, mut producer) =
+            broker.create_single_producer("t", config(2).factory(Box::default))?;
+        let mut consumer = topic.consumer(GroupConfig::latest())?;
+
+        for value in 0..3 {
+            let mut slot = producer.reserve()?;
+            thread::scope(|scope| {
+                scope.spawn(move || **slot = value);
+            });
+
+            let slot = producer.reserve()?;
+            thread::scope(|scope| {
+                scope.spawn(move || slot.publish().unwrap());
+
+                let batch = consumer.recv(2)?;
+                assert!(batch.iter().map(|record| **record.value()).eq([value]));
+                Ok::<(), Error>(batch.ack()?)
+            })?;
+        }
         Ok(())
     }
 

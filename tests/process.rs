@@ -839,7 +839,7 @@ mod large_payloads {
 
                 let append_due_records = || {
                     if closes {
-                        broker.close_timeout(Duration::ZERO);
+                        let _ = broker.close_timeout(Duration::ZERO);
                         return;
                     }
                     while topic.stats().delayed > 0 {
@@ -1203,6 +1203,9 @@ mod seccomp {
             let publisher = thread::spawn(move || {
                 forbid_membarrier();
                 (0..100).for_each(|value| assert!(producer.publish(value).is_ok()));
+
+                // Dropping the producer ends the topic, which may call `membarrier`.
+                producer
             });
             publisher.join().unwrap();
         });

@@ -478,7 +478,7 @@ fn close_with_a_delayed_record_is_a_warning() -> TestResult {
     let broker = Broker::new();
     topic(&broker, TopicConfig::new()).publish_after(1, WATCHDOG)?;
 
-    broker.close();
+    let _ = broker.close();
     let warning = "WARN broker closed with unfinished work: unacked=0 delayed=1 running_members=0 \
                    store_errors=0";
     capture.expect(&["INFO broker closing:", warning]);

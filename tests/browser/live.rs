@@ -128,7 +128,7 @@ async fn a_lost_connection_is_reported_and_recovers() {
     browser.click(".empty a", "overview").await;
     browser.wait_for("h1", "Overview").await;
 
-    webhooks.broker.close();
+    let _ = webhooks.broker.close();
     browser.wait_for(".callout", "The broker is closed").await;
 }
 

@@ -627,7 +627,7 @@ fn handler_that_waits_in_a_publish_is_stalled_by_backpressure() -> TestResult {
 
         wait_until(|| summary(&admin, "g").stall_cause == Some(StallCause::Backpressure));
         assert_eq!(backpressure_sources(&admin), ["writer"]);
-        broker.close_timeout(secs(0));
+        let _ = broker.close_timeout(secs(0));
     }
     Ok(())
 }

@@ -523,7 +523,7 @@ mod scheduling {
         wait_until(|| group.stats().counters.retried == 1);
         tokio::time::advance(secs(3600)).await;
         wait_until(|| group.lag().unwrap() == 0);
-        broker.close_async().await;
+        broker.close_async().await.into_result()?;
         Ok(())
     }
 
@@ -598,7 +598,7 @@ mod stream {
         let topic = keyed_topic(&broker);
         let (group, delivered) = (group_with(&topic, order), RefCell::new(Vec::new()));
         topic.publish_batch(&mut (0..8).collect()).unwrap();
-        let deliveries = group.consumer("m").unwrap().into_stream().until_settled();
+        let deliveries = group.consumer("m").unwrap().into_stream();
         let process = deliveries.for_each_concurrent(None, async |delivery| {
             let value = *delivery.value();
             let is_first = !delivered.borrow().contains(&value);
@@ -637,7 +637,7 @@ mod stream {
             let topic = keyed_topic(&broker);
             let group = group_with(&topic, order);
             topic.publish_batch(&mut vec![1, 2, 3])?;
-            let deliveries = group.consumer("m")?.into_stream().until_settled();
+            let deliveries = group.consumer("m")?.into_stream();
             let process = deliveries.for_each_concurrent(2, async |job| {
                 let _ = timeout(secs(5), async {
                     sleep(if *job.value() == 2 { secs(6) } else { secs(1) }).await;
@@ -1166,7 +1166,7 @@ mod stages {
         let group = group_with(&from, Order::Partition);
         let (consumer, output) = (group.consumer("m")?, group.output(&to)?);
         from.publish_batch(&mut vec![1, 2, 3])?;
-        broker.close_timeout_async(Duration::ZERO).await;
+        let _ = broker.close_timeout_async(Duration::ZERO).await;
         let result = finish(consumer.run(1, |record| {
             output.try_publish(*record).unwrap();
             future::ok(())

@@ -350,21 +350,24 @@ mod leases {
         let (target, _) = slow_topic(simulator.broker())?;
         let config = GroupConfig::earliest().lease(secs(1));
         let group = source(simulator.broker(), config, 1)?;
-        let mut consumer = group.consumer("m")?;
-        let batch = consumer.recv(1)?;
+        let token = ringlog::CancellationToken::new();
+        let consumer = group.consumer("m")?.with_cancellation(token.clone());
 
-        let result = batch.process(|_| {
+        consumer.for_each(|_| {
             // Half of the lease has passed when the wait begins.
             simulator.advance(millis(500));
             target.publish(0)?;
             simulator.advance(millis(999));
             assert_eq!(group.stats().counters.retried, 0);
             simulator.advance(millis(1));
-            Ok(())
-        });
 
-        assert_eq!(result, Err(ringlog::error::SettleError::Fenced));
-        assert_eq!(group.stats().counters.retried, 1);
+            token.cancel();
+            Ok(())
+        })?;
+
+        // The ack was fenced. A panic of the handler would not have reached the cancellation.
+        let counters = group.stats().counters;
+        assert_eq!((counters.acked, counters.retried), (0, 1));
         Ok(())
     }
 
@@ -681,7 +684,7 @@ mod shutdown {
 
         let other = Broker::new();
         let foreign = other.create_topic("foreign", TopicConfig::new())?;
-        other.close();
+        other.close().into_result()?;
         Ok([deleted, foreign])
     }
 
@@ -730,12 +733,12 @@ mod shutdown {
     }
 
     #[test]
-    fn stream_forwards_its_last_chunk_during_a_close() -> TestResult {
+    fn stream_forwards_its_ready_chunks_during_a_close() -> TestResult {
         let broker = Broker::new();
         let (target, recorder) = recorded_topic(&broker)?;
         let group = source(&broker, strict(), 15)?;
         let output = group.output(&target)?;
-        let mut chunks = group.consumer("m")?.into_stream().chunks(10);
+        let mut chunks = group.consumer("m")?.into_stream().ready_chunks(10);
 
         let forward = async move {
             while let Some(chunk) = chunks.next().await {
@@ -802,8 +805,14 @@ mod shutdown {
                     worker.join().unwrap();
                 }
             });
-            assert!(!is_drained);
-            assert_no_attempt_used(&group, 0);
+
+            // A drop is an ordinary nack, whereas the error of the publish uses no attempt.
+            assert_eq!(is_drained, drops_receipt);
+            if drops_receipt {
+                assert_eq!(group.stats().dead_letters, 3);
+            } else {
+                assert_no_attempt_used(&group, 0);
+            }
         }
         Ok(())
     }
@@ -814,7 +823,7 @@ mod shutdown {
         let (target, _) = recorded_topic(&broker)?;
         let group = source(&broker, strict(), 3)?;
         let mut consumer = group.consumer("m")?;
-        broker.close_timeout(secs(0));
+        let _ = broker.close_timeout(secs(0));
 
         while let Ok(batch) = consumer.recv(1) {
             batch.nack(target.publish(0).unwrap_err())?;

@@ -269,7 +269,11 @@ fn drain_and_close_deliver_the_last_batch_at_once() {
     each_case(|case| {
         let broker = case.simulator.broker();
         let topic = case.topic(TopicConfig::new());
-        case.group(&topic, GroupConfig::earliest(), 5);
+        case.group(
+            &topic,
+            GroupConfig::earliest().retry(RetryPolicy::default()),
+            5,
+        );
 
         // A drain waits for this stage first, so it must also flush the group before it.
         let config = GroupConfig::earliest().after(["g"]);

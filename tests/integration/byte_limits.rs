@@ -270,7 +270,7 @@ fn waiting_or_failed_publish_holds_no_reservation() -> TestResult {
     consumer.try_recv(1)?.ack()?;
     let mut waiting = pin!(topic.publish_async(9));
     assert!(waiting.as_mut().poll(&mut cx).is_pending());
-    broker.close_timeout(Duration::ZERO);
+    let _ = broker.close_timeout(Duration::ZERO);
     assert!(matches!(
         waiting.poll(&mut cx),
         Poll::Ready(Err(PublishError {

@@ -123,14 +123,14 @@ fn every_form_of_publish_to_the_own_full_topic_gets_would_deadlock_and_uses_an_a
 
 // C-23
 #[test]
-fn closures_of_run_and_process_get_would_deadlock() {
+fn closures_of_run_and_for_each_get_would_deadlock() {
     with_watchdog(WATCHDOG, || {
         for uses_run in [false, true] {
             let broker = threaded_broker();
             let topic = broker.create_topic("t", unlimited(1))?;
             let config = GroupConfig::earliest().retry(RetryPolicy::immediate(2));
             let group = topic.group("g", config)?;
-            let mut consumer = group.consumer("m")?;
+            let consumer = group.consumer("m")?;
             topic.publish(0)?;
 
             if uses_run {
@@ -138,11 +138,16 @@ fn closures_of_run_and_process_get_would_deadlock() {
                 let (result, _) = block_on(futures::future::join(run, broker.close_async()));
                 result?;
             } else {
-                for _ in 0..2 {
-                    consumer
-                        .recv(1)?
-                        .process(|_| Ok(topic.publish(1).map(drop)?))?;
-                }
+                let token = ringlog::CancellationToken::new();
+                consumer
+                    .with_cancellation(token.clone())
+                    .for_each(|record| {
+                        let result = topic.publish(1);
+                        if record.attempt() == 2 {
+                            token.cancel();
+                        }
+                        Ok(result.map(drop)?)
+                    })?;
             }
 
             assert_died_of_deadlock(&group);
@@ -167,7 +172,7 @@ fn producer_in_a_handler_of_its_topic_gets_would_deadlock() -> TestResult {
         if record.attempt() == 1 {
             producer.try_publish(1)?;
         } else {
-            producer.publish_in_place(|value| *value = 1)?;
+            publish_slot(producer.reserve()?, 1)?;
         }
         Ok(())
     })?;
@@ -546,7 +551,8 @@ fn close_in_a_handler_skips_its_group_and_its_stages_and_drains_the_others() -> 
     for order in ORDERS {
         let simulator = Simulator::new(0);
         let topic = simulator.broker().create_topic("t", unlimited(8))?;
-        let own = topic.group("own", GroupConfig::earliest().order(order))?;
+        let config = GroupConfig::earliest().retry(RetryPolicy::default());
+        let own = topic.group("own", config.order(order))?;
         let stage = topic.group("stage", GroupConfig::earliest().after(["own"]))?;
         let other = topic.group("other", GroupConfig::earliest())?;
         stage.subscribe("m", |_| Ok(()))?;

@@ -439,8 +439,9 @@ fn dropping_the_broker_does_not_wait_for_a_consumer() {
         let receipt = consumer.recv(1)?.detach();
         drop((broker, topic));
         assert_eq!(consume(&mut consumer), [1]);
-        // The consumer does not wait for its own receipt.
-        assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+
+        // The record could still fail, and would then be delivered again.
+        assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
         receipt.ack()?;
         assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
         Ok(())

@@ -1,14 +1,12 @@
-//! Consumers that collect records, and acknowledge them when they have enough or no more can come.
+//! Consumers that hold several unsettled records while the broker closes.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
 
-use futures::{FutureExt, Stream, StreamExt, stream};
+use futures::{FutureExt, Stream, StreamExt};
 use ringlog::config::{BrokerConfig, MemberConfig};
-use ringlog::select::Select;
-use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::testing::Simulator;
 use ringlog::{
     Broker, Delivery, Error, Failure, GroupConfig, Order, RecvError, RetryPolicy, Topic,
     TopicConfig,
@@ -31,11 +29,11 @@ fn topic(broker: &Broker, name: &str, partitions: u32) -> Topic<u64> {
     broker.create_topic(name, config).unwrap()
 }
 
-/// Starts a task that acknowledges chunks of 100 records, and returns the number of records.
-fn ack_in_chunks(
-    deliveries: impl Stream<Item = Delivery<u64>> + Send + 'static,
+/// Starts a task that acknowledges each chunk, and returns the number of records.
+fn ack_chunks(
+    chunks: impl Stream<Item = Vec<Delivery<u64>>> + Send + 'static,
 ) -> JoinHandle<usize> {
-    tokio::spawn(deliveries.chunks(100).fold(0, async |total, chunk| {
+    tokio::spawn(chunks.fold(0, async |total, chunk| {
         total
             + chunk
                 .into_iter()
@@ -54,7 +52,7 @@ async fn close_at_once(broker: &Broker) {
 }
 
 /// Starts a close, and runs it until it waits.
-fn begin_close(broker: &Broker) -> impl Future + Unpin {
+fn begin_close(broker: &Broker) -> impl Future<Output = ringlog::CloseReport> + Unpin {
     let mut close = Box::pin(broker.close_timeout_async(secs(3600)));
     assert!(close.as_mut().now_or_never().is_none());
 
@@ -62,7 +60,7 @@ fn begin_close(broker: &Broker) -> impl Future + Unpin {
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_ends_a_stream_that_holds_a_partial_chunk() -> TestResult {
+async fn close_drains_a_stream_of_ready_chunks() -> TestResult {
     for order in ORDERS {
         for (partitions, members) in [(1, 1), (3, 1), (1, 2), (3, 2)] {
             println!("{order:?} order, {partitions} partitions, {members} members");
@@ -72,9 +70,8 @@ async fn close_ends_a_stream_that_holds_a_partial_chunk() -> TestResult {
 
             let mut tasks = Vec::new();
             for member in 0..members {
-                tasks.push(ack_in_chunks(
-                    group.consumer(format!("m{member}"))?.into_stream(),
-                ));
+                let deliveries = group.consumer(format!("m{member}"))?.into_stream();
+                tasks.push(ack_chunks(deliveries.ready_chunks(100)));
             }
             topic.publish_batch(&mut (0..150).collect())?;
             close_at_once(&broker).await;
@@ -86,75 +83,14 @@ async fn close_ends_a_stream_that_holds_a_partial_chunk() -> TestResult {
     Ok(())
 }
 
-#[test]
-fn close_ends_a_blocking_receive_that_holds_receipts() -> TestResult {
-    for (is_durable, uses_select) in [(false, false), (false, true), (true, false)] {
-        let disk = SimulatedDisk::new(0);
-        let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new())?;
-        let config = TopicConfig::<u64>::new();
-        let topic = broker.create_topic("t", if is_durable { config.durable() } else { config })?;
-        let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
-        topic.publish_batch(&mut (0..150).collect())?;
-
-        let collector = thread::spawn(move || {
-            let mut receipts = Vec::new();
-            while !uses_select || Select::new().ready(&mut [&mut consumer]).is_ok() {
-                let Ok(batch) = consumer.recv(7) else { break };
-                receipts.push(batch.detach());
-            }
-            receipts.into_iter().try_for_each(|receipt| receipt.ack())
-        });
-
-        let report = broker.close_timeout(WATCHDOG);
-        assert!(report.is_drained(), "{report}");
-        collector.join().unwrap()?;
-    }
-    Ok(())
-}
-
 #[tokio::test(start_paused = true)]
-async fn close_ends_streams_that_one_task_has_merged() -> TestResult {
-    let broker = paused_broker();
-    let busy = topic(&broker, "busy", 1);
-    let quiet = topic(&broker, "quiet", 1);
-    let first = busy.group("g", GroupConfig::earliest())?.consumer("m")?;
-    let second = quiet.group("g", GroupConfig::earliest())?.consumer("m")?;
-
-    let task = ack_in_chunks(stream::select(first.into_stream(), second.into_stream()));
-    busy.publish_batch(&mut (0..150).collect())?;
-    close_at_once(&broker).await;
-
-    assert_eq!(task.await.unwrap(), 150);
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn close_ends_a_stage_and_its_upstream_group_that_both_hold_chunks() -> TestResult {
-    let broker = paused_broker();
-    let topic = topic(&broker, "t", 1);
-    let first = topic.group("first", GroupConfig::earliest())?;
-    let second = GroupConfig::earliest()
-        .after(["first"])
-        .filter(|value| value % 2 == 0);
-    let second = topic.group("second", second)?;
-
-    let first = ack_in_chunks(first.consumer("m")?.into_stream());
-    let second = ack_in_chunks(second.consumer("m")?.into_stream());
-    topic.publish_batch(&mut (0..150).collect())?;
-    close_at_once(&broker).await;
-
-    assert_eq!((first.await.unwrap(), second.await.unwrap()), (150, 75));
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn last_chunk_can_be_forwarded_to_a_topic_whose_consumer_also_holds_a_chunk() -> TestResult {
+async fn ready_chunks_are_forwarded_through_outputs_during_a_close() -> TestResult {
     let broker = paused_broker();
     let [source, middle, sink] = ["c", "b", "a"].map(|name| topic(&broker, name, 1));
 
-    let collectors = source.group("g", GroupConfig::earliest())?;
-    let output = collectors.output(&middle)?;
-    let mut chunks = collectors.consumer("m")?.into_stream().chunks(100);
+    let readers = source.group("g", GroupConfig::earliest())?;
+    let output = readers.output(&middle)?;
+    let mut chunks = readers.consumer("m")?.into_stream().ready_chunks(100);
     tokio::spawn(async move {
         while let Some(chunk) = chunks.next().await {
             for delivery in chunk {
@@ -171,11 +107,8 @@ async fn last_chunk_can_be_forwarded_to_a_topic_whose_consumer_also_holds_a_chun
         async move { Ok(result.map(drop)?) }
     }));
 
-    let task = ack_in_chunks(
-        sink.group("g", GroupConfig::earliest())?
-            .consumer("m")?
-            .into_stream(),
-    );
+    let consumer = sink.group("g", GroupConfig::earliest())?.consumer("m")?;
+    let task = ack_chunks(consumer.into_stream().ready_chunks(100));
     sink.publish(1000)?;
     source.publish_batch(&mut (0..150).collect())?;
     close_at_once(&broker).await;
@@ -185,14 +118,14 @@ async fn last_chunk_can_be_forwarded_to_a_topic_whose_consumer_also_holds_a_chun
 }
 
 #[tokio::test(start_paused = true)]
-async fn stage_that_holds_a_chunk_is_closed_when_its_upstream_group_has_no_member() -> TestResult {
+async fn stream_of_a_stage_ends_when_its_upstream_group_has_no_member() -> TestResult {
     let broker = paused_broker();
     let topic = topic(&broker, "t", 1);
     let mut upstream = topic
         .group("first", GroupConfig::earliest())?
         .consumer("m")?;
     let stage = topic.group("second", GroupConfig::earliest().after(["first"]))?;
-    let task = ack_in_chunks(stage.consumer("m")?.into_stream());
+    let task = ack_chunks(stage.consumer("m")?.into_stream().ready_chunks(100));
 
     topic.publish_batch(&mut vec![0, 1])?;
     upstream.try_recv(1)?.ack()?;
@@ -209,7 +142,7 @@ async fn stage_that_holds_a_chunk_is_closed_when_its_upstream_group_has_no_membe
 }
 
 #[test]
-fn members_that_hold_records_of_different_partitions_are_both_closed() -> TestResult {
+fn members_are_closed_only_when_all_receipts_are_settled() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = topic(simulator.broker(), "t", 2);
     let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
@@ -222,21 +155,27 @@ fn members_that_hold_records_of_different_partitions_are_both_closed() -> TestRe
         receipts.push(holder.try_recv(1)?.detach());
     }
 
-    // The close seals the topic once both members have asked for more.
     let mut close = begin_close(simulator.broker());
     for holder in &mut holders {
         assert_eq!(holder.try_recv(1).unwrap_err(), RecvError::Empty);
     }
     assert!((&mut close).now_or_never().is_none());
 
-    for holder in &mut holders {
-        assert_eq!(holder.try_recv(1).unwrap_err(), RecvError::Closed);
-    }
-
-    // This member does not wait for itself, so it stays for the records that the others give back.
+    // This member stays for the records that the others give back.
     assert_eq!(idle.try_recv(1).unwrap_err(), RecvError::Empty);
     receipts.remove(0).release()?;
-    assert_eq!(idle.try_recv(1)?.partition(), 0);
+    let batch = idle.try_recv(1)?;
+    assert_eq!(batch.partition(), 0);
+    batch.ack()?;
+
+    assert!((&mut close).now_or_never().is_none());
+    assert_eq!(holders[1].try_recv(1).unwrap_err(), RecvError::Empty);
+
+    receipts.remove(0).ack()?;
+    close.now_or_never().unwrap().into_result()?;
+    for member in holders.iter_mut().chain([&mut idle]) {
+        assert_eq!(member.try_recv(1).unwrap_err(), RecvError::Closed);
+    }
     Ok(())
 }
 
@@ -249,7 +188,7 @@ fn receipts_stay_valid_when_a_closed_consumer_is_dropped() -> TestResult {
 
     topic.publish(7)?;
     let receipt = consumer.try_recv(1)?.detach();
-    simulator.broker().close_timeout(Duration::ZERO);
+    let _ = simulator.broker().close_timeout(Duration::ZERO);
     assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
     drop(consumer);
 
@@ -265,12 +204,12 @@ fn receive_after_a_close_returns_what_is_deliverable_and_never_waits() {
         let simulator = Simulator::new(0);
         let topic = topic(simulator.broker(), "t", 1);
         let config = GroupConfig::earliest().order(order).max_in_flight(2);
-        let mut consumer = topic.group("g", config)?.consumer("m")?.until_settled();
+        let mut consumer = topic.group("g", config)?.consumer("m")?;
 
         topic.publish_batch(&mut vec![0, 1, 2])?;
         let first = consumer.try_recv(1)?.detach();
         let second = consumer.try_recv(1)?.detach();
-        simulator.broker().close_timeout(Duration::ZERO);
+        let _ = simulator.broker().close_timeout(Duration::ZERO);
         assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
 
         first.ack()?;
@@ -304,30 +243,11 @@ async fn run_retries_a_call_that_fails_during_the_close() -> TestResult {
             }
         }));
         topic.publish(7)?;
-        broker.close_timeout_async(Duration::ZERO).await;
+        let _ = broker.close_timeout_async(Duration::ZERO).await;
 
         broker.drain_async(secs(60)).await?;
         assert_eq!(group.stats().counters.acked, 1);
     }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn close_ends_streams_that_select_all_has_merged() -> TestResult {
-    let broker = paused_broker();
-    let topics = ["busy", "quiet"].map(|name| topic(&broker, name, 1));
-    let consumers = topics
-        .each_ref()
-        .map(|topic| topic.consumer(GroupConfig::earliest()));
-
-    let task = ack_in_chunks(stream::select_all(
-        consumers.map(|c| c.unwrap().into_stream()),
-    ));
-    topics[0].publish_batch(&mut (0..150).collect())?;
-    let report = broker.close_timeout_async(secs(60)).await;
-
-    assert!(report.is_drained(), "{report}");
-    assert_eq!(task.await.unwrap(), 150);
     Ok(())
 }
 
@@ -354,6 +274,25 @@ async fn close_waits_for_a_stream_whose_next_record_needs_a_slow_ack() -> TestRe
 }
 
 #[tokio::test(start_paused = true)]
+async fn partial_chunk_blocks_the_close_until_its_timeout() -> TestResult {
+    for order in ORDERS {
+        let broker = paused_broker();
+        let topic = topic(&broker, "t", 1);
+        let group = topic.group("g", GroupConfig::earliest().order(order))?;
+        let task = ack_chunks(group.consumer("m")?.into_stream().chunks(100));
+        topic.publish_batch(&mut (0..150).collect())?;
+
+        let start = Instant::now();
+        let report = broker.close_timeout_async(secs(60)).await;
+        assert_eq!((start.elapsed(), report.unacked()), (secs(60), 50));
+
+        // The stream then ends, so the last chunk is settled after all.
+        assert_eq!((task.await.unwrap(), group.stats().unacked), (150, 0));
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn chunk_that_can_never_fill_blocks_the_close_until_its_timeout() -> TestResult {
     let earliest = GroupConfig::earliest;
     let configs = [
@@ -367,7 +306,7 @@ async fn chunk_that_can_never_fill_blocks_the_close_until_its_timeout() -> TestR
         let broker = paused_broker();
         let topic = topic(&broker, "t", 1);
         let group = topic.group("g", config)?;
-        let task = ack_in_chunks(group.consumer("m")?.into_stream());
+        let task = ack_chunks(group.consumer("m")?.into_stream().chunks(100));
         topic.publish_batch(&mut vec![0, 1, 0])?;
 
         let start = Instant::now();
@@ -429,7 +368,7 @@ fn simulator_detects_a_close_that_can_never_end() {
     let _consumer = topic.consumer(GroupConfig::earliest()).unwrap();
     topic.publish(0).unwrap();
 
-    simulator.broker().close_timeout(Duration::MAX);
+    let _ = simulator.broker().close_timeout(Duration::MAX);
 }
 
 #[test]

@@ -33,7 +33,7 @@ fn confirmed_publish_returns_the_position_or_the_value() -> TestResult {
             assert_eq!(publish(&topic, 7)?, at(0, 0));
             assert_eq!(publish(&topic, 8)?, at(0, 1));
 
-            broker.close();
+            broker.close().into_result()?;
             assert_eq!(publish(&topic, 9).unwrap_err().into_value(), Some(9));
         }
     }
@@ -141,7 +141,7 @@ fn confirmation_that_the_own_close_has_ended_uses_no_attempt() -> TestResult {
 
             input.publish(1)?;
             let batch = consumer.try_recv(1)?;
-            closing.close_timeout(Duration::ZERO);
+            let _ = closing.close_timeout(Duration::ZERO);
             batch.nack(failure(output.flush().unwrap_err()))?;
 
             assert_eq!(

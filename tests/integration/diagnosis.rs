@@ -253,7 +253,7 @@ fn handler_on_a_thread_avoids_the_deadlock_by_publishing_to_another_topic() {
                 .is_err_and(|error| error.to_string().contains("deadlock"))
         );
         assert_deadlock(own_topic, 0);
-        broker.close();
+        broker.close_timeout(WATCHDOG).into_result()?;
         assert_eq!(
             (other_topic, downstream.stats().counters.acked),
             (Ok(()), 20)

@@ -62,12 +62,11 @@ fn rejected_records_of_a_single_producer_use_no_capacity() -> TestResult {
     producer.publish_batch(&mut vec![1; 2500])?;
     producer.try_publish(2)?;
     producer.publish_async(3).now_or_never().unwrap()?;
-    producer.publish_in_place(|value| *value = 4)?;
+    publish_slot(producer.reserve()?, 4)?;
     producer.publish(10)?;
 
     assert!(is_full(producer.try_publish(5)));
-    let fill = |_: &mut u64| panic!("the topic is full");
-    assert!(is_full(producer.publish_in_place(fill)));
+    assert!(is_full(producer.reserve()));
 
     assert_eq!(consume(&mut group.consumer("m")?), [0, 10]);
     assert_eq!(group.stats().counters.filtered, 2503);

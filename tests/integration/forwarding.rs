@@ -100,8 +100,10 @@ async fn pull_loop_without_an_output_gets_closed_and_uses_no_attempt() -> TestRe
 
             let close = broker.close_timeout_async(secs(60));
             let (report, ()) = futures::join!(close, async move {
-                let error = forward(&mut consumer, &target).await.unwrap_err();
+                let batch = consumer.recv_async(3).await.unwrap();
+                let error = target.publish_async(0).await.unwrap_err();
                 assert!(error.to_string().contains("`Group::output`"), "{error}");
+                batch.nack(error).unwrap();
 
                 assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
             });
@@ -139,7 +141,10 @@ async fn report_counts_the_records_that_reach_an_ephemeral_group_after_its_consu
     source.publish(1)?;
 
     let close = broker.close_timeout_async(secs(60));
-    let (report, ()) = futures::join!(close, async move { drop(consumer.try_recv(1)) });
+    let (report, ()) = futures::join!(close, async move {
+        let refusal = source.try_publish(2).unwrap_err();
+        consumer.try_recv(1).unwrap().nack(refusal).unwrap();
+    });
 
     assert_eq!(report.unacked(), 2, "{report}");
     Ok(())

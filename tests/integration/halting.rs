@@ -521,12 +521,13 @@ fn drain_and_close_do_not_wait_for_handlers_that_a_halt_blocks() -> TestResult {
         wait_until(|| drain.is_finished());
         assert_eq!(halt_of(drain.join().unwrap()), damaged(0));
 
+        // Unlike the decoder, a publisher outside a handler does not wait behind the halt.
+        let refused = publisher.join().unwrap();
+        assert!(matches!(refused, Err(PublishErrorKind::Full { .. })));
+
         let report = close_without_timeout(&broker);
         assert_eq!(Vec::from_iter(report.halts().map(summary)), [damaged(0)]);
         assert_eq!(decoder.stats().unacked, 2);
-
-        let refused = publisher.join().unwrap();
-        assert!(matches!(refused, Err(PublishErrorKind::Closed { .. })));
     }
     Ok(())
 }
@@ -567,15 +568,15 @@ fn halt_in_another_topic_ends_a_drain() -> TestResult {
 }
 
 #[test]
-fn close_ends_a_stage_that_collects_records_behind_a_halt() -> TestResult {
+fn close_ends_the_stream_of_a_stage_behind_a_halt() -> TestResult {
     let broker = Broker::new();
     let topic = broker.create_topic("t", TopicConfig::new())?;
     topic.group("g", halting())?.subscribe("m", fail_at(2))?;
     let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
     topic.publish_batch(&mut (0..5).collect())?;
 
-    let chunks = stage.consumer("m")?.into_stream().chunks(100);
-    let collector = thread::spawn(move || {
+    let chunks = stage.consumer("m")?.into_stream().ready_chunks(100);
+    let reader = thread::spawn(move || {
         block_on(chunks.for_each(async |chunk| {
             for delivery in chunk {
                 delivery.ack().unwrap();
@@ -583,8 +584,8 @@ fn close_ends_a_stage_that_collects_records_behind_a_halt() -> TestResult {
         }));
     });
 
-    close_without_timeout(&broker);
-    collector.join().unwrap();
+    let _ = close_without_timeout(&broker);
+    reader.join().unwrap();
     assert_eq!(stage.stats().counters.acked, 2);
     Ok(())
 }
@@ -600,7 +601,7 @@ fn run_returns_the_halt_after_a_close() -> TestResult {
         block_on(consumer.run(4, |record| async move { fail_at(2)(record.as_record()) }))
     });
 
-    close_without_timeout(&broker);
+    let _ = close_without_timeout(&broker);
     assert_eq!(halt_of(run.join().unwrap()), damaged(2));
     Ok(())
 }

@@ -109,8 +109,10 @@ fn each_call_has_its_own_duration() {
         broker.drain(WATCHDOG)?;
         Ok(())
     };
-    let process: Driver =
-        |_, group, handler| Ok(group.consumer("m")?.try_recv(10)?.process(handler)?);
+    let for_each: Driver = |broker, group, handler| {
+        broker.topic::<u64>("t")?.finish();
+        group.consumer("m")?.for_each(handler)
+    };
     let run: Driver = |_, group, handler| {
         let consumer = group.consumer("m")?;
         let run = consumer.run(4, |record| future::ready(handler(record.as_record())));
@@ -126,7 +128,7 @@ fn each_call_has_its_own_duration() {
         Ok(())
     };
 
-    for driver in [push, process, run, stream] {
+    for driver in [push, for_each, run, stream] {
         each_order(|order| {
             let (broker, clock, topic, histograms) = setup();
 
@@ -146,7 +148,7 @@ fn each_call_has_its_own_duration() {
             driver(&broker, &group, Box::new(handler))?;
 
             // A drain can end between the last ack and its samples, and a close cannot.
-            broker.close_timeout(WATCHDOG);
+            broker.close_timeout(WATCHDOG).into_result()?;
             histograms.handler.expect(&[1, 2, 3]);
             histograms.to_ack.expect(&[1, 16]);
             Ok(())
@@ -166,7 +168,7 @@ fn batch_has_one_handler_time_and_an_age_for_each_record() {
             Ok(())
         })?;
 
-        broker.close_timeout(WATCHDOG);
+        broker.close_timeout(WATCHDOG).into_result()?;
         histograms.handler.expect(&[2]);
         histograms.to_ack.expect(&[3, 3, 3]);
         Ok(())
@@ -259,7 +261,7 @@ fn age_after_a_restart_follows_the_wall_clock() -> TestResult {
     let (broker, topic) = open(1000)?;
     topic.publish(7)?;
     topic.flush()?;
-    broker.close();
+    broker.close().into_result()?;
 
     for (time, age) in [(1060, 60), (900, 0)] {
         let (broker, topic) = open(time)?;
@@ -267,7 +269,7 @@ fn age_after_a_restart_follows_the_wall_clock() -> TestResult {
         assert_eq!(consume(&mut topic.consumer(histograms.config())?), [7]);
 
         histograms.to_ack.expect(&[age]);
-        broker.close();
+        broker.close().into_result()?;
     }
     Ok(())
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
 use ringlog::{
-    Consumer, Error, Group, GroupConfig, Order, Overflow, RecvError, Topic, TopicConfig,
+    Consumer, Error, Group, GroupConfig, Order, Overflow, RecvError, RetryPolicy, Topic,
+    TopicConfig,
 };
 
 use crate::support::*;
@@ -223,7 +224,9 @@ fn end_of_the_lease_of_an_expired_record_wakes_a_blocked_publisher() -> TestResu
         .block(secs(600));
     let topic = simulator.broker().create_topic("t", config)?;
     let first = GroupConfig::earliest().order(Order::Shared).lease(secs(61));
-    let mut consumer = topic.group("first", first)?.consumer("m")?;
+    let mut consumer = topic
+        .group("first", first.retry(RetryPolicy::default()))?
+        .consumer("m")?;
     let stage = GroupConfig::earliest()
         .after(["first"])
         .overflow(Overflow::Block(2));

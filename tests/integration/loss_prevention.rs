@@ -259,7 +259,7 @@ fn stored_offset_of_an_earlier_log_skips_nothing() -> TestResult {
         let config = GroupConfig::new(StartAt::Committed).offset_store(store.clone());
         let group = topic.group("g", config)?;
         group.subscribe("m", |_| Ok(()))?;
-        broker.close_timeout(WATCHDOG);
+        broker.close_timeout(WATCHDOG).into_result()?;
         assert_eq!(group.stats().counters.acked, count);
         assert_eq!(store.offset(&OffsetKey::new("g", "t", 0)), count);
     }

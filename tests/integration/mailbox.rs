@@ -81,7 +81,7 @@ fn every_subscriber_gets_every_record_in_order() {
     with_orders(|broker, orders| {
         let recorders = [record(orders)?, record(orders)?];
         publish(orders, 0..100)?;
-        broker.close();
+        broker.close().into_result().unwrap();
         for recorder in recorders {
             assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
             assert_eq!(
@@ -105,7 +105,7 @@ fn only_the_subscribers_of_a_topic_get_its_records() {
         let other = record(&prices)?;
         assert_eq!(broker.topic("unrelated")?.publish(9)?, at(0, 0));
         orders.publish(1)?;
-        broker.close();
+        broker.close().into_result().unwrap();
         assert_eq!(Vec::from_iter(received), [("orders".to_owned(), 0, 1)]);
         assert!(other.is_empty());
         Ok(())
@@ -138,7 +138,7 @@ fn record_that_always_fails_becomes_a_dead_letter_of_its_subscription_only() {
         })?;
         let panicking = subscribe(orders, |_| panic!("the handler fails"))?;
         publish(orders, [1, 13, 2])?;
-        broker.close();
+        let _ = broker.close();
         assert_eq!(
             (parsed.payloads(), healthy.payloads()),
             (vec![1, 2], vec![1, 13, 2])
@@ -171,7 +171,7 @@ fn brief_failure_is_retried() {
         let flaky = FlakyHandler::new(1);
         let subscription = subscribe(orders, flaky.handler())?;
         orders.publish(1)?;
-        broker.close();
+        broker.close().into_result().unwrap();
         assert_eq!((flaky.payloads(), flaky.attempts(&1)), (vec![1], 2));
         assert!(
             subscription
@@ -293,7 +293,7 @@ fn blocked_publish_delays_neither_subscribe_nor_unsubscribe() {
             leaver.join().unwrap().map(|()| late)
         })?;
         orders.publish(4)?;
-        broker.close();
+        let _ = broker.close();
         assert_eq!(
             (stuck.handler.payloads(), late.payloads()),
             (vec![1, 2], vec![3, 4])
@@ -336,7 +336,7 @@ fn unsubscribing_stops_delivery() {
         orders.publish(1)?;
         subscription.unsubscribe(WATCHDOG)?;
         orders.publish(2)?;
-        broker.close();
+        let _ = broker.close();
         assert_eq!(recorder.payloads(), [1]);
         Ok(())
     });
@@ -363,7 +363,7 @@ fn concurrent_publishers_produce_one_order_for_all_subscribers() {
                     scope.spawn(move || publish(orders, first..first + 250).unwrap());
                 }
             });
-            broker.close();
+            broker.close().into_result().unwrap();
             let [mut first, second] = recorders.map(|recorder| recorder.payloads());
             assert_eq!(first, second);
             // The sort is stable, so it keeps the order of each publisher's records.
@@ -386,7 +386,7 @@ fn each_subscription_runs_on_one_thread_of_its_own() {
             })?;
         }
         publish(orders, 0..50)?;
-        broker.close();
+        broker.close().into_result().unwrap();
         let calls = HashSet::<_>::from_iter(calls.try_iter());
         let threads = HashSet::<_>::from_iter(calls.iter().map(|&(_, thread)| thread));
         assert_eq!((calls.len(), threads.len()), (2, 2));
@@ -408,7 +408,7 @@ fn record_without_subscribers_takes_an_offset_and_is_kept_nowhere() {
         let late = record(orders)?;
         orders.publish(3)?;
         stuck.finish();
-        broker.close();
+        broker.close().into_result().unwrap();
         assert_eq!(early.positions(), [at(0, 2), at(0, 3)]);
         assert_eq!(late.payloads(), [3]);
         Ok(())

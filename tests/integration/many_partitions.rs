@@ -209,7 +209,7 @@ fn consumer_is_closed_only_when_its_idle_partitions_are_finished() -> TestResult
     let broker = simulator.broker();
     let topic = broker.create_topic("t", config())?;
     let group = topic.group("g", GroupConfig::earliest())?;
-    let mut consumer = group.consumer("member")?.until_settled();
+    let mut consumer = group.consumer("member")?;
 
     topic.publish_to(LAST, 7)?;
     let receipt = consumer.try_recv(1)?.detach();

@@ -174,7 +174,7 @@ fn store_that_closes_the_broker_does_not_wait_for_the_close_that_called_it() {
 
         let own = broker.clone();
         *store.fault.lock().unwrap() = Some(Box::new(move || {
-            own.close_timeout(Duration::MAX);
+            let _ = own.close_timeout(Duration::MAX);
             Ok(())
         }));
 

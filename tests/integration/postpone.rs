@@ -8,7 +8,8 @@ use std::time::Duration;
 use ringlog::config::BrokerConfig;
 use ringlog::testing::{RecordingHandler, SimulatedDisk, Simulator};
 use ringlog::{
-    CancellationToken, Failure, GroupConfig, Order, RecvError, RetryPolicy, Topic, TopicConfig,
+    CancellationToken, Failure, GroupConfig, Order, Overflow, RecvError, RetryPolicy, Topic,
+    TopicConfig,
 };
 
 use crate::support::*;
@@ -126,11 +127,13 @@ fn postponing_does_not_halt() -> TestResult {
 }
 
 #[test]
-fn close_waits_for_a_retry_but_not_for_a_postponed_record() {
+fn close_waits_for_a_stored_retry_but_not_for_a_stored_postponed_record() {
     each_order(|order| {
         for timeout in [60 * MINUTE, Duration::MAX] {
-            let simulator = Simulator::new(0);
+            let storage = SimulatedDisk::new(0).storage();
+            let simulator = Simulator::open(0, storage, BrokerConfig::new())?;
             let config = TopicConfig::<u64>::new()
+                .durable()
                 .partitions(2)
                 .key_with(|value| *value);
             let topic = simulator.broker().create_topic("t", config)?;
@@ -162,8 +165,39 @@ fn close_waits_for_a_retry_but_not_for_a_postponed_record() {
     });
 }
 
+/// In shared order, a stored record that waits does not count toward the limit.
 #[test]
-fn close_does_not_wait_for_a_handler_that_publishes_behind_a_postponed_record() {
+fn close_does_not_wait_for_a_handler_that_publishes_behind_a_stored_postponed_record() -> TestResult
+{
+    for waits in [false, true] {
+        let storage = SimulatedDisk::new(0).storage();
+        let simulator = Simulator::open(0, storage, BrokerConfig::new())?;
+        let broker = simulator.broker();
+        let input = broker.create_topic("input", TopicConfig::<u64>::new())?;
+        let config = TopicConfig::<u64>::new().durable().key_with(|_| 0);
+        let output = broker.create_topic("output", config.block(Duration::MAX))?;
+
+        let config = GroupConfig::earliest().overflow(Overflow::Block(2));
+        let limited = output.group("g", config)?;
+        limited.subscribe("m", |_| Err(Failure::postpone(MINUTE)))?;
+
+        let forwarder = input.group("g", GroupConfig::earliest())?;
+        forwarder.subscribe("m", move |record| {
+            let timeout = if waits { 10 * MINUTE } else { Duration::ZERO };
+            output.publish_timeout(*record, timeout)?;
+            Ok(())
+        })?;
+        input.publish_batch(&mut (0..20).collect())?;
+
+        assert_eq!(broker.close_timeout(60 * MINUTE).unacked(), 20);
+        assert!(forwarder.stats().unacked > 0);
+        assert!(simulator.now().as_nanos() < MINUTE.as_nanos() as u64);
+    }
+    Ok(())
+}
+
+#[test]
+fn close_waits_for_a_handler_that_publishes_behind_a_postponed_record_in_memory() {
     each_order(|order| {
         for waits in [false, true] {
             let simulator = Simulator::new(0);
@@ -172,8 +206,16 @@ fn close_does_not_wait_for_a_handler_that_publishes_behind_a_postponed_record() 
             let config = TopicConfig::<u64>::new().capacity(2).key_with(|_| 0);
             let output = broker.create_topic("output", config.block(Duration::MAX))?;
 
+            // The first two calls postpone their records.
+            let mut calls = 0;
             let limited = output.group("g", GroupConfig::earliest().order(order))?;
-            limited.subscribe("m", |_| Err(Failure::postpone(MINUTE)))?;
+            limited.subscribe("m", move |_| {
+                calls += 1;
+                if calls <= 2 {
+                    return Err(Failure::postpone(MINUTE));
+                }
+                Ok(())
+            })?;
 
             let forwarder = input.group("g", GroupConfig::earliest())?;
             forwarder.subscribe("m", move |record| {
@@ -183,8 +225,8 @@ fn close_does_not_wait_for_a_handler_that_publishes_behind_a_postponed_record() 
             })?;
             input.publish_batch(&mut (0..20).collect())?;
 
-            assert_eq!(broker.close_timeout(60 * MINUTE).unacked(), 20);
-            assert!(simulator.now().as_nanos() < MINUTE.as_nanos() as u64);
+            broker.close_timeout(60 * MINUTE).into_result()?;
+            assert_eq!(limited.stats().counters.acked, 20);
         }
         Ok(())
     });
@@ -237,7 +279,7 @@ fn restart_keeps_the_due_time_and_a_close_still_does_not_wait() {
         topic.flush()?;
         consumer.try_recv(1)?.nack(Failure::postpone(MINUTE))?;
         drop(consumer);
-        simulator.broker().close();
+        simulator.broker().close().into_result()?;
 
         disk = disk.restart();
         let (simulator, topic) = durable_topic(&disk);

@@ -105,7 +105,7 @@ fn failed_swap_returns_the_new_value() -> TestResult {
 }
 
 #[test]
-fn try_publish_in_place_does_not_call_fill_on_a_full_topic() -> TestResult {
+fn try_reserve_fails_on_a_full_topic() -> TestResult {
     for capacity in CAPACITIES {
         let (broker, counts) = (Broker::new(), LiveCounts::new(2));
         let config = tracked_config(&counts, capacity);
@@ -114,12 +114,10 @@ fn try_publish_in_place_does_not_call_fill_on_a_full_topic() -> TestResult {
 
         for _ in 0..4 {
             for _ in 0..capacity {
-                producer.try_publish_in_place(|slot| *slot = counts.track(1))?;
+                publish_slot(producer.try_reserve()?, counts.track(1))?;
             }
 
-            let error = producer
-                .try_publish_in_place(|_| unreachable!())
-                .unwrap_err();
+            let error = producer.try_reserve().unwrap_err();
             assert!(matches!(error.kind, Full { timeout, .. } if timeout.is_zero()));
 
             let ids = Vec::from_iter(consume(&mut consumer).iter().map(Tracked::id));
@@ -133,13 +131,13 @@ fn try_publish_in_place_does_not_call_fill_on_a_full_topic() -> TestResult {
 }
 
 #[test]
-fn publish_in_place_needs_a_factory() -> TestResult {
+fn reserve_needs_a_factory() -> TestResult {
     let broker = Broker::new();
     let (_, mut producer) = broker.create_single_producer("t", TopicConfig::<String>::new())?;
 
     // The second time, the fast path is open.
     for _ in 0..2 {
-        let error = producer.publish_in_place(|_| unreachable!()).unwrap_err();
+        let error = producer.reserve().unwrap_err();
         assert_eq!(error.kind, NoFactory);
         producer.publish(String::new())?;
     }
@@ -147,21 +145,18 @@ fn publish_in_place_needs_a_factory() -> TestResult {
 }
 
 #[test]
-fn publish_in_place_must_name_one_of_several_partitions() -> TestResult {
+fn reserve_must_name_one_of_several_partitions() -> TestResult {
     let broker = Broker::new();
     let config = TopicConfig::new().partitions(2).factory(|| 0);
     let (_, mut producer) = broker.create_single_producer("t", config)?;
 
-    assert_eq!(producer.publish_in_place_to(0, |slot| *slot = 1)?, at(0, 0));
-    assert_eq!(
-        producer.try_publish_in_place_to(1, |slot| *slot = 2)?,
-        at(1, 0)
-    );
+    assert_eq!(publish_slot(producer.reserve_to(0)?, 1)?, at(0, 0));
+    assert_eq!(publish_slot(producer.try_reserve_to(1)?, 2)?, at(1, 0));
 
-    let waiting = producer.publish_in_place(|_| unreachable!());
+    let waiting = producer.reserve();
     assert_eq!(waiting.unwrap_err().kind, PartitionRequired);
 
-    let trying = producer.try_publish_in_place(|_| unreachable!());
+    let trying = producer.try_reserve();
     assert_eq!(trying.unwrap_err().kind, PartitionRequired);
     Ok(())
 }
@@ -215,12 +210,8 @@ fn lapped_readers_use_the_spares_and_then_need_the_factory() -> TestResult {
     let config = TopicConfig::new().capacity(1).overwrite_oldest();
     let (topic, mut producer) =
         broker.create_single_producer("t", config.factory(factory).spares(3))?;
-    let mut publish_laps = || {
-        (0..10).try_for_each(|_| {
-            let result = producer.publish_in_place(|slot| *slot = counts.track(1));
-            result.map(drop)
-        })
-    };
+    let mut publish_laps =
+        || (0..10).try_for_each(|_| publish_slot(producer.reserve()?, counts.track(1)).map(drop));
 
     // From now on, the factory panics.
     limit.store(calls.load(SeqCst), SeqCst);
@@ -299,10 +290,10 @@ fn cancellation_and_close_end_the_wait_of_a_prepared_producer() -> TestResult {
         let mut producer = producer.with_cancellation(token.clone());
         producer.publish(1)?;
 
-        let publisher = thread::spawn(move || producer.publish_in_place(|_| unreachable!()));
+        let publisher = thread::spawn(move || producer.reserve().map(drop));
         wait_until(|| topic.stats().partitions[0].blocked == 1);
         if closes {
-            broker.close();
+            let _ = broker.close();
         } else {
             token.cancel();
         }

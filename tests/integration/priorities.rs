@@ -62,7 +62,7 @@ fn run_without_concurrency_follows_weights_in_partition_order() -> TestResult {
     let topic = broker.create_topic("t", levels(&[2, 1]))?;
     let consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
     topic.publish_batch(&mut vec![1000, 1001, 1002, 0, 1, 2, 3, 4])?;
-    broker.close_timeout(secs(0));
+    let _ = broker.close_timeout(secs(0));
     let mut values = Vec::new();
     futures::executor::block_on(consumer.run(1, |record| {
         values.push(*record);

@@ -123,7 +123,7 @@ fn every_producer_method_publishes_in_order() -> TestResult {
             assert_eq!(producer.publish(1)?, at(0, 1));
             assert_eq!(producer.publish_timeout(2, secs(1))?, at(0, 2));
             assert_eq!(producer.publish_to(0, 3)?, at(0, 3));
-            assert_eq!(producer.publish_in_place(|slot| *slot = 4)?, at(0, 4));
+            assert_eq!(publish_slot(producer.reserve()?, 4)?, at(0, 4));
             producer.publish_batch(&mut (5..2000).collect())?;
             assert_eq!(
                 topic.publish(9),
@@ -147,7 +147,7 @@ fn every_producer_method_publishes_in_order() -> TestResult {
 }
 
 #[test]
-fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_place() -> TestResult {
+fn single_producer_topic_refuses_batches_of_others_and_invalid_reservations() -> TestResult {
     let broker = Broker::new();
     let config = TopicConfig::<u64>::new().factory(|| 0);
     let (topic, mut producer) = broker.create_single_producer("t", config)?;
@@ -162,7 +162,7 @@ fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_plac
     );
     assert_eq!(values, [1]);
 
-    let result = producer.publish_in_place_to(1, |_| unreachable!());
+    let result = producer.reserve_to(1).map(drop);
     assert_eq!(
         result,
         Err(PublishError {
@@ -171,8 +171,8 @@ fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_plac
         })
     );
 
-    broker.close();
-    let result = producer.publish_in_place(|_| unreachable!());
+    broker.close().into_result()?;
+    let result = producer.reserve();
     assert!(matches!(
         result,
         Err(PublishError {
@@ -184,17 +184,18 @@ fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_plac
 }
 
 #[test]
-fn in_place_publishing_reuses_old_values() -> TestResult {
+fn reserved_slots_reuse_old_values() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::new().capacity(2).factory(String::new);
     let (topic, mut producer) = simulator.broker().create_single_producer("t", config)?;
     let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
     let mut reused = 0;
     for number in 0..2000 {
-        producer.publish_in_place(|text| {
-            reused += u32::from(text.capacity() > 0);
-            text.replace_range(.., &number.to_string());
-        })?;
+        let mut text = producer.reserve()?;
+        reused += u32::from(text.capacity() > 0);
+        text.replace_range(.., &number.to_string());
+        text.publish()?;
+
         assert_eq!(consume(&mut consumer), [number.to_string()]);
     }
     assert!(reused > 1000, "only {reused} values were reused");
@@ -302,7 +303,7 @@ fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestRes
         multi.publish_batch(&mut vec![tick(); 2])?;
         producer.publish(tick())?;
         let now = tick();
-        producer.publish_in_place(|slot| *slot = now)?;
+        publish_slot(producer.reserve()?, now)?;
         producer.publish_batch(&mut vec![tick(); 2])?;
 
         let check = |record: Record<'_, u64>| {
@@ -310,18 +311,19 @@ fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestRes
                 record.timestamp(),
                 timestamps.then_some(Timestamp::from_nanos(*record))
             );
-            Ok(())
         };
         for topic in [multi, single] {
             let group = topic.group("g", GroupConfig::earliest())?;
             let mut consumer = group.consumer("m")?;
             let batch = consumer.try_recv(9)?;
-            batch.iter().try_for_each(check).unwrap();
+            batch.iter().for_each(check);
             batch.nack(Failure::reject("malformed"))?;
 
             _ = group.redrive(dead_letter_ids(&group))?;
             for _ in 0..4 {
-                consumer.try_recv(9)?.process(check)?;
+                let batch = consumer.try_recv(9)?;
+                batch.iter().for_each(check);
+                batch.ack()?;
             }
             assert_eq!(group.stats().dead_letters, 0);
         }

@@ -9,8 +9,8 @@ use ringlog::error::SettleError;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Broker, Consumer, Failure, Group, GroupConfig, Order, Receipt, RecvError, RetryPolicy, StartAt,
-    Topic, TopicConfig,
+    Broker, Consumer, Failure, Group, GroupConfig, Receipt, RecvError, RetryPolicy, StartAt, Topic,
+    TopicConfig,
 };
 
 use crate::fixtures::{LiveCounts, Tracked};
@@ -299,7 +299,7 @@ fn publish_wakes_every_group_and_a_commit_wakes_no_consumer() -> TestResult {
     assert_eq!(consume(&mut second), [0]);
     assert!(!wakers[0].take());
 
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
     assert!(wakers[0].take() && wakers[0].poll(&mut first).is_ready());
     Ok(())
 }
@@ -472,47 +472,5 @@ fn topic_consumer_has_a_group_of_its_own_until_it_is_dropped() -> TestResult {
     );
     drop(first);
     assert_eq!(topic.group_names(), [second.name()]);
-    Ok(())
-}
-
-#[test]
-fn process_skips_the_records_that_are_settled() -> TestResult {
-    for order in [Order::Partition, Order::Key, Order::Shared] {
-        for settled in 0..3 {
-            let (_simulator, _topic, group, mut consumer) =
-                setup(GroupConfig::earliest().order(order), 3);
-            let batch = consumer.try_recv(3)?;
-            batch.settle(settled, Ok(()))?;
-
-            let mut calls = Vec::new();
-            batch.process(|record| {
-                calls.push(*record);
-                Ok(())
-            })?;
-
-            let expected: Vec<u64> = (0..3).filter(|&value| value != settled).collect();
-            assert_eq!(calls, expected, "{order:?}");
-            assert_eq!(group.stats().counters.acked, 3);
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn process_calls_no_handler_for_a_fenced_batch() -> TestResult {
-    for order in [Order::Partition, Order::Key, Order::Shared] {
-        let (_simulator, _topic, group, mut consumer) =
-            setup(GroupConfig::earliest().order(order), 3);
-        let batch = consumer.try_recv(3)?;
-        group.seek_all(StartAt::Earliest)?;
-
-        let mut calls = 0;
-        let result = batch.process(|_| {
-            calls += 1;
-            Ok(())
-        });
-
-        assert_eq!((result, calls), (Err(SettleError::Fenced), 0), "{order:?}");
-    }
     Ok(())
 }

@@ -32,7 +32,8 @@ fn each_queue(test: impl Fn(Order, &Topic<u64>, &Group<u64>) -> TestResult) {
 
             let broker = Broker::new();
             let topic = broker.create_topic("t", config).unwrap();
-            let group = topic.group("g", GroupConfig::earliest().order(order));
+            let config = GroupConfig::earliest().retry(RetryPolicy::default());
+            let group = topic.group("g", config.order(order));
             test(order, &topic, &group.unwrap()).unwrap();
         }
     }

@@ -422,7 +422,7 @@ fn redrive_after_a_close_fails_for_any_ids() -> TestResult {
     let ids = dead_letter_ids(&p.group);
     p.group.delete_dead_letters(ids.clone())?;
 
-    p.simulator.broker().close();
+    p.simulator.broker().close().into_result()?;
     assert!(matches!(p.group.redrive(ids), Err(Error::Closed)));
     Ok(())
 }
@@ -523,7 +523,7 @@ fn redrive_whose_last_lease_has_expired_does_not_keep_a_collecting_consumer_open
     let collected = p.receive(2);
     p.simulator.advance(millis(700));
 
-    p.simulator.broker().close_timeout(secs(0));
+    let _ = p.simulator.broker().close_timeout(secs(0));
     assert_eq!(p.consumer.try_recv(1).unwrap_err(), RecvError::Closed);
     collected.ack()?;
     Ok(())

@@ -184,7 +184,7 @@ fn publish_trims_expired_records_before_it_checks_for_capacity() -> TestResult {
     topic.publish(0)?;
     simulator.advance(secs(11));
     assert_eq!(topic.try_publish(1)?, at(0, 1));
-    simulator.broker().close();
+    let _ = simulator.broker().close();
     assert!(matches!(
         topic.try_publish(2),
         Err(PublishError {

@@ -310,7 +310,7 @@ fn subscription_keeps_its_dead_letters_after_close() -> TestResult {
         .create_topic("t", TopicConfig::<u64>::new())?;
     let subscription = topic.subscribe(|_| Err(Failure::reject("bad")))?;
     topic.publish(7)?;
-    simulator.broker().close();
+    let _ = simulator.broker().close();
     let dead_letters = subscription.dead_letters(None, usize::MAX).unwrap();
     assert_eq!(
         dead_letters[0]
@@ -352,7 +352,7 @@ fn simulator_reports_endless_immediate_retries() {
         .unwrap();
     group.subscribe("m", |_| Err("always".into())).unwrap();
     topic.publish(7).unwrap();
-    simulator.broker().close();
+    let _ = simulator.broker().close();
 }
 
 #[test]

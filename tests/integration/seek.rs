@@ -361,13 +361,13 @@ fn seek_that_only_discards_an_inherited_retry_is_stored() -> TestResult {
     topic.publish(7)?;
     topic.flush()?;
     group.consumer("m")?.try_recv(1)?.nack("down")?;
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
 
     let (simulator, topic, group) = restart()?;
     topic.flush()?;
     assert_eq!(group.stats().partitions[0].waiting, 1);
     group.seek(0, StartAt::Earliest)?;
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
 
     let (_simulator, _topic, group) = restart()?;
     assert_eq!(group.stats().partitions[0].waiting, 0);

@@ -84,7 +84,7 @@ fn closed_consumers_are_skipped_until_all_are_closed() -> TestResult {
     second.publish(7)?;
     assert_eq!(select.ready(&mut [&mut a, &mut b]), Ok(1));
     assert_eq!(consume(&mut b), [7]);
-    broker.close();
+    broker.close().into_result()?;
     assert_eq!(select.ready(&mut [&mut a, &mut b]), Err(RecvError::Closed));
     Ok(())
 }
@@ -214,7 +214,7 @@ fn publish_and_close(broker: &Broker, topics: [&Topic<u64>; 2]) {
             scope.spawn(|| (0..RECORDS).for_each(|n| _ = topic.publish(n).unwrap()));
         }
     });
-    broker.close();
+    let _ = broker.close();
 }
 
 // A-E6

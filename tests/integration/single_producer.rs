@@ -14,12 +14,12 @@ type Payload = Option<Tracked>;
 
 /// Publishes by value, as a batch, or in place if that is possible, depending on `id`.
 fn publish(producer: &mut Producer<Payload>, counts: &LiveCounts, id: usize) -> TestResult {
-    let mut value = Some(counts.track(id));
+    let value = Some(counts.track(id));
 
     match id % 5 {
-        0 => match producer.publish_in_place(|slot| *slot = value.take()) {
+        0 => match producer.reserve() {
             Err(error) if error.kind == NoFactory => _ = producer.publish(value)?,
-            result => _ = result?,
+            slot => _ = publish_slot(slot?, value)?,
         },
         1 => producer.publish_batch(&mut vec![value])?,
         _ => _ = producer.publish(value)?,
@@ -118,7 +118,7 @@ fn payload_of_size_zero_is_dropped_once() -> TestResult {
     let (topic, mut producer) = broker.create_single_producer("t", config.factory(Token::new))?;
     for _ in 0..15 {
         producer.publish(Token::new())?;
-        producer.publish_in_place(|_| {})?;
+        producer.reserve()?.publish()?;
     }
     assert!(LIVE.load(SeqCst) >= 4);
 
@@ -127,7 +127,7 @@ fn payload_of_size_zero_is_dropped_once() -> TestResult {
     Ok(())
 }
 
-/// A group that joins during `fill` can leave no room for the record that has been filled.
+/// A group that joins while a slot is reserved can leave no room for its record.
 #[test]
 fn filled_value_is_dropped_once_if_its_claim_is_refused() -> TestResult {
     let (broker, counts) = (Broker::new(), LiveCounts::new(4));
@@ -140,14 +140,11 @@ fn filled_value_is_dropped_once_if_its_claim_is_refused() -> TestResult {
     publish(&mut producer, &counts, 0)?;
     publish(&mut producer, &counts, 1)?;
 
-    let mut group = None;
-    let refused = producer.publish_in_place(|slot| {
-        *slot = Some(counts.track(2));
-        group = topic.group("g", GroupConfig::earliest()).ok();
-    });
-    assert!(matches!(refused.unwrap_err().kind, Full { .. }));
+    let mut slot = producer.reserve()?;
+    *slot = Some(counts.track(2));
+    let group = topic.group("g", GroupConfig::earliest())?;
+    assert!(matches!(slot.publish().unwrap_err().kind, Full { .. }));
 
-    let group = group.unwrap();
     group.seek(0, StartAt::Latest)?;
     assert_eq!(producer.publish(Some(counts.track(3)))?, at(0, 2));
 

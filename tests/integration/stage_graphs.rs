@@ -23,6 +23,11 @@ fn after<const N: usize>(groups: [&str; N]) -> GroupConfig<u64> {
     GroupConfig::earliest().after(groups)
 }
 
+/// Returns the settings of a group that a stage can run after, in any order.
+fn upstream() -> GroupConfig<u64> {
+    GroupConfig::earliest().retry(RetryPolicy::default())
+}
+
 /// Returns a topic with the groups `first` and `second`, which runs after it.
 fn chain(simulator: &Simulator) -> (Topic<u64>, Group<u64>, Group<u64>) {
     let topic = keyed_topic(simulator.broker());
@@ -40,8 +45,8 @@ fn sorted(mut values: Vec<u64>) -> Vec<u64> {
 fn diamond_delivers_only_committed_records() {
     each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new());
-        let left = f.group(&topic, "left", GroupConfig::earliest())?;
-        let right = f.group(&topic, "right", GroupConfig::earliest())?;
+        let left = f.group(&topic, "left", upstream())?;
+        let right = f.group(&topic, "right", upstream())?;
         let join = f.group(&topic, "join", after(["left", "right"]))?;
         let upstream = [left.clone(), right.clone()];
         let member = f.join_with(&join, "m", move |record| {
@@ -149,7 +154,7 @@ fn stage_borrows_the_same_slot() -> TestResult {
 fn upstream_seek_withholds_or_delays_records() {
     each_driver_and_order(|f| {
         let topic = f.topic(TopicConfig::new());
-        let first = f.group(&topic, "first", GroupConfig::earliest())?;
+        let first = f.group(&topic, "first", upstream())?;
         let second = f.group(&topic, "second", after(["first"]))?;
         let member = f.join(&second, "m");
         f.publish(&topic, 0..6);
@@ -314,7 +319,7 @@ fn stages_of_a_closed_broker_receive_what_their_upstream_groups_commit() -> Test
     let mut third = topic.group("third", after(["second"]))?.consumer("m")?;
     let (mut first, mut second) = (first.consumer("m")?, second.consumer("m")?);
     topic.publish_batch(&mut vec![0, 1])?;
-    simulator.broker().close_timeout(Duration::ZERO);
+    let _ = simulator.broker().close_timeout(Duration::ZERO);
     first.try_recv(1)?.ack()?;
     assert_eq!(
         (consume(&mut second), consume(&mut third)),
@@ -358,7 +363,7 @@ fn paused_stage_notices_an_upstream_member_that_leaves_during_its_poll() -> Test
 
         topic.publish(0)?;
         stage.pause();
-        broker.close_timeout(Duration::ZERO);
+        let _ = broker.close_timeout(Duration::ZERO);
 
         let waker = Arc::<CountingWaker>::default();
         LEAVING.set(Some((upstream, reads)));
@@ -396,7 +401,7 @@ fn drop_oldest_stage_keeps_the_newest_committed_records() -> TestResult {
 fn stage_filters_only_records_that_passed_upstream() {
     each_driver_and_order(|f| {
         let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
-        let first = f.group(&topic, "first", GroupConfig::earliest().filter(|v| *v != 2))?;
+        let first = f.group(&topic, "first", upstream().filter(|v| *v != 2))?;
         let config = after(["first"]).filter(|value| value % 20 != 1 && *value != 31);
         let second = f.group(&topic, "second", config)?;
         f.join_with(&first, "m", |r| {
@@ -423,7 +428,7 @@ fn stage_filters_only_records_that_passed_upstream() {
 fn filtering_drop_oldest_stage_never_limits_publishers() {
     each_driver_with(&ORDERS, &[5, 8], |f| {
         let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
-        let first = f.group(&topic, "first", GroupConfig::earliest())?;
+        let first = f.group(&topic, "first", upstream())?;
         let config = after(["first"])
             .filter(|value| *value == 7 || *value > 980)
             .overflow(Overflow::DropOldest(4));
@@ -577,7 +582,8 @@ fn stress_diamond_sees_the_writes_of_its_upstream_stages() -> TestResult {
             ("join", 4, vec!["left", "right"]),
         ];
         for (name, bit, upstream) in stages {
-            let config = GroupConfig::without_clone(StartAt::Earliest);
+            let config =
+                GroupConfig::without_clone(StartAt::Earliest).retry(RetryPolicy::default());
             let group = topic.group(name, config.order(order).after(upstream))?;
             for member in ["a", "b"] {
                 let violations = violations.clone();
@@ -693,6 +699,7 @@ fn deep_graph_of_diamonds_receives_and_closes() -> TestResult {
         for name in &names {
             let config = GroupConfig::earliest()
                 .order(Order::Shared)
+                .retry(RetryPolicy::default())
                 .after(&upstream);
             topic.group(name, config)?.subscribe("m", |_| Ok(()))?;
         }

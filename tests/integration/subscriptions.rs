@@ -323,7 +323,7 @@ fn failed_subscription_leaves_no_group_behind() -> TestResult {
     assert!(matches!(subscribe(4), Some(Error::InvalidConfig { .. })));
     assert!(matches!(subscribe(3), Some(Error::Spawn(_))));
     assert_eq!(topic.group_names(), [""; 0]);
-    broker.close();
+    let _ = broker.close();
     assert!(matches!(subscribe(3), Some(Error::Closed)));
     Ok(())
 }
@@ -383,7 +383,7 @@ fn subscription_in_shared_order_continues_while_a_record_waits_for_its_retry() -
         (value, _) => Ok(sender.send(value)?),
     })?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
     assert_eq!(Vec::from_iter(received.try_iter()), [1, 2, 0]);
     Ok(())
 }
@@ -419,7 +419,7 @@ fn auto_creation_uses_the_template_only_for_a_missing_topic() -> TestResult {
         broker.topic::<u8>("created")?.epoch(at(0, 0)),
         created.epoch(at(0, 0))
     );
-    broker.close();
+    broker.close().into_result()?;
     assert!(matches!(broker.topic::<u8>("late"), Err(Error::Closed)));
     Ok(())
 }

@@ -75,6 +75,15 @@ pub(crate) fn consume<T: Clone + Send + Sync + 'static>(consumer: &mut Consumer<
     values
 }
 
+/// Replaces the value of a reserved slot, and publishes it.
+pub(crate) fn publish_slot<T: 'static>(
+    mut slot: ringlog::ReservedSlot<'_, T>,
+    value: T,
+) -> Result<Position, ringlog::PublishError<()>> {
+    *slot = value;
+    slot.publish()
+}
+
 /// Returns the ids of all of a group's dead letters.
 pub(crate) fn dead_letter_ids<T: Send + Sync + 'static>(group: &Group<T>) -> Vec<DeadLetterId> {
     let all = group.dead_letters(None, usize::MAX).unwrap();

@@ -329,7 +329,7 @@ fn task_is_woken_by_a_change_and_by_the_close() -> TestResult {
     assert_eq!(poll(), Poll::Ready(Ok((0, (0, 1)))));
 
     assert!(poll().is_pending());
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
     assert!(waker.take());
     assert_eq!(poll(), Poll::Ready(Err(RecvError::Closed)));
     Ok(())
@@ -487,7 +487,7 @@ fn stored_values_are_dropped_although_their_destructors_panic() -> TestResult {
         drops.load(Relaxed) == 2
     });
 
-    simulator.broker().close();
+    let _ = simulator.broker().close();
     assert_eq!(table.skipped(), 0);
     drop(table);
     assert_eq!(drops.load(Relaxed), 3);

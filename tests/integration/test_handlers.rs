@@ -33,7 +33,7 @@ fn blocking_handler_reports_its_start_and_blocks_until_released_or_dropped() -> 
             assert!(blocker.wait_for(3, WATCHDOG));
             assert_eq!(blocker.payloads(), [1, 2, 3]);
         }
-        broker.close();
+        let _ = broker.close();
         assert_eq!(slow.stats().counters.acked, 3);
     }
     Ok(())

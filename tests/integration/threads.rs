@@ -72,7 +72,7 @@ fn handlers_run_on_a_named_thread_per_member_or_partition() -> TestResult {
         .group("b", GroupConfig::earliest())?
         .subscribe_per_partition("m", |_| handler.clone())?;
     topic.publish_batch(&mut vec![0, 1])?;
-    broker.close();
+    broker.close().into_result()?;
 
     let mut calls: Vec<_> = calls.try_iter().collect();
     calls.sort();
@@ -196,7 +196,7 @@ fn close_fails_a_parked_publisher_without_appending() -> TestResult {
     topic.publish(0)?;
     let publisher = thread::spawn(move || topic.publish(1));
     clock.wait_for_sleepers(1);
-    broker.close();
+    let _ = broker.close();
     wait_until(|| publisher.is_finished());
     assert!(matches!(
         publisher.join().unwrap(),
@@ -313,7 +313,7 @@ fn members_can_join_at_once_while_records_are_published() -> TestResult {
             .map(|m| m.partitions)
             .eq([[0], [1], [2], [3]])
     );
-    broker.close();
+    broker.close().into_result()?;
     let mut values = recorder.payloads();
     values.sort_by_key(|value| value % 4);
     assert!(
@@ -417,7 +417,7 @@ fn backpressure_keeps_key_order_and_bounds_the_backlog() -> TestResult {
         producers
             .into_iter()
             .for_each(|producer| producer.join().unwrap());
-        broker.close();
+        broker.close().into_result().unwrap();
         consumers
             .into_iter()
             .map(|consumer| consumer.join().unwrap())

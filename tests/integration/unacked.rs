@@ -34,7 +34,7 @@ fn records_that_a_close_leaves_behind_can_be_read() {
         });
         f.publish(&topic, 0..3);
         f.run();
-        f.close_now();
+        let _ = f.close_now();
         f.run_members();
         member.leave();
 
@@ -71,7 +71,7 @@ fn copies_of_a_subscription_can_be_read_after_a_close() -> TestResult {
         let subscription = topic.subscribe_with_config(config, |_| Ok(()))?;
         topic.find_group(subscription.name())?.pause();
         topic.publish_batch(&mut (0..2000).collect())?;
-        simulator.broker().close();
+        let _ = simulator.broker().close();
         simulator.run_until_idle();
         assert!(subscription.stats().members.is_empty());
 
@@ -112,7 +112,7 @@ fn stored_records_can_be_read_while_the_directory_is_open() -> TestResult {
     topic.publish_batch(&mut (0..2000).collect())?;
     assert_eq!(unacked(&group), Vec::from_iter(0..2000));
 
-    broker.close_timeout(secs(0));
+    broker.close_timeout(secs(0)).into_result()?;
     let mut in_memory = Vec::new();
     let result = group.for_each_unacked(|record| in_memory.push(*record));
     assert!(matches!(result, Err(Error::Storage(_))));

@@ -445,7 +445,7 @@ fn run_reports_an_undecodable_record_when_it_ends() -> TestResult {
     let mut run = Box::pin(group.consumer("m")?.run(1, async |_| Ok(())));
     assert!(run.as_mut().now_or_never().is_none());
 
-    simulator.broker().close();
+    let _ = simulator.broker().close();
     assert_eq!(
         storage_kind(run.now_or_never().unwrap()),
         StorageErrorKind::Decode

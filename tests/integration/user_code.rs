@@ -19,7 +19,7 @@ use ringlog::{Subscription, TopicConfig};
 
 use crate::fixtures::{JoinableThreads, LiveCounts, Tracked, with_watchdog};
 use crate::support::{TestResult, WATCHDOG, dead_letter_ids, each_driver_and_order};
-use crate::support::{secs, wait_until};
+use crate::support::{publish_slot, secs, wait_until};
 
 /// A payload or an error whose destructor panics.
 #[derive(Clone, Debug)]
@@ -328,17 +328,20 @@ fn panicking_fill_publishes_nothing_and_leaks_nothing() -> TestResult {
     let (topic, mut producer) = broker.create_single_producer("t", config)?;
     let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
     for id in 0..20 {
-        producer.publish_in_place(|slot| *slot = Some(counts.track(id)))?;
+        publish_slot(producer.reserve()?, Some(counts.track(id)))?;
         let batch = consumer.try_recv(2)?;
         assert_eq!(
             Vec::from_iter(batch.iter().map(|r| r.as_ref().map(Tracked::id))),
             [Some(id)]
         );
         batch.ack()?;
-        assert!(panics(|| producer.publish_in_place(|slot| {
+
+        let mut slot = producer.reserve()?;
+        assert!(panics(|| {
             *slot = Some(counts.track(20));
+            let _dropped_by_the_panic = slot;
             panic!();
-        })));
+        }));
     }
     drop((broker, topic, producer, consumer));
     counts.assert_all_dropped_once();

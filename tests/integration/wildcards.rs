@@ -314,7 +314,7 @@ fn subscription_during_creation_gets_the_topic() -> TestResult {
     })?;
     create(&broker, "a")?.publish(1)?;
     assert_eq!(late.get().unwrap().stats()[0].lag, 1);
-    broker.close();
+    let _ = broker.close();
     Ok(())
 }
 
@@ -334,7 +334,7 @@ fn topics_created_and_deleted_during_subscription_are_handled() -> TestResult {
         group.consumer("m").map(drop)
     })?;
     assert_eq!(topics(subscription.stats()), ["c"]);
-    broker.close();
+    let _ = broker.close();
     Ok(())
 }
 
@@ -360,7 +360,7 @@ fn close_during_creation_fails_it_and_closes_the_members() -> TestResult {
     let inner = broker.clone();
     on_each(&broker, "a", move |group| {
         sender.send(group.consumer("m")?).unwrap();
-        inner.close();
+        let _ = inner.close();
         Ok(())
     })?;
     assert!(matches!(create(&broker, "a"), Err(Error::Closed)));
@@ -381,7 +381,7 @@ fn endless_recursion_through_auto_create_is_an_error() -> TestResult {
     broker.group_matching("b", "h", GroupConfig::<u64>::latest(), |_| Ok(()))?;
     assert_eq!(field(broker.topic::<u64>("a")), "on_group");
     assert_eq!(broker.topic::<u64>("b")?.group_names(), ["h"]);
-    broker.close();
+    let _ = broker.close();
     Ok(())
 }
 
@@ -444,7 +444,7 @@ fn auto_create_returns_a_callback_error_about_another_topic() -> TestResult {
     })?;
     broker.topic::<u64>("a.1")?;
     assert!(matches!(broker.topic::<u64>("a.2"), Err(Error::TopicExists(t)) if t == "errors"));
-    broker.close();
+    broker.close().into_result()?;
     Ok(())
 }
 

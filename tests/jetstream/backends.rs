@@ -26,6 +26,6 @@ fn remote_topics_have_the_listed_features_and_combinations() -> TestResult {
     };
 
     let result = check_column(&backend).and_then(|()| check_combinations(&backend));
-    broker.close_timeout(Duration::ZERO);
+    let _ = broker.close_timeout(Duration::ZERO);
     result
 }

@@ -1219,7 +1219,7 @@ fn invalid_calls_fail() {
         assert_eq!(same.lag_async().await?, 1);
 
         drop(member);
-        fixture.broker.close_async().await;
+        let _ = fixture.broker.close_async().await;
         assert!(matches!(
             topic.declare_group_async("late", Config::latest()).await,
             Err(Error::Closed)

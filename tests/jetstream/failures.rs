@@ -60,7 +60,7 @@ fn unreachable_server_fails_setup_and_queries() {
 #[test]
 fn closed_broker_is_reported_before_an_unreachable_server() {
     let broker = Broker::new();
-    broker.close();
+    broker.close().into_result().unwrap();
 
     let result = broker.connect("127.0.0.1:1", settings("a"));
     assert!(matches!(result, Err(Error::Closed)), "{result:?}");

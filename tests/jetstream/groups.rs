@@ -337,7 +337,7 @@ fn stalled_owner_stops_delivering_and_its_commit_is_refused() {
                 break;
             }
         }
-        a.broker.close_async().await;
+        let _ = a.broker.close_async().await;
         let bucket = admin.context.get_key_value("ringlog_t").await?;
         let history: Vec<_> = bucket.history("g.0").await?.collect().await;
         for entry in history {
@@ -656,7 +656,7 @@ async fn unsubscribe_async_works_on_a_current_thread_runtime() -> anyhow::Result
             .is_empty()
     );
 
-    process.broker.close_timeout_async(WATCHDOG).await;
+    let _ = process.broker.close_timeout_async(WATCHDOG).await;
     Ok(())
 }
 
@@ -676,7 +676,7 @@ fn unsubscribe_does_not_wait_for_the_partitions_of_another_process() {
         process.join(&inbox)?.unsubscribe(WATCHDOG)?;
 
         assert_eq!((inbox.len(), process.group.lag_async().await?), (1, 1));
-        idle.broker.close_timeout_async(millis(0)).await;
+        let _ = idle.broker.close_timeout_async(millis(0)).await;
         Ok(())
     });
 }
@@ -864,7 +864,7 @@ fn new_owner_redrives_a_dead_letter_above_a_waiting_record() {
             receive(&mut consumer).await?.1.nack(failure)?;
         }
         drop(consumer);
-        a.broker.close_async().await;
+        let _ = a.broker.close_async().await;
 
         assert_eq!(redrive_all(&b.group).await?.accepted, 1);
         assert_eq!(consume(&mut b.group.consumer("m")?, 1).await?, [1]);

@@ -145,7 +145,7 @@ fn fetch_that_keeps_failing_is_reported() {
             broker.storage_errors().iter().any(is_fetch)
         })
         .await;
-        broker.close_timeout_async(millis(0)).await;
+        let _ = broker.close_timeout_async(millis(0)).await;
         Ok(())
     });
 }

@@ -6,7 +6,7 @@ mod exporter;
 use std::sync::{Arc, mpsc};
 use std::time::SystemTime;
 
-use ringlog::{GroupConfig, TopicConfig};
+use ringlog::{CancellationToken, GroupConfig, TopicConfig};
 
 use self::exporter::{Exporter, assert_continues, traced};
 use crate::nats::Server;
@@ -28,8 +28,14 @@ fn delivery_in_another_process_continues_the_trace() {
         let worker = connect(&server.url(), settings("b")).await?;
         let topic = worker.remote_topic_async("t", traced().durable()).await?;
         let group = topic.group_async("g", GroupConfig::earliest()).await?;
-        let mut consumer = group.consumer("m")?;
-        consumer.recv_async(1).await?.process(|_| Ok(()))?;
+
+        // A remote topic has no end.
+        let token = CancellationToken::new();
+        let consumer = group.consumer("m")?.with_cancellation(token.clone());
+        consumer.for_each(|_| {
+            token.cancel();
+            Ok(())
+        })?;
 
         assert_continues(&exporter.span("process t"), &exporter.span("request"));
         Ok(())

@@ -212,7 +212,7 @@ fn confirmed_publish_returns_the_position_or_the_value() {
         let refused = topic.publish_confirmed_async(event(3)).await.unwrap_err();
         assert_eq!(refused.into_value(), Some(event(3)));
 
-        fixture.broker.close_timeout_async(millis(100)).await;
+        let _ = fixture.broker.close_timeout_async(millis(100)).await;
         assert!(matches!(
             unconfirmed.await,
             Err(ConfirmError::Unconfirmed(Error::Closed))
@@ -343,7 +343,8 @@ fn output_of_a_deleted_group_does_not_interrupt_the_handler_of_another() {
         deleted.delete()?;
 
         input.publish(event(1))?;
-        other.consumer("m")?.try_recv(1)?.process(|_| {
+        input.finish();
+        other.consumer("m")?.for_each(|_| {
             drop(output.publish(event(1)).map_err(ringlog::Failure::reject)?);
             Ok(())
         })?;

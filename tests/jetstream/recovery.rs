@@ -53,7 +53,7 @@ fn recreated_group_stores_dead_letter_of_same_record() {
                 .nack(Failure::reject("invalid"))?;
             assert_eq!(group.dead_letters_async(None, usize::MAX).await?.len(), 1);
             drop(consumer);
-            broker.close_async().await;
+            let _ = broker.close_async().await;
 
             for stream in ["KV_ringlog_t", "ringlog_t_dead"] {
                 admin.context.get_stream(stream).await?.purge().await?;
@@ -377,7 +377,7 @@ fn drain_and_close_do_not_wait_for_deleted_group() {
             .await?;
 
         assert!(broker.drain_async(Duration::MAX).await.is_err());
-        broker.close_timeout_async(Duration::MAX).await;
+        let _ = broker.close_timeout_async(Duration::MAX).await;
         Ok(())
     });
 }

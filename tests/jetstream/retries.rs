@@ -556,7 +556,7 @@ fn other_process_ends_the_wait_of_a_record() {
             assert!(!operator.group.dead_letter_now(at(0, 0))?);
             assert_eq!(service.take_calls(&owner, 0).await, []);
 
-            operator.broker.close_async().await;
+            let _ = operator.broker.close_async().await;
             let closed = operator.group.retry_now(at(0, 0));
             assert!(matches!(closed, Err(Error::Closed)), "{closed:?}");
             Ok(())
@@ -624,7 +624,7 @@ fn requests_wait_for_the_successor_of_a_failed_owner() {
         wait_until_no_requests(&admin).await;
         assert_eq!(summarize(&owner.group.retries(0, 0, 9)?), [(3, 2, 3600)]);
 
-        owner.broker.close_async().await;
+        let _ = owner.broker.close_async().await;
         entry = admin.entry("g.0").await?;
         entry["requests"] = json!(vec![json!({"dead_letter": 0}); 2048]);
         admin.write_entry("g.0", &entry).await?;
@@ -675,7 +675,7 @@ fn dead_letter_of_a_record_that_the_owner_has_not_fetched_has_its_payload() {
         let process = service.start().await?;
         store(&admin, 0..100, |_| 0).await?;
         service.take_calls(&process, 100).await;
-        process.broker.close_async().await;
+        let _ = process.broker.close_async().await;
 
         // The new owner fetches only a few records while it is paused.
         let process = service.open().await?;
@@ -789,7 +789,7 @@ fn new_owner_fetches_thousands_of_waiting_records_at_once_and_repeats_nothing() 
         // Every second record has the key that fails.
         store(&admin, 0..COUNT, |id| id % 2).await?;
         service.take_calls(&process, WAITING as usize + 1).await;
-        process.broker.close_async().await;
+        let _ = process.broker.close_async().await;
         store(&admin, COUNT..COUNT + 1, |_| 1).await?;
 
         // The member asks for nothing, and the capacity is far below the number of those records.
@@ -861,7 +861,7 @@ fn waiting_records_that_the_stream_has_lost_are_counted() {
             let process = service.start().await?;
             store(&admin, 0..30, |id| id).await?;
             service.take_calls(&process, 30).await;
-            process.broker.close_async().await;
+            let _ = process.broker.close_async().await;
 
             // This removes the first two of them.
             let stream = admin.context.get_stream(STREAM).await?;
@@ -980,7 +980,7 @@ fn new_owner_notices_that_settled_offsets_have_been_reused() {
         let process = service.start().await?;
         store(&admin, 0..10, zero_for(&[0])).await?;
         service.take_calls(&process, 10).await;
-        process.broker.close_async().await;
+        let _ = process.broker.close_async().await;
         assert_eq!(admin.entry("g.0").await?["last_record"]["offset"], 9);
 
         admin.recreate(STREAM).await?;
@@ -1063,7 +1063,7 @@ fn waiting_records_are_limited_by_their_size() {
             process.group.diagnose(0).unwrap().limit == Some(Limit::MaxBytes(64 << 20))
         })
         .await;
-        process.broker.close_async().await;
+        let _ = process.broker.close_async().await;
         calls.extend(service.take_calls(&process, 0).await);
         assert!(calls.len() < 75, "{}", calls.len());
 

@@ -198,7 +198,7 @@ fn attempts_survive_a_restart_but_not_a_seek() {
         let (_, receipt) = receive(&mut consumer).await?;
         receipt.nack(Failure::retry_after(LEASE, "no"))?;
         drop(consumer);
-        a.broker.close_async().await;
+        let _ = a.broker.close_async().await;
 
         // The record comes alone, so that its failure is not blamed on the others.
         let b = Process::start(&server, "b", Order::Partition).await?;

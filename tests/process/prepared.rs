@@ -3,6 +3,7 @@
 use std::sync::Barrier;
 
 use ringlog::executor::prepare_thread;
+use ringlog::{Consumer, Producer};
 
 use super::*;
 
@@ -66,7 +67,11 @@ fn prepared_topic_allocates_nothing_from_its_first_record_on() -> Result<(), rin
     let before = ALLOCATIONS.get();
     for burst in [1, 100, CAPACITY, CAPACITY, 1500, CAPACITY, CAPACITY] {
         for number in 0..burst {
-            producer.try_publish_in_place(|buffer| encode(number, buffer))?;
+            assert_eq!(topic.remaining_capacity(0)?, CAPACITY - number);
+
+            let mut buffer = producer.try_reserve()?;
+            encode(number, &mut buffer);
+            buffer.publish()?;
         }
 
         for consumer in [&mut journal, &mut stage] {
@@ -78,6 +83,118 @@ fn prepared_topic_allocates_nothing_from_its_first_record_on() -> Result<(), rin
 
     assert_eq!(ALLOCATIONS.get() - before, 0);
     Ok(())
+}
+
+/// Returns the allocations of this thread from the first call of a `for_each` handler to the last.
+/// The handler calls `on_record` with the number of records that it has received.
+fn allocations_of_for_each(
+    consumer: Consumer<Vec<u8>>,
+    records: usize,
+    mut on_record: impl FnMut(usize),
+) -> Result<u64, ringlog::Error> {
+    let (mut received, mut at_first, mut at_last) = (0, None, 0);
+
+    consumer.for_each(|_| {
+        at_first.get_or_insert(ALLOCATIONS.get());
+        received += 1;
+        on_record(received);
+        at_last = ALLOCATIONS.get();
+        Ok(())
+    })?;
+
+    assert_eq!(received, records);
+    Ok(at_last - at_first.unwrap())
+}
+
+fn publish_reserved(producer: &mut Producer<Vec<u8>>, partition: u32, count: usize) {
+    for number in 0..count {
+        let mut buffer = producer.reserve_to(partition).unwrap();
+        encode(number, &mut buffer);
+        buffer.publish().unwrap();
+    }
+}
+
+#[test]
+fn for_each_allocates_nothing_for_the_backlog_of_an_ended_topic() -> Result<(), ringlog::Error> {
+    const CAPACITY: usize = 4096;
+
+    // With 0, the topic ends before the call.
+    for (partitions, ends_at) in [(1, 0), (1, 1), (1, 1500), (3, 0), (3, 1500)] {
+        let broker = Broker::new();
+        let config = TopicConfig::new().capacity(CAPACITY).factory(new_buffer);
+        let (topic, mut producer) =
+            broker.create_single_producer("t", config.partitions(partitions))?;
+        let journal = topic
+            .group("journal", GroupConfig::earliest())?
+            .consumer("m")?;
+        let stage = topic.consumer(GroupConfig::earliest().after(["journal"]).halt_on_failure())?;
+
+        // The partitions have different backlogs, so they finish at different times.
+        let mut records = 0;
+        for partition in 0..partitions {
+            let backlog = CAPACITY >> partition;
+            publish_reserved(&mut producer, partition, backlog);
+            records += backlog;
+        }
+        let producer = (ends_at > 0).then_some(producer);
+
+        // Ending a topic may allocate, so another thread does that while the handler waits.
+        let barrier = Barrier::new(2);
+        let allocations = thread::scope(|scope| {
+            if let Some(producer) = producer {
+                scope.spawn(|| {
+                    barrier.wait();
+                    drop(producer);
+                    barrier.wait();
+                });
+            }
+
+            allocations_of_for_each(journal, records, |received| {
+                if received == ends_at {
+                    barrier.wait();
+                    barrier.wait();
+                }
+            })
+        })?;
+
+        assert_eq!(
+            allocations, 0,
+            "{partitions} partitions, ended at {ends_at}"
+        );
+        assert_eq!(allocations_of_for_each(stage, records, |_| {})?, 0);
+    }
+    Ok(())
+}
+
+#[test]
+fn reserve_and_for_each_allocate_nothing_even_if_they_sleep() -> Result<(), ringlog::Error> {
+    const CAPACITY: usize = 1024;
+    const RECORDS: usize = 10 * CAPACITY;
+
+    let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
+    let config = TopicConfig::new().capacity(CAPACITY).factory(new_buffer);
+    let (topic, mut producer) = broker.create_single_producer("t", config.block(Duration::MAX))?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let consumer = group.consumer("m")?;
+
+    thread::scope(|scope| {
+        let feeder = scope.spawn(move || {
+            prepare_thread();
+
+            let before = ALLOCATIONS.get();
+            publish_reserved(&mut producer, 0, RECORDS);
+            ALLOCATIONS.get() - before
+        });
+
+        // The feeder must wait for capacity at least once.
+        while topic.stats().partitions[0].blocked == 0 {
+            thread::yield_now();
+        }
+
+        assert_eq!(allocations_of_for_each(consumer, RECORDS, |_| {})?, 0);
+        assert_eq!(feeder.join().unwrap(), 0);
+        Ok(())
+    })
 }
 
 #[test]

@@ -17,7 +17,9 @@ use ringlog::config::{BrokerConfig, Propagator};
 use ringlog::durable::StorageConfig;
 use ringlog::message::Message;
 use ringlog::testing::Simulator;
-use ringlog::{Failure, Group, GroupConfig, Record, RetryPolicy, Topic, TopicConfig};
+use ringlog::{
+    CancellationToken, Failure, Group, GroupConfig, Record, RetryPolicy, Topic, TopicConfig,
+};
 use tracing::{Span, info_span};
 
 use self::exporter::{Exporter, assert_continues, assert_links, traced};
@@ -30,7 +32,7 @@ type Handler = Box<dyn FnMut(Record<'_, Job>) -> Result<(), Failure> + Send>;
 type Driver = fn(&Simulator, &Group<Job>, Handler) -> TestResult;
 
 /// The ways to process one record at a time. The first three call a handler.
-const DRIVERS: [Driver; 5] = [push, run, process, pull, stream];
+const DRIVERS: [Driver; 5] = [push, run, for_each, pull, stream];
 
 fn push(simulator: &Simulator, group: &Group<Job>, handler: Handler) -> TestResult {
     let subscription = group.subscribe("m", handler)?;
@@ -45,11 +47,22 @@ fn run(_: &Simulator, group: &Group<Job>, mut handler: Handler) -> TestResult {
     Ok(())
 }
 
-fn process(_: &Simulator, group: &Group<Job>, mut handler: Handler) -> TestResult {
-    let mut consumer = group.consumer("m")?;
-    while let Ok(batch) = consumer.try_recv(10) {
-        batch.process(&mut handler)?;
-    }
+fn for_each(simulator: &Simulator, group: &Group<Job>, handler: Handler) -> TestResult {
+    let token = CancellationToken::new();
+    let consumer = group.consumer("m")?.with_cancellation(token.clone());
+
+    // The simulator runs this handler only when the consumer waits, because no record is left.
+    let idle = simulator
+        .broker()
+        .create_topic("idle", TopicConfig::new())?;
+    idle.subscribe(move |_| {
+        token.cancel();
+        Ok(())
+    })?;
+    idle.publish(())?;
+
+    consumer.for_each(handler)?;
+    simulator.broker().delete_topic("idle")?;
     Ok(())
 }
 
@@ -108,7 +121,7 @@ fn delivery_after_a_restart_is_linked_to_its_request() -> TestResult {
         let topic = simulator.broker().create_topic("t", traced().durable())?;
         topic.publish(request(&topic, 0))?;
         topic.publish_after(request(&topic, 1), LEASE)?;
-        simulator.broker().close();
+        simulator.broker().close().into_result()?;
 
         let requests = before.spans("request");
         drop((topic, simulator, before));
@@ -371,7 +384,7 @@ fn propagator_may_use_the_broker_and_panic() -> TestResult {
         assert_eq!((counters.acked, counters.retried), (1, 0));
         assert_links(&exporter.span("process t"), &[]);
 
-        simulator.broker().close();
+        simulator.broker().close().into_result()?;
         Ok(())
     })
 }

@@ -75,7 +75,11 @@ impl Program {
         self.simulator.run_until_idle();
 
         if let Stop::Close = stop {
-            self.simulator.broker().close_timeout(Duration::ZERO);
+            self.simulator
+                .broker()
+                .close_timeout(Duration::ZERO)
+                .into_result()
+                .unwrap();
         }
         copy_of(&self.directory)
     }
@@ -842,7 +846,7 @@ fn page_leaves_out_the_expired_records_of_a_chunk() -> TestResult {
     clock.advance(HOUR * 20);
     topic.publish(2)?;
     barrier.wait();
-    broker.close();
+    broker.close().into_result()?;
 
     let program = Program::open(copy_of(&directory))?;
     let simulator = &program.simulator;

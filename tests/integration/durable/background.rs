@@ -104,7 +104,7 @@ fn close_waits_for_the_hook_of_an_ephemeral_group_that_is_gone() {
         let mut close = Box::pin(broker.close_async());
         assert!((&mut close).now_or_never().is_none());
         disk.resume_reads();
-        block_on(close);
+        let _ = block_on(close);
 
         assert_eq!(published.recv(), Ok(true));
         Ok(())
@@ -112,7 +112,7 @@ fn close_waits_for_the_hook_of_an_ephemeral_group_that_is_gone() {
 }
 
 #[test]
-fn stage_of_a_sealed_topic_waits_for_the_last_dead_letter_of_its_upstream_group() {
+fn stage_of_an_ended_topic_waits_for_the_last_dead_letter_of_its_upstream_group() {
     with_watchdog(WATCHDOG, || {
         let disk = SimulatedDisk::new(1);
         let (broker, topic) = open(&disk)?;
@@ -121,13 +121,7 @@ fn stage_of_a_sealed_topic_waits_for_the_last_dead_letter_of_its_upstream_group(
         let mut stage = stage.consumer("m")?;
         let receipts = hold_first(&topic, &mut consumer, 1);
 
-        // The close seals the topic, because the consumer asks for more while it holds a record.
-        let mut close = Box::pin(broker.close_async());
-        assert!((&mut close).now_or_never().is_none());
-        assert!(consumer.recv_async(1).now_or_never().is_none());
-        assert!((&mut close).now_or_never().is_none());
-        assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
-
+        topic.finish();
         reject_while_paused(&disk, receipts);
         drop(consumer);
         let while_paused = stage.try_recv(1).unwrap_err();
@@ -135,7 +129,8 @@ fn stage_of_a_sealed_topic_waits_for_the_last_dead_letter_of_its_upstream_group(
 
         assert_eq!(while_paused, RecvError::Empty);
         assert_eq!(take(&mut stage, 99), Vec::from_iter(1..RECORDS));
-        assert!(block_on(close).is_drained());
+        assert_eq!(stage.recv(1).unwrap_err(), RecvError::Closed);
+        assert!(broker.close_timeout(WATCHDOG).is_drained());
         Ok(())
     });
 }

@@ -24,7 +24,7 @@ use super::{DATA_FILE, config, noise, simulator, simulator_on, store, stored_top
 use crate::fixtures::with_watchdog;
 use crate::support::{
     ORDERS, TestResult, WATCHDOG, at, consume, dead_letter_ids, each_driver_on, invalid_field,
-    secs, wait_until,
+    publish_slot, secs, wait_until,
 };
 
 #[track_caller]
@@ -53,12 +53,7 @@ fn value_that_cannot_be_encoded_fails_only_its_own_publish() -> TestResult {
             assert_unencodable(&error.kind);
             assert_eq!(error.value, 3);
         }
-        assert_unencodable(
-            &producer
-                .publish_in_place(|value| *value = 3)
-                .unwrap_err()
-                .kind,
-        );
+        assert_unencodable(&publish_slot(producer.reserve()?, 3).unwrap_err().kind);
 
         // A batch stops at the value.
         let mut values = vec![1, 2, 3, 4];
@@ -217,7 +212,7 @@ fn dead_letter_of_an_undecodable_record_can_be_redriven_by_a_later_version() -> 
     store(&topic, 0..9);
     let group = topic.group("g", GroupConfig::earliest().dead_letter_undecodable())?;
     consume(&mut group.consumer("m")?);
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
 
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config())?;

@@ -379,7 +379,7 @@ impl Checker {
 
         let delayed_outputs = self.check_delayed(&broker, &mut count)?;
         self.check_groups(&inputs, &delayed_outputs, count)?;
-        broker.close_timeout(Duration::ZERO);
+        let _ = broker.close_timeout(Duration::ZERO);
         Ok(())
     }
 
@@ -669,7 +669,7 @@ fn back_up_during_a_run(seed: u64, count: usize) -> (Vec<(TempDir, Vec<Event>)>,
         backups
     });
 
-    broker.close_timeout(Duration::ZERO);
+    let _ = broker.close_timeout(Duration::ZERO);
     (backups.unwrap(), events.try_iter().collect())
 }
 
@@ -712,7 +712,7 @@ fn confirm_without_syncs(seed: u64) -> anyhow::Result<()> {
     publish(&inputs, 0, 0, 1, Rng::with_seed(seed), &report)?;
 
     let copy = disk.restart().storage();
-    broker.close_timeout(Duration::ZERO);
+    let _ = broker.close_timeout(Duration::ZERO);
 
     let events = Vec::from_iter(events.try_iter());
     Checker::default().check(copy, &events, &mut Coverage::new())

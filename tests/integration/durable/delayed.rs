@@ -334,7 +334,7 @@ fn refused_publish_returns_its_value() -> TestResult {
     simulator.advance(secs(1));
     topic.publish_after(3, secs(1))?;
 
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
     let error = topic.publish_after(4, secs(1)).unwrap_err();
     assert!(matches!((error.value, error.kind), (4, Closed { .. })));
     Ok(())
@@ -435,7 +435,7 @@ fn admin_lists_the_delayed_records_of_a_stopped_program_in_pages() -> TestResult
 
     let running = Admin::new(simulator.broker()).delayed_records("t", 0, 10);
     assert_eq!(invalid_field(running), "delayed_records");
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
 
     let admin = Admin::open(&directory)?;
     let page = |skip, limit| {
@@ -466,7 +466,7 @@ fn deleted_undecodable_record_stays_deleted_even_after_a_salvage() -> TestResult
 
     let delete = |topic| Directory::delete_undecodable_delayed(&directory, topic);
     assert_eq!(storage_kind(delete("t")), StorageErrorKind::Locked);
-    simulator.broker().close();
+    let _ = simulator.broker().close();
 
     let earlier = std::fs::read(directory.path().join(DATA_FILE)).unwrap();
     assert!(matches!(delete("other"), Err(Error::TopicNotFound(_))));

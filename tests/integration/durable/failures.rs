@@ -181,7 +181,7 @@ fn consumer_is_told_if_a_close_leaves_its_backlog_on_disk() -> TestResult {
     let topic = simulator.broker().create_topic("t", config().capacity(1))?;
     let mut consumer = topic.consumer(GroupConfig::earliest())?;
     store(&topic, 0..9);
-    simulator.broker().close();
+    let _ = simulator.broker().close();
     assert_eq!(
         consumer.recv(1).unwrap_err(),
         RecvError::Storage(StorageErrorKind::Closed)
@@ -291,7 +291,7 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
     let (group, topic, simulator) = open_group(config());
     store(&topic, [3]);
     group?.consumer("m")?.recv(1)?.nack(Failure::reject("no"))?;
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
 
     let (group, _, simulator) = open_group(config().durable_with(Checked(accept, refuse_3)));
     let group = group?;
@@ -303,7 +303,7 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
     );
     let refused = group.redrive(dead_letter.id())?.refused;
     assert_eq!(refused[0].1, ringlog::stats::RedriveRefusal::NoPayload);
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
     assert_eq!(
         open_group(config())
             .0?

@@ -57,7 +57,7 @@ fn write_fixture() -> TestResult {
     // The first epoch has a compressed chunk, and the second one a plain chunk.
     let (simulator, topic) = open(directory.path(), config.clone())?;
     topic.publish_batch(&mut (0..100).map(payment).collect())?;
-    simulator.broker().close();
+    let _ = simulator.broker().close();
 
     let (simulator, topic) = open(directory.path(), config)?;
     topic.confirm(topic.publish(payment(100))?)?;
@@ -83,7 +83,7 @@ fn write_fixture() -> TestResult {
     }
     topic.publish_after(payment(101), secs(120))?;
     simulator.run_until_idle();
-    simulator.broker().close_timeout(Duration::ZERO);
+    let _ = simulator.broker().close_timeout(Duration::ZERO);
 
     Directory::compact(&directory, |_| {})?;
     fs::create_dir_all(fixture().parent().unwrap()).unwrap();

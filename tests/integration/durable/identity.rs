@@ -67,7 +67,7 @@ fn offset_from_an_epoch_after_the_backup_is_an_error() -> TestResult {
     let (simulator, topic) = open(original.path())?;
     store(&topic, 0..10);
     simulator.broker().backup(&backup, |_| {})?;
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
 
     let (_simulator, topic) = open(original.path())?;
     store(&topic, 10..20);
@@ -300,12 +300,12 @@ fn records_do_not_expire_because_the_broker_started_at_a_wrong_time() -> TestRes
         clock.set_wall_time(10);
         store(&topic, 0..100);
         assert_eq!(count_readable(&topic)?, 100);
-        broker.close();
+        broker.close().into_result()?;
 
         for (day, expected) in [(10, 100), (12, 0)] {
             let (broker, topic) = open_with(&disk, &SteppingClock::at_day(day))?;
             assert_eq!(count_readable(&topic)?, expected);
-            broker.close();
+            broker.close().into_result()?;
         }
     }
     Ok(())
@@ -388,7 +388,7 @@ fn records_from_the_future_expire_with_those_that_follow_them() -> TestResult {
         clock.set_wall_time(day);
         values.for_each(|value| store(&topic, [value]));
     }
-    broker.close();
+    broker.close().into_result()?;
 
     let clock = SteppingClock::at_day(11);
     clock.advance(secs(1));

@@ -154,7 +154,7 @@ fn wildcard_group_is_saved_when_it_unsubscribes() -> TestResult {
         store(&topic, 0..3);
         simulator.run_until_idle();
         wildcard.unsubscribe(timeout)?;
-        simulator.broker().close();
+        simulator.broker().close().into_result()?;
 
         let restarted = simulator_on(&disk);
         let topic = restarted.broker().create_topic("t", config())?;
@@ -193,7 +193,7 @@ fn drop_newest_group_does_not_resume_at_dropped_records() -> TestResult {
         let group = topic.group("g", GroupConfig::latest().overflow(Overflow::DropNewest(1)))?;
         store(&topic, values.clone());
         assert_eq!(consume(&mut group.consumer("m")?), [values.start]);
-        simulator.broker().close();
+        simulator.broker().close().into_result()?;
     }
     Ok(())
 }
@@ -252,7 +252,7 @@ fn seek_and_commit_fail_after_the_close() -> TestResult {
     let topic = simulator.broker().create_topic("t", config())?;
     let group = topic.group("g", GroupConfig::earliest())?;
     store(&topic, 0..3);
-    simulator.broker().close_timeout(secs(0));
+    simulator.broker().close_timeout(secs(0)).into_result()?;
 
     assert!(matches!(group.commit(0, 0, 1), Err(Error::Closed)));
     assert!(matches!(group.seek(0, StartAt::Latest), Err(Error::Closed)));
@@ -270,7 +270,7 @@ fn unacked_records_of_a_filtering_group_are_readable_after_the_close() -> TestRe
     let topic = simulator.broker().create_topic("t", config())?;
     let group = topic.group("g", GroupConfig::earliest().filter(|value| value % 2 == 1))?;
     store(&topic, 0..5);
-    simulator.broker().close_timeout(secs(0));
+    simulator.broker().close_timeout(secs(0)).into_result()?;
 
     let mut unacked = Vec::new();
     group.for_each_unacked(|record| unacked.push(*record))?;
@@ -385,7 +385,7 @@ fn failed_declaration_of_a_topic_leaves_only_the_groups_that_were_stored_before(
     let latest = GroupConfig::<u64>::latest;
     let broker = open(&disk);
     broker.create_topic("t", config())?.group("old", latest())?;
-    broker.close();
+    broker.close().into_result()?;
 
     // The flush stores the new group before the declaration fails.
     let broker = open(&disk);
@@ -654,7 +654,7 @@ fn deletion_of_a_stopped_group_finishes_although_its_topic_is_gone() -> TestResu
     group.delete()?;
 
     // This would fail if anything were left to erase.
-    broker.close();
+    broker.close().into_result()?;
     group.delete()?;
     Ok(())
 }

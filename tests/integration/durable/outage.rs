@@ -195,11 +195,11 @@ fn failing_keys_delay_only_themselves_across_restarts_and_kills() -> TestResult 
         let now = simulator.now();
 
         if period % 6 == 0 {
-            simulator.broker().close_timeout(Duration::ZERO);
+            let _ = simulator.broker().close_timeout(Duration::ZERO);
             disk = disk.restart();
         } else {
             disk = disk.restart();
-            simulator.broker().close_timeout(Duration::ZERO);
+            let _ = simulator.broker().close_timeout(Duration::ZERO);
             checker.lock().unwrap().note_kill();
         }
 

@@ -163,7 +163,7 @@ fn wildcard_group_with_a_generated_name_is_not_restored() -> TestResult {
             .broker()
             .subscribe_matching::<u64>("t", |_| Ok(()))?;
         assert_eq!(subscription.stats()[0].partitions[0].start, run + 1);
-        simulator.broker().close();
+        simulator.broker().close().into_result()?;
     }
     Ok(())
 }
@@ -502,12 +502,12 @@ fn stored_stage_resumes_after_the_seek_that_the_error_advises() -> TestResult {
     };
 
     let (broker, ..) = declare(directory.path())?;
-    broker.close();
+    broker.close().into_result()?;
     let without_stage = fs::read(&data_file).unwrap();
 
     let (broker, topic, _) = declare(directory.path())?;
     topic.group("stage", stage.clone())?;
-    broker.close();
+    broker.close().into_result()?;
 
     // This is the end of the key of the row that says that the group has a stage. With that row
     // damaged, the salvage finds its earlier version.

@@ -16,7 +16,7 @@ use ringlog::{
 };
 
 use super::{config, noise, open, simulator, simulator_on, store, take};
-use crate::support::{TestResult, WATCHDOG, consume, secs};
+use crate::support::{TestResult, WATCHDOG, consume, publish_slot, secs};
 
 const LIMIT: u64 = 256 << 10;
 const RECORD_LEN: usize = 1000;
@@ -278,7 +278,7 @@ fn close_does_not_wait_for_room_that_an_undeclared_group_keeps() -> TestResult {
     })?;
     store(&input, [0]);
 
-    simulator.broker().close_timeout(secs(3600));
+    simulator.broker().close_timeout(secs(3600)).into_result()?;
     assert!(simulator.now().as_nanos() < secs(60).as_nanos() as u64);
     assert_eq!(group.stats().lag, 1);
     Ok(())
@@ -304,7 +304,7 @@ fn unacked_durable_topic_can_have_a_factory() -> TestResult {
     let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
 
     for value in 0..20 {
-        producer.publish_in_place(|slot| *slot = value)?;
+        publish_slot(producer.reserve()?, value)?;
     }
     assert_eq!(take(&mut consumer, 20), Vec::from_iter(0..20));
 
@@ -547,7 +547,7 @@ fn full_disk_can_be_opened_and_drained() -> TestResult {
 #[test]
 fn directory_reserves_space_for_a_full_disk() -> TestResult {
     let directory = tempfile::tempdir().unwrap();
-    Broker::open(&directory)?.close();
+    Broker::open(&directory)?.close().into_result()?;
 
     let reserve = std::fs::metadata(directory.path().join("ringlog.reserve")).unwrap();
     assert_eq!(reserve.len(), 4 << 20);

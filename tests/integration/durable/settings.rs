@@ -24,7 +24,7 @@ fn with_topic<R>(
         .create_topic("t", config.key_with(|value| *value))?;
     let result = test(simulator.broker(), &topic);
 
-    simulator.broker().close_timeout(secs(0));
+    simulator.broker().close_timeout(secs(0)).into_result()?;
     result
 }
 
@@ -104,7 +104,7 @@ fn topic_keeps_the_stored_settings_that_its_declaration_does_not_set() -> TestRe
         consume(&mut topic.consumer(GroupConfig::earliest())?),
         [0; 0]
     );
-    simulator.broker().close();
+    simulator.broker().close().into_result()?;
 
     assert_eq!(
         settings_after(config().replace_stored_settings())?,

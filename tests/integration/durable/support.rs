@@ -32,7 +32,7 @@ pub(super) fn simulator_on(disk: &SimulatedDisk) -> Simulator {
 /// Cuts the power under `broker`, and opens a new broker on what has survived.
 pub(super) fn crash(broker: Broker, disk: &mut SimulatedDisk) -> Broker {
     *disk = disk.restart();
-    broker.close_timeout(std::time::Duration::ZERO);
+    let _ = broker.close_timeout(std::time::Duration::ZERO);
     open(disk)
 }
 

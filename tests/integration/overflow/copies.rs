@@ -346,7 +346,7 @@ fn drop_newest_keeps_its_backlog_when_the_producer_reuses_values_in_place() -> T
     let (topic, mut producer) = simulator.broker().create_single_producer("t", config)?;
     let group = topic.group("g", GroupConfig::latest().overflow(DropNewest(3)))?;
     for value in 0..40 {
-        producer.publish_in_place(|slot| *slot = value)?;
+        publish_slot(producer.reserve()?, value)?;
     }
     assert_eq!(consume(&mut group.consumer("m")?), [0, 1, 2]);
     Ok(())

@@ -201,7 +201,7 @@ impl Jobs {
                 self.confirmed = service.ends();
             }
 
-            service.broker.close_timeout(Duration::ZERO);
+            let _ = service.broker.close_timeout(Duration::ZERO);
             return;
         }
 

@@ -137,6 +137,6 @@ pub(super) fn back_up(client: &mut Client, confirmed: &[u64]) {
         assert!(partition.end >= confirmed, "the backup has {partition:?}");
     }
 
-    broker.close();
+    let _ = broker.close();
     fs::remove_dir_all(path).unwrap();
 }

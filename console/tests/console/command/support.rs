@@ -267,7 +267,7 @@ impl Program {
 
     pub(super) fn stop(&mut self) {
         self.server = None;
-        self.broker.close();
+        let _ = self.broker.close();
     }
 
     /// Runs a check while the program is running, and again after it has stopped.
