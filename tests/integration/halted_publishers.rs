@@ -8,12 +8,12 @@ use futures::FutureExt;
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::Simulator;
 use ringlog::{
-    Error, Group, GroupConfig, Overflow, Position, PublishError, PublishErrorKind, Topic,
+    Error, Failure, Group, GroupConfig, Overflow, Position, PublishError, PublishErrorKind, Topic,
     TopicConfig,
 };
 
 use crate::local_backends::Backend;
-use crate::support::{CAPACITIES, CountingWaker, TestResult, at, secs};
+use crate::support::{CAPACITIES, CountingWaker, TestResult, at, dead_letter_ids, secs};
 
 type Published = Result<Position, PublishError<u64>>;
 
@@ -210,6 +210,24 @@ fn pausing_the_halted_group_makes_publishers_wait_until_it_is_resumed() -> TestR
     let mut waiting = Waiting::start(&case.topic);
     case.engine.resume();
     assert_halted(waiting.poll_if_woken().expect("the publisher is woken"));
+    Ok(())
+}
+
+#[test]
+fn pausing_makes_publishers_wait_while_a_record_is_redriven() -> TestResult {
+    let case = Case::new(2)?;
+    let rejection = Failure::reject("invalid");
+    case.engine.consumer("m")?.recv(1)?.nack(rejection)?;
+    case.topic.publish(2)?;
+    halt(&case.engine)?;
+
+    let report = case.engine.redrive(dead_letter_ids(&case.engine))?;
+    assert_eq!(report.accepted, 1);
+    case.engine.pause();
+
+    let paused = ("engine".into(), PartitionStatus::Paused);
+    assert_eq!(cause_of(case.topic.publish(99)), paused);
+    assert_eq!(case.seconds(), 30);
     Ok(())
 }
 
