@@ -138,7 +138,11 @@ fn prepared_producer_against_two_acks() {
             batch.ack().unwrap();
             value
         };
-        let mut publish = |value| producer.publish_in_place(|slot| *slot = value).unwrap();
+        let mut publish = |value| {
+            let mut slot = producer.reserve().unwrap();
+            *slot = value;
+            slot.publish().unwrap()
+        };
 
         race(|| [receive(), receive()], || [publish(1), publish(2)]).0
     });

@@ -142,7 +142,8 @@ fn receive_of_a_paused_group_against_the_end_of_a_close() {
         fixture.publish(0);
 
         let receive = || assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
-        race(receive, || fixture.broker.close_timeout(Duration::ZERO));
+        let close = || drop(fixture.broker.close_timeout(Duration::ZERO));
+        race(receive, close);
 
         fixture.sleeps() > 0
     });

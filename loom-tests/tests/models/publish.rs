@@ -178,7 +178,7 @@ fn single_producer_end_implies_a_readable_record_during_the_next_publish() {
 
 /// The join can invalidate the claim limit after the slot has been filled.
 #[test]
-fn publish_in_place_against_join_and_receive() {
+fn reserve_against_join_and_receive() {
     check(2, [None, Some(7)], || {
         let fixture = Fixture::new(capacity(1));
         let config = TopicConfig::<u64>::new().capacity(4).factory(|| 0);
@@ -194,7 +194,11 @@ fn publish_in_place_against_join_and_receive() {
             batch.ack().unwrap();
             Some(value)
         };
-        let publish = || producer.publish_in_place(|value| *value = 7).unwrap();
+        let publish = || {
+            let mut slot = producer.reserve().unwrap();
+            *slot = 7;
+            slot.publish().unwrap()
+        };
 
         let (position, value) = race(publish, receive);
         assert_eq!(position.offset, 1);

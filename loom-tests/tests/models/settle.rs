@@ -3,7 +3,7 @@
 
 use ringlog::config::MemberConfig;
 use ringlog::error::SettleError;
-use ringlog::{Batch, Record, StartAt};
+use ringlog::{Batch, StartAt};
 
 use crate::fixture::{
     Fixture, LEASE, Payload, capacity, consume, consume_all, run_until_idle, start_at,
@@ -122,41 +122,6 @@ fn receipt_ack_against_the_next_receive() {
         second.ack().unwrap();
         assert_eq!(group.stats().counters.acked, 2);
         (ack, (offsets.start, offsets.end))
-    });
-}
-
-/// `process` checks each record without the lock, and may miss a concurrent seek. That allows at
-/// most one call for a fenced record, whose ack must fail.
-#[test]
-fn process_against_seek_to_the_start() {
-    // The result, the number of calls, and the number of acknowledged records.
-    let outcomes = [
-        (Fenced, 0, 0),
-        (Fenced, 1, 0),
-        (Fenced, 1, 1),
-        (Fenced, 2, 1),
-        (Accepted, 2, 2),
-    ];
-
-    check(3, outcomes, || {
-        let fixture = Fixture::new(capacity(2));
-        let (group, mut consumer) = fixture.consumer("group");
-        fixture.publish_batch(0..2);
-        let batch = consumer.try_recv(2).unwrap();
-
-        let mut calls = 0;
-        let count_call = |_: Record<'_, Payload>| {
-            calls += 1;
-            Ok(())
-        };
-        let (result, _) = race(
-            || outcome(batch.process(count_call)),
-            || group.seek(0, StartAt::Offset(0)).unwrap(),
-        );
-
-        let acked = group.stats().counters.acked;
-        assert_eq!(consume_all(&mut consumer), [0, 1]);
-        (result, calls, acked)
     });
 }
 

@@ -123,7 +123,7 @@ fn sleeping_stage_against_the_last_upstream_member_leaving() {
         let (_group, upstream) = fixture.consumer("first");
         let mut stage = stage(&fixture, Order::Partition, &["first"]);
         fixture.publish(0);
-        fixture.broker.close_timeout(Duration::ZERO);
+        let _ = fixture.broker.close_timeout(Duration::ZERO);
         race(|| drop(upstream), || stage.recv(1).unwrap_err()).1 == RecvError::Closed
     });
 }

@@ -1,0 +1,127 @@
+//! A halt against those who must not wait behind it. Loom reports a lost wake-up as a deadlock.
+//!
+//! The outcome of a blocking model is whether the waiting thread has slept.
+
+use ringlog::stats::PartitionStatus;
+use ringlog::{GroupConfig, PublishError, PublishErrorKind, Receipt, RecvError, StartAt};
+
+use crate::fixture::{Fixture, Payload, capacity, start_at};
+use crate::futures::AsyncTask;
+use crate::futures::Completion::{Ready, Woken};
+use crate::harness::{check, race, race3};
+
+type Consumer = ringlog::Consumer<Payload>;
+
+/// Returns a full topic, the consumer of a group that halts, and the receipt of the only record.
+fn about_to_halt() -> (Fixture, Consumer, Receipt) {
+    let fixture = Fixture::new(capacity(1));
+    let config = GroupConfig::earliest().halt_on_failure();
+    let (_, mut consumer) = fixture.consumer_with("engine", config);
+
+    fixture.publish(0);
+    let receipt = consumer.try_recv(1).unwrap().detach();
+
+    (fixture, consumer, receipt)
+}
+
+fn halt(receipt: Receipt) {
+    receipt.nack("failed").unwrap();
+}
+
+fn assert_halted(error: &PublishError<Payload>) {
+    let PublishErrorKind::Full {
+        reason,
+        gating_group,
+        ..
+    } = &error.kind
+    else {
+        panic!("unexpected error: {error}");
+    };
+
+    assert_eq!(*reason, Some(PartitionStatus::Halted));
+    assert_eq!(gating_group.as_deref(), Some("engine"));
+}
+
+async fn publish_behind_halt(fixture: &Fixture, id: u64) {
+    let publish = fixture.topic.publish_async(fixture.payload(id));
+    assert_halted(&publish.await.unwrap_err());
+}
+
+#[test]
+fn blocked_publisher_against_halt() {
+    check(2, [false, true], || {
+        let (fixture, _consumer, receipt) = about_to_halt();
+
+        let publish = || fixture.topic.publish(fixture.payload(1)).unwrap_err();
+        let (error, ()) = race(publish, || halt(receipt));
+
+        assert_halted(&error);
+        fixture.sleeps() > 0
+    });
+}
+
+#[test]
+fn async_publisher_against_halt() {
+    check(2, [Ready, Woken], || {
+        let (fixture, _consumer, receipt) = about_to_halt();
+        let mut task = AsyncTask::new(publish_behind_halt(&fixture, 1));
+
+        race(|| task.run(), || halt(receipt));
+        task.finish(&fixture).0
+    });
+}
+
+/// The halt wakes only the leader of the waiting publishers, which must pass that on.
+#[test]
+fn follower_against_halt() {
+    check(1, [Ready, Woken], || {
+        let (fixture, _consumer, receipt) = about_to_halt();
+        let mut leader = AsyncTask::pending(publish_behind_halt(&fixture, 1));
+        let mut follower = AsyncTask::new(publish_behind_halt(&fixture, 2));
+
+        let halt_and_run_leader = || {
+            halt(receipt);
+            assert!(leader.run(), "the leader lost a wake-up");
+        };
+        race(|| follower.run(), halt_and_run_leader);
+
+        follower.finish(&fixture).0
+    });
+}
+
+/// The stage is closed by whichever comes last, the end of the topic or the halt.
+#[test]
+fn sleeping_stage_against_halt_and_finish() {
+    check(1, [false, true], || {
+        let (fixture, _consumer, receipt) = about_to_halt();
+        let config = start_at(StartAt::Earliest).after(["engine"]);
+        let (_group, mut stage) = fixture.consumer_with("stage", config);
+
+        race3(
+            || assert_eq!(stage.recv(1).unwrap_err(), RecvError::Closed),
+            || halt(receipt),
+            || fixture.topic.finish(),
+        );
+        fixture.sleeps() > 0
+    });
+}
+
+/// The group reaches its halt only when the record before it is settled.
+#[test]
+fn sleep_after_the_end_against_the_ack_before_a_halt() {
+    check(2, [false, true], || {
+        let fixture = Fixture::new(capacity(2));
+        let config = GroupConfig::earliest().halt_on_failure();
+        let (_group, mut consumer) = fixture.consumer_with("engine", config);
+        fixture.publish_batch(0..2);
+        fixture.topic.finish();
+
+        let [first, second] = [(); 2].map(|()| consumer.try_recv(1).unwrap().detach());
+        halt(second);
+
+        let receive = || assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
+        race(receive, || first.ack().unwrap());
+
+        fixture.sleeps() > 0
+    });
+}
