@@ -324,6 +324,7 @@ impl Harness {
         let cannot_wait = self.model.closed && self.deliveries_of(member).is_empty();
         if has_asked_all && (cannot_wait || self.model.is_finished(group, member)) {
             self.ending.insert(member);
+            self.model.note_end_of_member(group, member);
         }
     }
 

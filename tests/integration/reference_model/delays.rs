@@ -30,15 +30,8 @@ impl Harness {
         let value = Payload::new(&self.drops, script);
         let partition = self.topic.partition_for(&value).unwrap() as usize;
         let due = self.model.now.saturating_add_signed(delay);
-        let expected = if self.model.closed {
-            Err(Refusal::Closed)
-        } else if self
-            .model
-            .spec
-            .max_bytes
-            .is_some_and(|max| weight(value.id) > max)
-        {
-            Err(Refusal::TooLarge)
+        let expected = if let Err(refusal) = self.model.check_acceptable(weight(value.id)) {
+            Err(refusal)
         } else if Some(self.delayed.len()) == self.model.spec.delay_capacity {
             Err(Refusal::Full)
         } else {
@@ -184,12 +177,22 @@ impl Harness {
         has_removed
     }
 
-    /// Checks that each due record waits for capacity. The job must be idle.
+    /// Checks that each due record waits for capacity, unless the topic has ended. The job must be
+    /// idle.
     pub(super) fn check_idle_delays(&mut self) {
-        for partition in (0..self.model.spec.partitions).filter(|_| !self.model.closed) {
+        if self.model.closed {
+            return;
+        }
+
+        for partition in 0..self.model.spec.partitions {
             let Some(index) = self.next_due(partition) else {
                 continue;
             };
+            if self.model.finished {
+                self.model.note(Event::DueAfterEnd);
+                continue;
+            }
+
             let delayed = &mut self.delayed[index];
             let record = Stored {
                 payload: delayed.payload,

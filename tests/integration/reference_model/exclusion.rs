@@ -132,19 +132,24 @@ impl Model {
         self.apply_retention();
     }
 
-    /// Returns whether a stage has caught up with a group that the close has left without members.
+    /// Returns whether a stage of a sealed topic has caught up with a group that has halted, or
+    /// that the close has left without members.
     pub(super) fn has_abandoned_upstream(&self, group: usize, partition: usize) -> bool {
         let committed = |group: usize| self.groups[group].partitions[partition].committed();
         self.groups[group].spec.upstream().any(|up| {
             let is_abandoned = self.closed && self.groups[up].readers(partition).next().is_none();
-            (is_abandoned || self.has_abandoned_upstream(up, partition))
+            let has_halted =
+                self.is_sealed() && self.groups[up].partitions[partition].has_reached_halt();
+
+            (is_abandoned || has_halted || self.has_abandoned_upstream(up, partition))
                 && committed(group) >= committed(up)
         })
     }
 
-    /// Returns whether a stage of `group` has finished a partition, because the close has left an
-    /// upstream group without members. If `group` then moves, a member of that stage notices it
-    /// only if it still reads another partition, and something there wakes it.
+    /// Returns whether a stage of `group` has finished a partition because of an
+    /// [abandoned](Self::has_abandoned_upstream) upstream group. If `group` then moves, a member of
+    /// that stage notices it only if it still reads another partition, and something there wakes
+    /// it.
     pub(in super::super) fn has_ended_a_stage(&self, group: usize, partition: usize) -> bool {
         let has_ended = |stage: usize| {
             self.groups[stage]

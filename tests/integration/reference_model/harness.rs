@@ -247,6 +247,11 @@ enum Call {
         payload: usize,
     },
     Push(PushCall),
+    /// A push member has dropped a handler.
+    Stopped {
+        group: usize,
+        member: usize,
+    },
     Async {
         group: usize,
         member: usize,
@@ -262,6 +267,20 @@ struct PushCall {
     /// The group's records in flight in the partition, if the handler has prefetched some.
     in_flight: Option<usize>,
     returned: Option<Settlement>,
+}
+
+/// A part of a push handler that reports when the handler is dropped.
+struct StopReporter {
+    calls: Calls,
+    group: usize,
+    member: usize,
+}
+
+impl Drop for StopReporter {
+    fn drop(&mut self) {
+        let Self { group, member, .. } = *self;
+        self.calls.push(Call::Stopped { group, member });
+    }
 }
 
 type Received<'a> = Result<Batch<'a, Payload>, RecvError>;
@@ -420,9 +439,13 @@ fn group_config(spec: GroupSpec) -> GroupConfig<Payload> {
     };
     let mut config = config
         .order(spec.order)
-        .retry(retry)
         .max_in_flight(spec.max_in_flight)
         .dead_letter_capacity(spec.dead_letter_capacity);
+    config = if spec.halts {
+        config.halt_on_failure()
+    } else {
+        config.retry(retry)
+    };
     if spec.order == Order::Partition {
         config = config.assignor(spec.assignor);
     }
@@ -580,11 +603,7 @@ impl Harness {
                     .map(|&(_, d)| &self.model.deliveries[d]);
                 let has_receipts = receipts.any(|delivery| delivery.member == *id);
 
-                // After a close, dropping records releases them instead of failing them.
-                let drops_records = !self.deliveries_of(*id).is_empty();
-
-                let has_records =
-                    has_receipts || drops_records || matches!(handle, Handle::Busy(..));
+                let has_records = has_receipts || matches!(handle, Handle::Busy(..));
                 if !(self.model.closed && has_records) {
                     self.leave(member);
                 }
@@ -592,12 +611,11 @@ impl Harness {
             Operation::Receive { member, max, then } => {
                 let member = self.idle_consumer(member)?;
                 self.receive(member, max)?;
-                self.settle_batch(member, self.modelled(then?));
+                self.settle_batch(member, then?);
             }
             Operation::Wait { member, max } => self.start_receive(self.idle_consumer(member)?, max),
             Operation::Cancel { waiter } => self.cancel_waiter(waiter),
             Operation::Settle { delivery, call } => {
-                let call = self.modelled(call);
                 let busy = self.select_members(|handle| matches!(handle, Handle::Busy(..)));
                 let index = delivery.checked_rem(busy.len() + self.receipts.len())?;
                 match busy.get(index) {
@@ -673,6 +691,10 @@ impl Harness {
             Operation::DeleteDeadLetters(selection) => self.delete_dead_letters(selection)?,
             Operation::Control { record, call } => self.control(record, call)?,
             Operation::Advance(millis) => self.advance(millis),
+            Operation::Finish => {
+                self.topic.finish();
+                self.model.finish();
+            }
             Operation::Close => self.close(),
             Operation::Restart { closes } => self.restart(closes),
         }
@@ -694,14 +716,6 @@ impl Harness {
             self.run_tasks();
             self.finish_step(true);
             self.model.end_tick();
-        }
-    }
-
-    /// Replaces a drop after the close, which would also end the consumer, by a release.
-    fn modelled(&self, call: Settle) -> Settle {
-        match call {
-            Settle::Drop if self.model.closed => Settle::Release,
-            call => call,
         }
     }
 
@@ -974,23 +988,36 @@ impl Harness {
             log(Some(settlement(fault)));
             outcome(fault)
         };
+        let calls = self.calls_of(group);
+        let new_handler = || {
+            let handle = handle.clone();
+            let reporter = StopReporter {
+                calls: calls.clone(),
+                group,
+                member: id,
+            };
+            move |records: &[Record<'_, Payload>]| {
+                let _owned = &reporter;
+                handle(records)
+            }
+        };
+        let per_record = || {
+            let handle = new_handler();
+            move |record: Record<'_, Payload>| handle(&[record])
+        };
+
         let real = &self.groups[group];
         let joined = match spec.driver {
             Driver::Pull => real.consumer(config).map(Handle::Idle),
-            Driver::PushRecords => real
-                .subscribe(config, move |record| handle(&[record]))
-                .map(Handle::Push),
-            Driver::PushBatches => real
-                .subscribe_batch(config, move |batch| handle(&Vec::from_iter(batch)))
-                .map(Handle::Push),
-            Driver::PushPerPartition => {
-                let factory = |_| {
-                    let handle = handle.clone();
-                    move |record: Record<'_, Payload>| handle(&[record])
-                };
-                real.subscribe_per_partition(config, factory)
+            Driver::PushRecords => real.subscribe(config, per_record()).map(Handle::Push),
+            Driver::PushBatches => {
+                let handle = new_handler();
+                real.subscribe_batch(config, move |batch| handle(&Vec::from_iter(batch)))
                     .map(Handle::Push)
             }
+            Driver::PushPerPartition => real
+                .subscribe_per_partition(config, |_| per_record())
+                .map(Handle::Push),
             Driver::RecvAsync | Driver::Stream | Driver::Run => real
                 .consumer(config)
                 .map(|consumer| self.spawn_member(group, id, spec, consumer)),
@@ -1195,6 +1222,7 @@ impl Harness {
                     end,
                 } => self.catch_up(group, partition, end),
                 Call::Push(call) => self.replay_push(call),
+                Call::Stopped { group, member } => self.replay_stop(group, member),
                 Call::Async {
                     group,
                     member,
@@ -1270,7 +1298,25 @@ impl Harness {
         Some(self.running.remove(self.running.iter().position(is_own)?))
     }
 
-    /// Checks that the push members that are not in a handler have nothing to receive.
+    /// Removes a push member that has stopped by itself, which only the end of the topic allows.
+    fn replay_stop(&mut self, group: usize, id: usize) {
+        let mut members = self.model.groups[group].members.iter();
+        if members.all(|member| member.id != id) {
+            return;
+        }
+
+        self.check_idle_member(group, id);
+        assert!(
+            self.model.is_finished(group, id),
+            "push member {id} has stopped too early"
+        );
+
+        self.model.note_end_of_member(group, id);
+        self.model.leave(group, id);
+    }
+
+    /// Checks that the push members that are not in a handler have nothing to receive, and have
+    /// stopped if they are finished.
     fn check_idle_members(&mut self) {
         for index in self.select_members(|handle| matches!(handle, Handle::Push(_))) {
             let Member { group, id, .. } = self.members[index];
@@ -1281,17 +1327,28 @@ impl Harness {
             {
                 continue;
             }
-            for partition in self.model.groups[group].partitions_of(id) {
-                let size = BatchSize { max: 1, actual: 0 };
-                let missed = self
-                    .model
-                    .acquire(group, id, partition, size)
-                    .map(|d| self.records(d));
-                assert_eq!(
-                    missed, None,
-                    "push member {id} is idle although it has records"
-                );
-            }
+            self.check_idle_member(group, id);
+
+            let mut members = self.model.groups[group].members.iter();
+            assert!(
+                !(members.any(|member| member.id == id) && self.model.is_finished(group, id)),
+                "push member {id} has not stopped"
+            );
+        }
+    }
+
+    /// Repeats the last receives of a push member, which must return nothing.
+    fn check_idle_member(&mut self, group: usize, id: usize) {
+        for partition in self.model.groups[group].partitions_of(id) {
+            let size = BatchSize { max: 1, actual: 0 };
+            let missed = self
+                .model
+                .acquire(group, id, partition, size)
+                .map(|d| self.records(d));
+            assert_eq!(
+                missed, None,
+                "push member {id} is idle although it has records"
+            );
         }
     }
 
@@ -1388,6 +1445,10 @@ impl Harness {
         assert_eq!((stats.start, stats.end), (log.start, log.end()));
         assert_eq!(stats.min_committed, self.model.min_committed(partition));
         assert_eq!(stats.backlog, self.model.backlog(partition));
+        assert_eq!(
+            self.topic.remaining_capacity(partition as u32).unwrap() as u64,
+            self.model.remaining_capacity(partition)
+        );
         assert_eq!(stats.expired, log.expired);
         assert_eq!((stats.rejected, stats.blocked), (log.rejected, log.blocked));
         let max_backlog = if self.model.spec.is_durable {

@@ -7,7 +7,11 @@ use std::collections::BTreeMap;
 
 use ringlog::Order;
 
+use super::halts::HALTED;
 use super::{Entry, Event, Model, Progress, State};
+
+/// The most inherited records that a member admits before it looks for one to deliver.
+const MAX_ADMITTED_AT_ONCE: usize = 256;
 
 impl Progress {
     /// Returns the `waiting` stat.
@@ -34,8 +38,9 @@ impl Progress {
                 continue;
             }
 
-            // The restart ends a delivery without using an attempt.
+            // The restart ends a delivery without using an attempt. It also ends a halt.
             let state = match entry.state {
+                HALTED => State::Backoff { due: 0 },
                 State::Backoff { .. } | State::Exhausted => entry.state,
                 _ if entry.failures > 0 || is_postponed => State::Backoff { due: 0 },
                 _ => State::Ready,
@@ -60,7 +65,11 @@ impl Model {
     pub(super) fn admit_inherited(&mut self, group: usize, partition: usize) -> bool {
         let mut has_admitted = false;
 
-        while let Some((offset, entry)) = self.next_inherited(group, partition) {
+        for _ in 0..MAX_ADMITTED_AT_ONCE {
+            let Some((offset, entry)) = self.next_inherited(group, partition) else {
+                break;
+            };
+
             if entry.state == State::Exhausted {
                 if !has_admitted {
                     self.finish_exhausted(group, partition, offset);

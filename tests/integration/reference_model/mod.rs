@@ -30,6 +30,9 @@
 //!   old, or is older than the last one in the log.
 //! - A push or async member of a stage may receive a shorter batch than the model would allow, and
 //!   so may any member that reads from the disk.
+//! - The end of a topic is always a call of `finish`, and no group is ephemeral.
+//! - If both a halted group and another one keep a partition full, a publisher may in some cases
+//!   either wait or fail.
 //! - If a stage can lose records, the harness reads the stats after each step. That hides how late
 //!   an upstream group commits past a lost record.
 
@@ -71,6 +74,8 @@ const STAGES: Condition = |scenario| groups(scenario).any(|group| group.after !=
 const FILTERS: Condition = |scenario| groups(scenario).any(|group| group.has_filter());
 const MAX_AGE: Condition = |scenario| scenario.topic.max_age.is_some();
 const FAILS: Condition = |scenario| scenario.topic.fails_often;
+const FINISHES: Condition = |scenario| scenario.topic.may_finish;
+const HALTS: Condition = |scenario| groups(scenario).take(1).any(|group| group.halts);
 const SMALL_WINDOW: Condition = |scenario| {
     groups(scenario)
         .take(1)
@@ -731,12 +736,80 @@ fn limits_and_turns_match_model() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
+fn ends_of_topics_match_model() {
+    use Event::*;
+
+    let mut runner = Runner::fixed();
+    let in_memory: Condition = |scenario| !scenario.topic.is_durable;
+
+    for storage in [in_memory, DURABLE] {
+        for order in scenario::ORDERS {
+            let all = combinations(|other| other.order == order);
+            runner.reach(&all, &[FINISHES, storage], [FinishedWithBacklog]);
+        }
+
+        for driver in scenario::DRIVERS {
+            let all = combinations(|other| other.driver == driver);
+            let events = [DeliveredAfterEnd(driver), ReachedEnd(driver)];
+            runner.reach(&all, &[FINISHES, storage], events);
+        }
+
+        let cases: [(&[Condition], &[Event]); 4] = [
+            (&[], &[DeliveredToLateMember]),
+            (&[FAILS], &[FinishedWithRedrive, RedriveAfterEnd]),
+            (&[DELAYS], &[DueAfterEnd]),
+            (&[WAITS], &[PublisherFailed(Refusal::Closed)]),
+        ];
+        let all = combinations(|_| true);
+        for (conditions, events) in cases {
+            let conditions = [&[FINISHES, storage], conditions].concat();
+            runner.reach(&all, &conditions, events.iter().copied());
+        }
+    }
+
+    let all = combinations(|_| true);
+    runner.reach(&all, &[FINISHES], [DeliveredToLateGroup]);
+    runner.reach(&all, &[FINISHES, DURABLE], [RestartedAfterEnd]);
+}
+
+#[test]
+#[ignore = "slow; run by `.ci/run model`"]
+fn halts_match_model() {
+    use Event::*;
+
+    let mut runner = Runner::fixed();
+    let can_halt = |other: &Combination| {
+        other.order == Order::Partition && matches!(other.policy, None | Some(Policy::Block))
+    };
+
+    for driver in scenario::DRIVERS {
+        let all = combinations(|other| can_halt(other) && other.driver == driver);
+        runner.reach(&all, &[HALTS, FINISHES], [Halted, EndedAtHalt(driver)]);
+    }
+
+    let refusals = [RefusedBehindHalt, WokenByHalt];
+    let cases: [(&[Condition], &[Event]); 5] = [
+        (&[], &[RetriedNow, DeadLetteredNow, RedriveFailed]),
+        (&[WAITS], &refusals),
+        (&[WAITS, STAGES], &refusals),
+        (&[DURABLE], &[DeliveredInherited]),
+        (&[FINISHES, STAGES], &[StageEndedAtHalt]),
+    ];
+    let all = combinations(can_halt);
+    for (conditions, events) in cases {
+        let conditions = [&[HALTS], conditions].concat();
+        runner.reach(&all, &conditions, events.iter().copied());
+    }
+}
+
+#[test]
 fn random_scenarios_match_model() {
     let mut runner = Runner::from_environment();
     let all = combinations(|_| true);
 
     // Without these conditions, few scenarios would combine the features.
-    let conditions: [&[Condition]; 15] = [
+    let conditions: [&[Condition]; 19] = [
         &[],
         &[],
         &[WAITS],
@@ -752,6 +825,10 @@ fn random_scenarios_match_model() {
         &[FAILS, SMALL_WINDOW],
         &[FAILS, DURABLE],
         &[DURABLE, DELAYS],
+        &[FINISHES],
+        &[FINISHES, STAGES],
+        &[HALTS, FINISHES],
+        &[HALTS, WAITS],
     ];
     let cases = runner.runner.config().cases as usize;
     for conditions in conditions.iter().cycle().take(cases) {

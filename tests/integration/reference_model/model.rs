@@ -5,8 +5,12 @@
 //! where the broker applies overflow policies lazily. It uses only the library's plain public data
 //! types.
 
+#[path = "ending.rs"]
+mod ending;
 #[path = "exclusion.rs"]
 mod exclusion;
+#[path = "halts.rs"]
+mod halts;
 #[path = "inherited.rs"]
 mod inherited;
 #[path = "redrives.rs"]
@@ -39,7 +43,7 @@ pub(super) enum Event {
     WaitedForKey,
     /// A member ran several async handlers at once.
     Overlapped,
-    /// An async member ended, because the broker was closed or the group was deleted.
+    /// An async member ended, because the topic was sealed or the group was deleted.
     Ended,
     /// The overflow policy made a publish fail, or dropped a record.
     Overflowed,
@@ -180,6 +184,33 @@ pub(super) enum Event {
     RedriveEndedNow,
     /// `dead_letter_now` settled a record from before a restart that no member had admitted.
     InheritedDeadLetteredNow,
+    /// The topic ended while the group had unsettled records.
+    FinishedWithBacklog,
+    /// The topic ended while a record was redriven.
+    FinishedWithRedrive,
+    /// A delayed record was due after the end, and was not published.
+    DueAfterEnd,
+    /// A redrive failed, because the topic had ended.
+    RedriveAfterEnd,
+    /// A member of some group received a record after the end.
+    DeliveredAfterEnd(Driver),
+    /// A member that had joined after the end received a record.
+    DeliveredToLateMember,
+    /// A group that had been created after the end received a record.
+    DeliveredToLateGroup,
+    /// A member of some group ended because the topic had.
+    ReachedEnd(Driver),
+    /// The same happened although one of its partitions had halted.
+    EndedAtHalt(Driver),
+    /// The same happened to a stage that waited for a halted group.
+    StageEndedAtHalt,
+    /// The broker restarted after the topic had ended.
+    RestartedAfterEnd,
+    Halted,
+    /// A publisher that was allowed to wait failed at once, because of a halt.
+    RefusedBehindHalt,
+    /// The same happened to a publisher that was already waiting.
+    WokenByHalt,
 }
 
 /// The reason why an operation on the topic or a group fails.
@@ -224,6 +255,8 @@ pub(super) struct Model {
     pub(super) spec: TopicSpec,
     pub(super) now: u64,
     pub(super) closed: bool,
+    /// Whether the topic has ended.
+    pub(super) finished: bool,
     pub(super) logs: Vec<Log>,
     /// All groups, including the deleted ones.
     pub(super) groups: Vec<Group>,
@@ -269,8 +302,11 @@ pub(super) struct Group {
     pub(super) dead_letters: VecDeque<DeadLetter>,
     next_dead_letter: u64,
     pub(super) evicted: u64,
-    /// The owner of each partition once the broker is closed. It changes only if that owner leaves.
+    /// The owner of each partition once the broker is closed, or a member has reached the end of
+    /// the topic. It changes only if that owner leaves.
     final_owners: Option<Vec<Option<usize>>>,
+    /// Whether it was created after the end of the topic.
+    is_late: bool,
 }
 
 #[derive(Clone)]
@@ -293,6 +329,8 @@ pub(super) struct Member {
     pub(super) former_partitions: Option<Vec<usize>>,
     /// Whether the model no longer knows the member's virtual times.
     pub(super) has_unknown_levels: bool,
+    /// Whether it joined after the end of the topic.
+    is_late: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -608,18 +646,28 @@ impl Group {
         }
     }
 
+    /// Makes each partition stay with its owner until that one leaves.
+    fn fix_owners(&mut self) {
+        self.final_owners = Some((0..self.partitions.len()).map(|p| self.owner(p)).collect());
+    }
+
+    /// If the owners are fixed, assigns the partitions whose owner is not a member.
+    fn fill_vacancies(&mut self) {
+        let Some(mut owners) = self.final_owners.take() else {
+            return;
+        };
+
+        for (partition, owner) in owners.iter_mut().enumerate() {
+            if self.members.iter().all(|member| Some(member.id) != *owner) {
+                *owner = self.planned_owner(partition);
+            }
+        }
+        self.final_owners = Some(owners);
+    }
+
     fn remove_member(&mut self, id: usize) {
         self.members.retain(|member| member.id != id);
-        self.final_owners = self.final_owners.take().map(|owners| {
-            let replace = |(p, owner)| {
-                if owner == Some(id) {
-                    self.planned_owner(p)
-                } else {
-                    owner
-                }
-            };
-            owners.into_iter().enumerate().map(replace).collect()
-        });
+        self.fill_vacancies();
     }
 
     fn planned_owner(&self, partition: usize) -> Option<usize> {
@@ -682,6 +730,7 @@ impl Model {
             spec,
             now: 0,
             closed: false,
+            finished: false,
             logs,
             groups: Vec::new(),
             deliveries: Vec::new(),
@@ -713,6 +762,7 @@ impl Model {
         let status = match oldest.state {
             _ if progress.unacked() == 0 => PartitionStatus::CaughtUp,
             State::InFlight { .. } => PartitionStatus::InFlight,
+            halts::HALTED => PartitionStatus::Halted,
             _ if group.paused => PartitionStatus::Paused,
             _ if group.deleted || !has_member => PartitionStatus::NoMember,
             _ if self.waits_for_retry(index, partition, offset) => PartitionStatus::RetryScheduled,
@@ -823,6 +873,39 @@ impl Model {
         full
     }
 
+    /// Returns the number of records that fit before one of the capacities is used up.
+    pub(super) fn remaining_capacity(&self, partition: usize) -> u64 {
+        let log = &self.logs[partition];
+        if self.is_sealed() {
+            return 0;
+        }
+
+        let mut used = 0;
+        if self.spec.is_durable {
+            used = log.end() - log.stored_end;
+        } else if !self.spec.drop_oldest && self.live_groups().next().is_none() {
+            used = self.backlog(partition);
+        }
+        let mut remaining = self.spec.capacity - used;
+
+        for Group {
+            spec, partitions, ..
+        } in self.live_groups()
+        {
+            let progress = &partitions[partition];
+
+            if !self.spec.is_durable && !self.spec.drop_oldest && !spec.drops() {
+                let used = progress.end - progress.gating_offset().max(log.start);
+                remaining = remaining.min(self.spec.capacity - used);
+            }
+            if spec.policy == Some(Policy::Block) {
+                let room = spec.capacity.saturating_sub(progress.queue.len());
+                remaining = remaining.min(room as u64);
+            }
+        }
+        remaining
+    }
+
     /// Does what a publish does that may not wait.
     pub(super) fn publish(&mut self, partition: usize, record: Stored) -> Result<u64, Refusal> {
         let result = self.append(partition, record);
@@ -835,9 +918,23 @@ impl Model {
     /// Returns whether another attempt to append a record would certainly not find the log full.
     pub(super) fn has_room(&self, partition: usize, record: Stored) -> bool {
         if self.is_publish_ambiguous(partition) {
-            return self.closed;
+            return self.is_sealed();
         }
         self.clone().append(partition, record) != Err(Refusal::Full)
+    }
+
+    /// Fails if the topic refuses a record of this weight even when it has room.
+    pub(super) fn check_acceptable(&self, weight: u64) -> Result<(), Refusal> {
+        if self.closed {
+            return Err(Refusal::Closed);
+        }
+        if self.spec.max_bytes.is_some_and(|max| weight > max) {
+            return Err(Refusal::TooLarge);
+        }
+        if self.finished {
+            return Err(Refusal::Closed);
+        }
+        Ok(())
     }
 
     /// Makes one attempt to append a record.
@@ -845,13 +942,9 @@ impl Model {
         if partition >= self.spec.partitions {
             return Err(Refusal::NoPartition);
         }
-        if self.closed {
-            return Err(Refusal::Closed);
-        }
         let weight = weight(record.payload);
-        if self.spec.max_bytes.is_some_and(|max| weight > max) {
-            return Err(Refusal::TooLarge);
-        }
+        self.check_acceptable(weight)?;
+
         self.check_records_as_publisher(partition);
         let full = self.full_capacities(partition);
         if !full.is_empty() {
@@ -1092,6 +1185,7 @@ impl Model {
             next_dead_letter: 0,
             evicted: 0,
             final_owners: None,
+            is_late: self.finished,
         };
         self.groups.push(group);
 
@@ -1123,7 +1217,7 @@ impl Model {
             progress.redriven.clear();
 
             let entries = progress.window.values_mut();
-            for entry in entries.filter(|entry| entry.state != State::Exhausted) {
+            for entry in entries.filter(|e| !matches!(e.state, State::Exhausted | halts::HALTED)) {
                 entry.state = State::Ready;
             }
         }
@@ -1181,7 +1275,10 @@ impl Model {
                 level_ends: [0; 3],
                 former_partitions: None,
                 has_unknown_levels: false,
+                is_late: self.finished,
             });
+            group.fill_vacancies();
+
             // The deadline of a member that was alone starts now too.
             let first = if group.members.len() == 2 {
                 0
@@ -1212,7 +1309,7 @@ impl Model {
                 .events
                 .extend(has_redrive.then_some(Event::ClosedWithRedrive));
 
-            group.final_owners = Some((0..self.spec.partitions).map(|p| group.owner(p)).collect());
+            group.fix_owners();
             while let Some(push) = group.members.iter().find(|m| m.spec.driver.is_push()) {
                 group.remove_member(push.id);
             }
@@ -1325,9 +1422,11 @@ impl Model {
                 return Ok(delivery);
             }
         }
-        if !self.closed && !self.groups[group].deleted {
+        if !self.closed && !self.is_finished(group, member) {
             return Err(Refusal::Empty);
         }
+        self.note_end_of_member(group, member);
+
         let Group {
             deleted,
             partitions: progress,
@@ -1379,16 +1478,6 @@ impl Model {
         group
             .events
             .extend(overtakes.then_some(Event::LevelOvertaken));
-    }
-
-    /// Returns whether a `run` that has calls will start no more. Any other consumer of a closed broker
-    /// ends as soon as it finds no record.
-    pub(super) fn is_finished(&self, group: usize, member: usize) -> bool {
-        let (index, group) = (group, &self.groups[group]);
-        let is_settled = |&p: &usize| {
-            group.partitions[p].unacked() == 0 || self.has_abandoned_upstream(index, p)
-        };
-        group.deleted || (self.closed && group.partitions_of(member).iter().all(is_settled))
     }
 
     /// Returns how many records a push member acquires at once.
@@ -1510,10 +1599,10 @@ impl Model {
         None
     }
 
-    /// Returns whether a group has settled all records of a closed partition. That cancels its
+    /// Returns whether a group has settled all records of a sealed partition. That cancels its
     /// redrives.
     fn has_ended(&self, group: usize, partition: usize) -> bool {
-        self.closed && self.groups[group].partitions[partition].unacked() == 0
+        self.is_sealed() && self.groups[group].partitions[partition].unacked() == 0
     }
 
     /// Delivers as many records of one partition as the rules allow, if any.
@@ -1544,6 +1633,7 @@ impl Model {
             self.note_redriven(group, partition, offsets.start);
         }
         self.note_limits_and_turns(group, partition, offsets.start);
+        self.note_delivery_after_end(group, member);
 
         let Group {
             partitions, events, ..
@@ -1690,7 +1780,7 @@ impl Model {
             events.extend(is_key_busy.then_some(Event::WaitedForKey));
 
             let may_go = may_retry || !entry.is_in_retry_queue;
-            let is_eligible = entry.is_due(self.now, self.closed) && may_go && !is_key_busy;
+            let is_eligible = entry.is_due(self.now) && may_go && !is_key_busy;
             let holds_back_later = spec.order == Order::Partition && entry.is_waiting();
             if holds_back_later && !is_eligible {
                 break;
@@ -1873,7 +1963,10 @@ impl Model {
                     entry.is_postponed = false;
                     entry.failures += 1;
                     let is_last = spec.max_attempts.is_some_and(|max| entry.failures >= max);
-                    if fault != Fault::Reject && !(is_last && offsets.len() == 1) {
+                    if spec.halts && fault != Fault::Reject && !is_redriven {
+                        entry.state = State::Ready;
+                        self.groups[group].halt_at(partition, offsets[0]);
+                    } else if fault != Fault::Reject && !(is_last && offsets.len() == 1) {
                         let delay = match fault {
                             Fault::RetryAfter(delay) => delay,
                             _ => spec.backoff * u64::from(entry.failures),
@@ -2040,7 +2133,7 @@ impl Model {
         for group in self
             .groups
             .iter_mut()
-            .filter(|group| !group.deleted && !self.closed)
+            .filter(|group| !group.deleted && group.final_owners.is_none())
         {
             if group.spec.order == Order::Partition && group.members.len() > 1 {
                 for member in &mut group.members {

@@ -73,6 +73,9 @@ impl Harness {
         });
         if expected == Err(Refusal::Closed) && !selected.is_empty() {
             self.model.groups[group].events.insert(Event::RedriveClosed);
+            if self.model.finished && !self.model.closed && !self.model.groups[group].deleted {
+                self.model.note(Event::RedriveAfterEnd);
+            }
         }
 
         let actual = actual.map(|report| (report.accepted, report.refused));

@@ -146,7 +146,7 @@ impl Model {
     }
 
     pub(in super::super) fn check_open(&self, group: usize) -> Result<(), Refusal> {
-        if self.closed || self.groups[group].deleted {
+        if self.is_sealed() || self.groups[group].deleted {
             return Err(Refusal::Closed);
         }
         Ok(())
@@ -343,7 +343,7 @@ impl Model {
 
         for (offset, Redriven { entry, key, .. }) in redriven {
             let progress = &self.groups[group].partitions[partition];
-            if !entry.is_due(self.now, self.closed) {
+            if !entry.is_due(self.now) {
                 continue;
             }
 
@@ -380,8 +380,7 @@ impl Model {
             .max_waiting
             .is_some_and(|max| progress.retry_queue_len() >= max);
         let is_stopped = spec.order == Order::Partition
-            && (progress.window.values())
-                .any(|e| e.is_waiting() && !e.is_due(self.now, self.closed));
+            && (progress.window.values()).any(|e| e.is_waiting() && !e.is_due(self.now));
 
         let circumstances = [
             (Event::RedriveRetried, entry.failures > 0),

@@ -12,7 +12,7 @@ use ringlog::codec::{Codec, CodecError};
 use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::{SimulatedDisk, Simulator};
 
-use super::super::model::Model;
+use super::super::model::{Event, Model};
 use super::super::scenario::Script;
 use super::{Call, Calls, Drops, Harness, Payload, create_topic, ms};
 
@@ -124,6 +124,9 @@ impl Harness {
 
     /// Replaces the broker, and declares the same topic, groups and members again.
     pub(super) fn restart(&mut self, closes: bool) {
+        if self.model.finished {
+            self.model.note(Event::RestartedAfterEnd);
+        }
         let mut old = self.model.clone();
 
         // The model drops a record at once, and the broker does when it next uses the group.

@@ -29,9 +29,8 @@ impl Entry {
     }
 
     /// Returns whether the record waits for nothing of its own.
-    pub(super) fn is_due(&self, now: u64, is_closed: bool) -> bool {
+    pub(super) fn is_due(&self, now: u64) -> bool {
         match self.state {
-            State::Backoff { .. } if is_closed && self.is_postponed => false,
             State::Backoff { due } => due <= now,
             state => state == State::Ready,
         }
@@ -224,7 +223,7 @@ impl Model {
             let key = self.ordering_key(group, partition, *offset);
             let is_key_busy = behind.contains(offset) || progress.is_held_by_redrive(key);
 
-            *offset >= first && entry.is_due(self.now, self.closed) && !is_key_busy
+            *offset >= first && entry.is_due(self.now) && !is_key_busy
         });
 
         let unsettled = unsettled.map(|(offset, _)| offset);

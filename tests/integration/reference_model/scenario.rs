@@ -122,6 +122,10 @@ pub(super) struct TopicSpec {
     pub(super) is_durable: bool,
     /// Whether most deliveries fail, and some retries wait for longer.
     pub(super) fails_often: bool,
+    /// Whether groups halt at a failure, if their other settings allow that.
+    pub(super) has_halts: bool,
+    /// Whether the scenario may end the topic.
+    pub(super) may_finish: bool,
 }
 
 impl TopicSpec {
@@ -155,6 +159,8 @@ pub(super) struct GroupSpec {
     pub(super) custom_copy: bool,
     pub(super) lease: Option<u64>,
     pub(super) max_attempts: Option<u32>,
+    /// If this is set, `max_attempts` is 1, and applies only to redriven records.
+    pub(super) halts: bool,
     /// The delay after the first failure. Each further failure adds the same delay.
     pub(super) backoff: u64,
     pub(super) max_in_flight: usize,
@@ -400,6 +406,7 @@ pub(super) enum Operation {
         call: Control,
     },
     Advance(u64),
+    Finish,
     Close,
     /// Opens a new broker on the same disk, after a close or else after a flush. Only one restart
     /// of a scenario does without the close.
@@ -445,6 +452,8 @@ impl Scenario {
             max_wait: None,
             is_durable: false,
             fails_often: setup[4][15] % 4 == 3,
+            has_halts: setup[4][14] % 8 == 7,
+            may_finish: setup[4][13] % 8 == 7,
         };
         // With an age limit, the harness makes the groups skip expired records before each publish.
         // It cannot do that for a record that becomes due just when another one expires.
@@ -583,7 +592,7 @@ fn group(
     let max_in_flight = [1024, 1024, 1, 2, 5][limits % 5];
     let max_waiting = [None, Some(1024), Some(1024), Some(1), Some(3)][limits / 5];
 
-    Ok(GroupSpec {
+    let spec = GroupSpec {
         start: if policy == Some(Policy::DropNewest) {
             StartAt::Latest
         } else {
@@ -595,6 +604,7 @@ fn group(
         custom_copy: false,
         lease: has_lease.then_some(*u.choose(&[1, 3, 6])?),
         max_attempts: *u.choose(&[None, Some(1), Some(2), Some(3)])?,
+        halts: false,
         backoff: *u.choose(&[0, 0, 1, 2])?,
         max_in_flight,
         max_waiting: max_waiting.filter(|_| order != Order::Partition),
@@ -607,7 +617,17 @@ fn group(
         },
         after: 0,
         filter: None,
-    })
+    };
+
+    let may_lose_records = spec.drops() || topic.drop_oldest || topic.max_age.is_some();
+    if topic.has_halts && order == Order::Partition && !may_lose_records {
+        return Ok(GroupSpec {
+            halts: true,
+            max_attempts: Some(1),
+            ..spec
+        });
+    }
+    Ok(spec)
 }
 
 /// May add a filter to a group, if its settings allow one.
@@ -787,6 +807,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
             record: index(u)?,
             call: *u.choose(&[Control::RetryNow, Control::DeadLetterNow])?,
         },
+        194..=197 if topic.may_finish => Operation::Finish,
         130..=199 => Operation::Settle {
             delivery: index(u)?,
             call: settle(u, topic)?,

@@ -14,7 +14,8 @@ use std::thread;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use ringlog::{Consumer, Order, Position, Producer, PublishError, Topic};
+use ringlog::stats::PartitionStatus;
+use ringlog::{Consumer, Order, Position, Producer, PublishError, PublishErrorKind, Topic};
 use self_cell::{MutBorrow, self_cell};
 
 use super::super::model::{BatchSize, Event, Refusal, Stored};
@@ -160,7 +161,7 @@ impl Harness {
             has_waited,
             ..
         } = publisher;
-        let expected = if self.model.now >= deadline {
+        let mut expected = if self.model.now >= deadline {
             Poll::Ready(self.model.publish(partition, record))
         } else {
             match self.model.append(partition, record) {
@@ -178,13 +179,22 @@ impl Harness {
             // Inside a push handler, the publish would get `WouldDeadlock` instead of waiting.
             thread::scope(|scope| scope.spawn(|| poll(future, woken)).join().unwrap())
         });
+
+        if expected.is_pending() {
+            self.model.logs[partition].blocked += u64::from(!has_waited);
+
+            let is_behind_halt = self.model.is_behind_halt(partition);
+            if is_behind_halt.unwrap_or(actual.is_ready()) {
+                self.check_refusal_behind_halt(partition, &actual, has_waited);
+                expected = Poll::Ready(Err(Refusal::Full));
+            }
+        }
         assert_eq!(
             actual.map_ok(|position| position.offset).map_err(refusal),
             expected
         );
 
         let Poll::Ready(result) = expected else {
-            self.model.logs[partition].blocked += u64::from(!has_waited);
             self.publishers.push(WaitingPublisher {
                 has_waited: true,
                 ..publisher
@@ -198,6 +208,34 @@ impl Harness {
                 .note(result.map_or_else(Event::PublisherFailed, |_| Event::PublisherWoken));
         }
         result.is_ok()
+    }
+
+    /// Checks that a publish has failed with an error that names a halted group, and counts it.
+    fn check_refusal_behind_halt(
+        &mut self,
+        partition: usize,
+        actual: &Poll<Result<Position, PublishError<Payload>>>,
+        has_waited: bool,
+    ) {
+        let Poll::Ready(Err(PublishError { kind, .. })) = actual else {
+            panic!("a publish behind a halt must fail");
+        };
+        let PublishErrorKind::Full {
+            reason: Some(PartitionStatus::Halted),
+            gating_group: Some(name),
+            ..
+        } = kind
+        else {
+            panic!("the error does not name a halt: {kind}");
+        };
+        assert!(self.model.is_halted(name[1..].parse().unwrap(), partition));
+
+        self.model.logs[partition].rejected += 1;
+        self.model.note(if has_waited {
+            Event::WokenByHalt
+        } else {
+            Event::RefusedBehindHalt
+        });
     }
 
     fn cancel_publisher(&mut self, index: usize) {
@@ -421,6 +459,12 @@ impl Harness {
             assert!(
                 !has_room,
                 "the publisher of {record:?} can proceed, but was not woken"
+            );
+
+            let must_fail = self.model.is_behind_halt(partition) == Some(true);
+            assert!(
+                !must_fail || self.model.is_publish_ambiguous(partition),
+                "the publisher of {record:?} is behind a halt, but was not woken"
             );
         }
 

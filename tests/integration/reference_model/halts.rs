@@ -1,0 +1,81 @@
+//! The model's rules for groups that halt at a failure.
+//!
+//! A halted record is one that waits for a retry which only an operator can make due.
+
+use super::{Event, Group, Model, Progress, State};
+
+pub(super) const HALTED: State = State::Backoff { due: u64::MAX };
+
+impl Progress {
+    /// Returns whether the oldest unsettled record has halted.
+    pub(super) fn has_reached_halt(&self) -> bool {
+        self.describe(self.committed()).state == HALTED
+    }
+}
+
+impl Group {
+    /// Halts at a record that has just failed. That replaces a halt at a later record.
+    pub(super) fn halt_at(&mut self, partition: usize, offset: u64) {
+        let progress = &mut self.partitions[partition];
+
+        for entry in progress.window.values_mut() {
+            if entry.state == HALTED {
+                entry.state = State::Ready;
+            }
+        }
+        progress.entry(offset).state = HALTED;
+        self.events.insert(Event::Halted);
+    }
+}
+
+impl Model {
+    /// Returns whether a group has reached a halt, and is not paused for its repair.
+    pub(in super::super) fn is_halted(&self, group: usize, partition: usize) -> bool {
+        let group = &self.groups[group];
+
+        !group.deleted && !group.paused && group.partitions[partition].has_reached_halt()
+    }
+
+    /// Returns whether a stage has caught up with a halted group, or with a stage that has.
+    pub(super) fn waits_for_halted_upstream(&self, group: usize, partition: usize) -> bool {
+        let committed = |group: usize| self.groups[group].partitions[partition].committed();
+
+        self.groups[group]
+            .spec
+            .upstream()
+            .any(|up| self.is_stopped_by_halt(up, partition) && committed(group) >= committed(up))
+    }
+
+    fn is_stopped_by_halt(&self, group: usize, partition: usize) -> bool {
+        self.is_halted(group, partition) || self.waits_for_halted_upstream(group, partition)
+    }
+
+    /// Returns whether a publisher that finds a partition full must fail instead of waiting.
+    ///
+    /// Returns `None` if it may do either. A group that can advance then keeps the partition full
+    /// too, and the broker is free to wait for that one first.
+    pub(in super::super) fn is_behind_halt(&self, partition: usize) -> Option<bool> {
+        let full = self.full_capacities(partition);
+        let has_full_queue = full.iter().any(|full| full.1 < self.spec.capacity);
+
+        let mut groups = Vec::from_iter(full.into_iter().map(|(group, _)| group));
+        if groups.is_empty() {
+            groups = self.retainers(partition);
+        }
+
+        let is_halted = |group: &Option<usize>| group.is_some_and(|g| self.is_halted(g, partition));
+        let is_stopped =
+            |group: &Option<usize>| group.is_some_and(|g| self.is_stopped_by_halt(g, partition));
+
+        if !groups.iter().any(is_stopped) {
+            Some(false)
+        } else if groups.iter().all(is_stopped) {
+            Some(true)
+        } else if !has_full_queue && groups.iter().any(is_halted) {
+            // All of these groups are at the same offset, and then a halt takes precedence.
+            Some(true)
+        } else {
+            None
+        }
+    }
+}
