@@ -50,7 +50,6 @@ struct GroupFacts<'a> {
     is_blocked_in_publish: bool,
     /// For each partition that has members, the records that those have processed in all of theirs.
     processed: HashMap<u32, u64>,
-    batch_wait: Duration,
     stall_threshold: Duration,
 }
 
@@ -254,7 +253,6 @@ impl<'a> Survey<'a> {
             full_topic: self.full_topic_of(group),
             is_blocked_in_publish: !group.full_topics.waiting().is_empty(),
             processed: processed_by_members(stats),
-            batch_wait: group.batch_wait(),
             stall_threshold: self.stall_threshold.max(lease),
         }
     }
@@ -283,12 +281,7 @@ impl<'a> Survey<'a> {
 
         // The time without progress counts only while a member could make some.
         let can_progress = has_member && is_owned && !stats.paused && !pending.is_empty();
-        let mut unchanged = self.watch(group, partition, can_progress.then_some(&pending));
-
-        // A record is not late until its batch is due.
-        if let (Some(unchanged), Wait::Member { .. }) = (&mut unchanged, pending.wait) {
-            unchanged.next = unchanged.next.saturating_sub(facts.batch_wait);
-        }
+        let unchanged = self.watch(group, partition, can_progress.then_some(&pending));
 
         let symptoms = Symptoms {
             partition,

@@ -158,7 +158,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// together, none of them becomes a dead letter unless the failure is a rejection, so each gets
     /// at least one more attempt on its own.
     ///
-    /// A batch has the records that are available. To wait for more, use [`MemberConfig::batch`].
+    /// A batch has the records that are available, up to the member's
+    /// [prefetch](MemberConfig::prefetch). The handler should not sleep in order to get larger ones;
+    /// see the recipe for [bulk writes](crate::guides::recipes#bulk-writes).
     ///
     /// # Examples
     ///
@@ -262,25 +264,17 @@ impl<T: Send + Sync + 'static> Group<T> {
             self.topic.backend.require(Capability::FixedPartitions)?;
         }
         config.validate()?;
-        config.validate_batch(group)?;
         context.check_running()?;
 
         let workers = group
             .membership
             .join(config.name.clone(), kind, config.partitions.clone())
             .map_err(|error| self.topic.explain_closed(error))?;
-        if let (Some(batch), Some(worker)) = (config.batch, workers.first()) {
-            worker.member.batch_wait.get_or_init(|| batch.max_wait);
-        }
 
         // An `unsubscribe` may be waiting for a partition that has now moved to the new member.
         group.topic.wake_commit_waiters();
 
-        let new_fetcher = |worker| {
-            let mut fetcher = Fetcher::new(group.clone(), worker);
-            fetcher.batch_limits = config.batch.map(Box::new);
-            fetcher
-        };
+        let new_fetcher = |worker| Fetcher::new(group.clone(), worker);
         Ok(workers.into_iter().map(new_fetcher).collect())
     }
 

@@ -193,9 +193,6 @@ impl Progress {
         self.start += settled;
         self.resumed_end = end;
 
-        // A batch is consecutive, so one of these records could never fill it.
-        self.due_end = self.due_end.max(end);
-
         self.intake
             .resume(&mut self.window, records, end, log_start);
         end

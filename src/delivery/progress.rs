@@ -32,10 +32,6 @@ pub(crate) struct Progress {
     pub(crate) window: Window,
     pub(super) intake: Intake,
     pub(super) withheld: Withheld,
-    /// The records below this offset are delivered without waiting for their batch to fill.
-    pub(super) due_end: u64,
-    /// Whether a member has waited for a batch to fill since `due_end` was last raised.
-    pub(super) has_batch_waiter: bool,
 }
 
 impl Progress {
@@ -46,8 +42,6 @@ impl Progress {
             window: Window::new(config.clone(), start),
             intake: Intake::new(config, start),
             withheld: Withheld::new(start),
-            due_end: 0,
-            has_batch_waiter: false,
         }
     }
 

@@ -36,10 +36,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// when the call ends for another reason. To continue, repair the group and call this on a new
     /// consumer.
     ///
-    /// Returns [`Error::Storage`] in the same way after a failure of storage,
+    /// Returns [`Error::Storage`] in the same way after a failure of storage, and
     /// [`Error::Incomplete`] if records remain because the group is deleted or the broker has
-    /// finished closing, and [`Error::InvalidConfig`] if the member has asked for
-    /// [batches](crate::config::MemberConfig::batch).
+    /// finished closing.
     ///
     /// A dead letter is not an error of this call, but of the
     /// [close's report](crate::CloseReport::into_result).
@@ -71,7 +70,6 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         mut self,
         mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>,
     ) -> Result<(), Error> {
-        self.check_per_record()?;
         let context = self.prepare_for_handler();
 
         let mut running = Some(self.fetcher.running_handler(HandlerKind::Blocking));

@@ -1,7 +1,6 @@
 //! The queries of a group that only the admin API needs.
 
 use std::cmp::Reverse;
-use std::time::Duration;
 
 use super::state::GroupState;
 use crate::types::stats::Retry;
@@ -30,14 +29,6 @@ impl GroupState {
             failed_attempts,
             member: self.membership.find_member(holder)?.name.clone(),
         })
-    }
-
-    /// Returns the longest time for which some member lets records wait to fill a batch.
-    pub(crate) fn batch_wait(&self) -> Duration {
-        let members = self.membership.members();
-        let waits = members.iter().filter_map(|member| member.batch_wait.get());
-
-        waits.max().copied().unwrap_or_default()
     }
 
     /// Returns the lowest redriven record of a partition that a member could receive now.

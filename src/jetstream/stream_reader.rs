@@ -526,9 +526,6 @@ impl StreamReader {
             }
         };
 
-        // No more records will come to fill a batch.
-        self.group.make_due(self.partition, end);
-
         let mut registration = None;
         let changed = poll_fn(|cx| {
             let result = self

@@ -11,8 +11,7 @@ pub enum PartitionStatus {
     /// There is no unsettled record.
     CaughtUp,
     /// The record can be delivered, but no member has received it. The members or their executor
-    /// may be busy, or a member may be waiting for its [batch](crate::config::MemberConfig::batch)
-    /// to fill.
+    /// may be busy.
     Pending,
     /// A member has the record and has not settled it.
     InFlight,

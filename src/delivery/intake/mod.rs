@@ -164,11 +164,6 @@ impl Intake {
         }
     }
 
-    /// Returns the end of the queue, or `u64::MAX` if new records need no offer.
-    pub(super) fn offered_end(&self) -> u64 {
-        self.queue.as_ref().map_or(u64::MAX, |queue| queue.end())
-    }
-
     /// Returns the number of accepted records that have not entered the window.
     pub(super) fn queued(&self) -> u64 {
         self.queue.as_ref().map_or(0, |queue| queue.len())

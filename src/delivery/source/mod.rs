@@ -8,10 +8,8 @@
 //!   the group's [`Source`] gives the reader a copy, or says why it cannot.
 //!
 //! [`Supply`] presents the answers to the window during one acquire. The cursor's fast path needs
-//! none of this, and reads the ring directly. A member's [`Batcher`] can also make the window wait
-//! for more records.
+//! none of this, and reads the ring directly.
 
-mod batcher;
 mod copies;
 mod fetched;
 mod nesting;
@@ -21,7 +19,6 @@ mod stored;
 mod supply;
 mod upstream;
 
-pub(crate) use batcher::{BacklogLimits, BatchLimits, Batcher};
 pub(crate) use copies::{Copies, CopyRecords, FilterAhead};
 pub(crate) use fetched::Fetched;
 pub(crate) use nesting::limit_nesting;

@@ -5,14 +5,11 @@
 
 use std::sync::Arc;
 
-use super::batcher::Batcher;
 use super::redriven::Redriven;
 use super::upstream::{Upstream, UpstreamState};
-use crate::delivery::acquire::{Available, NewRecords};
-use crate::delivery::wake_on::WakeOn;
+use crate::delivery::acquire::Available;
 use crate::delivery::window::RecordCopy;
 use crate::ring::Reader;
-use crate::time::Timestamp;
 
 /// The key hashes of consecutive records.
 #[derive(Default)]
@@ -56,15 +53,27 @@ pub(crate) struct Supply<'a> {
     pub(crate) unreadable: Option<u64>,
     /// The record that the member has just failed to decode, if its group dead-letters those.
     pub(crate) undecodable: Option<u64>,
-    /// Present if the member receives batches by size or time.
-    pub(crate) batcher: Option<&'a mut Batcher>,
 }
 
 impl Supply<'_> {
-    /// Does what [`Available::fetch`] does, for the records that need not be read from storage.
     // Part of the inlined path of `PartitionReader::acquire_locked`.
     #[inline(always)]
-    fn fetch_loaded(&mut self, offset: u64, max: u64) -> Option<u64> {
+    fn borrow(&mut self, offset: u64, max: u64) -> Option<u64> {
+        match self.reader.fetch_with_copies(offset, max)? {
+            0 => Some(0),
+            _ => Some(self.reader.extend_batch(max) - offset),
+        }
+    }
+}
+
+impl Available for Supply<'_> {
+    fn end(&self) -> u64 {
+        self.reader.end().min(self.upstream.limit())
+    }
+
+    // Part of the inlined path of `PartitionReader::acquire_locked`.
+    #[inline(always)]
+    fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
         // The ring of a remote topic would report a record that has not been fetched as lost.
         if self.upstream.is_unstored(offset) {
             return Some(0);
@@ -89,51 +98,6 @@ impl Supply<'_> {
         self.borrow(offset, max.min(end - offset))
     }
 
-    // Part of the inlined path of `PartitionReader::acquire_locked`.
-    #[inline(always)]
-    fn borrow(&mut self, offset: u64, max: u64) -> Option<u64> {
-        match self.reader.fetch_with_copies(offset, max)? {
-            0 => Some(0),
-            _ => Some(self.reader.extend_batch(max) - offset),
-        }
-    }
-
-    /// Returns the length of a batch at `offset`, including the records in storage, or zero if the
-    /// member has no batcher. This replaces what the reader borrows.
-    #[inline]
-    fn batch_len(&mut self, offset: u64, max: u64) -> u64 {
-        let Some(batcher) = &mut self.batcher else {
-            return 0;
-        };
-        let UpstreamState::Processed(limit) = self.upstream.state(offset) else {
-            return 0;
-        };
-
-        batcher.published_end(offset..limit.min(offset + max), self.reader) - offset
-    }
-}
-
-impl Available for Supply<'_> {
-    fn end(&self) -> u64 {
-        self.reader.end().min(self.upstream.limit())
-    }
-
-    // Part of the inlined path of `PartitionReader::acquire_locked`.
-    #[inline(always)]
-    fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
-        // The call would cost a member without a batcher about 20 instructions.
-        let batch_len = if self.fills_batches() {
-            self.batch_len(offset, max)
-        } else {
-            0
-        };
-
-        match self.fetch_loaded(offset, max)? {
-            0 => Some(0),
-            count => Some(count.max(batch_len)),
-        }
-    }
-
     fn fetch_copy(&mut self, offset: u64, copy: &RecordCopy) -> Option<u64> {
         // An ordinary copy equals the log's record, so either will do. A dead letter's may not.
         let Some(redriven) = Redriven::of(copy) else {
@@ -146,16 +110,6 @@ impl Available for Supply<'_> {
         }
 
         self.reader.fetch_substitute(offset, &redriven.records)
-    }
-
-    fn fills_batches(&self) -> bool {
-        self.batcher.is_some()
-    }
-
-    fn wait_for_more(&mut self, new: NewRecords, now: Timestamp) -> Option<WakeOn> {
-        let batcher = self.batcher.as_mut()?;
-
-        batcher.wait_for_more(new, self.upstream.limit(), self.reader, now)
     }
 
     fn truncate(&mut self, end: u64) {
