@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use crate::log::{Pending, Weigher};
+use crate::log::Pending;
 use crate::ring::{CopiedRecords, Reader, Ring};
 use crate::time::Timestamp;
 
@@ -41,13 +41,8 @@ pub(crate) trait AnyCodec: Send + Sync {
 
     fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String>;
 
-    /// Decodes a value that is about to be pushed into `ring`, and weighs it if there is a weigher.
-    fn decode_for_ring(
-        &self,
-        bytes: &[u8],
-        ring: &Arc<Ring>,
-        weigher: Option<&Weigher>,
-    ) -> Result<(Box<dyn Pending>, Option<u64>), String>;
+    /// Decodes a value that is about to be pushed into `ring`.
+    fn decode_for_ring(&self, bytes: &[u8], ring: &Arc<Ring>) -> Result<Box<dyn Pending>, String>;
 
     /// Decodes records up to the first one that fails. That is an error only for the first record.
     /// Returns `None` if there is not enough memory.

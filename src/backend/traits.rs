@@ -20,7 +20,7 @@ use crate::executor::{Runtime, offload};
 use crate::group::{
     GroupList, GroupSettings, GroupState, Member, RestoredGroup, StoredSettings, TopicLogs,
 };
-use crate::log::{ExternalLog, LogConfig, Weigher};
+use crate::log::{ExternalLog, LogConfig};
 use crate::ring::SlotLayout;
 use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
@@ -407,7 +407,6 @@ pub(crate) struct NewTopic<'a> {
     pub(crate) layout: SlotLayout,
     /// Present if the topic must be stored.
     pub(crate) codec: Option<ContainedArc<dyn AnyCodec>>,
-    pub(crate) weigher: Option<ContainedArc<Weigher>>,
     pub(crate) max_disk_bytes: Option<u64>,
     pub(crate) declaration: Declaration,
     /// A number from the broker's generator, for the id of a new log.

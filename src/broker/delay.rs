@@ -46,7 +46,6 @@ trait Payload: Send {
 struct Delayed<T> {
     /// The value to publish, or after a successful push the value that it has displaced, if any.
     value: Option<T>,
-    weight: Option<u64>,
 }
 
 impl<T: Send + 'static> Payload for Delayed<T> {
@@ -59,7 +58,7 @@ impl<T: Send + 'static> Payload for Delayed<T> {
     ) -> Result<(), Sleep> {
         let mut writer = MultiWriter;
         let mut pending = PendingValues::new(&mut writer, (partition, log), &mut self.value, 1);
-        let mut record = NewRecord::new(&mut pending, log.before_append(), self.weight);
+        let mut record = NewRecord::new(&mut pending, log.before_append());
 
         // The waker is armed only if the partition is full.
         let result = match log.poll_append(&mut record, registration, None) {
@@ -183,7 +182,6 @@ impl DelayQueue {
         partition: u32,
         due: Timestamp,
         value: &mut Option<T>,
-        weight: Option<u64>,
         capacity: usize,
     ) -> Result<(), ErrorCode> {
         let mut state = self.state.lock();
@@ -197,7 +195,6 @@ impl DelayQueue {
         // The closure runs only if the allocation succeeds, so a failure leaves the value in place.
         let record = try_box(|| Delayed {
             value: value.take(),
-            weight,
         });
         let record = record.ok_or(ErrorCode::OutOfMemory)?;
 

@@ -149,7 +149,7 @@ impl Broker {
         let presenter = config.presenter();
 
         let router = config.router();
-        let topic = Topic::new(Publisher::new(state.clone(), config.weigher), router);
+        let topic = Topic::new(Publisher::new(state.clone()), router);
         self.register(Entry {
             state,
             handle: Arc::new(topic.clone()),
@@ -190,7 +190,6 @@ impl Broker {
             log: config.log,
             layout: SlotLayout::of::<T>(),
             codec: config.codec.clone(),
-            weigher: config.weigher.clone(),
             max_disk_bytes: config.max_disk_bytes,
             declaration: config.declaration.clone(),
             random,

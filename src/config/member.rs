@@ -99,9 +99,8 @@ impl MemberConfig {
     ///
     /// By default, a per-record handler acquires each record only when its call starts if the group
     /// is in shared or key order, so that a call that hangs holds back only its own record or key.
-    /// It does the same with an overflow policy, a filter, or a byte limit that drops records.
-    /// Otherwise it acquires 8 records while the member has several partitions, and up to 1,024
-    /// while it has one.
+    /// It does the same with an overflow policy or a filter. Otherwise it acquires 8 records while
+    /// the member has several partitions, and up to 1,024 while it has one.
     ///
     /// In a group with a lease, a per-record handler acquires one record at a time, so that each
     /// call has the whole lease. It rejects a prefetch above 1.

@@ -19,8 +19,6 @@ pub(crate) struct WindowConfig {
     pub(crate) max_in_flight: u64,
     /// The number of records that wait for a time or for their key at which no new one is admitted.
     pub(crate) max_waiting: u64,
-    /// The same limit for the weight of the queue's copies.
-    pub(crate) max_waiting_bytes: u64,
     /// Whether the retry queue clones its records. Otherwise they stay in the ring or the storage.
     pub(crate) copies_retries: bool,
     /// Whether the retry queue remembers which records have changed, for a backend that saves those.
@@ -35,11 +33,6 @@ pub(crate) struct WindowConfig {
 impl WindowConfig {
     pub(crate) fn is_partition_order(&self) -> bool {
         self.order == Order::Partition
-    }
-
-    /// Returns `true` if the retry queue has copies, and a limit for their weight.
-    pub(crate) fn weighs_copies(&self) -> bool {
-        self.copies_retries && self.max_waiting_bytes != u64::MAX
     }
 
     /// Returns `true` in partition order without an overflow policy or a filter. The committed

@@ -20,7 +20,7 @@ use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewGroup, NewTopic, TopicHost};
 use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
-use crate::log::{Epochs, ExternalLog, LogConfig, Weigher};
+use crate::log::{Epochs, ExternalLog, LogConfig};
 use crate::sync::unwind::ContainedArc;
 use crate::types::LogStart;
 use crate::types::error::Error;
@@ -38,7 +38,6 @@ pub(crate) struct StoredTopic {
     pub(super) storage: Arc<Storage>,
     pub(super) row: TopicRow,
     pub(super) codec: ContainedArc<dyn AnyCodec>,
-    weigher: Option<ContainedArc<Weigher>>,
     /// The declared settings, which include those of retention that are not stored.
     pub(super) log: LogConfig,
     pub(super) inbox: Arc<Inbox>,
@@ -71,7 +70,6 @@ impl StoredTopic {
             inspector: Inspector::new(storage.store.clone(), row.clone(), codec.clone()),
             row,
             codec,
-            weigher: topic.weigher.clone(),
             log: topic.log,
             inbox: Inbox::new(storage.writer.clone()),
             previous,
@@ -178,7 +176,6 @@ impl StoredTopic {
             self.row.clone(),
             topic.logs.clone(),
             self.codec.clone(),
-            self.weigher.clone(),
         )?;
 
         // The writer would be a second producer.

@@ -52,9 +52,6 @@ impl GroupState {
             copy = self.copy_record(offset, reader);
         }
 
-        // Under a byte limit, a publisher can drop the original only if it is no longer borrowed.
-        reader.release();
-
         let unused_copy = self.update(partition, |progress| {
             if let Some(name) = key_name {
                 progress.window.set_key_name(offset, name);
@@ -89,7 +86,6 @@ impl GroupState {
         Some(RecordCopy {
             timestamp: records.timestamp(offset),
             payload: Arc::new(records),
-            weight: reader.weight(offset),
         })
     }
 }

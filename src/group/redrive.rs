@@ -81,7 +81,6 @@ impl GroupState {
                     records,
                     dead_letter,
                 }),
-                weight: 0,
             },
         };
         Ok(PreparedRedrive { partition, record })

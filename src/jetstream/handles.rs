@@ -196,9 +196,6 @@ impl Broker {
         if config.priorities.is_some() {
             return Err(unsupported("priorities"));
         }
-        if config.weigher.is_some() {
-            return Err(unsupported("max_bytes"));
-        }
         if config.factory.is_some() {
             return Err(unsupported("factory"));
         }

@@ -8,7 +8,6 @@ use crate::types::policy::{RetentionPolicy, WhenFull};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogConfig {
     pub(crate) capacity: usize,
-    pub(crate) max_bytes: Option<u64>,
     pub(crate) when_full: WhenFull,
     pub(crate) retention: RetentionPolicy,
     pub(crate) max_age: Option<Duration>,
@@ -25,7 +24,6 @@ impl LogConfig {
             first_offset: 0,
             timestamps: self.timestamps,
             eager_drop: self.removes_early(),
-            weights: self.max_bytes.is_some(),
             single_producer: None,
             preparation: None,
         }
@@ -34,6 +32,6 @@ impl LogConfig {
     /// Returns `true` if records are removed, and their values dropped, before the ring needs their
     /// slots and before they are too old.
     pub(crate) fn removes_early(&self) -> bool {
-        self.max_bytes.is_some() || self.retention == RetentionPolicy::Unacked
+        self.retention == RetentionPolicy::Unacked
     }
 }

@@ -75,11 +75,7 @@ impl Log {
 
         let mut lowest: Option<(Rank, GatingGroup)> = None;
         self.gating.for_each(|sequence| {
-            let can_refuse = match limit {
-                Limit::Bytes => sequence.retains_bytes(),
-                Limit::Capacity | Limit::Queue(_) => sequence.capacity != UNLIMITED,
-            };
-            if !can_refuse {
+            if sequence.capacity == UNLIMITED {
                 return;
             }
 

@@ -2,8 +2,7 @@
 //!
 //! # Removing records during a join or a seek
 //!
-//! A removal for the byte limit or for `Unacked` retention must not pass the target of a concurrent
-//! join or seek:
+//! A removal for `Unacked` retention must not pass the target of a concurrent join or seek:
 //!
 //! 1. The remover raises `removing_end`, executes a fence, and scans the gating sequences again.
 //! 2. The join or seek adds a gating sequence, executes a fence, and loads `removing_end`.
@@ -51,8 +50,7 @@ impl Log {
 
         // A record that is removed from the ring stays in the external log, if there is one.
         if self.config.removes_early() && self.external().is_none() {
-            // Pairs with the fences in `try_remove` and `reclaim_committed`; see the module's
-            // documentation.
+            // Pairs with the second fence in `reclaim_committed`; see the module's documentation.
             fence(SeqCst);
 
             let removing_end = self.counters.removing_end.load(Relaxed);
@@ -73,13 +71,11 @@ impl Log {
         result
     }
 
-    /// Returns the oldest offset that a group protects from both the byte limit and `Unacked`
-    /// retention, or `u64::MAX` if there is no such group.
+    /// Returns the oldest offset that a group still needs, or `u64::MAX` if there is no group.
     fn first_unremovable(&self) -> u64 {
-        let first = self.gating.min(|sequence| {
-            let retains = self.config.max_bytes.is_none() || sequence.retains_bytes();
-            (sequence.role.is_reader() && retains).then(|| sequence.offset())
-        });
+        let offset_of =
+            |sequence: &GatingSequence| sequence.role.is_reader().then(|| sequence.offset());
+        let first = self.gating.min(offset_of);
 
         first.unwrap_or(u64::MAX)
     }
@@ -143,13 +139,9 @@ mod tests {
 
     /// Returns a log with one record and a group at that record. A remover has raised
     /// `removing_end` past the record, and has not removed it.
-    fn log_during_removal(
-        max_bytes: Option<u64>,
-        group_capacity: u64,
-    ) -> (Log, Arc<GatingSequence>) {
+    fn log_during_removal(group_capacity: u64) -> (Log, Arc<GatingSequence>) {
         let config = LogConfig {
             capacity: 4,
-            max_bytes,
             when_full: WhenFull::Block(Duration::ZERO),
             retention: RetentionPolicy::Unacked,
             max_age: None,
@@ -178,20 +170,13 @@ mod tests {
 
     #[test]
     fn earliest_target_includes_a_record_whose_removal_was_abandoned() {
-        for (max_bytes, group_capacity) in [(None, 4), (None, UNLIMITED), (Some(100), 4)] {
-            let (log, group) = log_during_removal(max_bytes, group_capacity);
-            assert_eq!(earliest(&log), 0, "{max_bytes:?} {group_capacity}");
+        for group_capacity in [4, UNLIMITED] {
+            let (log, group) = log_during_removal(group_capacity);
+            assert_eq!(earliest(&log), 0, "{group_capacity}");
 
             // Without the group's protection, the removal may still be in progress.
             group.set(1);
-            assert_eq!(earliest(&log), 1, "{max_bytes:?} {group_capacity}");
+            assert_eq!(earliest(&log), 1, "{group_capacity}");
         }
-    }
-
-    #[test]
-    fn earliest_target_omits_a_record_that_the_byte_limit_may_take_from_a_group() {
-        let (log, _group) = log_during_removal(Some(100), UNLIMITED);
-
-        assert_eq!(earliest(&log), 1);
     }
 }

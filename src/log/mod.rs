@@ -9,7 +9,6 @@
 //! |---|---|
 //! | `append` | The append that follows a failed push, for blocking, async and delayed publishes |
 //! | `claim_limit` | How far the gating sequences let publishers advance |
-//! | `byte_limit` | Reserving a record's weight, and removing old records to make room for it |
 //! | `retention` | Where the log starts, and removing records that are too old or acknowledged |
 //! | `groups` | Joins, seeks and leaves, which race with publishers and with removals |
 //! | `disk` | Removing stored records during those, and stopping publishers at a disk limit |
@@ -20,7 +19,6 @@
 //! a new topic can be allocated.
 
 mod append;
-mod byte_limit;
 mod claim_limit;
 mod config;
 mod disk;
@@ -39,7 +37,7 @@ pub(crate) use append::{AppendError, Attempt};
 pub(crate) use config::LogConfig;
 pub(crate) use external::{ExternalLog, Read};
 pub(crate) use memory::check_memory;
-pub(crate) use new_record::{Limit, NewRecord, Pending, Weigher, weigh};
+pub(crate) use new_record::{Limit, NewRecord, Pending};
 pub(crate) use retention_clock::{ClockReading, expiry};
 pub(crate) use state::Log;
 

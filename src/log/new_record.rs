@@ -1,24 +1,9 @@
 //! A record that a publisher is trying to append.
 
-use std::any::Any;
 use std::sync::Weak;
 
 use crate::ring::{AdvanceSequence, GatingRole, GatingSequence};
-use crate::sync::unwind;
 use crate::time::Timestamp;
-
-/// Returns the weight of a value, which must have the topic's payload type.
-pub(crate) type Weigher = dyn Fn(&dyn Any) -> u64 + Send + Sync;
-
-/// The weight of a value whose weigher has panicked. It exceeds every limit, so the publish returns
-/// the value.
-const UNKNOWN_WEIGHT: u64 = u64::MAX;
-
-/// Runs a weigher, and contains its panic.
-#[inline]
-pub(crate) fn weigh(weigher: &Weigher, value: &dyn Any) -> u64 {
-    unwind::contain(|| weigher(value)).unwrap_or(UNKNOWN_WEIGHT)
-}
 
 /// A publisher's values with the means to write them to one partition, without their type.
 pub(crate) trait Pending {
@@ -30,8 +15,6 @@ pub(crate) trait Pending {
 pub(crate) struct NewRecord<'a> {
     pending: &'a mut dyn Pending,
     timestamp: Option<Timestamp>,
-    /// Present if the log has a byte limit. A push must then publish only one value.
-    pub(crate) weight: Option<u64>,
     /// The limit that has refused the record in the last attempt that found the log full.
     pub(crate) reached_limit: Limit,
 }
@@ -43,8 +26,6 @@ pub(crate) enum Limit {
     Capacity,
     /// The queue of a group that filters, or its copies.
     Queue(QueueId),
-    /// The limit on the total weight of the records.
-    Bytes,
 }
 
 /// Identifies the queue of a group that filters, by the address of its owner.
@@ -69,15 +50,10 @@ impl QueueId {
 }
 
 impl<'a> NewRecord<'a> {
-    pub(crate) fn new(
-        pending: &'a mut dyn Pending,
-        timestamp: Option<Timestamp>,
-        weight: Option<u64>,
-    ) -> Self {
+    pub(crate) fn new(pending: &'a mut dyn Pending, timestamp: Option<Timestamp>) -> Self {
         Self {
             pending,
             timestamp,
-            weight,
             reached_limit: Limit::Capacity,
         }
     }

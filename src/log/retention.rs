@@ -164,11 +164,7 @@ impl Log {
         }
 
         self.ring.advance_retention_start(oldest);
-
-        let has_refunded = self.ring.drop_removed_records();
-        if has_refunded {
-            self.wake_commit_waiters();
-        }
+        self.ring.drop_removed_records();
     }
 
     /// Returns the oldest offset from `start` on that a group, a join or a seek needs, or `end` if

@@ -126,8 +126,6 @@ impl Log {
             start,
             end,
             capacity: self.ring.capacity(),
-            bytes: self.ring.bytes(),
-            max_bytes: self.config.max_bytes,
             min_committed,
             backlog,
             peak_backlog: self.counters.peak_backlog.load(Relaxed),

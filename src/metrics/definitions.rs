@@ -44,10 +44,6 @@ pub(super) const PARTITION: &[Metric<PartitionStats>] = &[
     ("ringlog_backlog_records", None,
         "Retained records that some group has not committed.", Gauge(|s| s.backlog as f64)),
     ("ringlog_capacity_records", None, "The partition's capacity.", Gauge(|s| s.capacity as f64)),
-    ("ringlog_retained_bytes", None,
-        "The weight of the retained records.", Gauge(|s| s.bytes as f64)),
-    ("ringlog_capacity_bytes", None,
-        "The partition's byte limit.", Gauge(|s| s.max_bytes.unwrap_or(0) as f64)),
 ];
 
 const LOG_DROPPED: &str = "Records that were overwritten unacknowledged, or removed by age.";

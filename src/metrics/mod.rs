@@ -25,8 +25,6 @@
 //! | `ringlog_log_dropped_total` | Records that left the log, with the `reason` [`overwritten`] or [`expired`] |
 //! | `ringlog_backlog_records` | Retained records that some group has not committed |
 //! | `ringlog_capacity_records` | The partition's capacity |
-//! | `ringlog_retained_bytes` | The weight of the retained records, or 0 without a byte limit |
-//! | `ringlog_capacity_bytes` | The partition's byte limit, or 0 without one |
 //!
 //! | With the labels `topic`, `group` and `partition` | Meaning |
 //! |---|---|

@@ -17,8 +17,6 @@ pub(crate) struct RingConfig {
     pub(crate) timestamps: bool,
     /// Whether records below the retention start are dropped without waiting to be overwritten.
     pub(crate) eager_drop: bool,
-    /// Whether the ring counts the weights of its records. This needs `eager_drop`.
-    pub(crate) weights: bool,
     /// The barrier of a single-producer ring, or `None` for multiple producers.
     pub(crate) single_producer: Option<AsymmetricBarrier>,
     /// Present if the ring is prepared. This excludes `eager_drop`.

@@ -24,7 +24,6 @@
 //! 3. A replaced page is reused only when it is not pinned and all of its slots are published.
 //! 4. A record is dropped in place only if it is below the retention start and below every hazard
 //!    offset, by the one thread that advanced `dropped_end` over it while it had the page pinned.
-//!    A ring with [`weights`] checks the hazards and chooses that thread for each record.
 //! 5. On a ring with a [`factory`], every slot contains a value. A page is filled before it is
 //!    shared, a publish exchanges one value for another, and no record is dropped in place.
 //!
@@ -49,7 +48,7 @@
 //! | [`gating`], [`sequence_list`], [`limit`] | What keeps producers from overwriting records |
 //! | [`buffer`], [`single_writer`], [`values`] | The ring itself, and claiming and publishing |
 //! | [`reader`], [`records`], [`copy`] | Borrowing records |
-//! | [`reclaim`], [`weights`] | Dropping records early, and byte limits |
+//! | [`reclaim`] | Dropping records early |
 #![allow(unsafe_code)]
 
 mod buffer;
@@ -71,7 +70,6 @@ mod slot;
 mod spares;
 mod table;
 mod values;
-mod weights;
 
 pub(crate) use buffer::{Capacity, Ring};
 pub(crate) use config::{Preparation, RingConfig, UNLIMITED};

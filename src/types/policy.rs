@@ -136,8 +136,7 @@ pub enum Overflow {
     /// overwrites it.
     ///
     /// If the group filters, publishers instead clone its records, as they do for
-    /// [`DropNewest`](Self::DropNewest). Such a group cannot seek, and its topic must not have a
-    /// byte limit.
+    /// [`DropNewest`](Self::DropNewest). Such a group cannot seek.
     DropOldest(usize),
     /// The new record is dropped, so publishers do not wait for this group to receive records.
     ///
@@ -151,8 +150,7 @@ pub enum Overflow {
     /// queued records expire while the group is not in use, their places go to the next ones in
     /// the log, even if those arrived while the queue was full.
     ///
-    /// The group must start at [`StartAt::Latest`], and cannot seek. The topic must not have a
-    /// [byte limit](crate::TopicConfig::max_bytes).
+    /// The group must start at [`StartAt::Latest`], and cannot seek.
     DropNewest(usize),
 }
 
@@ -174,8 +172,8 @@ pub enum RetentionPolicy {
     /// groups, new records overwrite the oldest ones, which are counted as dropped.
     ///
     /// An acknowledged payload stays in memory until its slot is overwritten, which can be up to
-    /// 768 records after it has left the log. For large payloads, use [`Unacked`](Self::Unacked) or
-    /// a [byte limit](crate::TopicConfig::max_bytes).
+    /// 768 records after it has left the log. For large payloads, use [`Unacked`](Self::Unacked)
+    /// and a small [capacity](crate::TopicConfig::capacity).
     #[default]
     Recent,
     /// Keeps records as [`Recent`](Self::Recent) does, but a topic without groups becomes full, so

@@ -235,11 +235,6 @@ pub struct PartitionStats {
     pub end: u64,
     /// The capacity.
     pub capacity: u64,
-    /// The total weight of the retained records and of those that are being published, or zero if
-    /// the topic has no byte limit.
-    pub bytes: u64,
-    /// The [byte limit](crate::TopicConfig::max_bytes), if the topic has one.
-    pub max_bytes: Option<u64>,
     /// The lowest committed offset of any group, or `None` if there are no groups. This and the
     /// backlog ignore the records that have been cloned into a retry queue.
     pub min_committed: Option<u64>,

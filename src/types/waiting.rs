@@ -58,8 +58,7 @@ pub enum Limit {
     MaxInFlight(u64),
     /// The group's [`max_waiting`](crate::GroupConfig::max_waiting), which has this value.
     MaxWaiting(u64),
-    /// The limit for the weight of the waiting records, which has this value. It is the topic's
-    /// [`max_bytes`](crate::TopicConfig::max_bytes), or the fixed limit of a remote topic.
+    /// The fixed limit of a remote topic for the bytes of the waiting records, which has this value.
     MaxBytes(u64),
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::interface::{Codec, CodecError};
 use crate::backend::any_codec::AnyCodec;
-use crate::log::{Pending, Weigher, weigh};
+use crate::log::Pending;
 use crate::ring::{CopiedRecords, Reader, Ring};
 use crate::sync::unwind;
 use crate::time::Timestamp;
@@ -90,21 +90,13 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         call(|| Ok(Arc::new(self.codec.decode(bytes)?) as Arc<dyn Any + Send + Sync>))
     }
 
-    fn decode_for_ring(
-        &self,
-        bytes: &[u8],
-        ring: &Arc<Ring>,
-        weigher: Option<&Weigher>,
-    ) -> Result<(Box<dyn Pending>, Option<u64>), String> {
+    fn decode_for_ring(&self, bytes: &[u8], ring: &Arc<Ring>) -> Result<Box<dyn Pending>, String> {
         call(|| {
-            let value = self.codec.decode(bytes)?;
-            let weight = weigher.map(|weigher| weigh(weigher, &value));
-
             let decoded = Decoded {
-                value: Some(value),
+                value: Some(self.codec.decode(bytes)?),
                 ring: ring.clone(),
             };
-            Ok((Box::new(decoded) as Box<dyn Pending>, weight))
+            Ok(Box::new(decoded) as Box<dyn Pending>)
         })
     }
 

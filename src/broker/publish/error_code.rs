@@ -9,7 +9,6 @@ pub(in crate::broker) enum ErrorCode {
     Full(Limit),
     /// The partition is full because a group has halted.
     Halted(Limit),
-    TooLarge,
     OutOfMemory,
     Closed,
     Cancelled,
@@ -23,7 +22,6 @@ pub(in crate::broker) enum ErrorCode {
 impl From<AppendError> for ErrorCode {
     fn from(error: AppendError) -> Self {
         match error {
-            AppendError::TooLarge => Self::TooLarge,
             AppendError::OutOfMemory => Self::OutOfMemory,
             AppendError::Sealed => Self::Closed,
         }

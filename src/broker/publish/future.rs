@@ -159,8 +159,6 @@ struct Append<'a, T> {
     /// Present if the publisher is a single producer.
     writers: Option<&'a mut PartitionWriters<T>>,
     partition: u32,
-    /// The weight of the next value, once it has been polled on a topic with a byte limit.
-    weight: Option<u64>,
     /// Present while the future waits for capacity.
     suspended: Option<Box<SlowAppend<TaskWait>>>,
     /// Whether this future has let other tasks run.
@@ -178,7 +176,6 @@ impl<'a, T> Append<'a, T> {
             publisher,
             writers,
             partition,
-            weight: None,
             suspended: None,
             has_yielded: false,
         }
@@ -210,14 +207,12 @@ impl<T: 'static> Append<'_, T> {
             return Poll::Pending;
         }
 
-        let (timestamp, weight) = match &suspended {
-            Some(suspended) => (suspended.timestamp, self.weight),
-            None if log.has_fast_append() => (None, None),
+        let timestamp = match &suspended {
+            Some(suspended) => suspended.timestamp,
+            None if log.has_fast_append() => None,
             None => {
                 publisher.check_value(values.first())?;
-
-                self.weight = publisher.weigh(values.first());
-                (log.before_append(), self.weight)
+                log.before_append()
             }
         };
 
@@ -226,15 +221,10 @@ impl<T: 'static> Append<'_, T> {
             writer: writers.map(|writers| &mut writers.of(partition).ring),
             log,
             values,
-            max: if publisher.inspects_values() { 1 } else { max },
+            max: if publisher.checks_values { 1 } else { max },
         };
 
-        // Only the log can reserve a weight.
-        let pushed = match weight {
-            None => pending.push(timestamp),
-            Some(_) => None,
-        };
-        let offset = match pushed {
+        let offset = match pending.push(timestamp) {
             Some(offset) => offset,
             None => {
                 self.suspended = suspended;
@@ -244,7 +234,6 @@ impl<T: 'static> Append<'_, T> {
                     &mut self.suspended,
                     waker,
                     timestamp,
-                    weight,
                     &mut pending
                 ));
                 result.map_err(|code| self.error(code))?
@@ -258,9 +247,7 @@ impl<T: 'static> Append<'_, T> {
 
     #[cold]
     fn error(&self, code: ErrorCode) -> Box<PublishErrorKind> {
-        let kind = self
-            .publisher
-            .error(code, self.partition, self.weight, Duration::MAX);
+        let kind = self.publisher.error(code, self.partition, Duration::MAX);
 
         Box::new(kind)
     }
@@ -274,7 +261,6 @@ fn poll_slow(
     suspended: &mut Option<Box<SlowAppend<TaskWait>>>,
     waker: &Waker,
     timestamp: Option<Timestamp>,
-    weight: Option<u64>,
     pending: &mut dyn Pending,
 ) -> Poll<Result<u64, ErrorCode>> {
     let handler = RunningHandler::of_broker(publisher.runtime());
@@ -287,7 +273,7 @@ fn poll_slow(
     };
 
     // Most appends that get here need not wait, so the state is boxed only when one does.
-    let mut new = SlowAppend::new(timestamp, weight);
+    let mut new = SlowAppend::new(timestamp);
     let append = suspended.as_deref_mut().unwrap_or(&mut new);
 
     if let Poll::Ready(result) = append.poll(&call, pending) {

@@ -9,8 +9,7 @@ use crate::broker::outputs::{OutputEdge, shutdown_tokens};
 use crate::broker::topic_state::TopicState;
 use crate::executor::Runtime;
 use crate::group::current::RunningHandler;
-use crate::log::{Log, Weigher, weigh};
-use crate::sync::unwind::ContainedArc;
+use crate::log::Log;
 use crate::types::policy::WhenFull;
 use crate::types::publish_error::PublishErrorKind;
 use crate::wait::{CancellationToken, Wait};
@@ -20,21 +19,17 @@ use crate::wait::{CancellationToken, Wait};
 pub(in crate::broker) struct Publisher {
     pub(in crate::broker) state: Arc<TopicState>,
     // These four are copied from `state` to save loads on each publish.
-    checks_values: bool,
+    pub(super) checks_values: bool,
     pub(super) logs: Arc<[Arc<Log>]>,
     pub(super) single_producer: bool,
     pub(super) closing: CancellationToken,
-    pub(in crate::broker) weigher: Option<ContainedArc<Weigher>>,
     pub(in crate::broker) token: Option<CancellationToken>,
     /// Set if the handle is an [output](crate::Group::output).
     pub(in crate::broker) output: Option<Arc<OutputEdge>>,
 }
 
 impl Publisher {
-    pub(in crate::broker) fn new(
-        state: Arc<TopicState>,
-        weigher: Option<ContainedArc<Weigher>>,
-    ) -> Self {
+    pub(in crate::broker) fn new(state: Arc<TopicState>) -> Self {
         if state.topic.is_prepared() {
             state.context.closing.reserve();
         }
@@ -45,7 +40,6 @@ impl Publisher {
             single_producer: state.single_producer,
             closing: state.context.closing.clone(),
             state,
-            weigher,
             token: None,
             output: None,
         }
@@ -53,14 +47,6 @@ impl Publisher {
 
     pub(super) fn runtime(&self) -> &Arc<Runtime> {
         &self.state.context.runtime
-    }
-
-    /// Returns the weight of a value if the topic has a byte limit.
-    #[inline]
-    pub(super) fn weigh(&self, value: &dyn Any) -> Option<u64> {
-        let weigher = self.weigher.as_ref()?;
-
-        Some(weigh(&**weigher, value))
     }
 
     /// Fails if the topic's storage could not store a value. The writer would find that out only
@@ -73,12 +59,6 @@ impl Publisher {
 
         let checked = self.state.backend.check_value(value);
         checked.map_err(|error| Box::new(PublishErrorKind::Storage { error }))
-    }
-
-    /// Returns `true` if each value must be checked or weighed before its slot is claimed.
-    #[inline]
-    pub(super) fn inspects_values(&self) -> bool {
-        self.checks_values || self.weigher.is_some()
     }
 
     /// Returns a partition's log if the caller may publish to it.

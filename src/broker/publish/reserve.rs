@@ -130,7 +130,7 @@ impl Publisher {
             return Err(PublishErrorKind::NoFactory.with_value(()));
         }
 
-        let to_error = |code| self.error(code, partition, None, timeout).with_value(());
+        let to_error = |code| self.error(code, partition, timeout).with_value(());
         let log = self.open_log(true, partition).map_err(to_error)?;
 
         if writer.reserve().is_some() {
@@ -140,18 +140,12 @@ impl Publisher {
         // Records that have become too old may make room.
         let timestamp = log.before_append();
 
-        self.push_or_wait(
-            partition,
-            None,
-            timeout,
-            timestamp,
-            &mut Reservation(writer),
-        )
-        .map_err(to_error)?;
+        self.push_or_wait(partition, timeout, timestamp, &mut Reservation(writer))
+            .map_err(to_error)?;
         Ok(())
     }
 
-    /// Publishes the value that is in the writer's next slot. A prepared topic has no weights.
+    /// Publishes the value that is in the writer's next slot.
     #[cold]
     fn publish_filled<T: 'static>(
         &self,
@@ -166,8 +160,8 @@ impl Publisher {
         let log = &self.logs[partition as usize];
         let timestamp = log.before_append();
         let offset = self
-            .push_or_wait(partition, None, timeout, timestamp, &mut Some(slot))
-            .map_err(|code| self.error(code, partition, None, timeout).with_value(()))?;
+            .push_or_wait(partition, timeout, timestamp, &mut Some(slot))
+            .map_err(|code| self.error(code, partition, timeout).with_value(()))?;
 
         log.wake_consumers();
         if log.has_fast_append() {

@@ -116,8 +116,9 @@ impl Window {
 
         if self.has_max_waiting() {
             Some(Limit::MaxWaiting(config.max_waiting))
-        } else if self.has_max_bytes() {
-            Some(Limit::MaxBytes(config.max_waiting_bytes))
+        } else if self.is_backend_full() {
+            // Only the backend knows its limit, and fills it in.
+            Some(Limit::MaxBytes(u64::MAX))
         } else if self.room() == 0 {
             Some(Limit::MaxInFlight(config.max_in_flight))
         } else {

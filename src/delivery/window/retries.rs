@@ -40,8 +40,6 @@ use crate::time::Timestamp;
 pub(crate) struct RecordCopy {
     /// The queue only keeps this alive. The group knows its type.
     pub(crate) payload: Arc<dyn Any + Send + Sync>,
-    /// The record's weight, or zero if the topic has no byte limit.
-    pub(crate) weight: u64,
     pub(crate) timestamp: Option<Timestamp>,
 }
 
@@ -232,8 +230,6 @@ pub(super) struct Retries {
     in_flight: u64,
     /// The number of other records that count towards `max_in_flight`.
     occupying: u64,
-    /// The weight of all copies.
-    bytes: u64,
     /// Whether the backend that keeps the payloads in memory has reached its own limit for them.
     pub(super) is_backend_full: bool,
 
@@ -255,10 +251,6 @@ pub(super) struct Retries {
 impl Retries {
     pub(super) fn len(&self) -> u64 {
         self.entries.len() as u64
-    }
-
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
     }
 
     /// Returns the number of records that have no span in the window.
@@ -406,7 +398,6 @@ impl Retries {
             without_copy: config.copies_retries.then(BTreeSet::new),
             in_flight: 0,
             occupying: 0,
-            bytes: 0,
             is_backend_full: false,
             arrivals: Vec::new(),
             discarded: Vec::new(),
@@ -635,9 +626,7 @@ impl Retries {
             self.due.insert(offset);
         }
 
-        if let Some(copy) = &entry.copy {
-            self.bytes += copy.weight;
-        } else if let Some(without_copy) = &mut self.without_copy {
+        if let (None, Some(without_copy)) = (&entry.copy, &mut self.without_copy) {
             without_copy.insert(offset);
         }
 
@@ -653,9 +642,7 @@ impl Retries {
             self.due.remove(&offset);
         }
 
-        if let Some(copy) = &entry.copy {
-            self.bytes -= copy.weight;
-        } else if let Some(without_copy) = &mut self.without_copy {
+        if let (None, Some(without_copy)) = (&entry.copy, &mut self.without_copy) {
             without_copy.remove(&offset);
         }
 
@@ -691,13 +678,11 @@ impl Retries {
         );
 
         let occupying = select(&|entry| entry.occupies_window());
-        let copies = self.entries.values().flat_map(|entry| &entry.copy);
         assert_eq!(
             self.in_flight,
             select(&|entry| entry.state.has_span()).len() as u64
         );
         assert_eq!(self.occupying, occupying.len() as u64);
-        assert_eq!(self.bytes, copies.map(|copy| copy.weight).sum::<u64>());
 
         // The active record of a key is its oldest one.
         let mut oldest = FxHashMap::default();

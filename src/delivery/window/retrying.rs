@@ -136,13 +136,6 @@ impl Window {
         len + self.spans.blocked() >= self.config.max_waiting
     }
 
-    /// Returns `true` if the queue's copies have reached the topic's byte limit.
-    pub(super) fn has_max_bytes(&self) -> bool {
-        let bytes = self.retries.as_ref().map_or(0, |retries| retries.bytes());
-
-        bytes >= self.config.max_waiting_bytes || self.is_backend_full()
-    }
-
     pub(crate) fn is_backend_full(&self) -> bool {
         let retries = self.retries.as_deref();
 
@@ -150,7 +143,7 @@ impl Window {
     }
 
     /// Notes whether a backend that keeps the queue's payloads in memory has reached its limit.
-    /// That counts as the byte limit until the next call, a seek, or the end of the queue.
+    /// That applies until the next call, a seek, or the end of the queue.
     pub(crate) fn set_backend_full(&mut self, is_full: bool) {
         if let Some(retries) = &mut self.retries {
             retries.is_backend_full = is_full;
@@ -159,7 +152,7 @@ impl Window {
     }
 
     pub(super) fn is_at_waiting_limit(&self) -> bool {
-        self.has_max_waiting() || self.has_max_bytes()
+        self.has_max_waiting() || self.is_backend_full()
     }
 
     /// Returns how many new records may be put in flight.

@@ -10,7 +10,7 @@ use super::rows::DelayedRows;
 use crate::backend::AnyCodec;
 use crate::durable::format::{DelayKey, DelaySummary, DelayedRow, RemovedRows};
 use crate::durable::store::Change;
-use crate::log::{AppendError, Log, NewRecord, Pending, Weigher};
+use crate::log::{AppendError, Log, NewRecord, Pending};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
@@ -27,7 +27,6 @@ const MAX_DOUBLINGS: u32 = 10;
 /// What all partitions of a topic need in order to promote their records in one round.
 pub(super) struct Promotion<'a> {
     pub(super) codec: &'a dyn AnyCodec,
-    pub(super) weigher: Option<&'a Weigher>,
     /// Woken when a full partition may have room.
     pub(super) waker: &'a Waker,
     /// The records up to this wall time are promoted.
@@ -242,9 +241,10 @@ impl DelayedPartition {
         // An earlier read may have failed only because of the disk.
         self.damaged.remove(&key);
 
-        let Promotion { codec, weigher, .. } = promotion;
-        let decoded = codec.decode_for_ring(&row.payload, self.log.ring(), *weigher);
-        let (mut value, weight) = match decoded {
+        let decoded = promotion
+            .codec
+            .decode_for_ring(&row.payload, self.log.ring());
+        let mut value = match decoded {
             Ok(decoded) => decoded,
             Err(reason) => {
                 let offset = None;
@@ -255,7 +255,7 @@ impl DelayedPartition {
             }
         };
 
-        match self.append(&mut *value, weight, promotion).map(Some) {
+        match self.append(&mut *value, promotion).map(Some) {
             Ok(offset) => self.promoted.push_back(Promoted { key, row, offset }),
             Err(sleep) => self.next_attempt = Some(NextAttempt::after(sleep)),
         }
@@ -266,20 +266,11 @@ impl DelayedPartition {
     }
 
     /// Appends a value to the log and returns its offset, or returns how to sleep.
-    fn append(
-        &mut self,
-        value: &mut dyn Pending,
-        weight: Option<u64>,
-        promotion: &Promotion<'_>,
-    ) -> Result<u64, Sleep> {
+    fn append(&mut self, value: &mut dyn Pending, promotion: &Promotion<'_>) -> Result<u64, Sleep> {
         let log = &self.log;
 
-        // The record has been accepted, so it is published even if a restart has lowered the limit.
-        let max_bytes = log.config().max_bytes;
-        let weight = weight.zip(max_bytes).map(|(weight, max)| weight.min(max));
-
         // The waker is armed only if the partition is full.
-        let mut record = NewRecord::new(value, log.before_append(), weight);
+        let mut record = NewRecord::new(value, log.before_append());
         let appended = match log.poll_append(&mut record, &mut self.commit_waiter, None) {
             Ok(appended) => Ok(appended),
             Err(_) => log.poll_append(&mut record, &mut self.commit_waiter, Some(promotion.waker)),
@@ -296,7 +287,6 @@ impl DelayedPartition {
             // Nothing reports that memory has become available.
             Err(AppendError::OutOfMemory) => Err(Sleep::UNTIL_RECHECK),
             Err(AppendError::Sealed) => Err(Sleep::UNTIL_WOKEN),
-            Err(AppendError::TooLarge) => unreachable!("the weight is within the limit"),
         }
     }
 

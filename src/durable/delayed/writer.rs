@@ -12,7 +12,7 @@ use crate::backend::AnyCodec;
 use crate::durable::format::{DelaySummary, DelayedRow, TopicRow};
 use crate::durable::share::Usage;
 use crate::durable::store::{Change, Store};
-use crate::log::{ClockReading, Log, Weigher};
+use crate::log::{ClockReading, Log};
 use crate::sync::unwind::ContainedArc;
 use crate::time::{Clock, Timestamp};
 use crate::trace;
@@ -36,7 +36,6 @@ pub(crate) struct DelayWriter {
     topic: TopicRow,
     logs: Arc<[Arc<Log>]>,
     codec: ContainedArc<dyn AnyCodec>,
-    weigher: Option<ContainedArc<Weigher>>,
     /// The partitions that have ever had a delayed record.
     partitions: BTreeMap<u32, DelayedPartition>,
 
@@ -68,7 +67,6 @@ impl DelayWriter {
         topic: TopicRow,
         logs: Arc<[Arc<Log>]>,
         codec: ContainedArc<dyn AnyCodec>,
-        weigher: Option<ContainedArc<Weigher>>,
     ) -> Result<Self, StorageError> {
         let summaries = DelayedRows::summaries(&*store, &topic)?;
         let mut writer = Self {
@@ -77,7 +75,6 @@ impl DelayWriter {
             topic,
             logs,
             codec,
-            weigher,
             partitions: BTreeMap::new(),
             is_woken: false,
             requested: Requests::default(),
@@ -179,7 +176,6 @@ impl DelayWriter {
 
         let promotion = Promotion {
             codec: &*self.codec,
-            weigher: self.weigher.as_deref(),
             waker: &Waker::from(self.inbox.activity.clone()),
             horizon,
             now: time.now,

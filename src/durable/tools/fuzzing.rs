@@ -76,7 +76,6 @@ fn resume(restart: Restart) {
         halts_on_failure: false,
         max_in_flight: 4,
         max_waiting: 4,
-        max_waiting_bytes: u64::MAX,
         copies_retries: false,
         tracks_unsaved: true,
         has_filter: restart.has_filter,

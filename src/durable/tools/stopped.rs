@@ -201,7 +201,6 @@ impl<'a> StoppedTopic<'a> {
             halts_on_failure: false,
             max_in_flight: 1,
             max_waiting: u64::MAX,
-            max_waiting_bytes: u64::MAX,
             copies_retries: false,
             tracks_unsaved: false,
             has_filter: false,

@@ -25,7 +25,6 @@ fn config(order: Order) -> WindowConfig {
         halts_on_failure: false,
         max_in_flight: 100,
         max_waiting: u64::MAX,
-        max_waiting_bytes: u64::MAX,
         copies_retries: false,
         has_filter: false,
         tracks_unsaved: false,

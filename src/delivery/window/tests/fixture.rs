@@ -155,7 +155,6 @@ impl Fixture {
 
         let copy = RecordCopy {
             payload: Arc::new(()),
-            weight: offset % 3,
             timestamp: None,
         };
         let _unused = self.progress.window.attach_copy(offset, copy);

@@ -67,16 +67,15 @@ pub(super) enum Operation {
 
 pub(super) fn configs() -> impl Strategy<Value = WindowConfig> {
     let payloads = select(vec![false, true]);
-    let limit = || select(vec![1, 3, u64::MAX, u64::MAX]);
+    let max_waiting = select(vec![1, 3, u64::MAX, u64::MAX]);
 
-    let settings = (configs_without_retry_queue(), payloads, limit(), limit());
-    settings.prop_map(|(config, copies_retries, max_waiting, max_waiting_bytes)| {
+    let settings = (configs_without_retry_queue(), payloads, max_waiting);
+    settings.prop_map(|(config, copies_retries, max_waiting)| {
         // The broker keeps the payloads of these groups in the ring.
         let is_in_ring = config.is_partition_order() || config.drops_records();
 
         WindowConfig {
             max_waiting,
-            max_waiting_bytes,
             copies_retries: copies_retries && !is_in_ring,
             ..config
         }
@@ -112,7 +111,6 @@ fn configs_without_retry_queue() -> impl Strategy<Value = WindowConfig> {
             halts_on_failure: false,
             max_in_flight,
             max_waiting: u64::MAX,
-            max_waiting_bytes: u64::MAX,
             copies_retries: false,
             has_filter,
             tracks_unsaved: false,

@@ -74,7 +74,6 @@ proptest! {
             halts_on_failure: false,
             max_in_flight: limit,
             max_waiting: limit,
-            max_waiting_bytes: u64::MAX,
             copies_retries: false,
             tracks_unsaved: true,
             has_filter: false,
