@@ -2,7 +2,7 @@
 //!
 //! A partition is *active* or *idle*, and a fetch passes over the idle ones. In an idle partition,
 //! the worker has registered for everything that its last acquire was waiting for. Each wake-up
-//! puts its partition into the worker's [`ReadySet`], and the next fetch makes it active again.
+//! puts its partition into the worker's [`ReadySet`](crate::wait::ReadySet), and the next fetch makes it active again.
 //!
 //! # Invariants
 //!
@@ -15,73 +15,132 @@
 //!    record may wake one of those instead.
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::sync::Arc;
 
+use super::no_records::NoRecords;
 use super::partition_reader::PartitionReader;
 use crate::executor::Scheduler;
-use crate::wait::ReadySet;
+use crate::group::Worker;
+use crate::wait::Sleep;
 
 /// The number of empty acquires in a row after which a partition becomes idle, even if the worker
 /// never sleeps. Registering costs the worker and the next publisher about as much as that many.
 const MAX_EMPTY_ACQUIRES: u8 = 32;
 
-/// The indices of a worker's readers whose partitions are active.
-#[derive(Default)]
-pub(super) struct ActivePartitions(BTreeSet<usize>);
+/// Which of a worker's partitions are active. A partition is identified by the index of its reader.
+pub(super) struct ActivePartitions {
+    active: BTreeSet<usize>,
+    /// For each partition, how many scans in a row have found it empty, with no time to wait for.
+    /// While this is zero, the partition must stay active.
+    empty_acquires: Box<[u8]>,
+    /// The count of the partition that is being tried. Only an empty acquire puts it back.
+    taken_count: u8,
+    /// The partition whose turn is next, if it is active.
+    pub(super) next: usize,
+    /// The value of `next` when the scan began, if the scan passes over any partition.
+    next_before_scan: Option<usize>,
+}
 
 impl ActivePartitions {
-    pub(super) fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Returns the first active reader from `index` on, or else the first of all.
-    pub(super) fn next_from(&self, index: usize) -> usize {
-        let next = self.0.range(index..).next().or(self.0.first());
-        *next.expect("a partition is active")
-    }
-
-    pub(super) fn activate_all(&mut self, readers: &mut [PartitionReader]) {
-        self.0 = (0..readers.len()).collect();
-
-        for reader in readers {
-            reader.empty_acquires = 0;
+    /// Returns a set of `count` partitions that are all active.
+    pub(super) fn new(count: usize, next: usize) -> Self {
+        Self {
+            active: (0..count).collect(),
+            empty_acquires: vec![0; count].into(),
+            taken_count: 0,
+            next,
+            next_before_scan: None,
         }
     }
 
-    /// Activates the partitions for which the worker has been woken.
-    pub(super) fn activate_ready(&mut self, ready: &ReadySet, readers: &mut [PartitionReader]) {
+    pub(super) fn activate_all(&mut self) {
+        self.active.extend(0..self.empty_acquires.len());
+        self.empty_acquires.fill(0);
+    }
+
+    /// Activates the partitions for which the worker has been woken, and returns the number of
+    /// active ones.
+    #[cold]
+    pub(super) fn begin_scan(&mut self, worker: &Worker, readers: &[PartitionReader]) -> usize {
+        let ready = worker
+            .ready
+            .as_ref()
+            .expect("the worker has many partitions");
+
         ready.take_each(|partition| {
             // The worker may have lost the partition since the wake-up.
             if let Ok(index) = readers.binary_search_by_key(&partition, |r| r.partition) {
-                readers[index].empty_acquires = 0;
-                self.0.insert(index);
+                self.empty_acquires[index] = 0;
+                self.active.insert(index);
             }
         });
+
+        let has_idle = self.active.len() < readers.len();
+        self.next_before_scan = has_idle.then_some(self.next);
+        self.active.len()
     }
 
-    /// Makes the partition of `reader` idle if it has had no records for a while.
-    pub(super) fn deactivate_if_quiet(
+    /// Returns the active partition whose turn it is.
+    #[cold]
+    pub(super) fn next_index(&mut self) -> usize {
+        let later = self.active.range(self.next..).next();
+        let index = *later
+            .or(self.active.first())
+            .expect("a partition is active");
+
+        self.next = index + 1;
+        self.taken_count = mem::take(&mut self.empty_acquires[index]);
+        index
+    }
+
+    /// Makes the partition that has just been tried idle, if it has had no records for a while.
+    #[cold]
+    pub(super) fn after_acquire(
         &mut self,
         index: usize,
+        result: Result<(), NoRecords>,
         reader: &mut PartitionReader,
         pool: Option<&Arc<Scheduler>>,
     ) {
-        if reader.empty_acquires < MAX_EMPTY_ACQUIRES {
+        // The fetch that follows must find the record that this one has announced.
+        if result == Err(NoRecords::Ready) {
+            self.next = index;
+        }
+
+        // Invariant 1.
+        if result != Err(NoRecords::Empty(Sleep::UNTIL_WOKEN)) {
+            return;
+        }
+
+        let count = self.taken_count.saturating_add(1);
+        self.empty_acquires[index] = count;
+        if count < MAX_EMPTY_ACQUIRES {
             return;
         }
 
         let must_recheck = reader.register(false, pool);
         if !must_recheck {
-            self.0.remove(&index);
+            self.active.remove(&index);
         }
     }
 
-    /// Keeps the active partitions from becoming idle while the worker spins before it sleeps.
-    pub(super) fn restart_counts(&self, readers: &mut [PartitionReader]) {
-        for &index in &self.0 {
-            // A count of zero would also keep `register` from making the partition idle.
-            let reader = &mut readers[index];
-            reader.empty_acquires = reader.empty_acquires.min(1);
+    /// Ends a scan that has acquired nothing. `may_share` says whether the worker would wait for
+    /// records together with others.
+    #[cold]
+    pub(super) fn end_failed_scan(&mut self, reason: NoRecords, may_share: bool) {
+        // An empty scan must not give the turn to an idle partition that has just had one.
+        if let (NoRecords::Empty(_), Some(next)) = (reason, self.next_before_scan) {
+            self.next = next;
+        }
+
+        // An idle partition has an entry of its own, so its next record would wake this worker as
+        // well as one of those that share an entry. None may become idle while the worker spins.
+        if may_share {
+            for &index in &self.active {
+                // A count of zero would also keep `register` from making the partition idle.
+                self.empty_acquires[index] = self.empty_acquires[index].min(1);
+            }
         }
     }
 
@@ -94,10 +153,10 @@ impl ActivePartitions {
         pool: Option<&Arc<Scheduler>>,
     ) -> bool {
         let mut must_recheck = false;
-        let mut next = self.0.first().copied();
+        let mut next = self.active.first().copied();
 
         while let Some(index) = next {
-            next = self.0.range(index + 1..).next().copied();
+            next = self.active.range(index + 1..).next().copied();
 
             let reader = &mut readers[index];
             if reader.register(may_share, pool) {
@@ -106,8 +165,8 @@ impl ActivePartitions {
             }
 
             // Invariants 1 and 3.
-            if reader.empty_acquires > 0 && !reader.is_waiting_with_others() {
-                self.0.remove(&index);
+            if self.empty_acquires[index] > 0 && !reader.is_waiting_with_others() {
+                self.active.remove(&index);
             }
         }
 

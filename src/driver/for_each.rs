@@ -2,7 +2,9 @@
 
 use super::consumer::Consumer;
 use super::fetch::EndsAt;
-use super::push::{HandlerContext, handle_each};
+use super::handler::HandlerContext;
+use super::mode::FetchMode;
+use super::per_record::handle_each;
 use super::record::Record;
 use crate::executor::prepare_thread;
 use crate::group::current::{HandlerKind, HandlerScope};
@@ -70,8 +72,15 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         mut self,
         mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>,
     ) -> Result<(), Error> {
-        let context = self.prepare_for_handler();
+        self.fetcher.ends_at = EndsAt::AnyFailure;
+        self.set_mode(FetchMode::for_record_handler(&self.fetcher.group, None));
 
+        if self.fetcher.group.topic.is_prepared() {
+            prepare_thread();
+        }
+
+        let token = self.token().cloned();
+        let context = HandlerContext::new(&self.fetcher.group, self.fetcher.member(), token);
         let mut running = Some(self.fetcher.running_handler(HandlerKind::Blocking));
         let _scope = HandlerScope::enter(&mut running);
 
@@ -93,21 +102,5 @@ impl<T: Send + Sync + 'static> Consumer<T> {
             self.fetcher.group.membership.outlive_members();
         }
         outcome
-    }
-
-    /// Makes the consumer fetch records as a push member with a per-record handler does.
-    fn prepare_for_handler(&mut self) -> HandlerContext {
-        let token = self.token().cloned();
-        let context = HandlerContext::for_consumer(&mut self.fetcher, token);
-
-        self.fetcher.ends_at = EndsAt::AnyFailure;
-        self.fetcher.restart_readers();
-
-        if self.fetcher.group.topic.is_prepared() {
-            prepare_thread();
-        }
-        self.prepare();
-
-        context
     }
 }

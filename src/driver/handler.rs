@@ -1,8 +1,9 @@
-//! Calling the user's handlers, for push members and `Consumer::run`.
+//! Calling the user's handlers, for push members, `Consumer::for_each` and `Consumer::run`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 #[cfg(feature = "async")]
 use std::pin::Pin;
+use std::sync::Arc;
 #[cfg(feature = "async")]
 use std::task::{Context, Poll};
 
@@ -12,6 +13,55 @@ use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::trace::{self, Origin};
 use crate::types::failure::Failure;
+use crate::wait::CancellationToken;
+
+/// The group and the member of a blocking handler. They are also in its fetcher, but a batch borrows
+/// that mutably.
+pub(crate) struct HandlerContext {
+    pub(super) group: Arc<GroupState>,
+    pub(super) member: Arc<Member>,
+    /// The token of a consumer, which is checked before each record.
+    token: Option<CancellationToken>,
+    /// Whether there is a token or a `max_age`. One flag is cheaper to test.
+    has_checks: bool,
+}
+
+impl HandlerContext {
+    pub(super) fn new(
+        group: &Arc<GroupState>,
+        member: &Arc<Member>,
+        token: Option<CancellationToken>,
+    ) -> Self {
+        Self {
+            group: group.clone(),
+            member: member.clone(),
+            has_checks: token.is_some() || group.topic.max_age.is_some(),
+            token,
+        }
+    }
+
+    /// Returns `true` if a per-record handler needs more than a call and an ack for each record.
+    #[inline]
+    pub(super) fn needs_checks(&self) -> bool {
+        self.has_checks || self.group.topic.tracer.may_have_spans()
+    }
+
+    #[inline]
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.token
+            .as_ref()
+            .is_some_and(CancellationToken::is_cancelled)
+    }
+
+    /// Decides what happens to the records for which the handler has returned `result`.
+    #[inline]
+    pub(super) fn action_for(&self, result: Result<(), Failure>) -> Action {
+        match result {
+            Ok(()) => Action::Ack,
+            Err(failure) => action_for(failure, &self.group, &self.member),
+        }
+    }
+}
 
 /// Calls a handler, and turns a panic into a failure.
 #[inline]

@@ -9,20 +9,33 @@
 //!   [`for_each`] runs the same per-record loop on a consumer's thread.
 //! - A stream and `Consumer::run` are built on a consumer. They clone one record at a time, and
 //!   can settle it later through a [`Receipt`](receipt::Receipt).
+//!
+//! Each decision is made in one file:
+//!
+//! | Decision | File |
+//! |---|---|
+//! | How many records a worker takes at once | [`mode`] |
+//! | Which partition it tries next | [`chooser`] |
+//! | Whether it waits or ends | [`fetch`] |
+//! | Whether it acquires on the fast path or under the lock | [`partition_reader`] |
+//! | Which loop calls a per-record handler | [`per_record`] |
 
 mod active_partitions;
 #[cfg(feature = "async")]
 mod async_call;
 pub(crate) mod batch;
+mod chooser;
 pub(crate) mod consumer;
 mod fetch;
 mod for_each;
 pub(crate) mod handler;
 mod in_flight;
+mod mode;
 mod no_records;
 #[cfg(feature = "async")]
 pub(crate) mod owned_record;
 mod partition_reader;
+mod per_record;
 mod presence;
 mod priorities;
 pub(crate) mod push;

@@ -18,8 +18,12 @@ struct Level {
     start: u64,
 }
 
-/// A topic's levels, ordered by start time and then by partition. It is empty without priorities.
-pub(super) struct FairQueue(Box<[Level]>);
+pub(super) struct FairQueue {
+    /// The topic's levels, ordered by start time and then by partition.
+    levels: Box<[Level]>,
+    /// The number of levels that the current scan has tried.
+    tried: usize,
+}
 
 impl FairQueue {
     pub(super) fn new(weights: &[u32]) -> Self {
@@ -29,32 +33,39 @@ impl FairQueue {
             start: 0,
         };
 
-        Self((0..).zip(weights).map(level).collect())
+        Self {
+            levels: (0..).zip(weights).map(level).collect(),
+            tried: 0,
+        }
     }
 
-    #[inline]
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// Makes the level with the earliest start time the next one.
+    pub(super) fn begin_scan(&mut self) {
+        self.tried = 0;
     }
 
-    /// Returns the partition to try after `rank` others have had no records.
-    pub(super) fn partition(&self, rank: usize) -> u32 {
-        self.0[rank].partition
+    /// Returns the partition to try after the earlier ones of this scan have had no records.
+    pub(super) fn next_partition(&mut self) -> u32 {
+        let partition = self.levels[self.tried].partition;
+        self.tried += 1;
+        partition
     }
 
-    /// Charges the level at `rank` for a batch of `len` records.
-    pub(super) fn charge(&mut self, rank: usize, len: u64) {
+    /// Charges the level that was tried last for a batch of `len` records.
+    pub(super) fn charge(&mut self, len: u64) {
+        let rank = self.tried - 1;
+
         // Advance the current time to the start of this level.
-        let now = self.0[rank].start;
-        for level in &mut self.0 {
+        let now = self.levels[rank].start;
+        for level in &mut self.levels {
             level.start = level.start.saturating_sub(now);
         }
 
         // The level's next turn begins when this batch ends.
-        let level = &mut self.0[rank];
+        let level = &mut self.levels[rank];
         level.start = level.cost.saturating_mul(len);
 
-        self.0
+        self.levels
             .sort_unstable_by_key(|level| (level.start, level.partition));
     }
 }

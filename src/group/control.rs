@@ -184,6 +184,11 @@ impl GroupState {
         }
     }
 
+    /// Delivers no postponed record of a partition from now on.
+    pub(crate) fn hold_postponed(&self, partition: u32) {
+        self.update(partition, |progress| progress.window.hold_postponed());
+    }
+
     /// Writes the committed offsets to the group's store, if it has one. `before_write` receives
     /// each partition and offset first, and its error ends the call.
     pub(crate) fn save_offsets(

@@ -43,14 +43,8 @@ enum Built {
 }
 
 impl GroupState {
-    fn exhausted(&self, partition: u32) -> &ExhaustedQueue {
+    pub(super) fn exhausted(&self, partition: u32) -> &ExhaustedQueue {
         &self.partitions[partition as usize].exhausted
-    }
-
-    /// Returns `true` if a job has yet to commit records of a partition, which needs no member. The
-    /// end of that job wakes the commit waiters.
-    pub(crate) fn has_dead_letter_job(&self, partition: u32) -> bool {
-        !self.exhausted(partition).is_empty()
     }
 
     /// Builds and stores the dead letters of exhausted records, and commits those records. This

@@ -18,7 +18,7 @@
 //! - [`redrive`]: returning dead letters to the members.
 //! - [`control`]: seeking, pausing and saving offsets.
 //! - [`retries`]: listing the waiting records, and ending the wait of one.
-//! - [`progress`]: whether the group can still advance, for those who wait for it.
+//! - [`liveness`]: whether the group can still advance, for those who wait for it.
 //! - [`diagnosis`], [`full_topics`], [`last_error`] and `inspection`: stats and explanations.
 //!
 //! [`current`] says which group's handler a thread is running.
@@ -40,11 +40,11 @@ mod idle_members;
 mod inspection;
 mod last_error;
 mod lifecycle;
+mod liveness;
 mod loading;
 mod membership;
 mod offset_store;
 mod partition;
-mod progress;
 mod records;
 mod redrive;
 mod retries;
@@ -64,7 +64,7 @@ pub(crate) use idle_members::IdleMembers;
 #[cfg(feature = "admin")]
 pub(crate) use inspection::InFlightRecord;
 pub(crate) use loading::DiskAccess;
-pub(crate) use membership::{ClosePhase, Member, MemberKind, Worker};
+pub(crate) use membership::{ClosePhase, Member, MemberKind, Worker, WorkerEnd};
 pub(crate) use records::AfterMiss;
 pub(crate) use redrive::PreparedRedrive;
 pub(crate) use settings::{DescribeKey, HashKeys};

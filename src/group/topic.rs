@@ -26,6 +26,10 @@ impl TopicLogs {
         self.logs.first().is_none_or(|log| log.external().is_some())
     }
 
+    pub(crate) fn has_priorities(&self) -> bool {
+        !self.priority_weights.is_empty()
+    }
+
     /// Returns `true` if the topic has a factory, so that its members must be ready in advance too.
     pub(crate) fn is_prepared(&self) -> bool {
         self.logs

@@ -1,4 +1,25 @@
-//! Whether a group can still advance, for the drains, closes and later stages that wait for it.
+//! Whether a group can still advance in a partition, for the callers that would wait for it.
+//!
+//! A group can be stopped for six reasons. Each caller gives up for some of them, with the predicate
+//! in its column, and waits for the others.
+//!
+//! | Reason | Close | Drain, `unsubscribe` | Publisher | Consumer | Stage, once the topic is sealed |
+//! |---|---|---|---|---|---|
+//! | Halted | `has_failed` | `blocking_error` | `is_halted`; during a close, `has_failed` | `for_each`: `is_halted`. Once sealed, all: `has_stopped_for_good` | `has_failed` |
+//! | Paused | waits | waits | waits | waits until a close has returned | waits |
+//! | No member | `has_dead_letter_job`, and the readers of the membership | a drain during a close: `is_abandoned` | during a close, `is_unattended` | | `has_stopped`, if no member can join |
+//! | Failed storage | `has_failed` | `blocking_error` | during a close, `has_failed` | `storage_error` | `has_failed` |
+//! | A late retry | `waits_beyond` | `unsubscribe`: `waits_beyond` | during a close, `waits_beyond` | waits until a close has returned | waits |
+//! | An upstream group | `is_stalled_by_upstream` | `blocking_error` | `halted_upstream`; during a close, `is_stalled_by_upstream` | once sealed, `has_abandoned_upstream` | `has_abandoned_upstream` |
+//!
+//! The callers combine these in predicates of their own, which also depend on who is asking:
+//!
+//! | Caller | Predicate |
+//! |---|---|
+//! | Close | `Caller::cannot_wait_for` in `broker::close` |
+//! | Drain | `Broker::is_stuck` in `broker::drain`. A halt in any group also ends it. |
+//! | Publisher | `TopicState::halted_gating_group`, and `TopicState::is_stuck_full` during a close. `Log::gating_group` finds the group to ask. |
+//! | A handler that publishes to its own topic | `Log::waits_only_for_storage` |
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -49,11 +70,6 @@ impl GroupState {
                 })
             })
         }
-    }
-
-    /// Delivers no postponed record of a partition from now on.
-    pub(crate) fn hold_postponed(&self, partition: u32) {
-        self.update(partition, |progress| progress.window.hold_postponed());
     }
 
     /// Returns `true` if the group can do nothing with the records of a partition below `end` until
@@ -274,6 +290,23 @@ impl GroupState {
             .inspect(|progress| progress.window.is_finished() || progress.window.is_deleted());
 
         is_finished || self.has_stopped_for_good(partition)
+    }
+
+    /// Returns `true` if the group has no member and no job for a partition, and is not about to be
+    /// deleted.
+    pub(crate) fn is_unattended(&self, partition: u32) -> bool {
+        let is_retained = !self.settings.ephemeral || self.is_kept();
+
+        let is_attended =
+            self.membership.has_member_for(partition) || self.has_dead_letter_job(partition);
+
+        is_retained && !self.deleted.is_cancelled() && !is_attended
+    }
+
+    /// Returns `true` if a job has yet to commit records of a partition, which needs no member. The
+    /// end of that job wakes the commit waiters.
+    pub(crate) fn has_dead_letter_job(&self, partition: u32) -> bool {
+        !self.exhausted(partition).is_empty()
     }
 
     /// Returns `true` if no member or job will settle another record of a partition.

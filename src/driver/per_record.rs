@@ -1,0 +1,325 @@
+//! Calling a blocking handler for each record of a batch, for push members and `for_each`.
+//!
+//! There are two loops:
+//!
+//! | Loop | Handles | Acknowledges a record |
+//! |---|---|---|
+//! | [`Batch::handle_in_runs`] | A batch from the cursor's fast path, until that is revoked | With a store, and each run with a compare-and-swap |
+//! | [`Batch::handle_locked`], the general loop | Any other batch, and the rest of such a batch | Under the cursor's lock |
+//!
+//! Both only pass each record to a closure, and apply the [`Action`] that it returns. Whatever else
+//! must happen for each record is in [`handle_with_checks`], which wraps the handler. A new check
+//! therefore belongs there, and its condition in [`HandlerContext::needs_checks`].
+
+use std::ops::Range;
+
+use super::batch::{Batch, record_at};
+use super::handler::{HandlerContext, call, span_for_record};
+use super::partition_reader::PartitionReader;
+use super::record::Record;
+use crate::delivery::cursor::FastBatch;
+use crate::delivery::window::ReadAhead;
+use crate::executor::Turn;
+use crate::group::Action;
+use crate::log::Log;
+use crate::types::Position;
+use crate::types::failure::Failure;
+use crate::wait::WaitList;
+
+/// Calls `handler` for each record, and settles the record with the result. `turn` is present on a
+/// pool.
+#[inline]
+pub(super) fn handle_each<T: 'static>(
+    handler: &mut impl FnMut(Record<'_, T>) -> Result<(), Failure>,
+    batch: Batch<'_, T>,
+    context: &HandlerContext,
+    turn: Option<&mut Turn<'_>>,
+) {
+    // Even a disabled span in the loop would nearly double the cost of each record.
+    if turn.is_some() || context.needs_checks() {
+        return handle_with_checks(handler, batch, context, turn);
+    }
+
+    batch.settle_each(move |record| context.action_for(call(|| handler(record))));
+}
+
+/// Calls `handler` for each record in a span, and releases the rest of the batch as soon as the
+/// next record must not be handled now.
+#[cold]
+fn handle_with_checks<T: 'static>(
+    handler: &mut dyn FnMut(Record<'_, T>) -> Result<(), Failure>,
+    batch: Batch<'_, T>,
+    context: &HandlerContext,
+    mut turn: Option<&mut Turn<'_>>,
+) {
+    let HandlerContext { group, member, .. } = context;
+    let first = batch.offsets().start;
+    let has_spans = group.topic.tracer.may_have_spans();
+
+    // The age limit does not apply to a redriven record.
+    let can_expire =
+        group.topic.max_age.is_some() && !batch.partition_reader().reader.borrows_substitute();
+
+    batch.settle_each(|record| {
+        // A prefetched record can become too old during the earlier calls. The next acquire then
+        // counts it as expired.
+        let is_too_old = |timestamp| timestamp < group.oldest_deliverable(record.partition());
+        if can_expire && record.timestamp.is_some_and(is_too_old) {
+            return Action::Release;
+        }
+
+        if context.is_cancelled() {
+            return Action::Release;
+        }
+
+        if let Some(turn) = &mut turn {
+            // The first record is always handled, so that every batch makes progress.
+            if record.offset() != first && !turn.may_continue(&*member.runtime.clock) {
+                return Action::Release;
+            }
+        }
+
+        let result = if has_spans {
+            span_for_record(group, member, record).trace_call(|| call(|| handler(record)))
+        } else {
+            call(|| handler(record))
+        };
+        context.action_for(result)
+    });
+}
+
+impl<T: 'static> Batch<'_, T> {
+    /// Settles each record with the action that `handler` returns for it. When the group wants the
+    /// records back, or the member is stopping, this releases the rest.
+    #[inline]
+    fn settle_each(self, mut handler: impl FnMut(Record<'_, T>) -> Action) {
+        let first_unsettled = match self.fast_path() {
+            Some(batch) => self.handle_in_runs(batch, &mut handler),
+            None => Some(self.offsets().start),
+        };
+
+        if let Some(first) = first_unsettled {
+            self.handle_locked(first, handler);
+        }
+        self.finish();
+    }
+
+    /// Calls `handler` for each record, and acknowledges [runs](crate::delivery::cursor#runs) of
+    /// them on the fast path. Returns the offset from which the general loop must continue, if any.
+    #[inline]
+    fn handle_in_runs(
+        &self,
+        batch: FastBatch<'_>,
+        mut handler: impl FnMut(Record<'_, T>) -> Action,
+    ) -> Option<u64> {
+        let partition_reader = self.partition_reader();
+        let log: &Log = &partition_reader.log;
+        let waiters: &WaitList = log.commit_waiters();
+        let topic: &str = &partition_reader.group.topic.name;
+        let partition = partition_reader.partition;
+
+        let records = self.records();
+        let first = records.offsets().start;
+        let mut finished = 0;
+
+        while let Some((mut value, mut timestamp)) = records.nth(finished) {
+            let run = records.take(finished + partition_reader.member.max_run);
+            let run_start = first + finished;
+
+            loop {
+                // The fast path delivers only first attempts, and reports no gap.
+                let offset = first + finished;
+                let action = handler(Record {
+                    value,
+                    topic,
+                    position: Position { partition, offset },
+                    attempt: 1,
+                    gap: 0,
+                    timestamp,
+                });
+                if !matches!(action, Action::Ack) {
+                    return self.end_run_with(batch, run_start..offset, action);
+                }
+                finished += 1;
+
+                let Some(next) = run.nth(finished) else { break };
+                (value, timestamp) = next;
+
+                // A seek, pause, rebalance or stop revokes the fast path, so this notices those.
+                if !batch.continue_run(first + finished) || waiters.has_armed() {
+                    break;
+                }
+            }
+
+            let offsets = run_start..first + finished;
+            if !batch.try_ack(offsets.clone()) {
+                return self.end_revoked_run(offsets);
+            }
+            log.after_commit();
+        }
+
+        None
+    }
+
+    /// Acknowledges the `finished` records, and applies `action` to the next one. Returns the
+    /// offset after that if the handler may continue.
+    #[cold]
+    fn end_run_with(
+        &self,
+        batch: FastBatch<'_>,
+        finished: Range<u64>,
+        action: Action,
+    ) -> Option<u64> {
+        let offset = finished.end;
+
+        if !finished.is_empty() {
+            if batch.try_ack(finished.clone()) {
+                self.partition_reader().log.after_commit();
+            } else {
+                self.ack_revoked(finished);
+            }
+        }
+
+        self.settle_or_release_rest(offset, action)
+            .then_some(offset + 1)
+    }
+
+    /// Acknowledges the `finished` records, and returns their end if the handler may continue.
+    #[cold]
+    fn end_revoked_run(&self, finished: Range<u64>) -> Option<u64> {
+        let end = finished.end;
+        let group_allows_more = self.ack_revoked(finished);
+
+        self.continue_or_release_rest(group_allows_more)
+            .then_some(end)
+    }
+
+    /// Acknowledges those of the `finished` records that the revoke has not counted. Returns `true`
+    /// if there were any, and the group lets the handler continue.
+    fn ack_revoked(&self, finished: Range<u64>) -> bool {
+        let result = self.settle_locked(finished, Action::Ack);
+
+        // The revoke has woken no one for the records that it has counted.
+        self.partition_reader().log.wake_commit_waiters();
+        result.unwrap_or(false)
+    }
+
+    /// Calls `handler` for each record from `first` on, and settles each under the lock.
+    // Out of line, so that this loop and that of the fast path do not compete for registers.
+    #[inline(never)]
+    fn handle_locked(&self, first: u64, mut handler: impl FnMut(Record<'_, T>) -> Action) {
+        let partition_reader = self.partition_reader();
+        let records = self.records();
+        let log: &Log = &partition_reader.log;
+        let shortcut = Shortcut::of(partition_reader);
+
+        let mut offset = first;
+        while let Some(record) = record_at(partition_reader, &records, offset) {
+            let action = handler(record);
+
+            if matches!(action, Action::Ack) {
+                if let Some(next) = shortcut.try_ack(partition_reader, offset) {
+                    log.after_commit();
+                    offset = next;
+                    continue;
+                }
+            }
+
+            if !self.settle_or_release_rest(offset, action) {
+                break;
+            }
+            offset += 1;
+        }
+    }
+
+    /// Settles one record under the lock. If the handler must not continue, this releases the rest
+    /// of the batch and returns `false`.
+    #[inline]
+    fn settle_or_release_rest(&self, offset: u64, action: Action) -> bool {
+        let group_allows_more = match action {
+            // A record is released only if the later ones must be too, and one call does both.
+            Action::Release => false,
+            action => self
+                .settle_locked(offset..offset + 1, action)
+                .unwrap_or(false),
+        };
+
+        self.continue_or_release_rest(group_allows_more)
+    }
+
+    /// If the handler must not continue, this releases the rest of the batch and returns `false`.
+    #[inline]
+    fn continue_or_release_rest(&self, group_allows_more: bool) -> bool {
+        let continues = group_allows_more
+            && !self
+                .partition_reader()
+                .worker
+                .member
+                .stopping
+                .is_cancelled()
+            && self.partition_reader().log.check_session();
+
+        if !continues {
+            // If the batch is fenced, the group has already taken its records back.
+            let _ = self.settle_rest(Action::Release);
+        }
+
+        continues
+    }
+}
+
+/// An ack under the lock that has no effect other than a commit, and is cheaper than a full settle.
+#[derive(Clone, Copy)]
+enum Shortcut<'a> {
+    /// Acknowledges a record that is below `end`. The log's session is checked if it `is_remote`.
+    Ack { end: u64, is_remote: bool },
+    /// Acknowledges the only record in flight, and acquires the next of those that were read ahead.
+    Advance(ReadAhead<'a>),
+}
+
+impl<'a> Shortcut<'a> {
+    /// Returns the shortcut for the current batch of a reader.
+    #[inline]
+    fn of(partition_reader: &'a PartitionReader) -> Self {
+        if partition_reader.read_ahead.is_some() {
+            return Self::Advance(partition_reader.records_ahead());
+        }
+
+        // The shortcut neither advances the gating sequence of the copies nor measures the ack.
+        let settings = &partition_reader.group.settings;
+        let end = if settings.window.keeps_copies() || settings.is_measured() {
+            0
+        } else {
+            // The last ack must also end the delivery.
+            partition_reader.delivery.offsets.end - 1
+        };
+
+        Self::Ack {
+            end,
+            is_remote: partition_reader.log.is_remote(),
+        }
+    }
+
+    /// Acknowledges the record at `offset` if the handler may then continue, and returns the offset
+    /// of its next record. Otherwise this changes nothing.
+    // A call for each record would add a tenth to the instructions in shared order.
+    #[inline(always)]
+    fn try_ack(self, partition_reader: &PartitionReader, offset: u64) -> Option<u64> {
+        let (end, is_remote) = match self {
+            Self::Advance(read_ahead) => return partition_reader.try_advance(offset, read_ahead),
+            Self::Ack { end, is_remote } => (end, is_remote),
+        };
+
+        if offset >= end || partition_reader.worker.member.is_stopping() {
+            return None;
+        }
+        if is_remote && !partition_reader.log.check_session() {
+            return None;
+        }
+
+        let delivery = &partition_reader.delivery;
+        let rest = offset..delivery.offsets.end;
+        let is_acked = partition_reader.cursor.try_ack(delivery.id, rest);
+        is_acked.then_some(offset + 1)
+    }
+}
