@@ -187,7 +187,7 @@ impl Symptoms<'_> {
     /// Returns `true` if the next record has failed, and is not in the retry queue.
     fn is_blocked_by_failure(&self) -> bool {
         let oldest = self.diagnosis.offset;
-        let is_blocking = self.pending.next == Some(oldest) && oldest == self.stats.cursor;
+        let is_blocking = self.pending.next == Some(oldest) && oldest == self.stats.window_start;
 
         is_blocking && self.diagnosis.failed_attempts > 0
     }

@@ -163,9 +163,9 @@ impl Elsewhere<'_> {
         };
         state.owner.as_ref()?;
 
-        // The cursor passes the failed records, which are pending once they are due.
-        let next = if state.cursor < *end {
-            state.cursor
+        // The window's start passes the failed records, which are pending once they are due.
+        let next = if state.window_start < *end {
+            state.window_start
         } else if state.failed.is_empty() && state.unsettled > 0 {
             state.committed
         } else {

@@ -163,7 +163,9 @@ impl<'a> Survey<'a> {
             unchanged_for = unchanged_for.max(unchanged.map(Unchanged::longest));
 
             // The diagnosis would name a pause or a missing member first.
-            let upstream = group.upstream(partition).pending_status(progress.cursor);
+            let upstream = group
+                .upstream(partition)
+                .pending_status(progress.window_start);
             let waits_for_upstream = upstream == PartitionStatus::WaitingForUpstream;
 
             let has_own_cause = matches!(
@@ -331,9 +333,9 @@ impl<'a> Survey<'a> {
         // The stats read the end first, so a busy group may have reached it and still be behind.
         let end = stats.end.max(group.log(partition).ring().end());
 
-        // The cursor passes the records of the retry queue, which are pending once they are due.
-        let next = if stats.cursor < end {
-            Some(stats.cursor)
+        // The window's start passes the records of the retry queue, which are pending once they are due.
+        let next = if stats.window_start < end {
+            Some(stats.window_start)
         } else {
             let is_due = |at| at <= self.now;
             let retry = diagnosis.next_retries.first();

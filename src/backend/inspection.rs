@@ -70,7 +70,7 @@ pub(crate) struct PartitionOnServer {
     pub(crate) committed: u64,
     pub(crate) unsettled: u64,
     /// The offset below which every record is settled or has been given to the retry queue.
-    pub(crate) cursor: u64,
+    pub(crate) window_start: u64,
     /// The offset and the due time of each record that has failed.
     pub(crate) failed: Vec<(u64, Timestamp)>,
 }

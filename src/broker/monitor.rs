@@ -31,12 +31,12 @@ pub(crate) struct GroupSnapshot {
     pub(crate) timestamps: Vec<Timestamps>,
 }
 
-/// The timestamps of a partition's records at the committed offset and at the cursor. If such a
+/// The timestamps of a partition's records at the committed offset and at the window's start. If such a
 /// record no longer exists, the next one that does stands for it.
 #[derive(Clone, Copy)]
 pub(crate) struct Timestamps {
     pub(crate) committed: Option<Timestamp>,
-    pub(crate) cursor: Option<Timestamp>,
+    pub(crate) window_start: Option<Timestamp>,
 }
 
 pub(crate) struct Monitor {
@@ -97,12 +97,15 @@ fn read_group(group: &Arc<GroupState>) -> GroupSnapshot {
         let committed = group.timestamp(index, partition.committed);
 
         // Each call can read from the disk.
-        let cursor = if partition.cursor == partition.committed {
+        let window_start = if partition.window_start == partition.committed {
             committed
         } else {
-            group.timestamp(index, partition.cursor)
+            group.timestamp(index, partition.window_start)
         };
-        timestamps.push(Timestamps { committed, cursor });
+        timestamps.push(Timestamps {
+            committed,
+            window_start,
+        });
     }
 
     GroupSnapshot {

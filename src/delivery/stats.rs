@@ -24,7 +24,7 @@ impl Progress {
             in_flight: self.window.in_flight(),
             waiting: self.window.waiting(),
             delayed_keys: self.window.delayed_keys(),
-            cursor: self.window.cursor(),
+            window_start: self.window.start(),
             oldest_unacked_age: self.window.oldest_delivery_age(now),
             counters: self.window.counters,
         }

@@ -301,7 +301,7 @@ fn describe_partition(
         owner: entry.owner.as_deref().map(process_name),
         committed,
         unsettled: backlog.unsettled_below(bounds.end),
-        cursor: checkpoint.end.max(committed),
+        window_start: checkpoint.end.max(committed),
         failed: Vec::from_iter(failed.map(|(offset, record)| (*offset, record.due))),
     }
 }

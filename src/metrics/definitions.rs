@@ -18,10 +18,10 @@ pub(super) enum Value<S> {
     MaxGauge(fn(&S) -> f64),
 }
 
-/// The times since the records at a group's committed offset and at its cursor were published.
+/// The times since the records at a group's committed offset and at its window's start were published.
 pub(super) struct Ages {
     pub(super) committed: Duration,
-    pub(super) cursor: Duration,
+    pub(super) window_start: Duration,
 }
 
 use Value::{Counter, Gauge, MaxGauge};
@@ -74,9 +74,9 @@ pub(super) const GROUP_PARTITION: &[Metric<(GroupPartitionStats, Ages)>] = &[
     ("ringlog_oldest_unacked_age_seconds", None,
         "The time since the oldest unacknowledged record was published.",
         MaxGauge(|(_, ages)| ages.committed.as_secs_f64())),
-    ("ringlog_cursor_age_seconds", None,
+    ("ringlog_window_age_seconds", None,
         "The time since the oldest unacknowledged record outside the retry queue was published.",
-        MaxGauge(|(_, ages)| ages.cursor.as_secs_f64())),
+        MaxGauge(|(_, ages)| ages.window_start.as_secs_f64())),
     ("ringlog_waiting_records", None,
         "Records in the retry queue.", Gauge(|(s, _)| s.waiting as f64)),
     ("ringlog_delayed_keys", None,

@@ -37,7 +37,7 @@
 //! | `ringlog_queued_records` | Unacknowledged records that are not in flight |
 //! | `ringlog_in_flight_records` | Records that members have received and not settled |
 //! | `ringlog_oldest_unacked_age_seconds` | The time since the oldest unacknowledged record was published, or 0 if there is none |
-//! | `ringlog_cursor_age_seconds` | The same, ignoring the retry queue. It grows if the group is stalled, and not if some keys fail. |
+//! | `ringlog_window_age_seconds` | The same, ignoring the retry queue. It grows if the group is stalled, and not if some keys fail. |
 //! | `ringlog_waiting_records` | Records in the retry queue |
 //! | `ringlog_delayed_keys` | In key order, the keys that those records have |
 //!

@@ -185,7 +185,7 @@ impl State {
             };
             let ages = Ages {
                 committed: age_at(stats.committed, timestamps.committed),
-                cursor: age_at(stats.cursor, timestamps.cursor),
+                window_start: age_at(stats.window_start, timestamps.window_start),
             };
 
             self.add(

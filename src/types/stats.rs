@@ -415,7 +415,7 @@ pub struct GroupPartitionStats {
     pub delayed_keys: u64,
     /// The offset below which every record is settled or in the retry queue. If this advances and
     /// `committed` does not, some records keep failing but the group is not stalled.
-    pub cursor: u64,
+    pub window_start: u64,
     /// In a group with a lease, the time since the oldest record in flight was delivered.
     pub oldest_unacked_age: Option<Duration>,
     /// The counters.

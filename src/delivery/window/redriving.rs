@@ -10,12 +10,12 @@
 //!
 //! 1. The record was settled when it entered the queue, and the offsets, the counters of settled
 //!    records and the limits all continue to treat it so.
-//! 2. It is delivered only while it is below the cursor, so its span cannot hold the cursor back.
+//! 2. It is delivered only while it is below the window's start, so its span cannot hold that back.
 //! 3. In key order, it is delivered only while its key has no record outside the queue. The key's
 //!    new records follow it into the queue, so the older ones in the window cannot delay it forever.
 //!    This is the one exception to invariant 2 of [`retrying`](super::retrying).
 //! 4. It takes part in its key's order only once the window has passed it. Otherwise earlier records
-//!    of the key could fill the queue behind it, and the cursor would never reach it.
+//!    of the key could fill the queue behind it, and the window's start would never reach it.
 //! 5. It leaves the queue only by an ack, a dead letter or a seek.
 
 use std::mem;
@@ -108,7 +108,7 @@ impl Window {
         let is_waiting = matches!(state, Some(State::Retry(_) | State::Blocked));
 
         // Invariant 2 also applies to the span of an exhausted record.
-        is_waiting && offset < self.cursor()
+        is_waiting && offset < self.start()
     }
 
     /// Returns the number of redriven records that have spans.
@@ -135,7 +135,7 @@ impl Window {
         // At most one record of each key is Due, so this passes few records.
         for (offset, entry) in retries.redriven().due_from(first) {
             // Invariant 2.
-            if offset >= self.spans.cursor() {
+            if offset >= self.spans.start() {
                 self.awaiting_ack = true;
                 break;
             }
@@ -176,7 +176,7 @@ impl Window {
 
     /// Removes a redriven record that is in flight or exhausted.
     fn finish_redriven(&mut self, offset: u64) {
-        debug_assert!(offset < self.cursor(), "invariant 2");
+        debug_assert!(offset < self.start(), "invariant 2");
 
         self.spans.set_state(Class::InFlight, offset, State::Done);
         self.remove_from_queue(offset);

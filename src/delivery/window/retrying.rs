@@ -10,7 +10,7 @@
 //! 2. A member [takes the arrivals](Window::take_arrivals). Without the lock, it clones each one if
 //!    the group keeps copies, and attaches the result. Until then the record holds back
 //!    the [gating offset](Window::gating_offset), so it is still in the ring.
-//! 3. A due record is delivered as a span of one, which may lie below the cursor. Leases, fencing
+//! 3. A due record is delivered as a span of one, which may lie below the window's start. Leases, fencing
 //!    and exhaustion treat it as any other span. Its entry stays in the queue, with its copy.
 //! 4. If it is released or fails again, it loses the span. If it is settled, it leaves the queue.
 //!
@@ -25,9 +25,9 @@
 //! # Invariants
 //!
 //! 1. A record of the queue has a span exactly while its state there says so, and that span is in
-//!    flight or exhausted. No other span is below the cursor.
+//!    flight or exhausted. No other span is below the window's start.
 //! 2. The unsettled records of a key are either all in the queue or all outside it.
-//! 3. A record enters the queue at or above the cursor, and never loses its copy. Only a seek
+//! 3. A record enters the queue at or above the window's start, and never loses its copy. Only a seek
 //!    therefore lowers the gating offset or the committed offset.
 
 use std::ops::Range;
@@ -61,20 +61,20 @@ impl Window {
     /// Returns the offset of the oldest record that is not settled.
     #[inline]
     pub(crate) fn committed(&self) -> u64 {
-        self.below_cursor(Retries::first)
+        self.below_start(Retries::first)
     }
 
     /// Returns the offset of the oldest record that the log must keep for the group.
     #[inline]
     pub(crate) fn gating_offset(&self) -> u64 {
-        self.below_cursor(Retries::first_without_copy)
+        self.below_start(Retries::first_without_copy)
     }
 
     #[inline]
-    fn below_cursor(&self, first: impl FnOnce(&Retries) -> Option<u64>) -> u64 {
+    fn below_start(&self, first: impl FnOnce(&Retries) -> Option<u64>) -> u64 {
         match self.retries.as_deref().and_then(first) {
-            Some(first) => first.min(self.cursor()),
-            None => self.cursor(),
+            Some(first) => first.min(self.start()),
+            None => self.start(),
         }
     }
 

@@ -131,14 +131,14 @@ impl Span {
     }
 }
 
-/// The spans of the unsettled records among `cursor..next`. The offsets between them are Done, or
-/// wait in the retry queue. A record of that queue can also be in flight below the cursor.
+/// The spans of the unsettled records among `start..next`. The offsets between them are Done, or
+/// wait in the retry queue. A record of that queue can also be in flight below the window's start.
 ///
 /// To change the state of records, a caller [takes](Self::take) them out and [puts](Self::put) them
 /// back. Those that it does not put back are Done. Equal neighbors that wait are always merged.
 #[derive(Clone, Debug)]
 pub(super) struct Spans {
-    cursor: u64,
+    start: u64,
     next: u64,
     /// The number of records in the spans that are not Blocked.
     unblocked: u64,
@@ -151,8 +151,8 @@ pub(super) struct Spans {
 
 /// Queries.
 impl Spans {
-    pub(super) fn cursor(&self) -> u64 {
-        self.cursor
+    pub(super) fn start(&self) -> u64 {
+        self.start
     }
 
     /// Returns the first offset that is not in the window yet.
@@ -189,17 +189,17 @@ impl Spans {
         self.classes[class as usize].values()
     }
 
-    pub(super) fn below_cursor(&self) -> impl Iterator<Item = &Span> {
+    pub(super) fn below_start(&self) -> impl Iterator<Item = &Span> {
         self.of_class(Class::InFlight)
-            .take_while(|span| span.offsets.start < self.cursor)
+            .take_while(|span| span.offsets.start < self.start)
     }
 
-    /// Returns the spans from the cursor on, in order.
+    /// Returns the spans from the window's start on, in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Span> {
         iter::successors(self.first(), |span| self.first_from(span.offsets.end))
     }
 
-    /// Returns the first span from the cursor on.
+    /// Returns the first span from the window's start on.
     #[inline]
     pub(super) fn first(&self) -> Option<&Span> {
         // The oldest record cannot be waiting for an earlier one.
@@ -214,20 +214,20 @@ impl Spans {
         }
     }
 
-    /// Returns the first span from the cursor on that is in flight or exhausted.
+    /// Returns the first span from the window's start on that is in flight or exhausted.
     #[inline]
     fn first_in_flight(&self) -> Option<&Span> {
         let first = self.first_of(Class::InFlight)?;
-        if first.offsets.start < self.cursor {
-            return self.first_in_flight_from_cursor();
+        if first.offsets.start < self.start {
+            return self.first_in_flight_from_start();
         }
 
         Some(first)
     }
 
     #[cold]
-    fn first_in_flight_from_cursor(&self) -> Option<&Span> {
-        self.classes[Class::InFlight as usize].first_above(self.cursor)
+    fn first_in_flight_from_start(&self) -> Option<&Span> {
+        self.classes[Class::InFlight as usize].first_above(self.start)
     }
 
     #[inline]
@@ -287,10 +287,10 @@ impl Spans {
 
 /// Changes.
 impl Spans {
-    pub(super) fn new(cursor: u64) -> Self {
+    pub(super) fn new(start: u64) -> Self {
         Self {
-            cursor,
-            next: cursor,
+            start,
+            next: start,
             unblocked: 0,
             blocked: 0,
             classes: [SortedMap::new(), SortedMap::new(), SortedMap::new()],
@@ -302,7 +302,7 @@ impl Spans {
         self.classes[Class::InFlight as usize].prepare();
     }
 
-    /// Removes all spans and sets both `cursor` and `next` to `offset`.
+    /// Removes all spans and sets both `start` and `next` to `offset`.
     pub(super) fn reset(&mut self, offset: u64) {
         // A Blocked record waits for one that is not.
         if self.unblocked > 0 {
@@ -311,7 +311,7 @@ impl Spans {
             self.blocked = 0;
         }
 
-        self.cursor = offset;
+        self.start = offset;
         self.next = offset;
     }
 
@@ -443,8 +443,8 @@ impl Spans {
 
         span.offsets.start += 1;
         self.unblocked -= 1;
-        if self.cursor == offsets.start {
-            self.cursor += 1;
+        if self.start == offsets.start {
+            self.start += 1;
         }
 
         true
@@ -467,15 +467,15 @@ impl Spans {
 
         // Unlike `commit`, this need not look for a Pending span.
         debug_assert!(!self.has(Class::Pending));
-        if self.cursor == offset {
+        if self.start == offset {
             let first = self.first_in_flight();
-            self.cursor = first.expect("a record is in flight").offsets.start;
+            self.start = first.expect("a record is in flight").offsets.start;
         }
     }
 
-    /// Advances `cursor` over the records that are Done.
+    /// Advances `start` over the records that are Done.
     #[inline]
     pub(super) fn commit(&mut self) {
-        self.cursor = self.first().map_or(self.next, |span| span.offsets.start);
+        self.start = self.first().map_or(self.next, |span| span.offsets.start);
     }
 }

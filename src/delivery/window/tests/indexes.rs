@@ -61,7 +61,7 @@ fn check_spans(window: &Window, spans: &[&Span]) {
     };
     let needs_log = |span: &Span| {
         let offset = span.offsets.start;
-        window.copy_of(offset).is_none() || (offset >= window.cursor() && !span.state.is_waiting())
+        window.copy_of(offset).is_none() || (offset >= window.start() && !span.state.is_waiting())
     };
 
     assert_eq!(window.committed(), first_where(&|_| true));
@@ -132,7 +132,7 @@ fn check_retry_queue(fixture: &Fixture, spans: &[&Span]) {
 
         for offset in span.offsets.clone() {
             let is_key_in_queue = key_of(offset).and_then(|key| retries.active_record(key));
-            let must_be_in_queue = offset < window.cursor() || is_key_in_queue.is_some();
+            let must_be_in_queue = offset < window.start() || is_key_in_queue.is_some();
             assert!(!must_be_in_queue || window.entry(offset).is_some());
         }
     }
