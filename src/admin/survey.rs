@@ -333,7 +333,8 @@ impl<'a> Survey<'a> {
         // The stats read the end first, so a busy group may have reached it and still be behind.
         let end = stats.end.max(group.log(partition).ring().end());
 
-        // The window's start passes the records of the retry queue, which are pending once they are due.
+        // The window's start passes the records of the retry queue, which are pending once they are
+        // due.
         let next = if stats.window_start < end {
             Some(stats.window_start)
         } else {

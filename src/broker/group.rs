@@ -159,8 +159,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// at least one more attempt on its own.
     ///
     /// A batch has the records that are available, up to the member's
-    /// [prefetch](MemberConfig::prefetch). The handler should not sleep in order to get larger ones;
-    /// see the recipe for [bulk writes](crate::guides::recipes#bulk-writes).
+    /// [prefetch](MemberConfig::prefetch). The handler should not sleep in order to get larger
+    /// ones; see the recipe for [bulk writes](crate::guides::recipes#bulk-writes).
     ///
     /// # Examples
     ///
@@ -356,9 +356,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// [`publish_confirmed`](crate::AnyTopic::publish_confirmed), or a crash can lose
     /// records that the group has acknowledged.
     ///
-    /// A loop around a receive needs an output to publish during a close, and to keep its leases while it
-    /// waits. So does any thread or task to which a handler passes its work. Only the deliveries
-    /// that are in flight when the wait begins keep their leases.
+    /// A loop around a receive needs an output to publish during a close, and to keep its leases
+    /// while it waits. So does any thread or task to which a handler passes its work. Only the
+    /// deliveries that are in flight when the wait begins keep their leases.
     ///
     /// A group that makes publishers wait cannot have an output to its own topic. Use the plain
     /// handle for that, in a handler.

@@ -31,8 +31,8 @@ pub(crate) struct GroupSnapshot {
     pub(crate) timestamps: Vec<Timestamps>,
 }
 
-/// The timestamps of a partition's records at the committed offset and at the window's start. If such a
-/// record no longer exists, the next one that does stands for it.
+/// The timestamps of a partition's records at the committed offset and at the window's start. If
+/// such a record no longer exists, the next one that does stands for it.
 #[derive(Clone, Copy)]
 pub(crate) struct Timestamps {
     pub(crate) committed: Option<Timestamp>,

@@ -2,7 +2,8 @@
 //!
 //! A partition is *active* or *idle*, and a fetch passes over the idle ones. In an idle partition,
 //! the worker has registered for everything that its last acquire was waiting for. Each wake-up
-//! puts its partition into the worker's [`ReadySet`](crate::wait::ReadySet), and the next fetch makes it active again.
+//! puts its partition into the worker's [`ReadySet`](crate::wait::ReadySet), and the next fetch
+//! makes it active again.
 //!
 //! # Invariants
 //!

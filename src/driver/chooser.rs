@@ -120,7 +120,8 @@ impl Chooser {
     }
 
     /// Registers the readers for what their last acquires are waiting for, with the arguments of
-    /// [`PartitionReader::register`]. Returns `true` if the worker must fetch again before it sleeps.
+    /// [`PartitionReader::register`]. Returns `true` if the worker must fetch again before it
+    /// sleeps.
     #[inline]
     pub(super) fn register(
         &mut self,

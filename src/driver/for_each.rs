@@ -33,10 +33,10 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// # Errors
     ///
     /// Returns [`Error::Halted`] as soon as all of the consumer's partitions have halted. Those are
-    /// its [fixed partitions](crate::config::MemberConfig::partitions), or else all that it could be
-    /// assigned. It also returns that error if one of them, or a group that it runs after, is halted
-    /// when the call ends for another reason. To continue, repair the group and call this on a new
-    /// consumer.
+    /// its [fixed partitions](crate::config::MemberConfig::partitions), or else all that it could
+    /// be assigned. It also returns that error if one of them, or a group that it runs after, is
+    /// halted when the call ends for another reason. To continue, repair the group and call this on
+    /// a new consumer.
     ///
     /// Returns [`Error::Storage`] in the same way after a failure of storage, and
     /// [`Error::Incomplete`] if records remain because the group is deleted or the broker has
@@ -51,8 +51,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// use ringlog::{Broker, GroupConfig, TopicConfig};
     ///
     /// let broker = Broker::new();
-    /// let (debits, mut feed) = broker.create_single_producer("debits", TopicConfig::<u32>::new())?;
-    /// let ledger = debits.group("ledger", GroupConfig::earliest().halt_on_failure())?;
+    /// let (debits, mut feed) = broker.create_single_producer("debits",
+    /// TopicConfig::<u32>::new())?; let ledger = debits.group("ledger",
+    /// GroupConfig::earliest().halt_on_failure())?;
     ///
     /// // The topic ends when this thread drops `feed`.
     /// let feeder = std::thread::spawn(move || feed.publish_batch(&mut vec![30, 50]));
@@ -96,7 +97,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
             }
         };
 
-        // If an ephemeral group left with this consumer, its publishers would never notice the halt.
+        // If an ephemeral group left with this consumer, its publishers would never notice the
+        // halt.
         let outcome = self.fetcher.outcome(end);
         if let Err(Error::Halted(_)) = outcome {
             self.fetcher.group.membership.outlive_members();

@@ -15,8 +15,8 @@ use crate::trace::{self, Origin};
 use crate::types::failure::Failure;
 use crate::wait::CancellationToken;
 
-/// The group and the member of a blocking handler. They are also in its fetcher, but a batch borrows
-/// that mutably.
+/// The group and the member of a blocking handler. They are also in its fetcher, but a batch
+/// borrows that mutably.
 pub(crate) struct HandlerContext {
     pub(super) group: Arc<GroupState>,
     pub(super) member: Arc<Member>,

@@ -37,8 +37,8 @@ pub(crate) enum FetchMode {
     /// pages.
     Batches { max: u64 },
 
-    /// The worker acquires up to `prefetch` records of one page, and passes them on one by one. With
-    /// `in_runs`, it acknowledges them in [runs](crate::delivery::cursor#runs).
+    /// The worker acquires up to `prefetch` records of one page, and passes them on one by one.
+    /// With `in_runs`, it acknowledges them in [runs](crate::delivery::cursor#runs).
     Records {
         prefetch: Option<u64>,
         in_runs: bool,

@@ -57,8 +57,8 @@ impl GroupState {
                     return (Outcome::Release, Some(member));
                 }
             }
-            // A topic that has ended, is deleted or belongs to another broker says nothing about the
-            // other records.
+            // A topic that has ended, is deleted or belongs to another broker says nothing about
+            // the other records.
             Some(_) | None => {}
         }
 

@@ -10,8 +10,8 @@ use crate::types::stats::{RecordError, Retry};
 const MAX_SEARCHED: usize = 1024;
 
 impl GroupState {
-    /// Returns the error of a record that waits for a retry, or else that of the newest dead letter.
-    /// This runs user code.
+    /// Returns the error of a record that waits for a retry, or else that of the newest dead
+    /// letter. This runs user code.
     pub(crate) fn last_error(&self) -> Option<RecordError> {
         self.error_of_retry()
             .or_else(|| self.error_of_dead_letter())

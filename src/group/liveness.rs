@@ -1,7 +1,7 @@
 //! Whether a group can still advance in a partition, for the callers that would wait for it.
 //!
-//! A group can be stopped for six reasons. Each caller gives up for some of them, with the predicate
-//! in its column, and waits for the others.
+//! A group can be stopped for six reasons. Each caller gives up for some of them, with the
+//! predicate in its column, and waits for the others.
 //!
 //! | Reason | Close | Drain, `unsubscribe` | Publisher | Consumer | Stage, once the topic is sealed |
 //! |---|---|---|---|---|---|
@@ -131,7 +131,8 @@ impl GroupState {
     }
 
     /// Returns the [`storage_error`](Self::storage_error), or else the failure of a later record at
-    /// which the group has stopped. The records before that one may wait for their retries for hours.
+    /// which the group has stopped. The records before that one may wait for their retries for
+    /// hours.
     pub(crate) fn storage_error_to_report(&self, partition: u32) -> Option<StorageError> {
         if let Some(error) = self.storage_error(partition) {
             return Some(error);
@@ -276,8 +277,8 @@ impl GroupState {
         })
     }
 
-    /// Returns `true` if a partition is sealed, and its members must not wait for its other records,
-    /// because the group has halted or an upstream group will not advance.
+    /// Returns `true` if a partition is sealed, and its members must not wait for its other
+    /// records, because the group has halted or an upstream group will not advance.
     pub(crate) fn has_stopped_for_good(&self, partition: u32) -> bool {
         self.log(partition).ring().is_sealed()
             && (self.is_halted(partition) || self.has_abandoned_upstream(partition))

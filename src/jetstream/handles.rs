@@ -735,9 +735,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(broker: ringlog::Broker, orders: ringlog::jetstream::RemoteTopic<u64>) -> Result<(), ringlog::Error> {
-    /// let report = broker.close_async().await;
-    /// for order in orders.take_unconfirmed() {
+    /// # async fn example(broker: ringlog::Broker, orders: ringlog::jetstream::RemoteTopic<u64>) ->
+    /// Result<(), ringlog::Error> { let report = broker.close_async().await; for order in
+    /// orders.take_unconfirmed() {
     ///     eprintln!("order {order} may not be stored");
     /// }
     /// report.into_result()

@@ -18,7 +18,8 @@ pub(super) enum Value<S> {
     MaxGauge(fn(&S) -> f64),
 }
 
-/// The times since the records at a group's committed offset and at its window's start were published.
+/// The times since the records at a group's committed offset and at its window's start were
+/// published.
 pub(super) struct Ages {
     pub(super) committed: Duration,
     pub(super) window_start: Duration,

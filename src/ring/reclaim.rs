@@ -1,8 +1,8 @@
 //! Dropping the records below the retention start without waiting for them to be overwritten.
 //!
 //! Each reader announces the first offset that it borrows, in the manner of a hazard pointer. Both
-//! the reader and the thread that drops records execute a `SeqCst` fence, so either that thread sees
-//! the announcement, or the reader sees the retention start and gives up.
+//! the reader and the thread that drops records execute a `SeqCst` fence, so either that thread
+//! sees the announcement, or the reader sees the retention start and gives up.
 //!
 //! A thread takes on a range of records below all announced offsets by advancing `dropped_end` over
 //! it (ring invariant 4).

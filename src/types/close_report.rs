@@ -32,15 +32,17 @@ pub struct CloseReport {
     /// The last error of each group that is not stored, in the same order. It is that of a record
     /// which waits for a retry, or else that of the newest dead letter in the group's queue.
     pub last_errors: Vec<RecordError>,
-    /// The topics that have [dropped](crate::stats::PartitionStats::dropped) records, with the number of those.
+    /// The topics that have [dropped](crate::stats::PartitionStats::dropped) records, with the
+    /// number of those.
     ///
     /// For a durable topic, that includes the uncommitted records that are still in memory, but
     /// that its size limit has removed from disk. The next run cannot deliver those, although a
     /// group may still count them as `unacked`.
     pub dropped: Vec<(String, u64)>,
-    /// The topics that have unpublished [delayed](crate::stats::TopicStats::delayed) records, with the number of
-    /// those. [`Topic::take_delayed`](crate::Topic::take_delayed) returns their values. A durable
-    /// topic is listed only for the records that it has failed to store, which are lost.
+    /// The topics that have unpublished [delayed](crate::stats::TopicStats::delayed) records, with
+    /// the number of those. [`Topic::take_delayed`](crate::Topic::take_delayed) returns their
+    /// values. A durable topic is listed only for the records that it has failed to store, which
+    /// are lost.
     pub delayed: Vec<(String, u64)>,
     /// The stored groups, as `topic/group`, that were not declared and have a backlog, with the
     /// number of its records.
@@ -83,8 +85,8 @@ impl CloseReport {
 
     /// Returns `true` if every group, with or without members, has settled all of its records,
     /// no delayed record is left, no offset store or storage has failed, and the close has
-    /// finished. Dead-lettered records count as settled, so this can be `true` although every record
-    /// has failed; see [`into_result`](Self::into_result).
+    /// finished. Dead-lettered records count as settled, so this can be `true` although every
+    /// record has failed; see [`into_result`](Self::into_result).
     pub fn is_drained(&self) -> bool {
         let is_stored = self.store_errors.is_empty() && !self.in_progress;
         self.unacked() == 0 && self.delayed.is_empty() && is_stored
@@ -92,9 +94,9 @@ impl CloseReport {
 
     /// Returns an error if exiting now would lose a record or hide a failure.
     ///
-    /// A backlog or a dead letter that a durable or remote topic has stored is not an error, because
-    /// the next run finds it. Neither is a record that was dropped by a rule which you chose. A group
-    /// that was deleted before the close is not in the report.
+    /// A backlog or a dead letter that a durable or remote topic has stored is not an error,
+    /// because the next run finds it. Neither is a record that was dropped by a rule which you
+    /// chose. A group that was deleted before the close is not in the report.
     ///
     /// # Errors
     ///
@@ -106,8 +108,8 @@ impl CloseReport {
     ///   [in progress](Self::in_progress);
     /// - a dead letter that is not stored, even a rejection or one that has been evicted. If you
     ///   expect those, handle them with [`on_dead_letter`](crate::GroupConfig::on_dead_letter), or
-    ///   [delete](crate::Group::delete_dead_letters) them before the close. A hook counts even if it
-    ///   panics.
+    ///   [delete](crate::Group::delete_dead_letters) them before the close. A hook counts even if
+    ///   it panics.
     ///
     /// # Examples
     ///

@@ -263,9 +263,10 @@ pub enum RecvError {
     /// consumer's partitions are settled. Or the group has been deleted.
     ///
     /// Records remain if they are behind a [halt](crate::GroupConfig::halt_on_failure), or if the
-    /// consumer has [nacked some with a publish's `Closed`](crate::Failure#backpressure-and-shutdown).
-    /// After a close has returned, a receive also gets this error whenever it would have to wait.
-    /// The [report](crate::CloseReport::into_result) of the close has those records.
+    /// consumer has [nacked some with a publish's
+    /// `Closed`](crate::Failure#backpressure-and-shutdown). After a close has returned, a receive
+    /// also gets this error whenever it would have to wait. The
+    /// [report](crate::CloseReport::into_result) of the close has those records.
     Closed,
     /// The topic is durable or remote, and the next record of a partition cannot be stored or read.
     /// No other partition has a record to deliver. [`Group::diagnose`](crate::Group::diagnose) has

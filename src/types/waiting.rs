@@ -58,7 +58,8 @@ pub enum Limit {
     MaxInFlight(u64),
     /// The group's [`max_waiting`](crate::GroupConfig::max_waiting), which has this value.
     MaxWaiting(u64),
-    /// The fixed limit of a remote topic for the bytes of the waiting records, which has this value.
+    /// The fixed limit of a remote topic for the bytes of the waiting records, which has this
+    /// value.
     MaxBytes(u64),
 }
 

@@ -1,9 +1,9 @@
 //! A single producer's publish that reserves the next slot, and writes its value there.
 //!
 //! It has three steps: wait for a slot, let the caller fill it, and publish it. The common case of
-//! each is inlined, so that the [`ReservedSlot`] stays in registers; see [`Publisher::publish`]. No other
-//! publisher can take the slot in between, but a join, a seek or a close can make the third step
-//! wait or fail.
+//! each is inlined, so that the [`ReservedSlot`] stays in registers; see [`Publisher::publish`]. No
+//! other publisher can take the slot in between, but a join, a seek or a close can make the third
+//! step wait or fail.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -21,8 +21,8 @@ use crate::wait::WaitList;
 /// The next slot of a partition, from [`Producer::reserve`](crate::Producer::reserve). It
 /// dereferences to the slot's old value.
 ///
-/// **Dropping it publishes nothing**, so filling the slot can fail or panic. The next reservation in
-/// that partition returns the same slot, with whatever was written to it.
+/// **Dropping it publishes nothing**, so filling the slot can fail or panic. The next reservation
+/// in that partition returns the same slot, with whatever was written to it.
 #[must_use = "nothing is published until `publish` is called"]
 pub struct ReservedSlot<'a, T> {
     slot: NextSlot<'a, T>,
@@ -37,9 +37,9 @@ impl<T: 'static> ReservedSlot<'_, T> {
     ///
     /// # Errors
     ///
-    /// Returns an error of [`Topic::publish`](crate::Topic::publish). That is rare, because the slot
-    /// was free: the call waits or fails only if the topic has since got a new group, has had a seek
-    /// or has stopped accepting records, or if a durable topic cannot encode the value.
+    /// Returns an error of [`Topic::publish`](crate::Topic::publish). That is rare, because the
+    /// slot was free: the call waits or fails only if the topic has since got a new group, has had
+    /// a seek or has stopped accepting records, or if a durable topic cannot encode the value.
     // Inlined for the reason that the module's documentation gives.
     #[inline(always)]
     pub fn publish(self) -> Result<Position, PublishError<()>> {

@@ -10,8 +10,9 @@
 //! 2. A member [takes the arrivals](Window::take_arrivals). Without the lock, it clones each one if
 //!    the group keeps copies, and attaches the result. Until then the record holds back
 //!    the [gating offset](Window::gating_offset), so it is still in the ring.
-//! 3. A due record is delivered as a span of one, which may lie below the window's start. Leases, fencing
-//!    and exhaustion treat it as any other span. Its entry stays in the queue, with its copy.
+//! 3. A due record is delivered as a span of one, which may lie below the window's start. Leases,
+//!    fencing and exhaustion treat it as any other span. Its entry stays in the queue, with its
+//!    copy.
 //! 4. If it is released or fails again, it loses the span. If it is settled, it leaves the queue.
 //!
 //! # Limits and turns
@@ -27,8 +28,8 @@
 //! 1. A record of the queue has a span exactly while its state there says so, and that span is in
 //!    flight or exhausted. No other span is below the window's start.
 //! 2. The unsettled records of a key are either all in the queue or all outside it.
-//! 3. A record enters the queue at or above the window's start, and never loses its copy. Only a seek
-//!    therefore lowers the gating offset or the committed offset.
+//! 3. A record enters the queue at or above the window's start, and never loses its copy. Only a
+//!    seek therefore lowers the gating offset or the committed offset.
 
 use std::ops::Range;
 use std::sync::Arc;
