@@ -38,8 +38,11 @@ pub(crate) use config::LogConfig;
 pub(crate) use external::{ExternalLog, Read};
 pub(crate) use memory::check_memory;
 pub(crate) use new_record::{Limit, NewRecord, Pending};
-pub(crate) use retention_clock::{ClockReading, expiry};
+pub(crate) use retention_clock::expiry;
 pub(crate) use state::Log;
 
 #[allow(unused_imports, reason = "only the storage backends use these")]
-pub(crate) use {disk::NoRoom, disk::RunningOffset, epochs::Epochs, external::ReadStored};
+pub(crate) use {
+    disk::NoRoom, disk::RunningOffset, epochs::Epochs, external::ReadStored,
+    retention_clock::ClockReading,
+};
