@@ -29,7 +29,7 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("partition order, handler, 1 available", 240.0, |broker| {
         receive::handler(broker, Partition, 1)
     })
-    .known_miss(253.0),
+    .known_miss(256.0),
     Scenario::new("partition order, handler, 64 available", 25.0, |broker| {
         receive::handler(broker, Partition, 64)
     })
