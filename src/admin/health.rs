@@ -139,7 +139,7 @@ impl Symptoms<'_> {
             return None;
         }
 
-        // An upstream group can have a longer lease, or wait for a batch.
+        // An upstream group can have a longer lease.
         if pending.wait == Wait::Upstream && self.is_upstream_healthy {
             return None;
         }

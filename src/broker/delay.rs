@@ -74,7 +74,7 @@ impl<T: Send + 'static> Payload for Delayed<T> {
                 ..Sleep::UNTIL_WOKEN
             }),
             // A log is sealed only after its queue, which ends the pass.
-            Err(_) => Err(Sleep::UNTIL_WOKEN),
+            Err(AppendError::Sealed) => Err(Sleep::UNTIL_WOKEN),
         }
     }
 

@@ -136,7 +136,7 @@ impl BrokerConfig {
 
     /// Makes [`Broker::topic`](crate::Broker::topic) create a missing topic with these settings.
     /// They must suit every payload type, so creating a topic fails if they are durable or have a
-    /// key function, priorities or a byte limit.
+    /// key function or priorities.
     ///
     /// # Examples
     ///

@@ -38,10 +38,10 @@ pub(crate) enum FetchMode {
     Batches { max: u64 },
 
     /// The worker acquires up to `prefetch` records of one page, and passes them on one by one.
-    /// With `in_runs`, it acknowledges them in [runs](crate::delivery::cursor#runs).
+    /// With `allows_runs`, it acknowledges them in [runs](crate::delivery::cursor#runs).
     Records {
         prefetch: Option<u64>,
-        in_runs: bool,
+        allows_runs: bool,
     },
 
     /// The worker acquires one record, and only borrows the rest of its `prefetch`; see
@@ -55,7 +55,7 @@ impl FetchMode {
 
     pub(super) const ONE_RECORD: Self = Self::Records {
         prefetch: Some(1),
-        in_runs: false,
+        allows_runs: false,
     };
 
     pub(super) fn for_batch_handler(group: &GroupState, requested: Option<usize>) -> Self {
@@ -80,7 +80,7 @@ impl FetchMode {
         if window.lease.is_none() && (window.is_plain() || prefetch.is_some()) {
             return Self::Records {
                 prefetch,
-                in_runs: true,
+                allows_runs: true,
             };
         }
 
@@ -101,7 +101,7 @@ impl FetchMode {
 
         Self::Records {
             prefetch: None,
-            in_runs: false,
+            allows_runs: false,
         }
     }
 }

@@ -7,9 +7,15 @@
 //! | [`Batch::handle_in_runs`] | A batch from the cursor's fast path, until that is revoked | With a store, and each run with a compare-and-swap |
 //! | [`Batch::handle_locked`], the general loop | Any other batch, and the rest of such a batch | Under the cursor's lock |
 //!
+//! The loop is chosen for each batch, by how it was acquired, and not by the fetch mode.
+//! `Progress::reserve_fast_path` has the conditions of the fast path.
+//!
 //! Both only pass each record to a closure, and apply the [`Action`] that it returns. Whatever else
 //! must happen for each record is in [`handle_with_checks`], which wraps the handler. A new check
 //! therefore belongs there, and its condition in [`HandlerContext::needs_checks`].
+//!
+//! Async handlers do not use these loops. Their only loop is `Calls::call_directly` in `run`, which
+//! acquires each record afresh unless `PartitionReader::may_hold_records`.
 
 use std::ops::Range;
 
@@ -247,17 +253,11 @@ impl<T: 'static> Batch<'_, T> {
         self.continue_or_release_rest(group_allows_more)
     }
 
-    /// If the handler must not continue, this releases the rest of the batch and returns `false`.
+    /// Returns `true` if the handler may continue. Otherwise this releases the rest of the batch.
     #[inline]
     fn continue_or_release_rest(&self, group_allows_more: bool) -> bool {
-        let continues = group_allows_more
-            && !self
-                .partition_reader()
-                .worker
-                .member
-                .stopping
-                .is_cancelled()
-            && self.partition_reader().log.check_session();
+        let PartitionReader { worker, log, .. } = self.partition_reader();
+        let continues = group_allows_more && !worker.member.is_stopping() && log.check_session();
 
         if !continues {
             // If the batch is fenced, the group has already taken its records back.
@@ -271,7 +271,8 @@ impl<T: 'static> Batch<'_, T> {
 /// An ack under the lock that has no effect other than a commit, and is cheaper than a full settle.
 #[derive(Clone, Copy)]
 enum Shortcut<'a> {
-    /// Acknowledges a record that is below `end`. The log's session is checked if it `is_remote`.
+    /// Acknowledges a record that is below `end`, so zero disables the shortcut. The log's session
+    /// is checked if it `is_remote`.
     Ack { end: u64, is_remote: bool },
     /// Acknowledges the only record in flight, and acquires the next of those that were read ahead.
     Advance(ReadAhead<'a>),

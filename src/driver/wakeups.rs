@@ -99,7 +99,8 @@ impl Wakeups {
         *self = Self::Shared(Box::new(SharedEntries { members, waiter }));
     }
 
-    /// Does what [`register`](Self::register) does, for a worker that can no longer share entries.
+    /// Ends the shared wait, and registers the worker's own entries for `wake_on`. Returns `true`
+    /// if it must acquire again.
     #[cold]
     fn register_alone(
         &mut self,

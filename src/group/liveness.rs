@@ -1,16 +1,17 @@
 //! Whether a group can still advance in a partition, for the callers that would wait for it.
 //!
 //! A group can be stopped for six reasons. Each caller gives up for some of them, with the
-//! predicate in its column, and waits for the others.
+//! predicate in its column, and waits for the others. For a stage, the reason is that of the group
+//! that it runs after.
 //!
 //! | Reason | Close | Drain, `unsubscribe` | Publisher | Consumer | Stage, once the topic is sealed |
 //! |---|---|---|---|---|---|
-//! | Halted | `has_failed` | `blocking_error` | `is_halted`; during a close, `has_failed` | `for_each`: `is_halted`. Once sealed, all: `has_stopped_for_good` | `has_failed` |
+//! | Halted | `has_failed` | `blocking_error` | the status of the gating group, unless it `waits_behind_halt`; during a close, `has_failed` | `for_each`: `is_halted`. Once sealed, all: `has_stopped_for_good` | `has_failed` |
 //! | Paused | waits | waits | waits | waits until a close has returned | waits |
-//! | No member | `has_dead_letter_job`, and the readers of the membership | a drain during a close: `is_abandoned` | during a close, `is_unattended` | | `has_stopped`, if no member can join |
+//! | No member | the readers of the membership, `has_receipts` and `has_dead_letter_job` | a drain during a close, and a wildcard subscription: `is_abandoned`. `unsubscribe`: its member no longer reads the partition | during a close, `is_unattended` | does not apply | `has_stopped`, if no member can join |
 //! | Failed storage | `has_failed` | `blocking_error` | during a close, `has_failed` | `storage_error` | `has_failed` |
 //! | A late retry | `waits_beyond` | `unsubscribe`: `waits_beyond` | during a close, `waits_beyond` | waits until a close has returned | waits |
-//! | An upstream group | `is_stalled_by_upstream` | `blocking_error` | `halted_upstream`; during a close, `is_stalled_by_upstream` | once sealed, `has_abandoned_upstream` | `has_abandoned_upstream` |
+//! | An upstream group | `is_stalled_by_upstream` | `blocking_error`; during a close, `is_abandoned` | `halted_upstream`; during a close, `is_stalled_by_upstream` | once sealed, `has_abandoned_upstream` | `has_abandoned_upstream` |
 //!
 //! The callers combine these in predicates of their own, which also depend on who is asking:
 //!
@@ -18,8 +19,13 @@
 //! |---|---|
 //! | Close | `Caller::cannot_wait_for` in `broker::close` |
 //! | Drain | `Broker::is_stuck` in `broker::drain`. A halt in any group also ends it. |
+//! | `unsubscribe` | `wait_for_commit` in `broker::subscription` |
+//! | Consumer | `Fetcher::reason_to_end`, and then `Fetcher::outcome` |
 //! | Publisher | `TopicState::halted_gating_group`, and `TopicState::is_stuck_full` during a close. `Log::gating_group` finds the group to ask. |
 //! | A handler that publishes to its own topic | `Log::waits_only_for_storage` |
+//!
+//! What needs the membership's lock is in `Membership`: `is_abandoned`, `has_member_for` and
+//! `has_ended`.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -308,6 +314,18 @@ impl GroupState {
     /// end of that job wakes the commit waiters.
     pub(crate) fn has_dead_letter_job(&self, partition: u32) -> bool {
         !self.exhausted(partition).is_empty()
+    }
+
+    /// Returns `true` if a consumer that has ended still holds records of a partition. It reads no
+    /// partition, but its receipts can still be settled.
+    pub(crate) fn has_receipts(&self, partition: u32) -> bool {
+        let cursor = self.cursor(partition);
+        let is_holder = |id| cursor.inspect(|progress| progress.window.is_holder(id));
+
+        let members = self.membership.members();
+        members
+            .iter()
+            .any(|member| member.is_consumer() && member.is_stopping() && is_holder(member.id))
     }
 
     /// Returns `true` if no member or job will settle another record of a partition.

@@ -29,8 +29,8 @@ impl LogConfig {
         }
     }
 
-    /// Returns `true` if records are removed, and their values dropped, before the ring needs their
-    /// slots and before they are too old.
+    /// Returns `true` under `Unacked` retention, which removes records and drops their values
+    /// before the ring needs their slots.
     pub(crate) fn removes_early(&self) -> bool {
         self.retention == RetentionPolicy::Unacked
     }

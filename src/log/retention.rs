@@ -8,7 +8,7 @@ use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::fence;
 use crate::time::Timestamp;
 use crate::types::LogStart;
-use crate::types::policy::{RetentionPolicy, WhenFull};
+use crate::types::policy::WhenFull;
 use crate::types::storage::StorageError;
 use crate::wait::Sleep;
 
@@ -139,7 +139,7 @@ impl Log {
     /// Under `Unacked` retention, removes the records that every group has committed.
     #[inline]
     pub(crate) fn reclaim(&self) {
-        if self.config.retention == RetentionPolicy::Unacked {
+        if self.config.removes_early() {
             self.reclaim_committed();
         }
     }

@@ -39,10 +39,9 @@ impl ClockReading {
         self.timestamp.saturating_add(elapsed)
     }
 
-    /// Returns when a record with the timestamp `published` is `duration` old, on the broker's
-    /// clock.
-    pub(crate) fn time_after(self, published: Timestamp, duration: Duration) -> Timestamp {
-        let age = self.timestamp.saturating_duration_since(published);
+    /// Returns the time on the broker's clock that is `duration` after the timestamp `since`.
+    pub(crate) fn time_after(self, since: Timestamp, duration: Duration) -> Timestamp {
+        let age = self.timestamp.saturating_duration_since(since);
 
         self.now.saturating_add(duration).saturating_sub(age)
     }
