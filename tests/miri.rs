@@ -108,22 +108,6 @@ fn borrowed_record_outlives_its_slot_and_its_topic() -> TestResult {
 }
 
 #[test]
-fn byte_limit_drops_the_records_around_a_borrowed_one() -> TestResult {
-    let broker = Broker::new();
-    let topic = broker.create_topic("t", config(4).max_bytes(2, |_| 1).overwrite_oldest())?;
-    let mut consumer = topic.consumer(GroupConfig::latest())?;
-    publish(&topic, 0..2)?;
-
-    let batch = consumer.try_recv(1)?;
-    publish(&topic, 2..10)?;
-    assert_eq!(**batch.iter().next().unwrap().value(), 0);
-    batch.ack()?;
-
-    assert_eq!(consume(&mut consumer), [8, 9]);
-    Ok(())
-}
-
-#[test]
 fn single_producer_reuses_values_in_place() -> TestResult {
     let broker = Broker::new();
     let (topic, mut producer) =

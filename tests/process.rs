@@ -653,7 +653,7 @@ mod out_of_memory {
     fn publish_returns_the_value_if_a_page_cannot_be_allocated() {
         isolated(|| {
             let new = TopicConfig::<Large>::new;
-            for config in [new(), new().timestamps(), new().max_bytes(1, |_| 1)] {
+            for config in [new(), new().timestamps()] {
                 let simulator = Simulator::new(0);
                 let topic = simulator.broker().create_topic("t", config).unwrap();
                 let mut batch = vec![LARGE; 2];

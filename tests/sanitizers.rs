@@ -6,7 +6,6 @@
 #![allow(dead_code, reason = "the other integration tests use the rest")]
 
 mod integration {
-    mod byte_limits;
     pub(crate) mod fixtures;
     mod large_batches;
     mod overflow;

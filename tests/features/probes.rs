@@ -91,11 +91,6 @@ pub(super) const FEATURES: &[Feature] = &[
         probe: stage,
     },
     Feature {
-        name: "MemberConfig::batch",
-        enable: |s| s.member(|m| m.batch(2, HOUR)),
-        probe: batch,
-    },
-    Feature {
         name: "MemberConfig::partitions",
         enable: |s| s.member(|m| m.partitions([0])),
         probe: fixed_partitions,
@@ -154,11 +149,6 @@ pub(super) const FEATURES: &[Feature] = &[
         name: "TopicConfig::overwrite_oldest",
         enable: |s| s.topic(|t| t.overwrite_oldest()),
         probe: overwrite,
-    },
-    Feature {
-        name: "TopicConfig::max_bytes",
-        enable: |s| s.topic(|t| t.max_bytes(100, |item| item.id)),
-        probe: max_bytes,
     },
     Feature {
         name: "TopicConfig::max_age",
@@ -320,15 +310,6 @@ fn stage(backend: &Backend<'_>, settings: Settings) -> Result<()> {
     Ok(())
 }
 
-fn batch(backend: &Backend<'_>, settings: Settings) -> Result<()> {
-    let mut scenario = filled(backend, settings, [1])?;
-    assert!(scenario.consumer.try_recv(2).is_err());
-
-    scenario.publish([2])?;
-    assert_eq!(scenario.consumer.try_recv(2)?.len(), 2);
-    Ok(())
-}
-
 fn fixed_partitions(backend: &Backend<'_>, settings: Settings) -> Result<()> {
     let scenario = backend.declare(settings.topic(|topic| topic.partitions(2)))?;
     assert_eq!(scenario.group.stats().members[0].partitions, [0]);
@@ -417,15 +398,6 @@ fn drop_newest(backend: &Backend<'_>, settings: Settings) -> Result<()> {
 
 fn overwrite(backend: &Backend<'_>, settings: Settings) -> Result<()> {
     assert_eq!(filled(backend, settings, 0..=CAPACITY)?.consume(1)?, [1]);
-    Ok(())
-}
-
-fn max_bytes(backend: &Backend<'_>, settings: Settings) -> Result<()> {
-    let mut scenario = filled(backend, settings, [60])?;
-    scenario.consume(1)?;
-
-    scenario.publish([70])?;
-    assert_eq!(scenario.local_topic().stats().partitions[0].bytes, 70);
     Ok(())
 }
 

@@ -464,20 +464,18 @@ fn partition_that_waits_for_its_busy_member_is_not_stalled() -> TestResult {
 }
 
 #[test]
-fn wait_for_a_batch_is_not_a_stall() -> TestResult {
+fn receive_ends_a_stall_until_the_batch_has_been_held_for_the_threshold() -> TestResult {
     let (simulator, admin, topic) = setup(config(8));
-    let member = MemberConfig::new("writer").batch(4, secs(60));
     let mut consumer = topic
         .group("g", GroupConfig::earliest())?
-        .consumer(member)?;
+        .consumer("writer")?;
     publish(&topic, [10]);
-    assert!(consumer.try_recv(4).is_err());
 
     admin.overview()?;
-    simulator.advance(secs(64));
+    simulator.advance(secs(4));
     assert_eq!(summary(&admin, "g").health, Health::Working);
 
-    // The batch has been due for the threshold.
+    // The record has been available for the threshold.
     simulator.advance(secs(1));
     assert_eq!(summary(&admin, "g").health, Health::Stalled);
 
@@ -639,10 +637,6 @@ fn topic_is_full_exactly_when_a_publish_is_refused() -> TestResult {
         (config(3), Some(GroupConfig::earliest())),
         (config(8), Some(blocking.clone())),
         (config(8), Some(blocking.filter(|_| true))),
-        (
-            config(8).max_bytes(35, |_| 10),
-            Some(GroupConfig::earliest()),
-        ),
         (config(3).retention(RetentionPolicy::Backlog), None),
     ];
 
@@ -755,7 +749,9 @@ fn blocked_formatter_does_not_stop_publishers_or_members() {
     let configs = [
         TopicConfig::new().capacity(1),
         TopicConfig::new().capacity(1000),
-        TopicConfig::new().max_bytes(10, |_| 10),
+        TopicConfig::new()
+            .capacity(1)
+            .retention(RetentionPolicy::Unacked),
         TopicConfig::new().retention(RetentionPolicy::Unacked),
     ];
 

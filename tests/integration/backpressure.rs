@@ -596,7 +596,6 @@ mod shutdown {
         let endless = || TopicConfig::new().block(Duration::MAX);
         let limits = [
             (endless().capacity(1), GroupConfig::earliest()),
-            (endless().max_bytes(1, |_| 1), GroupConfig::earliest()),
             (
                 endless(),
                 GroupConfig::earliest().overflow(Overflow::Block(1)),

@@ -358,25 +358,6 @@ fn thread_passes_a_suspended_future_while_the_clock_stands_still() -> TestResult
 }
 
 #[test]
-fn small_record_does_not_wait_behind_one_that_exceeds_the_byte_limit() -> TestResult {
-    let simulator = Simulator::new(0);
-    let weigh = |value: &u64| if *value == 0 { 10 } else { 1 };
-    let config = TopicConfig::new().max_bytes(10, weigh);
-    let (topic, mut consumer) = full_topic(simulator.broker(), config, 2)?;
-
-    // Both reach the capacity first, and only then does the first reach the byte limit.
-    let mut publishers = Publishers::new(&topic, 0..2);
-    free(&mut consumer, 1);
-    publishers.run_until_idle();
-    assert_eq!(publishers.published, [1]);
-
-    consume(&mut consumer);
-    publishers.run_until_idle();
-    assert_eq!(publishers.published, [1, 0]);
-    Ok(())
-}
-
-#[test]
 fn deleting_the_topic_fails_every_publisher() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, _consumer) = full_topic(simulator.broker(), TopicConfig::new(), 1)?;

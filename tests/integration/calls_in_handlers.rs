@@ -42,11 +42,6 @@ fn strict() -> GroupConfig<u64> {
     GroupConfig::earliest().retry(RetryPolicy::immediate(1))
 }
 
-/// Returns the settings of a topic whose byte limit allows `count` records.
-fn weighted(count: u64) -> TopicConfig<u64> {
-    TopicConfig::new().max_bytes(count, |_| 1)
-}
-
 fn acked_and_dead(group: &Group<u64>) -> (u64, u64) {
     let counters = group.stats().counters;
     (counters.acked, counters.dead_lettered)
@@ -186,7 +181,6 @@ fn producer_in_a_handler_of_its_topic_gets_would_deadlock() -> TestResult {
 fn own_topic_that_another_group_has_filled_gives_would_deadlock() -> TestResult {
     let limits = [
         (unlimited(2), GroupConfig::earliest()),
-        (weighted(2), GroupConfig::earliest()),
         (
             TopicConfig::new(),
             GroupConfig::earliest().overflow(Overflow::Block(2)),
@@ -301,7 +295,7 @@ fn cycle_of_two_full_topics_stalls_and_the_error_names_the_group() -> TestResult
 fn own_topic_at_the_limit_of_the_group_or_its_stage_uses_an_attempt() -> TestResult {
     let stage = GroupConfig::earliest().after(["forward"]);
     let limits = [
-        (weighted(2), strict(), stage.clone()),
+        (TopicConfig::new().capacity(2), strict(), stage.clone()),
         (
             TopicConfig::new(),
             strict().overflow(Overflow::Block(2)),
@@ -343,7 +337,7 @@ fn own_full_delay_queue_uses_an_attempt_only_if_a_due_record_does_not_fit() -> T
         let simulator = Simulator::new(0);
         let topic = simulator
             .broker()
-            .create_topic("t", weighted(room).delay_capacity(1))?;
+            .create_topic("t", TopicConfig::new().capacity(room).delay_capacity(1))?;
         let group = topic.group("forward", strict())?;
         topic.publish(0)?;
         topic.publish_after(1, secs(1))?;

@@ -5,7 +5,7 @@ use std::thread;
 
 use futures::FutureExt;
 use ringlog::PublishErrorKind::Full;
-use ringlog::config::BrokerConfig;
+use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{Broker, Error, Group, GroupConfig, Overflow, PublishError, Topic, TopicConfig};
 
@@ -32,7 +32,11 @@ fn is_full<T, V>(result: Result<T, PublishError<V>>) -> bool {
 fn full_group_refuses_a_record_that_its_filter_would_reject() -> TestResult {
     let new = TopicConfig::<u64>::new;
 
-    for config in [new(), new().max_bytes(100, |_| 1), new().max_age(secs(60))] {
+    for config in [
+        new(),
+        new().retention(RetentionPolicy::Unacked),
+        new().max_age(secs(60)),
+    ] {
         let simulator = Simulator::new(0);
         let topic = simulator.broker().create_topic("t", config)?;
         let group = multiples_of(&topic, 10)?;

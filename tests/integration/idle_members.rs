@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
+use ringlog::config::{BrokerConfig, WaitStrategy};
 use ringlog::testing::Simulator;
 use ringlog::time::ManualClock;
 use ringlog::{
@@ -277,16 +277,13 @@ fn member_that_has_timed_out_is_not_woken() -> TestResult {
 }
 
 #[test]
-fn member_that_waits_for_a_batch_or_only_checks_takes_no_wake_up() -> TestResult {
+fn member_that_only_checks_takes_no_wake_up() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, group) = work_queue(simulator.broker(), Order::Shared, 1)?;
     let mut checking = group.consumer("checking")?;
-    let mut batching = group.consumer(MemberConfig::new("batching").batch(10, secs(1)))?;
 
     let mut cx = Context::from_waker(Waker::noop());
-    let mut batch = batching.recv_async(10).boxed();
     assert!(checking.poll_ready(&mut cx).is_pending());
-    assert!(batch.poll_unpin(&mut cx).is_pending());
     let mut members = Members::new(&group, 1)?;
 
     topic.publish(7)?;

@@ -77,7 +77,6 @@ fn receive_gets_all_available_records_in_every_kind_of_topic_and_group() -> Test
         topic_config().max_age(secs(60)),
         topic_config().overwrite_oldest(),
         topic_config().retention(RetentionPolicy::Unacked),
-        topic_config().max_bytes(1 << 30, |_| 1),
     ];
     let groups = [
         group_config(),
@@ -184,4 +183,92 @@ fn batch_handler_in_shared_order_leaves_records_for_other_members() -> TestResul
 
     assert_eq!(Vec::from_iter(lengths.try_iter()), [256, 256, 88]);
     Ok(())
+}
+
+#[test]
+fn rejected_batch_keeps_the_payloads_of_all_its_pages() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = full_topic(simulator.broker(), topic_config().timestamps());
+        let config = group_config().order(order).dead_letter_capacity(4096);
+        let group = topic.group("rejecting", config)?;
+
+        let (sender, lengths) = mpsc::channel();
+        group.subscribe_batch(MemberConfig::new("m").prefetch(4096), move |batch| {
+            sender.send(checked_len(batch))?;
+            Err(Failure::reject("invalid"))
+        })?;
+        simulator.run_until_idle();
+        assert_eq!(Vec::from_iter(lengths.try_iter()), [COUNT]);
+
+        let dead_letters = group.dead_letters(None, usize::MAX)?;
+        let numbers = dead_letters
+            .iter()
+            .map(|letter| letter.payload().unwrap()[187]);
+        assert!(numbers.eq(0..COUNT));
+        Ok(())
+    });
+}
+
+#[test]
+fn batch_of_a_stage_has_only_records_that_its_upstream_group_has_processed() -> TestResult {
+    for order in [Order::Partition, Order::Shared] {
+        let broker = Broker::new();
+        let topic = full_topic(&broker, topic_config());
+        let mut first = topic.find_group("g")?.consumer("m")?;
+        let mut stage = topic.consumer(group_config().order(order).after(["g"]))?;
+
+        first.try_recv(4)?.ack()?;
+        first.try_recv(1)?.nack(Failure::reject("invalid"))?;
+        first.try_recv(3)?.ack()?;
+
+        for expected in [0..4, 5..8] {
+            let batch = stage.try_recv(usize::MAX)?;
+            assert_eq!(batch.offsets(), expected);
+            batch.ack()?;
+        }
+        assert!(stage.try_recv(usize::MAX).is_err());
+    }
+    Ok(())
+}
+
+// B-33
+#[test]
+fn consumer_that_waits_while_its_lag_is_small_gets_a_full_batch() {
+    /// A batch of this size is on several pages.
+    const SIZE: u64 = 60;
+
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", topic_config())?;
+        let group = topic.group("g", group_config().order(order))?;
+        let mut consumer = group.consumer("m")?;
+
+        let mut receive = || {
+            let batch = consumer.try_recv(SIZE as usize).unwrap();
+            let len = checked_len(&batch);
+            batch.ack().unwrap();
+            len
+        };
+
+        // Seven records arrive in each second.
+        for number in 0..70 {
+            topic.publish_after([number; 188], secs(number / 7 + 1))?;
+        }
+
+        // A receive does not wait for its batch to fill.
+        simulator.advance(secs(1));
+        assert_eq!(receive(), 7);
+
+        for expected_lag in (0..SIZE).step_by(7) {
+            assert_eq!(group.lag()?, expected_lag);
+            simulator.advance(secs(1));
+        }
+        assert_eq!(group.lag()?, SIZE + 3);
+
+        assert_eq!(receive(), SIZE);
+        assert_eq!(receive(), 3);
+        assert_eq!(group.lag()?, 0);
+        Ok(())
+    });
 }

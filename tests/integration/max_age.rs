@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::mpsc;
 use std::task::{Context, Waker};
 
-use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::executor::Step;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::ManualClock;
@@ -15,14 +15,14 @@ use crate::support::*;
 #[test]
 fn prefetched_records_expire_while_the_handler_is_busy() {
     each_order(|order| {
-        for (max_bytes, prefetch) in [(false, None), (false, Some(64)), (true, Some(64))] {
+        for (drops_eagerly, prefetch) in [(false, None), (false, Some(64)), (true, Some(64))] {
             let clock = ManualClock::new();
             let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
             let mut config = TopicConfig::<u64>::new()
                 .key_with(|value| *value)
                 .max_age(secs(1));
-            if max_bytes {
-                config = config.max_bytes(1000, |_| 1);
+            if drops_eagerly {
+                config = config.retention(RetentionPolicy::Unacked);
             }
             let topic = broker.create_topic("t", config)?;
             let group = topic.group("g", GroupConfig::latest().order(order))?;

@@ -105,22 +105,6 @@ fn setup() -> (Simulator, Reporter, Registry<'static>) {
     (simulator, reporter, Registry::default())
 }
 
-#[test]
-fn reports_bytes() -> TestResult {
-    let (simulator, reporter, registry) = setup();
-    let config = TopicConfig::<u64>::new().max_bytes(10, |value| *value);
-    simulator
-        .broker()
-        .create_topic("t", config)?
-        .publish_batch(&mut vec![6, 3, 4])?;
-    let values = registry.scrape(&reporter);
-    assert_eq!(
-        (values["retained_bytes t 0"], values["capacity_bytes t 0"]),
-        (7.0, 10.0)
-    );
-    Ok(())
-}
-
 // A-E5, C-E6
 #[test]
 fn reports_each_partition_and_group() -> TestResult {

@@ -167,7 +167,6 @@ fn settings_that_defeat_a_factory_are_rejected() {
     let prepared = || plain().factory(|| 0);
 
     for (config, field) in [
-        (prepared().max_bytes(10, |_| 1), "factory"),
         (prepared().retention(RetentionPolicy::Unacked), "factory"),
         (prepared().spares(0), "spares"),
         (prepared().spares(1025), "spares"),

@@ -1,7 +1,8 @@
 //! Which records a partition keeps, by size, by age and by retention policy.
 
+use std::cell::Cell;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Broker, Failure, GroupConfig, Order, Overflow, PublishError, RetryPolicy, Topic, TopicConfig,
+    Broker, Failure, GroupConfig, Order, Overflow, PublishError, RetryPolicy, StartAt, Topic,
+    TopicConfig,
 };
 
 use crate::fixtures::LiveCounts;
@@ -464,15 +466,10 @@ fn consumer_that_kept_up_skips_exactly_the_overwritten_records() {
 
 #[test]
 fn expired_record_of_an_idle_group_does_not_keep_settled_records_in_the_log() -> TestResult {
-    let configs = [
-        TopicConfig::<u64>::new().capacity(2),
-        TopicConfig::new().max_bytes(2, |_| 1),
-    ];
-    for (config, releases_first) in configs.iter().flat_map(|c| [(c, false), (c, true)]) {
+    for releases_first in [false, true] {
         let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", config.clone().max_age(secs(10)))?;
+        let config = TopicConfig::<u64>::new().capacity(2).max_age(secs(10));
+        let topic = simulator.broker().create_topic("t", config)?;
         let mut consumer = topic.consumer(GroupConfig::latest().order(Order::Shared))?;
         topic.publish(0)?;
         let mut receipt = Some(consumer.try_recv(1)?.detach());
@@ -510,21 +507,13 @@ fn expired_record_of_an_idle_group_does_not_keep_settled_records_in_the_log() ->
 
 #[test]
 fn try_publish_replaces_the_settled_records_behind_an_expired_one_of_an_idle_group() -> TestResult {
-    let limits = [
-        TopicConfig::<u64>::new().capacity(4),
-        TopicConfig::new().max_bytes(4, |_| 1),
-    ];
     let shared = GroupConfig::latest().order(Order::Shared);
     let filtered = GroupConfig::latest().filter(|value: &u64| ![1, 2].contains(value));
 
-    for (limit, filters) in limits
-        .iter()
-        .flat_map(|limit| [(limit, false), (limit, true)])
-    {
+    for filters in [false, true] {
         let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", limit.clone().max_age(secs(10)))?;
+        let config = TopicConfig::<u64>::new().capacity(4).max_age(secs(10));
+        let topic = simulator.broker().create_topic("t", config)?;
         let group = topic.group(
             "g",
             if filters {
@@ -554,7 +543,7 @@ fn try_publish_replaces_the_settled_records_behind_an_expired_one_of_an_idle_gro
 
         simulator.advance(secs(6));
         let accepted = (0..4).take_while(|_| topic.try_publish(6).is_ok()).count();
-        assert_eq!(accepted, 3, "{limit:?}, filters: {filters}");
+        assert_eq!(accepted, 3, "filters: {filters}");
 
         let stats = &topic.stats().partitions[0];
         assert_eq!((stats.expired, stats.dropped), (1, 0));
@@ -619,5 +608,64 @@ fn expired_record_uses_none_of_the_capacity_of_an_idle_group() -> TestResult {
     ));
     simulator.advance(secs(6));
     assert_eq!(topic.try_publish(3)?, at(0, 4));
+    Ok(())
+}
+
+#[test]
+fn consumers_are_woken_before_a_displaced_record_is_dropped() -> TestResult {
+    /// Stores whether the waker had been woken when the value was dropped.
+    #[derive(Clone)]
+    struct Probe(Arc<CountingWaker>, Arc<OnceLock<bool>>);
+
+    impl Drop for Probe {
+        fn drop(&mut self) {
+            self.1.get_or_init(|| self.0.take());
+        }
+    }
+
+    let (broker, waker, was_woken) = (Broker::new(), Arc::default(), Arc::default());
+    let config = TopicConfig::<Probe>::new().capacity(1).overwrite_oldest();
+    let topic = broker.create_topic("t", config.retention(RetentionPolicy::Unacked))?;
+    topic.group("idle", GroupConfig::earliest())?;
+    topic.publish(Probe(Arc::clone(&waker), Arc::clone(&was_woken)))?;
+    let mut consumer = topic.consumer(GroupConfig::latest())?;
+    let poll = consumer.poll_ready(&mut Context::from_waker(&Waker::from(waker.clone())));
+    assert!(poll.is_pending());
+    waker.take();
+    topic.publish(Probe(Arc::default(), Arc::default()))?;
+    assert_eq!(was_woken.get(), Some(&true));
+    Ok(())
+}
+
+#[test]
+fn destructors_that_publish_do_not_nest_once_for_each_record() -> TestResult {
+    thread_local!(static DEPTHS: Cell<(u32, u32)> = const { Cell::new((0, 0)) });
+
+    struct PublishOnDrop(Option<ringlog::Topic<Self>>);
+
+    impl Drop for PublishOnDrop {
+        fn drop(&mut self) {
+            let Some(topic) = self.0.take() else { return };
+            let (depth, max) = DEPTHS.get();
+            DEPTHS.set((depth + 1, max.max(depth + 1)));
+            let _ = topic.try_publish(Self(None));
+            DEPTHS.set((depth, DEPTHS.get().1));
+        }
+    }
+
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::new()
+        .retention(RetentionPolicy::Unacked)
+        .max_age(secs(1));
+    let topic = simulator.broker().create_topic("t", config)?;
+    topic.group("idle", GroupConfig::without_clone(StartAt::Earliest))?;
+    for _ in 0..100 {
+        topic.publish(PublishOnDrop(Some(topic.clone())))?;
+    }
+    simulator.advance(secs(2));
+    topic.stats();
+    let log = topic.stats().partitions.remove(0);
+    assert_eq!((log.start, log.end), (100, 200));
+    assert!(DEPTHS.get().1 <= 10, "{:?}", DEPTHS.get());
     Ok(())
 }

@@ -157,21 +157,6 @@ fn full_queue_applies_backpressure_and_loses_nothing() {
 }
 
 #[test]
-fn copies_count_towards_the_byte_limit() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = topic_with(&simulator, TopicConfig::new().max_bytes(10, |_| 5));
-    let mut consumer = topic.group("g", hourly())?.consumer("m")?;
-
-    deliver(&topic, &mut consumer, 0..2, |_| true)?;
-    topic.publish_batch(&mut vec![2, 3])?;
-    assert!(consume(&mut consumer).is_empty());
-
-    simulator.advance(HOUR);
-    assert_eq!(consume(&mut consumer), [0, 2, 3, 1]);
-    Ok(())
-}
-
-#[test]
 fn max_waiting_is_rejected_where_it_would_be_ignored() {
     let simulator = Simulator::new(0);
     let topic = topic_with(&simulator, TopicConfig::new());

@@ -39,7 +39,7 @@ fn stats_round_trip() -> TestResult {
     });
     let partition = json!({
         "start": 0, "end": 4, "capacity": 8, "min_committed": 1, "backlog": 3, "peak_backlog": 3,
-        "dropped": 0, "expired": 0, "blocked": 0, "rejected": 0, "bytes": 0, "max_bytes": null,
+        "dropped": 0, "expired": 0, "blocked": 0, "rejected": 0,
     });
     let topics =
         json!([{ "name": "t", "delayed": 0, "partitions": [partition], "groups": [group] }]);

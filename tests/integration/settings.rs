@@ -252,3 +252,22 @@ fn select_parks_unless_a_member_never_parks() -> TestResult {
     }
     Ok(())
 }
+
+#[test]
+fn cancelled_receive_returns_the_records_that_have_arrived() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    let token = CancellationToken::new();
+    let mut consumer = topic
+        .consumer(GroupConfig::latest())?
+        .with_cancellation(token.clone());
+    token.cancel();
+
+    topic.publish(0)?;
+    consumer.recv(9)?.ack()?;
+    topic.publish(1)?;
+    futures::executor::block_on(consumer.recv_async(9))?.ack()?;
+
+    assert_eq!(consumer.recv(9).unwrap_err(), RecvError::Cancelled);
+    Ok(())
+}

@@ -425,10 +425,6 @@ fn unsupported_settings_are_rejected() {
         assert_invalid(broker.remote_topic_async("t", keyed(1)).await, "durable");
         let priorities = TopicConfig::new().priorities([2, 1], |_| 0);
         assert_invalid(open(&broker, priorities).await, "priorities");
-        assert_invalid(
-            open(&broker, keyed(1).max_bytes(100, |_| 1)).await,
-            "max_bytes",
-        );
         let delayed = keyed(1).delay_capacity(8192);
         assert_invalid(open(&broker, delayed).await, "delay_capacity");
         let prepared = keyed(1).factory(|| event(0));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringlog::{Consumer, Group, Order, StartAt, TopicConfig};
+use ringlog::{Consumer, Group, Order, StartAt};
 
 use crate::fixture::{Fixture, Payload, capacity, consume_all, start_at};
 use crate::harness::{check, race};
@@ -10,11 +10,9 @@ use crate::harness::{check, race};
 const MAX_AGE: Duration = Duration::from_secs(10);
 
 /// Returns a group that has released record 0, which has expired since, and has acked record 1.
-/// The topic must have room for two records. It also holds record 2, which is waiting.
-fn settled_behind_expired(
-    config: TopicConfig<Payload>,
-) -> (Fixture, Group<Payload>, Consumer<Payload>) {
-    let fixture = Fixture::new(config.max_age(MAX_AGE));
+/// The topic has room for two records. It also holds record 2, which is waiting.
+fn settled_behind_expired() -> (Fixture, Group<Payload>, Consumer<Payload>) {
+    let fixture = Fixture::new(capacity(2).max_age(MAX_AGE));
     let config = start_at(StartAt::Earliest).order(Order::Shared);
     let (group, mut consumer) = fixture.consumer_with("group", config);
 
@@ -38,7 +36,7 @@ fn publish_against_a_backward_seek() {
         2,
         [(1, vec![1, 2]), (1, vec![1, 2, 3]), (2, vec![2, 3])],
         || {
-            let (fixture, group, mut consumer) = settled_behind_expired(capacity(2));
+            let (fixture, group, mut consumer) = settled_behind_expired();
 
             let seek = || group.seek(0, StartAt::Earliest).unwrap();
             let (_, offset) = race(|| fixture.try_publish(3), seek);
@@ -49,24 +47,11 @@ fn publish_against_a_backward_seek() {
     );
 }
 
-/// The publish can also fail after it has chosen to remove record 1, which the seek then skips.
-#[test]
-fn removal_for_bytes_against_a_backward_seek() {
-    check(2, [(1, vec![1, 2]), (2, vec![2, 3]), (2, vec![2])], || {
-        let (fixture, group, mut consumer) =
-            settled_behind_expired(capacity(4).max_bytes(2, |_| 1));
-
-        let seek = || group.seek(0, StartAt::Earliest).unwrap();
-        let (_, offset) = race(|| fixture.try_publish(3), seek);
-        (offset, consume_all(&mut consumer))
-    });
-}
-
 /// A publisher sees the list or the commit that replaces it, so the topic never appears full.
 #[test]
 fn publish_against_the_commit_of_the_settled_record() {
     check(2, [(Some(3), vec![2, 3])], || {
-        let (fixture, _group, mut consumer) = settled_behind_expired(capacity(2));
+        let (fixture, _group, mut consumer) = settled_behind_expired();
 
         let receive = || consumer.try_recv(1).unwrap().release().unwrap();
         let (offset, ()) = race(|| fixture.try_publish(3), receive);

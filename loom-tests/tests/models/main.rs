@@ -10,8 +10,6 @@
 compile_error!("the loom models need `--cfg ringlog_loom`; run them with `scripts/loom`");
 
 mod backpressure;
-mod batching;
-mod byte_limit;
 mod claim_limit;
 mod close;
 mod durable;

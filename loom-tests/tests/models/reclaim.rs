@@ -252,3 +252,22 @@ fn backward_seek_against_ack() {
         (offset, consume_all(&mut group.consumer("first").unwrap()))
     });
 }
+
+/// The batch of the records 1 and 2 spans two pages, and the publisher drops both payloads unless
+/// they are borrowed. The outcome is whether the member has received both.
+#[test]
+fn batch_on_two_pages_against_overwrite() {
+    check(1, [false, true], || {
+        let fixture = Fixture::new(eager(2).overwrite_oldest());
+        fixture.publish(0);
+        let (_group, mut consumer) = fixture.consumer_with("group", start_at(StartAt::Latest));
+        fixture.publish_batch([1, 2]);
+
+        let (ids, ()) = race(
+            || consumer.try_recv(2).map(consume).unwrap_or_default(),
+            || uninterrupted(|| fixture.publish_batch([3, 4])),
+        );
+        assert!(ids.len() < 2 || ids[1] == ids[0] + 1, "{ids:?}");
+        ids == [1, 2]
+    });
+}

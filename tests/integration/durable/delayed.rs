@@ -631,16 +631,16 @@ fn settings_of_a_later_broker_apply_to_stored_records() -> TestResult {
     let refused = broker.create_single_producer("t", config()).map(drop);
     assert_eq!(storage_kind(refused), StorageErrorKind::SettingsMismatch);
 
-    // A record that has become too large is published when it has the ring to itself.
+    // The ring has become too small for all due records, so they are published in two steps.
     simulator.advance(secs(1));
-    let topic = broker.create_topic("t", config().max_bytes(10, |&value| value))?;
+    let topic = broker.create_topic("t", config().capacity(2))?;
     let mut ends = Vec::new();
     while simulator.step() {
         ends.push(topic.stats().partitions[0].end);
     }
 
     ends.dedup();
-    assert_eq!(ends, [2, 3, 4]);
+    assert_eq!(ends, [2, 4]);
     assert_eq!(log_of(&topic), [4, 5, 1000, 6]);
     Ok(())
 }

@@ -76,10 +76,9 @@ fn old_records_are_filtered_retried_and_dead_lettered() {
 
 #[test]
 fn replay_races_with_publishers_without_gap_or_duplicate() -> TestResult {
-    let weigh = |config: TopicConfig<u64>| config.max_bytes(100, |_| 1);
-    for config in [config().capacity(64), weigh(config())] {
+    for capacity in [64, 100] {
         let broker = open(&SimulatedDisk::new(1));
-        let topic = broker.create_topic("t", config)?;
+        let topic = broker.create_topic("t", config().capacity(capacity))?;
         store(&topic, 0..1000);
         let mut consumer = topic.consumer(GroupConfig::earliest())?;
         std::thread::scope(|scope| {

@@ -8,13 +8,13 @@ use std::task::Waker;
 use std::time::Duration;
 
 use ringlog::codec::RawBytes;
-use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, StorageConfig};
 use ringlog::error::StorageErrorKind;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::{Clock, ManualClock, Timestamp};
-use ringlog::{Broker, Error, Failure, GroupConfig, RecvError, StartAt, Topic, TopicConfig};
+use ringlog::{Broker, Error, Failure, GroupConfig, StartAt, Topic, TopicConfig};
 
 use super::{DATA_FILE, config, find_all, noise, simulator_on, storage_kind, store};
 use crate::support::{TestResult, at, consume, dead_letter_ids, secs};
@@ -394,25 +394,6 @@ fn records_from_the_future_expire_with_those_that_follow_them() -> TestResult {
     clock.advance(secs(1));
     let (_broker, topic) = open_with(&disk, &clock)?;
     assert_eq!(topic.stats().partitions[0].start, 6);
-    Ok(())
-}
-
-#[test]
-fn batch_waits_for_its_records_after_the_wall_time_has_stepped() -> TestResult {
-    for day in [8, 12] {
-        let clock = SteppingClock::at_day(10);
-        let (_broker, topic) = open_with(&SimulatedDisk::new(1), &clock)?;
-        let group = topic.group("g", GroupConfig::earliest())?;
-        let mut consumer = group.consumer(MemberConfig::new("m").batch(5, secs(10)))?;
-        clock.set_wall_time(day);
-        store(&topic, [0]);
-
-        // The wait counts from the publish.
-        clock.advance(secs(9));
-        assert_eq!(consumer.try_recv(5).unwrap_err(), RecvError::Empty);
-        clock.advance(secs(1));
-        assert_eq!(consumer.try_recv(5)?.len(), 1);
-    }
     Ok(())
 }
 

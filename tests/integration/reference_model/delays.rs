@@ -1,15 +1,12 @@
 //! Delayed publishing.
 //!
 //! The simulator decides when the topic's job runs among the members. Each report of a member
-//! or a filter therefore includes the bounds of the logs, and the model checks that it allows the
-//! appends and the removals that lead to them. Once all tasks are idle, the model must allow no
-//! further append.
-
-use std::ops::Range;
+//! or a filter therefore includes the ends of the logs, and the model checks that it allows the
+//! appends that lead to them. Once all tasks are idle, the model must allow no further append.
 
 use ringlog::time::Timestamp;
 
-use super::super::model::{Event, Refusal, Stored, weight};
+use super::super::model::{Event, Refusal, Stored};
 use super::super::scenario::Script;
 use super::{Harness, Payload, ms, refusal};
 
@@ -30,7 +27,7 @@ impl Harness {
         let value = Payload::new(&self.drops, script);
         let partition = self.topic.partition_for(&value).unwrap() as usize;
         let due = self.model.now.saturating_add_signed(delay);
-        let expected = if let Err(refusal) = self.model.check_acceptable(weight(value.id)) {
+        let expected = if let Err(refusal) = self.model.check_accepts_records() {
             Err(refusal)
         } else if Some(self.delayed.len()) == self.model.spec.delay_capacity {
             Err(Refusal::Full)
@@ -80,21 +77,11 @@ impl Harness {
             .position(|d| d.partition == partition && d.due <= self.model.now)
     }
 
-    /// Repeats the job's work in the model until its logs have the bounds that the broker's had.
-    pub(super) fn replay_job(&mut self, bounds: &[Range<u64>]) {
-        for (partition, bounds) in bounds.iter().enumerate() {
-            while self.model.logs[partition].end() < bounds.end {
+    /// Repeats the job's work in the model until its logs have the ends that the broker's had.
+    pub(super) fn replay_job(&mut self, ends: &[u64]) {
+        for (partition, &end) in ends.iter().enumerate() {
+            while self.model.logs[partition].end() < end {
                 self.replay_append(partition);
-            }
-
-            // The start of a durable log is that of the disk, and says nothing about the ring.
-            if self.model.spec.is_durable {
-                continue;
-            }
-
-            // A record that does not fit has still removed the older ones that it could.
-            if self.replay_removals(partition, bounds.start) {
-                self.model.note(Event::DueOutOfBytes);
             }
         }
     }
@@ -119,7 +106,6 @@ impl Harness {
                 self.repeat_empty_receives(stage, partition, offset + 1);
             }
         }
-        self.replay_removals(partition, offsets.end);
 
         let index = self
             .next_due(partition)
@@ -148,33 +134,6 @@ impl Harness {
         } else {
             Event::Due
         });
-    }
-
-    /// Removes the records below `end` whose bytes the next due record needs, unless a group
-    /// retains them. Returns `true` if it has removed any.
-    fn replay_removals(&mut self, partition: usize, end: u64) -> bool {
-        let Some(index) = self.next_due(partition) else {
-            return false;
-        };
-        let weight = weight(self.delayed[index].payload);
-
-        let mut has_removed = false;
-        for offset in self.model.logs[partition].start..end {
-            if !self.model.lacks_bytes(partition, weight) {
-                break;
-            }
-            for group in self.model.retainers(partition).into_iter().flatten() {
-                self.repeat_empty_receives(group, partition, offset + 1);
-            }
-
-            // Under `Unacked` retention, those receives have removed the record already.
-            let is_oldest = self.model.logs[partition].start == offset;
-            if is_oldest && self.model.retainers(partition).is_empty() {
-                self.model.remove_for_bytes(partition);
-                has_removed = true;
-            }
-        }
-        has_removed
     }
 
     /// Checks that each due record waits for capacity, unless the topic has ended. The job must be

@@ -22,7 +22,6 @@ mod waiters;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::mem;
-use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -214,26 +213,21 @@ struct Calls {
 
 impl Calls {
     fn push(&self, call: Call) {
-        self.push_bounds();
+        self.push_log_ends();
         self.push_upstream_limits();
         self.list.lock().unwrap().push(call);
     }
 
-    fn push_bounds(&self) {
+    fn push_log_ends(&self) {
         if let Some(topic) = self.delaying.upgrade() {
-            let bounds = topic
-                .stats()
-                .partitions
-                .iter()
-                .map(|log| log.start..log.end)
-                .collect();
-            self.list.lock().unwrap().push(Call::LogBounds(bounds));
+            let ends = topic.stats().partitions.iter().map(|log| log.end).collect();
+            self.list.lock().unwrap().push(Call::LogEnds(ends));
         }
     }
 }
 
 enum Call {
-    LogBounds(Vec<Range<u64>>),
+    LogEnds(Vec<u64>),
     Encode {
         payload: usize,
     },
@@ -404,9 +398,6 @@ fn create_topic(
     } else {
         config.block(max_wait)
     };
-    if let Some(max_bytes) = spec.max_bytes {
-        config = config.max_bytes(max_bytes, |payload| model::weight(payload.id));
-    }
     if let Some(max_age) = spec.max_age {
         // The model's clock has whole milliseconds. A member in a backoff wakes when its record
         // expires, so the broker's records must expire on a whole millisecond too.
@@ -469,7 +460,6 @@ fn refusal(error: impl Into<Error>) -> Refusal {
         Error::PartitionNotFound(_)
         | Error::Publish(PublishErrorKind::PartitionNotFound { .. }) => Refusal::NoPartition,
         Error::Publish(Full { .. } | DelayQueueFull { .. } | WouldDeadlock { .. }) => Refusal::Full,
-        Error::Publish(PublishErrorKind::TooLarge { .. }) => Refusal::TooLarge,
         Error::Recv(RecvError::Empty) => Refusal::Empty,
         Error::InvalidConfig { .. } => Refusal::Invalid,
         Error::OffsetOutOfRange { .. } => Refusal::OutOfRange,
@@ -821,12 +811,8 @@ impl Harness {
         }) = &actual
         {
             let group = gating_group.as_ref().map(|name| name[1..].parse().unwrap());
-            let mut full = self.model.full_capacities(partition);
-            assert_eq!(*is_byte_limit, full.is_empty());
-            if let Some(max_bytes) = self.model.spec.max_bytes.filter(|_| *is_byte_limit) {
-                let retainers = self.model.retainers(partition).into_iter();
-                full.extend(retainers.map(|group| (group, max_bytes)));
-            }
+            let full = self.model.full_capacities(partition);
+            assert!(!is_byte_limit);
             assert!(
                 full.contains(&(group, *capacity)),
                 "expected one of {full:?}: {group:?}, {capacity}"
@@ -1209,11 +1195,11 @@ impl Harness {
 
     /// Applies the recorded starts and returns of handlers to the model.
     fn replay_calls(&mut self) {
-        self.calls.push_bounds();
+        self.calls.push_log_ends();
         let calls = mem::take(&mut *self.calls.list.lock().unwrap());
         for call in calls {
             match call {
-                Call::LogBounds(bounds) => self.replay_job(&bounds),
+                Call::LogEnds(ends) => self.replay_job(&ends),
                 Call::Encode { payload } => self.model.store(payload),
                 Call::Filter { group, payload } => self.replay_filter(group, payload),
                 Call::UpstreamLimit {
@@ -1472,9 +1458,7 @@ impl Harness {
             .deliveries
             .iter()
             .any(|d| d.is_borrowed && d.partition == partition);
-        let has_limit = self.model.spec.max_bytes.is_some();
-        assert_eq!(stats.bytes, if has_limit { log.bytes() } else { 0 });
-        let is_eager = (has_limit || self.model.spec.drops_acked_payloads()) && !is_borrowed;
+        let is_eager = self.model.spec.drops_acked_payloads() && !is_borrowed;
 
         // The ring has a decoded copy of a stored delayed record. The end of the run checks that.
         if self.model.spec.is_durable && self.model.spec.delay_capacity.is_some() {

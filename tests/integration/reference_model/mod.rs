@@ -69,7 +69,6 @@ type Condition = fn(&Scenario) -> bool;
 const DURABLE: Condition = |scenario| scenario.topic.is_durable;
 const WAITS: Condition = |scenario| scenario.topic.max_wait.is_some();
 const DELAYS: Condition = |scenario| scenario.topic.delay_capacity.is_some();
-const BYTE_LIMIT: Condition = |scenario| scenario.topic.max_bytes.is_some();
 const STAGES: Condition = |scenario| groups(scenario).any(|group| group.after != 0);
 const FILTERS: Condition = |scenario| groups(scenario).any(|group| group.has_filter());
 const MAX_AGE: Condition = |scenario| scenario.topic.max_age.is_some();
@@ -297,7 +296,7 @@ fn rare_events(
     let drops_oldest = policy == Some(Policy::DropOldest);
     let drops_newest = policy == Some(Policy::DropNewest);
 
-    let events: [(Event, bool, &[Condition]); 18] = [
+    let events: [(Event, bool, &[Condition]); 16] = [
         (DeadLettered, true, &[]),
         (SharedPartition, order != Order::Partition, &[]),
         (GapReported, true, &[]),
@@ -306,8 +305,6 @@ fn rare_events(
         (ExpiredByAge, true, &[MAX_AGE]),
         (Overlapped, order != Order::Partition, &[RUNS]),
         (Ended, true, &[]),
-        (RemovedForBytes, !drops_newest, &[BYTE_LIMIT]),
-        (OutOfBytes, blocks, &[BYTE_LIMIT]),
         (Due, true, &[DELAYS]),
         (DueWhileFull, blocks, &[DELAYS]),
         (LevelOvertaken, true, &[]),
@@ -424,35 +421,30 @@ fn stage_graphs_match_model() {
 
 #[test]
 #[ignore = "slow; run by `.ci/run model`"]
-fn exclusions_with_delays_and_byte_limits_match_model() {
+fn exclusions_with_delays_match_model() {
     let mut runner = Runner::fixed();
     let delays = [Event::Due, Event::DueWhileFull];
-    let bytes = [Event::RemovedForBytes, Event::OutOfBytes];
 
-    for (condition, events) in [(DELAYS, delays), (BYTE_LIMIT, bytes)] {
-        for order in scenario::ORDERS {
-            let all = combinations(|combination| combination.order == order);
-            let exclusions = [Event::Filtered, Event::CheckedByPublisher];
-            runner.reach(
-                &all,
-                &[FIRST_FILTERS, condition],
-                events.into_iter().chain(exclusions),
-            );
-        }
-
-        let all = combinations(|combination| combination.policy.is_none());
+    for order in scenario::ORDERS {
+        let all = combinations(|combination| combination.order == order);
+        let exclusions = [Event::Filtered, Event::CheckedByPublisher];
         runner.reach(
             &all,
-            &[FILTERING_STAGE, condition],
-            events.into_iter().chain(EXCLUSIONS),
+            &[FIRST_FILTERS, DELAYS],
+            delays.into_iter().chain(exclusions),
         );
     }
 
     let all = combinations(|combination| combination.policy.is_none());
     runner.reach(
         &all,
-        &[STAGES, DELAYS, BYTE_LIMIT],
-        [Event::Withheld, Event::DueOutOfBytes],
+        &[FILTERING_STAGE, DELAYS],
+        delays.into_iter().chain(EXCLUSIONS),
+    );
+    runner.reach(
+        &all,
+        &[STAGES, DELAYS],
+        [Event::Withheld, Event::DueWhileFull],
     );
 }
 
@@ -465,7 +457,7 @@ fn waiting_publishers_are_woken() {
     let failures = [Refusal::Full, Refusal::Closed].map(Event::PublisherFailed);
     runner.reach(&all, &[WAITS], failures);
 
-    for condition in [STAGES, FILTERS, DELAYS, BYTE_LIMIT, DURABLE] {
+    for condition in [STAGES, FILTERS, DELAYS, DURABLE] {
         for order in scenario::ORDERS {
             let all = combinations(|combination| combination.order == order);
             runner.reach(&all, &[WAITS, condition], [Event::PublisherWoken]);
@@ -514,11 +506,7 @@ fn durable_topics_match_model() {
         &[DURABLE, FILTERING_STAGE],
         events.into_iter().chain(EXCLUSIONS),
     );
-    runner.reach(
-        &all,
-        &[DURABLE, BYTE_LIMIT],
-        [Event::RemovedForBytes, Event::WaitedForStorage],
-    );
+    runner.reach(&all, &[DURABLE], [Event::WaitedForStorage]);
     runner.reach(
         &all,
         &[DURABLE, DELAYS],
@@ -562,7 +550,7 @@ fn retry_queues_with_other_features_match_model() {
     use Event::*;
 
     let mut runner = Runner::fixed();
-    let cases: [(&[Condition], &[Event]); 9] = [
+    let cases: [(&[Condition], &[Event]); 8] = [
         (
             &[CLONES],
             &[
@@ -574,7 +562,6 @@ fn retry_queues_with_other_features_match_model() {
         ),
         (&[CLONES, SHORT_LEASE], &[CopyLeaseExpired]),
         (&[CLONES, MAX_AGE], &[CopyExpiredByAge]),
-        (&[CLONES, BYTE_LIMIT], &[RetryQueueOutOfBytes]),
         (&[CLONES, FILTERS], &[DeliveredCopy, Filtered]),
         (&[CLONES, STAGES], &[DeliveredCopyToStage]),
         (&[CLONES, WAITS], &[DeliveredCopy, PublisherWoken]),
@@ -809,7 +796,7 @@ fn random_scenarios_match_model() {
     let all = combinations(|_| true);
 
     // Without these conditions, few scenarios would combine the features.
-    let conditions: [&[Condition]; 19] = [
+    let conditions: [&[Condition]; 17] = [
         &[],
         &[],
         &[WAITS],
@@ -817,8 +804,6 @@ fn random_scenarios_match_model() {
         &[STAGES, DELAYS],
         &[FILTERS, DELAYS],
         &[FILTERS, WAITS],
-        &[FILTERS, BYTE_LIMIT],
-        &[DELAYS, BYTE_LIMIT],
         &[DURABLE, FILTERS],
         &[FAILS, CLONES],
         &[FAILS, CLONES, STAGES],
@@ -865,13 +850,6 @@ fn invalid_combinations_are_refused() {
             (
                 TopicSpec {
                     drop_oldest: true,
-                    ..topic
-                },
-                group,
-            ),
-            (
-                TopicSpec {
-                    max_bytes: Some(1),
                     ..topic
                 },
                 group,
@@ -956,5 +934,5 @@ fn invalid_combinations_are_refused() {
             problems.extend(group.problem(&topic));
         }
     }
-    assert_eq!(problems.len(), 10, "{problems:?}");
+    assert_eq!(problems.len(), 9, "{problems:?}");
 }

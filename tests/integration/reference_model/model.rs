@@ -54,10 +54,6 @@ pub(super) enum Event {
     OverwrittenInWindow,
     ExpiredByAge,
     Sought,
-    /// A publish removed a record to stay within the byte limit.
-    RemovedForBytes,
-    /// A publish failed because this group retained too many bytes.
-    OutOfBytes,
     /// A delayed record was published when it became due.
     Due,
     /// A delayed record was published after it had waited for capacity.
@@ -85,8 +81,6 @@ pub(super) enum Event {
     PublisherFailed(Refusal),
     /// A pull consumer that had waited for a record was woken, and received it.
     ConsumerWoken,
-    /// A delayed record removed older ones, and still did not fit within the byte limit.
-    DueOutOfBytes,
     /// A publisher found the ring full of records that were not stored yet.
     WaitedForStorage,
     /// A delivered record was no longer in memory.
@@ -115,8 +109,6 @@ pub(super) enum Event {
     DeliveredCopyAfterClose,
     /// A new record had to wait, because the retry queue had `max_waiting` records.
     RetryQueueFull,
-    /// A new record had to wait, because the copies had reached the byte limit.
-    RetryQueueOutOfBytes,
     /// The broker restarted while records were in the retry queue.
     RestartedWithRetries,
     /// A restart did not repeat the settled records above one that waited for a retry.
@@ -217,7 +209,6 @@ pub(super) enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Refusal {
     Full,
-    TooLarge,
     Empty,
     Closed,
     NoPartition,
@@ -441,25 +432,14 @@ pub(super) struct Delivery {
     is_finished: bool,
 }
 
-/// Returns the weight of a payload on a topic with a byte limit.
-pub(super) fn weight(payload: usize) -> u64 {
-    [1, 3, 0, 5, 2, 4, 1, 8, 2, 3, 1, 6, 9][payload % 13]
-}
-
 impl Log {
-    /// Returns the first record that the capacity and the byte limit apply to.
+    /// Returns the first record that the capacity applies to.
     pub(super) fn memory_start(&self) -> u64 {
         // The ring of a durable topic keeps the records that have left the disk.
         if self.stored_end > 0 {
             return self.evicted_end;
         }
         self.start
-    }
-
-    /// Returns the weight of the records in memory.
-    pub(super) fn bytes(&self) -> u64 {
-        let in_memory = &self.records[self.memory_start() as usize..];
-        in_memory.iter().map(|record| weight(record.payload)).sum()
     }
 
     pub(super) fn end(&self) -> u64 {
@@ -613,7 +593,6 @@ impl GroupSpec {
             Some(Policy::Block) if topic.drop_oldest => "blocking a drop-oldest topic",
             Some(Policy::DropNewest) if self.start != StartAt::Latest => "a start in the past",
             _ if self.keeps_copies() && self.custom_copy => "a custom payload copy",
-            _ if self.keeps_copies() && topic.max_bytes.is_some() => "copies beside a byte limit",
             _ => return None,
         })
     }
@@ -923,15 +902,9 @@ impl Model {
         self.clone().append(partition, record) != Err(Refusal::Full)
     }
 
-    /// Fails if the topic refuses a record of this weight even when it has room.
-    pub(super) fn check_acceptable(&self, weight: u64) -> Result<(), Refusal> {
-        if self.closed {
-            return Err(Refusal::Closed);
-        }
-        if self.spec.max_bytes.is_some_and(|max| weight > max) {
-            return Err(Refusal::TooLarge);
-        }
-        if self.finished {
+    /// Fails if the topic refuses records even when it has room.
+    pub(super) fn check_accepts_records(&self) -> Result<(), Refusal> {
+        if self.closed || self.finished {
             return Err(Refusal::Closed);
         }
         Ok(())
@@ -942,8 +915,7 @@ impl Model {
         if partition >= self.spec.partitions {
             return Err(Refusal::NoPartition);
         }
-        let weight = weight(record.payload);
-        self.check_acceptable(weight)?;
+        self.check_accepts_records()?;
 
         self.check_records_as_publisher(partition);
         let full = self.full_capacities(partition);
@@ -958,7 +930,6 @@ impl Model {
             }
             return Err(Refusal::Full);
         }
-        self.free_bytes(partition, weight)?;
         let offset = self.logs[partition].end();
         if offset - self.logs[partition].memory_start() == self.spec.capacity {
             self.remove_oldest(partition);
@@ -999,35 +970,6 @@ impl Model {
             None if self.backlog(partition) == self.logs[partition].end() - start => vec![None],
             None => Vec::new(),
         }
-    }
-
-    /// Returns whether a record of this weight would exceed the byte limit.
-    pub(super) fn lacks_bytes(&self, partition: usize, weight: u64) -> bool {
-        self.spec
-            .max_bytes
-            .is_some_and(|max| self.logs[partition].bytes() + weight > max)
-    }
-
-    /// Removes the oldest records until a record of this weight fits.
-    fn free_bytes(&mut self, partition: usize, weight: u64) -> Result<(), Refusal> {
-        while self.lacks_bytes(partition, weight) {
-            let retainers = self.retainers(partition);
-            if !retainers.is_empty() {
-                for group in retainers.into_iter().flatten() {
-                    self.groups[group].events.insert(Event::OutOfBytes);
-                }
-                return Err(Refusal::Full);
-            }
-            self.remove_for_bytes(partition);
-        }
-        Ok(())
-    }
-
-    /// Removes the oldest record, which no group retains, because of the byte limit.
-    pub(super) fn remove_for_bytes(&mut self, partition: usize) {
-        self.remove_oldest(partition);
-        self.apply_retention();
-        self.note(Event::RemovedForBytes);
     }
 
     fn remove_oldest(&mut self, partition: usize) {
@@ -1482,7 +1424,6 @@ impl Model {
 
     /// Returns how many records a push member acquires at once.
     pub(super) fn prefetch(&mut self, group: usize, member: usize) -> usize {
-        let is_lossy = self.spec.drop_oldest || self.spec.max_age.is_some() || self.spec.is_durable;
         let group = &mut self.groups[group];
         let GroupSpec {
             order,
@@ -1499,7 +1440,6 @@ impl Model {
         prefetch.unwrap_or(match driver {
             Driver::PushBatches if order != Order::Partition => 256,
             Driver::PushBatches => usize::MAX,
-            _ if is_lossy && self.spec.max_bytes.is_some() => 1,
             _ if group.spec.has_filter() => 1,
             _ if order != Order::Partition || policy.is_some() => 1,
             Driver::PushRecords if group.partitions_of(member).len() > 1 => 8,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ringlog::{Order, StartAt};
 
-use super::{Entry, Event, Group, Model, Progress, Settlement, State, weight};
+use super::{Entry, Event, Group, Model, Progress, Settlement, State};
 
 /// The default of `GroupConfig::max_waiting` on a durable topic.
 const DURABLE_MAX_WAITING: usize = 65_536;
@@ -277,7 +277,7 @@ impl Model {
             events,
             ..
         } = &mut self.groups[group];
-        let (progress, log) = (&partitions[partition], &self.logs[partition]);
+        let progress = &partitions[partition];
 
         if progress.retry_queue_len() + blocked >= spec.max_waiting.unwrap_or(default_max_waiting) {
             let event = match blocked {
@@ -289,15 +289,6 @@ impl Model {
             let next = progress.queue.front();
             let is_inherited = next.is_some_and(|next| progress.inherited.contains_key(next));
             events.extend(is_inherited.then_some(Event::InheritedWhileFull));
-            return 0;
-        }
-
-        let copies = progress.retry_queue().filter(|(_, entry)| entry.has_copy);
-        let bytes: u64 = copies
-            .map(|(offset, _)| weight(log.records[offset as usize].payload))
-            .sum();
-        if self.spec.max_bytes.is_some_and(|max| bytes >= max) {
-            events.extend((!progress.queue.is_empty()).then_some(Event::RetryQueueOutOfBytes));
             return 0;
         }
 

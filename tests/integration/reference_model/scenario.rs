@@ -106,7 +106,6 @@ pub(super) struct TopicSpec {
     pub(super) max_age: Option<u64>,
     pub(super) single_producer: bool,
     pub(super) has_keys: bool,
-    pub(super) max_bytes: Option<u64>,
     /// `None` if the scenario delays no records.
     pub(super) delay_capacity: Option<usize>,
     /// The weights of the partitions, if they are priority levels.
@@ -444,7 +443,6 @@ impl Scenario {
             single_producer: chance(u, 3)?,
             // Without keys, the model could not tell which partitions a batch is published to.
             has_keys: !chance(u, 2)? || partitions > 1 || combination.order == Order::Key,
-            max_bytes: None,
             delay_capacity: None,
             weights: weights.filter(|_| partitions > 1),
             wildcards: setup[1][13],
@@ -459,9 +457,6 @@ impl Scenario {
         // It cannot do that for a record that becomes due just when another one expires.
         if !topic.single_producer && topic.max_age.is_none() && chance(u, 2)? {
             topic.delay_capacity = Some(*u.choose(&[2, 5, 100])?);
-        }
-        if combination.policy != Some(Policy::DropNewest) && chance(u, 4)? {
-            topic.max_bytes = Some(*u.choose(&[8, 9, 14, 40])?);
         }
 
         let more = &mut Unstructured::new(setup[2..].as_flattened());
@@ -632,8 +627,7 @@ fn group(
 
 /// May add a filter to a group, if its settings allow one.
 fn with_filter(u: &mut Unstructured<'_>, topic: &TopicSpec, spec: GroupSpec) -> Result<GroupSpec> {
-    let would_copy_bytes = spec.drops() && topic.max_bytes.is_some();
-    if !topic.has_exclusions || would_copy_bytes || (spec.after != 0 && spec.policy.is_some()) {
+    if !topic.has_exclusions || (spec.after != 0 && spec.policy.is_some()) {
         return Ok(spec);
     }
 

@@ -1,8 +1,8 @@
 //! The model's rules for durable topics.
 //!
-//! The disk keeps every record that a group needs, so the capacity and the byte limit decide only
-//! which records are also in memory. A group receives a record once it is stored, and does not make
-//! publishers wait unless its overflow policy blocks.
+//! The disk keeps every record that a group needs, so the capacity decides only which records are
+//! also in memory. A group receives a record once it is stored, and does not make publishers wait
+//! unless its overflow policy blocks.
 
 use super::super::scenario::Policy;
 use super::{Event, Group, Log, Model, Progress};
