@@ -362,8 +362,10 @@ fn finished_partition_does_not_stop_its_member_during_close() -> TestResult {
 
     let simulator = Simulator::new(0);
     let broker = simulator.broker();
-    let source = broker.create_topic("source", TopicConfig::<u64>::new())?;
-    let sink = broker.create_topic("sink", TopicConfig::new().partitions(2))?;
+
+    // A close seals the topics in name order.
+    let source = broker.create_topic("first", TopicConfig::<u64>::new())?;
+    let sink = broker.create_topic("second", TopicConfig::new().partitions(2))?;
     let retry = RetryPolicy::fixed(2, millis(1));
     let group = sink.group("g", GroupConfig::earliest().retry(retry))?;
     group.subscribe_per_partition("m", |_| FlakyHandler::new(1).handler())?;

@@ -433,3 +433,18 @@ fn gap_that_was_reported_before_a_flush_is_not_reported_after_a_restart() -> Tes
     }
     Ok(())
 }
+
+#[test]
+fn receive_gets_a_full_batch_from_the_ring_of_a_durable_topic() -> TestResult {
+    let broker = open(&SimulatedDisk::new(1));
+    let topic = broker.create_topic("t", config().capacity(4096))?;
+    store(&topic, 0..1100);
+    let mut consumer = topic.consumer(GroupConfig::earliest())?;
+
+    for expected in [0..400, 400..800, 800..1100] {
+        let batch = consumer.try_recv(400)?;
+        assert!(batch.iter().map(|record| *record).eq(expected));
+        batch.ack()?;
+    }
+    Ok(())
+}
