@@ -336,6 +336,23 @@ fn ephemeral_group_whose_member_leaves_before_its_end_is_deleted() -> TestResult
 }
 
 #[test]
+fn ephemeral_group_that_reaches_its_end_after_a_close_stays_in_the_stats() -> TestResult {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+    let consumer = topic.consumer(GroupConfig::earliest())?;
+    topic.publish(7)?;
+    topic.finish();
+    assert!(!broker.close_timeout(millis(5)).is_drained());
+
+    consumer.for_each(|_| Err(Failure::reject("invalid")))?;
+
+    let stats = broker.stats();
+    assert_eq!(stats.topics[0].groups[0].counters.dead_lettered, 1);
+    Ok(())
+}
+
+#[test]
 fn every_kind_of_publish_is_refused_and_returns_its_value() -> TestResult {
     for backend in BACKENDS {
         let simulator = backend.simulator();
