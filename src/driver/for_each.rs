@@ -51,9 +51,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// use ringlog::{Broker, GroupConfig, TopicConfig};
     ///
     /// let broker = Broker::new();
-    /// let (debits, mut feed) = broker.create_single_producer("debits",
-    /// TopicConfig::<u32>::new())?; let ledger = debits.group("ledger",
-    /// GroupConfig::earliest().halt_on_failure())?;
+    /// let config = TopicConfig::<u32>::new();
+    /// let (debits, mut feed) = broker.create_single_producer("debits", config)?;
+    /// let ledger = debits.group("ledger", GroupConfig::earliest().halt_on_failure())?;
     ///
     /// // The topic ends when this thread drops `feed`.
     /// let feeder = std::thread::spawn(move || feed.publish_batch(&mut vec![30, 50]));

@@ -568,10 +568,10 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
                 error: StorageError::new(StorageErrorKind::Encode, reason),
             })?;
 
-        let weight = payload.len() as u64;
+        let size = payload.len() as u64;
         let max_bytes = outbox.max_payload() as u64;
-        if weight > max_bytes {
-            return Err(PublishErrorKind::TooLarge { weight, max_bytes });
+        if size > max_bytes {
+            return Err(PublishErrorKind::TooLarge { size, max_bytes });
         }
 
         let key = router.keys.as_ref().and_then(|keys| (keys.hash)(value));
@@ -735,9 +735,10 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(broker: ringlog::Broker, orders: ringlog::jetstream::RemoteTopic<u64>) ->
-    /// Result<(), ringlog::Error> { let report = broker.close_async().await; for order in
-    /// orders.take_unconfirmed() {
+    /// # use ringlog::{Broker, Error, jetstream::RemoteTopic};
+    /// # async fn example(broker: Broker, orders: RemoteTopic<u64>) -> Result<(), Error> {
+    /// let report = broker.close_async().await;
+    /// for order in orders.take_unconfirmed() {
     ///     eprintln!("order {order} may not be stored");
     /// }
     /// report.into_result()

@@ -379,7 +379,7 @@ fn deletion_resets_gauges_and_recreation_continues_counters() -> TestResult {
                 ("queued_records t g 0", 1),
                 ("members t g", 1),
                 (AGE, 3),
-                ("cursor_age_seconds t g 0", 3),
+                ("window_age_seconds t g 0", 3),
             ];
             registry.expect(&reporter, &[&counters[..], &gauges].concat());
             match deletes_topic {
@@ -534,7 +534,7 @@ fn max_deleted_names_decides_when_new_names_share_their_series() -> TestResult {
 }
 
 #[test]
-fn cursor_age_tells_a_failing_key_from_a_stalled_group() -> TestResult {
+fn window_age_tells_a_failing_key_from_a_stalled_group() -> TestResult {
     let (simulator, reporter, registry) = setup();
     let config = TopicConfig::new().capacity(2).timestamps();
     let config = config.key_with(|value: &u64| value % 10);
@@ -552,7 +552,7 @@ fn cursor_age_tells_a_failing_key_from_a_stalled_group() -> TestResult {
 
     let read = || {
         let values = registry.scrape(&reporter);
-        let names = ["cursor_age_seconds", "waiting_records", "delayed_keys"];
+        let names = ["window_age_seconds", "waiting_records", "delayed_keys"];
         (
             values[AGE],
             names.map(|name| values[&format!("{name} t g 0")]),

@@ -34,7 +34,7 @@ fn stats_round_trip() -> TestResult {
         "partitions": [{
             "start": 0, "committed": 1, "next": 3, "end": 4, "lag": 3, "unacked": 3, "in_flight": 2,
             "oldest_unacked_age": { "secs": 5, "nanos": 0 }, "counters": counters,
-            "waiting": 0, "delayed_keys": 0, "cursor": 1,
+            "waiting": 0, "delayed_keys": 0, "window_start": 1,
         }],
     });
     let partition = json!({

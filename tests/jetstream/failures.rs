@@ -231,13 +231,13 @@ fn oversized_record_is_returned() {
         let Err(PublishError {
             value,
             kind: TooLarge {
-                weight, max_bytes, ..
+                size, max_bytes, ..
             },
         }) = topic.publish(vec![7; 4096])
         else {
             panic!("the record was not rejected as too large");
         };
-        assert_eq!((value, weight), (vec![7; 4096], 4096));
+        assert_eq!((value, size), (vec![7; 4096], 4096));
 
         // The largest accepted record is stored, and can also become a dead letter.
         assert_eq!(topic.publish(vec![7; max_bytes as usize])?.await?, at(0, 0));

@@ -29,7 +29,7 @@ fn fail_next(consumer: &mut Consumer<Payload>) {
     consumer.try_recv(1).unwrap().nack("failed").unwrap();
 }
 
-/// The cursor passes both records, and the stage must see neither as committed.
+/// The window's start passes both records, and the stage must see neither as committed.
 #[test]
 fn stage_against_a_failure_and_a_later_ack() {
     check(2, [vec![]], || {
@@ -110,7 +110,7 @@ fn stage_against_the_dead_letter_of_a_retry() {
     });
 }
 
-/// The seek empties the queue and moves the cursor back, so no record is ever committed.
+/// The seek empties the queue and moves the window back, so no record is ever committed.
 #[test]
 fn stage_against_a_seek_that_empties_the_queue() {
     check(2, [vec![]], || {

@@ -1356,7 +1356,7 @@ impl Harness {
             assert_eq!((actual.start, actual.end), (progress.start, end));
             assert_eq!((actual.committed, actual.lag), (committed, end - committed));
             if !group.deleted {
-                assert_eq!(actual.cursor, progress.cursor);
+                assert_eq!(actual.window_start, progress.window_start);
             }
             assert_eq!(actual.waiting, progress.waiting_len() as u64);
             assert_eq!(actual.next, progress.waiting().next().unwrap_or(end));

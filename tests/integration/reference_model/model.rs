@@ -353,7 +353,7 @@ pub(super) struct Progress {
     /// The highest gating offset since the last seek.
     passed: u64,
     /// The records below this offset are settled, or have waited in the retry queue.
-    pub(super) cursor: u64,
+    pub(super) window_start: u64,
     redriven: BTreeMap<u64, Redriven>,
     /// For each key that has a redriven record, the record whose turn it is.
     key_turns: BTreeMap<u8, u64>,
@@ -568,7 +568,7 @@ impl Progress {
             counters,
             queue,
             withheld,
-            cursor: target,
+            window_start: target,
             checked_end: target,
             ..Self::default()
         };
@@ -1748,7 +1748,7 @@ impl Model {
                     self.admit_behind_key(group, partition, offset);
                     self.clone_retries(group, partition);
 
-                    // That can have moved the cursor past a redriven record.
+                    // That can have moved the window's start past a redriven record.
                     if may_retry && self.next_redriven(group, partition, 0).is_some() {
                         return self.choose_batch(group, partition, size, turn);
                     }

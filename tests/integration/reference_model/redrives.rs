@@ -250,7 +250,8 @@ impl Model {
 
         if let Some(Redriven { key, .. }) = progress.redriven.get(&offset) {
             let is_behind_other = |key| progress.key_turns[&key] != offset;
-            return offset < progress.cursor && (has_failed || key.is_some_and(is_behind_other));
+            return offset < progress.window_start
+                && (has_failed || key.is_some_and(is_behind_other));
         }
 
         let is_unchecked = spec.has_filter() && offset >= progress.checked_end;
@@ -347,7 +348,7 @@ impl Model {
                 continue;
             }
 
-            let wait = if offset >= progress.cursor {
+            let wait = if offset >= progress.window_start {
                 Event::RedriveWaitedForEarlier
             } else if key.is_some_and(|key| progress.key_turns[&key] != offset)
                 || self.has_key_outside_retry_queue(group, partition, offset)

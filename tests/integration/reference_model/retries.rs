@@ -78,15 +78,15 @@ impl Progress {
         }
     }
 
-    /// Moves the cursor over the records that are settled or wait in the retry queue.
-    pub(super) fn advance_cursor(&mut self) {
-        let stops_cursor = |offset: &u64| {
+    /// Moves the window's start over the records that are settled or wait in the retry queue.
+    pub(super) fn advance_window_start(&mut self) {
+        let stops_window = |offset: &u64| {
             let entry = self.window.get(offset);
-            *offset >= self.cursor && entry.is_none_or(Entry::is_in_window)
+            *offset >= self.window_start && entry.is_none_or(Entry::is_in_window)
         };
 
-        let cursor = self.unsettled().find(stops_cursor);
-        self.cursor = cursor.unwrap_or(self.end);
+        let first = self.unsettled().find(stops_window);
+        self.window_start = first.unwrap_or(self.end);
     }
 
     /// Returns the first record that the log must keep for the group.
@@ -151,7 +151,7 @@ impl Model {
 
     /// Updates what depends on how far a group has admitted and settled its records.
     pub(super) fn update_positions(&mut self, group: usize, partition: usize) {
-        self.groups[group].partitions[partition].advance_cursor();
+        self.groups[group].partitions[partition].advance_window_start();
         self.update_turns(group, partition);
     }
 
