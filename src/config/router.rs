@@ -65,7 +65,8 @@ impl<T> Router<T> {
 
     /// Returns the value with its partition. Taking it by value lets it stay in registers when
     /// there is one partition, because only the other branch needs its address.
-    #[inline]
+    // When a change elsewhere kept this from being inlined, a publish took twice as long.
+    #[inline(always)]
     pub(crate) fn route_owned(&self, value: T) -> (u32, T) {
         if self.partitions == 1 {
             return (0, value);
