@@ -25,6 +25,7 @@ pub(crate) mod cursor;
 pub(crate) mod intake;
 pub(crate) mod progress;
 pub(crate) mod source;
+mod state_lock;
 mod stats;
 pub(crate) mod wake_on;
 pub(crate) mod window;

@@ -7,11 +7,14 @@ use std::time::Duration;
 
 use proptest::collection;
 use proptest::prelude::*;
+use proptest::sample::Index;
 use proptest::test_runner::RngSeed;
 
 use super::fixture::{A, B, Fixture};
 use super::indexes::check_indexes;
-use super::operations::{Operation, configs, operations};
+use super::operations::{
+    Operation, configs, operations, work_queue_configs, work_queue_operations,
+};
 use crate::delivery::acquire::{Acquired, Available};
 use crate::delivery::config::WindowConfig;
 use crate::delivery::intake::{FilterResult, SkipReason};
@@ -19,7 +22,8 @@ use crate::delivery::progress::Progress;
 use crate::delivery::window::retries::RetryState;
 use crate::delivery::window::spans::{InFlight, State};
 use crate::delivery::window::{
-    Arrival, DeliveryId, Exhausted, Outcome, ReadAhead, Resume, SettleErrorKind, Suspension, Window,
+    AdvanceCache, Arrival, DeliveryId, Exhausted, Outcome, ReadAhead, Resume, SettleErrorKind,
+    Suspension, Window,
 };
 use crate::time::Timestamp;
 use crate::types::MemberId;
@@ -84,7 +88,7 @@ impl Checker {
         self.check_structure();
         check_indexes(&self.fixture);
         self.check_order();
-        if !matches!(operation, Operation::Seek { .. }) {
+        if !matches!(operation, Operation::Seek { .. } | Operation::Continue(_)) {
             self.check_transitions(&before, operation);
         }
         self.check_sleepers();
@@ -275,6 +279,7 @@ impl Checker {
                     self.settle(id, part.unwrap_or(all), outcome);
                 }
             }
+            Operation::Continue(ref choices) => self.continue_deliveries(choices),
             Operation::AckThrough { member, ahead } => {
                 let member = MemberId(member);
                 let last = progress.window.committed() + ahead;
@@ -353,6 +358,75 @@ impl Checker {
             Operation::Delete => {
                 progress.delete(log.end());
                 assert_eq!(progress.window.spans.in_flight().count(), 0);
+            }
+        }
+    }
+
+    /// Advances deliveries as the cursor does, in the cache while that is open, and then folds it.
+    /// Each step and the result must be those of the same advances in the window.
+    fn continue_deliveries(&mut self, choices: &[Index]) {
+        let Fixture {
+            progress,
+            log,
+            moment,
+        } = &mut self.fixture;
+        let window = &mut progress.window;
+
+        // Only the members of such a group read ahead.
+        let reads_ahead = self.config.admits_all() && self.config.order != Order::Partition;
+        if !reads_ahead || log.start.offset > 0 {
+            return;
+        }
+        let read_ahead = ReadAhead {
+            end: log.end(),
+            key_hashes: &log.keys,
+        };
+
+        let single_records = window.deliveries.iter().filter(|(_, delivery)| {
+            let Range { start, end } = delivery.offsets;
+            end == start + 1 && window.entry(start).is_none()
+        });
+        let ids = Vec::from_iter(single_records.map(|(id, _)| id));
+        if ids.is_empty() {
+            return;
+        }
+
+        let mut expected = window.clone();
+        let mut cache = AdvanceCache::default();
+
+        for choice in choices {
+            let id = *choice.get(&ids);
+            let offset = expected.deliveries.get(id).unwrap().offsets.start;
+            let start = expected.start();
+            let next = expected.try_advance(id, offset, read_ahead, moment.now);
+
+            if cache.is_open() {
+                let fenced = cache.try_advance(DeliveryId::default(), read_ahead.end);
+                assert!(fenced.is_none(), "a wrong id is accepted");
+
+                let committed = Some(expected.committed()).filter(|&new| new != start);
+                let advanced = cache.try_advance(id, read_ahead.end);
+                assert_eq!(
+                    advanced.map(|advanced| (advanced.next, advanced.committed)),
+                    next.map(|next| (next, committed))
+                );
+            } else if window
+                .try_advance(id, offset, read_ahead, moment.now)
+                .is_some()
+            {
+                window.open_cache(&mut cache);
+            }
+        }
+
+        if cache.is_open() {
+            window.fold(&mut cache);
+        }
+        assert_eq!(format!("{window:?}"), format!("{expected:?}"));
+
+        // Later operations settle the records that these deliveries have now.
+        for (id, offsets) in &mut self.deliveries {
+            if ids.contains(id) {
+                *offsets = window.deliveries.get(*id).unwrap().offsets.clone();
             }
         }
     }
@@ -877,6 +951,19 @@ proptest! {
     fn random_operations_keep_invariants_and_liveness(
         config in configs(),
         operations in collection::vec(operations(), 0..150),
+    ) {
+        let mut checker = Checker::new(config);
+        for operation in &operations {
+            checker.step(operation);
+        }
+
+        checker.finish();
+    }
+
+    #[test]
+    fn random_operations_between_advances_keep_invariants_and_liveness(
+        config in work_queue_configs(),
+        operations in collection::vec(work_queue_operations(), 0..40),
     ) {
         let mut checker = Checker::new(config);
         for operation in &operations {

@@ -37,6 +37,8 @@ pub(super) enum Operation {
         part: Option<(u64, u64)>,
         outcome: Outcome,
     },
+    /// Each of these deliveries, in turn, acknowledges its only record and continues with the next.
+    Continue(Vec<Index>),
     AckThrough {
         member: u64,
         ahead: u64,
@@ -147,6 +149,7 @@ pub(super) fn operations() -> impl Strategy<Value = Operation> {
             .prop_map(|(member, max)| Operation::Acquire { member, max }),
         100 => settle
             .prop_map(|(delivery, part, outcome)| Operation::Settle { delivery, part, outcome }),
+        20 => continuations(),
         8 => (member(), 0..6_u64)
             .prop_map(|(member, ahead)| Operation::AckThrough { member, ahead }),
         20 => any::<Index>().prop_map(Operation::DeadLetter),
@@ -162,5 +165,30 @@ pub(super) fn operations() -> impl Strategy<Value = Operation> {
         5 => (any::<Index>(), any::<bool>(), select(vec![0, 2, u64::MAX]))
             .prop_map(|(to, acknowledge, keep)| Operation::Seek { to, acknowledge, keep }),
         1 => select(vec![Operation::Seal, Operation::Seal, Operation::Delete]),
+    ]
+}
+
+fn continuations() -> impl Strategy<Value = Operation> {
+    collection::vec(any::<Index>(), 1..8).prop_map(Operation::Continue)
+}
+
+/// Returns settings with which the advance cache can open.
+pub(super) fn work_queue_configs() -> impl Strategy<Value = WindowConfig> {
+    configs().prop_map(|config| WindowConfig {
+        order: Order::Shared,
+        overflow: None,
+        lease: None,
+        has_filter: false,
+        ..config
+    })
+}
+
+/// Returns mostly the operations of a healthy work queue, with any other one between them.
+pub(super) fn work_queue_operations() -> impl Strategy<Value = Operation> {
+    prop_oneof![
+        2 => Just(Operation::Publish(vec![0; 8])),
+        1 => (0..MEMBERS).prop_map(|member| Operation::Acquire { member, max: 1 }),
+        3 => continuations(),
+        4 => operations(),
     ]
 }
