@@ -148,6 +148,24 @@ fn no_partition_moves_to_a_consumer_that_has_been_closed() -> TestResult {
 }
 
 #[test]
+fn member_that_restarts_after_another_has_reached_the_end_gets_its_partition_back() -> TestResult {
+    let simulator = Simulator::new(1);
+    let config = TopicConfig::<u64>::new().partitions(2);
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", retrying())?;
+    topic.publish_to(1, 7)?;
+    topic.finish();
+
+    let mut finished = group.consumer("a")?;
+    let crashed = group.consumer("b")?;
+    assert_eq!(finished.try_recv(1).unwrap_err(), RecvError::Closed);
+    drop(crashed);
+
+    assert_eq!(consume(&mut group.consumer("b")?), [7]);
+    Ok(())
+}
+
+#[test]
 fn member_with_a_task_for_each_partition_finishes_its_slowest_partition() {
     each_backend_and_driver(&[Order::Partition], &[1000], |fixture, topic, _| {
         let group = fixture.group(topic, "g", retrying())?;

@@ -3,6 +3,8 @@
 //! An end and a close both *seal* the topic. After an end, groups and members can still join, and
 //! each member runs until its partitions are finished.
 
+use ringlog::Order;
+
 use super::{Event, Model};
 
 impl Model {
@@ -47,6 +49,9 @@ impl Model {
         }
 
         self.groups[group].fix_owners();
+        if self.groups[group].spec.order == Order::Partition {
+            self.groups[group].member(member).has_finished = true;
+        }
 
         let driver = self.groups[group].member(member).spec.driver;
         self.note(Event::ReachedEnd(driver));

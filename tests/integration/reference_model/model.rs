@@ -305,6 +305,8 @@ pub(super) struct Member {
     pub(super) id: usize,
     pub(super) spec: MemberSpec,
     pub(super) stalled: bool,
+    /// Whether it has reached the end of the topic in partition order.
+    has_finished: bool,
     /// The time by which a consumer in partition order must ask for records.
     pub(super) poll_deadline: u64,
     /// Whether a seek has happened during a push handler's call, so that the deadline applies.
@@ -650,16 +652,9 @@ impl Group {
     }
 
     fn planned_owner(&self, partition: usize) -> Option<usize> {
-        let fixed = |p| {
-            self.members
-                .iter()
-                .find(|m| m.spec.fixed_partition == Some(p))
-        };
-        let dynamic: Vec<_> = self
-            .members
-            .iter()
-            .filter(|m| m.spec.fixed_partition.is_none())
-            .collect();
+        let unfinished = || self.members.iter().filter(|m| !m.has_finished);
+        let fixed = |p| unfinished().find(|m| m.spec.fixed_partition == Some(p));
+        let dynamic = Vec::from_iter(unfinished().filter(|m| m.spec.fixed_partition.is_none()));
         let free: Vec<_> = (0..self.partitions.len())
             .filter(|&p| fixed(p).is_none())
             .collect();
@@ -1217,6 +1212,7 @@ impl Model {
                 level_ends: [0; 3],
                 former_partitions: None,
                 has_unknown_levels: false,
+                has_finished: false,
                 is_late: self.finished,
             });
             group.fill_vacancies();
