@@ -92,5 +92,8 @@ fuzz() {
     local options=(-max_total_time="$2" -len_control=0 -timeout=60)
     [ ! -f "fuzz/$1.dict" ] || options+=(-dict="fuzz/$1.dict")
 
-    cargo_fuzz run "${@:3}" "$1" -- "${options[@]}" -verbosity=0 -print_funcs=0 -print_final_stats=1
+    # libFuzzer reads both directories, and writes only to the first, which Git ignores.
+    mkdir -p "fuzz/corpus/$1"
+    cargo_fuzz run "${@:3}" "$1" "fuzz/corpus/$1" "fuzz/seeds/$1" -- \
+        "${options[@]}" -verbosity=0 -print_funcs=0 -print_final_stats=1
 }

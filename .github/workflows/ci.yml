@@ -9,14 +9,15 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    # Each Monday, to notice new advisories.
+    # Each Monday, for the `weekly` job and to notice new advisories.
     - cron: "0 6 * * 1"
 
 permissions:
   contents: read
 
+# The event is part of the group, so that a push does not cancel the weekly run.
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 defaults:
@@ -86,6 +87,28 @@ jobs:
       - run: .ci/run ${{ matrix.steps }}
       - if: matrix.steps == 'jetstream'
         run: scripts/extended jetstream
+
+  # These steps are too slow for every change.
+  weekly:
+    if: github.event_name == 'schedule'
+    strategy:
+      fail-fast: false
+      matrix:
+        steps: [slow_loom, orderings, fuzz]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    env:
+      # For each target.
+      FUZZ_SECONDS: 1800
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup default "$RUST_VERSION" && rustup component add clippy
+      - run: scripts/extended ${{ matrix.steps }}
+      - if: failure() && matrix.steps == 'fuzz'
+        uses: actions/upload-artifact@v4
+        with:
+          name: failing-inputs
+          path: fuzz/artifacts
 
   advisories:
     runs-on: ubuntu-24.04
