@@ -79,7 +79,7 @@ fn setup(traffic: Traffic, records: u64) -> Setup {
         receivers: Receivers::FanOut(1),
         batch: 1,
         work: 0,
-        has_handler_work: false,
+        handler_work: Duration::ZERO,
         partitions: 1,
         placement: Placement::TwoCores,
         is_lossy: false,

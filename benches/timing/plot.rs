@@ -12,7 +12,7 @@ use plotters::coord::ranged1d::{KeyPointHint, NoDefaultFormatting, ValueFormatte
 use plotters::element::DashedPathElement;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
-use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
+use ringlog_benches::results::{Axes, Chart, Results, Summary};
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
@@ -32,11 +32,8 @@ const LATENCY_CHARTS: [&str; 2] = [
 
 fn main() -> Result<()> {
     let directory = Results::directory();
-    let Results { rows, charts } = load(&directory)?;
+    let charts = load(&directory)?;
     let directory = directory.canonicalize()?;
-
-    let targets = Vec::from_iter(rows.iter().filter(|row| row.required.is_some()));
-    write(&directory.join("targets.svg"), &targets, draw_targets)?;
 
     let select = |is_selected: fn(&Axes) -> bool| {
         Vec::from_iter(charts.iter().filter(|chart| is_selected(&chart.axes)))
@@ -55,15 +52,15 @@ fn main() -> Result<()> {
         ),
     ];
     for (name, charts) in plots {
-        write(&directory.join(name), charts, draw)?;
+        write(&directory.join(name), charts)?;
     }
     Ok(())
 }
 
 /// Draws a plot, or removes the one from an earlier run if there is nothing to draw.
-fn write<T>(path: &Path, items: &[T], draw: fn(&Path, &[T]) -> Result<()>) -> Result<()> {
-    if !items.is_empty() {
-        draw(path, items).with_context(|| format!("failed to draw {}", path.display()))?;
+fn write(path: &Path, charts: &[&Chart]) -> Result<()> {
+    if !charts.is_empty() {
+        draw(path, charts).with_context(|| format!("failed to draw {}", path.display()))?;
         println!("wrote {}", path.display());
     } else if path.exists() {
         fs::remove_file(path)?;
@@ -75,8 +72,8 @@ fn write<T>(path: &Path, items: &[T], draw: fn(&Path, &[T]) -> Result<()>) -> Re
     Ok(())
 }
 
-/// Returns the results of all JSON files in `directory`, in the order of the files' names.
-fn load(directory: &Path) -> Result<Results> {
+/// Returns the charts of all JSON files in `directory`, in the order of the files' names.
+fn load(directory: &Path) -> Result<Vec<Chart>> {
     let missing = || {
         format!(
             "no results to plot in {}; run scripts/bench",
@@ -94,13 +91,11 @@ fn load(directory: &Path) -> Result<Results> {
     ensure!(!paths.is_empty(), missing());
     paths.sort();
 
-    let mut rows = Vec::new();
     let mut charts = Vec::new();
     for path in paths {
         let context = || format!("failed to read {}", path.display());
         let json = fs::read(&path).with_context(context)?;
         let results: Results = serde_json::from_slice(&json).with_context(context)?;
-        rows.extend(results.rows);
         charts.extend(results.charts);
     }
 
@@ -108,82 +103,7 @@ fn load(directory: &Path) -> Result<Results> {
         .iter_mut()
         .for_each(|chart| chart.series.retain(|(_, points)| !points.is_empty()));
     charts.retain(|chart| !chart.series.is_empty());
-    Ok(Results { rows, charts })
-}
-
-/// Draws a line for each row, with its ratio and its targets on a logarithmic scale.
-fn draw_targets(path: &Path, rows: &[&Row]) -> Result<()> {
-    const NAMES_WIDTH: i32 = 840;
-    const SCALE_WIDTH: i32 = 480;
-    const MET: RGBColor = RGBColor(0x00, 0x72, 0xb2);
-    const MISSED: RGBColor = RGBColor(0xd5, 0x5e, 0x00);
-    const NOTE: &str = "Ratio to the peer: median and range. Lower is better. \
-        The black mark is the required ratio, and the gray mark is the goal.";
-
-    // The scale extends over whole powers of ten, and at least from 0.1 to 10.
-    let extremes = Summary::of(rows.iter().flat_map(|row| [row.ratio.min, row.ratio.max]));
-    let lowest = extremes.min.clamp(1e-3, 0.1).log10().floor();
-    let highest = extremes.max.clamp(10.0, 1e5).log10().ceil();
-    let x = |ratio: f64| {
-        let fraction = (ratio.log10() - lowest) / (highest - lowest);
-        NAMES_WIDTH + (fraction.clamp(0.0, 1.0) * f64::from(SCALE_WIDTH)).round() as i32
-    };
-
-    let top = 3 * LINE;
-    let bottom = top + rows.len() as i32 * LINE;
-    let size = (
-        (NAMES_WIDTH + SCALE_WIDTH + 140) as u32,
-        (bottom + MARGIN) as u32,
-    );
-    let root = SVGBackend::new(path, size).into_drawing_area();
-    root.fill(&WHITE)?;
-    root.draw_text(NOTE, &font(HPos::Left), (MARGIN, LINE))?;
-
-    for power in lowest as i32..=highest as i32 {
-        let tick = 10_f64.powi(power);
-        root.draw(&PathElement::new(
-            [(x(tick), top), (x(tick), bottom)],
-            GREY.mix(0.4),
-        ))?;
-        root.draw_text(
-            &tick.to_string(),
-            &font(HPos::Center),
-            (x(tick), top - LINE / 2),
-        )?;
-    }
-
-    for (row, index) in rows.iter().zip(0..) {
-        let y = top + index * LINE + LINE / 2;
-        let name = format!("{} ({})", row.name, row.peer);
-        root.draw_text(&name, &font(HPos::Right), (NAMES_WIDTH - MARGIN, y))?;
-
-        for (target, color) in [(row.goal, GREY), (row.required, TEXT)] {
-            if let Some(ratio) = target {
-                let ends = [(x(ratio), y - 8), (x(ratio), y + 8)];
-                root.draw(&PathElement::new(ends, color.stroke_width(2)))?;
-            }
-        }
-
-        let Summary { min, median, max } = row.ratio;
-        let (color, verdict) = if row.is_missed() {
-            (MISSED, ", missed")
-        } else {
-            (MET, "")
-        };
-        root.draw(&PathElement::new(
-            [(x(min), y), (x(max), y)],
-            color.stroke_width(2),
-        ))?;
-        root.draw(&Circle::new((x(median), y), 4, color.filled()))?;
-
-        let label = format!("{median:.2}{verdict}");
-        root.draw_text(
-            &label,
-            &font(HPos::Left),
-            (NAMES_WIDTH + SCALE_WIDTH + MARGIN, y),
-        )?;
-    }
-    Ok(root.present()?)
+    Ok(charts)
 }
 
 /// Draws one panel for each chart, in two columns.

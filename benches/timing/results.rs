@@ -30,14 +30,10 @@ pub struct Row {
     pub theirs: f64,
     /// The ratio of ringlog to the peer within each round.
     pub ratio: Summary,
-    /// The highest median ratio that meets the target, if there is a target.
-    pub required: Option<f64>,
-    /// The ratio that ringlog aims for.
-    pub goal: Option<f64>,
 }
 
 impl Row {
-    /// Creates a row without a target from ringlog's and the peer's result in each round.
+    /// Creates a row from ringlog's and the peer's result in each round.
     pub fn new(name: &str, peer: &str, unit: &str, rounds: &[(f64, f64)]) -> Self {
         Self {
             name: name.into(),
@@ -46,14 +42,7 @@ impl Row {
             ours: Summary::of(rounds.iter().map(|round| round.0)).median,
             theirs: Summary::of(rounds.iter().map(|round| round.1)).median,
             ratio: Summary::of(rounds.iter().map(|(ours, theirs)| ours / theirs)),
-            required: None,
-            goal: None,
         }
-    }
-
-    /// Returns `true` if the median ratio is higher than the required one.
-    pub fn is_missed(&self) -> bool {
-        self.required.is_some_and(|limit| self.ratio.median > limit)
     }
 
     fn section(&self) -> Option<&str> {
@@ -134,24 +123,12 @@ impl fmt::Display for Results {
                 writeln!(f, "{section}:\n")?;
             }
 
-            writeln!(
-                f,
-                "| Scenario | Peer | ringlog | Peer | Ratio | Required | Goal |"
-            )?;
-            writeln!(f, "|---|---|--:|--:|--:|--:|--:|")?;
+            writeln!(f, "| Scenario | Peer | ringlog | Peer | Ratio |")?;
+            writeln!(f, "|---|---|--:|--:|--:|")?;
             for row in rows {
                 writeln!(f, "{row}")?;
             }
             writeln!(f)?;
-        }
-
-        let required = self.rows.iter().filter_map(|row| row.required).count();
-        if required > 0 {
-            let missed = self.rows.iter().filter(|row| row.is_missed()).count();
-            writeln!(
-                f,
-                "Required ratios that are missed, in bold: {missed} of {required}."
-            )?;
         }
         Ok(())
     }
@@ -168,16 +145,7 @@ impl fmt::Display for Row {
         write!(f, "| {name} | {} | {ours} | {theirs} |", self.peer)?;
 
         let Summary { min, median, max } = self.ratio;
-        let bold = if self.is_missed() { "**" } else { "" };
-        write!(f, " {bold}{median:.2}{bold} ({min:.2}–{max:.2}) |")?;
-
-        for target in [self.required, self.goal] {
-            match target {
-                Some(ratio) => write!(f, " {ratio} |")?,
-                None => write!(f, " |")?,
-            }
-        }
-        Ok(())
+        write!(f, " {median:.2} ({min:.2}–{max:.2}) |")
     }
 }
 

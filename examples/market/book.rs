@@ -57,17 +57,19 @@ pub struct Book {
     pub quote: Quote,
 }
 
-impl Book {
-    pub(crate) fn new() -> Self {
+impl Default for Book {
+    fn default() -> Self {
         Self {
             bids: [0; LEVELS],
             asks: [0; LEVELS],
             quote: Quote::default(),
         }
     }
+}
 
+impl Book {
     /// Trades `order` at the best prices within its limit, and adds the remainder to the book.
-    pub(crate) fn submit(&mut self, order: &Order) -> Result<Quote, &'static str> {
+    pub fn submit(&mut self, order: &Order) -> Result<Quote, &'static str> {
         if order.price >= LEVELS {
             return Err("the price is outside the book");
         }
@@ -117,7 +119,7 @@ mod tests {
 
     #[test]
     fn order_takes_the_best_prices_within_its_limit_and_then_rests() {
-        let mut book = Book::new();
+        let mut book = Book::default();
         let mut submit = |side, shares, price| {
             let order = Order {
                 symbol: 0,

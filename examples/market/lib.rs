@@ -113,7 +113,7 @@ impl Market {
     /// Creates the topics, and starts the journal and the decoder.
     pub fn open(placement: Placement, file: Box<dyn Write + Send>) -> Result<(Self, Updates)> {
         let broker = Broker::with_config(BrokerConfig::new().wait_strategy(placement.wait));
-        let latencies = STAGES.map(|_| Latency::new());
+        let latencies = STAGES.map(|_| Latency::default());
         let [sent, stored, decoded, _] = latencies.clone();
 
         let config = TopicConfig::new().capacity(CAPACITY).factory(Event::empty);
@@ -174,7 +174,7 @@ impl Market {
     /// are processed, or the error of the stage that has halted.
     pub fn run(mut self, send: impl FnOnce(Feed) -> Result<()> + Send) -> Result<[Book; 4]> {
         self.placement.prepare_thread("engine")?;
-        let mut books = SYMBOLS.map(|_| Book::new());
+        let mut books = SYMBOLS.map(|_| Book::default());
         let [.., matched] = &self.latencies;
 
         thread::scope(|scope| {
@@ -229,8 +229,8 @@ impl Feed {
 #[derive(Clone)]
 pub struct Latency(Arc<Mutex<Histogram<u64>>>);
 
-impl Latency {
-    fn new() -> Self {
+impl Default for Latency {
+    fn default() -> Self {
         const MAX: Duration = Duration::from_secs(60);
 
         let mut histogram =
@@ -240,11 +240,23 @@ impl Latency {
         histogram.reset();
         Self(Arc::new(Mutex::new(histogram)))
     }
+}
 
-    fn record(&self, due: Instant) {
+impl Latency {
+    /// Adds the time that has passed since `due`.
+    pub fn record(&self, due: Instant) {
         let nanos = due.elapsed().as_nanos() as u64;
 
         self.0.lock().unwrap().saturating_record(nanos);
+    }
+
+    /// Returns the latencies so far, and starts again with none.
+    pub fn take(&self) -> Histogram<u64> {
+        let mut histogram = self.0.lock().unwrap();
+        let taken = histogram.clone();
+
+        histogram.reset();
+        taken
     }
 
     /// Returns the number of orders.

@@ -12,7 +12,7 @@ pub const MIN_LEN: usize = 40;
 pub const MAX_LEN: usize = 1500;
 
 /// Replaces the contents of `message`, which then has `len` bytes.
-pub(crate) fn encode(order: &Order, len: usize, message: &mut Vec<u8>) {
+pub fn encode(order: &Order, len: usize, message: &mut Vec<u8>) {
     message.clear();
     message.extend((len as u16).to_le_bytes());
     message.extend([order.symbol as u8, u8::from(order.side == Side::Buy)]);
@@ -23,7 +23,8 @@ pub(crate) fn encode(order: &Order, len: usize, message: &mut Vec<u8>) {
     message.push(sum(message).wrapping_neg());
 }
 
-pub(crate) fn decode(message: &[u8]) -> Result<Order, &'static str> {
+/// Returns the order in `message`, or the reason why it has none.
+pub fn decode(message: &[u8]) -> Result<Order, &'static str> {
     if message.len() < MIN_LEN || sum(message) != 0 {
         return Err("the message is damaged");
     }

@@ -149,16 +149,16 @@ pub(crate) fn work() {
     spin_for(Duration::from_micros(1));
 }
 
-/// Checks each record, and then [works](work).
+/// Checks each record, and then keeps the thread busy for this long.
 #[derive(Clone)]
-pub(crate) struct WithWork(pub(crate) Verifier);
+pub(crate) struct WithWork(pub(crate) Verifier, pub(crate) Duration);
 
 impl Handler for WithWork {
     type Output = Verifier;
 
     fn handle(&mut self, value: &Payload) {
         self.0.check(value);
-        work();
+        spin_for(self.1);
     }
 
     fn finish(&mut self) -> Verifier {
@@ -186,16 +186,16 @@ pub(crate) struct KeyOrder {
     next: Vec<u64>,
     /// The same for all receivers together.
     shared_next: Arc<[CachePadded<AtomicU64>]>,
-    has_work: bool,
+    work: Duration,
 }
 
 impl KeyOrder {
-    pub(crate) fn new(has_work: bool) -> Self {
+    pub(crate) fn new(work: Duration) -> Self {
         Self {
             verifier: Verifier::new(1),
             next: vec![0; ORDER_KEYS as usize],
             shared_next: (0..SHARED_KEYS).map(|_| CachePadded::default()).collect(),
-            has_work,
+            work,
         }
     }
 }
@@ -215,8 +215,8 @@ impl Handler for KeyOrder {
         }
         self.verifier.check_with_order(value, is_in_order);
 
-        if self.has_work {
-            work();
+        if !self.work.is_zero() {
+            spin_for(self.work);
         }
     }
 

@@ -28,6 +28,10 @@ pub(crate) trait Sender: Send + 'static {
     fn send_batch(&mut self, numbers: Range<u64>) {
         numbers.for_each(|n| self.send(payload(n)));
     }
+
+    /// Waits until the receivers have handled every payload, if closing the queue earlier would
+    /// change what they do.
+    fn wait_until_handled(&self) {}
 }
 
 /// The receiving side of a queue.
@@ -50,8 +54,8 @@ pub(crate) struct Setup {
     pub(crate) batch: u64,
     /// The number of dependent multiplications that the sender does for each record.
     pub(crate) work: u32,
-    /// Whether a receiver [works](crate::handlers::work) on each record.
-    pub(crate) has_handler_work: bool,
+    /// How long a receiver keeps its thread busy for each record.
+    pub(crate) handler_work: Duration,
     /// With more than one, ringlog routes records by key, and order holds for each key.
     pub(crate) partitions: u32,
     pub(crate) placement: Placement,
@@ -63,6 +67,9 @@ pub(crate) struct Setup {
 pub(crate) enum Traffic {
     /// The senders send as fast as they can.
     Throughput,
+    /// The senders send every record before the receivers and the measurement start. The queue must
+    /// hold all of them, and the receivers must compete.
+    Backlog,
     /// One record travels to another thread, and back through a second queue.
     RoundTrip,
     /// A round trip with [`Delays`] on both threads.
@@ -114,6 +121,8 @@ pub(crate) enum Placement {
     /// The sender and the receiver are pinned to a core each.
     TwoCores,
     OneCore,
+    /// Each receiver is pinned to a core of its own, and the senders are not pinned.
+    CoreForEachReceiver,
     Unpinned,
     /// No thread is pinned, and another thread spins for each core.
     BusyMachine,
@@ -187,7 +196,7 @@ impl Setup {
             (senders.remove(0), receivers.remove(0))
         };
         match self.traffic {
-            Traffic::Throughput | Traffic::Sparse(_) => self.throughput(queue()),
+            Traffic::Throughput | Traffic::Backlog | Traffic::Sparse(_) => self.throughput(queue()),
             Traffic::RoundTrip | Traffic::DelayedRoundTrip => self.round_trip(pair(), pair()),
             Traffic::Paced(period) | Traffic::Sleeping(period) => self.one_way(pair(), period),
             Traffic::FirstRecord => self.first_records(pair),
@@ -218,8 +227,10 @@ impl Setup {
         let verifier = Verifier::new(streams);
 
         match self.receivers {
-            Receivers::ByKey(_) => self.whole_run(queue, KeyOrder::new(self.has_handler_work)),
-            _ if self.has_handler_work => self.whole_run(queue, WithWork(verifier)),
+            Receivers::ByKey(_) => self.whole_run(queue, KeyOrder::new(self.handler_work)),
+            _ if !self.handler_work.is_zero() => {
+                self.whole_run(queue, WithWork(verifier, self.handler_work))
+            }
             Receivers::Competing(_) => self.whole_run(queue, verifier),
             _ if self.is_lossy => self.whole_run(queue, verifier),
             _ if streams == 1 => self.steady_state(queue, InOrder::default(), InOrder::verify),
@@ -292,8 +303,15 @@ impl Setup {
         let senders = (0..).zip(senders).map(|(index, sender)| {
             let mut sender = CachePadded::new(sender);
             move |start: &Start| {
-                start.wait();
-                self.send_share(&mut *sender, index, records);
+                if let Traffic::Backlog = self.traffic {
+                    self.send_share(&mut *sender, index, records);
+                    start.wait();
+                } else {
+                    start.wait();
+                    self.send_share(&mut *sender, index, records);
+                }
+
+                sender.wait_until_handled();
             }
         });
         let receivers = receivers.into_iter().map(|receiver| {
@@ -399,6 +417,7 @@ impl Setup {
 
             // Dropping the sender ends the queue, which must not delay the last record.
             thread::sleep(Duration::from_millis(1));
+            sender.wait_until_handled();
             sent
         };
         let receive = |start: &Start| receiver.run(ArrivalLog::new(total), || start.wait()).0;
@@ -426,15 +445,20 @@ impl Setup {
             OnceLock::new(),
         );
         let (cores, is_finished) = (cores(), AtomicBool::new(false));
-        let pin = |index: usize| {
-            let core = match self.placement {
-                Placement::TwoCores => cores.get(index),
-                Placement::OneCore => cores.first(),
-                Placement::Unpinned | Placement::BusyMachine => None,
-            };
+        let (sender_core, receiver_core) = match self.placement {
+            Placement::TwoCores => (cores.first(), cores.get(1)),
+            Placement::OneCore => (cores.first(), cores.first()),
+            _ => (None, None),
+        };
+        let core_of_receiver = |index: usize| match self.placement {
+            Placement::CoreForEachReceiver => cores.get(index),
+            _ => receiver_core,
+        };
+        let pin = |core: Option<&CoreId>| {
             core.map(|&core| core_affinity::set_for_current(core));
             start
         };
+
         thread::scope(|scope| {
             for _ in cores
                 .iter()
@@ -446,9 +470,17 @@ impl Setup {
                     }
                 });
             }
-            let senders = Vec::from_iter(senders.into_iter().map(|f| scope.spawn(|| f(pin(0)))));
-            let receivers =
-                Vec::from_iter(receivers.into_iter().map(|f| scope.spawn(|| f(pin(1)))));
+            let senders = Vec::from_iter(
+                senders
+                    .into_iter()
+                    .map(|f| scope.spawn(|| f(pin(sender_core)))),
+            );
+            let receivers = Vec::from_iter(
+                receivers
+                    .into_iter()
+                    .enumerate()
+                    .map(|(index, f)| scope.spawn(move || f(pin(core_of_receiver(index))))),
+            );
             let sent: Result<_, _> = senders.into_iter().map(|thread| thread.join()).collect();
             let received: Result<_, _> = receivers.into_iter().map(|t| t.join()).collect();
             is_finished.store(true, Relaxed);

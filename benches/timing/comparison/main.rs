@@ -1,9 +1,8 @@
 //! Compares ringlog with other crates in one run.
 //!
 //! Run it on an idle machine with `scripts/bench [FILTER...]`, which selects the scenarios whose
-//! name contains any filter. With `--required`, it runs only what the required ratios need. Under
-//! `cargo test` it runs each queue briefly, to check the results only. The JetStream scenarios need
-//! the `jetstream` feature and a server.
+//! name contains any filter. Under `cargo test` it runs each queue briefly, to check the results
+//! only. The JetStream scenarios need the `jetstream` feature and a server.
 //!
 //! Absolute times vary between machines and from minute to minute, so each round runs every queue
 //! of a scenario, in alternating order, and ratios are taken within a round.
@@ -15,6 +14,7 @@ mod harness;
 #[cfg(feature = "jetstream")]
 mod jetstream;
 mod latest_values;
+mod pipeline;
 mod queues;
 mod scenario;
 mod scenarios;
@@ -29,12 +29,12 @@ use harness::{Sample, Setup, Traffic};
 use indicatif::ProgressBar;
 use ringlog_benches::progress_bar;
 use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
-use scenario::{Metric, Queue, Scenario, Target};
+use scenario::{Comparison, Metric, Queue, Scenario};
 
 /// The number of rounds, unless `RINGLOG_BENCH_ROUNDS` is set.
 const ROUNDS: usize = 15;
-/// The most rounds for a scenario that has no targets.
-const MAX_ROUNDS_WITHOUT_TARGETS: usize = 5;
+/// The most rounds for a scenario that compares nothing.
+const MAX_ROUNDS_WITHOUT_PEERS: usize = 5;
 /// A round is slow if its median latency exceeds this many nanoseconds.
 const SLOW_MEDIAN: u64 = 10_000;
 
@@ -42,10 +42,6 @@ fn main() -> Result<()> {
     let (flags, filters): (Vec<_>, Vec<_>) = env::args().skip(1).partition(|a| a.starts_with('-'));
     let mut scenarios = scenarios::all();
     scenarios.retain(|s| filters.is_empty() || filters.iter().any(|f| s.name.contains(f)));
-    if flags.iter().any(|flag| flag == "--required") {
-        scenarios.iter_mut().for_each(Scenario::keep_required);
-        scenarios.retain(|scenario| !scenario.queues.is_empty());
-    }
 
     if !flags.iter().any(|flag| flag == "--bench") {
         scenarios.into_iter().for_each(|scenario| check(&scenario));
@@ -63,8 +59,8 @@ fn main() -> Result<()> {
     let rounds = env::var("RINGLOG_BENCH_ROUNDS").map_or(Ok(ROUNDS), |rounds| rounds.parse());
     let rounds = rounds.ok().filter(|&rounds| rounds > 0);
     let rounds = rounds.context("RINGLOG_BENCH_ROUNDS must be a positive number")?;
-    let rounds = |scenario: &Scenario| match scenario.targets[..] {
-        [] => rounds.min(MAX_ROUNDS_WITHOUT_TARGETS),
+    let rounds = |scenario: &Scenario| match scenario.comparisons[..] {
+        [] => rounds.min(MAX_ROUNDS_WITHOUT_PEERS),
         _ => rounds,
     };
     let runs = scenarios
@@ -79,12 +75,15 @@ fn main() -> Result<()> {
     for scenario in scenarios {
         progress.set_message(scenario.name.clone());
         let samples = measure(&scenario, rounds(&scenario), &progress);
-        if scenario.targets.is_empty() {
+        if scenario.comparisons.is_empty() {
             throughputs.extend(throughput_lines(&scenario, &samples));
         } else {
-            results
-                .rows
-                .extend(scenario.targets.iter().map(|t| row(&scenario, t, &samples)));
+            results.rows.extend(
+                scenario
+                    .comparisons
+                    .iter()
+                    .map(|t| row(&scenario, t, &samples)),
+            );
             results.charts.extend(chart(&scenario, &samples));
             slow_rounds.extend(slow_round_lines(&scenario, &samples));
         }
@@ -102,7 +101,7 @@ fn main() -> Result<()> {
     results.save("comparison")
 }
 
-/// Runs each queue of a scenario with few records, and checks that its targets name its queues.
+/// Runs each queue of a scenario with few records, and checks the names in its comparisons.
 fn check(scenario: &Scenario) {
     let setup = Setup {
         records: (scenario.setup.records / 1000).max(4),
@@ -110,9 +109,9 @@ fn check(scenario: &Scenario) {
     };
     let samples = Vec::from_iter(scenario.queues.iter().map(|queue| vec![queue.run(&setup)]));
     scenario
-        .targets
+        .comparisons
         .iter()
-        .for_each(|target| drop(row(scenario, target, &samples)));
+        .for_each(|comparison| drop(row(scenario, comparison, &samples)));
     println!("{}: verified", scenario.name);
 }
 
@@ -140,48 +139,53 @@ fn value(metric: Metric, sample: &Sample) -> f64 {
     }
 }
 
-/// The samples that a target compares.
+/// The samples that a comparison compares.
 struct Sides<'a> {
     ours: &'a [Sample],
     peer: &'static str,
     theirs: &'a [Sample],
 }
 
-fn sides<'a>(scenario: &Scenario, target: &Target, samples: &'a [Vec<Sample>]) -> Sides<'a> {
+fn sides<'a>(
+    scenario: &Scenario,
+    comparison: &Comparison,
+    samples: &'a [Vec<Sample>],
+) -> Sides<'a> {
     let queues = || scenario.queues.iter().map(|queue| queue.name).zip(samples);
     let (_, ours) = queues()
-        .find(|(name, _)| *name == target.ours)
+        .find(|(name, _)| *name == comparison.ours)
         .expect("ringlog is measured");
 
     // A peer that runs with several settings competes with its best one.
     let median = |samples: &[Sample]| {
-        Summary::of(samples.iter().map(|sample| value(target.metric, sample))).median
+        Summary::of(
+            samples
+                .iter()
+                .map(|sample| value(comparison.metric, sample)),
+        )
+        .median
     };
     let (peer, theirs) = queues()
-        .filter(|(name, _)| target.is_peer(name))
+        .filter(|(name, _)| comparison.is_peer(name))
         .min_by(|(_, a), (_, b)| median(a).total_cmp(&median(b)))
         .expect("the peer is measured");
 
     Sides { ours, peer, theirs }
 }
 
-fn row(scenario: &Scenario, target: &Target, samples: &[Vec<Sample>]) -> Row {
-    let variant = target.ours.strip_prefix("ringlog").unwrap_or_default();
-    let name = match target.metric {
+fn row(scenario: &Scenario, comparison: &Comparison, samples: &[Vec<Sample>]) -> Row {
+    let variant = comparison.ours.strip_prefix("ringlog").unwrap_or_default();
+    let name = match comparison.metric {
         Metric::Time | Metric::Cpu => format!("{}{variant}", scenario.name),
         Metric::TimePerDelivery => format!("{}{variant}, per delivered record", scenario.name),
         Metric::Percentile(p) => format!("{}{variant}, p{p}", scenario.name),
         Metric::Mean => format!("{}{variant}, mean", scenario.name),
     };
 
-    let Sides { ours, peer, theirs } = sides(scenario, target, samples);
-    let value = |sample| value(target.metric, sample);
+    let Sides { ours, peer, theirs } = sides(scenario, comparison, samples);
+    let value = |sample| value(comparison.metric, sample);
     let rounds = Vec::from_iter(ours.iter().map(value).zip(theirs.iter().map(value)));
-    Row {
-        required: target.required,
-        goal: target.goal,
-        ..Row::new(&name, peer, "ns", &rounds)
-    }
+    Row::new(&name, peer, "ns", &rounds)
 }
 
 /// Returns a line of a Markdown table for each comparison of mean latencies, with the number of
@@ -192,8 +196,8 @@ fn slow_round_lines(scenario: &Scenario, samples: &[Vec<Sample>]) -> Vec<String>
         medians.filter(|&median| median > SLOW_MEDIAN).count()
     };
 
-    let line = |target| {
-        let Sides { ours, peer, theirs } = sides(scenario, target, samples);
+    let line = |comparison| {
+        let Sides { ours, peer, theirs } = sides(scenario, comparison, samples);
         let rounds = ours.len();
         let [ours, theirs] = [ours, theirs].map(count);
         let bold = if ours > theirs { "**" } else { "" };
@@ -203,8 +207,8 @@ fn slow_round_lines(scenario: &Scenario, samples: &[Vec<Sample>]) -> Vec<String>
         )
     };
 
-    let targets = scenario.targets.iter();
-    let means = targets.filter(|target| matches!(target.metric, Metric::Mean));
+    let comparisons = scenario.comparisons.iter();
+    let means = comparisons.filter(|comparison| matches!(comparison.metric, Metric::Mean));
     means.map(line).collect()
 }
 
@@ -222,8 +226,8 @@ fn throughput_lines(scenario: &Scenario, samples: &[Vec<Sample>]) -> Vec<String>
 
 fn chart(scenario: &Scenario, samples: &[Vec<Sample>]) -> Option<Chart> {
     let (axes, points): (_, fn(&[Sample]) -> _) = match scenario.setup.traffic {
-        Traffic::Throughput => (Axes::Throughput, rates),
-        _ if matches!(scenario.targets[0].metric, Metric::Cpu) => return None,
+        Traffic::Throughput | Traffic::Backlog => (Axes::Throughput, rates),
+        _ if matches!(scenario.comparisons[0].metric, Metric::Cpu) => return None,
         _ => (Axes::Percentiles, percentiles),
     };
     let series = scenario

@@ -163,7 +163,8 @@ pub(crate) mod ringlog {
             let (broker, config) = broker::<M>(setup, options);
             let topic = broker.0.create_topic("topic", config).unwrap();
             let members = members(&topic, setup, options);
-            (vec![Publisher::new(topic, broker); setup.senders], members)
+            let publisher = Publisher::new(topic, &members, broker);
+            (vec![publisher; setup.senders], members)
         })
     }
 
@@ -183,8 +184,9 @@ pub(crate) mod ringlog {
             };
 
             let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
-            let publisher = Publisher::<P, Payload>::new(handle(producer), broker);
-            (vec![publisher], members(&topic, setup, options))
+            let members = members(&topic, setup, options);
+            let publisher = Publisher::new(handle(producer), &members, broker);
+            (vec![publisher], members)
         })
     }
 
@@ -250,15 +252,27 @@ pub(crate) mod ringlog {
     struct Publisher<P, M> {
         handle: P,
         batch: Vec<M>,
+        groups: Vec<Group<M>>,
         _broker: Arc<CloseOnDrop>,
     }
 
-    impl<P, M> Publisher<P, M> {
-        fn new(handle: P, broker: Arc<CloseOnDrop>) -> Self {
+    impl<P, M: Message> Publisher<P, M> {
+        fn new(handle: P, members: &[Member<M>], broker: Arc<CloseOnDrop>) -> Self {
             Self {
                 handle,
                 batch: Vec::new(),
+                groups: members.iter().map(|member| member.group.clone()).collect(),
                 _broker: broker,
+            }
+        }
+
+        /// Dropping the publisher ends the topic and closes the broker. Every ack wakes a close
+        /// that is waiting, which a running program does not pay for.
+        fn wait_for_groups(&self) {
+            for group in &self.groups {
+                while group.lag().unwrap() > 0 {
+                    thread::sleep(Duration::from_micros(200));
+                }
             }
         }
     }
@@ -274,6 +288,10 @@ pub(crate) mod ringlog {
                 fn send_batch(&mut self, numbers: Range<u64>) {
                     self.batch.extend(numbers.map(payload).map(M::new));
                     self.handle.publish_batch(&mut self.batch).unwrap();
+                }
+
+                fn wait_until_handled(&self) {
+                    self.wait_for_groups();
                 }
             }
         };
@@ -294,6 +312,10 @@ pub(crate) mod ringlog {
             let mut slot = self.handle.0.reserve().unwrap();
             *slot = value;
             assert!(slot.publish().is_ok());
+        }
+
+        fn wait_until_handled(&self) {
+            self.wait_for_groups();
         }
     }
 

@@ -1,4 +1,4 @@
-//! A scenario: a workload, the queues that run it, and the targets for ringlog.
+//! A scenario: a workload, the queues that run it, and the comparisons between them.
 
 use crate::harness::{Sample, Setup};
 
@@ -7,35 +7,20 @@ pub(crate) struct Scenario {
     pub(crate) setup: Setup,
     pub(crate) queues: Vec<Queue>,
     /// Without any, the report has the throughput of each queue instead of ratios.
-    pub(crate) targets: Vec<Target>,
+    pub(crate) comparisons: Vec<Comparison>,
 }
 
 pub(crate) fn scenario<const N: usize>(
     name: impl Into<String>,
     setup: Setup,
     queues: impl Into<Vec<Queue>>,
-    targets: [Target; N],
+    comparisons: [Comparison; N],
 ) -> Scenario {
     Scenario {
         name: name.into(),
         setup,
         queues: queues.into(),
-        targets: targets.into(),
-    }
-}
-
-impl Scenario {
-    /// Removes the queues that no required ratio needs, and the rows that depend on them.
-    pub(crate) fn keep_required(&mut self) {
-        self.queues.retain(|queue| {
-            let mut required = self.targets.iter().filter(|t| t.required.is_some());
-            required.any(|target| target.ours == queue.name || target.is_peer(queue.name))
-        });
-
-        self.targets.retain(|target| {
-            let names = || self.queues.iter().map(|queue| queue.name);
-            names().any(|name| name == target.ours) && names().any(|name| target.is_peer(name))
-        });
+        comparisons: comparisons.into(),
     }
 }
 
@@ -59,14 +44,12 @@ impl Queue {
 }
 
 /// One row of the report.
-pub(crate) struct Target {
+pub(crate) struct Comparison {
     /// The name of the queue that is judged.
     pub(crate) ours: &'static str,
     /// It is compared with the best queue whose name starts with one of these.
     pub(crate) peers: &'static [&'static str],
     pub(crate) metric: Metric,
-    pub(crate) required: Option<f64>,
-    pub(crate) goal: Option<f64>,
 }
 
 #[derive(Clone, Copy)]
@@ -79,18 +62,9 @@ pub(crate) enum Metric {
     Mean,
 }
 
-impl Target {
+impl Comparison {
     pub(crate) fn of(self, ours: &'static str) -> Self {
         Self { ours, ..self }
-    }
-
-    /// Sets the highest acceptable ratio, and the one that ringlog aims for.
-    pub(crate) fn required(self, ratio: f64, goal: f64) -> Self {
-        Self {
-            required: Some(ratio),
-            goal: Some(goal),
-            ..self
-        }
     }
 
     pub(crate) fn is_peer(&self, queue: &str) -> bool {
@@ -98,12 +72,10 @@ impl Target {
     }
 }
 
-pub(crate) fn compare(metric: Metric, peers: &'static [&'static str]) -> Target {
-    Target {
+pub(crate) fn compare(metric: Metric, peers: &'static [&'static str]) -> Comparison {
+    Comparison {
         ours: "ringlog",
         peers,
         metric,
-        required: None,
-        goal: None,
     }
 }

@@ -1,13 +1,15 @@
 //! The setups and the queues that several sections use.
 
+use std::time::Duration;
+
 use ringlog_benches::Payload;
 use ringlog_benches::workload::Receive;
 
 use crate::harness::{Placement, Receivers, Sample, Setup, Traffic};
 use crate::queues::ringlog::Options;
 use crate::queues::{self, Wait};
-use crate::scenario::Metric::{self, Percentile};
-use crate::scenario::Queue;
+use crate::scenario::Metric::{self, Percentile, Time};
+use crate::scenario::{Comparison, Queue, compare};
 use crate::tasks::Budget;
 
 pub(super) const P50: Metric = Percentile(50.0);
@@ -26,7 +28,7 @@ pub(super) const THROUGHPUT: Setup = Setup {
     receivers: Receivers::FanOut(1),
     batch: 1,
     work: 0,
-    has_handler_work: false,
+    handler_work: Duration::ZERO,
     partitions: 1,
     placement: Placement::TwoCores,
     is_lossy: false,
@@ -63,6 +65,23 @@ pub(super) fn ringlog(options: Options) -> Queue {
 /// ringlog under a name that tells it from the other variants in its scenario.
 pub(super) fn named(name: &'static str, options: Options) -> Queue {
     Queue::new(name, move |setup| queues::ringlog::run(setup, options))
+}
+
+pub(super) fn with_batch_handler(options: Options) -> Options {
+    Options {
+        driver: Receive::BatchHandler,
+        ..options
+    }
+}
+
+/// ringlog with a per-record handler and with a batch handler.
+pub(super) fn both_handlers(options: Options) -> Vec<Queue> {
+    vec![ringlog(options), ringlog(with_batch_handler(options))]
+}
+
+/// Compares the time of each of [`both_handlers`] with the same peers.
+pub(super) fn compare_both_handlers(peers: &'static [&'static str]) -> [Comparison; 2] {
+    [compare(Time, peers), compare(Time, peers).of(BATCH_HANDLER)]
 }
 
 /// One of the functions in [`queues::disruptor`].

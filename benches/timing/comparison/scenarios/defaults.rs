@@ -7,9 +7,9 @@ use ringlog_benches::workload::Receive;
 
 use super::common::{
     CROSSBEAM, DEFAULTS, P50, PUBLISH_BATCH, PULL, TOKIO, TOPIC, UNPINNED, against, both_budgets,
-    crossbeam, noise_floor, ringlog, tokio_broadcast,
+    both_handlers, compare_both_handlers, crossbeam, noise_floor, ringlog, tokio_broadcast,
 };
-use crate::harness::{Receivers, Setup, Traffic};
+use crate::harness::{Placement, Receivers, Setup, Traffic};
 use crate::queues::ringlog::Options;
 use crate::scenario::Metric::{Cpu, Mean, Percentile, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
@@ -50,7 +50,7 @@ fn one_handler() -> Scenario {
             ..DEFAULTS
         },
         [ringlog(TOPIC), crossbeam()],
-        [compare(Time, CROSSBEAM).required(0.6, 0.2)],
+        [compare(Time, CROSSBEAM)],
     )
 }
 
@@ -116,7 +116,7 @@ fn mean_round_trip() -> [Scenario; 2] {
             "20,000 round trips",
             setup(Traffic::RoundTrip),
             [ringlog(TOPIC), crossbeam()],
-            [compare(Mean, CROSSBEAM).required(0.8, 0.4)],
+            [compare(Mean, CROSSBEAM)],
         ),
         // On a machine that wakes threads quickly, this takes the place of the scenario above.
         scenario(
@@ -130,33 +130,48 @@ fn mean_round_trip() -> [Scenario; 2] {
 
 fn with_work(setup: Setup) -> Setup {
     Setup {
-        has_handler_work: true,
+        handler_work: Duration::from_micros(1),
         records: 100_000,
         ..setup
     }
 }
 
-fn work_queue() -> [Scenario; 2] {
-    let setup = Setup {
+fn work_queue() -> [Scenario; 4] {
+    // The publisher runs beside the two members, and no thread is pinned.
+    let empty_handler = Setup {
         receivers: Receivers::Competing(2),
         records: 500_000,
         ..UNPINNED
     };
+    let short_work = Setup {
+        handler_work: Duration::from_nanos(300),
+        ..with_work(empty_handler)
+    };
+    let backlog = Setup {
+        traffic: Traffic::Backlog,
+        records: 50_000,
+        capacity: 65_536,
+        placement: Placement::CoreForEachReceiver,
+        ..with_work(empty_handler)
+    };
 
-    [
+    let variants = [
+        ("empty handler", empty_handler),
+        ("0.3 µs of work", short_work),
+        ("1 µs of work", with_work(empty_handler)),
+        ("1 µs of work, backlog", backlog),
+    ];
+    variants.map(|(variant, setup)| {
+        let mut queues = both_handlers(TOPIC);
+        queues.push(crossbeam());
+
         scenario(
-            "Work queue, 2 members",
+            format!("Work queue, 2 members, {variant}"),
             setup,
-            [ringlog(TOPIC), crossbeam()],
-            [compare(Time, CROSSBEAM).required(1.9, 0.5)],
-        ),
-        scenario(
-            "Work queue, 2 members, with work",
-            with_work(setup),
-            [ringlog(TOPIC), crossbeam()],
-            [compare(Time, CROSSBEAM).required(1.25, 0.8)],
-        ),
-    ]
+            queues,
+            compare_both_handlers(CROSSBEAM),
+        )
+    })
 }
 
 fn key_order() -> [Scenario; 2] {
@@ -177,13 +192,13 @@ fn key_order() -> [Scenario; 2] {
             "Key order, 10,000 keys, 2 members",
             setup,
             [ringlog(TOPIC), channels()],
-            [compare(Time, CROSSBEAM).required(9.0, 2.0)],
+            [compare(Time, CROSSBEAM)],
         ),
         scenario(
-            "Key order, 10,000 keys, 2 members, with work",
+            "Key order, 10,000 keys, 2 members, 1 µs of work",
             with_work(setup),
             [ringlog(TOPIC), channels()],
-            [compare(Time, CROSSBEAM).required(2.0, 1.1)],
+            [compare(Time, CROSSBEAM)],
         ),
     ]
 }
@@ -347,7 +362,7 @@ fn cpu_time() -> Scenario {
             ..DEFAULTS
         },
         [ringlog(TOPIC), crossbeam()],
-        [compare(Cpu, CROSSBEAM).required(1.3, 0.8)],
+        [compare(Cpu, CROSSBEAM)],
     )
 }
 

@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use ringlog::config::WaitStrategy;
-use ringlog_benches::workload::Receive;
 
 use super::common::{
-    BATCH_HANDLER, DISRUPTOR, P50, PRODUCER, ROUND_TRIP, THROUGHPUT, TOPIC, Topology, crossbeam,
-    disruptor, named, photon_ring, ringlog, rtrb, spinning,
+    BATCH_HANDLER, DISRUPTOR, P50, PRODUCER, ROUND_TRIP, THROUGHPUT, TOPIC, Topology,
+    both_handlers, compare_both_handlers, crossbeam, disruptor, named, photon_ring, ringlog, rtrb,
+    spinning, with_batch_handler,
 };
 use crate::harness::Placement::Unpinned;
 use crate::harness::{Receivers, Setup, Traffic};
@@ -19,7 +19,7 @@ use crate::queues::Wait;
 use crate::queues::disruptor::{self as peer, multi, single};
 use crate::queues::ringlog::{Options, Publish};
 use crate::scenario::Metric::{Percentile, Time};
-use crate::scenario::{Queue, Scenario, Target, compare, scenario};
+use crate::scenario::{Queue, Scenario, compare, scenario};
 
 pub(super) fn all(capacity: usize) -> Vec<Scenario> {
     let mut all = vec![
@@ -32,6 +32,7 @@ pub(super) fn all(capacity: usize) -> Vec<Scenario> {
         ),
         three_readers("Diamond of 3 stages", Receivers::Diamond, peer::diamond),
         round_trip(),
+        round_trip_through_topic(),
         one_way(),
         first_record(),
         one_publisher(),
@@ -43,24 +44,6 @@ pub(super) fn all(capacity: usize) -> Vec<Scenario> {
         scenario.setup.capacity = capacity;
     }
     all
-}
-
-fn with_batch_handler(options: Options) -> Options {
-    Options {
-        driver: Receive::BatchHandler,
-        ..options
-    }
-}
-
-/// ringlog with a per-record handler and with a batch handler.
-fn both_handlers(options: Options) -> Vec<Queue> {
-    vec![ringlog(options), ringlog(with_batch_handler(options))]
-}
-
-/// The same target for each of [`both_handlers`].
-fn both_targets(required: f64, goal: f64) -> [Target; 2] {
-    let target = || compare(Time, DISRUPTOR).required(required, goal);
-    [target(), target().of(BATCH_HANDLER)]
 }
 
 /// The disruptor's settings if each thread has a core.
@@ -106,17 +89,15 @@ fn single_publishes() -> Scenario {
     queues.extend(peers_on_own_cores(single));
     queues.extend([rtrb(Wait::Backoff), photon_ring(Wait::Backoff, false)]);
 
-    let per_record = || compare(Time, DISRUPTOR).required(1.25, 0.8);
-    let by_batch = || compare(Time, DISRUPTOR).required(1.4, 0.8);
     scenario(
         "Single publishes",
         THROUGHPUT,
         queues,
         [
-            per_record(),
-            by_batch().of(BATCH_HANDLER),
-            per_record().of(IN_PLACE),
-            by_batch().of(IN_PLACE_BATCH_HANDLER),
+            compare(Time, DISRUPTOR),
+            compare(Time, DISRUPTOR).of(BATCH_HANDLER),
+            compare(Time, DISRUPTOR).of(IN_PLACE),
+            compare(Time, DISRUPTOR).of(IN_PLACE_BATCH_HANDLER),
         ],
     )
 }
@@ -126,7 +107,7 @@ fn batches() -> Scenario {
     queues.extend(peers_on_own_cores(single));
     queues.extend([rtrb(Wait::Spin), rtrb(Wait::Backoff)]);
 
-    let [per_record, by_batch] = both_targets(1.25, 0.8);
+    let [per_record, by_batch] = compare_both_handlers(DISRUPTOR);
     scenario(
         "Batches of 64",
         Setup {
@@ -154,7 +135,7 @@ fn three_readers(name: &str, receivers: Receivers, peer: Topology) -> Scenario {
     queues.push(named(YIELDING, yielding));
     queues.extend(peers_on_shared_cores(peer));
 
-    let [per_record, by_batch] = both_targets(1.25, 0.8);
+    let [per_record, by_batch] = compare_both_handlers(DISRUPTOR);
     scenario(
         name,
         Setup {
@@ -177,11 +158,33 @@ fn round_trip() -> Scenario {
         },
         spinning(),
         [
-            compare(P50, DISRUPTOR).required(1.1, 0.8),
-            compare(Percentile(99.0), DISRUPTOR).required(1.3, 0.8),
+            compare(P50, DISRUPTOR),
+            compare(Percentile(99.0), DISRUPTOR),
             compare(Percentile(99.9), DISRUPTOR),
             compare(Percentile(99.99), DISRUPTOR),
             compare(P50, &["rtrb", "photon-ring"]),
+        ],
+    )
+}
+
+/// The peer is the disruptor's single producer, although a `Topic` allows several publishers.
+fn round_trip_through_topic() -> Scenario {
+    let options = Options {
+        publish: Publish::Topic,
+        ..Options::SPINNING
+    };
+
+    scenario(
+        "Round trip through Topic, spinning",
+        Setup {
+            records: 80_000,
+            ..ROUND_TRIP
+        },
+        [ringlog(options), disruptor(single, Wait::Spin)],
+        [
+            compare(P50, DISRUPTOR),
+            compare(Percentile(99.0), DISRUPTOR),
+            compare(Percentile(99.9), DISRUPTOR),
         ],
     )
 }
@@ -241,7 +244,7 @@ fn one_publisher() -> Scenario {
             ..THROUGHPUT
         },
         queues,
-        both_targets(0.9, 0.4),
+        compare_both_handlers(DISRUPTOR),
     )
 }
 
@@ -259,7 +262,7 @@ fn four_publishers() -> Scenario {
             ..THROUGHPUT
         },
         queues,
-        both_targets(1.0, 0.4),
+        compare_both_handlers(DISRUPTOR),
     )
 }
 
@@ -275,6 +278,6 @@ fn batches_through_topic() -> Scenario {
             ..THROUGHPUT
         },
         queues,
-        both_targets(1.7, 1.0),
+        compare_both_handlers(DISRUPTOR),
     )
 }

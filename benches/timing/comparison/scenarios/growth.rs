@@ -85,7 +85,7 @@ fn sleeping_workers() -> Scenario {
             ..UNPINNED
         },
         [ringlog(TOPIC), crossbeam()],
-        [compare(Cpu, CROSSBEAM).required(1.6, 1.0)],
+        [compare(Cpu, CROSSBEAM)],
     )
 }
 

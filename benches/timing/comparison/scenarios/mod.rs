@@ -4,6 +4,7 @@ mod common;
 mod defaults;
 mod disruptor;
 mod growth;
+mod market;
 mod other;
 #[cfg(feature = "jetstream")]
 mod remote;
@@ -21,6 +22,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         ("Disruptor, capacity 1,024", disruptor::all(1_024)),
         ("Disruptor, capacity 8,192", disruptor::all(8_192)),
         ("Disruptor, capacity 65,536", disruptor::all(65_536)),
+        ("Market", market::all()),
         ("Table", table::all()),
         ("Other", other::all()),
         ("Storage", storage::all()),

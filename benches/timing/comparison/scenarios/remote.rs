@@ -42,7 +42,7 @@ fn against_async_nats() -> [Scenario; 2] {
                 )
             })
         });
-        let targets = [compare(Time, PEER), compare(Time, PEER).of(ONE_THREAD)];
+        let comparisons = [compare(Time, PEER), compare(Time, PEER).of(ONE_THREAD)];
         scenario(
             name,
             Setup {
@@ -50,7 +50,7 @@ fn against_async_nats() -> [Scenario; 2] {
                 ..THROUGHPUT
             },
             Vec::from_iter(queues),
-            targets,
+            comparisons,
         )
     };
     let publishers: [(_, Run); 5] = [

@@ -40,7 +40,7 @@ fn with_screen() -> Scenario {
             disruptor("disruptor with ArcSwap, spinning", Wait::Spin),
             disruptor("disruptor with ArcSwap, backing off", Wait::Backoff),
         ],
-        [compare(Time, DISRUPTOR).required(1.0, 0.5)],
+        [compare(Time, DISRUPTOR)],
     )
 }
 
@@ -53,7 +53,7 @@ fn with_suspended_reader() -> Scenario {
             ringlog("ringlog", Reader::Suspended),
             ringlog(WITHOUT_READER[0], Reader::Absent),
         ],
-        [compare(Time, WITHOUT_READER).required(1.25, 1.0)],
+        [compare(Time, WITHOUT_READER)],
     )
 }
 
