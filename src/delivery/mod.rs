@@ -13,8 +13,8 @@
 //! they are settled. [`progress`] holds those parts, and [`acquire`] chooses a delivery from them.
 //! All of that is pure.
 //!
-//! The [`cursor`] has the lock, and the word that lets a healthy member bypass it. An acquire that
-//! finds nothing states what will end the wait; see [`wake_on`].
+//! The [`cursor`] has the lock, and the word that lets a healthy member bypass it. That lock is a
+//! [`state_lock`]. An acquire that finds nothing states what will end the wait; see [`wake_on`].
 //!
 //! The window deals only in offsets. [`source`] finds the records behind them.
 

@@ -120,6 +120,7 @@ fn reaches(graph: &FileGraph<'_>, from: &str, to: &str) -> bool {
 fn is_delivery_state(module: &Module) -> bool {
     module.layer() == "delivery"
         && !module.is_within(&["delivery", "cursor"])
+        && !module.is_within(&["delivery", "state_lock"])
         && !module.is_within(&["delivery", "source"])
 }
 
