@@ -18,6 +18,9 @@ struct Locked<S> {
     state: S,
 }
 
+/// Access to the cache alone.
+pub(super) struct CacheGuard<'a, S>(MutexGuard<'a, Locked<S>>);
+
 /// Access to the up-to-date state.
 pub(super) struct StateGuard<'a, S>(MutexGuard<'a, Locked<S>>);
 
@@ -30,42 +33,50 @@ impl<S: AsMut<Window>> StateLock<S> {
 
     #[inline]
     pub(super) fn lock(&self) -> StateGuard<'_, S> {
-        StateGuard::fold(self.0.lock())
+        self.lock_cache().fold()
     }
 
     pub(super) fn try_lock(&self) -> Option<StateGuard<'_, S>> {
-        self.0.try_lock().map(StateGuard::fold)
+        let guard = self.0.try_lock()?;
+
+        Some(CacheGuard(guard).fold())
     }
 
-    /// Makes one advance under the lock, and returns its result. This calls `in_cache` if the cache
-    /// is open. Otherwise it calls `in_window`, and then opens the cache if that is possible.
-    // Inlined for the same reason as `Cursor::try_advance`.
-    #[inline(always)]
-    pub(super) fn advance(
-        &self,
-        in_cache: impl FnOnce(&mut AdvanceCache) -> Option<u64>,
-        in_window: impl FnOnce(&mut S) -> Option<u64>,
-    ) -> Option<u64> {
-        let Locked { cache, state } = &mut *self.0.lock();
-        if cache.is_open() {
-            return in_cache(cache);
-        }
-
-        let next = in_window(state)?;
-        state.as_mut().open_cache(cache);
-        Some(next)
+    /// Locks without folding, for an advance.
+    #[inline]
+    pub(super) fn lock_cache(&self) -> CacheGuard<'_, S> {
+        CacheGuard(self.0.lock())
     }
 }
 
-impl<'a, S: AsMut<Window>> StateGuard<'a, S> {
+impl<'a, S: AsMut<Window>> CacheGuard<'a, S> {
+    /// Returns the cache if it is open.
     #[inline]
-    fn fold(mut guard: MutexGuard<'a, Locked<S>>) -> Self {
-        let Locked { cache, state } = &mut *guard;
+    pub(super) fn cache(&mut self) -> Option<&mut AdvanceCache> {
+        let cache = &mut self.0.cache;
+
+        cache.is_open().then_some(cache)
+    }
+
+    /// Brings the state up to date, and gives access to it.
+    #[inline]
+    pub(super) fn fold(mut self) -> StateGuard<'a, S> {
+        let Locked { cache, state } = &mut *self.0;
         if cache.is_open() {
             state.as_mut().fold(cache);
         }
 
-        Self(guard)
+        StateGuard(self.0)
+    }
+}
+
+impl<S: AsMut<Window>> StateGuard<'_, S> {
+    /// Calls [`Window::open_cache`], and unlocks.
+    #[inline]
+    pub(super) fn open_cache(mut self) {
+        let Locked { cache, state } = &mut *self.0;
+
+        state.as_mut().open_cache(cache);
     }
 }
 
