@@ -175,3 +175,65 @@ fn unpin_against_page_reuse() {
         fixture.live().contains(&0)
     });
 }
+
+/// A publisher can be suspended before it publishes `start`, while a reader passes over that slot
+/// and reads the other one on the page. The reader must not mark the page as complete then.
+///
+/// The page has the offsets 6 and 7, and still has the mark from when it had 0 and 1.
+fn mark_against_slow_publisher(start: u64) {
+    check(1, [start, start + 6], move || {
+        let fixture = Fixture::new(capacity(2).overwrite_oldest());
+        let (_group, mut consumer) = fixture.consumer("group");
+        for id in 0..start {
+            fixture.publish(id);
+            assert_eq!(consume_all(&mut consumer), [id]);
+        }
+
+        // The last of these records needs the same slot, if the page is reused.
+        let overtake = || {
+            fixture.publish_batch([10, 11]);
+            assert_eq!(consume_all(&mut consumer), [10, 11]);
+            fixture.publish_batch(12..16);
+        };
+        let (slow, ()) = race(|| fixture.publish(99), || uninterrupted(overtake));
+
+        let last = if slow == start { [14, 15] } else { [15, 99] };
+        assert_eq!(consume_all(&mut consumer), last);
+        slow
+    });
+}
+
+#[test]
+fn mark_against_slow_publisher_in_the_first_slot() {
+    mark_against_slow_publisher(6);
+}
+
+#[test]
+fn mark_against_slow_publisher_in_the_last_slot() {
+    mark_against_slow_publisher(7);
+}
+
+/// A publisher that finds the mark loads none of the slots, so only the unpin orders its writes
+/// after the reader's accesses. The outcome is whether the first page has been reused.
+#[test]
+fn mark_against_page_reuse() {
+    check(1, [false, true], || {
+        let fixture = Fixture::new(capacity(2).overwrite_oldest());
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish_batch([0, 1]);
+
+        let read = || {
+            let batch = consumer.try_recv(2);
+
+            // Retiring a page also acquires the earlier unpins, so it must precede this reader's.
+            fixture.publish_batch(2..6);
+            let _ = batch.map(consume);
+
+            // The reader marks the page when it moves to a later one.
+            let _ = consumer.try_recv(1).map(consume);
+        };
+        race(read, || fixture.publish(99));
+
+        !fixture.live().contains(&0)
+    });
+}
