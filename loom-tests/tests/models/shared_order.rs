@@ -10,7 +10,7 @@ use ringlog::config::RetentionPolicy::{Recent, Unacked};
 use ringlog::executor::Task;
 use ringlog::{Batch, Consumer, Group, Order, Record, RecvError, StartAt};
 
-use crate::fixture::{Fixture, Payload, capacity, consume, start_at};
+use crate::fixture::{Fixture, Payload, capacity, consume, run_until_idle, start_at};
 use crate::harness::{check, race, race3};
 
 /// Returns a group with two consumers. The key of a payload is the last digit of its id.
@@ -218,4 +218,47 @@ fn acquire_against_ack_that_acquires_the_next_record() {
             taken
         });
     }
+}
+
+/// Two handlers advance in the cache beside the cursor's lock, until one of them pauses the group.
+/// The outcome is the number of records that they have handled by then.
+#[test]
+fn two_advancing_members_against_pause() {
+    const RECORDS: u64 = 6;
+
+    check(2, [4, 5, 6], || {
+        let fixture = Fixture::new(capacity(8));
+        let config = start_at(StartAt::Earliest).order(Order::Shared);
+        let group = fixture.topic.group("group", config).unwrap();
+
+        let (sender, handled) = mpsc::channel();
+        let [mut a, mut b] = ["a", "b"].map(|name| {
+            let (sender, own) = (sender.clone(), group.clone());
+            let handler = move |record: Record<'_, Payload>| {
+                if record.offset() == 3 {
+                    own.pause();
+                }
+                Ok(sender.send(record.value().id())?)
+            };
+            group.subscribe(name, handler).unwrap();
+            fixture.take_task()
+        });
+        run_until_idle(&mut a);
+        run_until_idle(&mut b);
+        fixture.publish_batch(0..RECORDS);
+
+        race(|| a.poll(None), || b.poll(None));
+
+        let mut ids = Vec::from_iter(handled.try_iter());
+        let early = ids.len() as u64;
+        assert_eq!(group.stats().counters.acked, early);
+        assert_eq!(group.lag().unwrap(), RECORDS - early);
+
+        group.resume();
+        run_until_idle(&mut a);
+        ids.extend(handled.try_iter());
+        ids.sort_unstable();
+        assert_eq!(ids, Vec::from_iter(0..RECORDS));
+        early
+    });
 }
