@@ -50,6 +50,35 @@ fn join_against_single_producer_cached_limit() {
     join_against_publish(Producers::Single, 1);
 }
 
+/// The topic is full, and the fast path is open for two records that each replace another. The new
+/// group must stop it, except for one claim that is in progress. The outcome is the group's start
+/// and the end of the log.
+fn join_against_fast_path(producers: Producers) {
+    check(2, [(1, 5), (1, 6), (2, 6), (2, 7), (3, 7)], move || {
+        let fixture = Fixture::with_producers(producers, capacity(4));
+        fill(&fixture, 0, 5);
+
+        let (end, group) = race(|| fill(&fixture, 5, 7), || fixture.group("group"));
+
+        let start = group.stats().partitions[0].start;
+        assert_eq!(
+            consume_all(&mut group.consumer("first").unwrap()),
+            Vec::from_iter(start..end)
+        );
+        (start, end)
+    });
+}
+
+#[test]
+fn join_against_single_producer_fast_path() {
+    join_against_fast_path(Producers::Single);
+}
+
+#[test]
+fn join_against_reserving_producer_fast_path() {
+    join_against_fast_path(Producers::Reserving);
+}
+
 /// One claim may still use the old limit after a join, but a second one by another thread may not.
 #[test]
 fn join_against_two_publishers() {

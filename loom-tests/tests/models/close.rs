@@ -11,9 +11,9 @@ use crate::harness::{check, race};
 
 fn publish_against_close(producers: Producers) {
     check(2, [(false, 0, vec![]), (true, 1, vec![1])], move || {
-        let fixture = Fixture::with_producers(producers, capacity(2));
+        let fixture = Fixture::for_fast_path(producers, 2);
         let (_group, mut consumer) = fixture.consumer("group");
-        // After this publish, the claim limit is cached and allows one more.
+        // After this publish, the claim limit is cached, and a single producer's fast path is open.
         fixture.publish(0);
         consume_all(&mut consumer);
         let (offset, report) = race(|| fixture.try_publish(1), || fixture.broker.close());
@@ -33,16 +33,24 @@ fn single_producer_against_close() {
     publish_against_close(Producers::Single);
 }
 
+#[test]
+fn reserving_producer_against_close() {
+    publish_against_close(Producers::Reserving);
+}
+
 /// Deleting a topic seals it without the earlier step in which the broker refuses publishes.
 fn publish_against_topic_deletion(producers: Producers) {
     check(2, [(0, 0), (1, 1), (2, 2)], move || {
-        let fixture = Fixture::with_producers(producers, capacity(2));
+        let fixture = Fixture::for_fast_path(producers, 2);
         let group = fixture.group("group");
+        fixture.open_fast_path([]);
+        let earlier = group.stats().unacked;
+
         let (accepted, ()) = race(
             || (0..2).filter_map(|id| fixture.try_publish(id)).count(),
             || fixture.broker.delete_topic("topic").unwrap(),
         );
-        (accepted, group.stats().unacked)
+        (accepted, group.stats().unacked - earlier)
     });
 }
 
@@ -54,6 +62,11 @@ fn multi_producer_against_topic_deletion() {
 #[test]
 fn single_producer_against_topic_deletion() {
     publish_against_topic_deletion(Producers::Single);
+}
+
+#[test]
+fn reserving_producer_against_topic_deletion() {
+    publish_against_topic_deletion(Producers::Reserving);
 }
 
 #[test]

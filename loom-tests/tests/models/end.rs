@@ -41,10 +41,10 @@ fn has_ended(fixture: &Fixture) -> bool {
 /// The consumer can find the topic ended while the accepted record is still being written.
 fn publish_against_finish(producers: Producers) {
     check(2, [(false, vec![]), (true, vec![1])], move || {
-        let fixture = Fixture::with_producers(producers, capacity(2));
+        let fixture = Fixture::for_fast_path(producers, 2);
         let (_group, mut consumer) = fixture.consumer("group");
 
-        // After this publish, the claim limit is cached and allows one more.
+        // After this publish, the claim limit is cached, and a single producer's fast path is open.
         fixture.publish(0);
         consume_all(&mut consumer);
 
@@ -64,6 +64,11 @@ fn multi_producer_against_finish() {
 #[test]
 fn single_producer_against_finish() {
     publish_against_finish(Producers::Single);
+}
+
+#[test]
+fn reserving_producer_against_finish() {
+    publish_against_finish(Producers::Reserving);
 }
 
 /// The outcome is whether the publisher has slept.
@@ -173,7 +178,7 @@ fn group_creation_against_finish() {
 #[test]
 fn group_creation_against_finish_and_single_producer() {
     check(1, [(false, vec![0]), (true, vec![0, 1])], || {
-        let fixture = Fixture::with_producers(Producers::Single, capacity(2));
+        let fixture = Fixture::with_producers(Producers::Single, capacity(4));
         fixture.publish(0);
 
         let (is_accepted, (), group) = race3(

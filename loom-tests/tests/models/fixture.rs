@@ -14,13 +14,18 @@ use ringlog::durable::MemoryStore;
 use ringlog::executor::{Executor, Step, Task};
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Batch, Broker, Consumer, Group, GroupConfig, Producer, PublishError, RetryPolicy, StartAt,
-    Topic, TopicConfig, preemption_point,
+    Batch, Broker, Consumer, Group, GroupConfig, Position, Producer, PublishError, RetryPolicy,
+    StartAt, Topic, TopicConfig, preemption_point,
 };
 
 use crate::harness::Memory;
 
 pub(crate) const LEASE: Duration = Duration::from_secs(10);
+
+/// The id of the record that opens a single producer's fast path.
+const EARLIER: u64 = 1000;
+/// The id of every payload from a factory.
+const BLANK: u64 = u64::MAX;
 
 #[derive(Debug)]
 pub(crate) struct Payload {
@@ -136,6 +141,8 @@ impl Executor for ModelExecutor {
 pub(crate) enum Producers {
     Multi,
     Single,
+    /// A single producer that reserves each slot, and fills it in place.
+    Reserving,
 }
 
 /// Returns the settings of a topic whose publishers wait without a timeout.
@@ -155,6 +162,7 @@ pub(crate) fn start_at(start: StartAt) -> GroupConfig<Payload> {
 
 pub(crate) struct Fixture {
     pub(crate) topic: Topic<Payload>,
+    producers: Producers,
     producer: Option<Mutex<Producer<Payload>>>,
     tasks: Mutex<mpsc::Receiver<Task>>,
     pub(crate) broker: Broker,
@@ -171,6 +179,31 @@ impl Fixture {
 
     pub(crate) fn with_producers(producers: Producers, config: TopicConfig<Payload>) -> Self {
         Self::with_store(producers, config, None)
+    }
+
+    /// Returns a fixture for [`open_fast_path`](Self::open_fast_path). Its capacity is
+    /// `multi_capacity` with several producers, and otherwise 4.
+    pub(crate) fn for_fast_path(producers: Producers, multi_capacity: usize) -> Self {
+        let slots = match producers {
+            Producers::Multi => multi_capacity,
+            Producers::Single | Producers::Reserving => 4,
+        };
+        Self::with_producers(producers, capacity(slots))
+    }
+
+    /// Makes a single producer publish its next two records on its fast path. That takes one
+    /// earlier record, which `consumers` acknowledge. With several producers this does nothing.
+    ///
+    /// Create all groups first, because a new one sends the next publish to the slow path.
+    pub(crate) fn open_fast_path<const N: usize>(&self, consumers: [&mut Consumer<Payload>; N]) {
+        if self.producers == Producers::Multi {
+            return;
+        }
+
+        self.publish(EARLIER);
+        for consumer in consumers {
+            assert_eq!(consume_all(consumer), [EARLIER]);
+        }
     }
 
     /// Returns a fixture whose topic is durable, its store, and its writer, which is idle. Drop the
@@ -223,15 +256,22 @@ impl Fixture {
                 )
             }
         };
+        let config = if producers == Producers::Reserving {
+            let live = live.0.clone();
+            config.factory(move || Payload::new(BLANK, &live))
+        } else {
+            config
+        };
         let (topic, producer) = match producers {
             Producers::Multi => (broker.create_topic("topic", config).unwrap(), None),
-            Producers::Single => {
+            Producers::Single | Producers::Reserving => {
                 let (topic, producer) = broker.create_single_producer("topic", config).unwrap();
                 (topic, Some(Mutex::new(producer)))
             }
         };
         Self {
             topic,
+            producers,
             producer,
             tasks: Mutex::new(tasks),
             broker,
@@ -262,12 +302,38 @@ impl Fixture {
     ) -> Result<u64, PublishError<Payload>> {
         let result = match &self.producer {
             None => self.topic.publish_timeout(self.payload(id), timeout),
+            Some(producer) if self.producers == Producers::Reserving => {
+                self.publish_in_place(&mut producer.lock().unwrap(), id, timeout)
+            }
             Some(producer) => producer
                 .lock()
                 .unwrap()
                 .publish_timeout(self.payload(id), timeout),
         };
         result.map(|position| position.offset)
+    }
+
+    /// Reserves a slot, fills it and publishes it. Any `timeout` but zero is unlimited.
+    fn publish_in_place(
+        &self,
+        producer: &mut Producer<Payload>,
+        id: u64,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<Payload>> {
+        let reserved = if timeout.is_zero() {
+            producer.try_reserve()
+        } else {
+            producer.reserve()
+        };
+        let result = reserved.and_then(|mut slot| {
+            *slot = self.payload(id);
+            slot.publish()
+        });
+
+        result.map_err(|error| PublishError {
+            value: self.payload(id),
+            kind: error.kind,
+        })
     }
 
     /// Publishes a record, waiting for capacity, and returns its offset.

@@ -179,8 +179,10 @@ fn full_topic(producers: Producers) -> (Fixture, Group<Payload>, Consumer<Payloa
 
 fn recv_against_publish(producers: Producers) {
     check(3, any_completion(Ok(0)), move || {
-        let fixture = Fixture::with_producers(producers, capacity(1));
+        let fixture = Fixture::for_fast_path(producers, 1);
         let (_group, mut consumer) = fixture.consumer("group");
+        fixture.open_fast_path([&mut consumer]);
+
         run_against(&fixture, AsyncTask::new(receive(&mut consumer)), || {
             _ = fixture.publish(0)
         })

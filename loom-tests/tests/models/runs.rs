@@ -4,12 +4,15 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Wake, Waker};
+use std::time::Duration;
 
 use ringlog::config::MemberConfig;
 use ringlog::executor::Task;
-use ringlog::{Consumer, Failure, Group, StartAt};
+use ringlog::{Consumer, Failure, Group, StartAt, Subscription};
 
-use crate::fixture::{Fixture, Payload, capacity, consume, ids, run_until_idle, start_at};
+use crate::fixture::{
+    Fixture, Payload, capacity, consume, consume_all, ids, run_until_idle, start_at,
+};
 use crate::harness::{Memory, check, race, race3};
 
 /// The smallest capacity with runs of two records.
@@ -18,6 +21,7 @@ const CAPACITY: u64 = 8;
 /// A group with one handler, which has entered the fast path and acquires two records at a time.
 struct Handler {
     group: Group<Payload>,
+    subscription: Subscription,
     task: Task,
     /// The offsets for which the handler has been called.
     calls: Arc<Mutex<Vec<u64>>>,
@@ -46,12 +50,13 @@ impl Handler {
             }
             Ok(())
         });
-        subscribed.unwrap();
+        let subscription = subscribed.unwrap();
 
         let mut task = fixture.take_task();
         run_until_idle(&mut task);
         Self {
             group,
+            subscription,
             task,
             calls,
             memory,
@@ -177,6 +182,79 @@ fn run_against_pause() {
         assert_eq!(handler.group.stats().counters.acked, early as u64);
         handler.finish(2);
         early
+    });
+}
+
+/// No record that was finished before a seek back may count after it. The outcome is the number of
+/// calls in the race, and the committed offset after it.
+#[test]
+fn run_against_backward_seek() {
+    check(2, [(1, 0), (2, 0), (2, 2)], || {
+        let fixture = Fixture::new(capacity(CAPACITY as usize));
+        let mut handler = Handler::new(&fixture, || Ok(()));
+        fixture.publish_batch(0..2);
+
+        let seek = || {
+            let was_called = !handler.calls.lock().unwrap().is_empty();
+            assert_eq!(handler.group.seek(0, StartAt::Earliest).unwrap(), 0);
+            was_called
+        };
+        let (_, was_called) = race(|| handler.task.poll(None), seek);
+
+        let early = handler.call_count();
+        let committed = handler.group.stats().partitions[0].committed;
+        assert!(!was_called || committed == 0, "the seek was undone");
+
+        run_until_idle(&mut handler.task);
+        let later = handler.calls.lock().unwrap().split_off(early);
+        assert_eq!(later, Vec::from_iter(committed..2));
+        assert_eq!(handler.group.lag().unwrap(), 0);
+        (early, committed)
+    });
+}
+
+/// The next member receives exactly the records for which the handler has not been called.
+#[test]
+fn run_against_leave() {
+    check(2, [0, 1, 2], || {
+        let fixture = Fixture::new(capacity(CAPACITY as usize));
+        let handler = Handler::new(&fixture, || Ok(()));
+        fixture.publish_batch(0..2);
+
+        race(|| handler.task.run(), || handler.subscription.stop());
+
+        let early = handler.calls.lock().unwrap().len() as u64;
+        let mut next = handler.group.consumer("next").unwrap();
+        assert_eq!(consume_all(&mut next), Vec::from_iter(early..2));
+        assert_eq!(handler.group.stats().counters.acked, 2);
+        early
+    });
+}
+
+/// A close that does not wait reports a record as acknowledged only after its call. The outcome is
+/// the number of calls, and the number of records that the report has as acknowledged.
+#[test]
+fn run_against_close() {
+    check(2, [(0, 0), (1, 0), (1, 1), (2, 0), (2, 1), (2, 2)], || {
+        let fixture = Fixture::new(capacity(CAPACITY as usize));
+        let mut handler = Handler::new(&fixture, || Ok(()));
+        fixture.publish_batch(0..2);
+
+        let close = || {
+            let report = fixture.broker.close_timeout(Duration::ZERO);
+            let acked = report.groups[0].counters.acked;
+            assert_eq!(acked + report.unacked(), 2);
+
+            if acked > 0 {
+                handler.memory.read();
+            }
+            acked
+        };
+        let (_, reported) = race(|| handler.task.poll(None), close);
+
+        let calls = handler.call_count();
+        assert_eq!(handler.group.stats().counters.acked, calls as u64);
+        (calls, reported)
     });
 }
 

@@ -17,8 +17,10 @@ use crate::harness::{Memory, check, race, race3};
 /// The second round arms the registration while the publisher may still be disarming it.
 fn sleep_against_publish(preemptions: usize, producers: Producers) {
     check(preemptions, [[vec![0], vec![1]]], move || {
-        let fixture = Fixture::with_producers(producers, capacity(2));
+        let fixture = Fixture::for_fast_path(producers, 2);
         let (_group, mut consumer) = fixture.consumer("group");
+        fixture.open_fast_path([&mut consumer]);
+
         let receive = || [(); 2].map(|()| consume(consumer.recv(1).unwrap()));
         race(receive, || [fixture.publish(0), fixture.publish(1)]).0
     });
@@ -32,6 +34,11 @@ fn sleep_against_multi_producer() {
 #[test]
 fn sleep_against_single_producer() {
     sleep_against_publish(2, Producers::Single);
+}
+
+#[test]
+fn sleep_against_reserving_producer() {
+    sleep_against_publish(2, Producers::Reserving);
 }
 
 /// A consumer that a publisher has woken finds the record at once, without sleeping for a recheck.
@@ -51,15 +58,18 @@ fn woken_consumer_does_not_sleep_again() {
 }
 
 fn two_sleepers_against_publish(producers: Producers) {
-    check(1, [(vec![0], vec![0], 0)], move || {
-        let fixture = Fixture::with_producers(producers, capacity(1));
+    check(1, [(vec![0], vec![0])], move || {
+        let fixture = Fixture::for_fast_path(producers, 1);
         let (_first, mut first) = fixture.consumer("first");
         let (_second, mut second) = fixture.consumer("second");
-        race3(
+        fixture.open_fast_path([&mut first, &mut second]);
+
+        let (first, second, _) = race3(
             || consume(first.recv(1).unwrap()),
             || consume(second.recv(1).unwrap()),
             || fixture.publish(0),
-        )
+        );
+        (first, second)
     });
 }
 
@@ -71,6 +81,11 @@ fn two_sleepers_against_multi_producer() {
 #[test]
 fn two_sleepers_against_single_producer() {
     two_sleepers_against_publish(Producers::Single);
+}
+
+#[test]
+fn two_sleepers_against_reserving_producer() {
+    two_sleepers_against_publish(Producers::Reserving);
 }
 
 #[derive(Default)]
@@ -85,13 +100,15 @@ impl Wake for Flag {
 /// A task that is idle and asks for no recheck must be woken.
 fn idle_task_against_publish(producers: Producers) {
     check(3, ["delivered", "recheck", "woken"], move || {
-        let fixture = Fixture::with_producers(producers, capacity(1));
+        let fixture = Fixture::for_fast_path(producers, 1);
         let _subscription = fixture
             .group("group")
             .subscribe("first", |_| Ok(()))
             .unwrap();
         let mut task = fixture.take_task();
+        fixture.open_fast_path([]);
         run_until_idle(&mut task);
+
         let woken = Arc::new(Flag::default());
         let waker = Waker::from(woken.clone());
         match race(|| task.poll(Some(&waker)), || fixture.publish(0)).0 {
@@ -111,6 +128,11 @@ fn idle_task_against_multi_producer() {
 #[test]
 fn idle_task_against_single_producer() {
     idle_task_against_publish(Producers::Single);
+}
+
+#[test]
+fn idle_task_against_reserving_producer() {
+    idle_task_against_publish(Producers::Reserving);
 }
 
 #[test]
