@@ -288,6 +288,37 @@ fn prepared_durable_topic_reuses_its_first_page() -> TestResult {
     Ok(())
 }
 
+/// The stage borrows each record after a handler has, for a few laps, and skips the rejected one.
+#[test]
+fn stage_reads_the_records_that_a_handler_has_finished() -> TestResult {
+    for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
+        let simulator = Simulator::new(0);
+        let (topic, mut producer) = simulator
+            .broker()
+            .create_single_producer("t", config(4).retention(retention))?;
+
+        let first = topic.group("first", GroupConfig::earliest())?;
+        first.subscribe("m", |record| match **record.value() {
+            4 => Err(Failure::reject("failed")),
+            _ => Ok(()),
+        })?;
+        let stage = topic.group("stage", GroupConfig::earliest().after(["first"]))?;
+        let mut stage = stage.consumer("m")?;
+
+        for values in [0..3, 3..6, 6..10, 10..14] {
+            for value in values.clone() {
+                producer.publish(Box::new(value))?;
+            }
+            assert!(consume(&mut stage).is_empty());
+
+            simulator.run_until_idle();
+            let expected = Vec::from_iter(values.filter(|&value| value != 4));
+            assert_eq!(consume(&mut stage), expected);
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn delayed_record_is_published_or_taken() -> TestResult {
     let simulator = Simulator::new(0);

@@ -6,13 +6,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
+use std::task::{Context, Wake, Waker};
 use std::thread;
+use std::time::Duration;
 
 use ringlog::PublishErrorKind::{
     Cancelled, Closed, Full, NoFactory, OutOfMemory, PartitionRequired,
 };
 use ringlog::config::{BrokerConfig, RetentionPolicy, WaitStrategy};
-use ringlog::{Broker, CancellationToken, GroupConfig, RecvError, TopicConfig};
+use ringlog::{Broker, CancellationToken, GroupConfig, RecvError, Topic, TopicConfig};
 
 use crate::fixtures::{LiveCounts, Tracked};
 use crate::support::*;
@@ -303,5 +305,46 @@ fn cancellation_and_close_end_the_wait_of_a_prepared_producer() -> TestResult {
             other => panic!("{other}"),
         }
     }
+    Ok(())
+}
+
+/// Fills a topic as soon as it is woken, as a publisher on another thread could.
+struct FillOnWake(Topic<u64>);
+
+impl Wake for FillOnWake {
+    fn wake(self: Arc<Self>) {
+        while self.0.try_publish(0).is_ok() {}
+    }
+}
+
+#[test]
+fn ack_unpins_the_pages_of_a_batch_before_it_commits() -> TestResult {
+    // Four pages, which is more than the one spare can stand in for.
+    const CAPACITY: usize = 1024;
+
+    let calls = Arc::new(AtomicUsize::new(0));
+    let own_calls = calls.clone();
+    let factory = move || own_calls.fetch_add(1, SeqCst) as u64;
+
+    let broker = Broker::new();
+    let config = TopicConfig::new().capacity(CAPACITY).factory(factory);
+    let topic = broker.create_topic("t", config.spares(1))?;
+    let mut consumer = topic.consumer(GroupConfig::earliest().max_in_flight(CAPACITY))?;
+    let initial_calls = calls.load(SeqCst);
+
+    topic.publish_batch(&mut vec![0; CAPACITY])?;
+    let batch = consumer.try_recv(CAPACITY)?;
+    assert_eq!(batch.len(), CAPACITY);
+
+    // The commit wakes this drain before the ack returns.
+    let waker = Waker::from(Arc::new(FillOnWake(topic.clone())));
+    let mut drain = Box::pin(broker.drain_async(Duration::MAX));
+    let polled = drain.as_mut().poll(&mut Context::from_waker(&waker));
+    assert!(polled.is_pending());
+
+    batch.ack()?;
+
+    assert_eq!(topic.stats().partitions[0].end, 2 * CAPACITY as u64);
+    assert_eq!(calls.load(SeqCst), initial_calls);
     Ok(())
 }
