@@ -96,3 +96,4 @@ mod unfinished_work;
 mod user_code;
 mod wakeups;
 mod wildcards;
+mod work_queue;
