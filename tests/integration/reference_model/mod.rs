@@ -392,6 +392,28 @@ fn key_order_matches_model() {
     check_combinations(Order::Key);
 }
 
+/// Few other scenarios have a group whose handlers advance in the cursor's cache.
+#[test]
+#[ignore = "slow; run by `.ci/run model`"]
+fn work_queues_match_model() {
+    const HEALTHY: Condition = |scenario| {
+        let topic = &scenario.topic;
+        let is_plain = !topic.is_durable && !topic.has_exclusions && !topic.drop_oldest;
+
+        is_plain && topic.partitions == 1 && topic.max_age.is_none() && !topic.fails_often
+    };
+    let queues = combinations(|other| {
+        let is_plain = other.policy.is_none() && !other.has_lease && other.capacity.is_none();
+
+        is_plain && other.order == Order::Shared && other.driver == Driver::PushRecords
+    });
+
+    let mut runner = Runner::fixed();
+    for _ in 0..30 {
+        runner.run(&queues, &[HEALTHY]);
+    }
+}
+
 /// The ways in which the groups of a stage graph exclude records.
 const EXCLUSIONS: [Event; 3] = [Event::Filtered, Event::FilteredInStage, Event::Withheld];
 
