@@ -94,10 +94,15 @@ impl Window {
         debug_assert!(!cache.is_open());
         debug_assert!(!self.awaiting_ack && !self.spans.has(Class::Pending));
 
-        // Each of these makes an advance depend on the record or the time (invariant 1).
-        if self.keys.is_some() || self.leases.is_some() || self.needs_checks {
-            return;
+        // Otherwise an advance would depend on the record or the time (invariant 1).
+        let is_uniform = self.keys.is_none() && self.leases.is_none() && !self.needs_checks;
+        if is_uniform {
+            self.copy_in_flight(cache);
         }
+    }
+
+    /// Opens `cache` if each unsettled record is in flight in a span of its own, and all fit.
+    fn copy_in_flight(&self, cache: &mut AdvanceCache) {
         if self.spans.unsettled() > MAX_ENTRIES as u64 {
             return;
         }
