@@ -29,7 +29,7 @@ use std::mem::ManuallyDrop;
 use anyhow::{Context, Result, bail, ensure};
 use ringlog::Broker;
 
-use crate::scenario::{Scenario, Verdict, Workload};
+use crate::scenario::{Scenario, Workload};
 
 /// The argument with which the program runs itself under callgrind.
 const CHILD_FLAG: &str = "--scenario";
@@ -63,7 +63,7 @@ fn check_scenarios(filter: &str) -> Result<()> {
             continue;
         }
 
-        if check_scenario(scenario)? == Verdict::OverLimit {
+        if !meets_limit(scenario)? {
             failed.push(scenario.name);
         }
     }
@@ -72,7 +72,8 @@ fn check_scenarios(filter: &str) -> Result<()> {
     Ok(())
 }
 
-fn check_scenario(scenario: &Scenario) -> Result<Verdict> {
+/// Measures a scenario, and prints its line.
+fn meets_limit(scenario: &Scenario) -> Result<bool> {
     let Scenario { name, limit, .. } = scenario;
     let small = instructions_per_record(name, SMALL)?;
 
@@ -82,14 +83,15 @@ fn check_scenario(scenario: &Scenario) -> Result<Verdict> {
             let large = instructions_per_record(name, LARGE)?;
             let ratio = large / small;
 
-            (ratio, format!("{large:.0}/{small:.0} = {ratio:.1}"))
+            (ratio, format!("{large:.0}/{small:.0} = {ratio:.2}"))
         }
     };
 
-    let verdict = scenario.judge(result);
-    println!("{name:<40} {text:>19} {limit:>6}{}", verdict.note());
+    let is_met = result <= *limit;
+    let note = if is_met { "" } else { "  OVER THE LIMIT" };
+    println!("{name:<40} {text:>19} {limit:>6}{note}");
 
-    Ok(verdict)
+    Ok(is_met)
 }
 
 /// Calls [`run_workload`] in a child process under callgrind.

@@ -45,7 +45,7 @@ impl Queue {
 
 /// One row of the report.
 pub(crate) struct Comparison {
-    /// The name of the queue that is judged.
+    /// The name of the queue that is compared.
     pub(crate) ours: &'static str,
     /// It is compared with the best queue whose name starts with one of these.
     pub(crate) peers: &'static [&'static str],
