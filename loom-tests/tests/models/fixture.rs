@@ -181,8 +181,8 @@ impl Fixture {
         Self::with_store(producers, config, None)
     }
 
-    /// Returns a fixture for [`open_fast_path`](Self::open_fast_path). Its capacity is
-    /// `multi_capacity` with several producers, and otherwise 4.
+    /// Returns a fixture whose capacity lets a single producer use its fast path. That is 4, or
+    /// `multi_capacity` with several producers.
     pub(crate) fn for_fast_path(producers: Producers, multi_capacity: usize) -> Self {
         let slots = match producers {
             Producers::Multi => multi_capacity,

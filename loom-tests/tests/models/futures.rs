@@ -199,6 +199,11 @@ fn recv_against_single_producer() {
     recv_against_publish(Producers::Single);
 }
 
+#[test]
+fn recv_against_reserving_producer() {
+    recv_against_publish(Producers::Reserving);
+}
+
 /// The second future arms the registration while the publisher may still be disarming it.
 #[test]
 fn two_recvs_against_two_publishes() {

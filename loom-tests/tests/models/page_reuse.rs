@@ -214,7 +214,8 @@ fn mark_against_slow_publisher_in_the_last_slot() {
 }
 
 /// A publisher that finds the mark loads none of the slots, so only the unpin orders its writes
-/// after the reader's accesses. The outcome is whether the first page has been reused.
+/// after the reader's accesses. This fails without the `Release` in `PinnedPage::drop`. The outcome
+/// is whether the first page has been reused.
 #[test]
 fn mark_against_page_reuse() {
     check(1, [false, true], || {
