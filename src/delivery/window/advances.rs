@@ -14,10 +14,10 @@
 //!
 //! # Invariants
 //!
-//! 1. While the cache is open, the window is as it was when the cache was opened. An advance was
-//!    possible then, and nothing that could forbid the next one depends on the time or the offset.
-//! 2. The cache has one entry for each unsettled record. Every other record below `next` is settled,
-//!    so the lowest entry is the committed offset.
+//! 1. While the cache is open, the window is as it was when the cache was opened. It allowed an
+//!    advance then, and without keys, leases or checks it would allow each later one too.
+//! 2. The cache has one entry for each unsettled record. Every other record below `next` is
+//!    settled, so the lowest entry is the committed offset.
 
 use std::mem;
 
