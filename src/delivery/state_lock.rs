@@ -6,12 +6,13 @@
 use std::ops::{Deref, DerefMut};
 
 use super::window::{AdvanceCache, Window};
-use crate::sync::{CachePadded, Mutex, MutexGuard};
+use crate::sync::{Mutex, MutexGuard};
 
 /// A mutex around a state `S` that contains a window.
-pub(super) struct StateLock<S>(CachePadded<Mutex<Locked<S>>>);
+pub(super) struct StateLock<S>(Mutex<Locked<S>>);
 
-// The cache comes first, so that it shares a cache line with the word of the mutex.
+// The cache comes first, so that it is next to the word of the mutex. Padding would ensure that
+// they share a cache line, but would make every subscription a tenth larger.
 #[repr(C)]
 struct Locked<S> {
     cache: AdvanceCache,
@@ -28,7 +29,7 @@ impl<S: AsMut<Window>> StateLock<S> {
     pub(super) fn new(state: S) -> Self {
         let cache = AdvanceCache::default();
 
-        Self(CachePadded::new(Mutex::new(Locked { cache, state })))
+        Self(Mutex::new(Locked { cache, state }))
     }
 
     #[inline]

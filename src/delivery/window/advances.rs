@@ -19,6 +19,7 @@
 //! 2. The cache has one entry for each unsettled record. Every other record below `next` is
 //!    settled, so the lowest entry is the committed offset.
 
+use std::iter::zip;
 use std::mem;
 
 use super::Window;
@@ -32,14 +33,13 @@ const MAX_ENTRIES: usize = 16;
 #[derive(Default)]
 #[repr(C)]
 pub(crate) struct AdvanceCache {
-    /// The number of entries, which is zero while the cache is closed.
-    len: usize,
     /// The offset of the next new record.
     next: u64,
     /// The record that each entry has in flight.
     offsets: [u64; MAX_ENTRIES],
-    /// The delivery of each entry.
-    ids: [DeliveryId; MAX_ENTRIES],
+    /// The delivery of each entry. It is empty while the cache is closed. An advance only reads it,
+    /// so it is on the heap, where other groups do not pay for it.
+    ids: Vec<DeliveryId>,
 }
 
 /// The result of an advance in the cache.
@@ -53,14 +53,14 @@ pub(crate) struct Advanced {
 impl AdvanceCache {
     #[inline]
     pub(crate) fn is_open(&self) -> bool {
-        self.len > 0
+        !self.ids.is_empty()
     }
 
     /// Acknowledges the record of the delivery `id`, and continues that with the next new record.
     /// Returns `None` if the delivery is fenced, or that record is not below `end`.
     #[inline]
     pub(crate) fn try_advance(&mut self, id: DeliveryId, end: u64) -> Option<Advanced> {
-        let entry = self.ids[..self.len].iter().position(|&own| own == id)?;
+        let entry = self.ids.iter().position(|&own| own == id)?;
         let next = self.next;
         if next >= end {
             return None;
@@ -70,7 +70,7 @@ impl AdvanceCache {
         self.next += 1;
 
         // The committed offset moves only if that was the oldest record (invariant 2).
-        let oldest = self.offsets[..self.len].iter().copied().min();
+        let oldest = self.offsets[..self.ids.len()].iter().copied().min();
         let committed = oldest.filter(|&oldest| oldest > acked);
 
         Some(Advanced { next, committed })
@@ -78,7 +78,7 @@ impl AdvanceCache {
 
     /// Returns the delivery and the offset of the lowest entry at or above `from`.
     fn first_entry_from(&self, from: u64) -> Option<(DeliveryId, u64)> {
-        let entries = (0..self.len).map(|entry| (self.ids[entry], self.offsets[entry]));
+        let entries = zip(&self.ids, &self.offsets).map(|(&id, &offset)| (id, offset));
 
         entries
             .filter(|&(_, offset)| offset >= from)
@@ -107,23 +107,22 @@ impl Window {
             return;
         }
 
-        let mut len = 0;
         for span in self.spans.of_class(Class::InFlight) {
-            let State::InFlight(delivery) = span.state else {
-                return;
-            };
-            if span.len() > 1 {
-                return;
+            match span.state {
+                State::InFlight(delivery) if span.len() == 1 => {
+                    cache.offsets[cache.ids.len()] = span.offsets.start;
+                    cache.ids.push(delivery.id);
+                }
+                _ => return cache.ids.clear(),
             }
-
-            cache.ids[len] = delivery.id;
-            cache.offsets[len] = span.offsets.start;
-            len += 1;
         }
-        debug_assert_eq!(len as u64, self.spans.unsettled(), "invariant 2");
+        debug_assert_eq!(
+            cache.ids.len() as u64,
+            self.spans.unsettled(),
+            "invariant 2"
+        );
 
         cache.next = self.next();
-        cache.len = len;
     }
 
     /// Applies the advances in an open `cache`, and closes it.
@@ -144,7 +143,7 @@ impl Window {
         }
         debug_assert_eq!(self.next(), cache.next);
 
-        cache.len = 0;
+        cache.ids.clear();
         self.debug_assert_invariants();
     }
 }
