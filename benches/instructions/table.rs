@@ -36,7 +36,7 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("shared order, handler, 1 available", 1607.0, |broker| {
         receive::handler(broker, Shared, 1)
     }),
-    Scenario::new("shared order, handler, 64 available", 132.0, |broker| {
+    Scenario::new("shared order, handler, 64 available", 139.0, |broker| {
         receive::handler(broker, Shared, 64)
     }),
     Scenario::new("key order, handler, 1 available", 2025.0, |broker| {
