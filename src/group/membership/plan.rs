@@ -19,7 +19,7 @@ pub(super) fn plan_owners(
     // Members with fixed partitions take those first. The others are dynamic.
     let mut dynamic = Vec::new();
     for entry in members {
-        if entry.member.is_stopping() || entry.has_finished {
+        if entry.member.is_stopping() || entry.has_finished() {
             continue;
         }
 
