@@ -275,12 +275,12 @@ fn produce(
 fn spawn_publishers<'scope>(
     scope: &'scope thread::Scope<'scope, '_>,
     topic: &'scope Topic<Tracked>,
-    producer: Option<ringlog::Producer<Tracked>>,
+    producer: Option<&'scope mut ringlog::Producer<Tracked>>,
     counts: &'scope LiveCounts,
     ticks: &'scope AtomicUsize,
 ) -> Vec<thread::ScopedJoinHandle<'scope, Vec<Publish>>> {
     match producer {
-        Some(mut producer) => vec![scope.spawn(move || {
+        Some(producer) => vec![scope.spawn(move || {
             let publish = |mut values: Vec<_>| match values.len() {
                 1 => Some(producer.publish(values.remove(0)).unwrap()),
                 _ => producer.publish_batch(&mut values).map(|()| None).unwrap(),
@@ -339,7 +339,10 @@ fn run(scenario: Scenario) -> TestResult {
         Disruption::AgeExpiry => config.max_age(LEASE),
         _ => config,
     };
-    let (topic, producer) = match producers {
+
+    // The producer outlives its thread. Dropping it would end the topic, and the members would then
+    // leave before the last seek or replacement.
+    let (topic, mut producer) = match producers {
         Producers::Multi => (broker.create_topic("t", config)?, None),
         Producers::Single => broker
             .create_single_producer("t", config)
@@ -390,7 +393,7 @@ fn run(scenario: Scenario) -> TestResult {
         };
         let consumers =
             [0, 1].map(|seed| scope.spawn(move || pull(group, order, seed, delivery_ticks, stall)));
-        let publishers = spawn_publishers(scope, topic, producer, counts, ticks);
+        let publishers = spawn_publishers(scope, topic, producer.as_mut(), counts, ticks);
 
         let mut members = [subscribe(0)?, subscribe(1)?];
         let (mut round, mut next_round) = (2, 0);
@@ -452,7 +455,7 @@ fn run(scenario: Scenario) -> TestResult {
         },
     );
     check_group(&pull_group, order, pulled, &ids, disruption);
-    drop((broker, topic, push_group, pull_group));
+    drop((broker, topic, producer, push_group, pull_group));
     counts.assert_all_dropped_once();
     Ok(())
 }

@@ -61,7 +61,7 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
         .capacity(n + 2)
         .retention(retention)
         .block(Duration::MAX);
-    let (topic, producer) = match producers {
+    let (topic, mut producer) = match producers {
         Producers::Multi => (broker.create_topic("t", config)?, None),
         Producers::Single => broker
             .create_single_producer("t", config)
@@ -88,7 +88,7 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
         consumers
             .into_iter()
             .for_each(|consumer| _ = scope.spawn(consumer));
-        let publishers = spawn_publishers(scope, topic, producer, counts, ticks);
+        let publishers = spawn_publishers(scope, topic, producer.as_mut(), counts, ticks);
         let (mut visitor, mut next_round) = (None::<Subscription>, 0);
         while !publishers.iter().all(|publisher| publisher.is_finished()) {
             inspect_overflow(&broker, topic, n);
@@ -141,7 +141,7 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
         }));
     }
     check_log(&[total as u64], &publishes, deliveries.iter());
-    drop((broker, topic));
+    drop((broker, topic, producer));
     counts.assert_all_dropped_once();
     Ok(())
 }
