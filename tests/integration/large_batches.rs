@@ -204,7 +204,7 @@ fn rejected_batch_keeps_the_payloads_of_all_its_pages() {
         let dead_letters = group.dead_letters(None, usize::MAX)?;
         let numbers = dead_letters
             .iter()
-            .map(|letter| letter.payload().unwrap()[187]);
+            .map(|dead_letter| dead_letter.payload().unwrap()[187]);
         assert!(numbers.eq(0..COUNT));
         Ok(())
     });
