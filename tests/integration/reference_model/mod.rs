@@ -40,9 +40,11 @@ mod disk_limit;
 mod harness;
 mod model;
 mod scenario;
+mod work_queues;
 
 use std::cell::RefCell;
 use std::collections::HashSet;
+use std::convert::identity;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -157,6 +159,8 @@ struct Runner {
     runner: TestRunner,
     count: usize,
     max_steps: usize,
+    /// Changes each scenario before it runs.
+    adapt: fn(Scenario) -> Scenario,
 }
 
 impl Runner {
@@ -176,6 +180,7 @@ impl Runner {
             runner: TestRunner::new(Self::config(1)),
             count: 0,
             max_steps: MAX_STEPS,
+            adapt: identity,
         }
     }
 
@@ -189,6 +194,7 @@ impl Runner {
             runner: TestRunner::new(config),
             count: 0,
             max_steps: MAX_STEPS,
+            adapt: identity,
         }
     }
 
@@ -199,6 +205,7 @@ impl Runner {
 
         let events = RefCell::default();
         let case = scenarios(combinations, conditions, self.max_steps)
+            .prop_map(self.adapt)
             .new_tree(&mut self.runner)
             .unwrap();
         let result = self.runner.run_one(case, |scenario| {
@@ -392,15 +399,15 @@ fn key_order_matches_model() {
     check_combinations(Order::Key);
 }
 
-/// Few other scenarios have a group whose handlers advance in the cursor's cache.
 #[test]
 #[ignore = "slow; run by `.ci/run model`"]
 fn work_queues_match_model() {
     const HEALTHY: Condition = |scenario| {
         let topic = &scenario.topic;
         let is_plain = !topic.is_durable && !topic.has_exclusions && !topic.drop_oldest;
+        let takes_backlog = topic.partitions == 1 && topic.capacity >= 20;
 
-        is_plain && topic.partitions == 1 && topic.max_age.is_none() && !topic.fails_often
+        is_plain && takes_backlog && topic.max_age.is_none() && !topic.fails_often
     };
     let queues = combinations(|other| {
         let is_plain = other.policy.is_none() && !other.has_lease && other.capacity.is_none();
@@ -408,8 +415,12 @@ fn work_queues_match_model() {
         is_plain && other.order == Order::Shared && other.driver == Driver::PushRecords
     });
 
-    let mut runner = Runner::fixed();
-    for _ in 0..30 {
+    let mut runner = Runner {
+        max_steps: 20,
+        adapt: work_queues::with_busy_handlers,
+        ..Runner::fixed()
+    };
+    for _ in 0..200 {
         runner.run(&queues, &[HEALTHY]);
     }
 }
