@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use super::any_codec::AnyCodec;
-use crate::sync::unwind;
+use crate::group::{DeadLetterConfig, PayloadCopy};
+use crate::ring::Reader;
+use crate::sync::unwind::{self, ContainedArc};
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::causes::WithCauses;
@@ -29,6 +31,26 @@ pub(crate) struct DeadLetterRow {
     pub(crate) error: String,
     pub(crate) failed_at: u64,
     pub(crate) payload: Option<Vec<u8>>,
+}
+
+/// Makes a group's dead letters keep the encoded form of a payload that the group cannot copy.
+/// Retention may remove the record, which would leave no copy of it.
+pub(crate) fn encode_uncopied_payloads(
+    config: &mut DeadLetterConfig,
+    codec: ContainedArc<dyn AnyCodec>,
+) {
+    let copy = config.copy_payload.clone();
+
+    let copy_or_encode = move |reader: &Reader, offset| {
+        if let Some(value) = unwind::contain(|| copy(reader, offset)).flatten() {
+            return Some(value);
+        }
+
+        let mut bytes = Vec::new();
+        codec.encode_record(reader, offset, &mut bytes).ok()?;
+        Some(PayloadCopy::Encoded(bytes.into()))
+    };
+    config.copy_payload = ContainedArc::new(Arc::new(copy_or_encode));
 }
 
 /// Returns the row of a dead letter. If its payload cannot be encoded, the row's error says so.

@@ -49,15 +49,7 @@ impl TopicSettings {
         }
 
         if let Some(conflict) = self.find_conflict(&declared) {
-            let details = format!(
-                "topic `{topic}` is stored with {conflict}; to change that, declare all \
-                 of its settings and use \
-                 `TopicConfig::replace_stored_settings`"
-            );
-            return Err(StorageError::new(
-                StorageErrorKind::SettingsMismatch,
-                details,
-            ));
+            return Err(mismatch(topic, &conflict));
         }
 
         Ok(Self {
@@ -95,6 +87,16 @@ impl TopicSettings {
         }
         None
     }
+}
+
+/// Returns the error for a declaration that conflicts with the `stored` setting of a topic.
+pub(crate) fn mismatch(topic: &str, stored: &str) -> StorageError {
+    let details = format!(
+        "topic `{topic}` is stored with {stored}; to change that, declare all of its settings and \
+         use `TopicConfig::replace_stored_settings`"
+    );
+
+    StorageError::new(StorageErrorKind::SettingsMismatch, details)
 }
 
 fn describe_limit(name: &str, stored: Option<impl fmt::Debug>) -> String {

@@ -25,7 +25,7 @@ use crate::ring::SlotLayout;
 use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::types::error::Error;
-use crate::types::policy::StartAt;
+use crate::types::policy::{RetentionPolicy, StartAt};
 use crate::types::stats::{Diagnosis, RedriveReport, Retry, StorageStats};
 use crate::types::storage::StorageError;
 use crate::types::{Extent, Position};
@@ -418,12 +418,14 @@ pub(crate) struct NewTopic<'a> {
 pub(crate) struct Declaration {
     /// The name and the version of the payload type.
     pub(crate) schema: Option<(String, u32)>,
+    /// The retention policy, if the user has chosen one.
+    pub(crate) retention: Option<RetentionPolicy>,
     pub(crate) must_exist: bool,
     pub(crate) replaces_settings: bool,
 }
 
 impl Declaration {
-    /// Fails if anything is set, because the topic's backend would ignore it.
+    /// Fails for a setting that needs storage, because the topic's backend would ignore it.
     pub(crate) fn reject(&self, reason: &'static str) -> Result<(), Error> {
         Error::require(self.schema.is_none(), "schema", reason)?;
         Error::require(!self.must_exist, "must_exist", reason)?;

@@ -10,6 +10,7 @@ use super::stored_topic::StoredTopic;
 use super::writer::is_writer_thread;
 #[cfg(feature = "admin")]
 use crate::backend::catalog::StoredTopicInfo;
+use crate::backend::dead_letter::encode_uncopied_payloads;
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::redrive::redrive_local;
 use crate::backend::{
@@ -123,7 +124,7 @@ impl TopicBackend for StoredTopic {
     }
 
     fn blocks_at_disk_limit(&self) -> bool {
-        let blocks = self.log.when_full != WhenFull::OverwriteOldest;
+        let blocks = self.when_full != WhenFull::OverwriteOldest;
 
         blocks && self.row.settings.max_bytes.is_some()
     }
@@ -212,7 +213,9 @@ impl TopicBackend for StoredTopic {
         self.read_group(topic, name)
     }
 
-    fn open_group(&self, group: NewGroup) -> Result<Arc<GroupState>, Error> {
+    fn open_group(&self, mut group: NewGroup) -> Result<Arc<GroupState>, Error> {
+        encode_uncopied_payloads(&mut group.settings.dead_letters, self.codec.clone());
+
         if !group.settings.is_stored() {
             return group.build(RestoredGroup::default());
         }

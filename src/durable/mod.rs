@@ -74,7 +74,7 @@
 //! A group that falls behind the ring reads from disk until it has caught up, so it does not make
 //! publishers wait unless it has [`Overflow::Block`](crate::Overflow::Block). Its members read and
 //! decode about 64 KiB at a time on their own threads, even in `try_recv`. For an async member, a
-//! thread of the broker does that.
+//! thread of the broker does that. A batch from disk can therefore be shorter than the backlog.
 //!
 //! # Retention
 //!
@@ -147,7 +147,8 @@
 //! Until the disk has 5 MiB free, which the broker checks every second, every durable topic is
 //! [full](crate::PublishErrorKind::Full), even for handlers. The data file can keep the space of the
 //! removed records until you [compact](Directory::compact) it. The reserve does not help if another
-//! program, new dead letters or new delayed records use up its space.
+//! program, waiting retries, new dead letters or new delayed records use up its space, because no
+//! ack can then be saved. If an outage has filled the disk, start no workers until it is over.
 
 // The backend of durable topics: a directory with one redb database, and the job that writes it.
 //

@@ -45,7 +45,7 @@ use super::catalog::{group_names, read_group, read_rows};
 use super::format::{GroupField, GroupRow, Key, TopicRow};
 use super::store::Store;
 use crate::group::GroupState;
-use crate::log::{Log, LogConfig, RunningOffset};
+use crate::log::{Log, RunningOffset};
 use crate::types::policy::{Overflow, RetentionPolicy, WhenFull};
 use crate::types::storage::StorageError;
 
@@ -95,9 +95,9 @@ impl Retention {
     pub(super) fn open(
         store: &dyn Store,
         topic: &TopicRow,
-        declared: &LogConfig,
+        when_full: WhenFull,
     ) -> Result<Self, StorageError> {
-        let policy = declared.retention;
+        let policy = topic.retention;
         let is_enabled = policy == RetentionPolicy::Unacked || topic.settings.max_bytes.is_some();
 
         let mut saved = BTreeMap::new();
@@ -114,7 +114,7 @@ impl Retention {
 
         Ok(Self {
             policy,
-            overwrites: declared.when_full == WhenFull::OverwriteOldest,
+            overwrites: when_full == WhenFull::OverwriteOldest,
             is_enabled,
             saved,
             running: Vec::new(),

@@ -178,15 +178,8 @@ impl Storage {
         let (row, previous) = match state.topics.get(&declared.name) {
             Some(entry) if entry.is_open => return Err(Error::TopicExists(declared.name)),
             Some(entry) => {
-                let replaces = declaration.replaces_settings;
-                let stored = &entry.row;
-                let row = TopicRow {
-                    settings: stored
-                        .settings
-                        .combine(&stored.name, declared.settings, replaces)?,
-                    ..stored.clone()
-                };
-                (row, Some(stored.clone()))
+                let row = entry.row.combine(declared, declaration)?;
+                (row, Some(entry.row.clone()))
             }
             None if declaration.must_exist => return Err(Error::TopicNotFound(declared.name)),
             None => {

@@ -20,10 +20,11 @@ use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewGroup, NewTopic, TopicHost};
 use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
-use crate::log::{Epochs, ExternalLog, LogConfig};
+use crate::log::{Epochs, ExternalLog};
 use crate::sync::unwind::ContainedArc;
 use crate::types::LogStart;
 use crate::types::error::Error;
+use crate::types::policy::WhenFull;
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::CancellationToken;
 
@@ -38,8 +39,7 @@ pub(crate) struct StoredTopic {
     pub(super) storage: Arc<Storage>,
     pub(super) row: TopicRow,
     pub(super) codec: ContainedArc<dyn AnyCodec>,
-    /// The declared settings, which include those of retention that are not stored.
-    pub(super) log: LogConfig,
+    pub(super) when_full: WhenFull,
     pub(super) inbox: Arc<Inbox>,
     #[cfg(feature = "admin")]
     pub(super) inspector: Inspector,
@@ -59,6 +59,8 @@ impl StoredTopic {
             name: topic.name.into(),
             log_id: topic.random,
             settings: TopicSettings::declared(topic, &*codec),
+            retention: topic.log.retention,
+            may_overwrite: topic.log.when_full == WhenFull::OverwriteOldest,
         };
         let (row, previous) = storage.reserve_topic(declared, &topic.declaration)?;
 
@@ -70,7 +72,7 @@ impl StoredTopic {
             inspector: Inspector::new(storage.store.clone(), row.clone(), codec.clone()),
             row,
             codec,
-            log: topic.log,
+            when_full: topic.log.when_full,
             inbox: Inbox::new(storage.writer.clone()),
             previous,
         })
@@ -157,7 +159,7 @@ impl StoredTopic {
         let activity = Activity::new(self.storage.writer.clone());
         let codec = self.codec.clone();
         let row = self.row.clone();
-        let retention = Retention::open(&*self.storage.store, &row, &self.log)?;
+        let retention = Retention::open(&*self.storage.store, &row, self.when_full)?;
         let mut writer =
             TopicWriter::new(row, codec, host, partitions, delayed, retention, activity);
         let retention_applied = writer.retention_applied();

@@ -33,9 +33,14 @@ use crate::types::storage::StorageError;
 /// errors, and can be read after the broker has closed.
 const KEPT_IN_MEMORY: usize = 1024;
 
+/// The form in which a new dead letter keeps its payload.
+pub(crate) enum PayloadCopy {
+    Value(Arc<dyn Any + Send + Sync>),
+    Encoded(Arc<[u8]>),
+}
+
 /// Copies the payload of the record that a reader has borrowed at an offset.
-pub(crate) type CopyPayload =
-    dyn Fn(&Reader, u64) -> Option<Arc<dyn Any + Send + Sync>> + Send + Sync;
+pub(crate) type CopyPayload = dyn Fn(&Reader, u64) -> Option<PayloadCopy> + Send + Sync;
 /// Copies the payload of a dead letter to a record at its offset.
 pub(crate) type CopyToRecord = dyn Fn(&AnyDeadLetter) -> Option<CopiedRecords> + Send + Sync;
 /// Receives each dead letter. It does not panic.
@@ -55,10 +60,17 @@ pub(crate) struct DeadLetterConfig {
 
 impl DeadLetterConfig {
     /// Builds a dead letter and passes it to the hook. Both run user code, so hold no lock.
-    pub(super) fn build(&self, reader: &Reader, details: Details) -> AnyDeadLetter {
+    pub(super) fn build(&self, reader: &Reader, mut details: Details) -> AnyDeadLetter {
         // A copy that panics leaves the dead letter without a payload.
         let copy = || (self.copy_payload)(reader, details.position.offset);
-        let payload = unwind::contain(copy).flatten().map(Into::into);
+        let payload = match unwind::contain(copy).flatten() {
+            Some(PayloadCopy::Value(value)) => Some(value.into()),
+            Some(PayloadCopy::Encoded(bytes)) => {
+                details.bytes = Some(bytes);
+                None
+            }
+            None => None,
+        };
 
         self.call_hook(AnyDeadLetter {
             id: None,

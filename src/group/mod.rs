@@ -57,7 +57,7 @@ mod topic;
 
 pub(crate) use backpressure::BlockedCaller;
 pub(crate) use create::RestoredGroup;
-pub(crate) use dead_letters::{CopyPayload, CopyToRecord, DeadLetterConfig};
+pub(crate) use dead_letters::{CopyPayload, CopyToRecord, DeadLetterConfig, PayloadCopy};
 pub(crate) use exhausted::Payloads;
 pub(crate) use filter::BatchFilter;
 pub(crate) use idle_members::IdleMembers;

@@ -18,6 +18,7 @@ use super::outbox::Outbox;
 use super::streams::{Streams, delete_topic};
 #[cfg(feature = "admin")]
 use crate::backend::catalog::StoredTopicInfo;
+use crate::backend::dead_letter::encode_uncopied_payloads;
 use crate::backend::group::PartitionHandle;
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::topic_settings::TopicSettings;
@@ -275,6 +276,8 @@ impl TopicBackend for ServerTopic {
 
     /// The caller has created the group's entries, and opens each group only once.
     fn open_group(&self, mut group: NewGroup) -> Result<Arc<GroupState>, Error> {
+        encode_uncopied_payloads(&mut group.settings.dead_letters, self.codec.clone());
+
         let streams = &self.outbox.streams;
 
         // Groups do not share their logs, because the process owns different partitions in each.

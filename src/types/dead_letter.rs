@@ -183,9 +183,9 @@ impl<T: ?Sized> DeadLetter<T> {
         self.payload.as_deref()
     }
 
-    /// Returns the encoded payload, if the record could not be decoded or the dead letter has been
-    /// read from storage. For a [`Message`](crate::message::Message) on a remote topic, it starts
-    /// with the NATS headers, which end at an empty line.
+    /// Returns the encoded payload, if the record could not be decoded or copied, or the dead letter
+    /// has been read from storage. For a [`Message`](crate::message::Message) on a remote topic, it
+    /// starts with the NATS headers, which end at an empty line.
     pub fn bytes(&self) -> Option<&[u8]> {
         self.details.bytes.as_deref()
     }

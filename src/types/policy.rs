@@ -166,6 +166,7 @@ impl Overflow {
 
 /// Which records a topic keeps besides those that a group has yet to acknowledge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum RetentionPolicy {
     /// Keeps the most recent records, up to the capacity, for replay. While the topic has no
@@ -192,8 +193,7 @@ pub enum RetentionPolicy {
     /// On a durable topic it applies to the disk instead, and memory is used as for `Recent`. A
     /// record is removed when the acks of all groups are saved, including those of stored groups
     /// that are not declared. Records leave in order and in blocks of up to 64 KiB, and none does
-    /// while the topic has no stored group. The policy is not stored, so declare it on every start.
-    /// A remote topic rejects it.
+    /// while the topic has no stored group. A remote topic rejects it.
     Unacked,
 }
 

@@ -80,7 +80,7 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         let (value, ..) = reader
             .records::<T>()
             .and_then(|records| records.get(offset))
-            .expect("the record is borrowed");
+            .ok_or("the record is not borrowed")?;
 
         self.encode(value, buffer)
     }

@@ -18,7 +18,7 @@ use crate::types::stats::StorageStats;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The version of the format, which includes the contents of the rows.
-pub(super) const FORMAT_VERSION: u32 = 4;
+pub(super) const FORMAT_VERSION: u32 = 5;
 pub(super) const VERSION: TableDefinition<'_, (), u32> = TableDefinition::new("ringlog.version");
 pub(super) const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("ringlog.rows");
 

@@ -5,8 +5,10 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backend::topic_settings::TopicSettings;
+use crate::backend::Declaration;
+use crate::backend::topic_settings::{TopicSettings, mismatch};
 use crate::group::StoredSettings;
+use crate::types::policy::RetentionPolicy;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -14,6 +16,43 @@ pub(crate) struct TopicRow {
     pub(crate) name: String,
     pub(crate) log_id: u64,
     pub(crate) settings: TopicSettings,
+    pub(crate) retention: RetentionPolicy,
+    /// Whether a declaration may have `overwrite_oldest`.
+    pub(crate) may_overwrite: bool,
+}
+
+impl TopicRow {
+    /// Returns what this stored row becomes when its topic is `declared` again. A change that could
+    /// remove records fails, unless the declaration replaces the stored settings.
+    pub(crate) fn combine(
+        &self,
+        declared: Self,
+        declaration: &Declaration,
+    ) -> Result<Self, StorageError> {
+        let name = &self.name;
+        let replaces = declaration.replaces_settings;
+        let settings = self.settings.combine(name, declared.settings, replaces)?;
+
+        if replaces {
+            return Ok(Self {
+                log_id: self.log_id,
+                settings,
+                ..declared
+            });
+        }
+
+        if declaration.retention.is_some() && declared.retention != self.retention {
+            return Err(mismatch(name, &format!("`{:?}` retention", self.retention)));
+        }
+        if declared.may_overwrite && !self.may_overwrite {
+            return Err(mismatch(name, "no `overwrite_oldest`"));
+        }
+
+        Ok(Self {
+            settings,
+            ..self.clone()
+        })
+    }
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]

@@ -26,6 +26,7 @@ use crate::durable::store::Change;
 use crate::durable::withheld;
 use crate::group::dead_letters::DeadLetterIds;
 use crate::types::MAX_PARTITIONS;
+use crate::types::policy::RetentionPolicy;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// What a [salvage](crate::durable::Directory::salvage) could not recover.
@@ -185,6 +186,8 @@ impl Salvage<'_> {
                 max_bytes: None,
                 max_age: None,
             },
+            retention: RetentionPolicy::default(),
+            may_overwrite: false,
         })
     }
 

@@ -30,7 +30,7 @@ fn payment(cents: u64) -> Payment {
 
 fn fixture() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("fixtures/format-4")
+        .join("fixtures/format-5")
         .join(DATA_FILE)
 }
 

@@ -11,8 +11,8 @@ use ringlog::config::RetentionPolicy::{Backlog, Recent, Unacked};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Error, Group, GroupConfig, Order, Overflow, PublishErrorKind, RetryPolicy, StartAt,
-    Topic, TopicConfig,
+    Broker, Error, Failure, Group, GroupConfig, Order, Overflow, PublishErrorKind, RetryPolicy,
+    StartAt, Topic, TopicConfig,
 };
 
 use super::{config, noise, open, simulator, simulator_on, store, take};
@@ -551,5 +551,82 @@ fn directory_reserves_space_for_a_full_disk() -> TestResult {
 
     let reserve = std::fs::metadata(directory.path().join("ringlog.reserve")).unwrap();
     assert_eq!(reserve.len(), 4 << 20);
+    Ok(())
+}
+
+#[test]
+fn stored_retention_policy_applies_unless_it_is_replaced() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let retained_after_a_run = |config| -> Result<_, Error> {
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config)?;
+        let group = topic.group("g", GroupConfig::earliest())?;
+
+        store(&topic, 0..3);
+        take(&mut group.consumer("m")?, 3);
+        topic.flush()?;
+
+        simulator.broker().close().into_result()?;
+        Ok(retained(&topic))
+    };
+    let unacked = config().retention(Unacked);
+
+    assert_eq!(retained_after_a_run(config())?, 0..3);
+    assert!(retained_after_a_run(unacked.clone()).is_err());
+    assert_eq!(retained_after_a_run(config())?, 0..6);
+
+    let confirmed = unacked.replace_stored_settings();
+    assert_eq!(retained_after_a_run(confirmed)?, 9..9);
+    assert_eq!(retained_after_a_run(config())?, 12..12);
+
+    assert!(retained_after_a_run(config().retention(Recent)).is_err());
+    let reset = config().replace_stored_settings();
+    assert_eq!(retained_after_a_run(reset)?, 12..15);
+    Ok(())
+}
+
+#[test]
+fn adding_overwrite_oldest_to_a_stored_topic_must_be_confirmed() {
+    let disk = SimulatedDisk::new(1);
+    let is_accepted = |config| {
+        let simulator = simulator_on(&disk);
+        let result = simulator.broker().create_topic("t", config);
+
+        simulator.broker().close().into_result().unwrap();
+        result.is_ok()
+    };
+    let overwriting = limited().overwrite_oldest();
+
+    assert!(is_accepted(limited()));
+    assert!(!is_accepted(overwriting.clone()));
+    assert!(is_accepted(overwriting.clone().replace_stored_settings()));
+
+    // A tool that omits the setting does not keep the program from starting again.
+    assert!(is_accepted(limited()));
+    assert!(is_accepted(overwriting));
+}
+
+#[test]
+fn dead_letter_without_a_clone_can_be_redriven_after_its_record_is_removed() -> TestResult {
+    let start = |disk: &SimulatedDisk| -> Result<_, Error> {
+        let simulator = simulator_on(disk);
+        let config = config().retention(Unacked);
+        let topic = simulator.broker().create_topic("t", config)?;
+        let group = topic.group("g", GroupConfig::without_clone(StartAt::Earliest))?;
+
+        Ok((simulator, topic, group))
+    };
+
+    let disk = SimulatedDisk::new(1);
+    let (_simulator, topic, group) = start(&disk)?;
+    store(&topic, [7]);
+    let rejection = Failure::reject("no");
+    group.consumer("m")?.try_recv(1)?.nack(rejection)?;
+    topic.flush()?;
+    assert_eq!(retained(&topic), 1..1);
+
+    let (_simulator, _topic, restarted) = start(&disk.restart())?;
+    _ = restarted.redrive(restarted.dead_letters(None, 1)?[0].id())?;
+    assert_eq!(consume(&mut restarted.consumer("m")?), [7]);
     Ok(())
 }
