@@ -51,6 +51,8 @@ pub(super) struct Symptoms<'a> {
     pub(super) diagnosis: &'a Diagnosis,
     pub(super) is_paused: bool,
     pub(super) has_member: bool,
+    /// Whether the retry queue has records, which wait only for postponements.
+    pub(super) has_only_postponements: bool,
     pub(super) pending: &'a Pending,
     pub(super) unchanged: Unchanged,
     pub(super) stall_threshold: Duration,
@@ -102,6 +104,11 @@ impl Symptoms<'_> {
 
         if let Some(stall) = self.find_stall() {
             return stall;
+        }
+
+        // In partition order, a postponed record is not in the retry queue.
+        if self.has_only_postponements || (diagnosis.is_postponed && stats.waiting == 0) {
+            return Assessment::new(Health::Postponed, "Its handler has postponed some records.");
         }
         if stats.waiting > 0 || diagnosis.failed_attempts > 0 {
             return Assessment::new(Health::Retrying, self.describe_retries());
@@ -200,12 +207,6 @@ impl Symptoms<'_> {
         if let Some(limit @ (Limit::MaxWaiting(_) | Limit::MaxBytes(_))) = diagnosis.limit {
             let reason = format!("Too many records wait for a retry or for their key: {limit}.");
             return Assessment::stalled(StallCause::RetryQueueFull, reason);
-        }
-
-        if diagnosis.is_postponed && next == self.oldest() {
-            let reason =
-                format!("Its handler has been postponing record {next} for at least {time}.");
-            return Assessment::stalled(StallCause::Other, reason);
         }
 
         if self.is_blocked_by_failure() {

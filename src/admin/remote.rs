@@ -157,14 +157,17 @@ impl ServerAnswers {
 impl Elsewhere<'_> {
     /// Returns the record that the owner must settle or retry next. Returns `None` if there is no
     /// owner or no such record.
-    pub(super) fn pending(&self, now: Timestamp) -> Option<Pending> {
+    pub(super) fn pending(&self, order: Order, now: Timestamp) -> Option<Pending> {
         let Self::Known { state, end } = self else {
             return None;
         };
         state.owner.as_ref()?;
 
+        // In partition order, no record is expected to move until a postponed one is due.
+        let is_held = order == Order::Partition && state.postponed > 0;
+
         // The window's start passes the failed records, which are pending once they are due.
-        let next = if state.window_start < *end {
+        let next = if state.window_start < *end && !is_held {
             state.window_start
         } else if state.failed.is_empty() && state.unsettled > 0 {
             state.committed
@@ -213,9 +216,13 @@ impl Elsewhere<'_> {
             return Assessment::stalled(StallCause::Other, reason);
         }
 
-        if !state.failed.is_empty() {
+        if state.failed.len() > state.postponed {
             let waiting = describe_waiting(state.failed.len() as u64, 0);
             return Assessment::new(Health::Retrying, format!("{owns}, in which {waiting}."));
+        }
+        if state.postponed > 0 {
+            let reason = format!("{owns}, and has postponed some records.");
+            return Assessment::new(Health::Postponed, reason);
         }
         Assessment::new(Health::Working, format!("{owns}."))
     }

@@ -56,8 +56,7 @@ struct GroupFacts<'a> {
 impl GroupFacts<'_> {
     /// Returns what the next record waits for, in a partition that has no record in flight.
     fn wait_of(&self, partition: u32, offset: u64, diagnosis: &Diagnosis) -> Wait {
-        let was_tried =
-            diagnosis.failed_attempts > 0 || diagnosis.was_deferred || diagnosis.is_postponed;
+        let was_tried = diagnosis.failed_attempts > 0 || diagnosis.was_deferred;
         let lacks_room = matches!(
             diagnosis.limit,
             Some(Limit::MaxWaiting(_) | Limit::MaxBytes(_))
@@ -270,7 +269,8 @@ impl<'a> Survey<'a> {
         let is_owned = diagnosis.status != PartitionStatus::NotOwned;
 
         if let Some(elsewhere) = self.server.elsewhere(stats, partition, is_owned) {
-            let unchanged = self.watch(group, partition, elsewhere.pending(self.now).as_ref());
+            let pending = elsewhere.pending(group.settings.window.order, self.now);
+            let unchanged = self.watch(group, partition, pending.as_ref());
 
             let time = unchanged.unwrap_or_default();
             let assessment = elsewhere.assess(partition, time, facts.stall_threshold);
@@ -291,6 +291,7 @@ impl<'a> Survey<'a> {
             diagnosis,
             is_paused: stats.paused,
             has_member,
+            has_only_postponements: group.has_only_postponements(partition),
             pending: &pending,
             unchanged: unchanged.unwrap_or_default(),
             stall_threshold: facts.stall_threshold,
@@ -305,7 +306,7 @@ impl<'a> Survey<'a> {
     fn is_upstream_healthy(&self, group: &GroupState, partition: u32) -> bool {
         group.settings.upstream.iter().all(|upstream| {
             let health = self.health[&address(upstream)][partition as usize];
-            matches!(health, Health::Working | Health::Idle)
+            matches!(health, Health::Postponed | Health::Working | Health::Idle)
         })
     }
 
@@ -333,12 +334,16 @@ impl<'a> Survey<'a> {
         // The stats read the end first, so a busy group may have reached it and still be behind.
         let end = stats.end.max(group.log(partition).ring().end());
 
+        // In partition order, no record is expected to move until a postponed one is due.
+        let is_due = |at| at <= self.now;
+        let is_postponed = diagnosis.is_postponed && !diagnosis.retry_at.is_some_and(is_due);
+        let is_held = is_postponed && diagnosis.offset == stats.window_start;
+
         // The window's start passes the records of the retry queue, which are pending once they are
         // due.
-        let next = if stats.window_start < end {
+        let next = if stats.window_start < end && !is_held {
             Some(stats.window_start)
         } else {
-            let is_due = |at| at <= self.now;
             let retry = diagnosis.next_retries.first();
             let due = retry.filter(|retry| retry.retry_at.is_some_and(is_due));
 

@@ -92,9 +92,12 @@ pub enum Health {
     Paused,
     /// The group has unsettled records in a directory that no program has open.
     Stopped,
-    /// The group would be working or idle, but has dead letters to redrive or delete. A partition
+    /// The group would be healthy, but has dead letters to redrive or delete. A partition
     /// never has this state.
     DeadLetters,
+    /// Some records are [postponed](crate::Failure::postpone), and none waits after a failure. This
+    /// is healthy.
+    Postponed,
     /// The group has unsettled records, and is not known to be stalled.
     Working,
     /// Every record is settled.
@@ -109,6 +112,7 @@ impl fmt::Display for Health {
             Self::Paused => "paused",
             Self::Stopped => "stopped",
             Self::DeadLetters => "dead letters",
+            Self::Postponed => "postponed",
             Self::Working => "working",
             Self::Idle => "idle",
         })

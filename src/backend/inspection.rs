@@ -71,6 +71,8 @@ pub(crate) struct PartitionOnServer {
     pub(crate) unsettled: u64,
     /// The offset below which every record is settled or has been given to the retry queue.
     pub(crate) window_start: u64,
-    /// The offset and the due time of each record that has failed.
+    /// The offset and the due time of each record that has failed or is postponed.
     pub(crate) failed: Vec<(u64, Timestamp)>,
+    /// The number of those that are postponed.
+    pub(crate) postponed: usize,
 }

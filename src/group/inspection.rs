@@ -31,6 +31,12 @@ impl GroupState {
         })
     }
 
+    /// Returns `true` if the records in a partition's retry queue wait only for postponements.
+    pub(crate) fn has_only_postponements(&self, partition: u32) -> bool {
+        self.cursor(partition)
+            .inspect(|progress| progress.window.has_only_postponements())
+    }
+
     /// Returns the lowest redriven record of a partition that a member could receive now.
     pub(crate) fn first_due_redriven(&self, partition: u32) -> Option<u64> {
         self.cursor(partition)

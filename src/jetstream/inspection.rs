@@ -302,6 +302,7 @@ fn describe_partition(
         committed,
         unsettled: backlog.unsettled_below(bounds.end),
         window_start: checkpoint.end.max(committed),
+        postponed: failed.clone().filter(|(_, it)| it.is_postponed).count(),
         failed: Vec::from_iter(failed.map(|(offset, record)| (*offset, record.due))),
     }
 }

@@ -388,6 +388,7 @@ impl Partition {
             failed_attempts: record.attempts,
             retry_at: (!record.is_exhausted).then_some(record.due),
             is_halted: false,
+            is_postponed: record.is_postponed,
             error_kind: None,
             error: None,
         });

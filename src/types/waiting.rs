@@ -5,7 +5,7 @@ use std::fmt;
 use super::Position;
 use crate::time::Timestamp;
 
-/// A record that has failed and is not settled, or that waits behind such a record of its key.
+/// An unsettled record that has failed or is postponed, or that waits behind such a record of its key.
 ///
 /// [`Group::retries`](crate::Group::retries) returns these. It displays as one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +23,8 @@ pub struct Retry {
     pub retry_at: Option<Timestamp>,
     /// Whether it has [halted](crate::GroupConfig::halt_on_failure) its partition.
     pub is_halted: bool,
+    /// Whether its handler has [postponed](crate::Failure::postpone) it, and it has not failed since.
+    pub is_postponed: bool,
     /// The [kind](crate::DeadLetter::kind) of its last error.
     pub error_kind: Option<String>,
     /// The first 512 bytes of the messages of that error and its causes.
@@ -36,6 +38,10 @@ impl fmt::Display for Retry {
         // The key and the error are untrusted, and can have line breaks.
         if let Some(key) = &self.key {
             write!(f, ", key {key:?}")?;
+        }
+
+        if self.is_postponed {
+            return f.write_str(", postponed");
         }
 
         let plural = if self.failed_attempts == 1 { "" } else { "s" };

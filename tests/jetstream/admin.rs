@@ -7,7 +7,7 @@ use ringlog::admin::{self, BackendKind, Health, Payload};
 use ringlog::codec::{Json, MessagePack};
 use ringlog::error::StorageErrorKind;
 use ringlog::message::Message;
-use ringlog::{Error, Failure, GroupConfig, Order, RetryPolicy, TopicConfig};
+use ringlog::{Error, Failure, GroupConfig, Order, RetryPolicy, StartAt, TopicConfig};
 use serde_json::json;
 
 use crate::nats::Server;
@@ -373,6 +373,38 @@ fn overview_and_topic_do_not_read_the_groups_of_other_processes() {
         client.context.query_account().await?;
         requests.drain().await?;
         assert_eq!(requests.count().await, 3);
+        Ok(())
+    });
+}
+
+#[test]
+fn operator_sees_a_postponed_record_and_the_dead_letter_of_a_worker_without_clone() {
+    run(async {
+        let server = Server::start();
+        let config = || GroupConfig::without_clone(StartAt::Earliest);
+
+        let operator = connect(&server.url(), settings("operator")).await?;
+        let topic = open(&operator, keyed(1)).await?;
+        let observed = topic.group_async("g", config()).await?;
+        publish(&topic, 0..3).await?;
+
+        let worker = connect(&server.url(), settings("worker")).await?;
+        let topic = open(&worker, keyed(1)).await?;
+        let mut consumer = topic.group_async("g", config()).await?.consumer("m")?;
+
+        let hour = Duration::from_secs(3600);
+        for failure in [Failure::reject("invalid"), Failure::postpone(hour)] {
+            receive(&mut consumer).await?.1.nack(failure)?;
+        }
+
+        let admin = admin::Admin::with_stall_threshold(&operator, Duration::ZERO);
+        let describe = || admin.group("t", "g").unwrap();
+        let is_postponed = async || describe().partitions[0].health == Health::Postponed;
+        wait_until("the worker commits", is_postponed).await;
+        assert_eq!(describe().summary.unchanged_for, None);
+
+        let dead_letters = observed.dead_letters_async(None, 1).await?;
+        assert!(dead_letters[0].payload().is_some());
         Ok(())
     });
 }

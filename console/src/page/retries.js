@@ -99,7 +99,7 @@ function nextRetry(retry, now) {
   if (retry.retry_at !== null) {
     return retry.retry_at > now ? ui.time(retry.retry_at, now) : "due";
   }
-  const state = retry.failed_attempts > 0 ? "in flight" : "waits for its key";
+  const state = retry.failed_attempts > 0 || retry.is_postponed ? "in flight" : "waits for its key";
   return h("span", { class: "muted" }, state);
 }
 

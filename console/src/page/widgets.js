@@ -14,6 +14,7 @@ const ICONS = {
   paused: "M5.5 3.5v9M10.5 3.5v9",
   stopped: "M4 4h8v8H4Z",
   dead_letters: "M2 3.5h12v9H2ZM2.5 4 8 8.5 13.5 4",
+  postponed: "M13.5 8a5.5 5.5 0 1 1-11 0 5.5 5.5 0 0 1 11 0ZM8 5v3l2 1.5",
   working: "M5 3.2v9.6L12.5 8Z",
   idle: "M3 8.5 6.5 12 13 4.5",
   topic: "M2.5 4h11M2.5 8h11M2.5 12h11",
@@ -231,9 +232,9 @@ export function key(text) {
 }
 
 /** Shows the error of a retry or a dead letter. */
-export function failure({ error, error_kind: kind }) {
+export function failure({ error, error_kind: kind, is_postponed: isPostponed }) {
   if (error === null) {
-    return h("span", { class: "muted" }, "–");
+    return h("span", { class: "muted" }, isPostponed ? "postponed" : "–");
   }
 
   // An error that has no type of its own has the kind `Error`.

@@ -54,6 +54,15 @@ impl Window {
         retries.map_or_else(Vec::new, |retries| retries.records_by_key())
     }
 
+    /// Returns `true` if a record of the retry queue is postponed, and none waits because it has
+    /// failed. In that case, this takes time in proportion to the length of the queue.
+    #[cfg(feature = "admin")]
+    pub(crate) fn has_only_postponements(&self) -> bool {
+        self.retries
+            .as_ref()
+            .is_some_and(|retries| retries.has_only_postponements())
+    }
+
     /// Returns the lowest redriven record that a member could receive now.
     #[cfg(feature = "admin")]
     pub(crate) fn first_due_redriven(&self) -> Option<u64> {
@@ -100,6 +109,7 @@ impl Window {
             failed_attempts: record.attempts,
             retry_at,
             is_halted: state == State::Halted,
+            is_postponed: record.is_postponed,
             error_kind: record.error.as_ref().map(|error| error.kind.to_string()),
             error: record.error.as_ref().map(|error| error.message.to_string()),
         })

@@ -369,6 +369,27 @@ impl Retries {
         &self.inherited
     }
 
+    /// Implements [`Window::has_only_postponements`](super::Window::has_only_postponements).
+    #[cfg(feature = "admin")]
+    pub(super) fn has_only_postponements(&self) -> bool {
+        let queued = self.entries.values().map(|it| (it.deferral, it.attempts));
+        let inherited = self
+            .inherited
+            .values()
+            .map(|it| (it.deferral(), it.attempts));
+
+        let mut has_postponed = false;
+        for (deferral, attempts) in queued.chain(inherited) {
+            match deferral {
+                Deferral::Postponed => has_postponed = true,
+                // This record only waits for its key.
+                Deferral::None if attempts == 0 => {}
+                _ => return false,
+            }
+        }
+        has_postponed
+    }
+
     pub(super) fn has_unsaved(&self) -> bool {
         let unsaved = self.unsaved.as_ref();
 

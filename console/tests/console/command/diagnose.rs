@@ -9,7 +9,7 @@ use ringlog::admin::Admin;
 use ringlog::config::BrokerConfig;
 use ringlog::durable::StorageConfig;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Broker, GroupConfig, Order};
+use ringlog::{Broker, Failure, GroupConfig, Order};
 use ringlog_console::{Access, Console, Permission};
 
 use super::support::*;
@@ -245,4 +245,33 @@ fn damage_is_reported_even_after_the_group_has_skipped_it() {
 
     program.command("seek t g --to latest --yes").succeeds();
     check().prints("A read has found damage in the data file.");
+}
+
+#[test]
+fn postponed_record_is_shown_as_postponed_and_is_healthy() {
+    for order in [Order::Partition, Order::Key, Order::Shared] {
+        let program = Program::with_stall_threshold(Duration::ZERO);
+        let topic = program.topic("t", config());
+        let config = GroupConfig::earliest().order(order).retry(HOURLY);
+        let mut consumer = topic.group("g", config).unwrap().consumer("w").unwrap();
+
+        publish(&topic, ["a"]);
+        let postponement = Failure::postpone(Duration::from_secs(3600));
+        consumer.recv(1).unwrap().nack(postponement).unwrap();
+
+        let printed = program.command("diagnose").succeeds();
+        printed.prints("Record 0@0 is postponed");
+        printed.prints("1 postponed").omits("fail").omits("fixed");
+        let printed = program.command("retries t g").succeeds();
+        printed.prints("postponed");
+
+        // A postponed record does not hide a later failure.
+        if order != Order::Partition {
+            publish(&topic, ["b"]);
+            consumer.recv(1).unwrap().nack("it is down").unwrap();
+
+            let printed = program.command("diagnose").succeeds();
+            printed.prints("1 retrying").prints("retry-now t g 0@1");
+        }
+    }
 }

@@ -54,6 +54,7 @@ enum Kind {
     Paused,
     Retrying,
     DeadLetters,
+    Postponed,
     RolledBack,
     Topic,
 }
@@ -349,6 +350,8 @@ fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
              count as a stall yet. A longer --wait shows whether it continues."
         );
         (Kind::NoProgress, message)
+    } else if group.health == Health::Postponed {
+        (Kind::Postponed, format!("has {unacked}. {reason}"))
     } else if group.starts_backpressure {
         let message = "makes progress, but is slower than its publishers.".into();
         (Kind::Backpressure, message)
@@ -387,10 +390,13 @@ fn quote_errors(group: &GroupSummary, finding: &mut Finding, target: &Target) ->
     let name = GroupName::new(&group.topic, &group.name);
     let failures = describe_failures(group, target)?;
 
-    if let Some((position, _)) = failures.first() {
-        let names = [&*group.topic, &group.name, &position.to_string()];
-
+    if !failures.is_empty() {
         finding.next.push(name.suggest(target, "retries"));
+    }
+
+    let has_failed = |retry: &Retry| retry.failed_attempts > 0 && !retry.is_postponed;
+    if let Some((retry, _)) = failures.iter().find(|(retry, _)| has_failed(retry)) {
+        let names = [&*group.topic, &group.name, &retry.position.to_string()];
         finding.repairs.push(target.suggest("retry-now", &names));
     }
     finding
@@ -432,8 +438,8 @@ fn describe_dead_letters(group: &GroupSummary, target: &Target) -> Result<Vec<St
 }
 
 /// Describes the keys that have the most waiting records, or else the first such records. Each
-/// description comes with the position of the record that has failed.
-fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<(Position, String)>> {
+/// description comes with the record that has failed or is postponed.
+fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<(Retry, String)>> {
     if group.delayed_keys > 0 {
         let keys = target.call(&GetDelayedKeys {
             topic: group.topic.clone(),
@@ -441,7 +447,7 @@ fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<(Posit
             limit: MAX_EXAMPLES,
         })?;
 
-        let describe = |key: &DelayedKey| (key.oldest.position, describe_key(key));
+        let describe = |key: &DelayedKey| (key.oldest.clone(), describe_key(key));
         return Ok(keys.iter().map(describe).collect());
     }
 
@@ -454,7 +460,7 @@ fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<(Posit
         limit: MAX_EXAMPLES,
     })?;
 
-    let describe = |retry: &Retry| (retry.position, describe_failure(retry));
+    let describe = |retry: &Retry| (retry.clone(), describe_failure(retry));
     Ok(retries.iter().map(describe).collect())
 }
 
@@ -469,6 +475,10 @@ fn describe_key(key: &DelayedKey) -> String {
 }
 
 fn describe_failure(retry: &Retry) -> String {
+    if retry.is_postponed {
+        return format!("Record {} is postponed.", retry.position);
+    }
+
     let times = count(retry.failed_attempts.into(), "time");
     let failure = format!("Record {} has failed {times}", retry.position);
 

@@ -72,9 +72,10 @@ fn print(retries: &[Retry], out: &Output) {
     ];
     let rows = retries.iter().map(|retry| {
         let next_attempt = match retry.retry_at {
+            Some(time) if retry.is_postponed => format!("postponed to {}", text::time(time)),
             Some(time) => text::time(time),
             None if retry.is_halted => "halted".into(),
-            None if retry.failed_attempts == 0 => "waits for its key".into(),
+            None if retry.failed_attempts == 0 && !retry.is_postponed => "waits for its key".into(),
             None => text::NONE.into(),
         };
 
