@@ -67,6 +67,7 @@
 mod access;
 mod page;
 pub mod protocol;
+mod redact;
 mod server;
 mod tokens;
 

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use ringlog::admin::{
-    Admin, DeadLetterView, DelayedKey, GroupDescription, Health, Overview, RecordPage,
-    TopicDescription,
+    Admin, DeadLetterView, DelayedKey, GroupDescription, GroupSummary, Health, Overview,
+    RecordPage, TopicDescription,
 };
 use ringlog::stats::{Diagnosis, Retry};
 use ringlog::time::Timestamp;
@@ -70,6 +70,8 @@ pub struct OverviewPage {
     pub total_groups: usize,
     /// The number of those that are stalled.
     pub stalled_groups: usize,
+    /// The number of those that are stalled or retrying, have dead letters or start backpressure.
+    pub groups_needing_attention: usize,
 }
 
 impl Sealed for GetOverview {}
@@ -108,11 +110,19 @@ impl GetOverview {
 
         Ok(OverviewPage {
             stalled_groups,
+            groups_needing_attention: groups.iter().filter(|it| needs_attention(it)).count(),
             total_groups: keep_page(groups, self.skip, self.limit),
             total_topics: keep_page(topics, self.skip, self.limit),
             overview,
         })
     }
+}
+
+/// The page selects the groups that it lists by the same rule.
+fn needs_attention(group: &GroupSummary) -> bool {
+    let is_failing = matches!(group.health, Health::Stalled | Health::Retrying);
+
+    is_failing || group.dead_letters > 0 || group.starts_backpressure
 }
 
 /// Calls [`Admin::topic`]. The output has only one page of the partitions.

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::reply::Reply;
+use crate::redact::hide_token;
 
 /// Where the lines go.
 pub(super) struct ChangeLog(Box<dyn Fn(&str) + Send + Sync>);
@@ -24,6 +25,9 @@ impl ChangeLog {
         let line = escape(&format!(
             "caller={caller:?} call={call} parameters={parameters} status={status} result={result}"
         ));
+
+        // A link that was pasted in the wrong place arrives as a name.
+        let line = hide_token(&line);
 
         if catch_unwind(AssertUnwindSafe(|| self.0(&line))).is_err() {
             write_to_stderr(&line);
@@ -48,4 +52,24 @@ fn escape(text: &str) -> String {
         }
     }
     escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn link_in_a_parameter_or_an_error_is_logged_without_its_token() {
+        let (sender, lines) = mpsc::channel();
+        let log = ChangeLog::new(move |line| sender.send(line.to_owned()).unwrap());
+
+        let link = "http://localhost/#token=secret";
+        let reply = Reply::from(ringlog::Error::TopicNotFound(link.into()));
+        log.record("operator", "backup", link.as_bytes(), &reply);
+
+        let line = lines.recv().unwrap();
+        assert!(!line.contains("secret"), "{line}");
+    }
 }

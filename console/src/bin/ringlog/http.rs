@@ -192,6 +192,12 @@ impl Client {
         if may_have_arrived && method == Method::POST {
             return failure.hint("The change may have been made. Check before you repeat it.");
         }
+        if matches!(error, ureq::Error::Timeout(ureq::Timeout::Global)) {
+            return failure.hint(
+                "The program may be waiting for its disk or its NATS server, which \
+                 `ringlog diagnose` shows. If that times out too, check the URL.",
+            );
+        }
         failure.hint("Check the URL. If the program is stopped, pass its directory with --dir.")
     }
 

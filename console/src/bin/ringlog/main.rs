@@ -9,9 +9,12 @@ mod commands;
 mod error;
 mod http;
 mod output;
+#[path = "../../redact.rs"]
+mod redact;
 mod target;
 mod text;
 
+use std::env;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
@@ -41,6 +44,7 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: Cli, out: &Output) -> Result<Status> {
+    reject_misplaced_link()?;
     let target = cli.target;
 
     match cli.command {
@@ -75,6 +79,24 @@ fn run(cli: Cli, out: &Output) -> Result<Status> {
     }
 }
 
+/// Fails if an argument other than `--url` has a token, which a command would print or send as a
+/// name.
+fn reject_misplaced_link() -> Result<()> {
+    let mut follows_url_option = false;
+
+    for argument in env::args_os() {
+        let argument = argument.to_string_lossy();
+        let is_url = follows_url_option || argument.starts_with("--url=");
+
+        if argument.contains("#token=") && !is_url {
+            return Err(CommandError::usage("an argument is a link with a token")
+                .hint("Pass the console's link with --url, or set RINGLOG_URL."));
+        }
+        follows_url_option = argument == "--url";
+    }
+    Ok(())
+}
+
 fn print_completions(shell: Shell, out: &Output) -> Result<Status> {
     if out.is_json() {
         return Err(CommandError::usage("`completions` has no JSON form"));
@@ -96,7 +118,7 @@ fn report_usage(error: &clap::Error) -> Status {
 
     // The message quotes the argument, which can be a link that was pasted in the wrong place.
     for line in error.to_string().lines() {
-        output::note(&text::hide_token(line));
+        output::note(&redact::hide_token(line));
     }
     Status::Usage
 }

@@ -13,7 +13,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
 use crate::error::{CommandError, Result, Status};
-use crate::text;
+use crate::redact::hide_token;
 
 /// The most lines that a row of a table takes on a terminal.
 const MAX_ROW_HEIGHT: usize = 6;
@@ -153,7 +153,7 @@ impl Output {
 
     pub(crate) fn report(&self, failure: &CommandError) {
         // A link that was pasted in the wrong place comes back as a name or a path.
-        note(&text::hide_token(&format!("error: {}", failure.message)));
+        note(&hide_token(&format!("error: {}", failure.message)));
 
         for hint in &failure.hints {
             note(&format!("  {hint}"));

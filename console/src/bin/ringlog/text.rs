@@ -73,16 +73,3 @@ pub(crate) fn quote(word: &str) -> String {
 pub(crate) fn quote_path(path: &Path) -> String {
     quote(&path.to_string_lossy())
 }
-
-/// Removes the token from any link to a console.
-pub(crate) fn hide_token(line: &str) -> String {
-    let is_in_token = |c: char| c.is_ascii_alphanumeric() || "-._~+/=%".contains(c);
-    let mut parts = line.split("token=");
-    let mut hidden = String::from(parts.next().unwrap_or_default());
-
-    for part in parts {
-        hidden += "token=...";
-        hidden += part.trim_start_matches(is_in_token);
-    }
-    hidden
-}

@@ -51,7 +51,8 @@ fn malformed_or_misplaced_link_is_not_printed() {
         ("topics --url http://user:secret@localhost/", USAGE),
         ("topics --url http://localhost/?token=secret", USAGE),
         ("topics --url http://localhost/ --token-file secret", USAGE),
-        ("topics --dir http://localhost/#token=secret", NOT_FOUND),
+        ("topics --dir http://localhost/?token=secret", NOT_FOUND),
+        ("topics --dir http://localhost/#token=secret", USAGE),
         ("http://localhost/#token=secret topics", USAGE),
     ] {
         ringlog(line).exits(status);
@@ -222,8 +223,13 @@ fn diagnosis_of_one_topic_continues_if_its_server_is_unavailable() {
     let overview = ringlog::admin::Admin::new(&program.broker)
         .overview()
         .unwrap();
-    let page =
-        json!({ "overview": overview, "total_topics": 1, "total_groups": 1, "stalled_groups": 0 });
+    let page = json!({
+        "overview": overview,
+        "total_topics": 1,
+        "total_groups": 1,
+        "stalled_groups": 0,
+        "groups_needing_attention": 0,
+    });
 
     let (listener, url) = listen();
     let server = thread::spawn(move || {
@@ -257,4 +263,23 @@ fn unexpected_responses_are_explained_and_redirects_are_not_followed() {
             printed.notes(note);
         });
     }
+}
+
+#[test]
+fn link_in_place_of_a_name_is_neither_printed_nor_sent() {
+    let shop = Program::shop();
+    let link = format!("{}#token={TOKEN}", shop.url());
+
+    for command in ["backup", "backup --yes", "redrive orders billing --key"] {
+        let printed = shop.command(&format!("{command} {link}")).exits(USAGE);
+        printed.notes("--url");
+    }
+}
+
+#[test]
+fn timeout_of_a_connected_request_suggests_diagnose() {
+    let (_listener, url) = listen();
+
+    let mut command = ringlog(&format!("dead-letters t g --timeout 50ms --url {url}"));
+    command.exits(UNREACHABLE).notes("`ringlog diagnose`");
 }
