@@ -301,3 +301,39 @@ fn restart_keeps_the_due_time_and_a_close_still_does_not_wait() {
         Ok(())
     });
 }
+
+#[test]
+fn postponed_batch_stays_whole_only_in_partition_order() -> TestResult {
+    for (order, len) in [(Order::Partition, 5), (Order::Shared, 1), (Order::Key, 1)] {
+        let (simulator, topic) = durable_topic(&SimulatedDisk::new(0));
+        let mut consumer = topic.consumer(GroupConfig::earliest().order(order))?;
+        topic.publish_batch(&mut (0..5).collect())?;
+        topic.flush()?;
+
+        consumer.try_recv(5)?.nack(Failure::postpone(MINUTE))?;
+        simulator.advance(MINUTE);
+        assert_eq!(consumer.try_recv(5)?.len(), len, "{order:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn postponed_record_that_is_in_flight_in_a_crash_is_due_after_the_restart() -> TestResult {
+    let disk = SimulatedDisk::new(0);
+    let (simulator, topic) = durable_topic(&disk);
+    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+    topic.confirm(topic.publish(7)?)?;
+
+    consumer.try_recv(1)?.nack(Failure::postpone(MINUTE))?;
+    simulator.advance(MINUTE);
+    let _in_flight = consumer.try_recv(1)?;
+    topic.flush()?;
+
+    // The delivery has caused no save, so the record counts as waiting until a member asks for it.
+    let (simulator, topic) = durable_topic(&disk.restart());
+    simulator.advance(MINUTE);
+    let group = topic.group("g", GroupConfig::earliest())?;
+    assert_eq!(group.stats().partitions[0].waiting, 1);
+    assert_eq!(consume(&mut group.consumer("m")?), [7]);
+    Ok(())
+}

@@ -686,6 +686,7 @@ impl Harness {
                 self.model.finish();
             }
             Operation::Close => self.close(),
+            Operation::Restart { .. } if self.model.may_have_stale_postponement() => {}
             Operation::Restart { closes } => self.restart(closes),
         }
         Some(())

@@ -60,6 +60,19 @@ impl Progress {
 }
 
 impl Model {
+    /// Returns whether the disk may still list a record as postponed although it has been delivered
+    /// since. A delivery alone causes no save, and either state makes the record due after a restart.
+    pub(in super::super) fn may_have_stale_postponement(&self) -> bool {
+        let partitions = self.groups.iter().flat_map(|group| &group.partitions);
+        let mut entries = partitions.flat_map(|progress| progress.window.values());
+
+        entries.any(|entry| {
+            let is_waiting =
+                entry.is_in_retry_queue || matches!(entry.state, State::Backoff { .. });
+            entry.is_postponed && !is_waiting
+        })
+    }
+
     /// Admits the next new records for as long as they are inherited, or one that is exhausted.
     /// Returns whether it has admitted any.
     pub(super) fn admit_inherited(&mut self, group: usize, partition: usize) -> bool {

@@ -23,6 +23,8 @@
 //!   [model of its own](disk_limit). It does not crash with unsaved changes. In key order, or with
 //!   a lease and a limit on attempts, its groups do not both filter and drop. In key order, each of
 //!   its async members reads only one partition.
+//! - In partition order, a restart is omitted if a postponed record has been delivered again and is
+//!   not settled.
 //! - In partition order with a lease, only push and async members wait for records.
 //! - A publish is omitted if it would reach both a limit that makes it filter records and another
 //!   limit, because the broker may check either one first.
