@@ -4,7 +4,6 @@
 //! crate, enable ringlog's `testing` feature in `[dev-dependencies]` and put the body of `main` in
 //! a `#[test]`.
 
-use std::io::{Write, stdout};
 use std::time::Duration;
 
 use ringlog::testing::{FlakyHandler, Simulator};
@@ -54,10 +53,7 @@ fn check(seed: u64) -> Result<Duration, Error> {
 fn main() -> anyhow::Result<()> {
     for seed in 0..5 {
         let elapsed = check(seed)?;
-        writeln!(
-            stdout(),
-            "seed {seed}: the mailer gave up after {elapsed:.1?} of simulated time"
-        )?;
+        println!("seed {seed}: the mailer gave up after {elapsed:.1?} of simulated time");
         // The seed decides the jitter and the order of tasks, so a run repeats exactly.
         assert_eq!(check(seed)?, elapsed);
     }

@@ -6,7 +6,6 @@
 //!
 //! All three read the same log. Run it with `cargo run -p ringlog-examples --example prices`.
 
-use std::io::{Write, stdout};
 use std::sync::mpsc;
 use std::thread::sleep;
 use std::time::Duration;
@@ -34,11 +33,7 @@ fn main() -> anyhow::Result<()> {
     let screen = quotes.subscribe_with_config(on_overflow(Overflow::DropOldest(1)), |quote| {
         // `gap` is the number of quotes that this subscriber lost just before this one.
         let (number, dollars) = (quote.offset(), quote.cents as f64 / 100.0);
-        writeln!(
-            stdout(),
-            "quote {number:>5}: ${dollars:.2} ({} skipped)",
-            quote.gap()
-        )?;
+        println!("quote {number:>5}: ${dollars:.2} ({} skipped)", quote.gap());
         sleep(Duration::from_millis(100)); // Drawing is slow.
         Ok(())
     })?;
@@ -62,23 +57,20 @@ fn main() -> anyhow::Result<()> {
     // Closing delivers the quotes that are still queued.
     broker.close_timeout(Duration::MAX).into_result()?;
 
-    writeln!(stdout(), "\n{QUOTES} quotes published")?;
+    println!("\n{QUOTES} quotes published");
     for (name, subscription) in [("ledger", ledger), ("screen", screen), ("sampler", sampler)] {
         let counters = subscription.stats().counters;
-        writeln!(
-            stdout(),
+        println!(
             "{name:<8} {:>5} handled, {:>5} dropped",
-            counters.acked,
-            counters.dropped
-        )?;
+            counters.acked, counters.dropped
+        );
         assert_eq!(counters.acked + counters.dropped, QUOTES);
     }
     assert_eq!(recorded.iter().sum::<u64>(), turnover);
-    writeln!(
-        stdout(),
+    println!(
         "the ledger matches the feed's turnover of ${}.{:02}",
         turnover / 100,
         turnover % 100
-    )?;
+    );
     Ok(())
 }

@@ -2,7 +2,6 @@
 //!
 //! Run it with `cargo run -p ringlog-examples --example pull`.
 
-use std::io::{Write, stdout};
 use std::thread;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ fn add_up(mut consumer: Consumer<u64>) -> anyhow::Result<u64> {
         sum += batch.iter().map(|record| *record).sum::<u64>();
         batch.ack()?;
     }
-    writeln!(stdout(), "{} has added up {sum}", consumer.name())?;
+    println!("{} has added up {sum}", consumer.name());
     Ok(sum)
 }
 
@@ -43,7 +42,7 @@ fn main() -> anyhow::Result<()> {
     for thread in threads {
         total += thread.join().expect("a consumer panicked")?;
     }
-    writeln!(stdout(), "the total is {total}")?;
+    println!("the total is {total}");
     assert_eq!(total, 50_005_000);
 
     Ok(broker.close().into_result()?)

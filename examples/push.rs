@@ -2,7 +2,6 @@
 //!
 //! Run it with `cargo run -p ringlog-examples --example push`.
 
-use std::io::{Write, stdout};
 use std::time::Duration;
 
 use ringlog::{Broker, Failure, GroupConfig, Record, RetryPolicy, TopicConfig};
@@ -22,12 +21,11 @@ fn charge(purchase: Record<'_, Purchase>) -> Result<(), Failure> {
         // Any other error is retried. Later records of this partition wait for the retry.
         return Err("the bank did not answer".into());
     }
-    writeln!(
-        stdout(),
+    println!(
         "billing: charged {:?} on attempt {}",
         purchase.value(),
         purchase.attempt()
-    )?;
+    );
     Ok(())
 }
 
@@ -52,12 +50,11 @@ fn main() -> anyhow::Result<()> {
     orders
         .group("audit", GroupConfig::earliest())?
         .subscribe("logger", |purchase| {
-            writeln!(
-                stdout(),
+            println!(
                 "audit: {:?} is at {}",
                 purchase.value(),
                 purchase.position()
-            )?;
+            );
             Ok(())
         })?;
 
@@ -66,6 +63,6 @@ fn main() -> anyhow::Result<()> {
     }
 
     let report = broker.close_timeout(Duration::from_secs(60));
-    writeln!(stdout(), "{report}")?;
+    println!("{report}");
     Ok(report.into_result()?)
 }

@@ -6,7 +6,6 @@
 //! Run it with `cargo run -p ringlog-examples --example work_queue`.
 
 use std::collections::BTreeSet;
-use std::io::{Write, stdout};
 use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -49,15 +48,10 @@ fn process(worker: &str, job: Record<'_, Job>, unblock: &Barrier) -> Result<(), 
         // A rejected job becomes a dead letter at once.
         (Fault::Corrupt, _) => return Err(Failure::reject("the input is corrupt")),
         (Fault::Hangs, 1) => {
-            // An early return would leave the main thread waiting at the barrier.
-            _ = writeln!(stdout(), "{worker} hangs on job {}", job.id);
+            println!("{worker} hangs on job {}", job.id);
             unblock.wait();
         }
-        (Fault::Hangs, attempt) => writeln!(
-            stdout(),
-            "{worker} takes job {} on attempt {attempt}",
-            job.id
-        )?,
+        (Fault::Hangs, attempt) => println!("{worker} takes job {} on attempt {attempt}", job.id),
         _ => thread::sleep(Duration::from_millis(2)),
     }
     Ok(())
@@ -99,13 +93,10 @@ fn main() -> anyhow::Result<()> {
         workers.stats().counters,
         workers.dead_letters(None, usize::MAX)?,
     );
-    writeln!(
-        stdout(),
+    println!(
         "{JOBS} jobs: {} acknowledged, {} dead-lettered, {} retries",
-        counters.acked,
-        counters.dead_lettered,
-        counters.retried
-    )?;
+        counters.acked, counters.dead_lettered, counters.retried
+    );
 
     // Delivery is at least once: the job that hung ran twice. A set removes the duplicate.
     let completed = BTreeSet::from_iter(results.try_iter());
