@@ -594,6 +594,8 @@ mod allocation {
 
 #[path = "process/prepared.rs"]
 mod prepared;
+#[path = "process/real_time.rs"]
+mod real_time;
 
 mod out_of_memory {
     use ringlog::{Error, Overflow};
@@ -1105,7 +1107,7 @@ mod seccomp {
 
     /// Makes the kernel kill the process if this thread makes a system call. Reading the clock is
     /// allowed, because it is a system call on machines without a vDSO clock.
-    fn forbid_system_calls() {
+    pub(super) fn forbid_system_calls() {
         install_filter(
             libc::SYS_clock_gettime,
             SECCOMP_RET_ALLOW,

@@ -113,7 +113,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// group's [`RetryPolicy`](crate::RetryPolicy) says, and then becomes a [`DeadLetter`].
     ///
     /// In partition order the member takes the available records at once, so all of those are in
-    /// flight. Each still counts as acknowledged as soon as its own call has returned.
+    /// flight. Each normally counts as acknowledged as soon as its own call has returned, but may do
+    /// so only when the next call returns. A call must therefore not wait for an earlier record to
+    /// count, for example for a later stage to receive it.
     ///
     /// The error type is [`Failure`], so write `Err(error.into())` or use `?`. If you store the
     /// closure in a variable first, annotate its parameter as `|record: Record<'_, T>|`. Otherwise

@@ -1,8 +1,8 @@
 //! A table of the latest value of each key, which readers use without delaying the topic.
 //!
-//! A [`Table`] follows a topic and keeps a clone of each key's newest record, as Pulsar's
-//! `TableView` does. Any thread can look a key up, and one receiver, [`Changes`], gets the keys that
-//! have changed. A slow reader misses the values in between, but never the last one.
+//! A [`Table`] follows a topic and keeps a clone of each key's newest record. Any thread can look
+//! a key up, and one receiver, [`Changes`], gets the keys that have changed. A slow reader misses
+//! the values in between, but never the last one.
 //!
 //! ```
 //! use ringlog::table::{Table, TableConfig};
@@ -43,7 +43,9 @@
 //! and the waker of a task, either of which may take a lock.
 //!
 //! The handler allocates for each update, and drops the old value later, on any thread that uses
-//! crossbeam-epoch. Old values accumulate while a reader is in the middle of cloning one.
+//! crossbeam-epoch. Old values accumulate while a reader is in the middle of cloning one. A few
+//! hundred can stay alive even after the table is dropped. Any lookup may run their destructors, so
+//! a real-time thread must not read a table.
 //!
 //! # Order
 //!

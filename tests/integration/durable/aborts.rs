@@ -1,7 +1,7 @@
 //! A crash uses no attempt, whether or not a record has caused it.
 
 use ringlog::testing::SimulatedDisk;
-use ringlog::{GroupConfig, Order, RetryPolicy};
+use ringlog::{Failure, GroupConfig, Order, RetryPolicy};
 
 use super::{config, simulator_on, store};
 use crate::support::*;
@@ -114,5 +114,39 @@ fn record_that_aborts_the_process_is_delivered_until_an_operator_seeks() -> anyh
 
     let (_broker, _, group) = open(directory)?;
     assert_eq!((group.lag()?, group.dead_letters(None, 1)?.len()), (0, 0));
+    Ok(())
+}
+
+/// This is the guide's remedy for shared and key order, in which a seek would skip healthy records.
+#[test]
+fn rejecting_one_position_after_a_crash_keeps_the_records_that_were_in_flight() -> TestResult {
+    for order in [Order::Key, Order::Shared] {
+        let start = |disk: &SimulatedDisk| {
+            let simulator = simulator_on(disk);
+            let config = config().key(|value| value);
+            let topic = simulator.broker().create_topic("t", config).unwrap();
+            let group = topic.group("g", GroupConfig::earliest().order(order));
+
+            (simulator, topic, group.unwrap())
+        };
+
+        let disk = SimulatedDisk::new(0);
+        let (_simulator, topic, group) = start(&disk);
+        store(&topic, 0..16);
+        let mut consumer = group.consumer("m")?;
+        let _in_flight = consumer.try_recv(16)?;
+
+        let (simulator, _topic, group) = start(&disk.restart());
+        group.subscribe("m", |record| {
+            if record.position() == at(0, 8) {
+                return Err(Failure::reject("it aborts the process"));
+            }
+            Ok(())
+        })?;
+        simulator.run_until_idle();
+
+        let counters = group.stats().counters;
+        assert_eq!((counters.acked, counters.dead_lettered), (15, 1));
+    }
     Ok(())
 }

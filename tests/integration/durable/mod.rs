@@ -14,6 +14,7 @@ mod failures;
 mod fixture;
 mod history;
 mod identity;
+mod job_queue;
 mod large_logs;
 mod lifecycle;
 mod long_queue;
