@@ -18,8 +18,8 @@ impl GroupState {
     }
 
     fn error_of_retry(&self) -> Option<RecordError> {
-        // A report lists halts separately, and a postponed record has not failed.
-        let is_failing = |retry: &Retry| retry.failed_attempts > 0 && !retry.is_halted;
+        // A postponed record has not failed.
+        let is_failing = |retry: &Retry| retry.failed_attempts > 0;
 
         let retry = self.partitions().find_map(|partition| {
             let first = Position {
@@ -29,7 +29,9 @@ impl GroupState {
             let cursor = self.cursor(partition);
             let waiting = cursor.inspect(|progress| progress.window.retries(first, MAX_SEARCHED));
 
-            waiting.into_iter().find(is_failing)
+            // A report lists a halt separately. The records after it are the rest of its batch.
+            let mut before_halt = waiting.into_iter().take_while(|retry| !retry.is_halted);
+            before_halt.find(is_failing)
         })?;
 
         Some(self.record_error(retry.position, retry.error_kind?, retry.error?))

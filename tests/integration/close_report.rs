@@ -343,3 +343,24 @@ fn error_that_panics_when_it_is_formatted_does_not_end_the_close() -> TestResult
     );
     Ok(())
 }
+
+#[test]
+fn halted_batch_is_reported_once_and_a_retry_finds_its_bad_record() -> TestResult {
+    let (simulator, topic) = simulated()?;
+    let group = topic.group("g", GroupConfig::earliest().halt_on_failure())?;
+    topic.publish_batch(&mut vec![0, 1, 2, 3])?;
+    group.subscribe_batch("m", |batch| {
+        if batch.offsets().contains(&2) {
+            return Err("damaged".into());
+        }
+        Ok(())
+    })?;
+    simulator.run_until_idle();
+
+    assert!(group.retry_now(at(0, 0))?);
+    assert_eq!(
+        problems(simulator.broker().close()),
+        "t/g has halted at offset 2 of partition 0: \"damaged\"; t/g has 2 unacknowledged records"
+    );
+    Ok(())
+}
