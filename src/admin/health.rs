@@ -14,8 +14,8 @@ const MAKE_ROOM: &str =
     "Make room on that disk, and restart the program. What was stored is intact.";
 const SALVAGE: &str = "The program cannot start again on a damaged directory. Stop it, and then \
     restore a backup or run `ringlog salvage`, which copies what is intact.";
-const DECODE_OR_SKIP: &str =
-    "Deploy a version of the program that can decode the record, or seek the group past it.";
+const DECODE_OR_SKIP: &str = "Deploy a version of the program that can decode the record, or seek the group past it. A \
+    seek also skips any unsettled records before it.";
 
 /// How a group is doing in one partition, and why.
 pub(super) struct Assessment {
@@ -51,14 +51,14 @@ pub(super) struct Symptoms<'a> {
     pub(super) diagnosis: &'a Diagnosis,
     pub(super) is_paused: bool,
     pub(super) has_member: bool,
-    /// Whether the retry queue has records, which wait only for postponements.
+    /// Whether the retry queue has postponed records and no failed ones.
     pub(super) has_only_postponements: bool,
     pub(super) pending: &'a Pending,
     pub(super) unchanged: Unchanged,
     pub(super) stall_threshold: Duration,
     /// The groups that this one runs after.
     pub(super) upstream: &'a [String],
-    /// Whether all of those are working or idle in this partition.
+    /// Whether all of those are healthy in this partition.
     pub(super) is_upstream_healthy: bool,
     /// A full topic to which the group's handlers publish.
     pub(super) full_topic: Option<&'a str>,

@@ -119,7 +119,7 @@ impl ServerAnswers {
 
                 // In partition order, a failed record is not in the retry queue.
                 if order != Order::Partition {
-                    local.waiting = stored.failed.len() as u64;
+                    local.waiting = stored.waiting.len() as u64;
                 }
             } else if offsets.end > local.end {
                 // This process does not know about the latest records yet.
@@ -169,10 +169,10 @@ impl Elsewhere<'_> {
         // The window's start passes the failed records, which are pending once they are due.
         let next = if state.window_start < *end && !is_held {
             state.window_start
-        } else if state.failed.is_empty() && state.unsettled > 0 {
+        } else if state.waiting.is_empty() && state.unsettled > 0 {
             state.committed
         } else {
-            let (offset, _) = state.failed.iter().find(|&&(_, due)| due <= now)?;
+            let (offset, _) = state.waiting.iter().find(|&&(_, due)| due <= now)?;
             *offset
         };
 
@@ -216,8 +216,8 @@ impl Elsewhere<'_> {
             return Assessment::stalled(StallCause::Other, reason);
         }
 
-        if state.failed.len() > state.postponed {
-            let waiting = describe_waiting(state.failed.len() as u64, 0);
+        if state.waiting.len() > state.postponed {
+            let waiting = describe_waiting(state.waiting.len() as u64, 0);
             return Assessment::new(Health::Retrying, format!("{owns}, in which {waiting}."));
         }
         if state.postponed > 0 {

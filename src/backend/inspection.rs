@@ -72,7 +72,7 @@ pub(crate) struct PartitionOnServer {
     /// The offset below which every record is settled or has been given to the retry queue.
     pub(crate) window_start: u64,
     /// The offset and the due time of each record that has failed or is postponed.
-    pub(crate) failed: Vec<(u64, Timestamp)>,
+    pub(crate) waiting: Vec<(u64, Timestamp)>,
     /// The number of those that are postponed.
     pub(crate) postponed: usize,
 }

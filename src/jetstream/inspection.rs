@@ -294,15 +294,15 @@ fn describe_partition(
     let checkpoint = entry.checkpoint().map(|stored| stored.restore(clock));
     let checkpoint = checkpoint.unwrap_or_default();
 
-    let failed = checkpoint.waiting.iter();
-    let failed = failed.filter(|&&(offset, _)| offset >= committed);
+    let waiting = checkpoint.waiting.iter();
+    let waiting = waiting.filter(|&&(offset, _)| offset >= committed);
 
     PartitionOnServer {
         owner: entry.owner.as_deref().map(process_name),
         committed,
         unsettled: backlog.unsettled_below(bounds.end),
         window_start: checkpoint.end.max(committed),
-        postponed: failed.clone().filter(|(_, it)| it.is_postponed).count(),
-        failed: Vec::from_iter(failed.map(|(offset, record)| (*offset, record.due))),
+        postponed: waiting.clone().filter(|(_, it)| it.is_postponed).count(),
+        waiting: Vec::from_iter(waiting.map(|(offset, record)| (*offset, record.due))),
     }
 }

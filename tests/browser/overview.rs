@@ -1,7 +1,7 @@
 //! The graph and the table of the overview.
 
 use ringlog::admin::Admin;
-use ringlog::{Broker, GroupConfig, TopicConfig};
+use ringlog::{Broker, Failure, GroupConfig, TopicConfig};
 use ringlog_console::Console;
 
 use crate::site::{OPERATOR, Site, tokens};
@@ -102,5 +102,27 @@ async fn stopped_groups_are_listed_before_idle_ones() {
     browser.wait_for("tbody tr:first-child", "billing").await;
     browser.wait_for("tbody tr:first-child", "stopped").await;
     browser.wait_for("tbody tr:nth-child(2)", "idle").await;
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn all_groups_that_need_attention_are_counted() {
+    let broker = Broker::new();
+    for dead_letters in 1..=7 {
+        let name = format!("topic-{dead_letters}");
+        let topic = broker.create_topic(&name, TopicConfig::new()).unwrap();
+        let group = topic.group("g", GroupConfig::earliest()).unwrap();
+        let mut consumer = group.consumer("member").unwrap();
+
+        topic.publish_batch(&mut vec![0; dead_letters]).unwrap();
+        let batch = consumer.recv(dead_letters).unwrap();
+        batch.nack(Failure::reject("no")).unwrap();
+    }
+
+    let site = Site::new(&broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.wait_for("p", "7 groups need attention").await;
+    let first = ".attention li:first-child";
+    browser.wait_for(first, "topic-7").await;
     browser.assert_no_errors().await;
 }

@@ -69,7 +69,8 @@ fn diagnosis_and_position_round_trip() -> TestResult {
         "delayed_keys": 0, "retry_blocking": "partition_order",
         "next_retries": [{
             "position": { "partition": 0, "offset": 0 }, "key": "1", "failed_attempts": 1,
-            "retry_at": 2_000_000_000, "is_halted": false, "error_kind": "Error", "error": "later",
+            "retry_at": 2_000_000_000, "is_halted": false, "is_postponed": false,
+            "error_kind": "Error", "error": "later",
         }],
     });
     assert_eq!(json!(group.diagnose(0)?), expected);

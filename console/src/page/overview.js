@@ -170,17 +170,17 @@ function byUrgency(groups) {
   const rank = (group) =>
     (group.health === "stalled" ? 0 : 2) + (group.starts_backpressure ? 0 : 1);
 
-  return sortGroups(groups).sort((a, b) => rank(a) - rank(b));
+  return sortGroups(groups).sort((a, b) => rank(a) - rank(b) || b.dead_letters - a.dead_letters);
 }
 
-function attentionCard({ overview, stalled_groups: stalled }) {
+function attentionCard({ overview, stalled_groups: stalled, groups_needing_attention: total }) {
   const needsAttention = (group) =>
     group.starts_backpressure ||
     group.dead_letters > 0 ||
     ["stalled", "retrying"].includes(group.health);
 
   const groups = byUrgency(overview.groups).filter(needsAttention).slice(0, MAX_ATTENTION);
-  if (groups.length === 0) {
+  if (total === 0) {
     return null;
   }
 
@@ -192,13 +192,17 @@ function attentionCard({ overview, stalled_groups: stalled }) {
       h("div", {}, ui.groupLink(group), ui.backpressureTag(group)),
       h("p", {}, ui.prose(group.reason), ui.mentionDeadLetters(group)),
     );
-  const note = `${format.number(stalled)} groups are stalled. The table below lists them first.`;
+  const note = [
+    `${format.count(total, "group")} ${total === 1 ? "needs" : "need"} attention. `,
+    stalled > MAX_ATTENTION && `${format.number(stalled)} groups are stalled. `,
+    "The table below has all of them.",
+  ];
 
   return ui.card(
     "Needs attention",
     null,
     h("ul", { class: "attention" }, groups.map(item)),
-    stalled > MAX_ATTENTION && h("p", { class: "card-note" }, note),
+    total > groups.length && h("p", { class: "card-note" }, note),
   );
 }
 

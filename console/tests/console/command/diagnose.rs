@@ -256,8 +256,8 @@ fn postponed_record_is_shown_as_postponed_and_is_healthy() {
         let mut consumer = topic.group("g", config).unwrap().consumer("w").unwrap();
 
         publish(&topic, ["a"]);
-        let postponement = Failure::postpone(Duration::from_secs(3600));
-        consumer.recv(1).unwrap().nack(postponement).unwrap();
+        let postpone = || Failure::postpone(Duration::from_secs(3600));
+        consumer.recv(1).unwrap().nack(postpone()).unwrap();
 
         let printed = program.command("diagnose").succeeds();
         printed.prints("Record 0@0 is postponed");
@@ -265,13 +265,14 @@ fn postponed_record_is_shown_as_postponed_and_is_healthy() {
         let printed = program.command("retries t g").succeeds();
         printed.prints("postponed");
 
-        // A postponed record does not hide a later failure.
+        // Postponed records do not hide a later failure.
         if order != Order::Partition {
-            publish(&topic, ["b"]);
+            publish(&topic, ["b", "c", "d", "e"]);
+            consumer.recv(3).unwrap().nack(postpone()).unwrap();
             consumer.recv(1).unwrap().nack("it is down").unwrap();
 
             let printed = program.command("diagnose").succeeds();
-            printed.prints("1 retrying").prints("retry-now t g 0@1");
+            printed.prints("1 retrying").prints("retry-now t g 0@4");
         }
     }
 }

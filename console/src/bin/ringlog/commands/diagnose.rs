@@ -388,7 +388,11 @@ fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
 /// Adds the failing keys or records, and the most common errors of the dead letters.
 fn quote_errors(group: &GroupSummary, finding: &mut Finding, target: &Target) -> Result<()> {
     let name = GroupName::new(&group.topic, &group.name);
-    let failures = describe_failures(group, target)?;
+
+    // Postponed records must not hide those that have failed.
+    let mut failures = describe_failures(group, target)?;
+    failures.sort_by_key(|(retry, _)| retry.is_postponed);
+    failures.truncate(MAX_EXAMPLES);
 
     if !failures.is_empty() {
         finding.next.push(name.suggest(target, "retries"));
@@ -444,7 +448,7 @@ fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<(Retry
         let keys = target.call(&GetDelayedKeys {
             topic: group.topic.clone(),
             group: group.name.clone(),
-            limit: MAX_EXAMPLES,
+            limit: Admin::MAX_PAGE,
         })?;
 
         let describe = |key: &DelayedKey| (key.oldest.clone(), describe_key(key));
@@ -457,7 +461,7 @@ fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<(Retry
         group: group.name.clone(),
         partition: 0,
         offset: 0,
-        limit: MAX_EXAMPLES,
+        limit: Admin::MAX_PAGE,
     })?;
 
     let describe = |retry: &Retry| (retry.clone(), describe_failure(retry));
