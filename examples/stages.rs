@@ -73,9 +73,12 @@ fn main() -> Result<(), Error> {
         total += trade.cost.get().ok_or("the trade has no price")?;
         Ok(())
     })?;
+
+    // The close reports a halt in any stage, which would be the cause of an error in the feed.
+    broker.close().into_result()?;
     feeder.join().expect("the feed has panicked")?;
 
     println!("the total is {total}");
     assert_eq!(total, PRICE * TRADES * (TRADES + 1) / 2);
-    broker.close().into_result()
+    Ok(())
 }

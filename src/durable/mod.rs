@@ -74,7 +74,7 @@
 //! A group that falls behind the ring reads from disk until it has caught up, so it does not make
 //! publishers wait unless it has [`Overflow::Block`](crate::Overflow::Block). Its members read and
 //! decode about 64 KiB at a time on their own threads, even in `try_recv`. For an async member, a
-//! thread of the broker does that. A batch from disk can therefore be shorter than the backlog.
+//! thread of the broker does that. A batch from disk can be short even if the group has a backlog.
 //!
 //! # Retention
 //!
@@ -128,8 +128,9 @@
 //!   continue, remove the cause and open a new broker. That works even if the disk is still full;
 //!   see below.
 //! - **Reading.** If a stored record cannot be read or decoded, the group stops at that record, in
-//!   that partition only. A [seek](crate::Group::seek) makes it try again or pass the record. A
-//!   group can also [dead-letter](crate::GroupConfig::dead_letter_undecodable) the records that
+//!   that partition only. A [seek](crate::Group::seek) makes it try again, or skips the record
+//!   together with any unsettled ones before it. To skip only that record, a
+//!   group can [dead-letter](crate::GroupConfig::dead_letter_undecodable) the records that
 //!   cannot be decoded. A failed read is repeated before it counts. If the disk keeps failing, or
 //!   the index of the file is damaged, the broker closes the directory.
 //!
@@ -148,7 +149,7 @@
 //! [full](crate::PublishErrorKind::Full), even for handlers. The data file can keep the space of the
 //! removed records until you [compact](Directory::compact) it. The reserve does not help if another
 //! program, waiting retries, new dead letters or new delayed records use up its space, because no
-//! ack can then be saved. If an outage has filled the disk, start no workers until it is over.
+//! ack can then be saved. On a full disk, start no workers while a service that they call is down.
 
 // The backend of durable topics: a directory with one redb database, and the job that writes it.
 //

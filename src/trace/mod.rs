@@ -1,4 +1,4 @@
-//! Events and spans for the `tracing` feature. The crate's documentation lists them.
+//! Events and spans for the `tracing` feature. The operating guide lists them.
 //!
 //! Without the feature, every function here is empty and every type has no size, so callers need no
 //! `cfg`.

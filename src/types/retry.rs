@@ -17,7 +17,7 @@ use std::time::Duration;
 /// # Crashes
 ///
 /// A crash uses no attempt. On a durable or remote topic, a record that aborts the process is
-/// therefore delivered after every start, until an operator seeks past it; see the
+/// therefore delivered after every start, until its handler rejects that position; see the
 /// [durability guide](crate::guides::durability#a-record-that-aborts-the-process).
 ///
 /// # Examples
@@ -122,6 +122,9 @@ impl RetryPolicy {
     }
 
     /// Removes the limit on attempts and keeps the delays.
+    ///
+    /// In partition or key order, or on a durable topic, one record that always fails can then fill
+    /// the topic and stop every publisher.
     ///
     /// A growing delay then grows without bound unless you set a [`max_delay`](Self::max_delay).
     ///

@@ -44,7 +44,6 @@ fn record_that_is_in_flight_in_many_crashes_keeps_its_attempts() -> TestResult {
     Ok(())
 }
 
-/// These are the steps in the durability guide.
 #[cfg(unix)]
 #[test]
 fn record_that_aborts_the_process_is_delivered_until_an_operator_seeks() -> anyhow::Result<()> {
@@ -117,10 +116,10 @@ fn record_that_aborts_the_process_is_delivered_until_an_operator_seeks() -> anyh
     Ok(())
 }
 
-/// This is the guide's remedy for shared and key order, in which a seek would skip healthy records.
+/// This is the guide's remedy. A seek would skip healthy records.
 #[test]
 fn rejecting_one_position_after_a_crash_keeps_the_records_that_were_in_flight() -> TestResult {
-    for order in [Order::Key, Order::Shared] {
+    for order in ORDERS {
         let start = |disk: &SimulatedDisk| {
             let simulator = simulator_on(disk);
             let config = config().key(|value| value);
