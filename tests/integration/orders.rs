@@ -109,8 +109,12 @@ impl Queue {
 // B-E5, C-E4
 #[test]
 fn every_member_gets_a_share_of_one_partition() {
+    // In one step of the simulator, a member handles all records that it has read ahead. This many
+    // take about ten steps for each member.
+    const RECORDS: u64 = 7_500;
+
     shared_and_key(|order| {
-        let (queue, ..) = Queue::new(immediate(order), &Vec::from_iter(0..300));
+        let (queue, ..) = Queue::new(immediate(order), &Vec::from_iter(0..RECORDS));
         let (sender, calls) = mpsc::channel();
         for member in 0..3 {
             let sender = sender.clone();
@@ -121,10 +125,12 @@ fn every_member_gets_a_share_of_one_partition() {
         }
         queue.simulator.run_until_idle();
         let (members, values): (Vec<_>, Vec<_>) = calls.try_iter().unzip();
-        assert_eq!(values, Vec::from_iter(0..300));
-        // The simulator picks a member at random for each delivery, so a share averages 100.
+        assert_eq!(values, Vec::from_iter(0..RECORDS));
+
+        // The simulator picks a member at random for each step, so a share averages a third.
+        let fifth = values.len() / 5;
         let shares = [0, 1, 2].map(|member| members.iter().filter(|&&m| m == member).count());
-        assert!(shares.iter().all(|&share| share > 60), "{shares:?}");
+        assert!(shares.iter().all(|&share| share > fifth), "{shares:?}");
         Ok(())
     });
 }
