@@ -26,9 +26,11 @@ const SHARED_BATCH_PREFETCH: u64 = 256;
 /// which one partition waits behind another.
 const FAIR_PREFETCH: u64 = 8;
 
-/// The default prefetch of a worker that reads ahead in one partition. At the end of these records,
-/// each member makes a full settle and a full acquire, while the others wait for the lock. Each also
-/// checks that all of them are published, although it may handle only a few.
+/// The default prefetch of a worker that reads ahead in one partition.
+///
+/// A smaller value makes members fetch more often, and a fetch holds the lock longer than an ack. A
+/// larger one wastes work: each member checks that all of these records are published, although it
+/// may handle only a few.
 const READ_AHEAD: u64 = 256;
 
 /// How a worker takes records. A `prefetch` of `None` is the default for its number of partitions.

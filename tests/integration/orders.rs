@@ -109,8 +109,8 @@ impl Queue {
 // B-E5, C-E4
 #[test]
 fn every_member_gets_a_share_of_one_partition() {
-    // In one step of the simulator, a member handles all records that it has read ahead. This many
-    // take about ten steps for each member.
+    // In one step of the simulator, a member handles all records that it has read ahead. There must
+    // be enough records to give each member several steps.
     const RECORDS: u64 = 7_500;
 
     shared_and_key(|order| {
