@@ -4,11 +4,12 @@
 #![cfg(target_os = "linux")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
+use std::process::Command;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI32, AtomicU64};
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
-use std::{fs, io, thread};
+use std::{env, fs, io, thread};
 
 use anyhow::Result;
 use market::book::{Order, Quote};
@@ -19,6 +20,10 @@ use ringlog::{Consumer, GroupConfig};
 /// The orders of five laps.
 const ORDERS: usize = 5 * CAPACITY;
 const MAX_PAGE_FAULTS: u64 = 10;
+
+/// How many processes may try to count the page faults while the kernel migrates pages.
+const MAX_ATTEMPTS: u32 = 10;
+const ATTEMPT_VARIABLE: &str = "FIRST_USE_ATTEMPT";
 
 /// The id of each stage's thread, and the allocations that the thread has made.
 static THREADS: [(AtomicI32, AtomicU64); STAGES.len()] =
@@ -65,6 +70,28 @@ fn map_program() -> Result<()> {
             unsafe { std::ptr::with_exposed_provenance::<u8>(address).read_volatile() };
         }
     }
+    Ok(())
+}
+
+/// Returns the number of pages that the kernel has migrated in all processes, if it reports that.
+fn migrated_pages() -> Option<u64> {
+    let counters = fs::read_to_string("/proc/vmstat").ok()?;
+    let count = counters
+        .lines()
+        .find_map(|line| line.strip_prefix("pgmigrate_success "))?;
+
+    count.parse().ok()
+}
+
+/// Runs the test again. This process would hide faults, because it has already used its memory.
+fn repeat_in_new_process() -> Result<()> {
+    let attempt = env::var(ATTEMPT_VARIABLE).map_or(Ok(1), |text| text.parse::<u32>())?;
+    assert!(attempt < MAX_ATTEMPTS, "every attempt had too many faults");
+
+    let status = Command::new(env::current_exe()?)
+        .env(ATTEMPT_VARIABLE, (attempt + 1).to_string())
+        .status()?;
+    assert!(status.success(), "the repeated test has failed");
     Ok(())
 }
 
@@ -138,7 +165,8 @@ fn run_feed(mut feed: Feed, barrier: &Barrier) -> Result<()> {
     Ok(())
 }
 
-fn run_pipeline(wait: WaitStrategy) -> Result<()> {
+/// Checks that no stage allocates, and returns the most page faults that a stage has had.
+fn run_pipeline(wait: WaitStrategy) -> Result<u64> {
     let cpus = Vec::new();
     let (market, _) = Market::open(Placement { cpus, wait }, Box::new(io::sink()))?;
     let orders = market.broker.topic::<Event>("orders")?;
@@ -182,18 +210,20 @@ fn run_pipeline(wait: WaitStrategy) -> Result<()> {
     drop(slow_reader);
     run.join().unwrap()?;
 
+    let mut most_faults = 0;
     for (stage, (before, after)) in STAGES.iter().zip(before.iter().zip(after)) {
         let (allocations, faults) = (after.0 - before.0, after.1 - before.1);
         println!("{wait:?} {stage}: {allocations} allocations, {faults} page faults");
 
         assert_eq!(allocations, 0, "{wait:?} {stage}");
-        assert!(faults <= MAX_PAGE_FAULTS, "{wait:?} {stage}");
+        most_faults = most_faults.max(faults);
     }
-    Ok(())
+    Ok(most_faults)
 }
 
 #[test]
 fn pipeline_neither_allocates_nor_faults_from_its_first_message_on() -> Result<()> {
+    let migrated_at_start = migrated_pages();
     map_program()?;
 
     // A later run can reuse the memory of an earlier one, so the default comes first.
@@ -202,7 +232,14 @@ fn pipeline_neither_allocates_nor_faults_from_its_first_message_on() -> Result<(
         WaitStrategy::Park,
         WaitStrategy::Yield,
     ] {
-        run_pipeline(wait)?;
+        let faults = run_pipeline(wait)?;
+
+        // The kernel migrates pages to compact memory. An access to such a page causes a fault even
+        // if it is not the first, so the count then says nothing about the pipeline.
+        if faults > MAX_PAGE_FAULTS && migrated_pages() != migrated_at_start {
+            return repeat_in_new_process();
+        }
+        assert!(faults <= MAX_PAGE_FAULTS, "{wait:?}: {faults} page faults");
     }
     Ok(())
 }

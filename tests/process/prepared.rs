@@ -48,7 +48,11 @@ fn first_lap_of_a_single_producer_causes_no_page_faults() {
 
         // This touches the code and the stack.
         faults_of_first_lap("other");
-        assert_eq!(faults_of_first_lap("t"), 0);
+
+        // The kernel adds faults to a lap if it compacts memory at that time. Untouched slots would
+        // cause faults in every lap, because the broker keeps the memory of the earlier topics.
+        let faults = ["a", "b", "c", "d", "e"].map(faults_of_first_lap);
+        assert!(faults.contains(&0), "{faults:?}");
     });
 }
 
