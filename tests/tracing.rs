@@ -247,7 +247,7 @@ fn manual_broker() -> (Broker, ManualClock) {
     let clock = ManualClock::new();
     let config = BrokerConfig::new()
         .clock(clock.clone())
-        .close_timeout(Duration::ZERO);
+        .close_idle_timeout(Duration::ZERO);
     (Broker::with_config(config), clock)
 }
 
@@ -278,7 +278,7 @@ fn each_expired_lease_is_reported_by_timer_or_member() -> TestResult {
     {
         let (simulator, clock) = (Simulator::new(1), ManualClock::new());
         let config = BrokerConfig::new().clock(SilentClock(clock.clone()));
-        let threaded = Broker::with_config(config.close_timeout(Duration::ZERO));
+        let threaded = Broker::with_config(config.close_idle_timeout(Duration::ZERO));
         let topic = topic(
             if by_timer {
                 simulator.broker()
@@ -316,7 +316,7 @@ fn async_handler_timeout_is_reported_once() -> TestResult {
     for by_timer in [true, false] {
         let (simulator, clock) = (Simulator::new(1), ManualClock::new());
         let config = BrokerConfig::new().clock(SilentClock(clock.clone()));
-        let threaded = Broker::with_config(config.close_timeout(Duration::ZERO));
+        let threaded = Broker::with_config(config.close_idle_timeout(Duration::ZERO));
         let topic = topic(
             if by_timer {
                 simulator.broker()

@@ -207,7 +207,7 @@ fn cost(workload: Workload, records: u64) -> f64 {
 
 fn pooled(config: BrokerConfig) -> Result<Broker> {
     Ok(Broker::with_config(
-        config.executor(Pool::new(2)?).close_timeout(WATCHDOG),
+        config.executor(Pool::new(2)?).close_idle_timeout(WATCHDOG),
     ))
 }
 

@@ -74,7 +74,7 @@ impl Workload {
     where
         [Payload; N]: Default,
     {
-        let broker = Broker::with_config(BrokerConfig::new().close_timeout(WATCHDOG));
+        let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(WATCHDOG));
         let config = TopicConfig::<[Payload; N]>::new().block(WATCHDOG);
         let config = config.partitions(self.partitions).capacity(self.capacity);
         let (config, streams) = match self.publish {

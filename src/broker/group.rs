@@ -164,6 +164,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// [prefetch](MemberConfig::prefetch). The handler should not sleep in order to get larger
     /// ones; see the recipe for [bulk writes](crate::guides::recipes#bulk-writes).
     ///
+    /// A [close](crate::Broker::close) sees no progress during a call. If a whole batch can take
+    /// longer than its idle timeout of 2 seconds, lower the `prefetch`.
+    ///
     /// # Examples
     ///
     /// ```

@@ -155,7 +155,7 @@ pub mod mailbox {
         BrokerConfig::new()
             .ids(SequentialIds::new())
             .auto_create(topic())
-            .close_timeout(Duration::MAX)
+            .close_idle_timeout(Duration::MAX)
     }
 
     /// Returns a topic with one partition of 8,192 records and [`RetentionPolicy::Unacked`]. Only

@@ -38,7 +38,6 @@ mod history_guard;
 mod idle_members;
 #[cfg(feature = "admin")]
 mod inspection;
-mod last_error;
 mod lifecycle;
 mod liveness;
 mod loading;
@@ -47,6 +46,7 @@ mod offset_store;
 mod partition;
 mod records;
 mod redrive;
+mod report;
 mod retries;
 mod settings;
 mod settling;

@@ -32,7 +32,7 @@ use crate::support::{
 /// Returns a broker that follows the paused time of the test's runtime.
 fn paused_broker() -> Broker {
     let config = BrokerConfig::new().tokio_clock(Handle::current());
-    Broker::with_config(config.close_timeout(secs(100_000)))
+    Broker::with_config(config.close_idle_timeout(secs(100_000)))
 }
 
 /// Runs `future`, and panics if it does not finish within `limit`.

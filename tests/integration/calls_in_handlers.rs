@@ -213,7 +213,7 @@ fn own_topic_that_another_group_has_filled_gives_would_deadlock() -> TestResult 
 #[test]
 fn handler_waits_for_the_storage_of_its_own_durable_topic() -> TestResult {
     let disk = SimulatedDisk::new(0);
-    let config = BrokerConfig::new().close_timeout(WATCHDOG);
+    let config = BrokerConfig::new().close_idle_timeout(WATCHDOG);
     let broker = Broker::open_with_config(disk.storage(), config)?;
     let topic = broker.create_topic("t", unlimited(1).durable())?;
     let group = topic.group("g", strict())?;

@@ -160,7 +160,7 @@ fn close_delivers_accepted_records_and_refuses_new_work() {
 
 // X28
 #[test]
-fn close_stops_after_two_seconds_and_reports_each_group() -> TestResult {
+fn close_stops_after_two_seconds_without_an_ack_and_reports_each_group() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
     let config = GroupConfig::earliest().retry(RetryPolicy::fixed(100, secs(1)));
@@ -169,6 +169,7 @@ fn close_stops_after_two_seconds_and_reports_each_group() -> TestResult {
         .subscribe("m", |_| Err("unavailable".into()))?;
     topic.group("healthy", config)?.subscribe("m", |_| Ok(()))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
+    simulator.run_until_idle();
 
     // The second call returns the same report without waiting again.
     for _ in 0..2 {
@@ -286,7 +287,7 @@ fn drain_or_close_in_a_dead_letter_hook_does_not_wait_for_its_record() {
 #[test]
 fn close_in_a_dead_letter_hook_does_not_wait_for_a_close_that_waits_for_the_hook() {
     with_watchdog(WATCHDOG, || {
-        let broker = Broker::with_config(BrokerConfig::new().close_timeout(Duration::MAX));
+        let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(Duration::MAX));
         let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
         let owner = HandleOwner::new(&broker);
         let own = owner.getter();
@@ -434,7 +435,7 @@ fn drain_in_a_handler_does_not_wait_for_that_handler() -> TestResult {
 #[test]
 fn dropping_the_broker_does_not_wait_for_a_consumer() {
     with_watchdog(WATCHDOG, || {
-        let broker = Broker::with_config(BrokerConfig::new().close_timeout(Duration::MAX));
+        let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(Duration::MAX));
         let topic = broker.create_topic("t", TopicConfig::new())?;
         let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
         topic.publish_batch(&mut vec![0, 1])?;

@@ -1,6 +1,8 @@
 //! What the report of a close says, and when it is an error.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
+use std::sync::mpsc;
 use std::time::Duration;
 use std::{error, fmt};
 
@@ -9,21 +11,11 @@ use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    CloseReport, Error, Failure, GroupConfig, Order, Overflow, Record, RetryPolicy, Topic,
-    TopicConfig,
+    Broker, Error, Failure, GroupConfig, Order, Overflow, Record, RetryPolicy, Topic, TopicConfig,
 };
 
 use crate::local_backends::{Backend, each_backend_and_driver};
-use crate::support::{ORDERS, TestResult, at, dead_letter_ids, millis, secs};
-
-/// Returns the message of the error that a report converts to.
-#[track_caller]
-fn problems(report: CloseReport) -> String {
-    match report.into_result() {
-        Err(Error::UncleanClose(problems)) => problems.to_string(),
-        other => panic!("expected an unclean close, found {other:?}"),
-    }
-}
+use crate::support::{ORDERS, TestResult, at, dead_letter_ids, millis, problems, secs};
 
 fn simulated() -> Result<(Simulator, Topic<u64>), Error> {
     let simulator = Simulator::new(1);
@@ -81,7 +73,8 @@ fn waiting_retry_is_an_error_with_its_cause_only_in_memory() {
         assert_eq!(
             problems(report),
             "events/g has 1 unacknowledged record, and last failed at offset 0 of partition 1: \
-             \"the database is down\""
+             \"the database is down\"; \
+             the close has given up because of its `close_idle_timeout` of 2s"
         );
         Ok(())
     });
@@ -112,7 +105,8 @@ fn timeout_is_named_as_the_cause_of_a_backlog() -> TestResult {
 
     assert_eq!(
         problems(simulator.broker().close()),
-        "t/g has 1 unacknowledged record; the close has timed out after 2s"
+        "t/g has 1 unacknowledged record; \
+         the close has given up because of its `close_idle_timeout` of 2s"
     );
     Ok(())
 }
@@ -363,4 +357,83 @@ fn halted_batch_is_reported_once_and_a_retry_finds_its_bad_record() -> TestResul
         "t/g has halted at offset 2 of partition 0: \"damaged\"; t/g has 2 unacknowledged records"
     );
     Ok(())
+}
+
+#[test]
+fn producer_that_a_panic_drops_is_an_error_unless_its_topic_has_ended() -> TestResult {
+    let simulator = Simulator::new(1);
+    let broker = simulator.broker();
+    let (_, mut cut_short) = broker.create_single_producer("open", TopicConfig::new())?;
+    let (ended, complete) = broker.create_single_producer("ended", TopicConfig::<u64>::new())?;
+    cut_short.publish(0)?;
+    ended.finish();
+
+    let _ = catch_unwind(AssertUnwindSafe(move || {
+        let _producers = [cut_short, complete];
+        panic!("row 50 is invalid");
+    }));
+
+    let report = broker.close();
+    assert!(report.to_string().ends_with("of open has panicked"));
+    assert_eq!(problems(report), "the producer of open has panicked");
+    Ok(())
+}
+
+/// Runs a closure when it is dropped, as a buffered writer flushes.
+struct FlushOnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for FlushOnDrop<F> {
+    fn drop(&mut self) {
+        self.0();
+    }
+}
+
+#[test]
+fn handler_that_is_still_flushing_is_an_error_unless_it_drops_records_or_gets_no_time() -> TestResult
+{
+    let cases = [
+        (Overflow::Block(1), millis(1), true),
+        (Overflow::Block(1), Duration::ZERO, false),
+        (Overflow::DropOldest(1), millis(1), false),
+    ];
+
+    for (overflow, timeout, is_error) in cases {
+        let broker = Broker::new();
+        let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+        let group = topic.group("g", GroupConfig::earliest().overflow(overflow))?;
+
+        let (_end_flush, flush_ended) = mpsc::channel::<()>();
+        let writer = FlushOnDrop(move || _ = flush_ended.recv());
+        group.subscribe("m", move |_| {
+            let _writer = &writer;
+            Ok(())
+        })?;
+
+        let report = broker.close_timeout(timeout);
+        if is_error {
+            assert!(problems(report).starts_with("t/g/m is still running;"));
+        } else {
+            report.into_result()?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn unread_display_is_no_error_and_leaves_another_handler_the_time_to_flush() -> TestResult {
+    let (simulator, topic) = simulated()?;
+    let _display = topic.consumer(GroupConfig::latest().overflow(Overflow::DropOldest(1)))?;
+
+    let (flush, flushed) = mpsc::channel();
+    let writer = FlushOnDrop(move || _ = flush.send(()));
+    topic.subscribe(move |_| {
+        let _writer = &writer;
+        Ok(())
+    })?;
+    topic.publish(0)?;
+
+    let report = simulator.broker().close();
+    assert_eq!(report.unacked(), 1);
+    assert_eq!(flushed.try_recv(), Ok(()));
+    report.into_result()
 }

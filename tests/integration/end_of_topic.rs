@@ -354,7 +354,7 @@ fn ephemeral_group_whose_member_leaves_before_its_end_is_deleted() -> TestResult
 }
 
 #[test]
-fn ephemeral_group_that_reaches_its_end_after_a_close_stays_in_the_stats() -> TestResult {
+fn ephemeral_group_leaves_once_it_has_settled_what_a_close_has_left() -> TestResult {
     let simulator = Simulator::new(0);
     let broker = simulator.broker();
     let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
@@ -365,8 +365,7 @@ fn ephemeral_group_that_reaches_its_end_after_a_close_stays_in_the_stats() -> Te
 
     consumer.for_each(|_| Err(Failure::reject("invalid")))?;
 
-    let stats = broker.stats();
-    assert_eq!(stats.topics[0].groups[0].counters.dead_lettered, 1);
+    assert_eq!(topic.group_names(), [""; 0]);
     Ok(())
 }
 

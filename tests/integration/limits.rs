@@ -114,7 +114,7 @@ fn huge_durations_neither_overflow_nor_expire() {
         Duration::MAX,
     ] {
         with_watchdog(WATCHDOG, move || {
-            let broker = Broker::with_config(BrokerConfig::new().close_timeout(long));
+            let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(long));
             let config = TopicConfig::new().capacity(1).block(long).max_age(long);
             let topic = broker.create_topic("t", config)?;
             let retry = RetryPolicy::exponential(u32::MAX, long)

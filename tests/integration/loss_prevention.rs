@@ -81,7 +81,7 @@ fn ack_of_a_later_receipt_does_not_cover_an_earlier_one() {
 #[test]
 fn dropping_the_broker_delivers_accepted_records() -> TestResult {
     for _ in 0..20 {
-        let broker = Broker::with_config(BrokerConfig::new().close_timeout(WATCHDOG));
+        let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(WATCHDOG));
         let (topic, recorder) = (
             broker.create_topic("t", TopicConfig::new())?,
             RecordingHandler::new(),

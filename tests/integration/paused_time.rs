@@ -162,7 +162,11 @@ fn blocking_calls_that_stop_the_time_still_time_out() {
 #[test]
 fn drop_of_the_broker_ends_while_a_pool_member_waits_for_a_retry() {
     with_paused_time(async {
-        let broker = Broker::with_config(config().executor(Pool::new(1)?).close_timeout(millis(5)));
+        let broker = Broker::with_config(
+            config()
+                .executor(Pool::new(1)?)
+                .close_idle_timeout(millis(5)),
+        );
         let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
         let subscription = topic.subscribe(|_| Err(Failure::retry_after(HOUR, "busy")))?;
 

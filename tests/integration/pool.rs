@@ -26,7 +26,9 @@ use crate::support::{CountingWaker, TestResult, WATCHDOG, secs, wait_until};
 const MANY: usize = 40;
 
 fn config(pool: Pool) -> BrokerConfig {
-    BrokerConfig::new().executor(pool).close_timeout(WATCHDOG)
+    BrokerConfig::new()
+        .executor(pool)
+        .close_idle_timeout(WATCHDOG)
 }
 
 fn pooled_broker(threads: usize) -> Broker {
@@ -37,7 +39,7 @@ fn manual_broker(pool: Pool) -> (Broker, ManualClock) {
     let clock = ManualClock::new();
     let config = config(pool)
         .clock(clock.clone())
-        .close_timeout(Duration::ZERO);
+        .close_idle_timeout(Duration::ZERO);
     (Broker::with_config(config), clock)
 }
 

@@ -94,7 +94,7 @@ impl World {
     fn new(settings: Settings) -> Result<Self, Error> {
         let (clock, counts) = (ManualClock::new(), LiveCounts::new(1));
         let config = BrokerConfig::new().clock(InterruptingClock(clock.clone()));
-        let broker = Broker::with_config(config.close_timeout(Duration::ZERO));
+        let broker = Broker::with_config(config.close_idle_timeout(Duration::ZERO));
         let (topic, group) = settings(
             TopicConfig::new()
                 .capacity(3)

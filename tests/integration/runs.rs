@@ -39,7 +39,7 @@ impl Stepper {
 
     fn with_member(member: MemberConfig) -> Self {
         let config = BrokerConfig::new().wait_strategy(WaitStrategy::Park);
-        let broker = Broker::with_config(config.close_timeout(WATCHDOG));
+        let broker = Broker::with_config(config.close_idle_timeout(WATCHDOG));
         let config = TopicConfig::new()
             .capacity(CAPACITY as usize)
             .block(WATCHDOG);

@@ -34,7 +34,7 @@ fn manual_broker() -> (ManualClock, Broker) {
     let clock = ManualClock::new();
     (
         clock.clone(),
-        Broker::with_config(BrokerConfig::new().clock(clock).close_timeout(secs(0))),
+        Broker::with_config(BrokerConfig::new().clock(clock).close_idle_timeout(secs(0))),
     )
 }
 
@@ -180,7 +180,7 @@ fn record_published_before_cancellation_is_reported() -> TestResult {
         let broker = Broker::with_config(
             BrokerConfig::new()
                 .clock(clock.clone())
-                .close_timeout(secs(0)),
+                .close_idle_timeout(secs(0)),
         );
         let (topic, mut a) = topic_with_consumer(&broker, "t", GroupConfig::earliest());
         let aged = broker.create_topic("aged", TopicConfig::<u8>::new().max_age(secs(1)))?;

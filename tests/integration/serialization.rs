@@ -101,7 +101,7 @@ fn close_report_has_errors_as_messages() -> TestResult {
     let expected = json!({
         "groups": [group.stats()], "dropped": [["t", 2]], "delayed": [], "running_members": [],
         "store_errors": ["the offset store failed: disk full"], "in_progress": false,
-        "undeclared": [], "last_errors": [],
+        "undeclared": [], "last_errors": [], "panicked_producers": [],
     });
     assert_eq!(json!(report), expected);
     Ok(())

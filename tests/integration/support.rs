@@ -49,7 +49,7 @@ pub(crate) const fn at(partition: u32, offset: u64) -> Position {
 
 /// Returns a broker with real threads whose `close` waits for as long as the watchdog allows.
 pub(crate) fn threaded_broker() -> Broker {
-    Broker::with_config(BrokerConfig::new().close_timeout(WATCHDOG))
+    Broker::with_config(BrokerConfig::new().close_idle_timeout(WATCHDOG))
 }
 
 /// Yields until another thread has made `condition` true.
@@ -97,6 +97,15 @@ pub(crate) fn invalid_field<T>(result: Result<T, Error>) -> &'static str {
     match result.err() {
         Some(Error::InvalidConfig { field, .. }) => field,
         other => panic!("expected an invalid setting, found {other:?}"),
+    }
+}
+
+/// Returns the message of the error that a report converts to.
+#[track_caller]
+pub(crate) fn problems(report: CloseReport) -> String {
+    match report.into_result() {
+        Err(Error::UncleanClose(problems)) => problems.to_string(),
+        other => panic!("expected an unclean close, found {other:?}"),
     }
 }
 

@@ -112,7 +112,7 @@ fn every_wait_strategy_wakes_publishers_and_handlers() -> TestResult {
     for strategy in [BusySpin, Yield, Adaptive, Park] {
         let config = BrokerConfig::new()
             .wait_strategy(strategy)
-            .close_timeout(WATCHDOG);
+            .close_idle_timeout(WATCHDOG);
         let broker = Broker::with_config(config);
         let topic = broker.create_topic("t", TopicConfig::new().capacity(2).block(WATCHDOG))?;
         let recorder = RecordingHandler::new();

@@ -551,7 +551,7 @@ fn acked_after_handler_calls(action: fn(Broker, Group<Tracked>, Subscription)) -
     let (sender, acked) = mpsc::channel();
     with_watchdog(WATCHDOG, move || {
         // No call may depend on the timeout to return.
-        let broker = Broker::with_config(BrokerConfig::new().close_timeout(Duration::MAX));
+        let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(Duration::MAX));
         let (threads, counts) = (JoinableThreads::default(), LiveCounts::new(3));
         let topic = broker.create_topic("t", TopicConfig::new())?;
         let groups = ["a", "b"].map(|name| topic.group(name, GroupConfig::earliest()).unwrap());
@@ -610,7 +610,7 @@ fn destructor_of_a_handler_can_drain_close_or_drop_the_broker() {
 
     with_watchdog(WATCHDOG, move || {
         for action in actions {
-            let broker = Broker::with_config(BrokerConfig::new().close_timeout(Duration::MAX));
+            let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(Duration::MAX));
             let topic = broker.create_topic("t", TopicConfig::<u8>::new())?;
             let group = topic.group("g", GroupConfig::earliest())?;
 

@@ -98,7 +98,7 @@ impl Service {
         let settings = self.settings.clone().connect_options(options);
 
         // This timeout never passes. It decides which retries a close waits for.
-        let config = broker_config().close_timeout(5 * SECOND);
+        let config = broker_config().close_idle_timeout(5 * SECOND);
         let broker = Broker::with_config(config.clock(self.clock.clone()));
         retry_timeouts(async || broker.connect_async(proxy.url(), settings.clone()).await).await?;
         let topic = open(&broker, self.topic.clone()).await?;

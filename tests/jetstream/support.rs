@@ -118,7 +118,7 @@ pub(crate) fn connect_options() -> ConnectOptions {
 }
 
 pub(crate) fn broker_config() -> BrokerConfig {
-    BrokerConfig::new().close_timeout(WATCHDOG)
+    BrokerConfig::new().close_idle_timeout(WATCHDOG)
 }
 
 /// Returns settings whose session outlasts the test, however slow the machine is.

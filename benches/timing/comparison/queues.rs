@@ -193,7 +193,7 @@ pub(crate) mod ringlog {
     fn broker<M: Message>(setup: &Setup, options: Options) -> (Arc<CloseOnDrop>, TopicConfig<M>) {
         let config = BrokerConfig::new()
             .wait_strategy(options.wait)
-            .close_timeout(WATCHDOG);
+            .close_idle_timeout(WATCHDOG);
         let capacity = setup.capacity / setup.partitions as usize;
         let mut topic = TopicConfig::new()
             .capacity(capacity)

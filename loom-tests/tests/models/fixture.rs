@@ -241,7 +241,7 @@ impl Fixture {
             .executor(ModelExecutor(sender.clone()))
             .system_executor(ModelExecutor(sender))
             .wait_strategy(WaitStrategy::Park)
-            .close_timeout(Duration::ZERO);
+            .close_idle_timeout(Duration::ZERO);
         let (broker, config) = match store {
             None => (Broker::with_config(broker), config),
             Some(store) => {

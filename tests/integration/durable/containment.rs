@@ -412,7 +412,7 @@ fn with_backlog_on_disk(disk: &SimulatedDisk) -> Result<(Broker, Topic<u64>), Er
     // The writer stays asleep while the clock stands still, so only the member reads.
     let settings = BrokerConfig::new()
         .clock(ManualClock::new())
-        .close_timeout(Duration::ZERO);
+        .close_idle_timeout(Duration::ZERO);
     let broker = Broker::open_with_config(disk.storage().cache_bytes(0), settings)?;
     let topic = broker.create_topic("t", config().capacity(8).key_with(|_| 0_u64))?;
 

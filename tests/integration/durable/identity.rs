@@ -276,7 +276,7 @@ impl Clock for SteppingClock {
 fn open_with(disk: &SimulatedDisk, clock: &SteppingClock) -> Result<(Broker, Topic<u64>), Error> {
     let settings = BrokerConfig::new()
         .clock(clock.clone())
-        .close_timeout(Duration::ZERO);
+        .close_idle_timeout(Duration::ZERO);
     let broker = Broker::open_with_config(disk.storage(), settings)?;
     let topic = broker.create_topic("t", config().capacity(8).max_age(secs(DAY)))?;
 

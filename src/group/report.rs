@@ -1,18 +1,60 @@
-//! Finding a group's last error, for the report of a close.
+//! What the report of a close says about a group.
 
 use super::state::GroupState;
 use crate::delivery::window::LastError;
 use crate::types::Position;
 use crate::types::causes::WithCauses;
+use crate::types::close_report::GroupReport;
 use crate::types::stats::{RecordError, Retry};
 
 /// The number of a partition's waiting records that are searched for one that has failed.
 const MAX_SEARCHED: usize = 1024;
 
 impl GroupState {
+    /// Returns `true` if the work that the group has left at an exit is a loss. The next run
+    /// continues a stored group, and one that drops records need not see all of them.
+    pub(crate) fn must_finish_before_exit(&self) -> bool {
+        !self.survives_restart() && !self.settings.window.drops_records()
+    }
+
+    /// Describes the group, and what an exit would lose. This runs user code.
+    pub(crate) fn report(&self) -> GroupReport {
+        let mut report = GroupReport {
+            stats: self.stats(),
+            last_error: None,
+            lost_records: 0,
+            lost_dead_letters: 0,
+        };
+        if self.survives_restart() {
+            return report;
+        }
+
+        let stats = &report.stats;
+        if self.must_finish_before_exit() {
+            report.lost_records = stats.unacked;
+        }
+        if self.settings.dead_letters.hook.is_none() {
+            report.lost_dead_letters = stats.dead_letters + stats.dead_letters_evicted;
+        }
+
+        report.last_error = self.last_error();
+        report
+    }
+
+    /// Returns the [report](Self::report) of an ephemeral group that leaves with its last member.
+    pub(crate) fn report_at_retirement(&self) -> GroupReport {
+        let mut report = self.report();
+
+        // A member that leaves before the end of the topic has chosen to abandon its backlog.
+        if !self.membership.has_finished_worker() {
+            report.lost_records = 0;
+        }
+        report
+    }
+
     /// Returns the error of a record that waits for a retry, or else that of the newest dead
     /// letter. This runs user code.
-    pub(crate) fn last_error(&self) -> Option<RecordError> {
+    fn last_error(&self) -> Option<RecordError> {
         self.error_of_retry()
             .or_else(|| self.error_of_dead_letter())
     }
