@@ -152,10 +152,18 @@ run_ignored_model_tests() { run_tests reference_model:: "$@" -- --ignored; }
 run_examples() {
     local path
     for path in examples/*.rs; do
-        with_timeout 600 cargo run --profile "$1" --example "$(basename "$path" .rs)"
+        run_example --profile "$1" --example "$(basename "$path" .rs)"
     done
-    with_timeout 600 cargo run --profile "$1" --bin market
-    with_timeout 600 cargo run --profile "$1" --bin pipeline
+    run_example --profile "$1" --bin market
+    run_example --profile "$1" --bin pipeline
+}
+
+# An example also fails if it drops a broker that has unfinished work.
+run_example() {
+    with_timeout 600 cargo run "$@" 2>&1 | tee "$scratch/example"
+    if grep -q '^ringlog: a broker was dropped' "$scratch/example"; then
+        return 1
+    fi
 }
 
 list_features() { sed -n '/^\[features]/,/^\[/s/^\([a-z0-9_-]*\) = .*/\1/p' Cargo.toml; }

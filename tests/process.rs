@@ -4,6 +4,9 @@
 #[path = "process/table.rs"]
 mod table;
 
+#[path = "process/dropped_broker.rs"]
+mod dropped_broker;
+
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::os::unix::process::ExitStatusExt;

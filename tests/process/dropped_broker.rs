@@ -1,0 +1,125 @@
+//! What dropping an open broker delivers, and what it prints.
+
+use std::panic::catch_unwind;
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{io, mem, thread};
+
+use ringlog::config::BrokerConfig;
+use ringlog::time::ManualClock;
+use ringlog::{Broker, Failure, Group, GroupConfig, TopicConfig};
+
+use crate::run_in_child;
+
+const PREFIX: &str = "ringlog: a broker was dropped, and the close was not clean: ";
+
+/// Runs `body` in a new process, and returns what follows the prefix in each line of the library.
+fn printed_by(body: impl FnOnce()) -> Vec<String> {
+    let output = run_in_child(body);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+
+    let lines = stderr.lines().filter_map(|line| line.strip_prefix(PREFIX));
+    lines.map(String::from).collect()
+}
+
+/// Returns a broker on `clock` whose group `t/g` has 100 records.
+fn with_backlog(clock: &ManualClock, config: GroupConfig<u64>) -> (Broker, Group<u64>) {
+    let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+    let topic = broker.create_topic("t", TopicConfig::new()).unwrap();
+    topic.publish_batch(&mut Vec::from_iter(0..100)).unwrap();
+
+    (broker, topic.group("g", config).unwrap())
+}
+
+#[test]
+fn drop_finishes_a_long_backlog_and_prints_nothing() {
+    let lines = printed_by(|| {
+        let clock = ManualClock::new();
+        let (broker, group) = with_backlog(&clock, GroupConfig::earliest());
+        let probe = broker.create_topic("probe", TopicConfig::new()).unwrap();
+
+        // Each record takes half a second.
+        let (start, started) = mpsc::channel::<()>();
+        let handler = move |_: ringlog::Record<'_, u64>| {
+            let _ = started.recv();
+            clock.advance(Duration::from_millis(500));
+            thread::yield_now();
+            Ok(())
+        };
+        group.subscribe("m", handler).unwrap();
+
+        // The work begins once the drop has.
+        let dropping = thread::spawn(|| drop(broker));
+        while probe.publish(()).is_ok() {
+            thread::yield_now();
+        }
+        drop(start);
+
+        dropping.join().unwrap();
+        assert_eq!(group.stats().counters.acked, 100);
+    });
+    assert_eq!(lines, [""; 0]);
+}
+
+#[test]
+fn drop_prints_a_halt_as_one_line() {
+    let lines = printed_by(|| {
+        let config = GroupConfig::earliest().halt_on_failure();
+        let (_broker, group) = with_backlog(&ManualClock::new(), config);
+
+        let error = || Failure::from(io::Error::other("two\nlines"));
+        group.subscribe("m", move |_| Err(error())).unwrap();
+    });
+
+    let halt = r#"t/g has halted at offset 0 of partition 0: "two\nlines""#;
+    assert_eq!(
+        lines,
+        [format!("{halt}; t/g has 100 unacknowledged records")]
+    );
+}
+
+#[test]
+fn drop_prints_the_backlog_of_a_stuck_handler() {
+    let lines = printed_by(|| {
+        let clock = ManualClock::new();
+        let (_broker, group) = with_backlog(&clock, GroupConfig::earliest());
+
+        let subscription = group.subscribe("m", move |_| {
+            loop {
+                clock.advance(Duration::from_secs(1));
+                thread::yield_now();
+            }
+        });
+        subscription.unwrap();
+    });
+
+    let expected = "t/g has 100 unacknowledged records; t/g/m is still running; \
+                    the close has given up because of its `close_idle_timeout` of 2s";
+    assert_eq!(lines, [expected]);
+}
+
+#[test]
+fn drop_prints_the_backlog_of_a_consumer_without_waiting() {
+    let lines = printed_by(|| {
+        let (_broker, group) = with_backlog(&ManualClock::new(), GroupConfig::earliest());
+        mem::forget(group.consumer("m").unwrap());
+    });
+
+    assert_eq!(lines, ["t/g has 100 unacknowledged records"]);
+}
+
+#[test]
+fn drop_prints_nothing_after_a_close_or_during_a_panic() {
+    let lines = printed_by(|| {
+        let (broker, _) = with_backlog(&ManualClock::new(), GroupConfig::earliest());
+        assert_eq!(broker.close().unacked(), 100);
+
+        let _ = catch_unwind(|| {
+            let _backlog = with_backlog(&ManualClock::new(), GroupConfig::earliest());
+            panic!("the program has a bug");
+        });
+    });
+
+    assert_eq!(lines, [""; 0]);
+}
