@@ -1,21 +1,21 @@
 //! Ending a topic with `finish`, or by dropping its producer.
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread;
 
 use futures::{FutureExt, StreamExt};
 use ringlog::config::BrokerConfig;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Consumer, Error, Failure, Group, GroupConfig, Order, PublishErrorKind, Record,
-    RecvError, RetryPolicy, Topic, TopicConfig,
+    Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Overflow, PublishErrorKind,
+    Record, RecvError, RetryPolicy, Topic, TopicConfig,
 };
 
 use crate::fixtures::with_watchdog;
 use crate::local_backends::{BACKENDS, Backend, each_backend_and_driver};
 use crate::support::{
-    CAPACITIES, Driver, Fixture, ORDERS, TestResult, WATCHDOG, consume, dead_letter_ids, millis,
-    secs,
+    CAPACITIES, CountingWaker, Driver, Fixture, ORDERS, TestResult, WATCHDOG, consume,
+    dead_letter_ids, each_order, millis, secs,
 };
 
 fn retrying() -> GroupConfig<u64> {
@@ -198,6 +198,38 @@ fn stage_waits_for_an_upstream_group_whose_member_starts_late() {
         fixture.advance(20);
         assert_eq!(second.stats().counters.acked, count);
         assert_members_ended(fixture, &second);
+        Ok(())
+    });
+}
+
+const OVERFLOWS: [Overflow; 3] = [
+    Overflow::Block(4),
+    Overflow::DropOldest(4),
+    Overflow::DropNewest(4),
+];
+
+#[test]
+fn member_is_woken_by_a_record_that_is_stored_after_the_end() {
+    each_order(|order| {
+        for overflow in OVERFLOWS {
+            let simulator = Backend::Disk.simulator();
+            let topic = simulator
+                .broker()
+                .create_topic("t", Backend::Disk.config())?;
+            let config = GroupConfig::latest().order(order).overflow(overflow);
+            let mut consumer = topic.consumer(config)?;
+            topic.publish(7)?;
+            topic.finish();
+
+            let waker = Arc::<CountingWaker>::default();
+            assert!(waker.poll(&mut consumer).is_pending());
+            waker.take();
+
+            simulator.advance(secs(1));
+            assert!(waker.take(), "{overflow:?}");
+            assert_eq!(consume(&mut consumer), [7]);
+            assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+        }
         Ok(())
     });
 }
