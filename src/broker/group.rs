@@ -724,8 +724,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// changes nothing, and deleting the dead letter does not stop the deliveries.
     ///
     /// While a record waits for a retry, [`retries`](Self::retries) lists it, and
-    /// [`dead_letter_now`](Self::dead_letter_now) ends its redrive. A seek, a close or a crash
-    /// cancels the redrive, and leaves the dead letter.
+    /// [`dead_letter_now`](Self::dead_letter_now) ends its redrive. A seek or a restart cancels
+    /// the redrive, and leaves the dead letter. A close does not wait for it.
     ///
     /// A redriven record waits for the earlier records that are in flight or, in partition order,
     /// that wait for a retry. In key order it also takes turns with the other records of its key,

@@ -497,6 +497,51 @@ fn delayed_records_are_reported_and_never_published() -> TestResult {
 }
 
 #[test]
+fn members_settle_the_records_that_were_redriven_before_the_end() {
+    each_backend_and_driver(&ORDERS, &[1, 1000], |fixture, topic, _| {
+        let group = fixture.group(topic, "g", retrying())?;
+        let rejecting = fixture.join_with(&group, "old", |_| Err(Failure::reject("invalid")));
+        let count = fill(fixture, topic);
+        fixture.advance(2);
+        rejecting.leave();
+        fixture.run();
+
+        assert_eq!(group.redrive(dead_letter_ids(&group))?.refused, []);
+        topic.finish();
+
+        let members = ["a", "b"].map(|name| fixture.join_with(&group, name, fail_first_attempt));
+        fixture.advance(20);
+
+        let calls: usize = members.iter().map(|member| member.calls().len()).sum();
+        assert_eq!(calls as u64, 2 * count);
+        assert_eq!(group.stats().dead_letters, 0);
+        assert_members_ended(fixture, &group);
+        Ok(())
+    });
+}
+
+#[test]
+fn every_loop_gets_the_records_that_were_redriven_before_the_end() -> TestResult {
+    for (name, run_loop) in LOOPS {
+        let simulator = Simulator::new(1);
+        let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+        let group = topic.group("g", retrying())?;
+        let mut consumer = group.consumer("m")?;
+        for value in 0..3 {
+            topic.publish(value)?;
+            consumer.recv(1)?.nack(Failure::reject("invalid"))?;
+        }
+
+        assert_eq!(group.redrive(dead_letter_ids(&group))?.accepted, 3);
+        topic.finish();
+
+        run_loop(consumer, |_| Ok(()))?;
+        assert_eq!(group.stats().dead_letters, 0, "{name}");
+    }
+    Ok(())
+}
+
+#[test]
 fn redrive_after_the_end_is_refused_and_keeps_the_dead_letter() -> TestResult {
     for backend in BACKENDS {
         let simulator = backend.simulator();

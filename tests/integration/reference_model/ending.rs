@@ -33,7 +33,7 @@ impl Model {
     pub(in super::super) fn is_finished(&self, index: usize, member: usize) -> bool {
         let group = &self.groups[index];
         let is_finished = |&partition: &usize| {
-            group.partitions[partition].unacked() == 0
+            self.has_ended(index, partition)
                 || self.is_halted(index, partition)
                 || self.has_abandoned_upstream(index, partition)
         };

@@ -779,7 +779,10 @@ fn ends_of_topics_match_model() {
 
         let cases: [(&[Condition], &[Event]); 4] = [
             (&[], &[DeliveredToLateMember]),
-            (&[FAILS], &[FinishedWithRedrive, RedriveAfterEnd]),
+            (
+                &[FAILS],
+                &[FinishedWithRedrive, OnlyRedrivenAfterEnd, RedriveAfterEnd],
+            ),
             (&[DELAYS], &[DueAfterEnd]),
             (&[WAITS], &[PublisherFailed(Refusal::Closed)]),
         ];

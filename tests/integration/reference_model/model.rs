@@ -180,6 +180,8 @@ pub(super) enum Event {
     FinishedWithBacklog,
     /// The topic ended while a record was redriven.
     FinishedWithRedrive,
+    /// A redriven record was delivered after the end, when its partition had no other records left.
+    OnlyRedrivenAfterEnd,
     /// A delayed record was due after the end, and was not published.
     DueAfterEnd,
     /// A redrive failed, because the topic had ended.
@@ -1535,10 +1537,12 @@ impl Model {
         None
     }
 
-    /// Returns whether a group has settled all records of a sealed partition. That cancels its
-    /// redrives.
+    /// Returns whether a group has settled all records of a sealed partition, including the
+    /// redriven ones.
     fn has_ended(&self, group: usize, partition: usize) -> bool {
-        self.is_sealed() && self.groups[group].partitions[partition].unacked() == 0
+        let progress = &self.groups[group].partitions[partition];
+
+        self.is_sealed() && progress.unacked() == 0 && progress.redriven.is_empty()
     }
 
     /// Delivers as many records of one partition as the rules allow, if any.

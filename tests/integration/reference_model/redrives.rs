@@ -382,8 +382,10 @@ impl Model {
             .is_some_and(|max| progress.retry_queue_len() >= max);
         let is_stopped = spec.order == Order::Partition
             && (progress.window.values()).any(|e| e.is_waiting() && !e.is_due(self.now));
+        let is_at_end = self.finished && !self.closed && progress.unacked() == 0;
 
         let circumstances = [
+            (Event::OnlyRedrivenAfterEnd, is_at_end),
             (Event::RedriveRetried, entry.failures > 0),
             (Event::RedrivenWithoutLog, offset < log.memory_start()),
             (
