@@ -115,6 +115,18 @@ fn one_poll_handles_a_backlog_with_one_record_in_flight() {
 }
 
 #[test]
+fn one_poll_handles_the_backlog_of_a_topic_that_has_ended() {
+    each_queue(|_, topic, group| {
+        let mut worker = Worker::join(group, "m", |_| Ok(()));
+        publish_all(topic);
+        topic.finish();
+
+        assert_eq!(worker.poll(), Vec::from_iter(0..RECORDS));
+        Ok(())
+    });
+}
+
+#[test]
 fn call_that_hangs_holds_back_only_its_record_or_key() {
     for is_asleep in [false, true] {
         each_queue(|order, topic, group| {

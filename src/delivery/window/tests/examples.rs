@@ -8,7 +8,9 @@ use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::config::WindowConfig;
 use crate::delivery::progress::Progress;
 use crate::delivery::window::spans::State;
-use crate::delivery::window::{Exhausted, LastError, Outcome, ReadAhead, SettleErrorKind};
+use crate::delivery::window::{
+    AdvanceCache, Exhausted, LastError, Outcome, ReadAhead, SettleErrorKind,
+};
 use crate::types::MemberId;
 use crate::types::failure::Failure;
 use crate::types::policy::{Order, Overflow};
@@ -308,4 +310,38 @@ fn group_with_too_many_records_to_filter_again_repeats_the_settled_ones() {
 
         assert_eq!(progress.window.committed(), settled, "{count} records");
     }
+}
+
+#[test]
+fn sealed_window_and_its_cache_advance_up_to_the_final_end() {
+    let mut fixture = Fixture::new(config(Order::Shared), 0..5);
+    fixture.progress.seal(3);
+    let id = fixture.receive(A, 1, 0..1);
+
+    let read_ahead = ReadAhead {
+        end: 5,
+        key_hashes: &[],
+    };
+    let now = fixture.moment.now;
+    let window = &mut fixture.progress.window;
+    assert_eq!(window.try_advance(id, 0, read_ahead, now), Some(1));
+
+    let mut cache = AdvanceCache::default();
+    window.open_cache(&mut cache);
+    let mut advance = || Some(cache.try_advance(id, read_ahead.end)?.next);
+    assert_eq!([advance(), advance()], [Some(2), None]);
+
+    window.fold(&mut cache);
+    assert_eq!(window.try_advance(id, 2, read_ahead, now), None);
+}
+
+#[test]
+fn sealed_window_needs_a_settle_only_for_the_last_record_of_a_batch() {
+    let mut fixture = Fixture::new(config(Order::Partition), 0..2);
+    fixture.progress.seal(2);
+    let id = fixture.receive(A, 2, 0..2);
+
+    let window = &mut fixture.progress.window;
+    assert!(window.try_ack(id, 0..2));
+    assert!(!window.try_ack(id, 1..2));
 }
