@@ -345,3 +345,15 @@ fn sealed_window_needs_a_settle_only_for_the_last_record_of_a_batch() {
     assert!(window.try_ack(id, 0..2));
     assert!(!window.try_ack(id, 1..2));
 }
+
+#[test]
+fn failed_write_after_the_end_closes_no_member_until_it_is_reported() {
+    let mut fixture = Fixture::new(config(Order::Shared), 0..2);
+    fixture.progress.seal(2);
+
+    fixture.progress.window.make_read_only();
+    assert!(fixture.is_empty_for(A));
+
+    fixture.progress.delete(2);
+    assert_eq!(fixture.acquire(A, 1), Acquired::Closed);
+}
