@@ -133,6 +133,42 @@ fn try_reserve_fails_on_a_full_topic() -> TestResult {
 }
 
 #[test]
+fn try_reserve_fails_after_the_end() -> TestResult {
+    for capacity in CAPACITIES {
+        let broker = Broker::new();
+        let config = TopicConfig::new()
+            .capacity(capacity as usize)
+            .factory(|| 0_u64);
+        let (topic, mut producer) = broker.create_single_producer("t", config)?;
+        publish_slot(producer.try_reserve()?, 1)?;
+
+        topic.finish();
+
+        let error = producer.try_reserve().unwrap_err();
+        assert!(matches!(error.kind, Closed { .. }), "{error}");
+    }
+    Ok(())
+}
+
+#[test]
+fn try_reserve_fails_when_a_new_group_has_made_the_topic_full() -> TestResult {
+    let broker = Broker::new();
+    let config = TopicConfig::new().capacity(8).factory(|| 0_u64);
+    let (topic, mut producer) = broker.create_single_producer("t", config)?;
+    for value in 0..9 {
+        publish_slot(producer.try_reserve()?, value)?;
+    }
+
+    let mut consumer = topic.consumer(GroupConfig::earliest())?;
+    let error = producer.try_reserve().unwrap_err();
+    assert!(matches!(error.kind, Full { .. }), "{error}");
+
+    assert_eq!(consume(&mut consumer), Vec::from_iter(1..9));
+    publish_slot(producer.try_reserve()?, 9)?;
+    Ok(())
+}
+
+#[test]
 fn reserve_needs_a_factory() -> TestResult {
     let broker = Broker::new();
     let (_, mut producer) = broker.create_single_producer("t", TopicConfig::<String>::new())?;
