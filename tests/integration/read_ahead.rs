@@ -19,23 +19,30 @@ use crate::support::*;
 
 const RECORDS: u64 = 30;
 
-/// Runs `test` in shared and key order, with each way of retaining records.
+/// Runs `test` in shared and key order, with each way of retaining records. Under `Unacked` no
+/// handler reads ahead, which must not change the result.
 fn each_queue(test: impl Fn(Order, &Topic<u64>, &Group<u64>) -> TestResult) {
+    each_queue_with(RetentionPolicy::Recent, &test);
+    each_queue_with(RetentionPolicy::Unacked, &test);
+}
+
+/// Runs `test` in shared and key order.
+fn each_queue_with(
+    retention: RetentionPolicy,
+    test: impl Fn(Order, &Topic<u64>, &Group<u64>) -> TestResult,
+) {
     for order in [Order::Shared, Order::Key] {
-        for drops_eagerly in [false, true] {
-            println!("{order:?} order, eager drop: {drops_eagerly}");
+        println!("{order:?} order, {retention:?} retention");
 
-            let mut config = TopicConfig::<u64>::new().key_with(|value| value % 10);
-            if drops_eagerly {
-                config = config.retention(RetentionPolicy::Unacked);
-            }
+        let broker = Broker::new();
+        let config = TopicConfig::<u64>::new().key_with(|value| value % 10);
+        let topic = broker
+            .create_topic("t", config.retention(retention))
+            .unwrap();
 
-            let broker = Broker::new();
-            let topic = broker.create_topic("t", config).unwrap();
-            let config = GroupConfig::earliest().retry(RetryPolicy::default());
-            let group = topic.group("g", config.order(order));
-            test(order, &topic, &group.unwrap()).unwrap();
-        }
+        let config = GroupConfig::earliest().retry(RetryPolicy::default());
+        let group = topic.group("g", config.order(order));
+        test(order, &topic, &group.unwrap()).unwrap();
     }
 }
 
@@ -99,7 +106,7 @@ fn publish_all(topic: &Topic<u64>) {
 
 #[test]
 fn one_poll_handles_a_backlog_with_one_record_in_flight() {
-    each_queue(|_, topic, group| {
+    each_queue_with(RetentionPolicy::Recent, |_, topic, group| {
         let own = group.clone();
         let mut worker = Worker::join(group, "m", move |record| {
             let partition = &own.stats().partitions[0];
@@ -116,7 +123,7 @@ fn one_poll_handles_a_backlog_with_one_record_in_flight() {
 
 #[test]
 fn one_poll_handles_the_backlog_of_a_topic_that_has_ended() {
-    each_queue(|_, topic, group| {
+    each_queue_with(RetentionPolicy::Recent, |_, topic, group| {
         let mut worker = Worker::join(group, "m", |_| Ok(()));
         publish_all(topic);
         topic.finish();
@@ -164,7 +171,7 @@ fn call_that_hangs_holds_back_only_its_record_or_key() {
 
 #[test]
 fn handler_continues_after_the_records_that_another_member_has_taken() {
-    each_queue(|_, topic, group| {
+    each_queue_with(RetentionPolicy::Recent, |_, topic, group| {
         let mut consumer = group.consumer("other")?;
         let mut worker = Worker::join(group, "m", move |record| {
             if *record == 3 {
@@ -182,7 +189,7 @@ fn handler_continues_after_the_records_that_another_member_has_taken() {
 
 #[test]
 fn later_stage_skips_a_dead_letter_that_an_advancing_handler_commits() {
-    each_queue(|_, topic, group| {
+    each_queue_with(RetentionPolicy::Recent, |_, topic, group| {
         let stage = topic.group("stage", GroupConfig::earliest().after([group.name()]))?;
         let mut stage = stage.consumer("m")?;
         let mut consumer = group.consumer("other")?;

@@ -263,6 +263,37 @@ fn payloads_that_leave_the_log_during_a_borrow_are_dropped_after_it() {
 
 // B-10
 #[test]
+fn handler_in_shared_or_key_order_keeps_no_acknowledged_payload_alive() -> TestResult {
+    const JOBS: usize = 256;
+
+    for order in [Order::Shared, Order::Key] {
+        let simulator = Simulator::new(0);
+        let config = TopicConfig::<(usize, Arc<()>)>::new()
+            .key_with(|job| job.0 as u64)
+            .retention(RetentionPolicy::Unacked);
+        let topic = simulator.broker().create_topic("t", config)?;
+        let consumer = topic.consumer(GroupConfig::earliest().order(order))?;
+
+        let payload = Arc::new(());
+        for id in 0..JOBS {
+            topic.publish((id, payload.clone()))?;
+        }
+
+        let mut alive = Vec::new();
+        consumer.for_each(|_| {
+            alive.push(Arc::strong_count(&payload) - 1);
+            if alive.len() == JOBS {
+                topic.finish();
+            }
+            Ok(())
+        })?;
+        assert_eq!(alive, Vec::from_iter((1..=JOBS).rev()), "{order:?}");
+    }
+    Ok(())
+}
+
+// B-10
+#[test]
 fn idle_consumer_keeps_no_overwritten_payload_alive() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::new()

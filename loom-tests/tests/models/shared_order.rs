@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use loom::sync::Notify;
 use ringlog::config::MemberConfig;
-use ringlog::config::RetentionPolicy::{Recent, Unacked};
 use ringlog::executor::Task;
 use ringlog::{Batch, Consumer, Group, Order, Record, RecvError, StartAt};
 
@@ -188,10 +187,10 @@ fn sleep_against_ack_of_a_prefetched_record_that_frees_a_key() {
 /// The handler has borrowed the second record, which exactly one of the members must get.
 #[test]
 fn acquire_against_ack_that_acquires_the_next_record() {
-    for (order, retention) in [(Order::Shared, Unacked), (Order::Key, Recent)] {
+    for order in [Order::Shared, Order::Key] {
         check(2, [None, Some(0), Some(1)], move || {
             let config = capacity(4).key_with(|payload| payload.id() % 10);
-            let fixture = Fixture::new(config.retention(retention));
+            let fixture = Fixture::new(config);
             let config = start_at(StartAt::Earliest).order(order);
             let (group, mut consumer) = fixture.consumer_with("group", config);
 
