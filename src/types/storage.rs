@@ -73,9 +73,7 @@ impl StorageError {
             StorageErrorKind::Corrupt | StorageErrorKind::Truncated => {
                 "; restore a backup, or salvage the directory"
             }
-            StorageErrorKind::UnknownVersion => {
-                "; use the version that wrote it or, if it is damaged, salvage the directory"
-            }
+            StorageErrorKind::UnknownVersion => "; use the version that wrote it",
             _ => "",
         };
 

@@ -71,9 +71,9 @@ impl From<Error> for CommandError {
                     .hint("Stop the program that uses it, or reach its console with --url."),
                 StorageErrorKind::DiskFull => failure(Status::Failed)
                     .hint("Make room on that disk, or put the directory on another disk."),
-                StorageErrorKind::Corrupt
-                | StorageErrorKind::Truncated
-                | StorageErrorKind::UnknownVersion => failure(Status::Unhealthy),
+                StorageErrorKind::Corrupt | StorageErrorKind::Truncated => {
+                    failure(Status::Unhealthy)
+                }
                 _ => failure(Status::Failed),
             },
             _ => failure(Status::Failed),

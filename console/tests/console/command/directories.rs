@@ -101,9 +101,10 @@ fn mistakes_and_failures_create_no_directory() {
         copy_to("data").notes("it is not empty");
     }
 
+    // A salvage cannot tell a file without any known row from one of another version.
     fs::write(shop.data_file(), [7; 8192]).unwrap();
-    shop.command("salvage new --yes").exits(UNHEALTHY);
-    shop.command("salvage empty --yes").exits(UNHEALTHY);
+    shop.command("salvage new --yes").exits(1);
+    shop.command("salvage empty --yes").exits(1);
 
     assert_eq!(entries(root), ["data", "empty"]);
     assert_eq!(entries(&root.join("empty")), [""; 0]);
@@ -123,6 +124,23 @@ fn copy_that_cannot_be_written_is_removed() {
         let printed = shell.current_dir(&shop.root).exits(1);
         printed.notes("disk is full").notes("another disk");
         assert_eq!(entries(shop.root.path()), ["data"]);
+    }
+}
+
+#[test]
+fn directory_of_another_version_is_not_reported_as_damaged() {
+    let shop = stopped_shop();
+
+    // Each of redb's two commit slots starts with the version of its format.
+    let mut bytes = fs::read(shop.data_file()).unwrap();
+    bytes[64] += 1;
+    bytes[192] += 1;
+    fs::write(shop.data_file(), bytes).unwrap();
+
+    for line in ["verify", "topics", "backup new", "compact --yes"] {
+        let printed = shop.command(line).exits(1);
+        printed.notes("use the version that wrote it");
+        assert!(!printed.stderr.contains("salvage"), "{printed:?}");
     }
 }
 
