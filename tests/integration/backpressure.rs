@@ -651,7 +651,8 @@ mod shutdown {
 
     #[test]
     fn close_reports_the_records_of_a_cycle_through_a_collecting_consumer() -> TestResult {
-        let broker = Broker::new();
+        let simulator = Simulator::new(0);
+        let broker = simulator.broker();
         let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
         let mut collector = topic.group("collect", strict())?.consumer("m")?;
         let stage = topic.group("republish", strict().after(["collect"]))?;
@@ -664,10 +665,11 @@ mod shutdown {
 
         // The stage needs the collector's ack, which needs the stage's target to be sealed.
         let receipt = collector.recv(1)?.detach();
-        let is_drained = close_during(&broker, || {
-            assert!(collector.recv(1).is_err());
-            receipt.ack().unwrap();
-        });
+        let is_drained = broker.close_timeout(secs(60)).is_drained();
+
+        assert!(collector.recv(1).is_err());
+        receipt.ack()?;
+        simulator.run_until_idle();
 
         let mut left = Vec::new();
         stage.for_each_unacked(|record| left.push(*record))?;
