@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use ringlog::config::MemberConfig;
+use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::executor::Step;
 use ringlog::{Broker, GroupConfig, Order, Topic, TopicConfig};
 
@@ -58,7 +58,17 @@ pub(crate) fn handler_with_lease(broker: &Broker) -> Result<u64> {
 /// This counts the polls that deliver them. A worker then repeats empty polls for as long as it
 /// spins, however few records there were, so those are not part of a record's cost.
 pub(crate) fn handler(broker: &Broker, order: Order, available: u64) -> Result<u64> {
-    let mut config = TopicConfig::new();
+    handler_with_retention(broker, order, available, RetentionPolicy::default())
+}
+
+/// Measures a [`handler`] of a topic that has this `retention`.
+pub(crate) fn handler_with_retention(
+    broker: &Broker,
+    order: Order,
+    available: u64,
+    retention: RetentionPolicy,
+) -> Result<u64> {
+    let mut config = TopicConfig::new().retention(retention);
     if order == Order::Key {
         config = config.key(|trade: &Trade| &trade.id);
     }
@@ -100,6 +110,30 @@ pub(crate) fn for_each(broker: &Broker) -> Result<u64> {
             if trade.id == RECORDS - 1 {
                 topic.finish();
             }
+            Ok(())
+        });
+        result.unwrap();
+    });
+
+    ensure!(group.lag()? == 0, "the handler did not get all records");
+    Ok(RECORDS)
+}
+
+/// `for_each` takes the backlog of a topic that has ended.
+pub(crate) fn for_each_after_finish(broker: &Broker, order: Order) -> Result<u64> {
+    const RECORDS: u64 = 16_384;
+
+    let config = TopicConfig::new().capacity(RECORDS as usize);
+    let topic = broker.create_topic("topic", config)?;
+    let group = topic.group("group", GroupConfig::earliest().order(order))?;
+    let mut consumer = Some(group.consumer("member")?);
+
+    Sequence::default().publish(&topic, RECORDS);
+    topic.finish();
+
+    measured(&mut || {
+        let result = consumer.take().unwrap().for_each(|trade| {
+            black_box(trade.id);
             Ok(())
         });
         result.unwrap();

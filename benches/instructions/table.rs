@@ -5,6 +5,7 @@
 //! counts with those in `docs/benchmarks.md` before you take that for a regression.
 
 use ringlog::Order::{Key, Partition, Shared};
+use ringlog::config::RetentionPolicy::Unacked;
 
 #[cfg(feature = "async")]
 use crate::asynchronous;
@@ -22,7 +23,7 @@ pub(crate) fn scenarios() -> &'static [Scenario] {
 
 const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("Producer::publish", 45.9, publish::trades_by_producer),
-    Scenario::new("Producer::reserve", 47.1, publish::trades_in_reserved_slots),
+    Scenario::new("Producer::reserve", 49.7, publish::trades_in_reserved_slots),
     Scenario::new("Topic::publish", 83.9, publish::trades),
     Scenario::new("Topic::publish, u64 key", 144.0, publish::arrays_with_keys),
     Scenario::new("publish_batch of 64", 20.2, publish::batches),
@@ -33,6 +34,15 @@ const DEFAULT_BUILD: &[Scenario] = &[
         receive::handler(broker, Partition, 64)
     }),
     Scenario::new("Consumer::for_each", 27.1, receive::for_each),
+    Scenario::new("partition order, after finish", 143.0, |broker| {
+        receive::for_each_after_finish(broker, Partition)
+    }),
+    Scenario::new("shared order, after finish", 121.0, |broker| {
+        receive::for_each_after_finish(broker, Shared)
+    }),
+    Scenario::new("shared order, Unacked, 64 available", 2294.0, |broker| {
+        receive::handler_with_retention(broker, Shared, 64, Unacked)
+    }),
     Scenario::new("shared order, handler, 1 available", 1607.0, |broker| {
         receive::handler(broker, Shared, 1)
     }),

@@ -188,7 +188,9 @@ pub enum RetentionPolicy {
     /// again. Nothing can be replayed. While the topic has no groups, records are counted as
     /// dropped.
     ///
-    /// This makes each publish and each ack several times as expensive.
+    /// This makes each publish and each ack several times as expensive. In shared and key order, a
+    /// per-record handler also fetches each record separately, unless it has a prefetch. A job of a
+    /// backlog in shared order then takes about 2,200 instructions, against 140 under `Recent`.
     ///
     /// On a durable topic it applies to the disk instead, and memory is used as for `Recent`. A
     /// record is removed when the acks of all groups are saved, including those of stored groups
