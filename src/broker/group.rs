@@ -352,7 +352,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// - It waits for capacity without the topic's time limit, so backpressure does not use up a
     ///   record's attempts or its [lease](crate::GroupConfig::lease). The wait ends with
     ///   `Closed` if the group is deleted, the calling push member is stopped, or the broker
-    ///   finishes closing.
+    ///   finishes closing. If this group [halts](crate::GroupConfig::halt_on_failure) at failures,
+    ///   the wait also ends with `Full` behind a halt.
     /// - It keeps working while the broker drains.
     ///
     /// `topic` can be any [`AnyTopic`](crate::AnyTopic), local or remote. A commit waits until

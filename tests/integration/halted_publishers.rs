@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use futures::FutureExt;
-use ringlog::stats::PartitionStatus;
+use ringlog::stats::{Halt, PartitionStatus};
 use ringlog::testing::Simulator;
 use ringlog::{
     Error, Failure, Group, GroupConfig, Overflow, Position, PublishError, PublishErrorKind, Topic,
@@ -13,7 +13,7 @@ use ringlog::{
 };
 
 use crate::local_backends::Backend;
-use crate::support::{CAPACITIES, CountingWaker, TestResult, at, dead_letter_ids, secs};
+use crate::support::{CAPACITIES, CountingWaker, TestResult, at, consume, dead_letter_ids, secs};
 
 type Published = Result<Position, PublishError<u64>>;
 
@@ -67,7 +67,18 @@ fn cause_of(result: Published) -> (String, PartitionStatus) {
 }
 
 #[track_caller]
+fn halt_of(result: &Published) -> Option<&Halt> {
+    match &result.as_ref().unwrap_err().kind {
+        PublishErrorKind::Full { halt, .. } => halt.as_deref(),
+        other => panic!("expected a full topic, found {other:?}"),
+    }
+}
+
+#[track_caller]
 fn assert_halted(result: Published) {
+    let halt = halt_of(&result).expect("the error has the halt");
+    assert_eq!(halt.group, "engine");
+
     assert_eq!(cause_of(result), ("engine".into(), PartitionStatus::Halted));
 }
 
@@ -112,11 +123,60 @@ fn publish_fails_at_once() -> TestResult {
         halt(&case.engine)?;
 
         assert_halted(case.topic.publish(99));
-        assert_halted(case.topic.try_publish(99));
         assert_halted(pin!(case.topic.publish_async(99)).now_or_never().unwrap());
 
         assert_eq!(case.seconds(), 0);
-        assert_eq!(case.topic.stats().partitions[0].rejected, 3);
+        assert_eq!(case.topic.stats().partitions[0].rejected, 2);
+    }
+    Ok(())
+}
+
+#[test]
+fn try_publish_gives_only_the_reason() -> TestResult {
+    let case = Case::new(1)?;
+    halt(&case.engine)?;
+
+    let result = case.topic.try_publish(99);
+    assert_eq!(halt_of(&result), None);
+    assert_eq!(cause_of(result), ("engine".into(), PartitionStatus::Halted));
+    assert_eq!(case.topic.stats().partitions[0].rejected, 1);
+    Ok(())
+}
+
+#[test]
+fn every_waiting_call_of_a_producer_has_the_cause() -> TestResult {
+    let simulator = Simulator::new(1);
+    let config = TopicConfig::new().capacity(1).factory(|| 0);
+    let (topic, mut feed) = simulator.broker().create_single_producer("t", config)?;
+    let engine = topic.group("engine", halting())?;
+    feed.publish(0)?;
+    halt(&engine)?;
+
+    let messages = [
+        feed.publish(1).unwrap_err().to_string(),
+        feed.publish_batch(&mut vec![1]).unwrap_err().to_string(),
+        feed.reserve().map(drop).unwrap_err().to_string(),
+    ];
+    for message in messages {
+        let cause = r#"because t/engine has halted at offset 0 of partition 0: "damaged""#;
+        assert!(message.ends_with(cause), "{message}");
+    }
+    Ok(())
+}
+
+#[test]
+fn error_has_the_halt_of_its_own_partition() -> TestResult {
+    let simulator = Simulator::new(1);
+    let config = TopicConfig::new().capacity(1).partitions(2);
+    let topic = simulator.broker().create_topic("t", config)?;
+    let engine = topic.group("engine", halting())?;
+
+    for partition in 0..2 {
+        topic.publish_to(partition, 0)?;
+        halt(&engine)?;
+
+        let result = topic.publish_to(partition, 1);
+        assert_eq!(halt_of(&result).unwrap().position, at(partition, 0));
     }
     Ok(())
 }
@@ -244,11 +304,13 @@ fn publishers_wait_again_after_a_repair() -> TestResult {
 }
 
 #[test]
-fn output_waits_for_the_repair_and_does_not_hide_the_halt_from_others() -> TestResult {
+fn output_of_a_group_that_does_not_halt_waits_and_does_not_hide_the_halt() -> TestResult {
     let case = Case::new(1)?;
     let broker = case.simulator.broker();
     let source = broker.create_topic("source", TopicConfig::<u64>::new())?;
-    let output = source.group("g", halting())?.output(&case.topic)?;
+    let output = source
+        .group("g", GroupConfig::earliest())?
+        .output(&case.topic)?;
 
     // The output is the first in the queue of publishers.
     let mut through_output = Waiting::start(&output);
@@ -260,6 +322,79 @@ fn output_waits_for_the_repair_and_does_not_hide_the_halt_from_others() -> TestR
 
     case.engine.dead_letter_now(at(0, 0))?;
     assert_eq!(through_output.poll_if_woken(), Some(Ok(at(0, 1))));
+    Ok(())
+}
+
+#[test]
+fn output_of_a_halting_group_fails_outside_a_handler() -> TestResult {
+    let case = Case::new(1)?;
+    let broker = case.simulator.broker();
+    let source = broker.create_topic("source", TopicConfig::<u64>::new())?;
+    let output = source.group("g", halting())?.output(&case.topic)?;
+
+    let mut waiting = Waiting::start(&output);
+    halt(&case.engine)?;
+
+    assert_halted(waiting.poll_if_woken().expect("the publisher is woken"));
+    assert_halted(output.publish(99));
+    Ok(())
+}
+
+#[test]
+fn async_handler_halts_at_its_output_and_repeats_the_record_after_a_repair() -> TestResult {
+    let case = Case::new(1)?;
+    halt(&case.engine)?;
+
+    let broker = case.simulator.broker();
+    let source = broker.create_topic("source", TopicConfig::<u64>::new())?;
+    let group = source.group("forward", halting())?;
+    let output = &group.output(&case.topic)?;
+    source.publish(7)?;
+
+    let mut run = pin!(group.consumer("m")?.run(1, |record| async move {
+        output.publish_async(*record).await?;
+        Ok(())
+    }));
+    assert!(run.as_mut().now_or_never().is_none());
+    assert!(group.stats().halts[0].error.contains("damaged"));
+
+    case.engine.dead_letter_now(at(0, 0))?;
+    group.retry_now(at(0, 0))?;
+    assert!(run.as_mut().now_or_never().is_none());
+    assert_eq!(consume(&mut case.engine.consumer("m")?), [7]);
+    Ok(())
+}
+
+#[test]
+fn first_cause_reaches_the_feed_through_a_chain_of_topics() -> TestResult {
+    for uses_outputs in [false, true] {
+        let case = Case::new(1)?;
+        halt(&case.engine)?;
+
+        // Each step publishes to the topic of the step that has halted before it.
+        let mut target = case.topic.clone();
+        for name in ["fills", "orders", "packets"] {
+            let config = TopicConfig::<u64>::new().capacity(1);
+            let source = case.simulator.broker().create_topic(name, config)?;
+            let step = source.group("step", halting())?;
+            if uses_outputs {
+                target = step.output(&target)?;
+            }
+            source.publish(7)?;
+
+            let result = step.consumer("m")?.for_each(|record| {
+                target.publish(*record)?;
+                Ok(())
+            });
+            let error = result.unwrap_err();
+            assert!(error.to_string().contains("damaged"), "{error}");
+            target = source;
+        }
+
+        let error = Error::from(target.publish(8).unwrap_err());
+        assert!(error.to_string().contains("damaged"), "{error}");
+        assert_eq!(case.seconds(), 0);
+    }
     Ok(())
 }
 
@@ -284,7 +419,7 @@ fn halting_handler_halts_in_turn() -> TestResult {
     let (case, group) = forward_to_halted(halting())?;
 
     let halts = group.stats().halts;
-    assert!(halts[0].error.contains("group `engine`"), "{halts:?}");
+    assert!(halts[0].error.contains("damaged"), "{halts:?}");
     assert_eq!(case.seconds(), 0);
     Ok(())
 }
