@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | An offset is published | The log's record waiters | The handshake on the ring's tail |
 //! | The upstream limit rises | `Upstream::waiters` | A fence, then each gating sequence |
-//! | An upstream group stops | The same | That fence |
+//! | An upstream group stops or [halts](super::fetch#ending-at-a-halt) | The same | That fence |
 //!
 //! A time needs no entry, because the caller's sleep ends then.
 //!

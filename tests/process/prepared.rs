@@ -201,6 +201,52 @@ fn reserve_and_for_each_allocate_nothing_even_if_they_sleep() -> Result<(), ring
     })
 }
 
+/// The stage finds no record after each one, and so looks for an upstream halt each time.
+#[test]
+fn waiting_for_each_stage_allocates_nothing_in_a_healthy_partition() -> Result<(), ringlog::Error> {
+    const RECORDS: usize = 50;
+
+    for has_halted_partition in [false, true] {
+        let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
+        let config = TopicConfig::new().partitions(2).factory(new_buffer);
+        let (topic, mut producer) = broker.create_single_producer("t", config)?;
+
+        let config = GroupConfig::earliest().halt_on_failure();
+        let journal = topic.group("journal", config.clone())?;
+        let stage = topic.group("stage", config.after(["journal"]))?;
+        let mut writer = journal.consumer("m")?;
+        let consumer = stage.consumer("m")?;
+
+        if has_halted_partition {
+            publish_reserved(&mut producer, 0, 1);
+            writer.recv(1)?.nack("damaged")?;
+        }
+
+        let feeder = thread::spawn(move || {
+            for count in 1..=RECORDS as u64 {
+                publish_reserved(&mut producer, 1, 1);
+                writer.recv(1).unwrap().ack().unwrap();
+
+                while stage.stats().counters.acked < count {
+                    thread::yield_now();
+                }
+            }
+
+            // The repair lets the stage succeed when the topic ends.
+            for halt in journal.stats().halts {
+                journal.dead_letter_now(halt.position).unwrap();
+            }
+        });
+
+        let allocations = allocations_of_for_each(consumer, RECORDS, |_| {})?;
+        assert_eq!(allocations, 0, "with a halt: {has_halted_partition}");
+
+        feeder.join().unwrap();
+        let _ = broker.close();
+    }
+    Ok(())
+}
+
 #[test]
 fn threads_that_swap_buffers_allocate_nothing_even_if_they_sleep() -> Result<(), ringlog::Error> {
     const PUBLISHERS: usize = 4;
