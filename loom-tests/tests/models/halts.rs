@@ -3,7 +3,7 @@
 //! The outcome of a blocking model is whether the waiting thread has slept.
 
 use ringlog::stats::PartitionStatus;
-use ringlog::{GroupConfig, PublishError, PublishErrorKind, Receipt, RecvError, StartAt};
+use ringlog::{Error, GroupConfig, PublishError, PublishErrorKind, Receipt, RecvError, StartAt};
 
 use crate::fixture::{Fixture, Payload, capacity, start_at};
 use crate::futures::AsyncTask;
@@ -32,6 +32,7 @@ fn assert_halted(error: &PublishError<Payload>) {
     let PublishErrorKind::Full {
         reason,
         gating_group,
+        halt: Some(halt),
         ..
     } = &error.kind
     else {
@@ -40,6 +41,7 @@ fn assert_halted(error: &PublishError<Payload>) {
 
     assert_eq!(*reason, Some(PartitionStatus::Halted));
     assert_eq!(gating_group.as_deref(), Some("engine"));
+    assert_eq!(halt.error, "failed");
 }
 
 async fn publish_behind_halt(fixture: &Fixture, id: u64) {
@@ -122,6 +124,70 @@ fn sleep_after_the_end_against_the_ack_before_a_halt() {
         let receive = || assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
         race(receive, || first.ack().unwrap());
 
+        fixture.sleeps() > 0
+    });
+}
+
+/// Returns a topic with `N` records, the consumer of a group that halts, its receipt for each
+/// record, and the consumer of a stage after that group.
+fn engine_and_stage<const N: usize>() -> (Fixture, Consumer, [Receipt; N], Consumer) {
+    let fixture = Fixture::new(capacity(N));
+    let config = GroupConfig::earliest().halt_on_failure();
+    let (_, mut engine) = fixture.consumer_with("engine", config);
+    let config = start_at(StartAt::Earliest).after(["engine"]);
+    let (_, stage) = fixture.consumer_with("stage", config);
+
+    fixture.publish_batch(0..N as u64);
+    let receipts = [(); N].map(|()| engine.try_recv(1).unwrap().detach());
+
+    (fixture, engine, receipts, stage)
+}
+
+/// Asserts that `for_each` handles the records before `offset`, and returns the engine's halt there.
+fn run_to_halt(stage: Consumer, offset: u64) {
+    let mut handled = Vec::new();
+    let result = stage.for_each(|record| {
+        handled.push(record.value().id());
+        Ok(())
+    });
+
+    let Err(Error::Halted(halt)) = result else {
+        panic!("unexpected result: {result:?}");
+    };
+    assert_eq!((&*halt.group, halt.position.offset), ("engine", offset));
+    assert_eq!(handled, Vec::from_iter(0..offset));
+}
+
+#[test]
+fn sleeping_for_each_against_upstream_halt() {
+    check(2, [false, true], || {
+        let (fixture, _engine, [receipt], stage) = engine_and_stage();
+
+        race(|| run_to_halt(stage, 0), || halt(receipt));
+        fixture.sleeps() > 0
+    });
+}
+
+/// The stage reaches the halt with its own ack, which can come after the halt's wake-up.
+#[test]
+fn last_ack_of_for_each_against_upstream_halt() {
+    check(2, [false, true], || {
+        let (fixture, _engine, [first, second], stage) = engine_and_stage();
+        first.ack().unwrap();
+
+        race(|| run_to_halt(stage, 1), || halt(second));
+        fixture.sleeps() > 0
+    });
+}
+
+/// The halt is announced before the upstream group reaches it, so only a commit wakes the stage.
+#[test]
+fn for_each_against_the_upstream_ack_before_a_halt() {
+    check(2, [false, true], || {
+        let (fixture, _engine, [first, second], stage) = engine_and_stage();
+        halt(second);
+
+        race(|| run_to_halt(stage, 1), || first.ack().unwrap());
         fixture.sleeps() > 0
     });
 }
