@@ -186,7 +186,7 @@ impl Market {
                 send(self.feed)
             })?;
 
-            // This also returns a halt of an earlier stage. The feed's error would only say `Full`.
+            // This also returns a halt of an earlier stage.
             self.engine.for_each(|event| {
                 let order = event.order.get().expect("the decoder has run");
                 let quote = books[order.symbol].submit(order)?;
