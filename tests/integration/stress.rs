@@ -23,6 +23,7 @@ use ringlog::{StartAt, Topic, TopicConfig};
 use crate::fixtures::{JoinableThreads, LiveCounts, Tracked, with_watchdog};
 use crate::support::{TestResult, WATCHDOG};
 
+mod endings;
 mod overflow;
 
 const PARTITIONS: u32 = 2;
