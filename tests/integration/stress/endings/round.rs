@@ -395,7 +395,7 @@ impl Storage {
         // A close that waits in vain must be reported as a hang, instead of giving up.
         let config = BrokerConfig::new()
             .wait_strategy(WaitStrategy::Park)
-            .close_timeout(WATCHDOG * 10);
+            .close_idle_timeout(WATCHDOG * 10);
 
         match self {
             Self::Memory => Ok(Broker::with_config(config)),
