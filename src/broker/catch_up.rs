@@ -37,7 +37,7 @@ pub(super) async fn catch_up(
 
                     waits.until(condition).await.map_err(|_| Error::TimedOut)?;
 
-                    if let Extent::All = extent {
+                    if matches!(extent, Extent::All) || group.must_finish_before_exit() {
                         let condition =
                             group.has_finished_redrives(partition, || skip(&group, partition));
                         waits.until(condition).await.map_err(|_| Error::TimedOut)?;

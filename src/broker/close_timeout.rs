@@ -115,7 +115,7 @@ impl BacklogTracker {
 
         for backlog in &mut self.backlogs {
             let before = backlog.acked;
-            backlog.acked = backlog.group.stats().counters.acked;
+            backlog.acked = count_acks(&backlog.group);
 
             if backlog.acked > before {
                 let finished = backlog.snapshots.iter().take_while(|&&end| end <= before);
@@ -129,10 +129,15 @@ impl BacklogTracker {
 
     fn take_snapshot(&mut self) {
         for backlog in &mut self.backlogs {
-            let stats = backlog.group.stats();
+            // The acks are read last, so that one in between cannot be missing from both counts.
+            let unsettled = backlog.group.stats().unacked + backlog.group.unsettled_redrives();
+            backlog.acked = count_acks(&backlog.group);
 
-            backlog.acked = stats.counters.acked;
-            backlog.snapshots.push(backlog.acked + stats.unacked);
+            backlog.snapshots.push(backlog.acked + unsettled);
         }
     }
+}
+
+fn count_acks(group: &GroupState) -> u64 {
+    group.stats().counters.acked + group.acked_redrives()
 }

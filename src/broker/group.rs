@@ -726,7 +726,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// While a record waits for a retry, [`retries`](Self::retries) lists it, and
     /// [`dead_letter_now`](Self::dead_letter_now) ends its redrive. A seek or a restart cancels
-    /// the redrive, and leaves the dead letter. A close does not wait for it.
+    /// the redrive, and leaves the dead letter. A close waits for it unless the group is stored or
+    /// drops records.
     ///
     /// A redriven record waits for the earlier records that are in flight or, in partition order,
     /// that wait for a retry. In key order it also takes turns with the other records of its key,

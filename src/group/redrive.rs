@@ -221,6 +221,24 @@ impl GroupState {
         mem::take(&mut self.partitions[partition as usize].settled_redrives.lock())
     }
 
+    /// Returns the number of redriven records that are not settled again yet.
+    pub(crate) fn unsettled_redrives(&self) -> u64 {
+        let count = |progress: &Progress| progress.window.unsettled_redrives();
+
+        self.partitions()
+            .map(|p| self.cursor(p).inspect(count))
+            .sum()
+    }
+
+    /// Returns the number of redriven records that have ever been acknowledged.
+    pub(crate) fn acked_redrives(&self) -> u64 {
+        let count = |progress: &Progress| progress.window.acked_redrives();
+
+        self.partitions()
+            .map(|p| self.cursor(p).inspect(count))
+            .sum()
+    }
+
     /// Returns a condition for a wait. It holds when a partition has no redriven record, or the
     /// group is deleted, or `give_up` returns `true`.
     pub(crate) fn has_finished_redrives(

@@ -31,7 +31,7 @@ impl GroupState {
 
         let stats = &report.stats;
         if self.must_finish_before_exit() {
-            report.lost_records = stats.unacked;
+            report.lost_records = stats.unacked + self.unsettled_redrives();
         }
         if self.settings.dead_letters.hook.is_none() {
             report.lost_dead_letters = stats.dead_letters + stats.dead_letters_evicted;

@@ -104,7 +104,7 @@ pub(crate) struct LogStart {
 pub(crate) enum Extent {
     /// All delayed and redriven records, and all records of remote groups.
     All,
-    /// The delayed records that are due and fit in their partitions, and the records of the remote
-    /// partitions that this process owns.
+    /// The delayed records that are due and fit in their partitions, the redriven records that an
+    /// exit would lose, and the records of the remote partitions that this process owns.
     Close,
 }

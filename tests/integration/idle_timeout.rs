@@ -16,7 +16,8 @@ use ringlog::{
 
 use crate::local_backends::Backend;
 use crate::support::{
-    CAPACITIES, TestResult, each_driver_and_order, each_order, millis, problems, secs,
+    CAPACITIES, TestResult, dead_letter_ids, each_driver_and_order, each_order, millis, problems,
+    secs,
 };
 
 /// The time that one record takes. The default period has four of these.
@@ -402,5 +403,39 @@ fn close_from_a_panicking_thread_gets_one_period() -> TestResult {
         panic!("the program has a bug");
     }));
     assert_eq!(backlog.elapsed(), secs(2));
+    Ok(())
+}
+
+/// Returns a backlog of redriven records, whose dead letters have been passed to a hook.
+fn redriven_backlog(config: GroupConfig<u64>) -> Result<Backlog, Error> {
+    let backlog = Backlog::new(Backend::Memory, config.on_dead_letter(drop))?;
+    let group = &backlog.group;
+
+    let failing = group.subscribe("failing", |_| Err(Failure::reject("invalid")))?;
+    failing.unsubscribe(secs(1))?;
+
+    let _ = group.redrive(dead_letter_ids(group))?;
+    Ok(backlog)
+}
+
+#[test]
+fn close_finishes_a_backlog_of_redriven_records() {
+    each_order(|order| {
+        let backlog = redriven_backlog(GroupConfig::earliest().order(order))?;
+        backlog.subscribe_slowly()?;
+
+        backlog.simulator.broker().close().into_result()?;
+        assert_eq!(backlog.group.stats().dead_letters, 0);
+        assert_eq!(backlog.elapsed(), 100 * TICK);
+        Ok(())
+    });
+}
+
+#[test]
+fn close_reports_redriven_records_even_if_a_hook_has_had_their_dead_letters() -> TestResult {
+    let backlog = redriven_backlog(GroupConfig::earliest())?;
+
+    let problems = problems(backlog.simulator.broker().close());
+    assert!(problems.starts_with("t/g has 100 unacknowledged records"));
     Ok(())
 }

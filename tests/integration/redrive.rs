@@ -488,7 +488,7 @@ fn ack_of_a_replayed_batch_does_not_settle_its_redriven_record() -> TestResult {
 }
 
 #[test]
-fn drain_waits_for_a_redriven_record_and_a_close_does_not() -> TestResult {
+fn drain_and_close_wait_for_a_redriven_record() -> TestResult {
     let mut p = Pull::new(retrying())?;
     p.reject(1);
     p.redrive_all();
@@ -499,7 +499,7 @@ fn drain_waits_for_a_redriven_record_and_a_close_does_not() -> TestResult {
     assert!(broker.close().is_drained());
     assert_eq!(
         (p.simulator.now(), p.group.stats().dead_letters),
-        (start, 1)
+        (start.saturating_add(secs(2)), 1)
     );
     Ok(())
 }
@@ -512,7 +512,7 @@ fn redrive_whose_last_lease_has_expired_does_not_keep_a_collecting_consumer_open
         .lease(secs(1));
     let mut p = Pull::with(TopicConfig::new().partitions(2), config)?;
 
-    // The first partition has only a redriven record, and a close does not wait for that.
+    // The first partition has only a redriven record.
     p.topic.publish_to(0, 1)?;
     p.receive(1).nack(Failure::reject("invalid"))?;
     p.redrive_all();

@@ -66,6 +66,18 @@ impl Window {
         retries.is_some_and(|retries| !retries.redriven().is_empty())
     }
 
+    /// Returns the number of redriven records that are not settled again yet.
+    pub(crate) fn unsettled_redrives(&self) -> u64 {
+        let retries = self.retries.as_deref();
+
+        retries.map_or(0, |retries| retries.redriven().len())
+    }
+
+    /// Returns the number of redriven records that have ever been acknowledged.
+    pub(crate) fn acked_redrives(&self) -> u64 {
+        self.acked_redrives
+    }
+
     #[inline]
     pub(crate) fn is_redriven(&self, offset: u64) -> bool {
         self.has_retry_queue() && self.redriven_copy(offset).is_some()
@@ -158,6 +170,7 @@ impl Window {
 
         let copy = self.redriven_copy(offset).cloned();
         self.retries_mut().acked_redriven.extend(copy);
+        self.acked_redrives += 1;
         self.finish_redriven(offset);
         true
     }

@@ -160,6 +160,10 @@ pub(super) struct RedrivenEntries {
 }
 
 impl RedrivenEntries {
+    pub(super) fn len(&self) -> u64 {
+        self.entries.len() as u64
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
