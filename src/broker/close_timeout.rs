@@ -21,6 +21,10 @@ use std::time::Duration;
 use std::{fmt, thread};
 
 use crate::group::GroupState;
+use crate::group::current::RunningHandler;
+
+/// The time that an idle push member gets to stop even after a fixed timeout.
+pub(super) const MIN_STOP_TIME: Duration = Duration::from_millis(100);
 
 /// The time limit of a close.
 #[derive(Clone, Copy)]
@@ -38,28 +42,27 @@ impl CloseTimeout {
         }
     }
 
-    /// Begins to track those of the `groups` whose progress extends this timeout.
-    pub(super) fn track(self, groups: &[Arc<GroupState>]) -> BacklogTracker {
-        // A backlog must not keep a panic from ending the program.
-        let is_extensible = match self {
-            Self::Fixed(_) => false,
-            Self::Idle(period) => !period.is_zero() && !thread::panicking(),
-        };
+    /// Returns the least time that an idle push member gets to drop its handler, which may flush.
+    pub(super) fn time_to_stop(self) -> Duration {
+        match self {
+            Self::Fixed(_) => MIN_STOP_TIME,
+            Self::Idle(period) => period.max(MIN_STOP_TIME),
+        }
+    }
 
-        let mut tracker = BacklogTracker::default();
-        for group in groups {
-            // No capacity bounds a backlog in storage, which could take hours even to replay.
-            if is_extensible && group.must_finish_before_exit() && !group.topic.has_storage() {
-                tracker.backlogs.push(Backlog {
-                    group: group.clone(),
-                    acked: 0,
-                    snapshots: Vec::new(),
-                });
-            }
+    /// Returns `true` if the acks of `group` keep a close on this thread waiting.
+    fn is_extended_by(self, group: &GroupState) -> bool {
+        if !matches!(self, Self::Idle(period) if !period.is_zero()) {
+            return false;
         }
 
-        tracker.take_snapshot();
-        tracker
+        // A handler holds up its own group while it waits, and a panic should end the program soon.
+        if RunningHandler::of_broker(group.runtime()).is_some() || thread::panicking() {
+            return false;
+        }
+
+        // No capacity bounds a backlog in storage, which could take hours even to replay.
+        group.must_finish_before_exit() && !group.topic.has_storage()
     }
 }
 
@@ -72,8 +75,18 @@ impl fmt::Display for CloseTimeout {
     }
 }
 
-/// Decides whether a close waits for another period. The default tracks no group, and allows none.
-#[derive(Default)]
+/// What the groups have done in one period.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Activity {
+    /// They have worked off part of their backlogs, so another period follows.
+    Progress,
+    /// They have acknowledged records, but new ones keep arriving.
+    EndlessWork,
+    /// They have acknowledged nothing that counts.
+    Idle,
+}
+
+/// Decides whether a close waits for another period.
 pub(super) struct BacklogTracker {
     backlogs: Vec<Backlog>,
     /// The topics in which a group has acknowledged a record during the close.
@@ -84,28 +97,52 @@ struct Backlog {
     group: Arc<GroupState>,
     /// The group's number of acks when the period began.
     acked: u64,
-    /// For each snapshot, that number once the group has acknowledged its backlog of the time.
-    snapshots: Vec<u64>,
+    /// For each snapshot, the value of `acked` at which all of its records are acknowledged.
+    snapshot_ends: Vec<u64>,
 }
 
 impl BacklogTracker {
-    /// Ends a period, and returns `true` if the groups have made progress in it.
-    pub(super) fn check_progress(&mut self) -> bool {
-        let Some(oldest) = self.oldest_snapshot_with_acks() else {
-            return false;
+    /// Begins to track those of the `groups` whose progress extends `timeout`.
+    pub(super) fn new(timeout: CloseTimeout, groups: &[Arc<GroupState>]) -> Self {
+        let mut tracker = Self {
+            backlogs: Vec::new(),
+            active_topics: HashSet::new(),
         };
+
+        for group in groups {
+            if timeout.is_extended_by(group) {
+                tracker.backlogs.push(Backlog {
+                    group: group.clone(),
+                    acked: 0,
+                    snapshot_ends: Vec::new(),
+                });
+            }
+        }
+
+        tracker.take_snapshot();
+        tracker
+    }
+
+    pub(super) fn end_period(&mut self) -> Activity {
+        let Some(oldest) = self.oldest_snapshot_with_acks() else {
+            return Activity::Idle;
+        };
+
+        // A pipeline needs at most one more snapshot for each topic. So this is a cycle, or is fed by
+        // a group that is not tracked.
         if oldest > self.active_topics.len() {
-            return false;
+            return Activity::EndlessWork;
         }
 
         // All backlogs have the same number of snapshots.
-        if oldest == self.backlogs[0].snapshots.len() {
+        if oldest == self.backlogs[0].snapshot_ends.len() {
             self.take_snapshot();
+        } else {
+            for backlog in &mut self.backlogs {
+                backlog.snapshot_ends.truncate(oldest + 1);
+            }
         }
-        for backlog in &mut self.backlogs {
-            backlog.snapshots.truncate(oldest + 1);
-        }
-        true
+        Activity::Progress
     }
 
     /// Notes the acks of this period, and returns the index of the oldest snapshot that has one of
@@ -118,7 +155,10 @@ impl BacklogTracker {
             backlog.acked = count_acks(&backlog.group);
 
             if backlog.acked > before {
-                let finished = backlog.snapshots.iter().take_while(|&&end| end <= before);
+                let finished = backlog
+                    .snapshot_ends
+                    .iter()
+                    .take_while(|&&end| end <= before);
                 indexes.push(finished.count());
 
                 self.active_topics.insert(backlog.group.topic.name.clone());
@@ -133,7 +173,7 @@ impl BacklogTracker {
             let unsettled = backlog.group.stats().unacked + backlog.group.unsettled_redrives();
             backlog.acked = count_acks(&backlog.group);
 
-            backlog.snapshots.push(backlog.acked + unsettled);
+            backlog.snapshot_ends.push(backlog.acked + unsettled);
         }
     }
 }

@@ -439,3 +439,55 @@ fn close_reports_redriven_records_even_if_a_hook_has_had_their_dead_letters() ->
     assert!(problems.starts_with("t/g has 100 unacknowledged records"));
     Ok(())
 }
+
+#[test]
+fn close_finishes_what_a_stored_backlog_has_forwarded_to_memory() -> TestResult {
+    let backlog = Backlog::new(Backend::Disk, GroupConfig::earliest())?;
+    let broker = backlog.simulator.broker();
+    let results = broker.create_topic("results", TopicConfig::new().capacity(8))?;
+    let sink_group = results.group("sink", GroupConfig::earliest())?;
+    let mut sink = sink_group.consumer("m")?;
+
+    let output = backlog.group.output(&results)?;
+    let mut forwarder = backlog.group.consumer("m")?;
+
+    let report = close_with(&backlog.simulator, || {
+        ack_one(&mut sink);
+
+        while let Ok(batch) = forwarder.try_recv(1) {
+            if output.try_publish(0).is_err() {
+                return batch.release().unwrap();
+            }
+            batch.ack().unwrap();
+        }
+    });
+    report.into_result()?;
+
+    let forwarded = backlog.group.stats().counters.acked;
+    assert!(
+        forwarded < 100,
+        "the close has waited for the stored backlog"
+    );
+    assert_eq!(sink_group.stats().counters.acked, forwarded);
+    Ok(())
+}
+
+#[test]
+fn idle_member_gets_a_period_to_stop_after_a_lossy_reader_has_used_one() -> TestResult {
+    let config = GroupConfig::earliest().overflow(Overflow::DropOldest(1));
+    let backlog = Backlog::new(Backend::Memory, config)?;
+    let _unread = backlog.group.consumer("m")?;
+
+    // The member leaves when the test drops its task.
+    let (executor, tasks) = mpsc::channel();
+    let writer = backlog.topic.group("writer", GroupConfig::latest())?;
+    writer.subscribe(MemberConfig::new("m").executor(executor), |_| Ok(()))?;
+
+    let report = close_with(&backlog.simulator, || {
+        if backlog.elapsed() == secs(3) {
+            drop(tasks.try_recv());
+        }
+    });
+    assert_eq!(report.running_members, [""; 0]);
+    report.into_result()
+}
