@@ -1,7 +1,6 @@
 //! What dropping an open broker delivers, and what it prints.
 
 use std::panic::catch_unwind;
-use std::sync::mpsc;
 use std::time::Duration;
 use std::{io, mem, thread};
 
@@ -37,26 +36,16 @@ fn drop_finishes_a_long_backlog_and_prints_nothing() {
     let lines = printed_by(|| {
         let clock = ManualClock::new();
         let (broker, group) = with_backlog(&clock, GroupConfig::earliest());
-        let probe = broker.create_topic("probe", TopicConfig::new()).unwrap();
 
-        // Each record takes half a second.
-        let (start, started) = mpsc::channel::<()>();
-        let handler = move |_: ringlog::Record<'_, u64>| {
-            let _ = started.recv();
+        // Each record takes half a second, and time passes only while the drop is waiting.
+        let subscription = group.subscribe("m", move |_| {
+            clock.wait_for_sleepers(1);
             clock.advance(Duration::from_millis(500));
-            thread::yield_now();
             Ok(())
-        };
-        group.subscribe("m", handler).unwrap();
+        });
+        subscription.unwrap();
 
-        // The work begins once the drop has.
-        let dropping = thread::spawn(|| drop(broker));
-        while probe.publish(()).is_ok() {
-            thread::yield_now();
-        }
-        drop(start);
-
-        dropping.join().unwrap();
+        drop(broker);
         assert_eq!(group.stats().counters.acked, 100);
     });
     assert_eq!(lines, [""; 0]);

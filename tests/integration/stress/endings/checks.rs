@@ -39,6 +39,7 @@ pub(super) fn check_round(plan: &Plan, ledger: &Ledger, close: &Close, stats: &[
     let has_panicked = plan.feed == Feed::PanickingProducer;
     if has_panicked && plan.finish_at.is_none() && ledger.has_ended_before_close {
         assert!(result.is_err(), "the close hides the producer's panic");
+        assert_eq!(close.report.panicked_producers, ["t"]);
     }
 
     let may_lose_dead_letter = GroupCheck::all(plan, ledger)
@@ -183,7 +184,8 @@ impl<'a> GroupCheck<'a> {
     fn clean_close_loses_no_record(&self, at_close: &GroupLedger, stats: &GroupStats) {
         let plan = &self.plan.groups[self.index];
 
-        // An ephemeral group gives up its backlog if its last member is stopped or returns a halt.
+        // An ephemeral group gives up its backlog if its last member is stopped, or returns the
+        // halt of an upstream group.
         let is_halt = |outcome: &Outcome| matches!(outcome.result, Err(Error::Halted(_)));
         let may_have_left = self.own.may_lack_member || self.own.outcomes.iter().any(is_halt);
 

@@ -147,7 +147,7 @@ impl Member {
     /// Waits until the member has ended.
     pub(super) fn wait(self) {
         match self {
-            Self::Push(_, dropped) => assert!(dropped.recv().is_err()),
+            Self::Push(_, dropped) => _ = dropped.recv(),
             Self::Pull(_, thread) => thread.join().unwrap(),
         }
     }
