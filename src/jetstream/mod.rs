@@ -33,7 +33,7 @@
 //! its groups have committed the records that the server has by then, in whichever process.
 //!
 //! [`Broker::close_async`](crate::Broker::close_async) waits for the publishes and for the partitions that this process owns,
-//! up to its timeout. It then commits and releases those partitions, for which it takes at most
+//! for one period of its idle timeout. It then commits and releases those partitions, for which it takes at most
 //! twice the [request timeout](JetStreamConfig::request_timeout). Consumers receive no
 //! more records after that. [`CloseReport::store_errors`](crate::CloseReport::store_errors) lists the publishes and commits that the
 //! server has not confirmed.
