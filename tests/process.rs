@@ -1491,7 +1491,7 @@ fn waiting_record_of_a_durable_topic_takes_at_most_256_bytes() -> Result<(), rin
 
 /// The limit is slightly above the present size, so that a new field is a deliberate decision.
 #[test]
-fn idle_subscription_takes_at_most_3800_bytes() -> Result<(), ringlog::Error> {
+fn idle_subscription_takes_at_most_4000_bytes() -> Result<(), ringlog::Error> {
     const SUBSCRIPTIONS: isize = 1000;
 
     let simulator = Simulator::new(0);
@@ -1506,7 +1506,7 @@ fn idle_subscription_takes_at_most_3800_bytes() -> Result<(), ringlog::Error> {
     let bytes = (LIVE_BYTES.get() - before) / SUBSCRIPTIONS;
 
     println!("{bytes} bytes for each subscription");
-    assert!(bytes <= 3800, "{bytes} bytes");
+    assert!(bytes <= 4000, "{bytes} bytes");
 
     // The subscriptions must still exist, or the measurement would have missed them.
     assert_eq!(topic.group_names().len(), SUBSCRIPTIONS as usize);

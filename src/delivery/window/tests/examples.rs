@@ -328,7 +328,7 @@ fn sealed_window_and_its_cache_advance_up_to_the_final_end() {
 
     let mut cache = AdvanceCache::default();
     window.open_cache(&mut cache);
-    let mut advance = || Some(cache.try_advance(id, read_ahead.end)?.next);
+    let mut advance = || Some(cache.try_advance(id, read_ahead)?.next);
     assert_eq!([advance(), advance()], [Some(2), None]);
 
     window.fold(&mut cache);

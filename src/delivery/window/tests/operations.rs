@@ -173,9 +173,9 @@ fn continuations() -> impl Strategy<Value = Operation> {
 }
 
 /// Returns settings with which the advance cache can open.
-pub(super) fn work_queue_configs() -> impl Strategy<Value = WindowConfig> {
-    configs().prop_map(|config| WindowConfig {
-        order: Order::Shared,
+pub(super) fn work_queue_configs(order: Order) -> impl Strategy<Value = WindowConfig> {
+    configs().prop_map(move |config| WindowConfig {
+        order,
         overflow: None,
         lease: None,
         has_filter: false,
@@ -186,8 +186,9 @@ pub(super) fn work_queue_configs() -> impl Strategy<Value = WindowConfig> {
 /// Returns mostly the operations of a healthy work queue, with any other one between them.
 pub(super) fn work_queue_operations() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        2 => Just(Operation::Publish(vec![0; 8])),
-        1 => (0..MEMBERS).prop_map(|member| Operation::Acquire { member, max: 1 }),
+        // With a few more keys than members, keys both collide and pass between members.
+        2 => collection::vec(0..6_u64, 8).prop_map(Operation::Publish),
+        2 => (0..MEMBERS).prop_map(|member| Operation::Acquire { member, max: 1 }),
         3 => continuations(),
         4 => operations(),
     ]
