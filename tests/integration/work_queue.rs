@@ -1,9 +1,10 @@
-//! Two per-record handlers in shared order with a backlog.
+//! Per-record handlers in shared or key order with a backlog.
 //!
 //! After one advance to the next record, the cursor keeps further ones in a cache. Anything else
 //! that takes its lock, such as reading the stats, ends that. These tests therefore look at the
 //! group only after several advances in a row.
 
+use std::sync::Mutex;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::{self, Scope};
 
@@ -128,4 +129,71 @@ fn call_that_hangs_holds_back_only_its_record_and_the_stats_stay_exact() {
     });
 
     assert_eq!(group.stats().counters.acked, RECORDS);
+}
+
+#[test]
+fn call_that_hangs_in_key_order_holds_back_only_its_key() -> TestResult {
+    let broker = Broker::new();
+    let config = TopicConfig::<u64>::new().key_with(|value| value % 10);
+    let topic = broker.create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
+    topic.publish_batch(&mut (0..RECORDS).collect())?;
+
+    thread::scope(|scope| {
+        let [hanging, other] = Worker::start_two(scope, &group);
+
+        for value in (2..RECORDS).filter(|value| value % 10 != 0) {
+            assert_eq!(other.step(Ok(())), value);
+        }
+
+        assert_eq!(hanging.step(Ok(())), 10);
+        assert_eq!(hanging.step(Ok(())), 20);
+    });
+
+    broker.close().into_result()
+}
+
+#[test]
+fn threads_handle_each_key_in_order_and_one_record_at_a_time() -> TestResult {
+    for keys in [2, 16, 10_000] {
+        let broker = threaded_broker();
+        let config = TopicConfig::<usize>::new().key_with(|key| *key as u64);
+        let topic = broker.create_topic("t", config.block(WATCHDOG))?;
+        let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
+
+        let mut published = vec![Vec::new(); keys];
+        let handled = Vec::from_iter((0..keys).map(|_| Mutex::new(Vec::new())));
+        let handle = |record: ringlog::Record<'_, usize>| {
+            let Ok(mut offsets) = handled[*record].try_lock() else {
+                return Err(Failure::reject("the key is already in flight"));
+            };
+
+            // This makes the calls overlap even on one core.
+            if record.offset().is_multiple_of(256) {
+                thread::yield_now();
+            }
+            offsets.push(record.offset());
+            Ok(())
+        };
+
+        thread::scope(|scope| {
+            for name in ["a", "b", "c"] {
+                let consumer = group.consumer(name).unwrap();
+                scope.spawn(move || consumer.for_each(handle).unwrap());
+            }
+
+            let mut rng = fastrand::Rng::with_seed(1);
+            for _ in 0..shortened(200_000) {
+                let key = rng.usize(0..keys);
+                published[key].push(topic.publish(key).unwrap().offset);
+            }
+            topic.finish();
+        });
+        broker.close().into_result()?;
+
+        for (handled, published) in handled.into_iter().zip(published) {
+            assert_eq!(handled.into_inner().unwrap(), published, "{keys} keys");
+        }
+    }
+    Ok(())
 }

@@ -5,6 +5,8 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use loom::sync::Notify;
+use loom::sync::atomic::AtomicU64;
+use loom::sync::atomic::Ordering::Relaxed;
 use ringlog::config::MemberConfig;
 use ringlog::executor::Task;
 use ringlog::{Batch, Consumer, Group, Order, Record, RecvError, StartAt};
@@ -259,5 +261,49 @@ fn two_advancing_members_against_pause() {
         ids.sort_unstable();
         assert_eq!(ids, Vec::from_iter(0..RECORDS));
         early
+    });
+}
+
+/// Two handlers advance in the cache through records with three keys. Each call must see the
+/// relaxed store of the previous call for its key. The outcome is whether both have had a record.
+#[test]
+fn two_advancing_members_against_each_others_keys() {
+    const RECORDS: u64 = 5;
+    const KEYS: u64 = 3;
+
+    check(2, [false, true], || {
+        let fixture = Fixture::new(capacity(8).key_with(|payload| payload.id() % KEYS));
+        let config = start_at(StartAt::Earliest).order(Order::Key);
+        let group = fixture.topic.group("group", config).unwrap();
+
+        let next_ids = Arc::new(Vec::from_iter((0..KEYS).map(AtomicU64::new)));
+        let (sender, calls) = mpsc::channel();
+
+        let [mut a, mut b] = ["a", "b"].map(|name| {
+            let next_ids = next_ids.clone();
+            let sender = sender.clone();
+
+            let handler = move |record: Record<'_, Payload>| {
+                let id = record.value().id();
+                let next_id = &next_ids[(id % KEYS) as usize];
+
+                let is_in_order = next_id.load(Relaxed) == id;
+                next_id.store(id + KEYS, Relaxed);
+                Ok(sender.send((name, is_in_order))?)
+            };
+            group.subscribe(name, handler).unwrap();
+            fixture.take_task()
+        });
+        run_until_idle(&mut a);
+        run_until_idle(&mut b);
+        fixture.publish_batch(0..RECORDS);
+
+        race(|| a.poll(None), || b.poll(None));
+        run_until_idle(&mut a);
+
+        let calls = Vec::from_iter(calls.try_iter());
+        assert_eq!(calls.len() as u64, RECORDS);
+        assert!(calls.iter().all(|&(_, is_in_order)| is_in_order));
+        calls.iter().any(|&(name, _)| name != calls[0].0)
     });
 }

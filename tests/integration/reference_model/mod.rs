@@ -40,6 +40,7 @@
 
 mod disk_limit;
 mod harness;
+mod interleaved;
 mod model;
 mod scenario;
 mod work_queues;
@@ -414,7 +415,7 @@ fn work_queues_match_model() {
     let queues = combinations(|other| {
         let is_plain = other.policy.is_none() && !other.has_lease && other.capacity.is_none();
 
-        is_plain && other.order == Order::Shared && other.driver == Driver::PushRecords
+        is_plain && other.order != Order::Partition && other.driver == Driver::PushRecords
     });
 
     let mut runner = Runner {

@@ -14,7 +14,7 @@ const STEPS_PER_BACKLOG: usize = 5;
 /// the step finds a record in flight for each of them, and the last one has advanced at least twice.
 const BACKLOG: Operation = Operation::PublishBatch {
     len: 3 * STEPS_PER_BACKLOG as u64,
-    keys: 1,
+    keys: 7,
     script: Script {
         key: None,
         failures: 0,
