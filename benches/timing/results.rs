@@ -30,18 +30,27 @@ pub struct Row {
     pub theirs: f64,
     /// The ratio of ringlog to the peer within each round.
     pub ratio: Summary,
+    /// The confidence interval of the median ratio, if there were enough rounds for one.
+    pub interval: Option<Interval>,
+    /// What the interval shows.
+    pub verdict: Option<Verdict>,
 }
 
 impl Row {
     /// Creates a row from ringlog's and the peer's result in each round.
     pub fn new(name: &str, peer: &str, unit: &str, rounds: &[(f64, f64)]) -> Self {
+        let ratios = rounds.iter().map(|(ours, theirs)| ours / theirs);
+        let interval = Interval::of_median(ratios.clone());
+
         Self {
             name: name.into(),
             peer: peer.into(),
             unit: unit.into(),
             ours: Summary::of(rounds.iter().map(|round| round.0)).median,
             theirs: Summary::of(rounds.iter().map(|round| round.1)).median,
-            ratio: Summary::of(rounds.iter().map(|(ours, theirs)| ours / theirs)),
+            ratio: Summary::of(ratios),
+            interval,
+            verdict: interval.map(Verdict::of),
         }
     }
 
@@ -64,11 +73,94 @@ impl Summary {
     pub fn of(values: impl IntoIterator<Item = f64>) -> Self {
         let mut values = Vec::from_iter(values);
         values.sort_by(f64::total_cmp);
+
+        let lower_middle = values[(values.len() - 1) / 2];
+        let upper_middle = values[values.len() / 2];
         Self {
             min: values[0],
-            median: values[values.len() / 2],
+            median: lower_middle.midpoint(upper_middle),
             max: values[values.len() - 1],
         }
+    }
+}
+
+/// A confidence interval, which includes its bounds.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub struct Interval {
+    pub low: f64,
+    pub high: f64,
+}
+
+impl Interval {
+    /// The highest probability with which the true median may be below the interval, or above it.
+    const MAX_TAIL: f64 = 0.025;
+
+    /// Returns an interval that contains the true median with a confidence of at least 95%, or
+    /// `None` for fewer than six values. For 15 values, it is the 4th to the 12th.
+    fn of_median(values: impl IntoIterator<Item = f64>) -> Option<Self> {
+        let mut values = Vec::from_iter(values);
+        values.sort_by(f64::total_cmp);
+        let count = values.len();
+
+        // The number of values below the true median has a binomial distribution with p = 1/2.
+        // Its terms are kept as logarithms, because the first ones underflow for a large count.
+        let mut log_probability = -(count as f64);
+        let mut tail = 0.0;
+        let mut interval = None;
+
+        for below in 0..count {
+            tail += log_probability.exp2();
+            if tail > Self::MAX_TAIL {
+                break;
+            }
+
+            interval = Some(Self {
+                low: values[below],
+                high: values[count - 1 - below],
+            });
+            log_probability += ((count - below) as f64 / (below + 1) as f64).log2();
+        }
+        interval
+    }
+}
+
+/// How ringlog compares with a peer, according to the confidence interval of their ratio.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// The interval is below 1.
+    Faster,
+    /// The interval is above 1.
+    Slower,
+    /// The interval includes 1, and is within 0.85 to 1.15.
+    Tie,
+    /// The interval includes 1, but is too wide for a tie.
+    Inconclusive,
+}
+
+impl Verdict {
+    fn of(Interval { low, high }: Interval) -> Self {
+        if high < 1.0 {
+            Self::Faster
+        } else if low > 1.0 {
+            Self::Slower
+        } else if low >= 0.85 && high <= 1.15 {
+            Self::Tie
+        } else {
+            Self::Inconclusive
+        }
+    }
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Faster => "faster",
+            Self::Slower => "slower",
+            Self::Tie => "tie",
+            Self::Inconclusive => "inconclusive",
+        })
     }
 }
 
@@ -123,8 +215,11 @@ impl fmt::Display for Results {
                 writeln!(f, "{section}:\n")?;
             }
 
-            writeln!(f, "| Scenario | Peer | ringlog | Peer | Ratio |")?;
-            writeln!(f, "|---|---|--:|--:|--:|")?;
+            writeln!(
+                f,
+                "| Scenario | Peer | ringlog | Peer | Ratio (interval) | Verdict |"
+            )?;
+            writeln!(f, "|---|---|--:|--:|--:|---|")?;
             for row in rows {
                 writeln!(f, "{row}")?;
             }
@@ -145,7 +240,15 @@ impl fmt::Display for Row {
         write!(f, "| {name} | {} | {ours} | {theirs} |", self.peer)?;
 
         let Summary { min, median, max } = self.ratio;
-        write!(f, " {median:.2} ({min:.2}–{max:.2}) |")
+        match self.interval {
+            Some(Interval { low, high }) => write!(f, " {median:.2} ({low:.2}–{high:.2}) |")?,
+            None => write!(f, " {median:.2} (range {min:.2}–{max:.2}) |")?,
+        }
+
+        if let Some(verdict) = self.verdict {
+            write!(f, " {verdict}")?;
+        }
+        write!(f, " |")
     }
 }
 
@@ -163,5 +266,67 @@ fn format_time(time: f64, unit: &str) -> String {
         (100.0.., _) => format!("{time:.0} {unit}"),
         (10.0.., _) => format!("{time:.1} {unit}"),
         _ => format!("{time:.2} {unit}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(ratios: &[f64]) -> Row {
+        let rounds = Vec::from_iter(ratios.iter().map(|&ratio| (ratio, 1.0)));
+        Row::new("name", "peer", "ns", &rounds)
+    }
+
+    #[test]
+    fn interval_has_the_ranks_of_the_sign_test() {
+        let cases = [
+            (6, 1.0, 6.0),
+            (8, 1.0, 8.0),
+            (9, 2.0, 8.0),
+            (15, 4.0, 12.0),
+            (100, 40.0, 61.0),
+            (2000, 956.0, 1045.0),
+        ];
+
+        for (count, low, high) in cases {
+            let ranks = (1..=count).rev().map(f64::from);
+            assert_eq!(Interval::of_median(ranks), Some(Interval { low, high }));
+        }
+    }
+
+    #[test]
+    fn verdict_follows_the_bounds_of_the_interval() {
+        let cases = [
+            (0.9, 0.99, Verdict::Faster),
+            (1.01, 1.1, Verdict::Slower),
+            (0.85, 1.0, Verdict::Tie),
+            (1.0, 1.15, Verdict::Tie),
+            (0.84, 1.0, Verdict::Inconclusive),
+            (1.0, 1.16, Verdict::Inconclusive),
+        ];
+
+        for (low, high, verdict) in cases {
+            assert_eq!(Verdict::of(Interval { low, high }), verdict);
+        }
+    }
+
+    #[test]
+    fn one_fast_round_does_not_make_a_tie() {
+        let mut ratios = [1.48; 15];
+        ratios[7] = 0.93;
+
+        let line = row(&ratios).to_string();
+        assert!(line.ends_with("| 1.48 (1.48–1.48) | slower |"), "{line}");
+    }
+
+    #[test]
+    fn too_few_rounds_give_the_range_and_no_verdict() {
+        for count in 1..=5 {
+            assert_eq!(row(&vec![2.0; count]).verdict, None);
+        }
+
+        let line = row(&[2.0, 5.0, 3.0, 4.0]).to_string();
+        assert!(line.ends_with("| 3.50 (range 2.00–5.00) | |"), "{line}");
     }
 }
