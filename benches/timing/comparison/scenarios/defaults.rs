@@ -131,26 +131,29 @@ fn mean_round_trip() -> [Scenario; 2] {
 fn with_work(setup: Setup) -> Setup {
     Setup {
         handler_work: Duration::from_micros(1),
-        records: 100_000,
+        records: 300_000,
         ..setup
     }
 }
 
+/// Here and in key order, a round lasts about 200 ms, because the kernel can leave both members on
+/// one core for the whole of a shorter one.
 fn work_queue() -> [Scenario; 4] {
     // The publisher runs beside the two members, and no thread is pinned.
     let empty_handler = Setup {
         receivers: Receivers::Competing(2),
-        records: 500_000,
+        records: 4_000_000,
         ..UNPINNED
     };
     let short_work = Setup {
         handler_work: Duration::from_nanos(300),
-        ..with_work(empty_handler)
+        records: 600_000,
+        ..empty_handler
     };
     let backlog = Setup {
         traffic: Traffic::Backlog,
-        records: 50_000,
-        capacity: 65_536,
+        records: 260_000,
+        capacity: 262_144,
         placement: Placement::CoreForEachReceiver,
         ..with_work(empty_handler)
     };
@@ -177,7 +180,7 @@ fn work_queue() -> [Scenario; 4] {
 fn key_order() -> [Scenario; 2] {
     let setup = Setup {
         receivers: Receivers::ByKey(2),
-        records: 300_000,
+        records: 2_000_000,
         ..UNPINNED
     };
     let channels = || {
