@@ -34,6 +34,8 @@ pub struct Row {
     pub interval: Option<Interval>,
     /// What the interval shows.
     pub verdict: Option<Verdict>,
+    /// The highest acceptable median ratio, if the scenario has one.
+    pub limit: Option<f64>,
 }
 
 impl Row {
@@ -51,6 +53,7 @@ impl Row {
             ratio: Summary::of(ratios),
             interval,
             verdict: interval.map(Verdict::of),
+            limit: None,
         }
     }
 
@@ -247,6 +250,12 @@ impl fmt::Display for Row {
 
         if let Some(verdict) = self.verdict {
             write!(f, " {verdict}")?;
+
+            match self.limit {
+                Some(limit) if median <= limit => write!(f, ", meets its limit of {limit}")?,
+                Some(limit) => write!(f, ", **misses** its limit of {limit}")?,
+                None => {}
+            }
         }
         write!(f, " |")
     }
@@ -318,6 +327,17 @@ mod tests {
 
         let line = row(&ratios).to_string();
         assert!(line.ends_with("| 1.48 (1.48–1.48) | slower |"), "{line}");
+    }
+
+    #[test]
+    fn limit_applies_to_the_median() {
+        let mut row = row(&[1.1, 1.2, 1.3, 1.4, 1.5, 1.6, 1.7]);
+
+        row.limit = Some(1.4);
+        assert!(row.to_string().contains("meets its limit of 1.4"));
+
+        row.limit = Some(1.39);
+        assert!(row.to_string().contains("**misses** its limit of 1.39"));
     }
 
     #[test]

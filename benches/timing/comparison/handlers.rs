@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 use crossbeam_utils::CachePadded;
 use ringlog_benches::{Payload, Verifier, payload};
 
-/// The number of keys in the scenarios for key order.
-const ORDER_KEYS: u64 = 10_000;
-/// The number of those keys whose order is also checked across receivers.
+/// The most keys whose order is also checked across receivers.
 const SHARED_KEYS: usize = 500;
 
 pub(crate) trait Handler: Send + 'static {
@@ -166,13 +164,16 @@ impl Handler for WithWork {
     }
 }
 
-/// Returns the key of a record in the scenarios for key order.
+/// Returns the key of a record in the scenarios for key order, which is below `keys`.
 ///
 /// The keys are in a pseudorandom order. If they took turns, a queue would never hold two records
 /// of one key.
 #[inline]
-pub(crate) fn order_key(value: &Payload) -> u64 {
-    (value.hash.wrapping_mul(value.hash) >> 32) % ORDER_KEYS
+pub(crate) fn order_key(value: &Payload, keys: u32) -> u64 {
+    let random = value.hash.wrapping_mul(value.hash) >> 32;
+
+    // A division would take a large part of the time that is measured.
+    (random * u64::from(keys)) >> 32
 }
 
 /// Checks that the records of each [key](order_key) arrive in order.
@@ -182,6 +183,7 @@ pub(crate) fn order_key(value: &Payload) -> u64 {
 #[derive(Clone)]
 pub(crate) struct KeyOrder {
     verifier: Verifier,
+    keys: u32,
     /// The lowest sequence number that each key can still deliver to this receiver.
     next: Vec<u64>,
     /// The same for all receivers together.
@@ -190,10 +192,11 @@ pub(crate) struct KeyOrder {
 }
 
 impl KeyOrder {
-    pub(crate) fn new(work: Duration) -> Self {
+    pub(crate) fn new(keys: u32, work: Duration) -> Self {
         Self {
             verifier: Verifier::new(1),
-            next: vec![0; ORDER_KEYS as usize],
+            keys,
+            next: vec![0; keys as usize],
             shared_next: (0..SHARED_KEYS).map(|_| CachePadded::default()).collect(),
             work,
         }
@@ -205,7 +208,7 @@ impl Handler for KeyOrder {
 
     #[inline]
     fn handle(&mut self, value: &Payload) {
-        let key = order_key(value) as usize;
+        let key = order_key(value, self.keys) as usize;
         let mut is_in_order = value.sequence >= self.next[key];
         self.next[key] = value.sequence + 1;
 

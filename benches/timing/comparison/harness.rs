@@ -96,13 +96,13 @@ pub(crate) enum Receivers {
     Competing(usize),
     /// Each record goes to one of the receivers, after the earlier records of its
     /// [key](crate::handlers::order_key).
-    ByKey(usize),
+    ByKey { count: usize, keys: u32 },
 }
 
 impl Receivers {
     pub(crate) fn count(self) -> usize {
         match self {
-            Self::FanOut(count) | Self::Competing(count) | Self::ByKey(count) => count,
+            Self::FanOut(count) | Self::Competing(count) | Self::ByKey { count, .. } => count,
             Self::Diamond => 3,
         }
     }
@@ -110,7 +110,7 @@ impl Receivers {
     /// Returns the number of receivers that together get each record once.
     pub(crate) fn group_size(self) -> usize {
         match self {
-            Self::Competing(count) | Self::ByKey(count) => count,
+            Self::Competing(count) | Self::ByKey { count, .. } => count,
             Self::FanOut(_) | Self::Diamond => 1,
         }
     }
@@ -227,7 +227,9 @@ impl Setup {
         let verifier = Verifier::new(streams);
 
         match self.receivers {
-            Receivers::ByKey(_) => self.whole_run(queue, KeyOrder::new(self.handler_work)),
+            Receivers::ByKey { keys, .. } => {
+                self.whole_run(queue, KeyOrder::new(keys, self.handler_work))
+            }
             _ if !self.handler_work.is_zero() => {
                 self.whole_run(queue, WithWork(verifier, self.handler_work))
             }

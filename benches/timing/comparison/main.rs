@@ -185,7 +185,10 @@ fn row(scenario: &Scenario, comparison: &Comparison, samples: &[Vec<Sample>]) ->
     let Sides { ours, peer, theirs } = sides(scenario, comparison, samples);
     let value = |sample| value(comparison.metric, sample);
     let rounds = Vec::from_iter(ours.iter().map(value).zip(theirs.iter().map(value)));
-    Row::new(&name, peer, "ns", &rounds)
+    Row {
+        limit: comparison.limit,
+        ..Row::new(&name, peer, "ns", &rounds)
+    }
 }
 
 /// Returns a line of a Markdown table for each comparison of mean latencies, with the number of

@@ -204,8 +204,8 @@ pub(crate) mod ringlog {
                 .partitions(setup.partitions)
                 .key_with(|message: &M| message.read(|value| value.key));
         }
-        if let Receivers::ByKey(_) = setup.receivers {
-            topic = topic.key_with(|message: &M| message.read(order_key));
+        if let Receivers::ByKey { keys, .. } = setup.receivers {
+            topic = topic.key_with(move |message: &M| message.read(|value| order_key(value, keys)));
         }
         if options.drop_oldest {
             topic = topic.overwrite_oldest();
@@ -223,7 +223,7 @@ pub(crate) mod ringlog {
                 }
                 Receivers::FanOut(_) | Receivers::Diamond => (own_group, settings),
                 Receivers::Competing(_) => ("group".into(), settings.order(Order::Shared)),
-                Receivers::ByKey(_) => ("group".into(), settings.order(Order::Key)),
+                Receivers::ByKey { .. } => ("group".into(), settings.order(Order::Key)),
             };
 
             let config = MemberConfig::new(format!("member{index}"));
@@ -660,21 +660,28 @@ pub(crate) mod crossbeam {
 
     /// Keeps the order of each key by sending it to the same thread every time.
     pub(crate) fn channel_for_each_thread(setup: &Setup) -> Sample {
+        let Receivers::ByKey { count, keys } = setup.receivers else {
+            unreachable!("only key order has this peer");
+        };
+
         setup.run(|| {
-            let (senders, receivers): (Vec<_>, Vec<_>) = (0..setup.receivers.count())
+            let (senders, receivers): (Vec<_>, Vec<_>) = (0..count)
                 .map(|_| crossbeam_channel::bounded(setup.capacity))
                 .unzip();
-            (vec![Router(senders)], receivers)
+            (vec![Router { senders, keys }], receivers)
         })
     }
 
-    struct Router(Vec<crossbeam_channel::Sender<Payload>>);
+    struct Router {
+        senders: Vec<crossbeam_channel::Sender<Payload>>,
+        keys: u32,
+    }
 
     impl Sender for Router {
         #[inline(always)]
         fn send(&mut self, value: Payload) {
-            let thread = order_key(&value) as usize % self.0.len();
-            self.0[thread].send(value).unwrap();
+            let thread = order_key(&value, self.keys) as usize % self.senders.len();
+            self.senders[thread].send(value).unwrap();
         }
     }
 

@@ -50,6 +50,8 @@ pub(crate) struct Comparison {
     /// It is compared with the best queue whose name starts with one of these.
     pub(crate) peers: &'static [&'static str],
     pub(crate) metric: Metric,
+    /// The highest acceptable median ratio. The report says whether the row meets it.
+    pub(crate) limit: Option<f64>,
 }
 
 #[derive(Clone, Copy)]
@@ -77,5 +79,6 @@ pub(crate) fn compare(metric: Metric, peers: &'static [&'static str]) -> Compari
         ours: "ringlog",
         peers,
         metric,
+        limit: None,
     }
 }

@@ -139,7 +139,7 @@ pub(crate) fn open(setup: &Setup) -> (Broker, Topic<Payload>, Vec<Consumer<Paylo
     let order = match setup.receivers {
         Receivers::FanOut(_) => Order::Partition,
         Receivers::Competing(_) => Order::Shared,
-        Receivers::Diamond | Receivers::ByKey(_) => unreachable!("only threads run these"),
+        Receivers::Diamond | Receivers::ByKey { .. } => unreachable!("only threads run these"),
     };
     let consumers = Vec::from_iter((0..setup.receivers.count()).map(|index| {
         let name = format!("group{}", index / setup.receivers.group_size());

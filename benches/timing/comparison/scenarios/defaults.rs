@@ -12,7 +12,7 @@ use super::common::{
 use crate::harness::{Placement, Receivers, Setup, Traffic};
 use crate::queues::ringlog::Options;
 use crate::scenario::Metric::{Cpu, Mean, Percentile, Time};
-use crate::scenario::{Queue, Scenario, compare, scenario};
+use crate::scenario::{Comparison, Queue, Scenario, compare, scenario};
 use crate::tasks::{self, Scheduler};
 use crate::{queues, subscriptions};
 
@@ -177,33 +177,39 @@ fn work_queue() -> [Scenario; 4] {
     })
 }
 
-fn key_order() -> [Scenario; 2] {
-    let setup = Setup {
-        receivers: Receivers::ByKey(2),
+fn key_order() -> [Scenario; 4] {
+    let with_keys = |keys| Setup {
+        receivers: Receivers::ByKey { count: 2, keys },
         records: 2_000_000,
         ..UNPINNED
     };
-    let channels = || {
-        Queue::new(
+
+    let variants = [
+        ("10,000 keys", with_keys(10_000), Some(2.5)),
+        (
+            "10,000 keys, 1 µs of work",
+            with_work(with_keys(10_000)),
+            Some(1.45),
+        ),
+        ("100 keys, 1 µs of work", with_work(with_keys(100)), None),
+        ("16 keys, 1 µs of work", with_work(with_keys(16)), None),
+    ];
+    variants.map(|(variant, setup, limit)| {
+        let channels = Queue::new(
             "crossbeam-channel each",
             queues::crossbeam::channel_for_each_thread,
-        )
-    };
+        );
 
-    [
         scenario(
-            "Key order, 10,000 keys, 2 members",
+            format!("Key order, 2 members, {variant}"),
             setup,
-            [ringlog(TOPIC), channels()],
-            [compare(Time, CROSSBEAM)],
-        ),
-        scenario(
-            "Key order, 10,000 keys, 2 members, 1 µs of work",
-            with_work(setup),
-            [ringlog(TOPIC), channels()],
-            [compare(Time, CROSSBEAM)],
-        ),
-    ]
+            [ringlog(TOPIC), channels],
+            [Comparison {
+                limit,
+                ..compare(Time, CROSSBEAM)
+            }],
+        )
+    })
 }
 
 const BY_RECORD: Setup = Setup {
