@@ -9,6 +9,8 @@
 
 #![allow(dead_code, reason = "`comparison` uses the rest of these modules")]
 
+#[path = "comparison/chain.rs"]
+mod chain;
 #[path = "comparison/delays.rs"]
 mod delays;
 #[path = "comparison/handlers.rs"]

@@ -7,6 +7,7 @@
 //! Absolute times vary between machines and from minute to minute, so each round runs every queue
 //! of a scenario, in alternating order, and ratios are taken within a round.
 
+mod chain;
 mod delays;
 mod durable;
 mod handlers;
@@ -176,6 +177,9 @@ fn sides<'a>(
 fn row(scenario: &Scenario, comparison: &Comparison, samples: &[Vec<Sample>]) -> Row {
     let variant = comparison.ours.strip_prefix("ringlog").unwrap_or_default();
     let name = match comparison.metric {
+        Metric::Cpu if scenario.comparisons.len() > 1 => {
+            format!("{}{variant}, CPU time", scenario.name)
+        }
         Metric::Time | Metric::Cpu => format!("{}{variant}", scenario.name),
         Metric::TimePerDelivery => format!("{}{variant}, per delivered record", scenario.name),
         Metric::Percentile(p) => format!("{}{variant}, p{p}", scenario.name),

@@ -15,6 +15,7 @@ use crossbeam_utils::{Backoff, CachePadded};
 use ringlog_benches::workload::Receive;
 use ringlog_benches::{Payload, WATCHDOG, payload};
 
+use crate::chain::{ChainSender, EarlierStage, Locked};
 use crate::handlers::{Handler, order_key, spin_for};
 use crate::harness::{Receiver, Receivers, Sample, Sender, Setup};
 
@@ -156,6 +157,37 @@ pub(crate) mod ringlog {
             ..Options::TOPIC
         };
         through_topic::<Vec<u8>>(setup, options)
+    }
+
+    /// Runs a [chain](crate::chain) of groups. All but the last use the default executor.
+    pub(crate) fn chain(setup: &Setup, stages: u64) -> Sample {
+        setup.run(|| {
+            let (broker, config) = broker::<Locked>(setup, Options::PRODUCER);
+            let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
+
+            let mut settings = GroupConfig::earliest();
+            for index in 1..stages {
+                let name = format!("stage{index}");
+                let group = topic.group(&name, settings).unwrap();
+
+                let mut stage = CachePadded::new(EarlierStage::default());
+                let subscription = group.subscribe(MemberConfig::new("member"), move |record| {
+                    stage.change(&mut record.value().0.lock().unwrap());
+                    Ok(())
+                });
+                subscription.unwrap();
+
+                settings = GroupConfig::earliest().after([name.as_str()]);
+            }
+
+            let members = vec![Member {
+                group: topic.group("last", settings).unwrap(),
+                config: MemberConfig::new("member"),
+                driver: Receive::Handler,
+            }];
+            let publisher = Publisher::new(producer, &members, broker);
+            (vec![ChainSender::new(publisher, stages)], members)
+        })
     }
 
     fn through_topic<M: Message>(setup: &Setup, options: Options) -> Sample {
@@ -400,7 +432,7 @@ pub(crate) mod ringlog {
 pub(crate) mod disruptor {
     use ::disruptor::{
         BusySpin, EventPoller, MultiConsumerBarrier, MultiProducerBarrier, Polling, Producer,
-        SingleProducerBarrier, build_multi_producer, build_single_producer,
+        SingleConsumerBarrier, SingleProducerBarrier, build_multi_producer, build_single_producer,
     };
 
     use super::*;
@@ -468,6 +500,39 @@ pub(crate) mod disruptor {
         }
     }
 
+    /// Runs a [chain](crate::chain) of two stages.
+    pub(crate) fn chain_of_2(setup: &Setup, options: Options) -> Sample {
+        thread::scope(|scope| {
+            setup.run(|| {
+                let builder = build_single_producer(setup.capacity, Locked::default, BusySpin);
+                let (first, builder) = builder.new_event_poller();
+                let (last, builder) = builder.and_then().new_event_poller();
+                let publisher = LockedPublisher(builder.build(), options.wait);
+
+                scope.spawn(move || {
+                    let mut stage = EarlierStage::default();
+                    Reader(first, options)
+                        .for_each(|event| stage.change(&mut event.0.lock().unwrap()));
+                });
+
+                (
+                    vec![ChainSender::new(publisher, 2)],
+                    vec![Reader(last, options)],
+                )
+            })
+        })
+    }
+
+    struct LockedPublisher<P>(P, Wait);
+
+    impl<P: Producer<Locked> + Send + 'static> Sender for LockedPublisher<P> {
+        #[inline]
+        fn send(&mut self, value: Payload) {
+            let Self(producer, wait) = self;
+            wait.until(|| producer.try_publish(|slot| *slot = Locked::new(value)).ok());
+        }
+    }
+
     pub(crate) fn multi(setup: &Setup, options: Options) -> Sample {
         setup.run(|| {
             let builder = build_multi_producer(setup.capacity, Payload::default, BusySpin);
@@ -502,22 +567,31 @@ pub(crate) mod disruptor {
         }
     }
 
-    struct Reader<B>(EventPoller<Payload, B>, Options);
+    struct Reader<B, M = Payload>(EventPoller<M, B>, Options);
 
     // The disruptor does not export the trait that its barrier types share.
     macro_rules! impl_receiver {
         ($barrier:ty) => {
-            impl Receiver for Reader<$barrier> {
+            impl<M: Message> Receiver for Reader<$barrier, M> {
                 fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H::Output, u64) {
-                    let Self(mut poller, Options { wait, pause }) = self;
                     ready();
+                    self.for_each(|event| event.read(|value| handler.handle(value)));
+                    (handler.finish(), 0)
+                }
+            }
+
+            impl<M: Message> Reader<$barrier, M> {
+                /// Passes each event to `handle`, until the producer has been dropped.
+                #[inline]
+                fn for_each(self, mut handle: impl FnMut(&M)) {
+                    let Self(mut poller, Options { wait, pause }) = self;
 
                     loop {
                         let len = wait.until(|| match poller.poll() {
                             Ok(mut events) => {
                                 let len = (&mut events).len();
-                                for value in &mut events {
-                                    handler.handle(value);
+                                for event in &mut events {
+                                    handle(event);
                                 }
                                 Some(len)
                             }
@@ -525,7 +599,7 @@ pub(crate) mod disruptor {
                             Err(Polling::Shutdown) => Some(0),
                         });
                         if len == 0 {
-                            return (handler.finish(), 0);
+                            return;
                         }
 
                         if let Some(pause) = pause
@@ -541,6 +615,7 @@ pub(crate) mod disruptor {
 
     impl_receiver!(SingleProducerBarrier);
     impl_receiver!(MultiProducerBarrier);
+    impl_receiver!(SingleConsumerBarrier);
     impl_receiver!(MultiConsumerBarrier);
 }
 
@@ -655,6 +730,30 @@ pub(crate) mod crossbeam {
                 vec![sender; setup.senders],
                 vec![receiver; setup.receivers.count()],
             )
+        })
+    }
+
+    /// Runs a [chain](crate::chain) with a channel before each stage. The channels move the payload,
+    /// so it needs no lock.
+    pub(crate) fn chain(setup: &Setup, stages: u64) -> Sample {
+        thread::scope(|scope| {
+            setup.run(|| {
+                let (sender, mut receiver) = crossbeam_channel::bounded::<Payload>(setup.capacity);
+
+                for _ in 1..stages {
+                    let (output, next_receiver) = crossbeam_channel::bounded(setup.capacity);
+                    scope.spawn(move || {
+                        let mut stage = EarlierStage::default();
+                        for mut value in receiver {
+                            stage.change(&mut value);
+                            output.send(value).unwrap();
+                        }
+                    });
+                    receiver = next_receiver;
+                }
+
+                (vec![ChainSender::new(sender, stages)], vec![receiver])
+            })
         })
     }
 

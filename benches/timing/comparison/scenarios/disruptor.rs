@@ -58,7 +58,7 @@ fn peers_on_own_cores(run: Topology) -> [Queue; 5] {
 }
 
 /// The disruptor's settings if there may be more threads than cores, which rules out spinning.
-fn peers_on_shared_cores(run: Topology) -> [Queue; 4] {
+pub(super) fn peers_on_shared_cores(run: Topology) -> [Queue; 4] {
     [
         disruptor(run, Wait::Yield),
         disruptor(run, Wait::Backoff),

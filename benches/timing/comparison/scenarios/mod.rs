@@ -9,6 +9,7 @@ mod other;
 #[cfg(feature = "jetstream")]
 mod remote;
 mod retries;
+mod stages;
 mod storage;
 mod table;
 
@@ -23,6 +24,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         ("Disruptor, capacity 8,192", disruptor::all(8_192)),
         ("Disruptor, capacity 65,536", disruptor::all(65_536)),
         ("Market", market::all()),
+        ("Stages", stages::all()),
         ("Table", table::all()),
         ("Other", other::all()),
         ("Storage", storage::all()),
