@@ -355,7 +355,17 @@ fn topic_each(progress: &ProgressBar, count: usize) -> Result<Row> {
         (0..records).for_each(|n| _ = black_box(topic.publish(payload(n)).unwrap()));
         nanos_per(records, start.elapsed())
     };
-    let rounds = [(); 15].map(|()| (time(&beside), time(&alone)));
+
+    // The topics take turns to be first, so that an effect of the order cannot decide the verdict.
+    let rounds: [_; 15] = std::array::from_fn(|round| {
+        if round.is_multiple_of(2) {
+            return (time(&beside), time(&alone));
+        }
+
+        let time_alone = time(&alone);
+        (time(&beside), time_alone)
+    });
+
     let close = close(&busy, count);
     progress.suspend(|| {
         println!(

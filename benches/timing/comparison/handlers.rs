@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use crossbeam_utils::CachePadded;
 use ringlog_benches::{Payload, Verifier, payload};
 
-/// The most keys whose order is also checked across receivers.
-const SHARED_KEYS: usize = 500;
+/// One in this many keys has its order also checked across receivers.
+const SHARED_KEY_STEP: usize = 16;
 
 pub(crate) trait Handler: Send + 'static {
     type Output: Send;
@@ -197,7 +197,10 @@ impl KeyOrder {
             verifier: Verifier::new(1),
             keys,
             next: vec![0; keys as usize],
-            shared_next: (0..SHARED_KEYS).map(|_| CachePadded::default()).collect(),
+            shared_next: (0..keys)
+                .step_by(SHARED_KEY_STEP)
+                .map(|_| CachePadded::default())
+                .collect(),
             work,
         }
     }
@@ -213,7 +216,8 @@ impl Handler for KeyOrder {
         self.next[key] = value.sequence + 1;
 
         // A correct queue orders the calls for one key, so this needs no ordering of its own.
-        if let Some(next) = self.shared_next.get(key) {
+        if key.is_multiple_of(SHARED_KEY_STEP) {
+            let next = &self.shared_next[key / SHARED_KEY_STEP];
             is_in_order &= value.sequence >= next.swap(value.sequence + 1, Relaxed);
         }
         self.verifier.check_with_order(value, is_in_order);

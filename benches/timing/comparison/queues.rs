@@ -762,25 +762,27 @@ pub(crate) mod crossbeam {
         let Receivers::ByKey { count, keys } = setup.receivers else {
             unreachable!("only key order has this peer");
         };
+        assert!(
+            keys.is_multiple_of(count as u32),
+            "a key would have two threads"
+        );
 
         setup.run(|| {
             let (senders, receivers): (Vec<_>, Vec<_>) = (0..count)
                 .map(|_| crossbeam_channel::bounded(setup.capacity))
                 .unzip();
-            (vec![Router { senders, keys }], receivers)
+            (vec![Router(senders)], receivers)
         })
     }
 
-    struct Router {
-        senders: Vec<crossbeam_channel::Sender<Payload>>,
-        keys: u32,
-    }
+    struct Router(Vec<crossbeam_channel::Sender<Payload>>);
 
     impl Sender for Router {
         #[inline(always)]
         fn send(&mut self, value: Payload) {
-            let thread = order_key(&value, self.keys) as usize % self.senders.len();
-            self.senders[thread].send(value).unwrap();
+            // Each thread gets an equal range of the keys, which needs no division.
+            let thread = order_key(&value, self.0.len() as u32);
+            self.0[thread as usize].send(value).unwrap();
         }
     }
 

@@ -29,7 +29,7 @@ fn full_speed() -> Scenario {
     queues.extend(peers_on_shared_cores(queues::disruptor::chain_of_2));
 
     scenario(
-        "One stage changes a record, the next reads it",
+        "Single producer, one stage changes a record, the next reads it",
         Setup {
             records: 2_000_000,
             ..UNPINNED
@@ -42,7 +42,7 @@ fn full_speed() -> Scenario {
 /// At this rate, every stage is asleep when a record arrives.
 fn paced(stages: u64) -> Scenario {
     scenario(
-        format!("{stages} stages at 500 records/s"),
+        format!("Single producer, {stages} stages at 500 records/s"),
         Setup {
             traffic: Traffic::Sleeping(Duration::from_millis(2)),
             records: 150,
