@@ -40,10 +40,9 @@ pub struct Departure {
     pub destination: Code,
     /// The delay in minutes, or `None` if the flight was cancelled.
     pub delay: Option<i32>,
-    /// The time at which the row was parsed, immediately before it is published. It is `None`
-    /// if the record has been read from disk.
+    /// The time at which a paced feed is scheduled to publish the row. The reader leaves it `None`.
     #[cfg_attr(feature = "serde", serde(skip))]
-    pub created: Option<Instant>,
+    pub due: Option<Instant>,
 }
 
 /// Counts of the rows that have been read.
@@ -135,7 +134,7 @@ impl<R: Read> FlightReader<R> {
             origin: row.parse(columns.origin, "an airport code", |text| text.parse().ok())?,
             destination: row.parse(columns.dest, "an airport code", |text| text.parse().ok())?,
             delay: row.delay(columns)?,
-            created: Some(Instant::now()),
+            due: None,
         };
 
         self.stats.rows += 1;

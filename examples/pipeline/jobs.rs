@@ -29,7 +29,7 @@ pub(crate) trait Job: Send {
 pub(crate) struct Worker<J: ?Sized> {
     /// The number of departures that the job processed successfully.
     pub(crate) succeeded: u64,
-    /// The time from publishing to the first delivery, in nanoseconds.
+    /// The time from `Departure::due` to the first delivery, in nanoseconds.
     pub(crate) latency: Histogram<u64>,
     pub(crate) job: J,
 }
@@ -48,9 +48,9 @@ impl<J> Worker<J> {
 
 impl<J: Job + ?Sized> Worker<J> {
     pub(crate) fn handle(&mut self, departure: &Departure, attempt: u32) -> Result<(), JobError> {
-        if let (1, Some(created)) = (attempt, departure.created) {
+        if let (1, Some(due)) = (attempt, departure.due) {
             self.latency
-                .saturating_record(created.elapsed().as_nanos() as u64);
+                .saturating_record(due.elapsed().as_nanos() as u64);
         }
         self.job.handle(departure, attempt)?;
         self.succeeded += 1;

@@ -5,7 +5,7 @@
 //!
 //! Start reading at `pipeline.rs`, which sets up the broker, and `resume.rs`, which continues an
 //! interrupted run. The `flights` package reads the CSV file, `jobs.rs` contains the work of
-//! each group, and `progress.rs` and `report.rs` produce the output.
+//! each group, `replay.rs` measures latency, and `progress.rs` and `report.rs` produce the output.
 //!
 //! `--data-dir` needs `--features durable`.
 #![forbid(unsafe_code)]
@@ -13,6 +13,7 @@
 mod jobs;
 mod pipeline;
 mod progress;
+mod replay;
 mod report;
 mod resume;
 #[cfg(test)]
@@ -23,6 +24,7 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Instant;
 
 use anyhow::{Context, Result};
 use clap::{Parser, value_parser};
@@ -39,6 +41,9 @@ Each of these groups receives every record of the topic `departures`:
   order     checks that the rows of each key arrive in order
   audit     checks that every row arrives exactly once
 
+The throughput, results and checks come from a run at full speed. The latencies come from
+a replay of the first rows at a fixed rate, in memory and with the same groups.
+
 Examples:
   pipeline                              process the embedded sample
   pipeline flights.csv.zip              process another file
@@ -53,7 +58,7 @@ Exit status:
   3  a check failed";
 
 /// Publishes flight departures to one topic, processes them in five groups and prints a report.
-#[derive(Debug, Parser)]
+#[derive(Clone, Debug, Parser)]
 #[command(name = "pipeline", after_help = AFTER_HELP)]
 struct Args {
     /// CSV file, or zip archive with one CSV file [default: the embedded sample of January 2013]
@@ -95,7 +100,7 @@ struct Args {
     #[arg(long)]
     no_progress: bool,
 
-    /// Hide the progress bars and print a one-line report
+    /// Hide the progress bars, skip the replay and print a one-line report
     #[arg(short, long)]
     quiet: bool,
 }
@@ -110,17 +115,26 @@ enum Status {
 }
 
 fn main() -> ExitCode {
-    ExitCode::from(run(std::env::args_os(), &mut io::stdout(), &mut io::stderr()) as u8)
+    let status = run(
+        std::env::args_os(),
+        &mut io::stdout(),
+        &mut io::stderr(),
+        replay::busy_wait_until,
+    );
+    ExitCode::from(status as u8)
 }
 
 /// Runs the program with the given command line and output streams.
+///
+/// `wait_until` paces the replay. The tests pass a function that returns immediately.
 fn run(
     command_line: impl IntoIterator<Item = OsString>,
     stdout: &mut dyn Write,
     stderr: &mut dyn Write,
+    wait_until: impl FnMut(Instant),
 ) -> Status {
     let result = match Args::try_parse_from(command_line) {
-        Ok(args) => process(&args, stdout, stderr),
+        Ok(args) => process(&args, stdout, stderr, wait_until),
         Err(usage) if usage.use_stderr() => {
             let _ = write_lines(stderr, usage.to_string().lines());
             Ok(Status::Error)
@@ -136,7 +150,12 @@ fn run(
 }
 
 /// Sends the input through the pipeline and prints the report.
-fn process(args: &Args, stdout: &mut dyn Write, stderr: &mut dyn Write) -> Result<Status> {
+fn process(
+    args: &Args,
+    stdout: &mut dyn Write,
+    stderr: &mut dyn Write,
+    wait_until: impl FnMut(Instant),
+) -> Result<Status> {
     let name = input::name(args.file.as_deref());
     let cannot_read = || format!("cannot read {name}");
     let mut input = input::open(args.file.as_deref()).with_context(cannot_read)?;
@@ -152,6 +171,16 @@ fn process(args: &Args, stdout: &mut dyn Write, stderr: &mut dyn Write) -> Resul
             .with_context(cannot_read)
             .transpose()
     });
+
+    // Keep the rows for the replay, because an input such as a pipe can be read only once.
+    let mut first_rows = Vec::new();
+    let departures = departures.inspect(|departure| {
+        if let Ok(departure) = departure
+            && first_rows.len() < replay::MAX_ROWS
+        {
+            first_rows.push(departure.clone());
+        }
+    });
     let summary = pipeline::run(args, departures, &progress)?;
     drop(progress);
 
@@ -164,10 +193,12 @@ fn process(args: &Args, stdout: &mut dyn Write, stderr: &mut dyn Write) -> Resul
         };
         return Err(anyhow::anyhow!(reason).context(cannot_read()));
     }
+
     let report = if args.quiet {
         vec![report::one_line(stats, &summary)]
     } else {
-        report::full(args, stats, &summary)
+        let replayed = replay::run(args, first_rows, wait_until)?;
+        report::full(args, stats, &summary, &replayed)
     };
     write_lines(stdout, report).context("cannot write the report")?;
 

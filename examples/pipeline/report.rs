@@ -6,9 +6,9 @@ use std::time::Duration;
 use flights::{InputStats, input};
 use hdrhistogram::Histogram;
 
-use crate::Args;
 use crate::jobs::{Audit, Delays, Notices, Order, Routes};
 use crate::text::{count, count_of, rate};
+use crate::{Args, replay};
 
 const MAX_CARRIERS: usize = 20;
 const MAX_ROUTES: usize = 10;
@@ -113,11 +113,17 @@ pub(crate) fn one_line(stats: InputStats, summary: &Summary) -> String {
     )
 }
 
-/// Returns the lines of the full report.
-pub(crate) fn full(args: &Args, stats: InputStats, summary: &Summary) -> Vec<String> {
+/// Returns the lines of the full report. Only the latencies come from `replayed`.
+pub(crate) fn full(
+    args: &Args,
+    stats: InputStats,
+    summary: &Summary,
+    replayed: &Summary,
+) -> Vec<String> {
     let sections = [
         overview(args, stats, summary),
         groups(summary),
+        latencies(replayed),
         delays(summary),
         routes(summary),
         backpressure(summary),
@@ -152,7 +158,7 @@ fn overview(args: &Args, stats: InputStats, summary: &Summary) -> Vec<String> {
             args.key,
         ),
         format!(
-            "  elapsed  {:.1?}, {} records/s, {} deliveries/s",
+            "  elapsed  {:.1?} at full speed, {} records/s, {} deliveries/s",
             summary.elapsed,
             rate(summary.published, summary.elapsed),
             rate(
@@ -167,31 +173,20 @@ fn overview(args: &Args, stats: InputStats, summary: &Summary) -> Vec<String> {
             "  storage  {}, {recovered} from earlier runs",
             directory.display()
         ));
-        lines.push("           the latencies omit records that were read from disk".to_owned());
     }
     lines
 }
 
 fn groups(summary: &Summary) -> Vec<String> {
     let mut lines = vec![
-        "Groups (latency from publish to handler)".to_owned(),
-        "               acked  retried  dead letters      p50      p90      p99      max"
-            .to_owned(),
+        "Groups".to_owned(),
+        "               acked  retried  dead letters".to_owned(),
     ];
     for group in &summary.groups {
         let [acked, retried, dead_lettered] =
             [group.acked, group.retried, group.dead_lettered].map(count);
-        let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0].map(|quantile| {
-            let latency = Duration::from_nanos(group.latency.value_at_quantile(quantile));
-            if group.latency.is_empty() {
-                "-".to_owned()
-            } else {
-                format!("{latency:.1?}")
-            }
-        });
         lines.push(format!(
-            "  {:<8} {acked:>9} {retried:>8} {dead_lettered:>13} \
-             {p50:>8} {p90:>8} {p99:>8} {max:>8}",
+            "  {:<8} {acked:>9} {retried:>8} {dead_lettered:>13}",
             group.name,
         ));
     }
@@ -202,6 +197,28 @@ fn groups(summary: &Summary) -> Vec<String> {
                 group.name
             ));
         }
+    }
+    lines
+}
+
+fn latencies(replayed: &Summary) -> Vec<String> {
+    let mut lines = vec![
+        format!(
+            "Latency at {} records/s (a replay of the first {}, in memory)",
+            count(replay::RATE.into()),
+            count_of(replayed.published, "row"),
+        ),
+        "  from a record's scheduled publish time to the start of its first handler call"
+            .to_owned(),
+        "                 p50      p90      p99      max".to_owned(),
+    ];
+    for group in &replayed.groups {
+        let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0]
+            .map(|quantile| Duration::from_nanos(group.latency.value_at_quantile(quantile)));
+        lines.push(format!(
+            "  {:<8} {p50:>9.1?} {p90:>8.1?} {p99:>8.1?} {max:>8.1?}",
+            group.name,
+        ));
     }
     lines
 }
@@ -377,7 +394,7 @@ mod tests {
                 origin: Code::new(),
                 destination: Code::new(),
                 delay: None,
-                created: None,
+                due: None,
             };
             summary.order.handle(&departure, 1).unwrap();
             summary.audit.handle(&departure, 1).unwrap();

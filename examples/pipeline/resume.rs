@@ -44,17 +44,11 @@ pub(crate) fn skip_stored(
             missing.push(departure);
             continue;
         }
-        let (line, expected) = (
-            departure.line,
-            Departure {
-                created: None,
-                ..departure
-            },
-        );
         let batch = readers[partition].recv(1)?;
         ensure!(
-            batch.iter().all(|stored| *stored == expected),
-            "{MISMATCH}: line {line} differs"
+            batch.iter().all(|stored| *stored == departure),
+            "{MISMATCH}: line {} differs",
+            departure.line
         );
         batch.ack()?;
         remaining[partition] -= 1;

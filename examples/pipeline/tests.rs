@@ -2,14 +2,16 @@
 
 use std::ffi::OsString;
 use std::io::{self, Cursor, Write};
+use std::time::{Duration, Instant};
 
 use clap::Parser;
-use flights::FlightReader;
+use flights::{Departure, FlightReader};
 use tempfile::NamedTempFile;
 use zip::ZipWriter;
 use zip::write::SimpleFileOptions;
 
-use crate::{Args, Status, pipeline, run};
+use crate::jobs::{Routes, Worker};
+use crate::{Args, Status, pipeline, replay, run};
 
 const HEADER: &str = "dep_time,dep_delay,carrier,tailnum,origin,dest\n";
 const ROW: &str = "517,2,UA,N14228,EWR,IAH\n";
@@ -21,7 +23,7 @@ fn run_with_stdout(args: &[&str], stdout: &mut dyn Write) -> (Status, String) {
         .chain(args)
         .map(OsString::from);
     let mut stderr = Vec::new();
-    let status = run(command_line, stdout, &mut stderr);
+    let status = run(command_line, stdout, &mut stderr, |_| {});
     (status, String::from_utf8(stderr).unwrap())
 }
 
@@ -73,6 +75,7 @@ fn sample_report_has_expected_values() {
         "delays 26,483 0 521",
         "notices 27,004 27 0",
         "the flight was cancelled",
+        "Latency at 2,000 records/s (a replay of the first 2,000 rows, in memory)",
         "HA Hawaiian Airlines 54.4",
         "1 JFK → LAX",
         "ok order: 26,849 rows of 3,148 keys in order, 0 out of order, 155 without a key",
@@ -119,6 +122,47 @@ fn varied_rows(count: usize) -> String {
     HEADER.to_owned() + &(0..count).map(row).collect::<String>()
 }
 
+fn varied_departures(count: usize) -> Vec<Departure> {
+    let input = varied_rows(count);
+    let mut reader = FlightReader::new(input.as_bytes(), "tailnum").unwrap();
+    std::iter::from_fn(|| reader.next_departure(drop).unwrap()).collect()
+}
+
+#[test]
+fn replay_keeps_its_schedule_under_backpressure() {
+    let args = Args::parse_from(["pipeline", "--partitions=1", "--capacity=1"]);
+    let mut schedule = Vec::new();
+    replay::run(&args, varied_departures(20), |due| schedule.push(due)).unwrap();
+
+    let intervals: Vec<_> = schedule.windows(2).map(|due| due[1] - due[0]).collect();
+    assert_eq!(intervals, [Duration::from_micros(500); 19]);
+}
+
+#[test]
+fn replay_measures_each_row_once_and_stores_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let option = format!("--data-dir={}", directory.path().display());
+    let args = Args::parse_from(["pipeline", "--fail-every=3", &option]);
+    let replayed = replay::run(&args, varied_departures(20), |_| {}).unwrap();
+
+    let samples = replayed.groups.iter().map(|group| group.latency.len());
+    assert_eq!(samples.collect::<Vec<_>>(), [20; 5]);
+    assert_eq!(directory.path().read_dir().unwrap().count(), 0);
+}
+
+#[test]
+fn latency_includes_the_delay_of_a_late_publisher() {
+    let delay = Duration::from_secs(1);
+    let mut departure = varied_departures(1).remove(0);
+    departure.due = Some(Instant::now() - delay);
+
+    let worker = Worker::shared(Routes::default());
+    let mut worker = worker.lock().unwrap();
+    worker.handle(&departure, 1).unwrap();
+
+    assert!(Duration::from_nanos(worker.latency.max()) >= delay);
+}
+
 /// Returns the parts of a successful run's report that do not depend on timing.
 #[track_caller]
 fn totals((status, report, stderr): &(Status, String, String)) -> Vec<&str> {
@@ -159,6 +203,7 @@ fn interrupted_run_continues_with_the_same_totals() {
         let resumed = run_with(&[&option, "--capacity=16", path(&file)]);
         assert_eq!(totals(&resumed), totals(&in_memory));
         assert_contains(&resumed.1, &format!(", {recovered} rows from earlier runs"));
+        assert_contains(&resumed.1, "a replay of the first 100 rows");
     }
 }
 
@@ -223,6 +268,7 @@ fn archive_with_one_csv_file_is_read() {
     let (status, stdout, _) = run_with(&[path(&file)]);
     assert_eq!(status, Status::Success);
     assert_contains(&stdout, "read 1 row,");
+    assert_contains(&stdout, "a replay of the first 1 row,");
 }
 
 #[test]

@@ -118,12 +118,7 @@ pub(crate) fn ringlog(setup: &Setup, publish_batch: bool) -> (Sample, Sample) {
 pub(crate) fn flights(setup: &Setup, codec: impl Codec<Departure> + Copy) -> Sample {
     let mut input = flights::input::open(None).unwrap();
     let mut reader = FlightReader::new(input.reader().unwrap().0, "tailnum").unwrap();
-    let mut sample = Vec::from_iter(iter::from_fn(|| reader.next_departure(drop).unwrap()));
-
-    // This field is not stored.
-    for departure in &mut sample {
-        departure.created = None;
-    }
+    let sample = Vec::from_iter(iter::from_fn(|| reader.next_departure(drop).unwrap()));
     let departures = || sample.iter().cycle().take(setup.records as usize);
 
     let directory = directory();
