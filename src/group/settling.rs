@@ -125,6 +125,11 @@ impl GroupState {
         }
         self.after_return(partition);
 
+        // A close does not wait for a late retry, and that of a redriven record has not woken it.
+        if has_queue && self.runtime().closing.is_cancelled() {
+            self.log(partition).wake_commit_waiters();
+        }
+
         // The failure owns the user's error, whose destructor may panic.
         match &result {
             Ok(Settled { exhausted, .. }) if !exhausted.is_empty() => {

@@ -2,7 +2,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -16,8 +17,8 @@ use ringlog::{
 
 use crate::local_backends::Backend;
 use crate::support::{
-    CAPACITIES, TestResult, dead_letter_ids, each_driver_and_order, each_order, millis, problems,
-    secs,
+    CAPACITIES, CountingWaker, TestResult, dead_letter_ids, each_driver_and_order, each_order,
+    millis, problems, secs,
 };
 
 /// The time that one record takes. The default period has four of these.
@@ -490,4 +491,28 @@ fn idle_member_gets_a_period_to_stop_after_a_lossy_reader_has_used_one() -> Test
     });
     assert_eq!(report.running_members, [""; 0]);
     report.into_result()
+}
+
+#[test]
+fn close_is_woken_when_the_last_redriven_record_gets_a_late_retry() {
+    each_order(|order| {
+        let backlog = redriven_backlog(GroupConfig::earliest().order(order))?;
+        let mut consumer = backlog.group.consumer("m")?;
+        for _ in 0..99 {
+            ack_one(&mut consumer);
+        }
+        let last = consumer.try_recv(1)?;
+
+        let wakeups = Arc::new(CountingWaker::default());
+        let waker = Waker::from(wakeups.clone());
+        let mut context = Context::from_waker(&waker);
+        let mut close = pin!(backlog.simulator.broker().close_async());
+        assert!(close.as_mut().poll(&mut context).is_pending());
+        assert!(!wakeups.take());
+
+        last.nack(Failure::retry_after(secs(3600), "down"))?;
+        assert!(wakeups.take());
+        assert!(close.poll(&mut context).is_ready());
+        Ok(())
+    });
 }
