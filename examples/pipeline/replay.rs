@@ -24,9 +24,10 @@ pub(crate) fn run(
     departures: Vec<Departure>,
     wait_until: impl FnMut(Instant),
 ) -> Result<Summary> {
-    // The data directory already has these rows.
+    // The data directory already has these rows, and a slow audit would build up a backlog.
     let in_memory = Args {
         data_dir: None,
+        slow_audit: None,
         ..args.clone()
     };
     let paced = pace(departures, wait_until).map(Ok);

@@ -208,8 +208,9 @@ fn latencies(replayed: &Summary) -> Vec<String> {
             count(replay::RATE.into()),
             count_of(replayed.published, "row"),
         ),
-        "  from a record's scheduled publish time to the start of its first handler call"
+        "  from a record's scheduled publish time to the start of its first handler call,"
             .to_owned(),
+        "  which includes waking a sleeping thread and waiting for a free core".to_owned(),
         "                 p50      p90      p99      max".to_owned(),
     ];
     for group in &replayed.groups {
