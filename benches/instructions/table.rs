@@ -46,13 +46,13 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("shared order, handler, 1 available", 1607.0, |broker| {
         receive::handler(broker, Shared, 1)
     }),
-    Scenario::new("shared order, handler, 64 available", 139.0, |broker| {
+    Scenario::new("shared order, handler, 64 available", 144.0, |broker| {
         receive::handler(broker, Shared, 64)
     }),
-    Scenario::new("key order, handler, 1 available", 2025.0, |broker| {
+    Scenario::new("key order, handler, 1 available", 2117.0, |broker| {
         receive::handler(broker, Key, 1)
     }),
-    Scenario::new("key order, handler, 64 available", 486.0, |broker| {
+    Scenario::new("key order, handler, 64 available", 232.0, |broker| {
         receive::handler(broker, Key, 64)
     }),
     Scenario::new("handler with a lease", 288.0, receive::handler_with_lease),
