@@ -5,6 +5,8 @@
 
 use std::ops::{Deref, DerefMut};
 
+use crossbeam_utils::Backoff;
+
 use super::window::{AdvanceCache, Window};
 use crate::sync::{Mutex, MutexGuard};
 
@@ -34,7 +36,7 @@ impl<S: AsMut<Window>> StateLock<S> {
 
     #[inline]
     pub(super) fn lock(&self) -> StateGuard<'_, S> {
-        self.lock_cache().fold()
+        CacheGuard(self.0.lock()).fold()
     }
 
     pub(super) fn try_lock(&self) -> Option<StateGuard<'_, S>> {
@@ -46,7 +48,27 @@ impl<S: AsMut<Window>> StateLock<S> {
     /// Locks without folding, for an advance.
     #[inline]
     pub(super) fn lock_cache(&self) -> CacheGuard<'_, S> {
-        CacheGuard(self.0.lock())
+        // Retrying changes only the timing, and would multiply the executions of a model.
+        if cfg!(ringlog_loom) {
+            return CacheGuard(self.0.lock());
+        }
+
+        CacheGuard(self.0.try_lock().unwrap_or_else(|| self.lock_contended()))
+    }
+
+    /// Retries briefly before it sleeps. Another advance holds the lock for a few nanoseconds, but
+    /// once a member has slept on the mutex, both keep making system calls.
+    #[cold]
+    fn lock_contended(&self) -> MutexGuard<'_, Locked<S>> {
+        let backoff = Backoff::new();
+
+        while !backoff.is_completed() {
+            backoff.snooze();
+            if let Some(guard) = self.0.try_lock() {
+                return guard;
+            }
+        }
+        self.0.lock()
     }
 }
 
