@@ -13,11 +13,11 @@ use super::views::{
 };
 use crate::backend::catalog::StoredTopicInfo;
 use crate::broker::handle::Broker;
-use crate::types::Position;
-use crate::types::dead_letter::DeadLetterId;
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, RedriveReport, Retry};
+use crate::dead_letter::DeadLetterId;
+use crate::error::Error;
+use crate::policy::StartAt;
+use crate::position::Position;
+use crate::stats::{Diagnosis, RedriveReport, Retry};
 
 /// Inspects and controls the topics and groups of a broker by name.
 ///

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::stalls::{Pending, Unchanged, Wait};
 use super::views::{GroupSummary, Health, StallCause, StorageProblem};
-use crate::types::Position;
-use crate::types::stats::{Diagnosis, GroupPartitionStats, Limit, PartitionStatus};
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::error::{StorageError, StorageErrorKind};
+use crate::position::Position;
+use crate::stats::{Diagnosis, GroupPartitionStats, Limit, PartitionStatus};
 
 const MAKE_ROOM: &str =
     "Make room on that disk, and restart the program. What was stored is intact.";

@@ -6,10 +6,10 @@ use std::ops::Range;
 use super::payload::Payload;
 use super::views::{DelayedKey, RecordPage, RecordView};
 use crate::backend::encoded::EncodedRecords;
+use crate::error::Error;
+use crate::position::Position;
+use crate::stats::Retry;
 use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::error::Error;
-use crate::types::stats::Retry;
 
 /// Collects the records of a page, from as many reads as that takes.
 pub(super) struct PageBuilder {

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::text::{self, LimitedText, MAX_DEPTH, hex};
 use super::transcode;
 use crate::config::formatter::{Formatted, describe_panic};
+use crate::message::envelope::Envelope;
 use crate::sync::unwind;
-use crate::types::envelope::Envelope;
 
 /// If any crate enables serde_json's feature `raw_value`, the string after this key is parsed as JSON
 /// again, which evades the limit on the depth. Such a value therefore stays text.

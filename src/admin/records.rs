@@ -9,17 +9,17 @@ use super::payload::Payload;
 use super::views::{DeadLetterView, RecordPage};
 use crate::backend::encoded::EncodedRecords;
 use crate::backend::inspection::{Inspect, InspectServer};
-use crate::broker::topic_state::Entry;
+use crate::broker::topic::state::Entry;
 use crate::config::formatter::Formatted;
+use crate::dead_letter::AnyDeadLetter;
+use crate::error::Error;
+use crate::error::causes::WithCauses;
 use crate::executor::mode::{Mode, complete};
 use crate::executor::with_stack_for;
 use crate::log::Log;
 use crate::ring::Reader;
 use crate::sync::unwind;
 use crate::time::Timestamp;
-use crate::types::causes::WithCauses;
-use crate::types::dead_letter::AnyDeadLetter;
-use crate::types::error::Error;
 
 /// The most bytes of a dead letter's error that its view has.
 const MAX_ERROR_LEN: usize = 4096;

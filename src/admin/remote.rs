@@ -9,12 +9,12 @@ use super::health::{Assessment, describe_duration, describe_waiting, storage_pro
 use super::stalls::{Pending, Unchanged, Wait};
 use super::views::{Health, StallCause, StorageProblem};
 use crate::backend::inspection::{PartitionOnServer, ServerStatus};
-use crate::broker::topic_state::TopicState;
+use crate::broker::topic::TopicState;
+use crate::error::Error;
 use crate::executor::mode::{Mode, complete};
+use crate::policy::Order;
+use crate::stats::GroupStats;
 use crate::time::Timestamp;
-use crate::types::error::Error;
-use crate::types::policy::Order;
-use crate::types::stats::GroupStats;
 
 /// The answers for one call of the admin API, by the name of the topic.
 #[derive(Default)]

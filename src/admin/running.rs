@@ -17,18 +17,19 @@ use super::views::{
 };
 use crate::backend::catalog::StoredTopicInfo;
 use crate::broker::context::Context;
-use crate::broker::declare::find_group;
 use crate::broker::group::Group;
 use crate::broker::handle::{self, Broker, Inner};
 use crate::broker::registry::Registry;
-use crate::broker::topic_state::{Entry, TopicState, storage_stats};
+use crate::broker::topic::TopicState;
+use crate::broker::topic::declare::find_group;
+use crate::broker::topic::state::{Entry, storage_stats};
+use crate::dead_letter::DeadLetterId;
+use crate::error::Error;
 use crate::executor::mode::{Mode, complete};
+use crate::policy::StartAt;
+use crate::position::Position;
+use crate::stats::{Diagnosis, RedriveReport, Retry};
 use crate::sync::ArcCell;
-use crate::types::Position;
-use crate::types::dead_letter::DeadLetterId;
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, RedriveReport, Retry};
 use crate::wait::CancellationToken;
 
 /// A handle of a group for the methods that do not use the payload type.

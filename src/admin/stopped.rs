@@ -15,13 +15,13 @@ use super::views::{
 };
 use crate::backend::catalog::{StoredGroupInfo, StoredTopicInfo};
 use crate::backend::dead_letter::DeadLetterRow;
+use crate::dead_letter::DeadLetterId;
 use crate::durable::tools::{self, Directory, Seek, StoppedGroup, StoppedTopic};
+use crate::error::Error;
+use crate::policy::StartAt;
+use crate::position::Position;
+use crate::stats::{BrokerState, Counters, Diagnosis, RedriveReport, Retry};
 use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::dead_letter::DeadLetterId;
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
-use crate::types::stats::{BrokerState, Counters, Diagnosis, RedriveReport, Retry};
 
 const ROLLED_BACK: &str = "The last transaction in the data file is incomplete or damaged, and is \
                            ignored. That is normal after a crash.";

@@ -15,12 +15,13 @@ use super::views::{
 use crate::backend::catalog::BackendKind;
 use crate::broker::context::Context;
 use crate::broker::registry::Registry;
-use crate::broker::topic_state::{Entry, TopicState};
+use crate::broker::topic::TopicState;
+use crate::broker::topic::state::Entry;
+use crate::error::Error;
+use crate::error::refusal::Backpressure;
 use crate::group::GroupState;
+use crate::stats::{Diagnosis, GroupStats, Limit, PartitionStatus};
 use crate::time::Timestamp;
-use crate::types::error::Error;
-use crate::types::refusal::Backpressure;
-use crate::types::stats::{Diagnosis, GroupStats, Limit, PartitionStatus};
 
 pub(super) struct Survey<'a> {
     stalls: &'a Stalls,

@@ -8,13 +8,13 @@ use super::views::{
     TopicDescription,
 };
 use crate::backend::catalog::StoredTopicInfo;
+use crate::dead_letter::DeadLetterId;
 #[cfg(all(feature = "durable", not(ringlog_loom)))]
 use crate::durable::tools::Progress;
-use crate::types::Position;
-use crate::types::dead_letter::DeadLetterId;
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
-use crate::types::stats::{Diagnosis, RedriveReport, Retry};
+use crate::error::Error;
+use crate::policy::StartAt;
+use crate::position::Position;
+use crate::stats::{Diagnosis, RedriveReport, Retry};
 
 /// The names of a group and of its topic.
 #[derive(Clone, Copy)]

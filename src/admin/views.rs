@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::payload::Payload;
 use crate::backend::catalog::BackendKind;
+use crate::dead_letter::DeadLetterId;
+use crate::error::StorageErrorKind;
+use crate::policy::Order;
+use crate::position::Position;
+use crate::stats::{BrokerState, Counters, MemberStats, Retry, StorageStats};
 use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::dead_letter::DeadLetterId;
-use crate::types::policy::Order;
-use crate::types::stats::{BrokerState, Counters, MemberStats, Retry, StorageStats};
-use crate::types::storage::StorageErrorKind;
 
 /// All topics and groups of a broker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::policy::{Order, Overflow};
+use crate::policy::{Order, Overflow};
 
 /// Where a topic keeps its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use super::any_codec::AnyCodec;
+use crate::dead_letter::{AnyDeadLetter, DeadLetterId, Details, RestoredError};
+use crate::error::causes::WithCauses;
 use crate::group::{DeadLetterConfig, PayloadCopy};
+use crate::position::Position;
 use crate::ring::Reader;
 use crate::sync::unwind::{self, ContainedArc};
 use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::causes::WithCauses;
-use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId, Details, RestoredError};
 
 /// The most distinct kinds of error that restored dead letters can have.
 const MAX_KINDS: usize = 4096;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::any_codec::AnyCodec;
+use crate::dead_letter::Undecodable;
+use crate::error::{StorageError, StorageErrorKind};
 use crate::log::Read;
+use crate::position::Position;
 use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::dead_letter::Undecodable;
-use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// Decodes consecutive `records` of `topic` up to the first that fails. There must be at least one.
 pub(crate) fn decode_records(

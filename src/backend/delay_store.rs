@@ -2,11 +2,11 @@
 
 use std::any::Any;
 
+use super::Extent;
 use super::operation::BoxFuture;
+use crate::error::StorageError;
 use crate::executor::mode::Waits;
 use crate::time::Timestamp;
-use crate::types::Extent;
-use crate::types::storage::StorageError;
 
 /// The delayed records of one topic. The backend appends each to its log when it is due.
 pub(crate) trait DelayStore: Send + Sync {

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use super::any_codec::AnyCodec;
 use super::encoded::EncodedRecords;
 use super::operation::{BoxFuture, Operation};
+use crate::error::Error;
 use crate::executor::mode::Waits;
+use crate::message::envelope::Envelope;
 use crate::time::Timestamp;
-use crate::types::envelope::Envelope;
-use crate::types::error::Error;
 
 /// The stored records of one topic.
 pub(crate) trait Inspect: Sync {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::operation::{Operation, ready};
 use super::traits::{Backend, NewTopic, TopicBackend};
+use crate::error::Error;
 use crate::executor::mode::Waits;
-use crate::types::error::Error;
 
 /// Keeps the records in the ring, and the offsets and dead letters in the group. The default
 /// methods of both traits do that.

@@ -47,6 +47,7 @@ pub(crate) use any_codec::AnyCodec;
 #[allow(unused_imports, reason = "only durable topics need the status")]
 pub(crate) use delay_store::{DelayRefusal, DelayStatus, DelayStore};
 pub(crate) use memory::Memory;
+pub(crate) use operation::Extent;
 #[cfg(feature = "async")]
 pub(crate) use operation::Operation;
 #[cfg(feature = "jetstream")]

@@ -1,10 +1,10 @@
 //! Turning dead letters into the records of a redrive, wherever they are kept.
 
 use super::any_codec::AnyCodec;
+use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
+use crate::error::Error;
 use crate::group::{GroupState, PreparedRedrive};
-use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
-use crate::types::error::Error;
-use crate::types::redrive::{RedriveRefusal, RedriveReport};
+use crate::stats::redrive::{RedriveRefusal, RedriveReport};
 
 /// Makes the record of a dead letter. This runs user code.
 pub(crate) fn prepare(

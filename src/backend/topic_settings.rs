@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{AnyCodec, NewTopic};
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::error::{StorageError, StorageErrorKind};
 
 /// The fields and their order are part of the file format.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]

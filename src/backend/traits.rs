@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rangemap::RangeSet;
 
+use super::Extent;
 use super::any_codec::AnyCodec;
 #[cfg(feature = "admin")]
 use super::catalog::StoredTopicInfo;
@@ -15,20 +16,19 @@ use super::delay_store::DelayStore;
 use super::inspection::Inspect;
 use super::operation::{BoxFuture, Operation, ready};
 use super::redrive::redrive_local;
+use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
+use crate::error::{Error, StorageError};
 use crate::executor::mode::Waits;
 use crate::executor::{Runtime, offload};
 use crate::group::{
     GroupList, GroupSettings, GroupState, Member, RestoredGroup, StoredSettings, TopicLogs,
 };
 use crate::log::{ExternalLog, LogConfig};
+use crate::policy::{RetentionPolicy, StartAt};
+use crate::position::Position;
 use crate::ring::SlotLayout;
+use crate::stats::{Diagnosis, RedriveReport, Retry, StorageStats};
 use crate::sync::unwind::ContainedArc;
-use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
-use crate::types::error::Error;
-use crate::types::policy::{RetentionPolicy, StartAt};
-use crate::types::stats::{Diagnosis, RedriveReport, Retry, StorageStats};
-use crate::types::storage::StorageError;
-use crate::types::{Extent, Position};
 
 /// A place in which a broker keeps topics, such as a directory or a server.
 pub(crate) trait Backend: Send + Sync {

@@ -3,12 +3,12 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::outputs::OutputGraph;
+use super::output::graph::OutputGraph;
 use crate::backend::{Backend, Memory};
+use crate::error::Error;
 use crate::executor::Runtime;
 use crate::executor::mode::{Mode, Waits};
-use crate::types::error::Error;
-use crate::types::message::IdGenerator;
+use crate::message::IdGenerator;
 use crate::wait::CancellationToken;
 
 pub(crate) struct Context {

@@ -5,11 +5,12 @@ use std::sync::{Arc, Weak};
 use super::context::Context;
 use super::handle::Broker;
 use super::registry::Registry;
-use super::topic_state::{TopicState, storage_stats};
+use super::topic::TopicState;
+use super::topic::state::storage_stats;
 use crate::group::GroupState;
+use crate::stats::{GroupStats, PartitionStats, StorageStats};
 use crate::sync::ArcCell;
 use crate::time::Timestamp;
-use crate::types::stats::{GroupStats, PartitionStats, StorageStats};
 
 /// Distinguishes a topic or a group from a later one with the same name.
 pub(crate) type Identity = Weak<dyn Send + Sync>;

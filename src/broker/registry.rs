@@ -7,7 +7,8 @@ use std::sync::Arc;
 use archery::ArcK;
 use rpds::RedBlackTreeMap;
 
-use super::topic_state::{Entry, TopicState};
+use super::topic::TopicState;
+use super::topic::state::Entry;
 use super::wildcard::Wildcard;
 
 #[derive(Clone, Default)]

@@ -4,20 +4,20 @@ use std::any::{TypeId, type_name};
 use std::sync::Arc;
 
 use super::handle::Broker;
-use super::producer::Producer;
 use super::publish::Publisher;
 use super::rollback::Rollback;
-use super::topic::Topic;
-use super::topic_state::{Entry, TopicState};
+use super::topic::producer::Producer;
+use super::topic::state::Entry;
+use super::topic::{Topic, TopicState};
 use super::wildcard::{self, Wildcard};
 use crate::backend::{Capability, NewTopic, TopicBackend};
 use crate::config::{TopicConfig, validate_name};
+use crate::error::Error;
 use crate::executor::mode::{Mode, complete};
 use crate::group::TopicLogs;
 use crate::log::{Log, check_memory};
 use crate::ring::{RingConfig, SlotLayout};
 use crate::sync::AsymmetricBarrier;
-use crate::types::error::Error;
 
 impl Broker {
     /// Creates a topic to which any number of threads can publish.

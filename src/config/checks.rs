@@ -1,8 +1,8 @@
 //! The checks that several kinds of settings share.
 
+use crate::error::Error;
 use crate::log::LogConfig;
-use crate::types::error::Error;
-use crate::types::policy::Overflow;
+use crate::policy::Overflow;
 
 /// Checks a topic, group or member name. Names become thread names and appear in messages.
 pub(crate) fn validate_name(field: &'static str, name: &str) -> Result<(), Error> {

@@ -5,9 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::checks::{validate_capacity, validate_name};
+use crate::error::Error;
 use crate::executor::Executor;
 use crate::group::GroupState;
-use crate::types::error::Error;
 use crate::wait::WaitStrategy;
 
 /// The settings of one member of a group. A name converts into the default settings.

@@ -11,9 +11,9 @@ pub mod presets;
 pub(crate) mod router;
 pub(crate) mod topic;
 
+pub use crate::policy::{Assignor, RetentionPolicy};
 #[cfg(feature = "tracing")]
 pub use crate::trace::Propagator;
-pub use crate::types::policy::{Assignor, RetentionPolicy};
 pub use crate::wait::WaitStrategy;
 pub use broker::BrokerConfig;
 pub(crate) use checks::validate_name;

@@ -39,9 +39,9 @@ pub mod handbook {
 
     use crate::config::partitioner::Crc32;
     use crate::config::{BrokerConfig, GroupConfig, TopicConfig};
-    use crate::types::message::SequentialIds;
-    use crate::types::policy::RetentionPolicy;
-    use crate::types::retry::RetryPolicy;
+    use crate::message::SequentialIds;
+    use crate::policy::RetentionPolicy;
+    use crate::policy::RetryPolicy;
 
     /// Returns a broker with [`SequentialIds`].
     pub fn broker() -> BrokerConfig {
@@ -91,9 +91,9 @@ pub mod lease {
 
     use crate::config::partitioner::JavaString;
     use crate::config::{BrokerConfig, GroupConfig, TopicConfig};
-    use crate::types::message::SequentialIds;
-    use crate::types::policy::{RetentionPolicy, StartAt};
-    use crate::types::retry::RetryPolicy;
+    use crate::message::SequentialIds;
+    use crate::policy::RetryPolicy;
+    use crate::policy::{RetentionPolicy, StartAt};
 
     /// Returns a broker with [`SequentialIds`].
     pub fn broker() -> BrokerConfig {
@@ -145,9 +145,9 @@ pub mod mailbox {
     use std::time::Duration;
 
     use crate::config::{BrokerConfig, GroupConfig, TopicConfig};
-    use crate::types::message::SequentialIds;
-    use crate::types::policy::{Overflow, RetentionPolicy};
-    use crate::types::retry::RetryPolicy;
+    use crate::message::SequentialIds;
+    use crate::policy::RetryPolicy;
+    use crate::policy::{Overflow, RetentionPolicy};
 
     /// Returns a broker with [`SequentialIds`] that creates each [`topic`] on first use, and whose
     /// close waits without a time limit.

@@ -8,10 +8,10 @@ use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, mem};
 
+use crate::error::Failure;
+use crate::error::refusal::KeyInProgress;
 use crate::sync::{Mutex, unwind};
 use crate::time::Timestamp;
-use crate::types::failure::Failure;
-use crate::types::refusal::KeyInProgress;
 
 /// Runs an operation successfully at most once for each idempotency key, within a bounded history.
 ///

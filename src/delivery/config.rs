@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::policy::{Order, Overflow};
-use crate::types::retry::RetryPolicy;
+use crate::policy::{Order, Overflow, RetryPolicy};
 
 /// The settings that the windows and the intakes of a group share.
 ///

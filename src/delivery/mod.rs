@@ -30,3 +30,7 @@ mod stats;
 pub(crate) mod wake_on;
 pub(crate) mod window;
 pub(crate) mod withheld;
+
+/// Identifies a member within its group. Ids are never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct MemberId(pub(crate) u64);

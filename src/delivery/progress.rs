@@ -17,8 +17,8 @@ use super::config::WindowConfig;
 use super::intake::{FilterResult, Intake, SkipReason};
 use super::window::{DeliveryId, Exhausted, Moment, RedrivenRecord, Window};
 use super::withheld::Withheld;
-use crate::types::LogStart;
-use crate::types::stats::Counters;
+use crate::position::LogStart;
+use crate::stats::Counters;
 
 /// Everything that a cursor's lock covers. It has no atomics, clock, payloads or user code.
 #[derive(Clone, Debug)]

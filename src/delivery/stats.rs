@@ -1,9 +1,9 @@
 //! What a group reports about its progress. Nothing here changes any state.
 
+use super::MemberId;
 use super::progress::Progress;
+use crate::stats::{DeliveryState, Diagnosis, GroupPartitionStats};
 use crate::time::Timestamp;
-use crate::types::MemberId;
-use crate::types::stats::{DeliveryState, Diagnosis, GroupPartitionStats};
 
 impl Progress {
     /// Returns the stats, given an end of the log that was read before the cursor was locked.

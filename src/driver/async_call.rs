@@ -9,13 +9,13 @@ use super::owned_record::OwnedRecord;
 use super::partition_reader::PartitionReader;
 use super::receipt::Receipt;
 use super::record::Record;
+use crate::error::Failure;
 use crate::executor::Alarm;
 use crate::group::current::{self, CallId};
 use crate::group::{Action, GroupState};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
-use crate::types::failure::Failure;
 use crate::wait::Sleep;
 
 /// The deadline of a call in a group without a lease.

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use super::record::Record;
+use crate::error::Failure;
 use crate::group::{Action, GroupState, Member};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::trace::{self, Origin};
-use crate::types::failure::Failure;
 use crate::wait::CancellationToken;
 
 /// The group and the member of a blocking handler. They are also in its fetcher, but a batch

@@ -1,7 +1,6 @@
 //! The result of a fetch that has acquired nothing.
 
-use crate::types::error::RecvError;
-use crate::types::storage::StorageErrorKind;
+use crate::error::{RecvError, StorageErrorKind};
 use crate::wait::Sleep;
 
 /// The reason why a fetch returned no records.

@@ -5,8 +5,8 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use super::record::Record;
+use crate::position::Position;
 use crate::time::Timestamp;
-use crate::types::Position;
 
 /// A [`Record`] that has its own clone of the value, so that a future can keep it.
 ///

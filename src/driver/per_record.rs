@@ -25,11 +25,11 @@ use super::partition_reader::PartitionReader;
 use super::record::Record;
 use crate::delivery::cursor::FastBatch;
 use crate::delivery::window::ReadAhead;
+use crate::error::Failure;
 use crate::executor::Turn;
 use crate::group::Action;
 use crate::log::Log;
-use crate::types::Position;
-use crate::types::failure::Failure;
+use crate::position::Position;
 use crate::wait::WaitList;
 
 /// Calls `handler` for each record, and settles the record with the result. `turn` is present on a

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::ops::Deref;
 
+use crate::position::Position;
 use crate::time::Timestamp;
-use crate::types::Position;
 
 /// A published value, borrowed from its topic, with its position.
 ///

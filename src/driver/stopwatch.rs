@@ -26,10 +26,10 @@ use std::sync::{Arc, Weak};
 
 use crate::delivery::window::{DeliveryId, SettleErrorKind, Settled};
 use crate::group::{Action, GroupState, Payloads};
+use crate::position::Position;
 use crate::ring::Reader;
 use crate::sync::Mutex;
 use crate::time::Timestamp;
-use crate::types::Position;
 
 /// The stopwatch of a delivery. It runs only if the group has histograms.
 #[derive(Default)]

@@ -4,13 +4,13 @@ use super::record::Record;
 use crate::delivery::intake::FilterResult;
 use crate::delivery::progress::Progress;
 use crate::delivery::source::UpstreamState;
+use crate::error::Error;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
 use crate::group::{DiskAccess, GroupState};
 use crate::log::Read;
+use crate::position::Position;
 use crate::ring::Reader;
-use crate::types::Position;
-use crate::types::error::Error;
 
 /// Calls `visit` for each unsettled record of a partition. If some cannot be read from storage, it
 /// continues with those in memory, and then returns the error.

@@ -14,21 +14,20 @@ use crate::backend::dead_letter::encode_uncopied_payloads;
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::redrive::redrive_local;
 use crate::backend::{
-    Backend, DelayRefusal, DelayStatus, DelayStore, Memory, NewGroup, NewTopic, TopicBackend,
-    TopicHost,
+    Backend, DelayRefusal, DelayStatus, DelayStore, Extent, Memory, NewGroup, NewTopic,
+    TopicBackend, TopicHost,
 };
+use crate::dead_letter::DeadLetterId;
+use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::executor::mode::Waits;
 use crate::executor::offload;
 use crate::group::{GroupState, RestoredGroup, StoredSettings, TopicLogs};
 use crate::log::ExternalLog;
+use crate::policy::WhenFull;
+use crate::position::Position;
+use crate::stats::{RedriveReport, StorageStats};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::time::Timestamp;
-use crate::types::dead_letter::DeadLetterId;
-use crate::types::error::Error;
-use crate::types::policy::WhenFull;
-use crate::types::stats::{RedriveReport, StorageStats};
-use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::types::{Extent, Position};
 use crate::wait::Sleep;
 
 /// The time that the last transaction gets, even if delivery has used the whole timeout.

@@ -11,7 +11,7 @@ use super::format::{
 };
 use super::store::Store;
 use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};
-use crate::types::storage::StorageError;
+use crate::error::StorageError;
 
 /// The topics of a store.
 #[derive(Clone, Default)]

@@ -9,11 +9,11 @@ use crate::backend::AnyCodec;
 use crate::backend::decode::{decode_records, undecodable};
 #[cfg(feature = "admin")]
 use crate::backend::encoded::{EncodedRecord, EncodedRecords};
+use crate::error::StorageError;
 use crate::log::{Read, ReadStored};
+use crate::position::Position;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::storage::StorageError;
 
 /// A read takes further chunks until it has this many bytes, because chunks can be tiny.
 const MIN_READ_BYTES: usize = 8 * 1024;

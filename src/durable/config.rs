@@ -7,7 +7,7 @@ use std::time::Duration;
 #[cfg(not(ringlog_loom))]
 use super::database::{Access, RedbStore};
 use super::store::Store;
-use crate::types::storage::StorageError;
+use crate::error::StorageError;
 
 type OpenStore = dyn Fn(&StorageConfig) -> Result<Arc<dyn Store>, StorageError> + Send + Sync;
 

@@ -21,12 +21,12 @@ use super::format::{GroupField, Key, corrupt};
 use super::store::{Change, Store};
 use crate::backend::AnyCodec;
 use crate::backend::dead_letter::{decode_dead_letter, encode_dead_letter};
+use crate::dead_letter::AnyDeadLetter;
+use crate::error::StorageError;
 use crate::group::dead_letters::{
     DeadLetterChanges, DeadLetterIds, DeadLetterQueue, DeadLetterStore,
 };
 use crate::sync::unwind::ContainedArc;
-use crate::types::dead_letter::AnyDeadLetter;
-use crate::types::storage::StorageError;
 
 /// The first id of a group is random, so that a salvage cannot mistake the rows of a deleted group
 /// for those of a later one with its name.

@@ -10,10 +10,10 @@ use super::store::{Change, Store};
 use super::withheld;
 use crate::backend::AnyCodec;
 use crate::backend::group::{Checkpoint, PartitionHandle, Resumed, Withheld, take_changes};
+use crate::error::StorageError;
 use crate::group::{GroupState, RestoredGroup, TopicLogs};
 use crate::log::ClockReading;
 use crate::ring::GatingSequence;
-use crate::types::storage::StorageError;
 
 /// The withheld ranges that a group keeps for a future stage if it has never had one. Otherwise its
 /// memory would grow with the number of its dead letters. The loom models need a low limit.

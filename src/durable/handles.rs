@@ -11,9 +11,9 @@ use super::writer;
 use crate::broker::handle::Broker;
 use crate::broker::topic::Topic;
 use crate::config::BrokerConfig;
+use crate::error::Error;
 use crate::executor::mode::{Mode, Waits, complete};
-use crate::types::Position;
-use crate::types::error::Error;
+use crate::position::Position;
 
 impl Broker {
     /// Opens a broker whose [durable](crate::durable) topics are stored in `directory`, which is

@@ -9,9 +9,9 @@ use serde::de::DeserializeOwned;
 use super::config::StorageConfig;
 use super::format::{GroupField, Key, PartitionRow, TopicField, TopicRow, parse};
 use super::store::{Change, Row, Store, Visitor};
+use crate::error::StorageError;
+use crate::stats::StorageStats;
 use crate::sync::preemption_point;
-use crate::types::stats::StorageStats;
-use crate::types::storage::StorageError;
 
 /// A store whose contents a loom model can inspect. Its lock is the standard library's, so it adds
 /// no synchronization to a model.

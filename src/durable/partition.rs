@@ -9,15 +9,15 @@ use super::format::{Chunk, ChunkBuilder, DelayedRow, Key, PartitionRow, TopicRow
 use super::retention::Removable;
 use super::store::Change;
 use crate::backend::AnyCodec;
+use crate::error::{StorageError, StorageErrorKind};
 use crate::log::{ExternalLog, Log, NoRoom, expiry};
+use crate::position::LogStart;
 use crate::ring::Reader;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::ContainedArc;
 use crate::sync::yield_now;
 use crate::time::Timestamp;
 use crate::trace;
-use crate::types::LogStart;
-use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::Registration;
 
 /// The disk space that one transaction frees. It is well above what one can add, so that retention

@@ -44,10 +44,10 @@ use std::sync::Arc;
 use super::catalog::{group_names, read_group, read_rows};
 use super::format::{GroupField, GroupRow, Key, TopicRow};
 use super::store::Store;
+use crate::error::StorageError;
 use crate::group::GroupState;
 use crate::log::{Log, RunningOffset};
-use crate::types::policy::{Overflow, RetentionPolicy, WhenFull};
-use crate::types::storage::StorageError;
+use crate::policy::{Overflow, RetentionPolicy, WhenFull};
 
 /// What the groups allow retention to remove from one partition.
 #[derive(Clone, Default)]

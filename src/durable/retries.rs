@@ -20,10 +20,10 @@ use super::store::{Change, Store};
 use crate::backend::group::{
     Checkpoint, LastError, PartitionChanges, PartitionHandle, Unsettled, Version, WaitingRecord,
 };
+use crate::error::StorageError;
 use crate::group::GroupState;
 use crate::log::ClockReading;
 use crate::time::Timestamp;
-use crate::types::storage::StorageError;
 
 /// Reads the unsettled records of a partition whose stored records end at `log_end`.
 pub(super) fn restore(

@@ -14,12 +14,11 @@ use super::store::Store;
 use super::topic::TopicWriter;
 use crate::backend::Declaration;
 use crate::backend::catalog::StoredTopicInfo;
+use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::time::Clock;
 use crate::trace;
-use crate::types::error::Error;
-use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{CancellationToken, Registration, Sleep, WaitList};
 
 pub(super) enum Request {

@@ -2,8 +2,8 @@
 
 use std::ops::{ControlFlow, Range};
 
-use crate::types::stats::StorageStats;
-use crate::types::storage::StorageError;
+use crate::error::StorageError;
+use crate::stats::StorageStats;
 
 /// One change in a transaction.
 pub(crate) enum Change {

@@ -19,13 +19,12 @@ use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewGroup, NewTopic, TopicHost};
+use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
 use crate::log::{Epochs, ExternalLog};
+use crate::policy::WhenFull;
+use crate::position::LogStart;
 use crate::sync::unwind::ContainedArc;
-use crate::types::LogStart;
-use crate::types::error::Error;
-use crate::types::policy::WhenFull;
-use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::CancellationToken;
 
 /// The largest encoded value. The database could not store a row of three times this size.

@@ -16,12 +16,12 @@ use super::share::{Shares, Usage};
 use super::store::{Change, Store};
 use crate::backend::group::PartitionHandle;
 use crate::backend::{AnyCodec, TopicHost};
+use crate::error::{StorageError, StorageErrorKind};
 use crate::group::GroupState;
 use crate::log::ClockReading;
 use crate::ring::GatingSequence;
 use crate::sync::unwind::ContainedArc;
 use crate::time::{Clock, Timestamp};
-use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::CancellationToken;
 
 /// The writer's state for one topic.

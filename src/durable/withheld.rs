@@ -19,7 +19,7 @@ use super::catalog::{read_row, read_rows};
 use super::format::{GroupField, Key, WithheldRow};
 use super::store::{Change, Store};
 use crate::backend::group::Withheld;
-use crate::types::storage::StorageError;
+use crate::error::StorageError;
 
 /// The number of offsets in a block. Its row has at most half as many ranges.
 const BLOCK_LEN: u64 = 1024;

@@ -51,12 +51,11 @@ use super::share::Shares;
 use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::store::Change;
 use super::topic::TopicWriter;
+use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::executor::{Job, Runtime, Step, with_stack_for};
 use crate::group::GroupState;
 use crate::log::ClockReading;
 use crate::time::Timestamp;
-use crate::types::error::Error;
-use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{Registration, Sleep};
 
 #[cfg(ringlog_loom)]

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use super::mode::{Mode, Waits};
 use super::task::{Job, Step};
+use crate::error::Error;
 use crate::sync::Mutex;
-use crate::types::error::Error;
 use crate::wait::CancellationToken;
 
 /// Returns the result of `call`, which may block.

@@ -14,7 +14,7 @@ use super::spawn::Executor;
 use super::stack::thread_builder;
 use super::task::{Job, Step, Task};
 use super::turn::Turn;
-use crate::types::error::Error;
+use crate::error::Error;
 use crate::wait::{WaitStrategy, hook};
 
 /// The size of the largest payload type for which a pool thread has enough stack.

@@ -8,9 +8,9 @@ use std::task::Waker;
 
 use super::alarm::{Alarm, AlarmSet, RemovedWakers, Schedule};
 use super::task::{Job, Step};
+use crate::error::Error;
 use crate::sync::{Mutex, unwind};
 use crate::time::{Clock, Timestamp};
-use crate::types::error::Error;
 use crate::wait::Sleep;
 
 /// Schedules wake-ups. Dropping this stops the timer's task.

@@ -13,9 +13,9 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::task::{Job, Step};
+use crate::error::Error;
 use crate::sync::Mutex;
 use crate::time::Clock;
-use crate::types::error::Error;
 use crate::wait::{ExclusiveList, Registration, Sleep, WaitList, WaitQueue, Watched};
 
 /// The time between two inspections. A busy topic keeps the watchdog inspecting, and one

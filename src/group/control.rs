@@ -8,11 +8,11 @@ use super::target::{needs_io, prepare_target, resolve_target};
 use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::progress::Progress;
 use crate::delivery::window::Window;
+use crate::error::Error;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
+use crate::policy::StartAt;
 use crate::sync::atomic::Ordering::Relaxed;
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
 
 impl GroupState {
     /// Fences all deliveries of a partition and continues at `target`. Returns its offset.

@@ -14,11 +14,11 @@ use super::topic::TopicLogs;
 use crate::delivery::checkpoint::{Resumed, Unsettled};
 use crate::delivery::source::Upstream;
 use crate::delivery::withheld::Withheld;
+use crate::error::Error;
 use crate::executor::Runtime;
+use crate::policy::StartAt;
 use crate::sync::Mutex;
 use crate::sync::atomic::AtomicBool;
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
 use crate::wait::CancellationToken;
 
 /// The state with which a group of a durable topic resumes.

@@ -19,15 +19,14 @@ use std::sync::Arc;
 
 use rangemap::RangeSet;
 
+use crate::dead_letter::{AnyDeadLetter, DeadLetterId, Details};
+use crate::error::{Error, StorageError};
 use crate::executor::mode::Waits;
 use crate::executor::offload;
+use crate::position::Position;
 use crate::ring::{CopiedRecords, Reader};
 use crate::sync::Mutex;
 use crate::sync::unwind::{self, ContainedArc};
-use crate::types::Position;
-use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId, Details};
-use crate::types::error::Error;
-use crate::types::storage::StorageError;
 
 /// The number of stored dead letters that also stay in memory. These keep the types of their
 /// errors, and can be read after the broker has closed.

@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use super::state::GroupState;
 use crate::delivery::window::Window;
-use crate::sync::atomic::Ordering::Relaxed;
-use crate::types::Position;
-use crate::types::error::Error;
-use crate::types::policy::WhenFull;
-use crate::types::stats::{
+use crate::error::Error;
+use crate::policy::WhenFull;
+use crate::position::Position;
+use crate::stats::{
     Counters, DeliveryState, Diagnosis, GroupPartitionStats, GroupStats, PartitionStatus,
     RetryBlocking,
 };
+use crate::sync::atomic::Ordering::Relaxed;
 
 /// The most waiting records that a diagnosis describes.
 const MAX_NEXT_RETRIES: usize = 5;

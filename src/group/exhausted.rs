@@ -13,14 +13,14 @@ use super::exhausted_queue::{Cause, ExhaustedQueue};
 use super::loading::{DiskAccess, READ_THREAD};
 use super::membership::Worker;
 use super::state::GroupState;
+use crate::dead_letter::{AnyDeadLetter, Details, Undecodable};
 use crate::delivery::source::{Fetched, Redriven};
 use crate::delivery::window::Exhausted;
+use crate::error::Failure;
 use crate::executor::{Job, Step};
+use crate::position::Position;
 use crate::ring::Reader;
 use crate::trace;
-use crate::types::Position;
-use crate::types::dead_letter::{AnyDeadLetter, Details, Undecodable};
-use crate::types::failure::Failure;
 use crate::wait::CancellationToken;
 
 /// Where the dead letters of a delivery get their payloads.

@@ -11,10 +11,10 @@ use std::collections::VecDeque;
 use std::error::Error;
 
 use crate::delivery::window::Exhausted;
+use crate::position::Position;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
-use crate::types::Position;
 
 /// The failure that has exhausted some records of one partition.
 #[derive(Clone)]

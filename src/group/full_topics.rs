@@ -1,8 +1,8 @@
 //! The full topics that are holding a group up. Only the diagnosis of a stall reads them.
 
+use crate::error::refusal::Backpressure;
+use crate::position::Position;
 use crate::sync::Mutex;
-use crate::types::Position;
-use crate::types::refusal::Backpressure;
 
 #[derive(Default)]
 pub(crate) struct FullTopics(Mutex<State>);

@@ -12,10 +12,10 @@ use std::sync::{Arc, Weak};
 use std::task::Waker;
 
 use crate::delivery::source::Upstream;
+use crate::error::Error;
 use crate::executor::{Runtime, Scheduler, Waiter};
 use crate::log::Log;
 use crate::sync::Mutex;
-use crate::types::error::Error;
 use crate::wait::{Arming, ExclusiveList, Registration};
 
 pub(crate) struct IdleMembers {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::state::GroupState;
-use crate::types::stats::Retry;
+use crate::stats::Retry;
 
 /// One attempt at a record.
 #[derive(Clone, PartialEq, Eq)]

@@ -19,7 +19,7 @@
 //! - [`control`]: seeking, pausing and saving offsets.
 //! - [`retries`]: listing the waiting records, and ending the wait of one.
 //! - [`liveness`]: whether the group can still advance, for those who wait for it.
-//! - [`diagnosis`], [`full_topics`], [`last_error`] and `inspection`: stats and explanations.
+//! - [`diagnosis`], [`full_topics`], [`report`] and `inspection`: stats and explanations.
 //!
 //! [`current`] says which group's handler a thread is running.
 

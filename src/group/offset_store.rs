@@ -1,13 +1,11 @@
 //! Loading and saving a group's offsets in a store that the user provides.
 
 use super::topic::TopicLogs;
-use crate::sync::Mutex;
-use crate::sync::unwind;
+use crate::error::{Error, StorageError, StorageErrorKind};
+use crate::position::Position;
+use crate::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
+use crate::sync::{Mutex, unwind};
 use crate::trace::{self, Origin};
-use crate::types::Position;
-use crate::types::error::Error;
-use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 
 /// Returns the offset that `store` has for a group in one partition of this instance of the topic.
 pub(super) fn load_offset(

@@ -7,14 +7,14 @@ use super::exhausted_queue::ExhaustedQueue;
 use super::filter::PartitionFilter;
 use super::settings::Settings;
 use super::target::resolve_target;
+use crate::dead_letter::DeadLetterId;
 use crate::delivery::checkpoint::Resumed;
 use crate::delivery::cursor::{Cursor, CursorLimits};
 use crate::delivery::source::{Copies, FilterAhead, Source, Upstream};
 use crate::log::Log;
+use crate::policy::StartAt;
+use crate::position::LogStart;
 use crate::sync::Mutex;
-use crate::types::LogStart;
-use crate::types::dead_letter::DeadLetterId;
-use crate::types::policy::StartAt;
 
 /// Where a new group starts in one partition.
 pub(super) struct Start {

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use super::filter::PartitionFilter;
 use super::loading::DiskAccess;
 use super::state::GroupState;
+use crate::dead_letter::Undecodable;
 use crate::delivery::intake::SkipReason;
 use crate::delivery::source::{Fetched, Redriven, UpstreamState};
 use crate::delivery::wake_on::WakeOn;
 use crate::log::expiry;
+use crate::position::{LogStart, Position};
 use crate::ring::Reader;
 use crate::time::Timestamp;
-use crate::types::dead_letter::Undecodable;
-use crate::types::{LogStart, Position};
 
 /// What a member does after [`GroupState::handle_lost`].
 pub(crate) enum AfterMiss {

@@ -17,15 +17,15 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::state::GroupState;
+use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::delivery::progress::Progress;
 use crate::delivery::source::{KeyHashes, Redriven};
 use crate::delivery::window::{RecordCopy, RedrivenRecord};
+use crate::error::Error;
+use crate::position::Position;
 use crate::ring::{CopiedRecords, Reader};
+use crate::stats::redrive::RedriveRefusal;
 use crate::sync::unwind;
-use crate::types::Position;
-use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
-use crate::types::error::Error;
-use crate::types::redrive::RedriveRefusal;
 use crate::wait::Sleep;
 
 /// The result of step 1.

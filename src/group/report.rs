@@ -2,10 +2,10 @@
 
 use super::state::GroupState;
 use crate::delivery::window::LastError;
-use crate::types::Position;
-use crate::types::causes::WithCauses;
-use crate::types::close_report::GroupReport;
-use crate::types::stats::{RecordError, Retry};
+use crate::error::causes::WithCauses;
+use crate::position::Position;
+use crate::stats::close_report::GroupReport;
+use crate::stats::{RecordError, Retry};
 
 /// The number of a partition's waiting records that are searched for one that has failed.
 const MAX_SEARCHED: usize = 1024;

@@ -3,11 +3,10 @@
 use super::loading::DiskAccess;
 use super::state::GroupState;
 use crate::delivery::progress::Progress;
+use crate::error::{Error, Failure};
+use crate::position::Position;
 use crate::ring::Reader;
-use crate::types::Position;
-use crate::types::error::Error;
-use crate::types::failure::Failure;
-use crate::types::stats::Retry;
+use crate::stats::Retry;
 
 impl GroupState {
     /// Returns up to `limit` waiting records of one partition, from a position on.

@@ -7,13 +7,13 @@ use super::filter::BatchFilter;
 use super::stored_settings::SettingsOrigin;
 use crate::delivery::config::WindowConfig;
 use crate::delivery::source::{CopyRecords, KeyHashes};
+use crate::error::Error;
 use crate::log::Log;
+use crate::policy::{Assignor, StartAt};
 use crate::ring::{Reader, UNLIMITED};
+use crate::store::OffsetStore;
 use crate::sync::unwind::ContainedArc;
 use crate::trace::Histograms;
-use crate::types::error::Error;
-use crate::types::policy::{Assignor, StartAt};
-use crate::types::store::OffsetStore;
 
 /// Replaces the key hashes with those of the records that a reader has borrowed.
 pub(crate) type HashKeys = dyn Fn(&Reader, &mut KeyHashes) + Send + Sync;

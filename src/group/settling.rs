@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use super::exhausted::Payloads;
 use super::state::GroupState;
+use crate::delivery::MemberId;
 use crate::delivery::intake::{Check, FilterResult};
 use crate::delivery::window::{DeliveryId, LastError, Outcome, SettleErrorKind, Settled};
+use crate::error::{Failure, SettleError};
+use crate::position::Position;
 use crate::ring::Reader;
 use crate::sync::unwind;
 use crate::trace;
-use crate::types::error::SettleError;
-use crate::types::failure::Failure;
-use crate::types::{MemberId, Position};
 
 /// What a member does with records that it has received.
 pub(crate) enum Action {

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use crate::types::policy::{Order, Overflow};
-use crate::types::retry::RetryPolicy;
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::error::{StorageError, StorageErrorKind};
+use crate::policy::{Order, Overflow, RetryPolicy};
 
 /// The settings that a declaration has set explicitly. The fields are part of the file format,
 /// and of the layout on a server.

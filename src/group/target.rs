@@ -5,10 +5,10 @@
 
 use super::offset_store::load_offset;
 use super::topic::TopicLogs;
+use crate::error::Error;
 use crate::log::Log;
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
-use crate::types::store::OffsetStore;
+use crate::policy::StartAt;
+use crate::store::OffsetStore;
 
 /// Rejects a start beyond the end of the log. Unlike a seek, the creation of a group has no result
 /// that would show that it receives earlier records than it has asked for.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::log::Log;
+use crate::position::Position;
 use crate::trace::Tracer;
-use crate::types::Position;
 
 /// The name and the logs of a topic.
 pub(crate) struct TopicLogs {

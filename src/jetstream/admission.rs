@@ -14,8 +14,8 @@ use tokio::time::sleep;
 
 use super::permissions::PublishPermissions;
 use super::streams::Streams;
+use crate::error::{StorageError, StorageErrorKind};
 use crate::sync::Mutex;
-use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The part of a size limit that is reserved for the message id.
 pub(super) const HEADER_LEN: usize = 128;

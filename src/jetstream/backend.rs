@@ -22,20 +22,20 @@ use crate::backend::dead_letter::encode_uncopied_payloads;
 use crate::backend::group::PartitionHandle;
 use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::backend::topic_settings::TopicSettings;
-use crate::backend::{AnyCodec, Backend, Backlog, Capability, NewGroup, NewTopic, TopicBackend};
+use crate::backend::{
+    AnyCodec, Backend, Backlog, Capability, Extent, NewGroup, NewTopic, TopicBackend,
+};
+use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
+use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::executor::mode::Waits;
 use crate::group::{GroupState, Member, RestoredGroup, TopicLogs};
 use crate::log::{Log, LogConfig};
+use crate::policy::{RetentionPolicy, StartAt, WhenFull};
+use crate::position::Position;
 use crate::ring::SlotLayout;
+use crate::stats::{Diagnosis, Limit, PartitionStatus, RedriveReport, Retry};
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
-use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
-use crate::types::policy::{RetentionPolicy, WhenFull};
-use crate::types::stats::{Diagnosis, Limit, PartitionStatus, RedriveReport, Retry};
-use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::types::{Extent, Position};
 
 /// Returns the error for a setting or a call that a remote topic does not have.
 pub(crate) fn unsupported(field: &'static str) -> Error {

@@ -18,15 +18,14 @@ use super::streams::RecordId;
 use crate::backend::AnyCodec;
 use crate::backend::decode::{decode_records, undecodable};
 use crate::backend::group::{PartitionHandle, PartitionState};
+use crate::error::StorageError;
 use crate::group::GroupState;
 use crate::log::{ExternalLog, Log, Read, ReadStored};
+use crate::position::{LogStart, Position};
 use crate::ring::GatingSequence;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
-use crate::types::LogStart;
-use crate::types::Position;
-use crate::types::storage::StorageError;
 
 /// The most records, and the most memory for their slots, that one read decodes.
 const MAX_READ_RECORDS: usize = 256;

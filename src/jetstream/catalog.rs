@@ -8,12 +8,11 @@ use futures_util::future::try_join_all;
 use super::group::process_name;
 use super::partition::Entry;
 use super::server::Server;
-use super::stored_settings;
-use super::stream_config;
 use super::streams::{PartitionStream, read_key};
+use super::{stored_settings, stream_config};
 use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};
+use crate::error::StorageError;
 use crate::group::StoredSettings;
-use crate::types::storage::StorageError;
 
 /// The state of a partition's stream. The default is that of one which is missing, as it is while
 /// its topic is being created or deleted.

@@ -11,10 +11,10 @@ use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::backend::group::{PartitionState, Unsettled, WaitingRecord, WindowConfig};
+use crate::error::Error;
 use crate::log::ClockReading;
 use crate::ring::UNLIMITED;
 use crate::time::Timestamp;
-use crate::types::error::Error;
 
 /// The default and the maximum of `max_waiting`. An owner rewrites its list several times a second.
 pub(super) const MAX_WAITING: u64 = 8192;

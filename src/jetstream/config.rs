@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_nats::ConnectOptions;
 
-use crate::types::error::Error;
+use crate::error::Error;
 
 /// The settings of [`Broker::connect`](crate::Broker::connect).
 ///

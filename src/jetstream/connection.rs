@@ -15,11 +15,10 @@ use super::outbox::{Outbox, Outboxes};
 use super::server::{Server, connect_failed};
 use super::streams::Streams;
 use super::tasks::{POLL_INTERVAL, Tasks};
+use crate::backend::Extent;
+use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::executor::mode::Waits;
 use crate::sync::Mutex;
-use crate::types::Extent;
-use crate::types::error::Error;
-use crate::types::storage::{StorageError, StorageErrorKind};
 
 pub(crate) struct Connection {
     pub(super) server: Server,

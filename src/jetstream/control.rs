@@ -18,7 +18,7 @@ use crate::backend::group::{PartitionHandle, WaitingRecord};
 use crate::executor::mode::{Mode, Waits};
 use crate::executor::offload;
 use crate::group::GroupState;
-use crate::types::Position;
+use crate::position::Position;
 
 /// How the wait of a record ends.
 #[derive(Clone, Copy)]

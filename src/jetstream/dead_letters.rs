@@ -16,13 +16,13 @@ use super::streams::Streams;
 use crate::backend::AnyCodec;
 use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
 use crate::backend::redrive::prepare;
+use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
+use crate::error::StorageError;
 use crate::group::{GroupState, PreparedRedrive};
+use crate::position::Position;
+use crate::stats::redrive::RedriveRefusal;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
-use crate::types::Position;
-use crate::types::dead_letter::{AnyDeadLetter, DeadLetterId};
-use crate::types::redrive::RedriveRefusal;
-use crate::types::storage::StorageError;
 
 const PARTITION: &str = "Ringlog-Partition";
 const OFFSET: &str = "Ringlog-Offset";

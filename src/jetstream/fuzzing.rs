@@ -13,8 +13,8 @@ use super::stored_message::StoredMessage;
 use super::{checkpoint, dead_letters, stream_config};
 use crate::backend::codec::{Json, erase};
 use crate::backend::dead_letter::decode_dead_letter;
+use crate::message::Message;
 use crate::time::Timestamp;
-use crate::types::message::Message;
 
 const PARTITIONS: u32 = 5;
 

@@ -19,17 +19,16 @@ use super::redrive::Candidate;
 use super::sessions::{Observations, ReadFailures, Sessions};
 use super::streams::Streams;
 use super::tasks::{AbortOnDrop, BackgroundError, POLL_INTERVAL, unfinished, unique_id};
-use crate::backend::{AnyCodec, Backlog};
+use crate::backend::{AnyCodec, Backlog, Extent};
+use crate::dead_letter::DeadLetterId;
+use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::group::GroupState;
+use crate::policy::StartAt;
+use crate::position::Position;
+use crate::stats::Retry;
+use crate::stats::redrive::RedriveReport;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
-use crate::types::dead_letter::DeadLetterId;
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
-use crate::types::redrive::RedriveReport;
-use crate::types::stats::Retry;
-use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::types::{Extent, Position};
 
 /// The owner and the committed offset of one partition of a remote group, as the server has them.
 #[derive(Clone, Debug, PartialEq, Eq)]

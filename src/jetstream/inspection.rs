@@ -25,12 +25,11 @@ use crate::backend::inspection::{
     GroupOnServer, Inspect, InspectServer, PartitionOnServer, ServerStatus,
 };
 use crate::backend::operation::{BoxFuture, Operation, ready};
+use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::executor::mode::Waits;
+use crate::message::envelope::Envelope;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
-use crate::types::envelope::Envelope;
-use crate::types::error::Error;
-use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The most messages that one read requests at the same time.
 const READ_LEN: u64 = 32;

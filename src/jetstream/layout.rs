@@ -15,9 +15,9 @@ use bytes::Bytes;
 use super::headers::{self, Headers};
 use crate::backend::AnyCodec;
 use crate::backend::codec::{Codec, CodecError, erase};
+use crate::message::envelope::{self, Envelope};
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
-use crate::types::envelope::{self, Envelope};
 
 const ID: &str = "Ringlog-Message-Id";
 const KEY: &str = "Ringlog-Message-Key";

@@ -30,11 +30,10 @@ use super::admission::{Admission, HEADER_LEN};
 use super::dependents::{Dependents, FailureCounts, Publishes};
 use super::streams::Streams;
 use super::tasks::{AbortOnDrop, POLL_INTERVAL, unfinished, unique_id};
+use crate::error::{Error, StorageError, StorageErrorKind};
+use crate::position::Position;
 use crate::sync::{Mutex, unwind};
 use crate::trace;
-use crate::types::Position;
-use crate::types::error::Error;
-use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{Registration, WaitList};
 
 /// An outbox accepts no record while it has this many bytes.

@@ -26,13 +26,13 @@ use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{AbortOnDrop, BackgroundError, POLL_INTERVAL, unique_id};
 use crate::backend::Backlog;
 use crate::backend::group::{PartitionHandle, Unsettled, WaitingRecord};
+use crate::error::{StorageError, StorageErrorKind};
 use crate::group::GroupState;
 use crate::log::Log;
+use crate::policy::StartAt;
+use crate::position::Position;
+use crate::stats::{RedriveReport, Retry};
 use crate::sync::Mutex;
-use crate::types::Position;
-use crate::types::policy::StartAt;
-use crate::types::stats::{RedriveReport, Retry};
-use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// An owner that has no reason to expect a change reads its entry once in this many heartbeats. That
 /// reveals a deleted key, or a seek whose process has died before it could announce it.

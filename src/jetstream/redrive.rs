@@ -21,11 +21,11 @@ use tokio::time::timeout;
 use super::dead_letters::{DeadLetterStream, StoredRedrive};
 use super::requests::Request;
 use super::tasks::{AbortOnDrop, POLL_INTERVAL};
+use crate::dead_letter::DeadLetterId;
+use crate::error::StorageError;
 use crate::group::{GroupState, PreparedRedrive};
-use crate::types::Position;
-use crate::types::dead_letter::DeadLetterId;
-use crate::types::redrive::{RedriveRefusal, RedriveReport};
-use crate::types::storage::StorageError;
+use crate::position::Position;
+use crate::stats::redrive::{RedriveRefusal, RedriveReport};
 
 /// The most dead letters that one task reads, and that it deletes. A task that fails starts again.
 const MAX_PER_TASK: usize = 128;

@@ -11,7 +11,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::dead_letter::DeadLetterId;
+use crate::dead_letter::DeadLetterId;
 
 /// The most requests in an entry, which each commit writes again.
 const MAX_REQUESTS: usize = 2048;

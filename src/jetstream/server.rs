@@ -20,9 +20,9 @@ use tokio::time::sleep;
 use super::config::JetStreamConfig;
 use super::failover::Failover;
 use super::tasks::POLL_INTERVAL;
+use crate::error::storage::StorageErrorKind as Kind;
+use crate::error::{Error, StorageError};
 use crate::time::Timestamp;
-use crate::types::error::Error;
-use crate::types::storage::{StorageError, StorageErrorKind as Kind};
 
 /// On a cluster of older servers, two compare-and-sets of one revision can both succeed.
 const MIN_VERSION: [u64; 3] = [2, 10, 27];

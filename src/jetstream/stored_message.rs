@@ -13,8 +13,8 @@ use serde_json::json;
 
 use super::headers::{self, Defect, Headers};
 use super::server::{Server, request_failed, timestamp};
+use crate::error::StorageError;
 use crate::time::Timestamp;
-use crate::types::storage::StorageError;
 
 /// The message to request.
 pub(super) enum Lookup<'a> {

@@ -8,10 +8,9 @@ use futures_util::future::try_join_all;
 use super::group::Coordinator;
 use super::partition::Entry;
 use super::streams::Streams;
+use crate::error::{Error, StorageError};
 use crate::group::StoredSettings;
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
-use crate::types::storage::StorageError;
+use crate::policy::StartAt;
 
 /// The last part of the entry's key.
 pub(super) const KEY: &str = "settings";

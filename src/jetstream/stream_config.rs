@@ -8,8 +8,9 @@ use async_nats::jetstream::stream::{Config, DiscardPolicy};
 
 use super::tasks::unique_id;
 use crate::backend::topic_settings::TopicSettings;
-use crate::types::MAX_PARTITIONS;
-use crate::types::storage::{StorageError, StorageErrorKind as Kind};
+use crate::error::StorageError;
+use crate::error::storage::StorageErrorKind as Kind;
+use crate::position::MAX_PARTITIONS;
 
 /// In the metadata of a partition's stream, a random id that distinguishes the stream from an
 /// earlier one with the same name.

@@ -35,10 +35,10 @@ use super::stored_message::StoredMessage;
 use super::streams::{PartitionStream, RecordId, Streams};
 use super::tasks::{BackgroundError, POLL_INTERVAL};
 use crate::backend::group::{PartitionHandle, PartitionState, Version};
+use crate::error::{StorageError, StorageErrorKind};
 use crate::group::GroupState;
 use crate::log::Log;
 use crate::time::Timestamp;
-use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::Sleep;
 
 /// The most records and bytes to ask for at once. The consumer makes up to two such requests.

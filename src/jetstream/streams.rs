@@ -21,10 +21,10 @@ use super::stored_message::{Lookup, StoredMessage};
 use super::stream_config::{self, LOG_ID};
 use crate::backend::Declaration;
 use crate::backend::topic_settings::TopicSettings;
+use crate::error::storage::StorageErrorKind as Kind;
+use crate::error::{Error, StorageError};
+use crate::policy::StartAt;
 use crate::time::Timestamp;
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
-use crate::types::storage::{StorageError, StorageErrorKind as Kind};
 
 /// The revision of a key that has never been written.
 const NO_REVISION: u64 = 0;

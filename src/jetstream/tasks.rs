@@ -14,11 +14,10 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
+use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::executor::mode::{Mode, Waits};
 use crate::sync::Mutex;
 use crate::trace;
-use crate::types::error::Error;
-use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::Sleep;
 
 /// The time between commits, and between attempts after a failure.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::policy::{RetentionPolicy, WhenFull};
 use crate::ring::{RingConfig, SlotLayout};
-use crate::types::policy::{RetentionPolicy, WhenFull};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogConfig {

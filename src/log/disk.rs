@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::state::Log;
 use crate::ring::{GatingRole, GatingSequence};
-use crate::types::stats::PartitionStatus;
+use crate::stats::PartitionStatus;
 
 /// The oldest record that a running group needs.
 pub(crate) struct RunningOffset {

@@ -22,14 +22,14 @@ use std::sync::{Arc, OnceLock};
 
 use super::epochs::Epochs;
 use super::retention_clock::RetentionClock;
+use crate::dead_letter::Undecodable;
+use crate::error::StorageError;
+use crate::position::LogStart;
 use crate::ring::{CopiedRecords, GatingSequence};
 use crate::sync::Mutex;
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::time::Timestamp;
-use crate::types::LogStart;
-use crate::types::dead_letter::Undecodable;
-use crate::types::storage::StorageError;
 use crate::wait::WaitList;
 
 /// The result of [`ReadStored::read`].

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::new_record::{Limit, QueueId};
 use super::state::Log;
 use crate::ring::{GatingRole, GatingSequence, UNLIMITED};
-use crate::types::stats::PartitionStatus;
+use crate::stats::PartitionStatus;
 
 /// The group that keeps publishers waiting.
 pub(crate) struct GatingGroup {

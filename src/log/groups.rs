@@ -19,9 +19,9 @@ use std::sync::Arc;
 
 use super::state::Log;
 use crate::ring::{GatingRole, GatingSequence};
+use crate::stats::PartitionStatus;
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::fence;
-use crate::types::stats::PartitionStatus;
 
 impl Log {
     /// Keeps publishers within `capacity` records of an offset while `f` runs, so that `f` can add
@@ -133,9 +133,9 @@ mod tests {
 
     use super::*;
     use crate::log::LogConfig;
+    use crate::policy::{RetentionPolicy, WhenFull};
     use crate::ring::{SlotLayout, UNLIMITED};
     use crate::time::ManualClock;
-    use crate::types::policy::{RetentionPolicy, WhenFull};
 
     /// Returns a log with one record and a group at that record. A remover has raised
     /// `removing_end` past the record, and has not removed it.

@@ -1,7 +1,7 @@
 //! Checking that the allocator can provide the memory which a new topic takes at once.
 
+use crate::error::Error;
 use crate::ring::RingConfig;
-use crate::types::error::Error;
 
 /// The most bytes that the page tables may take if a topic allocates its pages as it fills.
 ///

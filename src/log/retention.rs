@@ -3,13 +3,13 @@
 
 use super::retention_clock::expiry;
 use super::state::Log;
+use crate::error::StorageError;
+use crate::policy::WhenFull;
+use crate::position::LogStart;
 use crate::ring::{GatingRole, GatingSequence, UNLIMITED};
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::fence;
 use crate::time::Timestamp;
-use crate::types::LogStart;
-use crate::types::policy::WhenFull;
-use crate::types::storage::StorageError;
 use crate::wait::Sleep;
 
 impl Log {

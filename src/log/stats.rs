@@ -6,10 +6,10 @@
 //! it reports stats.
 
 use super::state::Log;
+use crate::policy::RetentionPolicy;
 use crate::ring::{GatingRole, GatingSequence, UNLIMITED};
+use crate::stats::PartitionStats;
 use crate::sync::atomic::Ordering::Relaxed;
-use crate::types::policy::RetentionPolicy;
-use crate::types::stats::PartitionStats;
 
 impl Log {
     /// Counts a publish that has to wait for capacity.

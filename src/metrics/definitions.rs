@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use metrics::{Unit, describe_counter, describe_gauge};
 
-use crate::types::stats::{GroupPartitionStats, GroupStats, PartitionStats, StorageStats};
+use crate::stats::{GroupPartitionStats, GroupStats, PartitionStats, StorageStats};
 
 /// A metric's name, its `reason` label if it has one, its description and its value in an `S`.
 pub(super) type Metric<S> = (&'static str, Option<&'static str>, &'static str, Value<S>);

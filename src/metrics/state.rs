@@ -12,8 +12,8 @@ use super::definitions::{
 use super::names::{Names, UNNAMED};
 use super::samples::Samples;
 use crate::broker::monitor::{GroupSnapshot, Identity, TopicSnapshot};
+use crate::stats::StorageStats;
 use crate::time::Timestamp;
-use crate::types::stats::StorageStats;
 
 /// A topic, a partition, a group or a group's partition, either by its name or by its labels.
 #[derive(Clone, PartialEq, Eq, Hash)]

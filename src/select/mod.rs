@@ -12,7 +12,7 @@ use std::fmt;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use crate::types::error::RecvError;
+use crate::error::RecvError;
 use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, WaitStrategy};
 #[cfg(target_os = "linux")]
 pub use eventfd::EventFd;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{fmt, iter, mem};
 
 use super::state::State;
-use crate::types::error::RecvError;
+use crate::error::RecvError;
 use crate::wait::{Parker, Registration, Sleep};
 
 /// Receives the keys of a [`Table`](super::Table) that have changed, each with its newest value.

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::config::{GroupConfig, MemberConfig};
 use crate::executor::Executor;
-use crate::types::policy::StartAt;
+use crate::policy::StartAt;
 use crate::wait::WaitStrategy;
 
 /// The most records that the handler takes at once. It clones only one record of each key in a

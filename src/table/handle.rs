@@ -15,7 +15,7 @@ use super::state::State;
 use super::writer::Writer;
 use crate::broker::group::Group;
 use crate::broker::topic::Topic;
-use crate::types::error::Error;
+use crate::error::Error;
 use crate::wait::{Parker, Sleep};
 
 /// The latest record of each key of a topic; see the [module's documentation](super).

@@ -34,11 +34,11 @@ use archery::ArcK;
 use rpds::HashTrieMap;
 use rustc_hash::FxBuildHasher;
 
+use crate::error::Error;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::atomic::{AtomicBool, AtomicU64};
 use crate::sync::{ArcCell, EpochCell, SpscQueue};
 use crate::time::Clock;
-use crate::types::error::Error;
 use crate::wait::{Registration, Wait, WaitList, WaitStrategy};
 
 /// A persistent map. See `sync::slab` for the choice of `ArcK`.

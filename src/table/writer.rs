@@ -9,9 +9,9 @@ use rustc_hash::FxHashMap;
 use super::config::KeyFn;
 use super::state::{Entry, State};
 use crate::driver::batch::Batch;
+use crate::error::Failure;
+use crate::stats::GroupStats;
 use crate::sync::unwind;
-use crate::types::failure::Failure;
-use crate::types::stats::GroupStats;
 
 /// The handler's own state. Dropping it tells the readers that the table has stopped.
 pub(super) struct Writer<K, T> {

@@ -8,7 +8,7 @@ use redb::{BackendError, StorageBackend};
 
 use crate::durable::StorageConfig;
 use crate::durable::database::RedbStore;
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::error::{StorageError, StorageErrorKind};
 
 /// The unit that a power failure keeps or loses as a whole.
 const SECTOR_LEN: usize = 512;

@@ -5,9 +5,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::driver::record::Record;
-use crate::types::Position;
-use crate::types::failure::Failure;
-use crate::types::message::Message;
+use crate::error::Failure;
+use crate::message::Message;
+use crate::position::Position;
 
 /// Creates handlers that acknowledge every record and keep a clone of its payload.
 ///

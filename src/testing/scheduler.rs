@@ -8,9 +8,9 @@ use std::{io, mem};
 
 use crate::config::BrokerConfig;
 use crate::executor::{Executor, Step, Task};
+use crate::message::SequentialIds;
 use crate::sync::Mutex;
 use crate::time::{Clock, ManualClock, Timestamp};
-use crate::types::message::SequentialIds;
 
 /// The number of steps after which a call is assumed never to end.
 const MAX_STEPS: u32 = 250_000;

@@ -82,7 +82,7 @@ impl Simulator {
         seed: u64,
         storage: crate::durable::StorageConfig,
         mut config: BrokerConfig,
-    ) -> Result<Self, crate::types::error::Error> {
+    ) -> Result<Self, crate::error::Error> {
         let scheduler = Scheduler::install(seed, &mut config);
         Ok(Self {
             broker: Broker::open_with_config(storage, config)?,

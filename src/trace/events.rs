@@ -9,10 +9,9 @@ use tracing::{Level, debug, error, info, warn};
 use super::origin::Origin;
 #[cfg(feature = "tracing")]
 use super::subscriber::{emit, emit_off_timer};
-use crate::types::close_report::CloseReport;
-use crate::types::failure::Failure;
-use crate::types::stats::PartitionStatus;
-use crate::types::storage::StorageError;
+use crate::error::{Failure, StorageError};
+use crate::stats::PartitionStatus;
+use crate::stats::close_report::CloseReport;
 
 /// Calls one of tracing's event macros with the fields of an [`Origin`], followed by the others.
 #[cfg(feature = "tracing")]

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use tracing::Span;
 
 use super::subscriber::emit;
+use crate::message::Message;
 use crate::sync::unwind::ContainedArc;
-use crate::types::message::Message;
 
 /// The longest value of a header that is exchanged with a propagator. W3C's baggage has this limit.
 const MAX_VALUE_LEN: usize = 8192;

@@ -14,8 +14,8 @@ use super::origin::Origin;
 use super::propagator::{Propagation, Propagator};
 #[cfg(feature = "tracing")]
 use super::subscriber::{Contained, emit, is_enabled};
-use crate::types::failure::Failure;
-use crate::types::message::Message;
+use crate::error::Failure;
+use crate::message::Message;
 
 /// The records of one handler call.
 pub(crate) struct Call<'a> {

@@ -10,14 +10,30 @@ use scan::{Library, Module, Target};
 /// Scanning the source is slow, so the tests share the result.
 static LIBRARY: LazyLock<Library> = LazyLock::new(Library::read);
 
-/// Every module may import these.
-const BASE: [&str; 4] = ["sync", "time", "types", "trace"];
+/// Every module may import these, and the plain data.
+const BASE: [&str; 3] = ["sync", "time", "trace"];
+
+const PLAIN_DATA: [&str; 7] = [
+    "position",
+    "error",
+    "dead_letter",
+    "stats",
+    "message",
+    "policy",
+    "store",
+];
 
 /// Each module and its other imports. A module imports only earlier ones, which rules out cycles.
 const LAYERS: &[(&str, &[&str])] = &[
     ("sync", &[]),
     ("time", &[]),
-    ("types", &[]),
+    ("position", &[]),
+    ("error", &[]),
+    ("dead_letter", &[]),
+    ("stats", &[]),
+    ("message", &[]),
+    ("policy", &[]),
+    ("store", &[]),
     ("trace", &[]),
     ("ring", &[]),
     ("wait", &[]),
@@ -182,7 +198,9 @@ fn modules_import_only_their_lower_layers() {
             }
             imports += 1;
 
-            let is_listed = BASE.contains(&other) || LAYERS[own_rank].1.contains(&other);
+            let is_listed = BASE.contains(&other)
+                || PLAIN_DATA.contains(&other)
+                || LAYERS[own_rank].1.contains(&other);
             let is_lower = rank(other) < Some(own_rank);
             if !(is_listed && is_lower) {
                 violations.insert(describe(module, &target));
@@ -241,8 +259,8 @@ fn delivery_state_uses_no_ring_atomic_lock_or_clock() {
             let is_pure = match target.module.layer() {
                 "delivery" => is_delivery_state(target.module),
                 "time" => target.item[0] == "Timestamp",
-                "trace" | "types" => true,
-                _ => false,
+                "trace" => true,
+                other => PLAIN_DATA.contains(&other),
             };
             if !is_pure {
                 violations.insert(describe(module, &target));

@@ -12,9 +12,11 @@ use crate::delivery::checkpoint::Checkpoint;
 use crate::delivery::checkpoint::Resumed;
 use crate::delivery::config::WindowConfig;
 use crate::delivery::progress::Progress;
-use crate::types::LogStart;
+use crate::position::LogStart;
 #[cfg(feature = "admin")]
-use crate::types::{Position, stats::Retry};
+use crate::position::Position;
+#[cfg(feature = "admin")]
+use crate::stats::Retry;
 
 /// The state in which a group would resume one partition.
 pub(crate) struct ResumedPartition {

@@ -15,14 +15,14 @@ use super::publisher::Publisher;
 use super::slow::{Call, SlowAppend, Waiter};
 use super::writer::PartitionWriters;
 use crate::config::router::Router;
+use crate::error::{PublishError, PublishErrorKind};
 use crate::executor::{Runtime, TaskWait};
 use crate::group::current::RunningHandler;
 use crate::log::{Log, Pending};
+use crate::position::Position;
 use crate::ring::{SingleWriter, ValueBatch, Values};
 use crate::sync::unwind;
 use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::publish_error::{PublishError, PublishErrorKind};
 use crate::wait::{Interrupted, Sleep, Wait};
 
 /// A publish yields to other tasks once each time that its partition has grown by this many

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::error_code::ErrorCode;
-use crate::broker::outputs::{OutputEdge, shutdown_tokens};
-use crate::broker::topic_state::TopicState;
+use crate::broker::output::graph::{OutputEdge, shutdown_tokens};
+use crate::broker::topic::TopicState;
+use crate::error::PublishErrorKind;
 use crate::executor::Runtime;
 use crate::group::current::RunningHandler;
 use crate::log::Log;
-use crate::types::policy::WhenFull;
-use crate::types::publish_error::PublishErrorKind;
+use crate::policy::WhenFull;
 use crate::wait::{CancellationToken, Wait};
 
 /// A topic, and the rules under which one handle waits for it.

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use super::publisher::Publisher;
 use super::writer::{PartitionWriter, PartitionWriters};
+use crate::error::{PublishError, PublishErrorKind};
 use crate::log::Pending;
+use crate::position::Position;
 use crate::ring::{NextSlot, SingleWriter};
 use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::publish_error::{PublishError, PublishErrorKind};
 use crate::wait::WaitList;
 
 /// The next slot of a partition, from [`Producer::reserve`](crate::Producer::reserve). It

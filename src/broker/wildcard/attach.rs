@@ -8,11 +8,11 @@ use super::state::{Shared, State};
 use crate::broker::group::Group;
 use crate::broker::rollback::Rollback;
 use crate::broker::topic::Topic;
-use crate::broker::topic_state::Entry;
+use crate::broker::topic::state::Entry;
 use crate::config::GroupConfig;
+use crate::error::Error;
 use crate::group::{GroupList, GroupSettings, GroupState};
 use crate::sync::unwind::ContainedArc;
-use crate::types::error::Error;
 
 /// The maximum nesting of callbacks. A callback that creates a matching topic runs another
 /// callback.

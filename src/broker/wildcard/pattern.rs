@@ -1,7 +1,7 @@
 //! Patterns of topic names.
 
 use crate::config::validate_name;
-use crate::types::error::Error;
+use crate::error::Error;
 
 /// Tokens that are separated by dots. `*` stands for one token, and a final `>` for one or more.
 pub(super) struct Pattern(String);

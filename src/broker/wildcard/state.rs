@@ -4,13 +4,14 @@ use std::any::TypeId;
 use std::sync::{Arc, Weak};
 
 use super::pattern::Pattern;
-use crate::broker::topic_state::{Entry, TopicState};
+use crate::broker::topic::TopicState;
+use crate::broker::topic::state::Entry;
+use crate::error::Error;
 use crate::executor::Runtime;
 use crate::group::GroupState;
 use crate::group::dead_letters::DeadLetterQueue;
+use crate::stats::GroupStats;
 use crate::sync::Mutex;
-use crate::types::error::Error;
-use crate::types::stats::GroupStats;
 
 pub(super) struct Shared {
     pub(super) pattern: Pattern,

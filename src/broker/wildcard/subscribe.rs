@@ -11,13 +11,12 @@ use crate::broker::group::Group;
 use crate::broker::handle::Broker;
 use crate::broker::registry::Registry;
 use crate::broker::rollback::Rollback;
-use crate::broker::topic_state::Entry;
+use crate::broker::topic::state::Entry;
 use crate::config::{GroupConfig, TopicConfig, validate_name};
 use crate::driver::record::Record;
+use crate::error::{Error, Failure};
+use crate::policy::StartAt;
 use crate::sync::Mutex;
-use crate::types::error::Error;
-use crate::types::failure::Failure;
-use crate::types::policy::StartAt;
 
 impl Broker {
     /// Creates a group called `name` on every current and future topic of type `T` whose name

@@ -9,14 +9,14 @@ use std::time::Duration;
 use super::attach::Wildcard;
 use super::state::{DeadLetters, Outcome, Shared, State, TopicGroup, WeakGroup};
 use crate::broker::registry::Registry;
+use crate::dead_letter::{AnyDeadLetter, DeadLetter};
+use crate::error::Error;
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::executor::offload;
 use crate::group::GroupState;
 use crate::group::current::RunningHandler;
+use crate::stats::GroupStats;
 use crate::sync::ArcCell;
-use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
-use crate::types::error::Error;
-use crate::types::stats::GroupStats;
 use crate::wait::Sleep;
 
 /// A handle to the groups of [`Broker::group_matching`](crate::Broker::group_matching) or

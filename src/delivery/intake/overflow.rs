@@ -9,7 +9,7 @@
 
 use super::queue::Queue;
 use crate::delivery::config::WindowConfig;
-use crate::types::policy::Overflow::{Block, DropNewest, DropOldest};
+use crate::policy::Overflow::{Block, DropNewest, DropOldest};
 
 impl WindowConfig {
     /// Returns the number of waiting records at which publishers wait, if the group has its own

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::types::dead_letter::Undecodable;
+use crate::dead_letter::Undecodable;
 
 /// The result of [`Source::fetch`](super::Source::fetch).
 pub(crate) enum Fetched {

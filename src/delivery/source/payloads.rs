@@ -7,10 +7,10 @@ use super::copies::Copies;
 use super::fetched::Fetched;
 use super::stored::StoredRecords;
 use crate::delivery::cursor::Cursor;
+use crate::error::StorageError;
 use crate::log::{Log, expiry};
 use crate::ring::{GatingSequence, Reader};
 use crate::time::Timestamp;
-use crate::types::storage::StorageError;
 
 /// Where one group finds the records of one partition.
 #[derive(Clone)]

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use crate::dead_letter::AnyDeadLetter;
 use crate::delivery::window::RecordCopy;
 use crate::ring::CopiedRecords;
-use crate::types::dead_letter::AnyDeadLetter;
 
 /// What the retry queue keeps for a redriven record, in place of a clone.
 pub(crate) struct Redriven {

@@ -10,11 +10,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::fetched::Fetched;
+use crate::error::StorageError;
 use crate::log::{ExternalLog, Log, Read};
 use crate::ring::Reader;
 use crate::sync::Mutex;
 use crate::trace;
-use crate::types::storage::StorageError;
 
 /// What one group has read from one partition's external log.
 pub(crate) struct StoredRecords {

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use crate::delivery::cursor::Cursor;
 use crate::log::Log;
 use crate::ring::GatingSequence;
-use crate::types::stats::PartitionStatus;
+use crate::stats::PartitionStatus;
 use crate::wait::WaitList;
 
 /// The limit of a group that has nothing upstream.

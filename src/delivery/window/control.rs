@@ -2,11 +2,11 @@
 
 use super::Window;
 use super::outcome::Exhausted;
-use super::retries::RetryState;
+use super::retry_queue::RetryState;
 use super::spans::{Class, Span, State};
+use crate::position::Position;
+use crate::stats::{Limit, Retry};
 use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::stats::{Limit, Retry};
 
 /// Questions.
 impl Window {

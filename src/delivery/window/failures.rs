@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use crate::types::failure::Failure;
+use crate::error::Failure;
 
 /// The longest message that a waiting record keeps, in bytes.
 const MAX_MESSAGE_LEN: usize = 512;

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use super::Window;
 use super::outcome::Exhausted;
-use super::retries::Entry;
+use super::retry_queue::Entry;
 use super::spans::{Class, Deferral, Span, State};
 use super::waiting::WaitingRecord;
 

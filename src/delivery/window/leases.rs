@@ -9,8 +9,8 @@ use std::time::Duration;
 use super::deliveries::{DeliveryInfo, DeliveryMap};
 use super::sorted_map::SortedMap;
 use super::spans::DeliveryId;
+use crate::delivery::MemberId;
 use crate::time::Timestamp;
-use crate::types::MemberId;
 
 /// A lease that one wait for capacity keeps from expiring.
 #[derive(Clone, Copy, Debug)]

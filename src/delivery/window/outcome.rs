@@ -6,9 +6,9 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::spans::DeliveryId;
+use crate::delivery::MemberId;
 use crate::time::Timestamp;
 use crate::trace;
-use crate::types::MemberId;
 
 /// What a member does with records that it has in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

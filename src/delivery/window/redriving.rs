@@ -1,6 +1,6 @@
 //! Delivering the records of dead letters again.
 //!
-//! A redriven record is an entry of the [retry queue](super::retries), in every order. It has a copy
+//! A redriven record is an entry of the [retry queue](super::retry_queue), in every order. It has a copy
 //! from the start, and is delivered, retried and exhausted as any other entry is.
 //!
 //! It differs in two ways. Its ack and its dead letter are handled here, because they must not count
@@ -23,7 +23,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::Window;
-use super::retries::{Entry, RecordCopy, RetryState};
+use super::retry_queue::{Entry, RecordCopy, RetryState};
 use super::spans::{Class, DeliveryId, State};
 
 /// The record of a dead letter, ready to enter the retry queue.

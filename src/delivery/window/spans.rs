@@ -4,8 +4,8 @@ use std::iter;
 use std::ops::Range;
 
 use super::sorted_map::SortedMap;
+use crate::delivery::MemberId;
 use crate::time::Timestamp;
-use crate::types::MemberId;
 
 /// The fencing token of one delivery. The default value is the id of no delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -13,7 +13,7 @@ use super::file::{BLOCK_LEN, io_error};
 use super::frame::{self, Frame, Header};
 use super::history::{self, History};
 use super::unsynced::FileHeader;
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::error::{StorageError, StorageErrorKind};
 
 /// The bytes that the search reads at once.
 const WINDOW_LEN: u64 = 1 << 20;

@@ -14,7 +14,7 @@ use redb::backends::FileBackend;
 use redb::{BackendError, StorageBackend};
 
 use super::file::io_error;
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::error::{StorageError, StorageErrorKind};
 
 pub(super) const DATA_FILE: &str = "ringlog.redb";
 /// The name of an empty data file until it has been initialized.

@@ -13,10 +13,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::frame;
 use super::unsynced::{FileHeader, UnsyncedPages};
+use crate::error::{StorageError, StorageErrorKind};
+use crate::stats::StorageStats;
 use crate::sync::Mutex;
 use crate::sync::unwind::contain;
-use crate::types::stats::StorageStats;
-use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The size of redb's smallest page. Every page is a power of two of these blocks, and redb reads
 /// and writes whole pages. The first block of the file has the file header.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::directory::{Access, LockedDirectory, LockedFile, PARTIAL_FILE, has_data_file};
 use super::redb_store::{RedbStore, initialize};
 use crate::durable::store::{Change, Store};
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::error::{StorageError, StorageErrorKind};
 
 /// The bytes of rows in each transaction, and the size of the cache.
 const BATCH_BYTES: usize = 8 << 20;

@@ -13,9 +13,9 @@ use super::frame::{self, Frame};
 use super::history::{self, History};
 use super::reserve::Reserve;
 use crate::durable::store::{Change, Row, Store, Visitor};
+use crate::error::{StorageError, StorageErrorKind};
+use crate::stats::StorageStats;
 use crate::sync::Mutex;
-use crate::types::stats::StorageStats;
-use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The version of the format, which includes the contents of the rows.
 pub(super) const FORMAT_VERSION: u32 = 5;

@@ -16,8 +16,8 @@ use super::file::BLOCK_LEN;
 use super::redb_store::{CHUNK_PAGE_LEN, FORMAT_VERSION, ROWS, RedbStore, VERSION};
 use super::unsynced::FileHeader;
 use crate::durable::store::{Change, Store};
+use crate::error::{StorageError, StorageErrorKind};
 use crate::testing::SimulatedDisk;
-use crate::types::storage::{StorageError, StorageErrorKind};
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 

@@ -7,12 +7,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Wake, Waker};
 
-use crate::backend::{DelayRefusal, DelayStatus};
+use crate::backend::{DelayRefusal, DelayStatus, Extent};
 use crate::durable::activity::Activity;
+use crate::error::StorageError;
 use crate::sync::Mutex;
 use crate::time::Timestamp;
-use crate::types::Extent;
-use crate::types::storage::StorageError;
 use crate::wait::{Sleep, WaitList};
 
 /// The size of the records in the inbox at which it refuses further ones. A delayed publish never

@@ -10,11 +10,11 @@ use super::rows::DelayedRows;
 use crate::backend::AnyCodec;
 use crate::durable::format::{DelayKey, DelaySummary, DelayedRow, RemovedRows};
 use crate::durable::store::Change;
+use crate::error::{StorageError, StorageErrorKind};
 use crate::log::{AppendError, Log, NewRecord, Pending};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
-use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{Registration, Sleep};
 
 /// How long a partition waits after a failed read.

@@ -6,7 +6,7 @@ use crate::durable::format::{
     DelayKey, DelaySummary, DelayedRow, Key, TopicField, TopicRow, corrupt, parse,
 };
 use crate::durable::store::{Change, Store};
-use crate::types::storage::StorageError;
+use crate::error::StorageError;
 
 /// The rows of the delayed records of one partition.
 pub(crate) struct DelayedRows {

@@ -12,11 +12,11 @@ use crate::backend::AnyCodec;
 use crate::durable::format::{DelaySummary, DelayedRow, TopicRow};
 use crate::durable::share::Usage;
 use crate::durable::store::{Change, Store};
+use crate::error::StorageError;
 use crate::log::{ClockReading, Log};
 use crate::sync::unwind::ContainedArc;
 use crate::time::{Clock, Timestamp};
 use crate::trace;
-use crate::types::storage::StorageError;
 use crate::wait::Sleep;
 
 /// The longest sleep while a record waits. Nothing reports a step of the wall clock, nor the time

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use super::delayed::DelayedRow;
 use super::rows::{PartitionRow, append, corrupt, take};
+use crate::error::StorageError;
 use crate::time::Timestamp;
-use crate::types::storage::StorageError;
 
 const HEADER_LEN: usize = 25;
 

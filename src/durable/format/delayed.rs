@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::key::Key;
 use super::rows::{append, corrupt, take};
+use crate::error::StorageError;
 use crate::time::Timestamp;
-use crate::types::storage::StorageError;
 
 /// The place of a row among the delayed records of its partition.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::backend::Declaration;
 use crate::backend::topic_settings::{TopicSettings, mismatch};
+use crate::error::{StorageError, StorageErrorKind};
 use crate::group::StoredSettings;
-use crate::types::policy::RetentionPolicy;
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::policy::RetentionPolicy;
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TopicRow {

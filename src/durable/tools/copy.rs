@@ -10,9 +10,8 @@ use crate::durable::database::NewFile;
 use crate::durable::format::{GroupRow, Key, TopicField, TopicRow, parse};
 use crate::durable::storage::Storage;
 use crate::durable::store::{Change, Store};
+use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::executor::mode::{Waits, complete};
-use crate::types::error::Error;
-use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// Copies the directory of a running broker to `target`.
 pub(crate) fn backup(

@@ -14,8 +14,7 @@ use crate::durable::database::{Access, RedbStore};
 use crate::durable::delayed::DelayedRows;
 use crate::durable::format::{Chunk, DelayedRow, Key, TopicRow, corrupt};
 use crate::durable::store::{Change, Store};
-use crate::types::error::Error;
-use crate::types::storage::StorageError;
+use crate::error::{Error, StorageError};
 
 const CACHE_BYTES: usize = 16 << 20;
 

@@ -14,9 +14,8 @@ use crate::durable::format::{
 };
 use crate::durable::retries::Decoder;
 use crate::log::ClockReading;
-use crate::types::LogStart;
-use crate::types::policy::Order;
-use crate::types::retry::RetryPolicy;
+use crate::policy::{Order, RetryPolicy};
+use crate::position::LogStart;
 
 /// The rows of a group in one partition, and what it resumes with. The log is short, so that a
 /// filter does not need much memory.

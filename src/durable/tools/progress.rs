@@ -3,8 +3,7 @@
 use std::sync::mpsc;
 use std::{panic, thread};
 
-use crate::types::error::Error;
-use crate::types::storage::StorageError;
+use crate::error::{Error, StorageError};
 
 /// How far a backup, a verification, a salvage or a compaction has got.
 ///

@@ -24,10 +24,10 @@ use crate::durable::format::{
 };
 use crate::durable::store::Change;
 use crate::durable::withheld;
+use crate::error::{StorageError, StorageErrorKind};
 use crate::group::dead_letters::DeadLetterIds;
-use crate::types::MAX_PARTITIONS;
-use crate::types::policy::RetentionPolicy;
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::policy::RetentionPolicy;
+use crate::position::MAX_PARTITIONS;
 
 /// What a [salvage](crate::durable::Directory::salvage) could not recover.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]

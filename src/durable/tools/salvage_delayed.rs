@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::durable::database::{CarvedRows, NewFile};
 use crate::durable::format::{Chunk, DelayKey, DelaySummary, DelayedRow, Key, TopicField, parse};
 use crate::durable::store::Change;
-use crate::types::storage::StorageError;
+use crate::error::StorageError;
 
 /// The delayed records of one partition.
 pub(super) struct FoundDelayed<'a> {

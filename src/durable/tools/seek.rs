@@ -28,10 +28,10 @@ use crate::durable::catalog::read_row;
 use crate::durable::format::GroupField;
 use crate::durable::group::save_checkpoint;
 use crate::durable::store::Change;
+use crate::error::Error;
+use crate::policy::StartAt;
+use crate::position::Position;
 use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::error::Error;
-use crate::types::policy::StartAt;
 
 /// A seek in one partition, or in all of them.
 #[derive(Clone, Copy)]

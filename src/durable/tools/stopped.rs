@@ -10,18 +10,17 @@ use crate::backend::catalog::StoredTopicInfo;
 use crate::backend::dead_letter::DeadLetterRow;
 use crate::backend::encoded::EncodedRecords;
 use crate::backend::group::{ResumedPartition, WindowConfig};
+use crate::dead_letter::DeadLetterId;
 use crate::durable::catalog::{describe_topic, read_group, read_partition};
 use crate::durable::chunks::Chunks;
 use crate::durable::delayed::DelayedRows;
 use crate::durable::format::{DelayKey, DelayedRow, GroupField, Key, TopicRow, corrupt, parse};
 use crate::durable::group::restore_partition;
+use crate::error::{Error, StorageError};
 use crate::log::ClockReading;
+use crate::position::LogStart;
+use crate::stats::StorageStats;
 use crate::time::Timestamp;
-use crate::types::LogStart;
-use crate::types::dead_letter::DeadLetterId;
-use crate::types::error::Error;
-use crate::types::stats::StorageStats;
-use crate::types::storage::StorageError;
 
 /// A topic of a directory at one wall time.
 #[derive(Clone, Copy)]

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::worker::{MemberEntry, Worker};
-use crate::types::policy::Assignor;
+use crate::policy::Assignor;
 
 /// Returns the worker that each partition should be assigned to.
 pub(super) fn plan_owners(

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::fixture::{A, B, Fixture, MEMBERS, ms};
+use crate::delivery::MemberId;
 use crate::delivery::acquire::Acquired;
 use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::config::WindowConfig;
@@ -11,11 +12,9 @@ use crate::delivery::window::spans::State;
 use crate::delivery::window::{
     AdvanceCache, Exhausted, LastError, Outcome, ReadAhead, SettleErrorKind,
 };
-use crate::types::MemberId;
-use crate::types::failure::Failure;
-use crate::types::policy::{Order, Overflow};
-use crate::types::retry::RetryPolicy;
-use crate::types::stats::Counters;
+use crate::error::Failure;
+use crate::policy::{Order, Overflow, RetryPolicy};
+use crate::stats::Counters;
 
 fn config(order: Order) -> WindowConfig {
     let retry = RetryPolicy::fixed(2, ms(10));

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::delivery::MemberId;
 use crate::delivery::acquire::{Acquired, Available};
 use crate::delivery::config::WindowConfig;
 use crate::delivery::progress::Progress;
@@ -12,8 +13,8 @@ use crate::delivery::window::{
     Arrival, DeliveryId, Exhausted, FailedAttempts, Moment, Outcome, RecordCopy, SettleErrorKind,
     Window,
 };
+use crate::position::LogStart;
 use crate::time::Timestamp;
-use crate::types::{LogStart, MemberId};
 
 pub(super) const MEMBERS: u64 = 3;
 const PAGE_LEN: u64 = 8;

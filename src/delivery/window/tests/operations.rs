@@ -7,8 +7,7 @@ use proptest::{collection, option};
 use super::fixture::{MEMBERS, ms};
 use crate::delivery::config::WindowConfig;
 use crate::delivery::window::Outcome;
-use crate::types::policy::{Order, Overflow};
-use crate::types::retry::RetryPolicy;
+use crate::policy::{Order, Overflow, RetryPolicy};
 
 #[derive(Clone, Debug)]
 pub(super) enum Operation {

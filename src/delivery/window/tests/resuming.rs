@@ -9,8 +9,7 @@ use crate::delivery::acquire::Acquired;
 use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::config::WindowConfig;
 use crate::delivery::window::{Outcome, WaitingRecord};
-use crate::types::policy::Order;
-use crate::types::retry::RetryPolicy;
+use crate::policy::{Order, RetryPolicy};
 
 const LOG_END: u64 = 12;
 

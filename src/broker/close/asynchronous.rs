@@ -1,0 +1,113 @@
+//! Draining and closing a broker from async code.
+
+use std::time::Duration;
+
+use super::timeout::CloseTimeout;
+use crate::broker::handle::{Broker, Inner};
+use crate::error::Error;
+use crate::executor::mode::{Mode, complete};
+use crate::stats::close_report::CloseReport;
+use crate::sync::unwind;
+
+/// These methods need the `async` feature. They never block the thread.
+impl Broker {
+    /// Waits as [`drain`](Self::drain) does.
+    ///
+    /// # Errors
+    ///
+    /// See [`drain`](Self::drain).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect on the broker.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// tokio::spawn(workers.consumer("worker")?.run(1, async |_| Ok(())));
+    /// jobs.publish_async(1).await?;
+    /// broker.drain_async(Duration::from_secs(60)).await?;
+    /// assert_eq!(workers.lag()?, 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn drain_async(&self, timeout: Duration) -> Result<(), Error> {
+        self.drain_in(Mode::Suspend, timeout).await
+    }
+
+    /// Closes the broker as [`close`](Self::close) does.
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`close_timeout_async`](Self::close_timeout_async).
+    pub async fn close_async(&self) -> CloseReport {
+        self.close_with_async(self.0.default_timeout).await
+    }
+
+    /// Closes the broker as [`close_timeout`](Self::close_timeout) does.
+    ///
+    /// Tasks are pull consumers. Keep them running during the close, which waits for them to settle
+    /// their records. If it times out, they can no longer publish, and can continue with their
+    /// backlog only if their group is not stored. To be able to wait longer, stop your publishers
+    /// and [drain](Self::drain_async) first.
+    ///
+    /// Close the broker before you drop its last clone. Dropping an open broker blocks the thread
+    /// for push members, and does not wait for tasks.
+    ///
+    /// # Cancel safety
+    ///
+    /// Closing begins when the future is first polled, and cannot be undone. If this call began the
+    /// close, dropping its future ends the wait: all publishes fail, push members stop, and offsets
+    /// are saved in the background. A later call returns the report, which lists an unfinished save
+    /// as timed out.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// tokio::spawn(workers.consumer("worker")?.run(1, async |_| Ok(())));
+    /// jobs.publish_async(1).await?;
+    /// broker.close_timeout_async(Duration::from_secs(60)).await.into_result()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn close_timeout_async(&self, timeout: Duration) -> CloseReport {
+        self.close_with_async(CloseTimeout::Fixed(timeout)).await
+    }
+
+    async fn close_with_async(&self, timeout: CloseTimeout) -> CloseReport {
+        if !self.0.begin_close() {
+            return self.wait_for_report(Mode::Suspend, timeout).await;
+        }
+
+        let _guard = FinishOnDrop(&self.0);
+        self.0.finish_close(Mode::Suspend, timeout, true).await
+    }
+}
+
+/// Finishes a close whose future is dropped. No other call would, because this one has begun it.
+struct FinishOnDrop<'a>(&'a Inner);
+
+impl Drop for FinishOnDrop<'_> {
+    fn drop(&mut self) {
+        if !self.0.stopped.is_cancelled() {
+            // A later call returns the report.
+            let timeout = CloseTimeout::Fixed(Duration::ZERO);
+            let finish = || complete(self.0.finish_close(Mode::NoWait, timeout, true));
+            let _ = unwind::contain(finish);
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Draining a broker, and deciding whether that has succeeded.
+//!
+//! The wait for a group also ends when the group can no longer advance. A drain therefore checks
+//! afterwards what is left.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::catch_up::{catch_up, groups_of, storage_errors};
+use crate::backend::Extent;
+use crate::broker::handle::Broker;
+use crate::broker::topic::TopicState;
+use crate::error::Error;
+use crate::executor::mode::{Mode, Waits, complete};
+use crate::group::GroupState;
+
+impl Broker {
+    /// Blocks until every group has settled every record, including those that stages publish in
+    /// the meantime, [delayed](crate::Topic::publish_after) ones and
+    /// [redriven](crate::Group::redrive) ones.
+    ///
+    /// Publishers are not stopped. A group that has records and is paused or has no members keeps
+    /// this waiting. Called from a handler or a dead-letter hook of this broker, it does not block,
+    /// because it would wait for the caller's own record.
+    ///
+    /// The `jetstream` module describes how this call and a close treat remote topics.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TimedOut`] if `timeout` passes first, and [`Error::Storage`] if a failure
+    /// of storage has stopped a group or a delayed record. Returns [`Error::Incomplete`] if records
+    /// can no longer be settled, because their group or topic is deleted during the call or the
+    /// broker has closed.
+    ///
+    /// Returns [`Error::Halted`] as soon as any group has
+    /// [halted](crate::GroupConfig::halt_on_failure). Other groups may then still be working.
+    ///
+    /// Returns [`Error::Closed`] if the broker has closed before it could check its remote topics,
+    /// and [`Error::WouldDeadlock`] if this thread would have to run their tasks.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let subscription = jobs.subscribe(|_| Ok(()))?;
+    /// jobs.publish(1)?;
+    /// broker.drain(Duration::from_secs(60))?;
+    /// assert_eq!(subscription.stats().counters.acked, 1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn drain(&self, timeout: Duration) -> Result<(), Error> {
+        complete(self.drain_in(Mode::Block, timeout))
+    }
+
+    pub(super) async fn drain_in(&self, mode: Mode, mut timeout: Duration) -> Result<(), Error> {
+        // A handler would wait for its own record.
+        if self.is_in_handler() {
+            timeout = Duration::ZERO;
+        }
+
+        let context = &self.0.context;
+        let waits = Waits::new(&context.runtime, mode, timeout);
+        let is_stuck = |group: &GroupState, partition| self.is_stuck(group, partition);
+
+        let mut seen = Seen::default();
+        seen.add(&self.0.topics());
+        loop {
+            // A halt ends the wait in any topic, because the halted group may be what blocks that
+            // topic's handlers. The token is taken first, so that no halt is missed.
+            let next_halt = context.runtime.next_halt();
+            self.require_no_halt()?;
+
+            let until_halt = waits.cancelled_by([Some(&next_halt), None, None]);
+            let waited = catch_up(context, &seen.topics, until_halt, Extent::All, is_stuck).await;
+            self.require_no_halt()?;
+
+            // A handler may have created a topic or a group meanwhile, or moved a group back.
+            let has_grown = seen.add(&self.0.topics());
+            let errors = storage_errors(&seen.topics, &seen.groups);
+            if let Some(error) = errors.into_iter().next() {
+                return Err(error.into());
+            }
+
+            // A halt has ended the wait, but that partition has already continued, so wait again.
+            if next_halt.is_cancelled() && !waits.has_expired() {
+                continue;
+            }
+            if let Err(error) = waited {
+                return Err(self.explain_unfinished_wait(error, waits));
+            }
+
+            // A deletion removes a group from its topic before it marks the group as deleted. The
+            // wait above ignores such a group, so repeating it for that group would spin.
+            let listed = groups_of(&seen.topics);
+            if !has_grown && !listed.iter().any(|group| self.is_behind(group)) {
+                return Error::require_settled(self.count_left_over(&seen, &listed));
+            }
+            if waits.has_expired() {
+                return Err(Error::TimedOut);
+            }
+        }
+    }
+
+    fn require_no_halt(&self) -> Result<(), Error> {
+        for group in groups_of(&self.0.topics()) {
+            if let Some(halt) = group.partitions().find_map(|p| group.halt(p)) {
+                return Err(Error::Halted(halt.into()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if a group can no longer advance in a partition.
+    fn is_stuck(&self, group: &GroupState, partition: u32) -> bool {
+        group.blocking_error(partition).is_some() || self.is_abandoned(group, partition)
+    }
+
+    /// Returns `true` if a deletion or a close has ended delivery in a partition of a group.
+    fn is_abandoned(&self, group: &GroupState, partition: u32) -> bool {
+        let is_closing = self.0.context.closing.is_cancelled();
+        group.deleted.is_cancelled() || (is_closing && group.is_abandoned(partition))
+    }
+
+    /// Returns `true` if a group of a local topic has records that it can still settle.
+    fn is_behind(&self, group: &GroupState) -> bool {
+        group.partitions().any(|partition| {
+            let log = group.log(partition);
+            let has_records = !log.is_remote() && group.committed(partition) < log.ring().end();
+            let has_redriven = group.cursor(partition).has_redriven();
+
+            (has_records || has_redriven) && !self.is_stuck(group, partition)
+        })
+    }
+
+    /// Returns the number of records that the drain has stopped waiting for. `listed` has the
+    /// groups that still belong to their topics.
+    fn count_left_over(&self, seen: &Seen, listed: &[Arc<GroupState>]) -> u64 {
+        let listed: HashSet<_> = listed.iter().map(Arc::as_ptr).collect();
+
+        let mut count = 0;
+        for topic in &seen.topics {
+            // The delayed records of a sealed topic are never published.
+            if topic.topic.logs.iter().any(|log| log.ring().is_sealed()) {
+                count += topic.delayed();
+            }
+        }
+
+        for group in &seen.groups {
+            let is_removed = !listed.contains(&Arc::as_ptr(group));
+            for partition in group.partitions() {
+                if is_removed || self.is_abandoned(group, partition) {
+                    count += group.partition_stats(partition).unacked;
+                }
+            }
+        }
+        count
+    }
+
+    /// Returns the reason why a wait has failed. Only the wait for a server can end early.
+    fn explain_unfinished_wait(&self, error: Error, waits: Waits<'_>) -> Error {
+        if waits.has_expired() {
+            return Error::TimedOut;
+        }
+        if matches!(error, Error::WouldDeadlock) {
+            return error;
+        }
+
+        let context = &self.0.context;
+        let failures = context.remote_backend.get().map(|remote| remote.errors());
+        if let Some(failure) = failures.unwrap_or_default().into_iter().next() {
+            return failure.into();
+        }
+        context.check_running().err().unwrap_or(error)
+    }
+}
+
+/// The topics and groups that a drain has found, including those that have been deleted since.
+#[derive(Default)]
+struct Seen {
+    topics: Vec<Arc<TopicState>>,
+    groups: Vec<Arc<GroupState>>,
+    /// The addresses of both, which are not reused while the lists keep them alive.
+    addresses: HashSet<usize>,
+}
+
+impl Seen {
+    /// Adds topics and their groups. Returns `true` if any of the topics is new.
+    fn add(&mut self, topics: &[Arc<TopicState>]) -> bool {
+        let known = self.topics.len();
+
+        for topic in topics {
+            if self.addresses.insert(Arc::as_ptr(topic).addr()) {
+                self.topics.push(topic.clone());
+            }
+            for group in topic.groups() {
+                if self.addresses.insert(Arc::as_ptr(&group).addr()) {
+                    self.groups.push(group);
+                }
+            }
+        }
+
+        self.topics.len() > known
+    }
+}

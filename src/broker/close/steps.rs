@@ -1,0 +1,462 @@
+//! Closing a broker's topics.
+//!
+//! A close waits until every record that can be settled has been, or until its [`CloseTimeout`]. It
+//! takes these steps:
+//!
+//! 1. It waits until the groups have caught up and the dead-letter hooks have run. Handlers and
+//!    outputs can still publish.
+//! 2. It seals the topics, and waits for the records that were accepted since.
+//! 3. It stops the push members.
+//! 4. It makes the stored groups read-only, and closes the directory.
+//! 5. It writes the offset stores, and closes the connection to a server.
+//! 6. It tells the consumers to stop waiting for records, unless the broker is being dropped.
+//!
+//! Progress in steps 1 and 2 extends an idle timeout. No step waits beyond the deadline, except that
+//! idle push members, offset stores and backends get a minimum time.
+//!
+//! Other threads follow these steps in two ways. Publishers read tokens, which need no lock:
+//! `closing` is cancelled before step 1, and `sealed` after step 2. Each group has a
+//! [`ClosePhase`].
+
+use std::ptr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::catch_up::{add_distinct, append_delayed, catch_up, groups_of, storage_errors};
+use super::save_offsets::save_offsets;
+use super::timeout::{Activity, BacklogTracker, CloseTimeout, MIN_STOP_TIME};
+use crate::backend::Extent;
+use crate::broker::context::Context;
+use crate::broker::topic::TopicState;
+use crate::error::{Error, StorageError};
+use crate::executor::mode::{Mode, Waits};
+use crate::group::current::{HandlerKind, RunningHandler};
+use crate::group::{ClosePhase, GroupState, Member, MemberKind};
+use crate::stats::close_report::{CloseReport, RetiredGroups};
+use crate::time::Timestamp;
+
+/// The longest timeout of a close that a handler calls. Other groups may be waiting for that
+/// handler, and the close cannot tell which.
+const MAX_TIMEOUT_IN_HANDLER: Duration = Duration::from_secs(30);
+
+/// Drains, seals and stops the topics. The caller has already cancelled `context.closing`. Calling
+/// this again completes a call whose future was dropped.
+pub(in crate::broker) async fn close(
+    context: &Context,
+    topics: &[Arc<TopicState>],
+    mode: Mode,
+    mut timeout: CloseTimeout,
+    waits_for_consumers: bool,
+) -> CloseReport {
+    let handler = RunningHandler::of_broker(&context.runtime);
+    if handler.is_some() && timeout.period() > MAX_TIMEOUT_IN_HANDLER {
+        timeout = CloseTimeout::Fixed(MAX_TIMEOUT_IN_HANDLER);
+    }
+
+    let caller = Caller {
+        handler,
+        waits_for_consumers,
+        timeout,
+    };
+
+    // This list keeps a group in the report even if it leaves during the close.
+    let (groups, retired) = current_and_retired_groups(topics);
+
+    end_optional_waits(topics);
+
+    let first_wait = caller.wait_in_periods(context, topics, mode).await;
+    let mut waits = first_wait.last_period;
+    let has_caught_up = first_wait.has_caught_up;
+
+    // These failures may be over when the backends close, but they explain the unsettled records.
+    let mut remote_errors = Vec::new();
+    if let (false, Some(remote)) = (has_caught_up, context.remote_backend.get()) {
+        // Each group and partition reports an outage with the same error.
+        add_distinct(&mut remote_errors, remote.errors());
+    }
+
+    // From now on, an ephemeral group that has unsettled records outlives its members.
+    set_phase(topics, ClosePhase::Sealing);
+
+    wait_for_dead_letter_jobs(context, waits, &caller).await;
+    append_delayed(topics, waits, Extent::Close).await;
+    for topic in topics {
+        topic.seal();
+    }
+
+    // A publish that began before the close can succeed until its topic is sealed. The report shows
+    // what is left after a timeout.
+    if first_wait.activity == Activity::EndlessWork {
+        // The seal has ended the supply of work, so the groups can now finish what they have.
+        let second_wait = caller.wait_in_periods(context, topics, mode).await;
+        waits = second_wait.last_period;
+    } else {
+        caller.wait_for_groups(context, topics, waits).await;
+    }
+    context.runtime.sealed.cancel();
+
+    let running = stop_push_members(&groups, &caller, waits).await;
+
+    // The storage is about to stop. A later ack or seek would succeed, but a restart would undo it.
+    for topic in topics {
+        for group in topic.groups() {
+            if group.settings.is_stored() {
+                group.end_delivery();
+            }
+        }
+    }
+
+    let store_errors = close_backends(context, topics, &groups, waits, remote_errors).await;
+
+    // A drop has given the consumers no time, and has no report for the records that they would miss.
+    if waits_for_consumers {
+        set_phase(topics, ClosePhase::Finished);
+    }
+
+    let mut report = report_on(&groups);
+    for (state, retired) in topics.iter().zip(retired) {
+        add_topic_failures(&mut report, state, retired);
+    }
+    for member in &running.with_unfinished_work {
+        report.losses.push(format!("{member} is still running"));
+    }
+
+    let needed_more_time = !has_caught_up
+        || !running.with_unfinished_work.is_empty()
+        || groups.iter().any(|group| has_late_retry(group, waits));
+    if needed_more_time && !report.losses.is_empty() {
+        let cause = format!("the close has given up because of its {timeout}");
+        report.losses.push(cause);
+    }
+
+    CloseReport {
+        dropped: count_dropped(topics),
+        delayed: count_delayed(topics),
+        undeclared: context.local_backend().undeclared_groups(),
+        running_members: running.all,
+        store_errors,
+        ..report
+    }
+}
+
+/// Returns a report that has only what is known about these groups.
+pub(in crate::broker) fn report_on(groups: &[Arc<GroupState>]) -> CloseReport {
+    let mut report = CloseReport::default();
+
+    for group in groups {
+        report.add_group(group.report());
+    }
+    report
+}
+
+/// Returns the groups of all topics, and for each topic those that have left it after a failure.
+fn current_and_retired_groups(
+    topics: &[Arc<TopicState>],
+) -> (Vec<Arc<GroupState>>, Vec<RetiredGroups>) {
+    let mut all_current = Vec::new();
+    let mut retired_by_topic = Vec::new();
+
+    for state in topics {
+        let (current, retired) = state.current_and_retired_groups();
+        all_current.extend(current);
+        retired_by_topic.push(retired);
+    }
+    (all_current, retired_by_topic)
+}
+
+/// Reports the failures of a topic that none of its current groups shows.
+fn add_topic_failures(report: &mut CloseReport, state: &TopicState, retired: RetiredGroups) {
+    let topic = &state.topic.name;
+    report.add_retired_groups(topic, retired);
+
+    if state.has_producer_panicked() {
+        report.panicked_producers.push(topic.to_string());
+    }
+
+    let backlog = state.backlog_without_groups();
+    if backlog > 0 {
+        let loss = format!("{topic} has no group for its backlog of {backlog}");
+        report.losses.push(loss);
+    }
+}
+
+/// Returns `true` if an exit would lose a retry for which a longer timeout would have waited.
+fn has_late_retry(group: &GroupState, waits: Waits<'_>) -> bool {
+    let is_late = |partition| {
+        let end = group.log(partition).ring().end();
+
+        // A halted record is never due.
+        group.waits_beyond(partition, end, waits.deadline())
+            && !group.waits_beyond(partition, end, Timestamp::MAX)
+    };
+
+    group.must_finish_before_exit() && group.partitions().any(is_late)
+}
+
+fn set_phase(topics: &[Arc<TopicState>], phase: ClosePhase) {
+    for group in groups_of(topics) {
+        group.membership.set_close_phase(phase);
+    }
+}
+
+/// The caller of a close, which decides what the close can wait for.
+struct Caller {
+    /// Present if a handler is closing its own broker.
+    handler: Option<Arc<RunningHandler>>,
+    waits_for_consumers: bool,
+    timeout: CloseTimeout,
+}
+
+/// How a wait for the groups has ended.
+struct WaitOutcome<'a> {
+    has_caught_up: bool,
+    /// The waits of the last period, which may have time left.
+    last_period: Waits<'a>,
+    /// What the groups have done in that period.
+    activity: Activity,
+}
+
+impl Caller {
+    fn is(&self, member: &Member) -> bool {
+        let own = self.handler.as_deref().and_then(RunningHandler::member);
+        own.is_some_and(|own| ptr::eq(own, member))
+    }
+
+    /// Waits for the groups for one period of the timeout, and again while they make progress.
+    async fn wait_in_periods<'a>(
+        &self,
+        context: &'a Context,
+        topics: &[Arc<TopicState>],
+        mode: Mode,
+    ) -> WaitOutcome<'a> {
+        let mut backlogs = BacklogTracker::new(self.timeout, &groups_of(topics));
+
+        loop {
+            let waits = Waits::new(&context.runtime, mode, self.timeout.period());
+            let has_caught_up = self.wait_for_groups(context, topics, waits).await;
+
+            // Even a wait that has succeeded may have skipped a retry that is due in the next period.
+            let activity = backlogs.end_period();
+            if activity != Activity::Progress {
+                return WaitOutcome {
+                    has_caught_up,
+                    last_period: waits,
+                    activity,
+                };
+            }
+        }
+    }
+
+    /// Waits for the groups that can catch up before the deadline. Returns `false` on timeout.
+    async fn wait_for_groups(
+        &self,
+        context: &Context,
+        topics: &[Arc<TopicState>],
+        waits: Waits<'_>,
+    ) -> bool {
+        let deadline = waits.deadline();
+        let skip = with_stages(|group, partition| self.cannot_wait_for(group, partition, deadline));
+
+        let result = catch_up(context, topics, waits, Extent::Close, skip).await;
+        result.is_ok()
+    }
+
+    /// Returns `true` if a group will not advance in a partition while the caller waits.
+    fn cannot_wait_for(&self, group: &GroupState, partition: u32, deadline: Timestamp) -> bool {
+        let is_own_group = self.handler.iter().any(|handler| handler.belongs_to(group));
+        if is_own_group || group.has_failed(partition) {
+            return true;
+        }
+
+        let end = group.log(partition).ring().end();
+        if group.waits_beyond(partition, end, deadline) {
+            return true;
+        }
+
+        !self.waits_for_settling(group, partition)
+    }
+
+    /// Returns `true` if a member or a job that the caller waits for can settle records of a
+    /// partition.
+    fn waits_for_settling(&self, group: &GroupState, partition: u32) -> bool {
+        let readers = group.membership.readers(partition);
+        let is_awaited = |member: &Member| self.waits_for_consumers || !member.is_consumer();
+
+        // The job comes last, because a member or a receipt can start one just before it is gone.
+        readers.iter().any(|reader| is_awaited(&reader.member))
+            || (self.waits_for_consumers && group.has_receipts(partition))
+            || group.has_dead_letter_job(partition)
+    }
+}
+
+/// Stops delivering postponed records and wakes blocked publishers, because either could keep the
+/// groups from catching up.
+fn end_optional_waits(topics: &[Arc<TopicState>]) {
+    for group in groups_of(topics) {
+        // The next run delivers these. In memory there is none, so the close waits for them.
+        if group.survives_restart() {
+            for partition in group.partitions() {
+                group.hold_postponed(partition);
+            }
+        }
+    }
+
+    // A handler that waits for a group without members must now give up.
+    for state in topics {
+        state.topic.wake_commit_waiters();
+    }
+}
+
+/// Extends `is_stuck` to the stages that have caught up with a group for which it is true.
+fn with_stages(is_stuck: impl Fn(&GroupState, u32) -> bool) -> impl Fn(&GroupState, u32) -> bool {
+    move |group, partition| {
+        is_stuck(group, partition)
+            || group.is_stalled_by_upstream(partition, &|upstream| is_stuck(upstream, partition))
+    }
+}
+
+/// Waits for the dead-letter hooks that jobs have yet to call, because those may publish. The
+/// close has not waited for the job of a group that is gone.
+async fn wait_for_dead_letter_jobs(context: &Context, waits: Waits<'_>, caller: &Caller) {
+    // The caller may be one of those hooks.
+    let kind = caller.handler.as_ref().map(|handler| handler.kind);
+    if kind == Some(HandlerKind::DeadLetterHook) {
+        return;
+    }
+
+    for finished in context.runtime.dead_letter_jobs() {
+        waits.until_cancelled(&finished).await;
+    }
+}
+
+/// The push members that have not stopped in time, each as `topic/group/member`.
+#[derive(Default)]
+struct RunningMembers {
+    all: Vec<String>,
+    /// Those that make the close fail, because an exit would interrupt their handlers.
+    with_unfinished_work: Vec<String>,
+}
+
+/// Stops all push members, and waits until they have dropped their handlers.
+async fn stop_push_members(
+    groups: &[Arc<GroupState>],
+    caller: &Caller,
+    waits: Waits<'_>,
+) -> RunningMembers {
+    let start = Instant::now();
+    let may_wait = !caller.timeout.period().is_zero();
+
+    // All members are stopped before the first wait, so that they finish in parallel.
+    let mut stopping = Vec::new();
+    for group in groups {
+        for member in group.membership.members() {
+            if member.kind != MemberKind::Pull {
+                group.stop_member(&member);
+                stopping.push((group, member));
+            }
+        }
+    }
+
+    // An idle member gets some time even if another one has used up the timeout.
+    let idle_waits = waits.for_at_least(caller.timeout.time_to_stop());
+
+    for (group, member) in &stopping {
+        if may_wait && !caller.is(member) {
+            let is_busy = group.has_records_in_flight(member);
+            let waits = if is_busy { waits } else { idle_waits };
+            waits.until_cancelled(&member.finished).await;
+        }
+    }
+    stopping.retain(|(_, member)| !member.finished.is_cancelled());
+
+    // A paused clock skips to the deadline before an idle member's thread has had a chance to run.
+    let has_waited_in_real_time = start.elapsed() >= MIN_STOP_TIME / 2;
+
+    let mut running = RunningMembers::default();
+    for (group, member) in stopping {
+        let name = format!("{}/{}/{}", group.topic.name, group.name, member.name);
+
+        let is_late = has_waited_in_real_time || group.has_records_in_flight(&member);
+        if may_wait && is_late && !caller.is(&member) && group.must_finish_before_exit() {
+            running.with_unfinished_work.push(name.clone());
+        }
+
+        // Without a wait, not even an idle member has stopped yet.
+        if may_wait || group.membership.is_working(&member) {
+            running.all.push(name);
+        }
+    }
+    running
+}
+
+/// Closes the backends and writes the offset stores. Returns their failures and the groups' own.
+///
+/// `remote_errors` has the failures that have kept the groups from catching up with a server. They are
+/// reported only if the server has stored everything, because its errors would name them too.
+async fn close_backends(
+    context: &Context,
+    topics: &[Arc<TopicState>],
+    groups: &[Arc<GroupState>],
+    waits: Waits<'_>,
+    remote_errors: Vec<StorageError>,
+) -> Vec<Error> {
+    let group_errors = storage_errors(topics, groups);
+
+    let mut errors = context.local_backend().close(waits).await;
+
+    // A group can resume from its offset store, which therefore must not pass the dead letters or
+    // the outputs that the directory has failed to store. A remote topic also has storage, but its
+    // groups cannot have an offset store.
+    let mut saving = groups.to_vec();
+    if !errors.is_empty() {
+        saving.retain(|group| !group.topic.has_storage());
+    }
+    let mut store_errors = save_offsets(&saving, waits).await;
+
+    add_distinct(&mut errors, group_errors);
+
+    if let Some(remote) = context.remote_backend.get() {
+        let unfinished = remote.close(waits).await;
+        errors.extend(if unfinished.is_empty() {
+            remote_errors
+        } else {
+            unfinished
+        });
+    }
+
+    store_errors.extend(errors.into_iter().map(Error::from));
+    store_errors
+}
+
+/// Returns the topics that have delayed records only in memory, with the number of those.
+pub(in crate::broker) fn count_delayed(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
+    count_by_topic(topics, TopicState::unstored_delayed)
+}
+
+/// Returns the topics that have dropped records, with the number of those.
+fn count_dropped(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
+    count_by_topic(topics, |state| {
+        let partitions = state.partition_stats();
+        let mut dropped = partitions.iter().map(|stats| stats.dropped).sum();
+
+        // No later run can deliver these records.
+        for log in state.topic.logs.iter() {
+            dropped += log.backlog_only_in_ring();
+        }
+        dropped
+    })
+}
+
+fn count_by_topic(
+    topics: &[Arc<TopicState>],
+    count: impl Fn(&TopicState) -> u64,
+) -> Vec<(String, u64)> {
+    let mut counts = Vec::new();
+    for state in topics {
+        let count = count(state);
+        if count > 0 {
+            counts.push((state.topic.name.to_string(), count));
+        }
+    }
+    counts
+}

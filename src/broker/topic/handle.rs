@@ -1,0 +1,719 @@
+//! The handle of a topic.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::state::TopicState;
+use crate::broker::output::graph::OutputEdge;
+#[cfg(feature = "async")]
+use crate::broker::publish::future::{self, Publish};
+use crate::broker::publish::{MultiWriter, Publisher};
+use crate::config::router::Router;
+use crate::dead_letter::DeadLetter;
+#[cfg(doc)]
+use crate::error::PublishErrorKind;
+use crate::error::{Error, PublishError};
+use crate::message::Message;
+use crate::position::Position;
+use crate::stats::TopicStats;
+use crate::time::Timestamp;
+use crate::wait::CancellationToken;
+
+/// A named log of records of type `T`, divided into partitions.
+///
+/// Any number of threads can publish through clones of a topic or through a shared reference.
+///
+/// # Progress
+///
+/// [`try_publish`](Self::try_publish) takes no lock and waits for no other thread, not even for a
+/// suspended one. Neither does any other immediate publish, unless its partition is full and it has
+/// to wait for capacity. This also holds for durable topics and for a
+/// [`Producer`](crate::Producer), on every target that has 64-bit atomics. These are the
+/// exceptions:
+///
+/// - **User code.** A publish can call the key function, the partitioner, the clock,
+///   the destructors of old values, the wakers of consumers and the global allocator. Waking a
+///   tokio task may take a lock, and with `BrokerConfig::tokio_clock` the writer of durable topics
+///   and the [watchdog](Self#waiting-for-capacity) are such tasks.
+/// - **The limit of a group that filters or keeps copies.** A publisher that reaches the own
+///   capacity of a group that [filters](crate::GroupConfig::filter) runs the filter for it. If such
+///   a group keeps the partition full, the publisher also skips the group's expired records. A
+///   publisher that is about to overwrite records that a group [keeps](crate::Overflow::DropNewest)
+///   clones them. Each of these steps can take that group's locks. If another publisher is still
+///   writing a record that a step needs, the partition is full until it finishes.
+///
+/// The guarantee does not cover a [delayed](Self::publish_after) publish, which locks the topic's
+/// delay queue, or a publish to a remote topic, which locks its outbox.
+///
+/// # Waiting for capacity
+///
+/// Publishers that wait for one partition are woken roughly in the order of their arrival, a few at
+/// a time. Nothing is reserved for them, so a new publish can take a free slot first. A task that
+/// publishes in a loop yields to them before it takes further slots.
+///
+/// A publisher that does not run when it is woken, such as a future that is no longer polled,
+/// delays those behind it by 10 to 20 milliseconds for every 1,024 partitions that have waiters. A
+/// watchdog thread then wakes them. The broker starts it when two publishers first wait for the
+/// same partition.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let events = broker.create_topic("events", TopicConfig::<u32>::new())?;
+/// let audit = events.group("audit", GroupConfig::earliest())?;
+///
+/// std::thread::scope(|scope| {
+///     for id in 0..4 {
+///         let events = &events;
+///         scope.spawn(move || events.publish(id).unwrap());
+///     }
+/// });
+/// assert_eq!(audit.lag()?, 4);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Topic<T> {
+    pub(in crate::broker) publisher: Publisher,
+    pub(crate) router: Router<T>,
+}
+
+impl<T: Send + Sync + 'static> Topic<T> {
+    pub(in crate::broker) fn new(publisher: Publisher, router: Router<T>) -> Self {
+        Self { publisher, router }
+    }
+
+    /// Turns this handle into the [output](crate::Group::output) of a group.
+    pub(super) fn into_output(mut self, output: Arc<OutputEdge>) -> Self {
+        self.publisher.output = Some(output);
+        self
+    }
+
+    pub(crate) fn state(&self) -> &Arc<TopicState> {
+        &self.publisher.state
+    }
+
+    pub(crate) fn router(&self) -> &Router<T> {
+        &self.router
+    }
+
+    /// Returns the topic's name.
+    pub fn name(&self) -> &str {
+        &self.state().topic.name
+    }
+
+    /// Returns the number of partitions.
+    pub fn partitions(&self) -> u32 {
+        self.router.partitions
+    }
+
+    /// Returns the epoch of the record at `position`. No other record has the same epoch and
+    /// position, so the two can be a unique key in your database.
+    ///
+    /// A position alone is used again if a topic is created again, or if a crash or restoring a
+    /// backup has shortened a durable one. An epoch is a random number. A topic in memory has one.
+    /// A durable topic begins a new one in each broker that opens it, and its stored records keep
+    /// theirs.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let payments = broker.create_topic("payments", TopicConfig::<u64>::new())?;
+    /// let position = payments.publish(250)?;
+    /// let idempotency_key = format!("{:x}/{position}", payments.epoch(position));
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn epoch(&self, position: Position) -> u64 {
+        self.state().topic.epoch(position)
+    }
+
+    /// Returns a handle whose publishes fail with [`Cancelled`](PublishErrorKind::Cancelled)
+    /// instead of waiting, once `token` is cancelled.
+    #[must_use]
+    pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
+        token.reserve();
+        self.publisher.token = Some(token);
+        self
+    }
+
+    /// Publishes a record and returns its position.
+    ///
+    /// If the partition is full, this waits for as long as [`TopicConfig::block`] allows. A
+    /// [halt](crate::GroupConfig::halt_on_failure) can end that wait at once. A publish may drop
+    /// the value of the old record whose slot it reuses.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Full`](PublishErrorKind::Full) if the partition stays full,
+    /// [`OutOfMemory`](PublishErrorKind::OutOfMemory) if it cannot grow to its capacity, and
+    /// [`Closed`](PublishErrorKind::Closed) if the broker is closing or the topic has ended or is
+    /// deleted. The other [kinds](PublishErrorKind) arise only with a cancellation token, a custom
+    /// partitioner, priorities, a durable or single-producer topic, or when a handler would wait
+    /// for its own group. Every error contains the value.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key function or the partitioner panics.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// assert_eq!(jobs.publish(7)?, Position { partition: 0, offset: 0 });
+    /// assert_eq!(jobs.publish(8)?.offset, 1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    ///
+    /// [`TopicConfig::block`]: crate::TopicConfig::block
+    #[inline]
+    pub fn publish(&self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::MAX)
+    }
+
+    /// Publishes a record without waiting; see [`publish`](Self::publish).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, PublishErrorKind, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u64>::new().capacity(1))?;
+    /// jobs.group("idle", GroupConfig::earliest())?;
+    /// jobs.try_publish(1)?;
+    ///
+    /// let error = jobs.try_publish(2).unwrap_err();
+    /// assert!(matches!(error.kind, PublishErrorKind::Full { .. }));
+    /// assert_eq!(error.value, 2);
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[inline]
+    pub fn try_publish(&self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::ZERO)
+    }
+
+    /// Publishes a record, waiting for at most `timeout` on the broker's clock and no longer than
+    /// the topic allows; see [`publish`](Self::publish).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::new().capacity(1))?;
+    /// jobs.group("idle", GroupConfig::earliest())?;
+    /// jobs.publish("first")?;
+    ///
+    /// let error = jobs.publish_timeout("second", Duration::from_millis(1)).unwrap_err();
+    /// assert_eq!(error.into_value(), "second");
+    /// # Ok::<(), Error>(())
+    /// ```
+    // Part of the inlined common case of `Publisher::publish`.
+    #[inline(always)]
+    pub fn publish_timeout(
+        &self,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        let (partition, value) = self.router.route_owned(value);
+        self.publisher
+            .publish(&mut MultiWriter, partition, value, timeout)
+    }
+
+    /// Does what [`publish`](Self::publish) does, and also returns the old value that was in the
+    /// record's slot, so that the next record can reuse its allocations.
+    ///
+    /// That is an earlier record, or a value from the topic's
+    /// [factory](crate::TopicConfig::factory). Without a factory, it is `None` at first. It is
+    /// always `None` if `T` has no destructor, because such a value owns nothing to reuse.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let new_buffer = || Vec::<u8>::with_capacity(1500);
+    /// let packets = broker.create_topic("packets", TopicConfig::new().factory(new_buffer))?;
+    ///
+    /// let mut buffer = new_buffer();
+    /// for message in ["none of these", "publishes allocates"] {
+    ///     buffer.clear();
+    ///     buffer.extend_from_slice(message.as_bytes());
+    ///
+    ///     let (_, old) = packets.publish_swap(buffer)?;
+    ///     buffer = old.unwrap_or_else(new_buffer);
+    /// }
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[inline]
+    pub fn publish_swap(&self, value: T) -> Result<(Position, Option<T>), PublishError<T>> {
+        let (partition, value) = self.router.route_owned(value);
+        self.publisher.swap(partition, value, Duration::MAX)
+    }
+
+    /// Does what [`publish_swap`](Self::publish_swap) does, without waiting.
+    #[inline]
+    pub fn try_publish_swap(&self, value: T) -> Result<(Position, Option<T>), PublishError<T>> {
+        let (partition, value) = self.router.route_owned(value);
+        self.publisher.swap(partition, value, Duration::ZERO)
+    }
+
+    /// Publishes a record to the given partition, whatever its key; see [`publish`](Self::publish).
+    ///
+    /// # Errors
+    ///
+    /// Also returns [`PartitionNotFound`](PublishErrorKind::PartitionNotFound) if there is no such
+    /// partition.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::new().partitions(4))?;
+    /// assert_eq!(jobs.publish_to(3, "resize")?.partition, 3);
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[inline]
+    pub fn publish_to(&self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
+        self.publisher
+            .publish(&mut MultiWriter, partition, value, Duration::MAX)
+    }
+
+    /// Publishes the values in order, and removes them from the vector.
+    ///
+    /// The batch is not atomic: records of other publishers can come between its records, and it
+    /// can be larger than the capacity. Each time that a partition is full, this waits as
+    /// [`publish`](Self::publish) does. On an in-memory topic with one partition it needs
+    /// about a quarter of the instructions of publishing one by one.
+    ///
+    /// # Errors
+    ///
+    /// Stops at the first error of [`publish`](Self::publish). After an error or a panic, the
+    /// values that were not published are still in the vector.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let mut buffer = vec![1, 2, 3];
+    /// jobs.publish_batch(&mut buffer)?;
+    /// assert!(buffer.is_empty());
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[inline]
+    pub fn publish_batch(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
+        self.publisher
+            .publish_batch(&mut MultiWriter, &self.router, values)
+    }
+
+    /// Publishes a record once `delay` has passed on the broker's clock. This never waits for
+    /// capacity.
+    ///
+    /// The call chooses the partition. The record then waits in the topic's delay queue, where it
+    /// has no offset and holds up no other record. The delayed records of a partition are published
+    /// in the order of their times, and in the order of the calls if those are equal. A due record
+    /// whose partition is full waits for capacity without a time limit, and ordinary publishes can
+    /// overtake it. Its timestamp, and so its age, counts from when it enters the partition.
+    ///
+    /// In memory, the first call starts a thread for the topic. [`drain`](crate::Broker::drain)
+    /// waits for delayed records, but [`close`](crate::Broker::close) does not wait for them to
+    /// become due.
+    ///
+    /// A durable topic keeps the record on disk, and measures the delay in
+    /// [wall time](crate::time::Clock::wall_time). Call `flush` or `flush_async` to confirm it. It
+    /// then enters its partition exactly once, even across crashes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DelayQueueFull`](PublishErrorKind::DelayQueueFull) at the topic's
+    /// [`delay_capacity`](crate::TopicConfig::delay_capacity), [`Spawn`](PublishErrorKind::Spawn)
+    /// if the thread cannot be started, or an error of [`publish`](Self::publish) other than
+    /// `Full`. A single-producer topic cannot delay records, because that thread would be a second
+    /// producer. A durable topic also returns `DelayQueueFull` while 64 MiB of its delayed records
+    /// have yet to be written.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key function or the partitioner panics.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let mut consumer = jobs.group("workers", GroupConfig::earliest())?.consumer("worker")?;
+    /// jobs.publish_after(7, Duration::from_millis(5))?;
+    /// consumer.recv(1)?.ack()?; // This blocks until the record is due.
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn publish_after(&self, value: T, delay: Duration) -> Result<(), PublishError<T>> {
+        let now = self.state().topic.logs[0].read_clock().timestamp;
+
+        self.publish_at(value, now.saturating_add(delay))
+    }
+
+    /// Publishes a record once the broker's clock has reached `time`, which may be in the past. On a
+    /// durable topic, `time` is a [wall time](crate::time::Clock::wall_time).
+    ///
+    /// This never waits for capacity. See [`publish_after`](Self::publish_after) for the errors and
+    /// panics.
+    pub fn publish_at(&self, value: T, time: Timestamp) -> Result<(), PublishError<T>> {
+        let partition = self.router.route(&value);
+
+        self.publisher.publish_at(partition, value, time)
+    }
+
+    /// Removes the delayed records that have not been published, and returns them with their times,
+    /// earliest first.
+    ///
+    /// This also works after the broker has closed or the topic has been deleted. It blocks only
+    /// while another thread is appending one of the records.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the topic is durable. Its delayed records stay on disk
+    /// for the next broker.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use ringlog::time::Timestamp;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let time = Timestamp::from_nanos(10_000_000_000_000_000_000); // In the year 2286.
+    /// jobs.publish_at(7, time)?;
+    /// assert!(!broker.close().is_drained());
+    /// assert_eq!(jobs.take_delayed()?, [(time, 7)]);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn take_delayed(&self) -> Result<Vec<(Timestamp, T)>, Error> {
+        let state = self.state();
+        if state.backend.delay_store().is_some() {
+            let reason = format!("topic `{}` keeps its delayed records on disk", self.name());
+            return Err(Error::invalid("topic", reason));
+        }
+
+        let Some(queue) = state.delay_queue() else {
+            return Ok(Vec::new());
+        };
+        Ok(queue.take(state.context.runtime.wait(Duration::MAX)))
+    }
+
+    /// Returns the partition that [`publish`](Self::publish) would choose, or `None` if the topic
+    /// has several and the value is not routed by a key or a priority level.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let config = TopicConfig::<u64>::new().partitions(4).key(|user| user);
+    /// let logins = broker.create_topic("logins", config)?;
+    /// assert_eq!(logins.partition_for(&7), Some(logins.publish(7)?.partition));
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn partition_for(&self, value: &T) -> Option<u32> {
+        self.router.by_key(value)
+    }
+
+    /// Publishes the payloads of dead letters as new records, and removes those dead letters from
+    /// the vector. Dead letters without a payload stay in it. Their group keeps all of them until
+    /// they are [deleted](crate::Group::delete_dead_letters).
+    ///
+    /// **All** groups receive the new records. To retry them in one group only, use
+    /// [`Group::redrive`](crate::Group::redrive).
+    ///
+    /// # Errors
+    ///
+    /// Stops at the first error of [`publish`](Self::publish), and leaves the rest in the vector.
+    /// A single-producer topic refuses the first record.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish(7)?;
+    /// consumer.recv(1)?.nack(Failure::reject("unknown job"))?;
+    ///
+    /// jobs.republish(&mut workers.dead_letters(None, 10)?)?;
+    /// assert_eq!(consumer.recv(1)?.offsets(), 1..2);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn republish(&self, dead_letters: &mut Vec<DeadLetter<T>>) -> Result<(), PublishError<()>>
+    where
+        T: Clone,
+    {
+        let mut result = Ok(());
+
+        // `retain` leaves the vector correct even if a clone or the key function panics.
+        dead_letters.retain(|dead_letter| {
+            let Some(value) = dead_letter.payload() else {
+                return true;
+            };
+            if result.is_err() {
+                return true;
+            }
+
+            if let Err(error) = self.publish(value.clone()) {
+                result = Err(error.without_value());
+            }
+            result.is_err()
+        });
+
+        result
+    }
+
+    /// Returns the stats of the topic's partitions and groups.
+    pub fn stats(&self) -> TopicStats {
+        self.state().stats()
+    }
+
+    /// Ends the topic, as dropping all senders ends a channel. Every later publish fails with
+    /// [`Closed`](PublishErrorKind::Closed). Dropping a `Topic` ends nothing, but dropping a
+    /// [`Producer`](crate::Producer) does the same as this call.
+    ///
+    /// Each group still receives its whole backlog, with retries. Then receives return
+    /// [`Closed`](crate::RecvError::Closed), streams end, `run` and
+    /// [`for_each`](crate::Consumer::for_each) return, and push members stop. No member waits for a
+    /// [halted](crate::GroupConfig::halt_on_failure) partition to be repaired. Delivering the
+    /// backlog may take locks.
+    ///
+    /// Groups and members can still join, so a worker that starts late gets its backlog, and a
+    /// stage still waits for an upstream group that has no members. An
+    /// [ephemeral](crate::GroupConfig::ephemeral) group still leaves with its last member.
+    /// A member that has reached the end gets no further partitions. From then on, a member that
+    /// stalls keeps its partitions.
+    ///
+    /// This does not block. Unlike a [close](crate::Broker::close_timeout), it therefore **does not
+    /// wait for the handlers that publish to this topic**. Their later publishes are refused, even
+    /// through an output, which fails their records. Finish a topic only after they have ended.
+    ///
+    /// The end has no timeout. In shared and key order, a record that always fails keeps the
+    /// workers alive for [about an hour](crate::GroupConfig::retry) by default, so close the broker
+    /// with a timeout before you join them. Check its report first, because a close does not
+    /// interrupt a call that hangs.
+    ///
+    /// [Delayed](Self::publish_after) records that are not in a partition yet are never published,
+    /// and a close reports them. Dead letters can no longer be [redriven](crate::Group::redrive),
+    /// but members settle those that were redriven before the end.
+    ///
+    /// The end is not stored: after a restart, a durable topic accepts records again, and publishes
+    /// its delayed ones.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, Order, TopicConfig};
+    /// use std::thread;
+    /// use std::time::Duration;
+    ///
+    /// let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let pool = jobs.group("pool", GroupConfig::earliest().order(Order::Shared))?;
+    ///
+    /// let mut workers = Vec::new();
+    /// for name in ["first", "second"] {
+    ///     let consumer = pool.consumer(name)?;
+    ///     workers.push(thread::spawn(move || consumer.for_each(|job| Ok(println!("{job}")))));
+    /// }
+    ///
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// jobs.finish();
+    ///
+    /// // The report comes first, because it has the cause of any error that the workers return.
+    /// broker.close_timeout(Duration::from_secs(60)).into_result()?;
+    /// for worker in workers {
+    ///     worker.join().unwrap()?;
+    /// }
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[doc(alias = "close", alias = "disconnect")]
+    pub fn finish(&self) {
+        self.state().finish();
+    }
+
+    /// Returns the number of free slots in a partition, from 0 to its capacity. This takes no lock
+    /// and allocates nothing.
+    ///
+    /// That many records can be published without waiting, unless another publisher, a new group or
+    /// a seek takes the slots first. Groups that drop records use no slots, and the size limit of
+    /// a durable topic counts only once it is reached. The result is 0 once the topic has ended or
+    /// the broker has closed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PartitionNotFound`] if there is no such partition.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new().capacity(10))?;
+    /// jobs.group("workers", GroupConfig::earliest())?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// assert_eq!(jobs.remaining_capacity(0)?, 7);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn remaining_capacity(&self, partition: u32) -> Result<usize, Error> {
+        let log = self.state().topic.logs.get(partition as usize);
+        let log = log.ok_or(Error::PartitionNotFound(partition))?;
+
+        Ok(log.remaining_capacity() as usize)
+    }
+
+    /// Describes a partition in one line: the first and last retained offsets (both inclusive), the
+    /// backlog, and each group's progress.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PartitionNotFound`] if there is no such partition.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u64>::new().capacity(10))?;
+    /// jobs.group("workers", GroupConfig::earliest())?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// assert_eq!(jobs.describe(0)?, "p0: log 0..2, backlog 3/10, workers committed 0 next 0");
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn describe(&self, partition: u32) -> Result<String, Error> {
+        self.state().describe(partition)
+    }
+}
+
+/// These methods need the `async` feature. They do not block the thread to wait for capacity.
+#[cfg(feature = "async")]
+impl<T: Send + Sync + 'static> Topic<T> {
+    /// Publishes a record as [`publish`](Self::publish) does, but suspends the task while the
+    /// partition is full.
+    ///
+    /// The wait is limited by [`TopicConfig::block`](crate::TopicConfig::block), which is 30
+    /// seconds by default. About once in 1,024 records, a publish yields to other tasks first even
+    /// if it need not wait, so that a loop of publishes cannot starve them.
+    ///
+    /// Waiting publishers are woken [roughly in order](Self#waiting-for-capacity).
+    ///
+    /// # Errors
+    ///
+    /// See [`publish`](Self::publish).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key function or the partitioner panics.
+    ///
+    /// # Cancel safety
+    ///
+    /// A cancelled publish stores nothing. See [`Publish`] for how to recover the value.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// assert_eq!(jobs.publish_async(7).await?, Position { partition: 0, offset: 0 });
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[inline]
+    pub fn publish_async(&self, value: T) -> Publish<'_, T> {
+        Publish::new(&self.publisher, None, self.router.route_owned(value))
+    }
+
+    /// Publishes a record to the given partition; see [`publish_async`](Self::publish_async).
+    ///
+    /// # Errors
+    ///
+    /// See [`publish_to`](Self::publish_to).
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`Publish`].
+    #[inline]
+    pub fn publish_to_async(&self, partition: u32, value: T) -> Publish<'_, T> {
+        Publish::new(&self.publisher, None, (partition, value))
+    }
+
+    /// Publishes the values in order, and removes them from the vector; see
+    /// [`publish_async`](Self::publish_async).
+    ///
+    /// # Errors
+    ///
+    /// See [`publish_batch`](Self::publish_batch).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key function or the partitioner panics.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the vector contains exactly the values that were not published.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let mut buffer = vec![1, 2, 3];
+    /// jobs.publish_batch_async(&mut buffer).await?;
+    /// assert!(buffer.is_empty());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn publish_batch_async(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
+        future::publish_batch(&self.publisher, None, &self.router, values).await
+    }
+}
+
+impl<P: Send + Sync + 'static> Topic<Message<P>> {
+    /// Creates a message for this topic, with the broker's next id and the current time. If the
+    /// topic has a propagator, the headers have the context of the current span.
+    pub fn message(&self, payload: P) -> Message<P> {
+        self.state().message(payload)
+    }
+}
+
+impl<T> Clone for Topic<T> {
+    fn clone(&self) -> Self {
+        Self {
+            publisher: self.publisher.clone(),
+            router: self.router.clone(),
+        }
+    }
+}
+
+impl<T> fmt::Debug for Topic<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = &self.publisher.state.topic.name;
+        f.debug_struct("Topic")
+            .field("name", name)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,22 @@
+//! The handles of a topic, and the state that they share.
+//!
+//! | Subject | File |
+//! |---|---|
+//! | `Topic` | [`handle`] |
+//! | Its methods that declare and find groups | [`declare`] |
+//! | `Producer`, the only publisher of its topic | [`producer`] |
+//! | `AnyTopic`, which local and remote topics implement | [`any`] |
+//! | The logs and groups, and how a topic ends | [`state`] |
+//! | The groups by name | [`group_set`] |
+//! | The records that are not due yet | [`delay`] |
+
+pub(crate) mod any;
+pub(crate) mod declare;
+mod delay;
+mod group_set;
+pub(crate) mod handle;
+pub(crate) mod producer;
+pub(crate) mod state;
+
+pub(crate) use handle::Topic;
+pub(crate) use state::TopicState;

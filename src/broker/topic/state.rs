@@ -1,0 +1,684 @@
+//! A topic's logs and groups, without its payload type.
+
+use std::any::{Any, TypeId};
+use std::fmt::Write;
+use std::sync::{Arc, OnceLock};
+
+use super::delay::DelayQueue;
+use super::group_set::{CreationAttempt, GroupSet};
+use crate::backend::{NewGroup, TopicBackend, TopicHost};
+use crate::broker::context::Context;
+use crate::broker::publish::ErrorCode;
+use crate::error::{Error, StorageError, StorageErrorKind};
+use crate::executor::mode::{Mode, Waits, complete};
+use crate::group::current::RunningHandler;
+use crate::group::{GroupList, GroupSettings, GroupState, StoredSettings, TopicLogs};
+use crate::log::{Limit, Log};
+use crate::message::{MESSAGE_PREFIX, Message};
+use crate::position::Position;
+use crate::stats::close_report::RetiredGroups;
+use crate::stats::{PartitionStats, PartitionStatus, StorageStats, TopicStats};
+use crate::sync::Mutex;
+use crate::time::Timestamp;
+
+/// A topic with its typed handle, as the registry keeps it.
+#[derive(Clone)]
+pub(crate) struct Entry {
+    pub(crate) state: Arc<TopicState>,
+    /// A `Topic<T>` or a `RemoteTopic<T>`.
+    pub(crate) handle: Arc<dyn Any + Send + Sync>,
+    pub(crate) payload_type: &'static str,
+    pub(crate) payload_type_id: TypeId,
+    #[cfg(feature = "admin")]
+    pub(crate) presenter: Arc<dyn crate::config::formatter::Presenter>,
+}
+
+pub(crate) struct TopicState {
+    pub(crate) context: Arc<Context>,
+    /// A remote topic has no logs here, because each of its groups has its own.
+    pub(crate) topic: Arc<TopicLogs>,
+    pub(in crate::broker) single_producer: bool,
+    pub(crate) delay_capacity: usize,
+    pub(crate) backend: Arc<dyn TopicBackend>,
+    /// Set before a deletion seals the topic. Publishers read it, so it needs no lock.
+    deletion: OnceLock<()>,
+    /// Set, under the lock on `groups`, before [`finish`](Self::finish) seals the logs.
+    ended: OnceLock<()>,
+    /// Set before `ended` if a panic drops the topic's producer.
+    producer_panic: OnceLock<()>,
+    /// It is set under the lock on `groups`, so that `seal` cannot miss it.
+    delay_queue: OnceLock<Arc<DelayQueue>>,
+    groups: Mutex<GroupSet>,
+}
+
+impl TopicState {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        topic: TopicLogs,
+        single_producer: bool,
+        delay_capacity: usize,
+        backend: Arc<dyn TopicBackend>,
+    ) -> Arc<Self> {
+        let state = Arc::new(Self {
+            context,
+            topic: Arc::new(topic),
+            single_producer,
+            delay_capacity,
+            backend,
+            deletion: OnceLock::new(),
+            ended: OnceLock::new(),
+            producer_panic: OnceLock::new(),
+            delay_queue: OnceLock::new(),
+            groups: Mutex::default(),
+        });
+
+        for (partition, log) in (0..).zip(state.topic.logs.iter()) {
+            // An idle group holds on to its expired records until a waiting publisher trims it.
+            if log.config().max_age.is_some() {
+                log.set_trim_groups(state.group_trimmer(partition));
+            }
+        }
+        state
+    }
+
+    /// Returns a function that trims each group in a partition, and does not keep the topic alive.
+    fn group_trimmer(self: &Arc<Self>, partition: u32) -> impl Fn() + use<> {
+        let weak = Arc::downgrade(self);
+
+        move || {
+            let groups = weak.upgrade().map(|state| state.groups());
+            for group in groups.unwrap_or_default() {
+                _ = group.trim(partition);
+            }
+        }
+    }
+
+    /// Returns `true` if the topic refuses records for a reason of its own, which is not a shutdown
+    /// of the broker. This takes no lock.
+    pub(in crate::broker) fn has_ended_or_is_deleted(&self) -> bool {
+        self.has_ended() || self.deletion.get().is_some()
+    }
+
+    fn has_ended(&self) -> bool {
+        self.ended.get().is_some()
+    }
+
+    /// Remembers for the report of the close that a panic is dropping the topic's producer.
+    pub(super) fn note_producer_panic(&self) {
+        // A later panic has not cut the feed short, and may come from unwrapping `Closed`.
+        let is_open = !self.has_ended_or_is_deleted() && !self.context.closing.is_cancelled();
+        if is_open {
+            self.producer_panic.get_or_init(|| ());
+        }
+    }
+
+    pub(in crate::broker) fn has_producer_panicked(&self) -> bool {
+        self.producer_panic.get().is_some()
+    }
+
+    /// Tells the running handler, if there is one, that its publish has been refused or cancelled.
+    pub(crate) fn interrupt_handler(&self) {
+        // The handler may still be able to publish to other topics.
+        if self.has_ended_or_is_deleted() {
+            return;
+        }
+
+        if let Some(handler) = RunningHandler::of_broker(&self.context.runtime) {
+            handler.note_interruption();
+        }
+    }
+
+    /// Returns `true` if a record that has reached `limit` in a partition cannot be appended until
+    /// a member joins or a group that has failed continues, or ever, because of a postponed record.
+    pub(in crate::broker) fn is_stuck_full(&self, partition: u32, limit: Limit) -> bool {
+        let log = &self.topic.logs[partition as usize];
+
+        // A durable topic frees its ring by storing the records, which needs no group.
+        if log.keeps_backlog_without_groups() && log.external().is_none() {
+            return true;
+        }
+
+        let Some(gating) = log.gating_group(limit) else {
+            return false;
+        };
+        let Some(group) = gating.name.and_then(|name| self.find_group(&name)) else {
+            // The disk is full, or keeps its records for a group that is not declared.
+            return gating.lacks_room;
+        };
+
+        // During a close, a postponed record of a durable group is never due.
+        let end = log.ring().end();
+        if group.committed(partition) < end && group.waits_beyond(partition, end, Timestamp::MAX) {
+            return true;
+        }
+
+        let is_stuck =
+            |group: &GroupState| group.is_unattended(partition) || group.has_failed(partition);
+        is_stuck(&group) || group.is_stalled_by_upstream(partition, &is_stuck)
+    }
+
+    /// Returns the name of the halted group that keeps a partition at `limit`, either itself or
+    /// through a stage that waits for it.
+    pub(in crate::broker) fn halted_gating_group(
+        &self,
+        partition: u32,
+        limit: Limit,
+    ) -> Option<Arc<str>> {
+        let gating = self.topic.logs[partition as usize].gating_group(limit)?;
+        let name = gating.name?;
+        if gating.status == PartitionStatus::Halted {
+            return Some(name);
+        }
+
+        // A stage reaches its limit before its upstream groups do if it has a capacity of its own.
+        self.find_group(&name)?.halted_upstream(partition)
+    }
+
+    pub(in crate::broker) fn delay_queue(&self) -> Option<&DelayQueue> {
+        self.delay_queue.get().map(|queue| &**queue)
+    }
+
+    /// Returns the delay queue, and creates it if there is none.
+    pub(in crate::broker) fn start_delay_queue(
+        &self,
+        payload_size: usize,
+    ) -> Result<&DelayQueue, ErrorCode> {
+        if self.delay_queue.get().is_none() {
+            let groups = self.groups.lock();
+            let is_open = !groups.is_sealed && !self.has_ended();
+            if is_open && self.delay_queue.get().is_none() {
+                let logs = self.topic.logs.clone();
+                let runtime = &self.context.runtime;
+                let _ = self
+                    .delay_queue
+                    .set(DelayQueue::start(logs, runtime, payload_size)?);
+            }
+        }
+        self.delay_queue().ok_or(ErrorCode::Closed)
+    }
+
+    /// Returns the number of delayed records.
+    pub(crate) fn delayed(&self) -> u64 {
+        match self.backend.delay_store() {
+            Some(store) => store.status().len,
+            None => self.unstored_delayed(),
+        }
+    }
+
+    /// Returns the number of delayed records that are only in memory.
+    pub(in crate::broker) fn unstored_delayed(&self) -> u64 {
+        match self.backend.delay_store() {
+            Some(store) => store.status().unstored,
+            None => self.delay_queue().map_or(0, DelayQueue::len),
+        }
+    }
+
+    /// Returns the number of records that the topic keeps only in memory for a future group.
+    pub(in crate::broker) fn backlog_without_groups(&self) -> u64 {
+        let is_kept =
+            |log: &&Arc<Log>| log.keeps_backlog_without_groups() && log.external().is_none();
+        let logs = self.topic.logs.iter().filter(is_kept);
+
+        logs.map(|log| log.stats().backlog).sum()
+    }
+
+    /// Returns `true` if a delayed record is due, and may be waiting for a group.
+    pub(in crate::broker) fn has_due_delayed_record(&self) -> bool {
+        match self.backend.delay_store() {
+            Some(store) => store.status().has_full_partition,
+            None => self.delay_queue().is_some_and(DelayQueue::has_due_record),
+        }
+    }
+
+    /// Returns the reason why a stored delayed record cannot be published, if there is one.
+    pub(in crate::broker) fn delay_error(&self) -> Option<StorageError> {
+        self.backend.delay_store()?.status().error
+    }
+
+    pub(crate) fn find_group(&self, name: &str) -> Option<Arc<GroupState>> {
+        self.groups.lock().get(name)
+    }
+
+    /// Returns `true` if a declaration of this group's name would return it.
+    pub(super) fn is_current(&self, group: &Arc<GroupState>) -> bool {
+        let is_listed = self.groups.lock().contains(group);
+
+        is_listed && !group.has_ended()
+    }
+
+    /// Returns the groups in name order.
+    pub(crate) fn groups(&self) -> Vec<Arc<GroupState>> {
+        self.groups.lock().all()
+    }
+
+    /// Returns the groups, and the failures of those that have left. No group is in both.
+    pub(in crate::broker) fn current_and_retired_groups(
+        &self,
+    ) -> (Vec<Arc<GroupState>>, RetiredGroups) {
+        let groups = self.groups.lock();
+        (groups.all(), groups.retired.clone())
+    }
+
+    /// Returns the settings that a declaration of a group inherits, and the number of records that
+    /// a change of those settings would put at risk.
+    pub(super) fn stored_group(&self, name: &str) -> Result<Option<(StoredSettings, u64)>, Error> {
+        // A second declaration must get the same settings as the first, to be comparable with it.
+        if let Some(existing) = self.find_group(name).filter(|group| !group.has_ended()) {
+            let inherited = existing.settings.stored.as_ref();
+
+            // That comparison refuses any change, so the backlog need not be counted.
+            let records_at_risk = 0;
+            return Ok(inherited.map(|stored| (stored.inherited, records_at_risk)));
+        }
+
+        // Reading would fail with a less useful error.
+        self.context.check_running()?;
+
+        if self.groups.lock().is_erasing(name) {
+            return Ok(None);
+        }
+        Ok(self.backend.stored_group(&self.topic, name)?)
+    }
+
+    /// Returns the group with this name, and `true` if this call created it.
+    ///
+    /// Each attempt calls `settings`, because its result can depend on what is stored.
+    pub(in crate::broker) fn find_or_create_group(
+        self: &Arc<Self>,
+        name: &str,
+        settings: impl Fn() -> Result<GroupSettings, Error>,
+    ) -> Result<(Arc<GroupState>, bool), Error> {
+        loop {
+            let attempt = self.groups.lock().begin_creation(name);
+            let settings = settings()?;
+            self.context.check_running()?;
+
+            if let Some(existing) = self.find_group(name) {
+                if !existing.has_ended() {
+                    return Ok((existing, false));
+                }
+
+                // No member could join it, and its last handler may never return. Only an ephemeral
+                // group ends, and it has no stored state and no stages, so nothing needs saving.
+                debug_assert!(existing.settings.is_temporary());
+                self.retire_group(&existing);
+                continue;
+            }
+
+            match self.try_create_group(name, settings, &attempt) {
+                Ok(Some(new)) => return Ok((new, true)),
+                Ok(None) => {}
+                // The error may come from reading stored state while it changed.
+                Err(_) if self.groups.lock().is_outdated(&attempt) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Creates and adds a group. Returns `None` if another call has added one with its name first,
+    /// or if `attempt` has become outdated.
+    fn try_create_group(
+        self: &Arc<Self>,
+        name: &str,
+        settings: GroupSettings,
+        attempt: &CreationAttempt,
+    ) -> Result<Option<Arc<GroupState>>, Error> {
+        // Creating a group calls the offset store and may drop payloads, so it holds no lock.
+        let resumes = settings.is_stored() && !self.groups.lock().is_erasing(name);
+        let new = self.backend.open_group(NewGroup {
+            name: name.into(),
+            topic: self.topic.clone(),
+            settings,
+            runtime: self.context.runtime.clone(),
+            list: Arc::<Self>::downgrade(self),
+            resumes,
+        })?;
+
+        let history = match new.guard_upstream_history() {
+            Ok(history) => history,
+            Err(error) => {
+                new.delete();
+                return Err(error);
+            }
+        };
+
+        // Another thread may have created the group, or sealed the topic, in the meantime.
+        let added = self.groups.lock().insert(&new, attempt);
+        let is_added = matches!(added, Ok(true));
+        if is_added {
+            history.keep();
+        }
+
+        // Let the upstream groups forget again first, because a deletion can block in user code.
+        drop(history);
+        if !is_added {
+            new.delete();
+        } else if self.has_ended() {
+            // `finish` may have listed the groups before this one was added.
+            new.end_at(&seal_logs(&self.topic));
+        }
+        new.notify_storage();
+
+        added.map_err(|error| self.explain_closed(error))?;
+
+        Ok(is_added.then_some(new))
+    }
+
+    /// Deletes a group and everything downstream of it, and waits until their state is erased.
+    pub(in crate::broker) async fn erase_group(
+        &self,
+        group: &Arc<GroupState>,
+        mode: Mode,
+    ) -> Result<(), Error> {
+        let (removed, erasing) = {
+            let mut groups = self.groups.lock();
+            let removed = groups.remove(group);
+            let erasing = groups.begin_erasing(group, &removed);
+            (removed, erasing)
+        };
+        self.finish_deletions(&removed);
+
+        // This wait can time out or be cancelled, so the backend calls `end_erasing` itself.
+        let waits = self.context.waits(mode);
+        self.backend.erase_groups(&erasing, waits).await
+    }
+
+    /// Deletes the groups that the caller has `removed`, and those that other calls are deleting.
+    /// None of them delivers records or applies backpressure afterwards.
+    fn finish_deletions(&self, removed: &[Arc<GroupState>]) {
+        for group in removed.iter().rev() {
+            group.delete();
+        }
+
+        let deleting = self.groups.lock().deleting();
+        for group in &deleting {
+            group.finish_delete();
+        }
+        self.groups.lock().end_deleting(&deleting);
+    }
+
+    /// Deletes a group and everything downstream of it. On a durable topic, this first blocks until
+    /// their state is on disk, from which later groups with their names resume.
+    pub(in crate::broker) fn save_and_delete_group(
+        &self,
+        group: &Arc<GroupState>,
+    ) -> Result<(), Error> {
+        let stages = self.groups.lock().begin_saving(group);
+
+        // A later group resumes from this save, so it would undo any later ack or other change.
+        if !group.deleted.is_cancelled() {
+            for other in stages.iter().chain([group]) {
+                if other.settings.is_stored() {
+                    other.end_delivery();
+                }
+            }
+        }
+        let saved = self.save_group(group);
+
+        let mut groups = self.groups.lock();
+        let removed = groups.remove(group);
+        groups.remember_saved(&removed);
+        drop(groups);
+
+        self.finish_deletions(&removed);
+        saved
+    }
+
+    /// Deletes a group that a failed declaration has opened, and everything downstream of it.
+    /// Erases those that were not stored before, because a corrected declaration would inherit
+    /// their starts and their settings.
+    pub(in crate::broker) fn abandon_group(&self, group: &Arc<GroupState>) {
+        let stages = self.groups.lock().begin_saving(group);
+
+        // Some of the stages may have been stored before. Deleting them first keeps them from being
+        // erased with an upstream group. The caller already has an error to report.
+        let _ = self.save_and_delete_group(group);
+
+        // Erase the last stage first, so that a crash leaves none without its upstream group.
+        for abandoned in stages.iter().rev().chain([group]) {
+            if !abandoned.is_restored {
+                let _ = complete(self.erase_group(abandoned, Mode::Block));
+            }
+        }
+    }
+
+    /// Blocks until the state of a group is on disk, if the group is stored.
+    fn save_group(&self, group: &Arc<GroupState>) -> Result<(), Error> {
+        if !group.settings.is_stored() {
+            return Ok(());
+        }
+
+        // The deletion of an earlier group may not have reached the backend yet. The state that is
+        // now stored under its name replaces that one's, and later groups must resume from it.
+        let replacements = self.groups.lock().replacements(group);
+
+        match complete(self.flush(self.context.waits(Mode::Block))) {
+            Ok(()) => {
+                self.groups.lock().end_replaced(&replacements);
+                Ok(())
+            }
+            // A close has stored the group, and a deleted topic has nothing to store.
+            Err(Error::Storage(error)) if error.kind() == StorageErrorKind::Closed => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Waits until the record at `position` is stored, if the topic stores its records.
+    pub(crate) async fn confirm(&self, position: Position, waits: Waits<'_>) -> Result<(), Error> {
+        let Position { partition, offset } = position;
+        let log = self.topic.logs.get(partition as usize);
+        let log = log.ok_or(Error::PartitionNotFound(partition))?;
+
+        // Nothing would end the wait for a record that has not been published.
+        let (start, end) = log.bounds();
+        if offset >= end {
+            let valid = start.offset..=end;
+            return Err(Error::OffsetOutOfRange { offset, valid });
+        }
+
+        self.backend.confirm(&self.topic, position, waits).await
+    }
+
+    /// Creates a message with the broker's next id and the current time.
+    pub(crate) fn message<P>(&self, payload: P) -> Message<P> {
+        let id = self.context.ids.next_id(MESSAGE_PREFIX);
+        let now = self.context.runtime.clock.now();
+
+        let message = Message::new(id, self.topic.name.clone(), payload, now);
+        self.topic.tracer.inject(message)
+    }
+
+    /// Waits until the backend has stored everything so far.
+    pub(crate) async fn flush(&self, waits: Waits<'_>) -> Result<(), Error> {
+        self.backend.flush(waits).await?;
+
+        // A topic that has been deleted has lost its records.
+        let external = self.topic.logs.first().and_then(|log| log.external());
+        match external.and_then(|external| external.failure.get()) {
+            Some(failure) if self.is_deleted() => Err(failure.clone().into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Replaces [`Error::Closed`] if a failure of storage has sealed the topic.
+    pub(in crate::broker) fn explain_closed(&self, error: Error) -> Error {
+        let failure = self
+            .topic
+            .logs
+            .first()
+            .and_then(|log| log.storage_failure());
+
+        match (error, failure) {
+            (Error::Closed, Some(failure)) => failure.clone().into(),
+            (error, _) => error,
+        }
+    }
+
+    /// Makes all later publishes fail, and refuses new groups and members.
+    pub(in crate::broker) fn seal(&self) {
+        self.groups.lock().is_sealed = true;
+
+        let ends = self.refuse_records();
+        for group in self.groups() {
+            if Arc::ptr_eq(&group.topic, &self.topic) {
+                group.seal(&ends);
+            } else {
+                // A remote group has logs of its own.
+                group.seal(&seal_logs(&group.topic));
+            }
+        }
+    }
+
+    /// Ends the topic: makes all later publishes fail, and lets the members stop once they have
+    /// settled their records. Unlike a seal, this allows new groups and members, because a backlog
+    /// may not have its readers yet.
+    pub(in crate::broker) fn finish(&self) {
+        let groups = {
+            let groups = self.groups.lock();
+            if groups.is_sealed {
+                return;
+            }
+            self.ended.get_or_init(|| ());
+            groups.all()
+        };
+
+        let ends = self.refuse_records();
+        for group in groups {
+            group.end_at(&ends);
+        }
+    }
+
+    /// Makes all later publishes fail, and returns the final end of each log.
+    fn refuse_records(&self) -> Vec<u64> {
+        if let Some(queue) = self.delay_queue() {
+            queue.seal();
+        }
+        if let Some(store) = self.backend.delay_store() {
+            store.seal();
+        }
+
+        seal_logs(&self.topic)
+    }
+
+    /// Seals the topic and deletes its groups.
+    pub(in crate::broker) fn delete(&self) {
+        self.deletion.get_or_init(|| ());
+        self.seal();
+
+        for group in self.groups() {
+            self.delete_group(&group);
+        }
+
+        // The list above omits the groups that other calls have begun to delete.
+        self.finish_deletions(&[]);
+    }
+
+    /// Returns `true` if the topic is sealed although the broker is not closing.
+    pub(in crate::broker) fn is_deleted(&self) -> bool {
+        self.groups.lock().is_sealed && !self.context.closing.is_cancelled()
+    }
+
+    /// Returns the number of records that this process has published to the logs.
+    pub(in crate::broker) fn published(&self) -> u64 {
+        self.topic.logs.iter().map(|log| log.ring().end()).sum()
+    }
+
+    /// Returns the stats of the logs. A remote topic has none, because the server has its logs.
+    pub(in crate::broker) fn partition_stats(&self) -> Vec<PartitionStats> {
+        self.topic.logs.iter().map(|log| log.stats()).collect()
+    }
+
+    pub(crate) fn stats(&self) -> TopicStats {
+        TopicStats {
+            name: self.topic.name.to_string(),
+            delayed: self.delayed(),
+            partitions: self.partition_stats(),
+            groups: self.groups().iter().map(|group| group.stats()).collect(),
+        }
+    }
+
+    /// Returns one line with the offsets of a partition and of its groups.
+    pub(crate) fn describe(&self, partition: u32) -> Result<String, Error> {
+        let log = self.topic.logs.get(partition as usize);
+        let stats = log.ok_or(Error::PartitionNotFound(partition))?.stats();
+
+        let mut line = if stats.start == stats.end {
+            format!("p{partition}: log empty, next offset {}", stats.end)
+        } else {
+            format!("p{partition}: log {}..{}", stats.start, stats.end - 1)
+        };
+        let _ = write!(line, ", backlog {}/{}", stats.backlog, stats.capacity);
+
+        for group in self.groups() {
+            let stats = group.partition_stats(partition);
+            let name = &group.name;
+            let _ = write!(
+                line,
+                ", {name} committed {} next {}",
+                stats.committed, stats.next
+            );
+        }
+        Ok(line)
+    }
+}
+
+/// Seals each log, and returns its final end.
+fn seal_logs(topic: &TopicLogs) -> Vec<u64> {
+    let mut ends = Vec::new();
+    for log in topic.logs.iter() {
+        ends.push(log.seal());
+    }
+    ends
+}
+
+impl TopicHost for TopicState {
+    fn groups(&self) -> Vec<Arc<GroupState>> {
+        self.groups()
+    }
+
+    fn must_erase(&self, group: &Arc<GroupState>) -> bool {
+        self.groups.lock().must_erase(group)
+    }
+
+    fn seal(&self) {
+        self.seal();
+    }
+}
+
+impl GroupList for TopicState {
+    fn delete_group(&self, group: &Arc<GroupState>) {
+        let removed = self.groups.lock().remove(group);
+        self.finish_deletions(&removed);
+    }
+
+    fn retire_group(&self, group: &Arc<GroupState>) {
+        let report = group.report_at_retirement();
+
+        // Both changes are made under one lock, so that a close finds the group exactly once.
+        let mut groups = self.groups.lock();
+        let removed = groups.remove(group);
+        if !removed.is_empty() && report.has_failure() {
+            groups.retired.add(report);
+        }
+        drop(groups);
+
+        self.finish_deletions(&removed);
+    }
+
+    fn end_erasing(&self, group: &Arc<GroupState>) {
+        self.groups.lock().end_erasing(group);
+    }
+}
+
+/// Returns the stats of the broker's directory, if it has one.
+pub(crate) fn storage_stats(context: &Context, topics: &[Arc<TopicState>]) -> Option<StorageStats> {
+    let mut stats = context.local_backend().stats()?;
+
+    for log in topics.iter().flat_map(|state| &*state.topic.logs) {
+        if let Some(external) = log.external() {
+            let stored_end = external.high_watermark.offset();
+            stats.unconfirmed += log.ring().end().saturating_sub(stored_end);
+        }
+    }
+    Some(stats)
+}

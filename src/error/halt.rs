@@ -1,0 +1,37 @@
+//! The description of a partition that a failure has halted.
+
+use std::fmt;
+
+use crate::position::Position;
+
+/// A record whose failure has stopped a group in one partition; see
+/// [`GroupConfig::halt_on_failure`](crate::GroupConfig::halt_on_failure). It displays as one line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct Halt {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The record's partition and offset. If several records have failed together, this is the
+    /// first of them.
+    pub position: Position,
+    /// The [kind](crate::DeadLetter::kind) of the error.
+    pub error_kind: String,
+    /// The first 512 bytes of the messages of the error and its causes.
+    pub error: String,
+}
+
+impl fmt::Display for Halt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Position { partition, offset } = self.position;
+
+        // The error is untrusted, and can have line breaks.
+        write!(
+            f,
+            "{}/{} has halted at offset {offset} of partition {partition}: {:?}",
+            self.topic, self.group, self.error
+        )
+    }
+}
