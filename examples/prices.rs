@@ -22,7 +22,10 @@ struct Quote {
 
 fn main() -> anyhow::Result<()> {
     let broker = Broker::new();
-    let quotes = broker.create_topic("quotes", TopicConfig::<Quote>::new().block(Duration::MAX))?;
+    let quotes = broker.create_topic(
+        "quotes",
+        TopicConfig::<Quote>::new().block_when_full(Duration::MAX),
+    )?;
     let on_overflow = |policy| GroupConfig::latest().overflow(policy);
 
     let (entries, recorded) = mpsc::channel();

@@ -25,7 +25,7 @@ fn main() -> anyhow::Result<()> {
     let config = TopicConfig::<u64>::new()
         .partitions(2)
         .capacity(128)
-        .block(Duration::MAX);
+        .block_when_full(Duration::MAX);
     let numbers = broker.create_topic("numbers", config)?;
 
     // Each consumer is assigned one of the two partitions.

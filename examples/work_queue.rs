@@ -10,7 +10,7 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use ringlog::{Broker, Failure, GroupConfig, Order, Record, RetryPolicy, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, Failure, GroupConfig, Record, RetryPolicy, TopicConfig};
 
 const JOBS: u32 = 100;
 
@@ -62,7 +62,7 @@ fn main() -> anyhow::Result<()> {
     let jobs = broker.create_topic("jobs", TopicConfig::<Job>::new())?;
     let config = GroupConfig::earliest()
         // Any worker can take any job, and each job is acknowledged by itself.
-        .order(Order::Shared)
+        .order(DeliveryOrder::Shared)
         // A job that is not settled within this time counts as failed.
         .lease(Duration::from_millis(500))
         .retry(RetryPolicy::exponential(5, Duration::from_millis(20)))

@@ -369,7 +369,7 @@ mod threads {
     #[test]
     fn pool_delivers_the_records_of_two_publishers() -> TestResult {
         let broker = parking_broker();
-        let topic = broker.create_topic("t", config(2).block(Duration::MAX))?;
+        let topic = broker.create_topic("t", config(2).block_when_full(Duration::MAX))?;
         let pool = Pool::new(2)?;
         for name in ["first", "second"] {
             let member = MemberConfig::new("m").executor(pool.clone());
@@ -419,7 +419,7 @@ mod threads {
     #[test]
     fn publisher_and_consumer_wake_each_other() -> TestResult {
         let broker = parking_broker();
-        let topic = broker.create_topic("t", config(1).block(Duration::MAX))?;
+        let topic = broker.create_topic("t", config(1).block_when_full(Duration::MAX))?;
         let mut consumer = topic.consumer(GroupConfig::latest())?;
 
         thread::scope(|scope| {

@@ -863,7 +863,9 @@ mod large_payloads {
     fn handler_publishes_and_copies() {
         fn forward_on(executor: impl Executor) -> Result<(), Error> {
             let broker = Broker::with_config(BrokerConfig::new().executor(executor));
-            let config = TopicConfig::<Huge>::new().capacity(2).block(Duration::MAX);
+            let config = TopicConfig::<Huge>::new()
+                .capacity(2)
+                .block_when_full(Duration::MAX);
             let input = broker.create_topic("input", config)?;
             let topic = topic_with_copies(&broker)?;
             let group = input.group("g", GroupConfig::latest())?;
@@ -915,7 +917,7 @@ mod large_payloads {
             let config = TopicConfig::new()
                 .durable_with(Fill)
                 .capacity(1)
-                .block(Duration::MAX);
+                .block_when_full(Duration::MAX);
             let topic = broker.create_topic("t", config)?;
             for _ in 0..4 {
                 topic.publish([7; SIZE])?;
@@ -1161,7 +1163,9 @@ mod seccomp {
         isolated(|| {
             forbid_membarrier();
             let broker = Broker::with_config(BrokerConfig::new().wait_strategy(Park));
-            let config = TopicConfig::new().capacity(4).block(Duration::MAX);
+            let config = TopicConfig::new()
+                .capacity(4)
+                .block_when_full(Duration::MAX);
             let multi = broker.create_topic("multi", config.clone()).unwrap();
             let (single, mut producer) = broker
                 .create_single_producer("single", config.without_membarrier())
@@ -1202,7 +1206,9 @@ mod seccomp {
     fn single_producer_never_calls_membarrier_to_publish() {
         isolated(|| {
             let broker = Broker::new();
-            let config = TopicConfig::new().capacity(4).block(Duration::MAX);
+            let config = TopicConfig::new()
+                .capacity(4)
+                .block_when_full(Duration::MAX);
             let (topic, mut producer) = broker.create_single_producer("t", config).unwrap();
             topic.subscribe(|_| Ok(())).unwrap();
             let publisher = thread::spawn(move || {
@@ -1249,7 +1255,9 @@ mod seccomp {
         }
 
         let broker = Broker::with_config(BrokerConfig::new().wait_strategy(strategy));
-        let config = TopicConfig::new().capacity(CAPACITY).block(WATCHDOG);
+        let config = TopicConfig::new()
+            .capacity(CAPACITY)
+            .block_when_full(WATCHDOG);
         let (topic, mut producer) = match publisher {
             Publisher::Topic => (broker.create_topic("t", config).unwrap(), None),
             Publisher::Producer => {
@@ -1458,7 +1466,7 @@ mod idle {
 fn waiting_record_of_a_durable_topic_takes_at_most_256_bytes() -> Result<(), ringlog::Error> {
     const RECORDS: u64 = 10_000;
 
-    for order in [ringlog::Order::Shared, ringlog::Order::Key] {
+    for order in [ringlog::DeliveryOrder::Shared, ringlog::DeliveryOrder::Key] {
         let directory = tempfile::tempdir().unwrap();
         let storage = StorageConfig::new(directory.path());
         let simulator = Simulator::open(0, storage, BrokerConfig::new())?;

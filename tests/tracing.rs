@@ -18,7 +18,7 @@ use ringlog::config::BrokerConfig;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{
-    Broker, Failure, GroupConfig, Order, Overflow, RetryPolicy, StartAt, Topic, TopicConfig,
+    Broker, DeliveryOrder, Failure, GroupConfig, Overflow, RetryPolicy, StartAt, Topic, TopicConfig,
 };
 use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
@@ -30,7 +30,11 @@ type Hook = Arc<dyn Fn(&str) + Send + Sync>;
 
 const WATCHDOG: Duration = Duration::from_secs(60);
 const LEASE: Duration = Duration::from_secs(10);
-const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
+const ORDERS: [DeliveryOrder; 3] = [
+    DeliveryOrder::Partition,
+    DeliveryOrder::Shared,
+    DeliveryOrder::Key,
+];
 
 struct State {
     /// The prefix of the enabled targets.
@@ -305,7 +309,13 @@ fn each_expired_lease_is_reported_by_timer_or_member() -> TestResult {
             "WARN lease expired: @ member=m offset=4 count=1",
         ];
         // In partition order, the first expiry also releases the later records.
-        capture.expect(&expected[..if order == Order::Partition { 1 } else { 2 }]);
+        capture.expect(
+            &expected[..if order == DeliveryOrder::Partition {
+                1
+            } else {
+                2
+            }],
+        );
     }
     Ok(())
 }
@@ -349,7 +359,7 @@ fn blocked_subscriber_does_not_delay_the_timer() -> TestResult {
     let (capture, (broker, clock)) = (Capture::new("ringlog::lease"), manual_broker());
     let topic = topic(&broker, TopicConfig::new());
     let config = GroupConfig::earliest()
-        .order(Order::Shared)
+        .order(DeliveryOrder::Shared)
         .max_in_flight(2 * EXPIRIES);
     let group = topic.group(
         "g",
@@ -424,7 +434,7 @@ fn partition_moves_are_reported() -> TestResult {
     capture.expect(&["DEBUG partition reassigned: @ from=b"]);
 
     topic
-        .group("h", GroupConfig::earliest().order(Order::Shared))?
+        .group("h", GroupConfig::earliest().order(DeliveryOrder::Shared))?
         .consumer("a")?;
     capture.expect(&[]);
     Ok(())

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::StreamExt;
-use ringlog::{Broker, Consumer, GroupConfig, Order, TopicConfig};
+use ringlog::{Broker, Consumer, DeliveryOrder, GroupConfig, TopicConfig};
 
 use crate::executor::Executor;
 use crate::growth::one_record_at_a_time;
@@ -72,7 +72,9 @@ pub(crate) fn blocked_publishers(broker: &Broker, tasks: usize, slots: usize) ->
     const CAPACITY: usize = 1024;
 
     // A timeout would start the broker's timer thread, and the count would depend on its timing.
-    let config = TopicConfig::new().capacity(CAPACITY).block(Duration::MAX);
+    let config = TopicConfig::new()
+        .capacity(CAPACITY)
+        .block_when_full(Duration::MAX);
     let topic = broker.create_topic("topic", config)?;
     let group = topic.group("group", GroupConfig::earliest())?;
     let mut consumer = group.consumer("member")?;
@@ -117,7 +119,10 @@ pub(crate) fn blocked_publishers(broker: &Broker, tasks: usize, slots: usize) ->
 /// A work queue has a number of `members`, which all wait in `recv_async` when a record arrives.
 pub(crate) fn idle_members(broker: &Broker, members: usize) -> Result<u64> {
     let topic = broker.create_topic("topic", TopicConfig::new())?;
-    let group = topic.group("group", GroupConfig::earliest().order(Order::Shared))?;
+    let group = topic.group(
+        "group",
+        GroupConfig::earliest().order(DeliveryOrder::Shared),
+    )?;
     let sequence = Sequence::default();
 
     let mut executor = Executor::default();
@@ -142,7 +147,10 @@ pub(crate) fn idle_members(broker: &Broker, members: usize) -> Result<u64> {
 /// the next one starts. Publishing is not measured.
 pub(crate) fn running_calls(broker: &Broker, calls: usize) -> Result<u64> {
     let topic = broker.create_topic("topic", TopicConfig::new())?;
-    let group = topic.group("group", GroupConfig::earliest().order(Order::Shared))?;
+    let group = topic.group(
+        "group",
+        GroupConfig::earliest().order(DeliveryOrder::Shared),
+    )?;
     let consumer = group.consumer("member")?;
     let mut sequence = Sequence::default();
     let gate = Rc::new(Gate::default());
@@ -182,7 +190,10 @@ pub(crate) fn running_calls(broker: &Broker, calls: usize) -> Result<u64> {
 /// oldest one and receives another record.
 pub(crate) fn receipts_during_close(broker: &Broker, receipts: usize) -> Result<u64> {
     let topic = broker.create_topic("topic", TopicConfig::new())?;
-    let group = topic.group("group", GroupConfig::earliest().order(Order::Shared))?;
+    let group = topic.group(
+        "group",
+        GroupConfig::earliest().order(DeliveryOrder::Shared),
+    )?;
     let mut consumer = group.consumer("member")?;
     Sequence::default().publish(&topic, 2048);
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use ringlog::config::MemberConfig;
 use ringlog::executor::Step;
-use ringlog::{Broker, Group, GroupConfig, Order, Topic, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, Group, GroupConfig, Topic, TopicConfig};
 
 use crate::executor::Executor;
 use crate::payload::{Checker, Sequence, Trade, keyed_arrays};
@@ -18,7 +18,10 @@ use crate::rounds::Rounds;
 /// A work queue has `workers` handlers, which all sleep when a record arrives.
 pub(crate) fn sleeping_workers(broker: &Broker, workers: usize) -> Result<u64> {
     let topic = broker.create_topic("topic", TopicConfig::new())?;
-    let group = topic.group("group", GroupConfig::earliest().order(Order::Shared))?;
+    let group = topic.group(
+        "group",
+        GroupConfig::earliest().order(DeliveryOrder::Shared),
+    )?;
     let sequence = Sequence::default();
 
     let mut executor = Executor::default();
@@ -52,7 +55,7 @@ pub(crate) fn leased_keys(broker: &Broker, keys: usize) -> Result<u64> {
     let config = keyed_arrays().partitions(1).capacity(1 << 14);
     let topic = broker.create_topic("topic", config)?;
     let config = GroupConfig::earliest()
-        .order(Order::Key)
+        .order(DeliveryOrder::Key)
         .lease(Duration::from_secs(3600))
         .max_in_flight(4 * keys);
     let group = topic.group("group", config)?;

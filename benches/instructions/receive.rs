@@ -7,14 +7,14 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::executor::Step;
-use ringlog::{Broker, GroupConfig, Order, Topic, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, GroupConfig, Topic, TopicConfig};
 
 use crate::callgrind::measured;
 use crate::payload::{Array, Sequence, Trade, keyed_arrays};
 use crate::rounds::Rounds;
 
 /// A consumer takes all `available` records with one `try_recv`.
-pub(crate) fn consumer(broker: &Broker, order: Order, available: u64) -> Result<u64> {
+pub(crate) fn consumer(broker: &Broker, order: DeliveryOrder, available: u64) -> Result<u64> {
     let topic = array_topic(broker, order)?;
     let group = topic.group("group", GroupConfig::earliest().order(order))?;
     let mut consumer = group.consumer("member")?;
@@ -38,7 +38,7 @@ pub(crate) fn consumer(broker: &Broker, order: Order, available: u64) -> Result<
 }
 
 /// A handler takes 64 records in one poll, in an order that needs a prefetch for that.
-pub(crate) fn handler_with_prefetch(broker: &Broker, order: Order) -> Result<u64> {
+pub(crate) fn handler_with_prefetch(broker: &Broker, order: DeliveryOrder) -> Result<u64> {
     let topic = array_topic(broker, order)?;
     let config = GroupConfig::earliest().order(order);
 
@@ -47,7 +47,7 @@ pub(crate) fn handler_with_prefetch(broker: &Broker, order: Order) -> Result<u64
 
 /// A handler takes one record, whose lease never expires.
 pub(crate) fn handler_with_lease(broker: &Broker) -> Result<u64> {
-    let topic = array_topic(broker, Order::Partition)?;
+    let topic = array_topic(broker, DeliveryOrder::Partition)?;
     let config = GroupConfig::earliest().lease(Duration::from_secs(3600));
 
     poll_once_per_round(&topic, config, MemberConfig::new("member"), 1)
@@ -57,19 +57,19 @@ pub(crate) fn handler_with_lease(broker: &Broker) -> Result<u64> {
 ///
 /// This counts the polls that deliver them. A worker then repeats empty polls for as long as it
 /// spins, however few records there were, so those are not part of a record's cost.
-pub(crate) fn handler(broker: &Broker, order: Order, available: u64) -> Result<u64> {
+pub(crate) fn handler(broker: &Broker, order: DeliveryOrder, available: u64) -> Result<u64> {
     handler_with_retention(broker, order, available, RetentionPolicy::default())
 }
 
 /// Measures a [`handler`] of a topic that has this `retention`.
 pub(crate) fn handler_with_retention(
     broker: &Broker,
-    order: Order,
+    order: DeliveryOrder,
     available: u64,
     retention: RetentionPolicy,
 ) -> Result<u64> {
     let mut config = TopicConfig::new().retention(retention);
-    if order == Order::Key {
+    if order == DeliveryOrder::Key {
         config = config.key(|trade: &Trade| &trade.id);
     }
 
@@ -120,7 +120,7 @@ pub(crate) fn for_each(broker: &Broker) -> Result<u64> {
 }
 
 /// `for_each` takes the backlog of a topic that has ended.
-pub(crate) fn for_each_after_finish(broker: &Broker, order: Order) -> Result<u64> {
+pub(crate) fn for_each_after_finish(broker: &Broker, order: DeliveryOrder) -> Result<u64> {
     const RECORDS: u64 = 16_384;
 
     let config = TopicConfig::new().capacity(RECORDS as usize);
@@ -171,8 +171,8 @@ fn poll_once_per_round(
 }
 
 /// Creates a topic with one partition, and with a key function if `order` needs one.
-fn array_topic(broker: &Broker, order: Order) -> Result<Topic<Array>> {
-    let config = if order == Order::Key {
+fn array_topic(broker: &Broker, order: DeliveryOrder) -> Result<Topic<Array>> {
+    let config = if order == DeliveryOrder::Key {
         keyed_arrays().partitions(1)
     } else {
         TopicConfig::new()

@@ -4,7 +4,7 @@
 //! improves. A growth ratio also rises when only its smaller case gets cheaper, so compare the two
 //! counts with those in `docs/benchmarks.md` before you take that for a regression.
 
-use ringlog::Order::{Key, Partition, Shared};
+use ringlog::DeliveryOrder::{Key, Partition, Shared};
 use ringlog::config::RetentionPolicy::Unacked;
 
 #[cfg(feature = "async")]

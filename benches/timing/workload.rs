@@ -5,7 +5,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringlog::config::{BrokerConfig, MemberConfig};
-use ringlog::{Broker, Group, GroupConfig, Order, Overflow, Producer, Record, Topic, TopicConfig};
+use ringlog::{
+    Broker, DeliveryOrder, Group, GroupConfig, Overflow, Producer, Record, Topic, TopicConfig,
+};
 
 use crate::{KEYS, Payload, Verifier, WATCHDOG, payload, payloads, verify};
 
@@ -75,7 +77,7 @@ impl Workload {
         [Payload; N]: Default,
     {
         let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(WATCHDOG));
-        let config = TopicConfig::<[Payload; N]>::new().block(WATCHDOG);
+        let config = TopicConfig::<[Payload; N]>::new().block_when_full(WATCHDOG);
         let config = config.partitions(self.partitions).capacity(self.capacity);
         let (config, streams) = match self.publish {
             Publish::Keyed => (config.key(|value: &[Payload; N]| &value[0].key), KEYS),
@@ -181,7 +183,7 @@ impl Workload {
     fn group_config<T: Clone + Send + Sync + 'static>(self) -> GroupConfig<T> {
         let mut config = GroupConfig::latest();
         if self.members > 1 {
-            config = config.order(Order::Shared);
+            config = config.order(DeliveryOrder::Shared);
         }
         if self.drop_oldest {
             config = config.overflow(Overflow::DropOldest(self.capacity / 2));

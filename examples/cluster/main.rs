@@ -83,7 +83,9 @@ async fn connect(
         .partitions(PARTITIONS)
         .capacity(1024)
         .durable();
-    let config = config.block(TIMEOUT).key(|departure| &departure.key);
+    let config = config
+        .block_when_full(TIMEOUT)
+        .key(|departure| &departure.key);
     let topic = broker.remote_topic_async(topic, config).await?;
     let group = topic.group_async("delays", GroupConfig::earliest()).await?;
     Ok((broker, topic, group))

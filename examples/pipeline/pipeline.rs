@@ -83,7 +83,7 @@ pub(crate) fn open(args: &Args) -> Result<(Broker, Topic<Departure>)> {
     let config = TopicConfig::<Departure>::new()
         .partitions(args.partitions)
         .capacity(args.capacity as usize)
-        .block(Duration::MAX);
+        .block_when_full(Duration::MAX);
     let (broker, config) = match &args.data_dir {
         None => (Broker::new(), config.key(|departure| &departure.key)),
         // A row must go to the same partition in every run, so rows without a key share one.

@@ -12,7 +12,7 @@ use crate::backend::inspection::{PartitionOnServer, ServerStatus};
 use crate::broker::topic::TopicState;
 use crate::error::Error;
 use crate::executor::mode::{Mode, complete};
-use crate::policy::Order;
+use crate::policy::DeliveryOrder;
 use crate::stats::GroupStats;
 use crate::time::Timestamp;
 
@@ -102,7 +102,7 @@ impl ServerAnswers {
     }
 
     /// Adds what other processes have done to the stats of a group, if it is remote.
-    pub(super) fn complete_stats(&self, stats: &mut GroupStats, order: Order) {
+    pub(super) fn complete_stats(&self, stats: &mut GroupStats, order: DeliveryOrder) {
         let Some(status) = self.0.get(&*stats.topic) else {
             return;
         };
@@ -118,7 +118,7 @@ impl ServerAnswers {
                 local.unacked = stored.unsettled;
 
                 // In partition order, a failed record is not in the retry queue.
-                if order != Order::Partition {
+                if order != DeliveryOrder::Partition {
                     local.waiting = stored.waiting.len() as u64;
                 }
             } else if offsets.end > local.end {
@@ -157,14 +157,14 @@ impl ServerAnswers {
 impl Elsewhere<'_> {
     /// Returns the record that the owner must settle or retry next. Returns `None` if there is no
     /// owner or no such record.
-    pub(super) fn pending(&self, order: Order, now: Timestamp) -> Option<Pending> {
+    pub(super) fn pending(&self, order: DeliveryOrder, now: Timestamp) -> Option<Pending> {
         let Self::Known { state, end } = self else {
             return None;
         };
         state.owner.as_ref()?;
 
         // In partition order, no record is expected to move until a postponed one is due.
-        let is_held = order == Order::Partition && state.postponed > 0;
+        let is_held = order == DeliveryOrder::Partition && state.postponed > 0;
 
         // The window's start passes the failed records, which are pending once they are due.
         let next = if state.window_start < *end && !is_held {

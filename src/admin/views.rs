@@ -10,7 +10,7 @@ use super::payload::Payload;
 use crate::backend::catalog::BackendKind;
 use crate::dead_letter::DeadLetterId;
 use crate::error::StorageErrorKind;
-use crate::policy::Order;
+use crate::policy::DeliveryOrder;
 use crate::position::Position;
 use crate::stats::{BrokerState, Counters, MemberStats, Retry, StorageStats};
 use crate::time::Timestamp;
@@ -198,7 +198,7 @@ pub struct GroupDescription {
     /// The totals.
     pub summary: GroupSummary,
     /// How its members share the records.
-    pub order: Order,
+    pub order: DeliveryOrder,
     /// Its members in this process, in the order they joined.
     pub members: Vec<MemberStats>,
     /// Its partitions in index order.

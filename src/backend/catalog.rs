@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::policy::{Order, Overflow};
+use crate::policy::{DeliveryOrder, Overflow};
 
 /// Where a topic keeps its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -70,7 +70,7 @@ pub struct StoredGroupInfo {
     /// The group's name.
     pub name: String,
     /// Its order, unless a server has not stored its settings yet.
-    pub order: Option<Order>,
+    pub order: Option<DeliveryOrder>,
     /// Its overflow policy, if it has one of its own.
     pub overflow: Option<Overflow>,
     /// Its committed offset in each partition.

@@ -53,7 +53,7 @@ pub mod handbook {
     pub fn topic<T>() -> TopicConfig<T> {
         TopicConfig::new()
             .capacity(1024)
-            .block(Duration::from_secs(1))
+            .block_when_full(Duration::from_secs(1))
             .timestamps()
             .partitioner(Crc32::new())
             .retention(RetentionPolicy::Backlog)
@@ -106,7 +106,7 @@ pub mod lease {
         TopicConfig::new()
             .partitions(partitions)
             .capacity(capacity)
-            .block(Duration::MAX)
+            .block_when_full(Duration::MAX)
             .partitioner(JavaString::new())
             .retention(RetentionPolicy::Unacked)
     }
@@ -162,7 +162,7 @@ pub mod mailbox {
     /// the caller's timeout limits how long a publish waits.
     pub fn topic<T>() -> TopicConfig<T> {
         TopicConfig::new()
-            .block(Duration::MAX)
+            .block_when_full(Duration::MAX)
             .retention(RetentionPolicy::Unacked)
     }
 

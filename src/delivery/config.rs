@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::policy::{Order, Overflow, RetryPolicy};
+use crate::policy::{DeliveryOrder, Overflow, RetryPolicy};
 
 /// The settings that the windows and the intakes of a group share.
 ///
 /// The methods that interpret `overflow` are in `intake/overflow.rs`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WindowConfig {
-    pub(crate) order: Order,
+    pub(crate) order: DeliveryOrder,
     pub(crate) overflow: Option<Overflow>,
     pub(crate) lease: Option<Duration>,
     pub(crate) retry: RetryPolicy,
@@ -31,7 +31,7 @@ pub(crate) struct WindowConfig {
 
 impl WindowConfig {
     pub(crate) fn is_partition_order(&self) -> bool {
-        self.order == Order::Partition
+        self.order == DeliveryOrder::Partition
     }
 
     /// Returns `true` in partition order without an overflow policy or a filter. The committed

@@ -138,7 +138,7 @@ impl Failure {
     /// # use std::time::Duration;
     /// # let broker = Broker::new();
     /// let emails = broker.create_topic("emails", TopicConfig::<&str>::new())?;
-    /// let senders = emails.group("senders", GroupConfig::earliest().order(Order::Shared))?;
+    /// let senders = emails.group("senders", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
     /// let mut consumer = senders.consumer("worker")?;
     /// emails.publish("hello")?;
     ///

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use crate::error::{StorageError, StorageErrorKind};
-use crate::policy::{Order, Overflow, RetryPolicy};
+use crate::policy::{DeliveryOrder, Overflow, RetryPolicy};
 
 /// The settings that a declaration has set explicitly. The fields are part of the file format,
 /// and of the layout on a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct StoredSettings {
-    pub(crate) order: Option<Order>,
+    pub(crate) order: Option<DeliveryOrder>,
     pub(crate) overflow: Option<Overflow>,
     pub(crate) retry: Option<RetryPolicy>,
     pub(crate) lease: Option<Duration>,

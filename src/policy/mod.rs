@@ -58,11 +58,11 @@ pub enum StartAt {
 /// A work queue, in which the other records pass one that is slow or fails:
 ///
 /// ```
-/// use ringlog::{Broker, GroupConfig, Order, TopicConfig};
+/// use ringlog::{Broker, GroupConfig, DeliveryOrder, TopicConfig};
 ///
 /// let broker = Broker::new();
 /// let jobs = broker.create_topic("jobs", TopicConfig::<&str>::new())?;
-/// let workers = jobs.group("workers", GroupConfig::earliest().order(Order::Shared))?;
+/// let workers = jobs.group("workers", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
 /// let (mut first, mut second) = (workers.consumer("first")?, workers.consumer("second")?);
 /// jobs.publish_batch(&mut vec!["slow", "quick"])?;
 ///
@@ -74,7 +74,7 @@ pub enum StartAt {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
-pub enum Order {
+pub enum DeliveryOrder {
     /// Each partition is assigned to one member, which receives its records in order. A retry
     /// delays the rest of the partition.
     #[default]
@@ -106,7 +106,7 @@ pub enum Order {
 /// The limit is exact. It must be at least 1, and the limit plus a member's
 /// [prefetch](crate::config::MemberConfig::prefetch), which is normally 1, must not exceed the
 /// topic's capacity. The limit counts records that have never been delivered. In
-/// [key order](Order::Key), the records behind a busy or failing key do not count. Dropped records
+/// [key order](DeliveryOrder::Key), the records behind a busy or failing key do not count. Dropped records
 /// are counted in [`Counters::dropped`](crate::stats::Counters::dropped) and reported by
 /// [`Record::gap`](crate::Record::gap). They remain available to other groups.
 ///
@@ -130,7 +130,7 @@ pub enum Order {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum Overflow {
-    /// Publishers wait, for as long as [the topic allows](crate::TopicConfig::block). The topic
+    /// Publishers wait, for as long as [the topic allows](crate::TopicConfig::block_when_full). The topic
     /// must not [overwrite its oldest records](crate::TopicConfig::overwrite_oldest), and a stage
     /// with this policy must not have a filter.
     Block(usize),

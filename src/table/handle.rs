@@ -141,7 +141,7 @@ where
     /// # Errors
     ///
     /// Returns [`Error::TimedOut`], or [`Error::Closed`] if the table has [stopped](Self#stopping)
-    /// before it caught up.
+    /// before it was loaded.
     ///
     /// # Examples
     ///
@@ -153,11 +153,11 @@ where
     /// prices.publish_batch(&mut vec![('a', 10), ('a', 12)])?;
     ///
     /// let (table, _) = Table::new(&prices, "latest", config)?;
-    /// table.wait_until_caught_up(std::time::Duration::from_secs(60))?;
+    /// table.wait_until_loaded(std::time::Duration::from_secs(60))?;
     /// assert_eq!(table.get(&'a'), Some(('a', 12)));
     /// # Ok::<(), Error>(())
     /// ```
-    pub fn wait_until_caught_up(&self, timeout: Duration) -> Result<(), Error> {
+    pub fn wait_until_loaded(&self, timeout: Duration) -> Result<(), Error> {
         let mut registration = None;
         let check = |waker: Option<&Waker>| {
             if let Some(waker) = waker {
@@ -171,18 +171,18 @@ where
         waited.unwrap_or(Err(Error::TimedOut))
     }
 
-    /// Does what [`wait_until_caught_up`](Self::wait_until_caught_up) does without blocking the
+    /// Does what [`wait_until_loaded`](Self::wait_until_loaded) does without blocking the
     /// thread, and without a time limit. This needs the `async` feature.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the table has [stopped](Self#stopping) before it caught up.
+    /// Returns [`Error::Closed`] if the table has [stopped](Self#stopping) before it was loaded.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future only ends the wait.
     #[cfg(feature = "async")]
-    pub async fn wait_until_caught_up_async(&self) -> Result<(), Error> {
+    pub async fn wait_until_loaded_async(&self) -> Result<(), Error> {
         let mut registration = None;
         let poll = |cx: &mut std::task::Context<'_>| {
             self.state.arm(&mut registration, cx.waker());

@@ -72,9 +72,9 @@ pub(super) struct State<K, T> {
     /// The entries whose flag is set, in the order in which it was set.
     queue: SpscQueue<Arc<Entry<K, T>>>,
     skipped: AtomicU64,
-    caught_up: AtomicBool,
+    loaded: AtomicBool,
     stopped: AtomicBool,
-    /// The receiver, and the readers that wait until the table has caught up.
+    /// The receiver, and the readers that wait until the table is loaded.
     waiters: Arc<WaitList>,
     clock: Arc<dyn Clock>,
     strategy: WaitStrategy,
@@ -87,7 +87,7 @@ impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> State<K, T> {
             index: ArcCell::new(Index::default()),
             queue: SpscQueue::new(),
             skipped: AtomicU64::new(0),
-            caught_up: AtomicBool::new(false),
+            loaded: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
             waiters: Arc::default(),
             clock,
@@ -121,9 +121,9 @@ impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> State<K, T> {
         self.skipped.fetch_add(1, Relaxed);
     }
 
-    pub(super) fn set_caught_up(&self) {
-        // Release: a reader that sees this finds the values so far. Pairs with `is_caught_up`.
-        self.caught_up.store(true, Release);
+    pub(super) fn set_loaded(&self) {
+        // Release: a reader that sees this finds the values so far. Pairs with `is_loaded`.
+        self.loaded.store(true, Release);
     }
 }
 
@@ -179,9 +179,9 @@ impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> State<K, T> {
         self.queue.len()
     }
 
-    fn is_caught_up(&self) -> bool {
-        // Acquire: the caller finds the values so far. Pairs with `set_caught_up`.
-        self.caught_up.load(Acquire)
+    fn is_loaded(&self) -> bool {
+        // Acquire: the caller finds the values so far. Pairs with `set_loaded`.
+        self.loaded.load(Acquire)
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -189,12 +189,12 @@ impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> State<K, T> {
         self.stopped.load(Acquire)
     }
 
-    /// Returns the result of a wait until the table has caught up, or `None` if it must continue.
+    /// Returns the result of a wait until the table is loaded, or `None` if it must continue.
     pub(super) fn catch_up_result(&self) -> Option<Result<(), Error>> {
         // In the other order, the handler could catch up and stop in between.
         let is_stopped = self.is_stopped();
 
-        if self.is_caught_up() {
+        if self.is_loaded() {
             Some(Ok(()))
         } else if is_stopped {
             Some(Err(Error::Closed))

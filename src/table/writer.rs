@@ -48,7 +48,7 @@ impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> Writer<K, T> {
             }
         }
         if initial_ends.is_empty() {
-            state.set_caught_up();
+            state.set_loaded();
         }
 
         Self {
@@ -139,7 +139,7 @@ impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> Writer<K, T> {
         let _ = batch.settle(offset, Err(failure));
     }
 
-    /// Marks the table as caught up if `batch` has the last of the records from before its creation.
+    /// Marks the table as loaded if `batch` has the last of the records from before its creation.
     fn note_progress(&mut self, batch: &Batch<'_, T>) {
         let Some(&end) = self.initial_ends.get(&batch.partition()) else {
             return;
@@ -149,7 +149,7 @@ impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> Writer<K, T> {
             self.initial_ends.remove(&batch.partition());
         }
         if self.initial_ends.is_empty() {
-            self.state.set_caught_up();
+            self.state.set_loaded();
         }
     }
 }

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use ringlog::{Broker, Failure, Group, GroupConfig, Order, RetryPolicy, Topic, TopicConfig};
+use ringlog::{
+    Broker, DeliveryOrder, Failure, Group, GroupConfig, RetryPolicy, Topic, TopicConfig,
+};
 use serde::Serialize;
 
 use crate::browser::wait_until;
@@ -31,7 +33,9 @@ impl Event {
 pub(crate) fn in_key_order<T: Clone + Send + Sync + 'static>() -> GroupConfig<T> {
     let retry = RetryPolicy::fixed(5, Duration::from_secs(3600));
 
-    GroupConfig::earliest().order(Order::Key).retry(retry)
+    GroupConfig::earliest()
+        .order(DeliveryOrder::Key)
+        .retry(retry)
 }
 
 /// A service that delivers events to its customers, one of which has an outage.

@@ -8,7 +8,7 @@ use ringlog::config::RetentionPolicy;
 use ringlog::error::SettleError;
 use ringlog::stats::Limit;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
-use ringlog::{DeadLetter, Error, Failure, Order, Overflow, PublishErrorKind, RetryPolicy};
+use ringlog::{DeadLetter, DeliveryOrder, Error, Failure, Overflow, PublishErrorKind, RetryPolicy};
 
 use super::scenario::{Backend, CAPACITY, Item, Scenario, Settings, Step, item, oldest, receive};
 
@@ -32,7 +32,7 @@ pub(super) const FEATURES: &[Feature] = &[
     },
     Feature {
         name: "GroupConfig::max_waiting",
-        enable: |s| s.group(|g| g.order(Order::Shared).max_waiting(1)),
+        enable: |s| s.group(|g| g.order(DeliveryOrder::Shared).max_waiting(1)),
         probe: max_waiting,
     },
     Feature {
@@ -56,18 +56,18 @@ pub(super) const FEATURES: &[Feature] = &[
         probe: dead_letter_capacity,
     },
     Feature {
-        name: "Order::Partition",
-        enable: |s| s.group(|g| g.order(Order::Partition)),
+        name: "DeliveryOrder::Partition",
+        enable: |s| s.group(|g| g.order(DeliveryOrder::Partition)),
         probe: partition_order,
     },
     Feature {
-        name: "Order::Key",
-        enable: |s| s.group(|g| g.order(Order::Key)),
+        name: "DeliveryOrder::Key",
+        enable: |s| s.group(|g| g.order(DeliveryOrder::Key)),
         probe: key_order,
     },
     Feature {
-        name: "Order::Shared",
-        enable: |s| s.group(|g| g.order(Order::Shared)),
+        name: "DeliveryOrder::Shared",
+        enable: |s| s.group(|g| g.order(DeliveryOrder::Shared)),
         probe: shared_order,
     },
     Feature {

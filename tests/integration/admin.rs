@@ -10,7 +10,7 @@ use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::Simulator;
 use ringlog::time::ManualClock;
-use ringlog::{Broker, Consumer, Error, Failure, GroupConfig, Order, RetryPolicy, StartAt};
+use ringlog::{Broker, Consumer, DeliveryOrder, Error, Failure, GroupConfig, RetryPolicy, StartAt};
 use ringlog::{Overflow, Topic, TopicConfig};
 use serde_json::json;
 
@@ -226,7 +226,12 @@ fn pause_and_replay_restart_the_time_without_progress() -> TestResult {
 #[test]
 fn reason_does_not_count_more_keys_than_records_during_a_redrive() -> TestResult {
     let (simulator, admin, topic) = setup(config(8));
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Key).retry(HOURLY))?;
+    let group = topic.group(
+        "g",
+        GroupConfig::earliest()
+            .order(DeliveryOrder::Key)
+            .retry(HOURLY),
+    )?;
 
     let mut calls = 0;
     group.subscribe("worker", move |_| {
@@ -252,7 +257,10 @@ fn reason_does_not_count_more_keys_than_records_during_a_redrive() -> TestResult
 #[test]
 fn failing_key_is_retrying_in_key_order_and_stalls_partition_order() -> TestResult {
     let (simulator, admin, topic) = setup(config(8));
-    for (name, order) in [("keys", Order::Key), ("partitions", Order::Partition)] {
+    for (name, order) in [
+        ("keys", DeliveryOrder::Key),
+        ("partitions", DeliveryOrder::Partition),
+    ] {
         let group = topic.group(name, GroupConfig::earliest().order(order).retry(HOURLY))?;
 
         group.subscribe("worker", |value| match *value {
@@ -297,7 +305,9 @@ fn failing_key_is_retrying_in_key_order_and_stalls_partition_order() -> TestResu
 fn hung_retry_is_stalled_although_the_cursor_has_passed_it() -> TestResult {
     for hung in [0, 1] {
         let (simulator, admin, topic) = setup(config(8));
-        let config = GroupConfig::earliest().order(Order::Key).retry(HOURLY);
+        let config = GroupConfig::earliest()
+            .order(DeliveryOrder::Key)
+            .retry(HOURLY);
         let group = topic.group("g", config)?;
         group.subscribe("setup", |_| Err("the endpoint is down".into()))?;
         publish(&topic, [10, 20]);
@@ -346,7 +356,9 @@ fn hung_redrive_is_stalled_although_every_record_is_settled() -> TestResult {
 #[test]
 fn due_retry_that_no_member_receives_is_stalled() -> TestResult {
     let (simulator, admin, topic) = setup(config(8));
-    let config = GroupConfig::earliest().order(Order::Shared).retry(HOURLY);
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Shared)
+        .retry(HOURLY);
     let mut consumer = topic.group("g", config)?.consumer("worker")?;
     publish(&topic, [10]);
     fail_next(&mut consumer);
@@ -370,7 +382,9 @@ fn due_retry_that_no_member_receives_is_stalled() -> TestResult {
 #[test]
 fn full_retry_queue_is_named_as_the_reason_for_a_stall() -> TestResult {
     let (simulator, admin, topic) = setup(config(8));
-    let config = GroupConfig::earliest().order(Order::Shared).retry(HOURLY);
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Shared)
+        .retry(HOURLY);
     let mut consumer = topic.group("g", config.max_waiting(1))?.consumer("w")?;
     publish(&topic, [10, 20]);
     fail_next(&mut consumer);
@@ -790,7 +804,9 @@ fn read_while_publishing(config: TopicConfig<u64>) -> TestResult {
 #[test]
 fn dead_letters_are_listed_redriven_and_deleted_by_name() -> TestResult {
     let (_simulator, admin, topic) = setup(config(8));
-    let config = GroupConfig::earliest().order(Order::Shared).retry(HOURLY);
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Shared)
+        .retry(HOURLY);
     let mut consumer = topic.group("g", config)?.consumer("worker")?;
     publish(&topic, [10, 20]);
     consumer.try_recv(1)?.nack(Failure::reject("gone"))?;
@@ -846,7 +862,9 @@ fn endless_or_panicking_error_of_a_dead_letter_is_cut_off() -> TestResult {
 #[test]
 fn retries_continue_in_the_next_partition() -> TestResult {
     let (simulator, admin, topic) = setup(config(8).partitions(3));
-    let config = GroupConfig::earliest().order(Order::Shared).retry(HOURLY);
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Shared)
+        .retry(HOURLY);
     topic
         .group("g", config)?
         .subscribe("w", |_| Err("down".into()))?;

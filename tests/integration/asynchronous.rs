@@ -17,7 +17,7 @@ use ringlog::stats::BrokerState;
 use ringlog::store::{MemoryOffsetStore, OffsetKey, OffsetStore};
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, CancellationToken, Failure, Group, GroupConfig, Order, PublishError, RecvError,
+    Broker, CancellationToken, DeliveryOrder, Failure, Group, GroupConfig, PublishError, RecvError,
     RetryPolicy, StartAt, Topic, TopicConfig,
 };
 use tokio::runtime::Handle;
@@ -51,11 +51,13 @@ async fn finish<F: Future>(future: F) -> F::Output {
 }
 
 fn bounded_topic(broker: &Broker, name: &str, capacity: usize) -> Topic<u64> {
-    let config = TopicConfig::new().capacity(capacity).block(Duration::MAX);
+    let config = TopicConfig::new()
+        .capacity(capacity)
+        .block_when_full(Duration::MAX);
     broker.create_topic(name, config).unwrap()
 }
 
-fn group_with(topic: &Topic<u64>, order: Order) -> Group<u64> {
+fn group_with(topic: &Topic<u64>, order: DeliveryOrder) -> Group<u64> {
     let config = GroupConfig::earliest()
         .order(order)
         .retry(RetryPolicy::fixed(3, secs(1)));
@@ -81,7 +83,7 @@ mod publishing {
     async fn small_topic_passes_many_records_on_one_thread() -> TestResult {
         let broker = paused_broker();
         let topic = bounded_topic(&broker, "t", 4);
-        let mut consumer = group_with(&topic, Order::Partition).consumer("m")?;
+        let mut consumer = group_with(&topic, DeliveryOrder::Partition).consumer("m")?;
         let receiver = tokio::spawn(async move {
             let mut values = Vec::new();
             while let Ok(batch) = consumer.recv_async(3).await {
@@ -121,7 +123,7 @@ mod publishing {
                 kind: SingleProducer
             }
         ));
-        let stream = group_with(&topic, Order::Partition)
+        let stream = group_with(&topic, DeliveryOrder::Partition)
             .consumer("m")?
             .into_stream();
         let receive = stream.take(30).map(|delivery| {
@@ -148,9 +150,9 @@ mod publishing {
     async fn full_topic_returns_the_value_after_its_limit() -> TestResult {
         let broker = paused_broker();
         for limit in [Duration::ZERO, secs(5)] {
-            let config = TopicConfig::new().capacity(1).block(limit);
+            let config = TopicConfig::new().capacity(1).block_when_full(limit);
             let topic = broker.create_topic(&format!("{limit:?}"), config)?;
-            group_with(&topic, Order::Partition);
+            group_with(&topic, DeliveryOrder::Partition);
             topic.publish_async(1).await?;
 
             let (start, mut publish) = (Instant::now(), topic.publish_async(2));
@@ -181,10 +183,10 @@ mod publishing {
         let broker = paused_broker();
         let config = TopicConfig::new()
             .capacity(1)
-            .block(Duration::MAX)
+            .block_when_full(Duration::MAX)
             .max_age(secs(9));
         let topic = broker.create_topic("t", config)?;
-        group_with(&topic, Order::Partition);
+        group_with(&topic, DeliveryOrder::Partition);
         topic.publish_async(1).await?;
         let start = Instant::now();
         assert_eq!(finish(topic.publish_async(2)).await?.offset, 1);
@@ -197,7 +199,7 @@ mod publishing {
         for event in ["ack", "cancel", "close", "delete"] {
             let (broker, token) = (threaded_broker(), CancellationToken::new());
             let topic = bounded_topic(&broker, "t", 1).with_cancellation(token.clone());
-            let group = group_with(&topic, Order::Partition);
+            let group = group_with(&topic, DeliveryOrder::Partition);
             topic.publish(1)?;
             let (old, new) = (Arc::default(), Arc::default());
             let mut publish = topic.publish_async(2);
@@ -258,7 +260,7 @@ mod cancellation {
     async fn cancelled_publish_stores_nothing_and_returns_its_values() -> TestResult {
         let broker = paused_broker();
         let topic = bounded_topic(&broker, "t", 2);
-        let mut consumer = group_with(&topic, Order::Partition).consumer("m")?;
+        let mut consumer = group_with(&topic, DeliveryOrder::Partition).consumer("m")?;
         let mut values = vec![1, 2, 3, 4];
         assert!(
             timeout(secs(1), topic.publish_batch_async(&mut values))
@@ -279,7 +281,7 @@ mod cancellation {
     fn cancelled_receive_leaves_the_record_to_another_waiter() -> TestResult {
         let broker = threaded_broker();
         let topic = keyed_topic(&broker);
-        let group = group_with(&topic, Order::Shared);
+        let group = group_with(&topic, DeliveryOrder::Shared);
         let [mut first, mut second] = ["a", "b"].map(|name| group.consumer(name).unwrap());
         let wakers: [Arc<CountingWaker>; 2] = Default::default();
         let (mut cancelled, mut kept) = (first.recv_async(1).boxed(), second.recv_async(1).boxed());
@@ -304,7 +306,7 @@ mod cancellation {
     fn token_ends_a_waiting_receive() -> TestResult {
         let broker = threaded_broker();
         let topic = keyed_topic(&broker);
-        let mut consumer = group_with(&topic, Order::Partition).consumer("m")?;
+        let mut consumer = group_with(&topic, DeliveryOrder::Partition).consumer("m")?;
         let waker = Arc::default();
         // The second token replaces one on which the consumer has already waited.
         for _ in 0..2 {
@@ -338,7 +340,7 @@ mod cancellation {
         let per_publisher = if cfg!(miri) { 100 } else { shortened(50_000) };
         let broker = threaded_broker();
         let topic = bounded_topic(&broker, "t", 16);
-        let group = group_with(&topic, Order::Shared);
+        let group = group_with(&topic, DeliveryOrder::Shared);
         let publishers = [0, 1].map(|id| {
             let (topic, mut rng) = (topic.clone(), fastrand::Rng::with_seed(id));
             tokio::spawn(async move {
@@ -444,7 +446,7 @@ mod scheduling {
         for driver in ["receive", "stream", "run"] {
             let broker = threaded_broker();
             let topic = keyed_topic(&broker);
-            let group = group_with(&topic, Order::Partition);
+            let group = group_with(&topic, DeliveryOrder::Partition);
             topic.publish_batch(&mut (0..1000).collect())?;
             let mut consumer = group.consumer("m")?;
             let mut task = match driver {
@@ -475,7 +477,7 @@ mod scheduling {
     fn receive_yields_once_after_a_short_batch() -> TestResult {
         let broker = threaded_broker();
         let topic = keyed_topic(&broker);
-        let mut consumer = group_with(&topic, Order::Partition).consumer("m")?;
+        let mut consumer = group_with(&topic, DeliveryOrder::Partition).consumer("m")?;
         topic.publish_batch(&mut vec![1, 2])?;
         consumer.recv_async(8).now_or_never().unwrap()?.ack()?;
 
@@ -557,7 +559,7 @@ mod scheduling {
                 .partitions(2)
                 .capacity(4)
                 .key(|value| value);
-            let topic = broker.create_topic("t", config.block(Duration::MAX))?;
+            let topic = broker.create_topic("t", config.block_when_full(Duration::MAX))?;
             let group = group_with(&topic, order);
             let ((to_test, by_thread), by_task) = (mpsc::channel(), RefCell::new(Vec::new()));
             group.subscribe("thread", move |record| Ok(to_test.send(*record)?))?;
@@ -579,7 +581,9 @@ mod scheduling {
                 .await
                 .0?;
             let shares = [by_thread.try_iter().collect(), by_task.into_inner()];
-            assert!(order != Order::Partition || shares.iter().all(|share| !share.is_empty()));
+            assert!(
+                order != DeliveryOrder::Partition || shares.iter().all(|share| !share.is_empty())
+            );
             let mut values = shares.concat();
             values.sort_unstable();
             assert!(values.into_iter().eq(0..2 * COUNT));
@@ -593,7 +597,7 @@ mod stream {
 
     /// Processes the values 0 to 7 concurrently, value `n` for `n + 1` ms. The first attempts of
     /// the values 2 and 5 fail. Returns the values in the order of their deliveries.
-    async fn process_concurrently(order: Order) -> Vec<u64> {
+    async fn process_concurrently(order: DeliveryOrder) -> Vec<u64> {
         let broker = paused_broker();
         let topic = keyed_topic(&broker);
         let (group, delivered) = (group_with(&topic, order), RefCell::new(Vec::new()));
@@ -608,7 +612,7 @@ mod stream {
             let result = delivery.settle(if fails { Err("failed".into()) } else { Ok(()) });
             assert_eq!(
                 result.is_err(),
-                order == Order::Partition && is_first && value > 2
+                order == DeliveryOrder::Partition && is_first && value > 2
             );
         });
         let ((), report) = finish(future::join(process, broker.close_async())).await;
@@ -619,7 +623,7 @@ mod stream {
     #[tokio::test(start_paused = true)]
     async fn shared_order_redelivers_exactly_the_failed_records() {
         assert_eq!(
-            process_concurrently(Order::Shared).await,
+            process_concurrently(DeliveryOrder::Shared).await,
             [0, 1, 2, 3, 4, 5, 6, 7, 2, 5]
         );
     }
@@ -627,7 +631,10 @@ mod stream {
     #[tokio::test(start_paused = true)]
     async fn partition_order_also_redelivers_the_later_unsettled_records() {
         let expected = Vec::from_iter((0..8).chain(2..8));
-        assert_eq!(process_concurrently(Order::Partition).await, expected);
+        assert_eq!(
+            process_concurrently(DeliveryOrder::Partition).await,
+            expected
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -660,7 +667,7 @@ mod stream {
     async fn deliveries_outlive_their_stream() -> TestResult {
         let (broker, token) = (paused_broker(), CancellationToken::new());
         let topic = keyed_topic(&broker);
-        let group = group_with(&topic, Order::Partition);
+        let group = group_with(&topic, DeliveryOrder::Partition);
         topic.publish_batch(&mut vec![1, 2, 3])?;
         let mut stream = group
             .consumer("first")?
@@ -719,7 +726,7 @@ mod stream {
             .overwrite_oldest()
             .timestamps();
         let topic = broker.create_topic("t", config)?;
-        let mut stream = group_with(&topic, Order::Partition)
+        let mut stream = group_with(&topic, DeliveryOrder::Partition)
             .consumer("m")?
             .into_stream();
         topic.publish_to(1, 6)?;
@@ -739,7 +746,7 @@ mod stream {
         let group = topic.group("g", GroupConfig::earliest().lease(secs(2)))?;
         topic.publish(7)?;
         let delivery = group.consumer("m")?.into_stream().next().await.unwrap();
-        delivery.extend(secs(10))?;
+        delivery.extend_lease(secs(10))?;
         sleep(secs(9)).await;
         Ok(delivery.ack()?)
     }
@@ -751,7 +758,11 @@ mod run {
     #[tokio::test(start_paused = true)]
     async fn concurrency_is_bounded_and_keeps_the_groups_order() -> TestResult {
         // Three partitions and six keys.
-        let cases = [(Order::Partition, 3), (Order::Key, 6), (Order::Shared, 60)];
+        let cases = [
+            (DeliveryOrder::Partition, 3),
+            (DeliveryOrder::Key, 6),
+            (DeliveryOrder::Shared, 60),
+        ];
         for ((order, max_calls), limit) in cases.into_iter().flat_map(|c| [1, 2, 8].map(|n| (c, n)))
         {
             let broker = paused_broker();
@@ -815,7 +826,7 @@ mod run {
 
         let broker = paused_broker();
         let topic = keyed_topic(&broker);
-        let group = group_with(&topic, Order::Partition);
+        let group = group_with(&topic, DeliveryOrder::Partition);
         topic.publish_batch(&mut vec![1, 2, 3])?;
         let run = group.consumer("m")?.run(1, |record| {
             (*record == 1).then(fail);
@@ -894,7 +905,7 @@ mod run {
         for is_graceful in [true, false] {
             let (broker, token) = (paused_broker(), CancellationToken::new());
             let topic = keyed_topic(&broker);
-            let group = group_with(&topic, Order::Shared);
+            let group = group_with(&topic, DeliveryOrder::Shared);
             topic.publish_batch(&mut vec![1, 2, 3])?;
             let consumer = group.consumer("m")?.with_cancellation(token.clone());
             let mut run = consumer.run(2, |_| sleep(secs(1)).map(Ok)).boxed();
@@ -916,7 +927,7 @@ mod run {
         let broker = paused_broker();
         let topic = keyed_topic(&broker);
         let (group, starts) = (
-            group_with(&topic, Order::Partition),
+            group_with(&topic, DeliveryOrder::Partition),
             RefCell::new(Vec::new()),
         );
         topic.publish(7)?;
@@ -938,7 +949,7 @@ mod run {
         for waiting in 0..16 {
             let broker = threaded_broker();
             let topic = keyed_topic(&broker);
-            let group = group_with(&topic, Order::Partition);
+            let group = group_with(&topic, DeliveryOrder::Partition);
             topic.publish_batch(&mut (0..20).collect())?;
 
             let calls = RefCell::new(Vec::new());
@@ -977,7 +988,7 @@ mod run {
         for control in controls {
             let (broker, token) = (threaded_broker(), CancellationToken::new());
             let topic = keyed_topic(&broker);
-            let group = group_with(&topic, Order::Partition);
+            let group = group_with(&topic, DeliveryOrder::Partition);
             topic.publish_batch(&mut (0..20).collect())?;
 
             let last = Cell::new(0);
@@ -1035,7 +1046,7 @@ mod stages {
             bounded_topic(broker, "from", 100),
             bounded_topic(broker, "to", 2),
         );
-        let groups = [&from, &to].map(|topic| group_with(topic, Order::Partition));
+        let groups = [&from, &to].map(|topic| group_with(topic, DeliveryOrder::Partition));
         let output = groups[0].output(&to).unwrap();
         let [stage, sink] = groups.each_ref().map(|group| group.consumer("m").unwrap());
         from.publish_batch(&mut (0..100).collect()).unwrap();
@@ -1090,7 +1101,7 @@ mod stages {
                 bounded_topic(&broker, "from", 1),
                 bounded_topic(&broker, "to", 1),
             );
-            let group = group_with(&from, Order::Partition);
+            let group = group_with(&from, DeliveryOrder::Partition);
             let output = group.output(&to)?;
             from.publish(7)?;
             let delivery = group.consumer("m")?.into_stream().next().await.unwrap();
@@ -1126,7 +1137,7 @@ mod stages {
 
         let broker = Broker::new();
         let (topic, closer) = (keyed_topic(&broker), broker.clone());
-        let consumer = group_with(&topic, Order::Partition).consumer("m")?;
+        let consumer = group_with(&topic, DeliveryOrder::Partition).consumer("m")?;
         topic.publish(7)?;
         let close = async move { drop(closer.close_timeout_async(Duration::MAX).await) };
         Waker::from(Arc::new(Eager(close.boxed().fuse().into()))).wake();
@@ -1163,7 +1174,7 @@ mod stages {
             bounded_topic(&broker, "from", 4),
             bounded_topic(&broker, "to", 4),
         );
-        let group = group_with(&from, Order::Partition);
+        let group = group_with(&from, DeliveryOrder::Partition);
         let (consumer, output) = (group.consumer("m")?, group.output(&to)?);
         from.publish_batch(&mut vec![1, 2, 3])?;
         let _ = broker.close_timeout_async(Duration::ZERO).await;
@@ -1184,7 +1195,7 @@ mod stages {
     async fn handler_can_close_and_drain_its_own_broker() -> TestResult {
         let broker = paused_broker();
         let topic = keyed_topic(&broker);
-        let consumer = group_with(&topic, Order::Partition).consumer("m")?;
+        let consumer = group_with(&topic, DeliveryOrder::Partition).consumer("m")?;
         topic.publish(7)?;
         let start = Instant::now();
         finish(consumer.run(1, async |_| {

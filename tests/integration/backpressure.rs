@@ -17,7 +17,7 @@ use ringlog::stats::BrokerState;
 use ringlog::testing::{RecordingHandler, Simulator};
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, CancellationToken, Error, Failure, Group, GroupConfig, Order, PublishError,
+    Broker, CancellationToken, DeliveryOrder, Error, Failure, Group, GroupConfig, PublishError,
     RetryPolicy, Topic, TopicConfig,
 };
 
@@ -375,7 +375,9 @@ mod leases {
     fn lease_ends_the_wait_of_a_consumer_for_its_own_topic() -> TestResult {
         let simulator = Simulator::new(0);
         let topic = full_topic(simulator.broker(), "t")?;
-        let config = GroupConfig::earliest().order(Order::Shared).lease(secs(1));
+        let config = GroupConfig::earliest()
+            .order(DeliveryOrder::Shared)
+            .lease(secs(1));
         let group = topic.group("g", config)?;
         let mut consumer = group.consumer("blocked")?;
         let _batch = consumer.recv(1)?;
@@ -402,7 +404,7 @@ mod leases {
         let (target, _) = slow_topic(simulator.broker())?;
         let group = source(
             simulator.broker(),
-            strict().order(Order::Shared).lease(secs(1)),
+            strict().order(DeliveryOrder::Shared).lease(secs(1)),
             3,
         )?;
         let output = group.output(&target)?;
@@ -430,7 +432,7 @@ mod leases {
         let group = source(simulator.broker(), strict().lease(secs(1)), 1)?;
         let mut consumer = group.consumer("m")?;
         let batch = consumer.recv(1)?;
-        batch.extend(secs(10))?;
+        batch.extend_lease(secs(10))?;
 
         group.output(&target)?.publish(0)?;
         simulator.advance(secs(9));
@@ -441,7 +443,7 @@ mod leases {
 
     #[test]
     fn hung_lease_expires_although_the_waits_of_unknown_callers_overlap() -> TestResult {
-        for order in [Order::Shared, Order::Partition] {
+        for order in [DeliveryOrder::Shared, DeliveryOrder::Partition] {
             let simulator = Simulator::new(0);
             let target = full_topic(simulator.broker(), "target")?;
             let config = GroupConfig::earliest().order(order).lease(secs(1));
@@ -478,7 +480,7 @@ mod leases {
 
     #[test]
     fn hung_lease_expires_between_the_waits_of_an_unknown_caller() -> TestResult {
-        for order in [Order::Shared, Order::Partition] {
+        for order in [DeliveryOrder::Shared, DeliveryOrder::Partition] {
             let simulator = Simulator::new(0);
             let target = full_topic(simulator.broker(), "target")?;
             let mut sink = target.consumer(GroupConfig::earliest())?;
@@ -541,7 +543,7 @@ mod leases {
         let (target, _) = slow_topic(simulator.broker())?;
         let group = source(
             simulator.broker(),
-            strict().order(Order::Shared).lease(secs(1)),
+            strict().order(DeliveryOrder::Shared).lease(secs(1)),
             2,
         )?;
         let start = simulator.now();
@@ -593,7 +595,7 @@ mod shutdown {
 
     #[test]
     fn close_does_not_wait_for_a_handler_that_waits_for_a_group_without_members() -> TestResult {
-        let endless = || TopicConfig::new().block(Duration::MAX);
+        let endless = || TopicConfig::new().block_when_full(Duration::MAX);
         let limits = [
             (endless().capacity(1), GroupConfig::earliest()),
             (

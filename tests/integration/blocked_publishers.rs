@@ -27,7 +27,10 @@ fn full_topic(
     config: TopicConfig<u64>,
     capacity: usize,
 ) -> Result<(Topic<u64>, Consumer<u64>), Error> {
-    let topic = broker.create_topic("t", config.capacity(capacity).block(Duration::MAX))?;
+    let topic = broker.create_topic(
+        "t",
+        config.capacity(capacity).block_when_full(Duration::MAX),
+    )?;
     let consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
 
     for _ in 0..capacity {
@@ -152,7 +155,7 @@ fn publishers_proceed_in_order_after_a_few_polls_each() -> TestResult {
 #[test]
 fn full_group_with_a_filter_wakes_one_publisher_at_a_time() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::new().block(Duration::MAX);
+    let config = TopicConfig::new().block_when_full(Duration::MAX);
     let topic = simulator.broker().create_topic("t", config)?;
     let config = GroupConfig::<u64>::latest().filter(|value| value % 3 == 0);
     let mut consumer = topic.consumer(config.overflow(Overflow::Block(1)))?;

@@ -24,7 +24,7 @@ fn unlimited(capacity: usize) -> TopicConfig<u64> {
     TopicConfig::<u64>::new()
         .capacity(capacity)
         .key_with(|value| *value)
-        .block(Duration::MAX)
+        .block_when_full(Duration::MAX)
 }
 
 fn is_deadlock(result: &PublishResult) -> bool {
@@ -418,7 +418,7 @@ fn hook_of_an_expired_lease_that_publishes_to_its_own_full_topic_gets_would_dead
             let simulator = Simulator::new(0);
             let topic = simulator
                 .broker()
-                .create_topic("t", unlimited(1).block(secs(60)))?;
+                .create_topic("t", unlimited(1).block_when_full(secs(60)))?;
             let config = GroupConfig::latest()
                 .order(order)
                 .retry(RetryPolicy::immediate(1));

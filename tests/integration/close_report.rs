@@ -11,7 +11,8 @@ use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Order, Overflow, Record, RetryPolicy, Topic, TopicConfig,
+    Broker, DeliveryOrder, Error, Failure, GroupConfig, Overflow, Record, RetryPolicy, Topic,
+    TopicConfig,
 };
 
 use crate::local_backends::{Backend, each_backend_and_driver};
@@ -114,7 +115,7 @@ fn timeout_is_named_as_the_cause_of_a_backlog() -> TestResult {
 #[test]
 fn last_error_is_that_of_a_waiting_retry_or_else_of_the_newest_dead_letter() -> TestResult {
     let (simulator, topic) = simulated()?;
-    let config = || GroupConfig::earliest().order(Order::Shared);
+    let config = || GroupConfig::earliest().order(DeliveryOrder::Shared);
 
     topic.group("a", config())?.subscribe("m", reject)?;
     topic

@@ -8,7 +8,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, Delivery, Error, Failure, GroupConfig, Order, RecvError, RetryPolicy, Topic,
+    Broker, Delivery, DeliveryOrder, Error, Failure, GroupConfig, RecvError, RetryPolicy, Topic,
     TopicConfig,
 };
 use tokio::runtime::Handle;
@@ -145,7 +145,7 @@ async fn stream_of_a_stage_ends_when_its_upstream_group_has_no_member() -> TestR
 fn members_are_closed_only_when_all_receipts_are_settled() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = topic(simulator.broker(), "t", 2);
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+    let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
     let mut holders = [group.consumer("a")?, group.consumer("b")?];
     let mut idle = group.consumer(MemberConfig::new("idle"))?;
 
@@ -255,7 +255,7 @@ async fn run_retries_a_call_that_fails_during_the_close() -> TestResult {
 async fn close_waits_for_a_stream_whose_next_record_needs_a_slow_ack() -> TestResult {
     let broker = paused_broker();
     let topic = topic(&broker, "t", 1);
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
+    let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Key))?;
 
     tokio::spawn(
         group
@@ -296,9 +296,9 @@ async fn partial_chunk_blocks_the_close_until_its_timeout() -> TestResult {
 async fn chunk_that_can_never_fill_blocks_the_close_until_its_timeout() -> TestResult {
     let earliest = GroupConfig::earliest;
     let configs = [
-        earliest().order(Order::Key),
-        earliest().order(Order::Key).ephemeral(),
-        earliest().order(Order::Shared).max_in_flight(2),
+        earliest().order(DeliveryOrder::Key),
+        earliest().order(DeliveryOrder::Key).ephemeral(),
+        earliest().order(DeliveryOrder::Shared).max_in_flight(2),
         earliest().max_in_flight(2),
     ];
 
@@ -326,8 +326,8 @@ async fn chunk_that_can_never_fill_blocks_the_close_until_its_timeout() -> TestR
 async fn error_of_a_stream_that_outlasts_the_close_counts_only_undelivered_records() -> TestResult {
     let earliest = GroupConfig::earliest;
     let cases = [
-        (earliest().order(Order::Key), 1),
-        (earliest().order(Order::Shared).max_in_flight(2), 1),
+        (earliest().order(DeliveryOrder::Key), 1),
+        (earliest().order(DeliveryOrder::Shared).max_in_flight(2), 1),
         (earliest().max_in_flight(1), 2),
     ];
 

@@ -101,7 +101,9 @@ fn failed_write_leaves_the_record_unconfirmed() -> TestResult {
 #[test]
 fn full_topic_uses_no_attempt_of_the_publishing_consumer() -> TestResult {
     let broker = Broker::new();
-    let config = TopicConfig::new().capacity(1).block(Duration::ZERO);
+    let config = TopicConfig::new()
+        .capacity(1)
+        .block_when_full(Duration::ZERO);
     let full = broker.create_topic("full", config)?;
     full.group("idle", GroupConfig::earliest())?;
     full.publish(0)?;

@@ -10,19 +10,23 @@ use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::stats::PartitionStatus::{self, *};
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
-use ringlog::{Broker, Error, Group, GroupConfig, Order, Position, PublishError, Record};
+use ringlog::{Broker, DeliveryOrder, Error, Group, GroupConfig, Position, PublishError, Record};
 use ringlog::{RetryPolicy, Topic, TopicConfig};
 
 use crate::fixtures::with_watchdog;
 use crate::support::*;
 
-const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
+const ORDERS: [DeliveryOrder; 3] = [
+    DeliveryOrder::Partition,
+    DeliveryOrder::Shared,
+    DeliveryOrder::Key,
+];
 
 fn keyed(capacity: usize) -> TopicConfig<u64> {
     TopicConfig::new()
         .capacity(capacity)
         .key_with(|&value: &u64| value)
-        .block(secs(60))
+        .block_when_full(secs(60))
 }
 
 /// Returns the capacity, the group and the reason that a refused publish reports.

@@ -7,8 +7,8 @@ use futures::{FutureExt, StreamExt};
 use ringlog::config::BrokerConfig;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Overflow, PublishErrorKind,
-    Record, RecvError, RetryPolicy, Topic, TopicConfig,
+    Broker, Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow,
+    PublishErrorKind, Record, RecvError, RetryPolicy, Topic, TopicConfig,
 };
 
 use crate::fixtures::with_watchdog;
@@ -115,7 +115,7 @@ fn groups_and_members_that_join_after_the_end_get_their_backlog() {
 
 #[test]
 fn members_that_join_after_the_end_share_the_partitions() {
-    each_backend_and_driver(&[Order::Partition], &[1000], |fixture, topic, _| {
+    each_backend_and_driver(&[DeliveryOrder::Partition], &[1000], |fixture, topic, _| {
         let group = fixture.group(topic, "g", retrying())?;
         fill(fixture, topic);
         topic.finish();
@@ -167,7 +167,7 @@ fn member_that_restarts_after_another_has_reached_the_end_gets_its_partition_bac
 
 #[test]
 fn member_with_a_task_for_each_partition_finishes_its_slowest_partition() {
-    each_backend_and_driver(&[Order::Partition], &[1000], |fixture, topic, _| {
+    each_backend_and_driver(&[DeliveryOrder::Partition], &[1000], |fixture, topic, _| {
         let group = fixture.group(topic, "g", retrying())?;
         fixture.join_with(&group, "m", fail_first_attempt);
 
@@ -237,27 +237,31 @@ fn member_is_woken_by_a_record_that_is_stored_after_the_end() {
 #[test]
 fn no_member_waits_for_a_halt_before_or_after_the_end() {
     for halts_first in [true, false] {
-        each_backend_and_driver(&[Order::Partition], &[3, 1000], |fixture, topic, _| {
-            let engine = topic.group("engine", GroupConfig::earliest().halt_on_failure())?;
-            let stage = topic.group("stage", GroupConfig::earliest().after(["engine"]))?;
-            fixture.join_with(&engine, "m", fail_at_one);
-            let downstream = fixture.join(&stage, "m");
-            let count = fill(fixture, topic);
+        each_backend_and_driver(
+            &[DeliveryOrder::Partition],
+            &[3, 1000],
+            |fixture, topic, _| {
+                let engine = topic.group("engine", GroupConfig::earliest().halt_on_failure())?;
+                let stage = topic.group("stage", GroupConfig::earliest().after(["engine"]))?;
+                fixture.join_with(&engine, "m", fail_at_one);
+                let downstream = fixture.join(&stage, "m");
+                let count = fill(fixture, topic);
 
-            if halts_first {
+                if halts_first {
+                    fixture.advance(2);
+                    assert_eq!(engine.stats().members.len(), 1);
+                }
+                topic.finish();
                 fixture.advance(2);
-                assert_eq!(engine.stats().members.len(), 1);
-            }
-            topic.finish();
-            fixture.advance(2);
 
-            // The halt is at the first record of partition 1, which has the odd values.
-            assert_eq!(downstream.values(), Vec::from_iter((0..count).step_by(2)));
-            assert_members_ended(fixture, &engine);
-            assert_members_ended(fixture, &stage);
-            assert_eq!(fixture.close_now().halts().count(), 1);
-            Ok(())
-        });
+                // The halt is at the first record of partition 1, which has the odd values.
+                assert_eq!(downstream.values(), Vec::from_iter((0..count).step_by(2)));
+                assert_members_ended(fixture, &engine);
+                assert_members_ended(fixture, &stage);
+                assert_eq!(fixture.close_now().halts().count(), 1);
+                Ok(())
+            },
+        );
     }
 }
 
@@ -619,7 +623,11 @@ fn push_member_that_ends_drops_its_producer_and_so_ends_the_next_topic() -> Test
 fn pipeline_on_threads_ends_by_cascade() {
     with_watchdog(WATCHDOG, || {
         let broker = Broker::new();
-        let config = || TopicConfig::<u64>::new().capacity(64).block(WATCHDOG);
+        let config = || {
+            TopicConfig::<u64>::new()
+                .capacity(64)
+                .block_when_full(WATCHDOG)
+        };
         let halting = || GroupConfig::earliest().halt_on_failure();
         let (orders, mut feed) = broker.create_single_producer("orders", config())?;
         let (fills, mut output) = broker.create_single_producer("fills", config())?;

@@ -233,15 +233,19 @@ fn publisher_that_outpaces_the_filter_does_not_prevent_delivery() -> TestResult 
 
 #[test]
 fn drop_oldest_covers_the_whole_backlog() {
-    each_driver_with(&[ringlog::Order::Partition], &[BACKLOG], |fixture| {
-        let topic = fixture.topic(TopicConfig::new());
-        let config = GroupConfig::earliest().filter(|_| true);
-        let group = fixture.group(&topic, "g", config.overflow(Overflow::DropOldest(1)))?;
-        topic.publish_batch(&mut (0..BACKLOG).collect())?;
+    each_driver_with(
+        &[ringlog::DeliveryOrder::Partition],
+        &[BACKLOG],
+        |fixture| {
+            let topic = fixture.topic(TopicConfig::new());
+            let config = GroupConfig::earliest().filter(|_| true);
+            let group = fixture.group(&topic, "g", config.overflow(Overflow::DropOldest(1)))?;
+            topic.publish_batch(&mut (0..BACKLOG).collect())?;
 
-        let member = fixture.join(&group, "m");
-        fixture.run();
-        assert_eq!(member.values(), [LAST]);
-        Ok(())
-    });
+            let member = fixture.join(&group, "m");
+            fixture.run();
+            assert_eq!(member.values(), [LAST]);
+            Ok(())
+        },
+    );
 }

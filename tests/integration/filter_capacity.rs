@@ -82,7 +82,7 @@ fn rejected_records_of_a_single_producer_use_no_capacity() -> TestResult {
 fn rejected_records_of_concurrent_publishers_use_no_capacity() -> TestResult {
     const ROUNDS: u64 = if cfg!(miri) { 20 } else { 1000 };
     let broker = Broker::new();
-    let topic = broker.create_topic("t", TopicConfig::new().block(WATCHDOG))?;
+    let topic = broker.create_topic("t", TopicConfig::new().block_when_full(WATCHDOG))?;
     let group = multiples_of(&topic, 10)?;
     topic.publish(0)?;
 

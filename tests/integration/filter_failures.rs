@@ -3,7 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use ringlog::testing::Simulator;
-use ringlog::{Group, GroupConfig, Order, Overflow, RecvError, RetryPolicy, StartAt, TopicConfig};
+use ringlog::{
+    DeliveryOrder, Group, GroupConfig, Overflow, RecvError, RetryPolicy, StartAt, TopicConfig,
+};
 
 use crate::support::*;
 
@@ -115,7 +117,7 @@ fn receive_returns_although_a_filter_fails_without_limit_or_backoff() {
         let mut consumer = topic.consumer(config.order(order))?;
         topic.publish_batch(&mut vec![1, 2])?;
 
-        let expected = if order == Order::Partition {
+        let expected = if order == DeliveryOrder::Partition {
             vec![]
         } else {
             vec![2]
@@ -172,7 +174,7 @@ fn deeply_nested_filters_deliver_no_rejected_record() -> TestResult {
 // A topic with one partition does not call the key function when it publishes.
 #[test]
 fn record_whose_key_function_panics_in_key_order_is_dead_lettered() {
-    each_driver_with(&[Order::Key], &CAPACITIES, |f| {
+    each_driver_with(&[DeliveryOrder::Key], &CAPACITIES, |f| {
         let config = TopicConfig::new().capacity(f.capacity as usize);
         let topic = f
             .simulator

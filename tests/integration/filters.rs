@@ -11,7 +11,8 @@ use ringlog::store::MemoryOffsetStore;
 use ringlog::testing::Simulator;
 use ringlog::time::Clock;
 use ringlog::{
-    Error, GroupConfig, Order, Overflow, PublishError, RetryPolicy, StartAt, Topic, TopicConfig,
+    DeliveryOrder, Error, GroupConfig, Overflow, PublishError, RetryPolicy, StartAt, Topic,
+    TopicConfig,
 };
 
 use crate::fixtures::HandleOwner;
@@ -238,7 +239,8 @@ fn stress_publishers_and_members_check_each_record_once() -> TestResult {
         let config = TopicConfig::<Box<u64>>::new()
             .key_with(|value| **value % 10)
             .capacity(32);
-        let topic = broker.create_topic("t", config.retention(retention).block(WATCHDOG))?;
+        let topic =
+            broker.create_topic("t", config.retention(retention).block_when_full(WATCHDOG))?;
         let thirds = GroupConfig::<Box<u64>>::latest().filter(|value| **value % 3 == 0);
         let blocking =
             topic.subscribe_with_config(thirds.overflow(Overflow::Block(2)), |value| {
@@ -332,10 +334,12 @@ fn record_that_is_lost_before_it_is_filtered_is_not_delivered() -> TestResult {
     )?;
     let on_filter = OneShotClock::default();
     let interrupt = on_filter.clone();
-    let config = GroupConfig::latest().order(Order::Shared).filter(move |_| {
-        interrupt.now();
-        false
-    });
+    let config = GroupConfig::latest()
+        .order(DeliveryOrder::Shared)
+        .filter(move |_| {
+            interrupt.now();
+            false
+        });
     let group = topic.group("g", config)?;
     let (mut first, mut second) = (group.consumer("first")?, group.consumer("second")?);
     topic.publish_batch(&mut (0..512).collect())?;

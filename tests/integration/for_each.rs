@@ -10,8 +10,8 @@ use ringlog::config::MemberConfig;
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, CancellationToken, Consumer, Error, Failure, Group, GroupConfig, Order, Position,
-    PublishErrorKind, RetryPolicy, Topic, TopicConfig,
+    Broker, CancellationToken, Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig,
+    Position, PublishErrorKind, RetryPolicy, Topic, TopicConfig,
 };
 
 use crate::fixtures::with_watchdog;
@@ -379,7 +379,9 @@ fn halted_ephemeral_group_stays_so_that_the_feed_fails() -> TestResult {
 fn halt_of_an_engine_on_a_thread_returns_its_book_and_fails_the_feed() {
     with_watchdog(WATCHDOG, || {
         let broker = Broker::new();
-        let config = TopicConfig::<u64>::new().capacity(8).block(2 * WATCHDOG);
+        let config = TopicConfig::<u64>::new()
+            .capacity(8)
+            .block_when_full(2 * WATCHDOG);
         let (orders, mut feed) = broker.create_single_producer("orders", config)?;
 
         let consumer = orders.group("engine", halting())?.consumer("m")?;
@@ -454,7 +456,12 @@ fn upstream_halt_at_any_depth_ends_it_while_the_feed_is_idle() -> TestResult {
     Ok(())
 }
 
-fn check_upstream_halt(backend: Backend, order: Order, capacity: u64, depth: u32) -> TestResult {
+fn check_upstream_halt(
+    backend: Backend,
+    order: DeliveryOrder,
+    capacity: u64,
+    depth: u32,
+) -> TestResult {
     let simulator = backend.simulator();
     let config = backend.config().capacity(capacity as usize);
     let topic = simulator.broker().create_topic("t", config)?;

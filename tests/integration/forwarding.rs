@@ -7,8 +7,8 @@ use ringlog::config::BrokerConfig;
 use ringlog::error::SettleError;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Consumer, Error, Failure, GroupConfig, Order, Overflow, RecvError, RetryPolicy, Topic,
-    TopicConfig,
+    Broker, Consumer, DeliveryOrder, Error, Failure, GroupConfig, Overflow, RecvError, RetryPolicy,
+    Topic, TopicConfig,
 };
 use tokio::runtime::Handle;
 use tokio::time::sleep;
@@ -28,7 +28,7 @@ impl Pipeline {
         let source = TopicConfig::<u64>::new().key_with(|value| *value);
         let target = TopicConfig::new()
             .capacity(target_capacity)
-            .block(Duration::MAX);
+            .block_when_full(Duration::MAX);
 
         Ok(Self {
             source: broker.create_topic("source", source)?,
@@ -39,7 +39,7 @@ impl Pipeline {
 }
 
 /// Returns the settings of a group that dead-letters a record at its first failure.
-fn strict(order: Order) -> GroupConfig<u64> {
+fn strict(order: DeliveryOrder) -> GroupConfig<u64> {
     GroupConfig::earliest()
         .order(order)
         .retry(RetryPolicy::immediate(1))
@@ -235,7 +235,7 @@ async fn concurrent_calls_of_a_stream_keep_their_leases_through_an_output() -> T
         Ok(())
     }));
 
-    let group = source.group("g", strict(Order::Shared).lease(secs(1)))?;
+    let group = source.group("g", strict(DeliveryOrder::Shared).lease(secs(1)))?;
     let output = group.output(&target)?;
     let deliveries = group.consumer("m")?.into_stream();
     source.publish_batch(&mut (0..10).collect())?;
@@ -266,7 +266,7 @@ fn pull_loop_can_feed_its_own_durable_topic_through_an_output() -> TestResult {
     ));
     blocking.delete()?;
 
-    let group = topic.group("g", strict(Order::Shared))?;
+    let group = topic.group("g", strict(DeliveryOrder::Shared))?;
     let output = group.output(&topic)?;
     let mut consumer = group.consumer("m")?;
     topic.publish(4)?;
@@ -296,11 +296,14 @@ fn hook_of_a_pull_consumer_keeps_the_leases_of_its_group_while_it_waits() -> Tes
     let simulator = Simulator::new(0);
     let broker = simulator.broker();
     let source = broker.create_topic("source", TopicConfig::<u64>::new())?;
-    let full = broker.create_topic("full", TopicConfig::new().capacity(1).block(secs(10)))?;
+    let full = broker.create_topic(
+        "full",
+        TopicConfig::new().capacity(1).block_when_full(secs(10)),
+    )?;
     full.group("idle", GroupConfig::earliest())?;
     full.publish(0)?;
 
-    let config = strict(Order::Shared).lease(secs(1));
+    let config = strict(DeliveryOrder::Shared).lease(secs(1));
     let group = source.group("g", config.on_dead_letter(move |_| _ = full.publish(1)))?;
     let mut consumer = group.consumer("m")?;
     source.publish_batch(&mut vec![0, 1])?;

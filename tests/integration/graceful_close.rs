@@ -10,7 +10,7 @@ use ringlog::future::Deliveries;
 use ringlog::stats::BrokerState;
 use ringlog::testing::Simulator;
 use ringlog::{
-    Batch, Broker, CloseReport, Consumer, Delivery, Failure, Group, GroupConfig, Order,
+    Batch, Broker, CloseReport, Consumer, Delivery, DeliveryOrder, Failure, Group, GroupConfig,
     RetryPolicy, TopicConfig,
 };
 
@@ -105,7 +105,7 @@ fn batch_that_is_always_dropped_during_a_close_ends_no_worker() {
 
 /// Publishes 100 jobs, drops the broker, and then runs a worker that passes its first batch to
 /// `mishandle`. Returns the number of jobs that the worker has acknowledged when it ends.
-fn work_after_a_drop(order: Order, mishandle: fn(Batch<'_, u64>)) -> u64 {
+fn work_after_a_drop(order: DeliveryOrder, mishandle: fn(Batch<'_, u64>)) -> u64 {
     let broker = Broker::new();
     let jobs = broker
         .create_topic("jobs", Backend::Memory.config())
@@ -207,7 +207,7 @@ fn hook_can_publish_the_last_dead_letters_of_a_concurrent_stream() -> TestResult
     let failures = broker.create_topic("failures", TopicConfig::<u64>::new())?;
     let received = failures.subscribe(|_| Ok(()))?;
 
-    let config = GroupConfig::earliest().order(Order::Shared);
+    let config = GroupConfig::earliest().order(DeliveryOrder::Shared);
     let config = config.on_dead_letter(move |dead_letter| {
         failures
             .try_publish(*dead_letter.payload().unwrap())

@@ -14,8 +14,8 @@ use ringlog::executor::Pool;
 use ringlog::stats::{DeliveryState, Halt, PartitionStatus};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Error, Failure, Group, GroupConfig, Order, Overflow, Position, PublishErrorKind,
-    Record, RecvError, RetryPolicy, StartAt, Topic, TopicConfig,
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Position,
+    PublishErrorKind, Record, RecvError, RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use crate::support::{
@@ -76,7 +76,7 @@ fn simulator_on(disk: &SimulatedDisk) -> Simulator {
 
 /// Runs `test` with every driver and capacity, on a topic in memory and on a durable one.
 fn each_case(test: impl Fn(&Fixture, &Topic<u64>) -> TestResult) {
-    let orders = [Order::Partition];
+    let orders = [DeliveryOrder::Partition];
     each_driver_on(Simulator::new, &orders, &CAPACITIES, |fixture| {
         test(fixture, &fixture.topic(TopicConfig::new()))
     });
@@ -482,7 +482,9 @@ fn full_names_the_halted_group() -> TestResult {
 fn drain_and_close_do_not_wait_for_handlers_that_a_halt_blocks() -> TestResult {
     for (waits, has_output) in [(true, false), (true, true), (false, false), (false, true)] {
         let broker = Broker::new();
-        let config = TopicConfig::new().capacity(1).block(Duration::MAX);
+        let config = TopicConfig::new()
+            .capacity(1)
+            .block_when_full(Duration::MAX);
         let input = broker.create_topic("input", TopicConfig::new())?;
         let orders = broker.create_topic("orders", config)?;
 
@@ -650,8 +652,8 @@ fn settings_that_could_pass_a_failed_record_are_rejected() -> TestResult {
     let keyed = broker.create_topic("keyed", TopicConfig::<u64>::new().key_with(|value| *value))?;
 
     for config in [
-        halting().order(Order::Shared),
-        halting().order(Order::Key),
+        halting().order(DeliveryOrder::Shared),
+        halting().order(DeliveryOrder::Key),
         halting().retry(RetryPolicy::default()),
         halting().overflow(Overflow::DropOldest(1)),
         halting()

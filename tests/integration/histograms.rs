@@ -182,7 +182,7 @@ fn records_that_are_not_acked_have_no_age() -> TestResult {
     let mut consumer = group.consumer("m")?;
 
     let batch = consumer.try_recv(3)?;
-    batch.extend(secs(1))?;
+    batch.extend_lease(secs(1))?;
     batch.release()?;
     histograms.handler.expect(&[]);
 

@@ -14,7 +14,8 @@ use ringlog::config::{BrokerConfig, WaitStrategy};
 use ringlog::testing::Simulator;
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, Consumer, Error, Group, GroupConfig, Order, Receipt, RecvError, Topic, TopicConfig,
+    Broker, Consumer, DeliveryOrder, Error, Group, GroupConfig, Receipt, RecvError, Topic,
+    TopicConfig,
 };
 use self_cell::{MutBorrow, self_cell};
 
@@ -23,7 +24,7 @@ use crate::support::{TestResult, WATCHDOG, consume, secs, shortened};
 /// Returns a topic whose values are their own keys, and a group of it.
 fn work_queue(
     broker: &Broker,
-    order: Order,
+    order: DeliveryOrder,
     partitions: u32,
 ) -> Result<(Topic<u64>, Group<u64>), Error> {
     let config = TopicConfig::new()
@@ -154,7 +155,7 @@ impl Members {
 
 #[test]
 fn record_wakes_one_member_and_the_members_take_turns() -> TestResult {
-    for order in [Order::Shared, Order::Key] {
+    for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         for (partitions, count) in [(1, 2), (1, 3), (1, 100), (4, 3), (32, 4)] {
             let simulator = Simulator::new(0);
             let (topic, group) = work_queue(simulator.broker(), order, partitions)?;
@@ -182,7 +183,7 @@ fn record_wakes_one_member_and_the_members_take_turns() -> TestResult {
 
 #[test]
 fn burst_wakes_as_many_members_as_it_has_records() -> TestResult {
-    for order in [Order::Shared, Order::Key] {
+    for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         for partitions in [1, 3, 16] {
             let simulator = Simulator::new(0);
             let (topic, group) = work_queue(simulator.broker(), order, partitions)?;
@@ -202,8 +203,10 @@ fn burst_wakes_as_many_members_as_it_has_records() -> TestResult {
 #[test]
 fn upstream_commit_wakes_as_many_members_as_it_has_records() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, first) = work_queue(simulator.broker(), Order::Partition, 1)?;
-    let config = GroupConfig::earliest().order(Order::Shared).after(["g"]);
+    let (topic, first) = work_queue(simulator.broker(), DeliveryOrder::Partition, 1)?;
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Shared)
+        .after(["g"]);
     let mut members = Members::new(&topic.group("stage", config)?, 100)?;
 
     members.polls = 0;
@@ -219,7 +222,7 @@ fn upstream_commit_wakes_as_many_members_as_it_has_records() -> TestResult {
 #[test]
 fn ack_wakes_a_member_that_slept_while_its_key_became_blocked() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, group) = work_queue(simulator.broker(), Order::Key, 1)?;
+    let (topic, group) = work_queue(simulator.broker(), DeliveryOrder::Key, 1)?;
     let mut members = Members::new(&group, 3)?;
     topic.publish(7)?;
     members.run_until_idle();
@@ -238,7 +241,7 @@ fn ack_wakes_a_member_that_slept_while_its_key_became_blocked() -> TestResult {
 #[test]
 fn wake_up_is_passed_on_for_records_whose_keys_were_freed_meanwhile() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, group) = work_queue(simulator.broker(), Order::Key, 1)?;
+    let (topic, group) = work_queue(simulator.broker(), DeliveryOrder::Key, 1)?;
     let mut awake = group.consumer("awake")?;
     topic.publish_batch(&mut vec![1, 2])?;
     let first = awake.try_recv(2)?.detach();
@@ -259,7 +262,7 @@ fn member_that_has_timed_out_is_not_woken() -> TestResult {
     let clock = ManualClock::new();
     let config = BrokerConfig::new().clock(clock.clone());
     let broker = Broker::with_config(config.wait_strategy(WaitStrategy::Park));
-    let (topic, group) = work_queue(&broker, Order::Shared, 1)?;
+    let (topic, group) = work_queue(&broker, DeliveryOrder::Shared, 1)?;
 
     // The member that has waited first would be the first to be woken.
     let mut blocking = group.consumer("blocking")?;
@@ -279,7 +282,7 @@ fn member_that_has_timed_out_is_not_woken() -> TestResult {
 #[test]
 fn member_that_only_checks_takes_no_wake_up() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, group) = work_queue(simulator.broker(), Order::Shared, 1)?;
+    let (topic, group) = work_queue(simulator.broker(), DeliveryOrder::Shared, 1)?;
     let mut checking = group.consumer("checking")?;
 
     let mut cx = Context::from_waker(Waker::noop());
@@ -296,7 +299,7 @@ fn member_that_only_checks_takes_no_wake_up() -> TestResult {
 fn watchdog_passes_the_wake_up_of_a_suspended_member_on() -> TestResult {
     for count in [2, 3, 1000] {
         let simulator = Simulator::new(0);
-        let (topic, group) = work_queue(simulator.broker(), Order::Shared, 1)?;
+        let (topic, group) = work_queue(simulator.broker(), DeliveryOrder::Shared, 1)?;
         let mut members = Members::new(&group, count)?;
         simulator.run_until_idle();
 
@@ -315,7 +318,7 @@ fn watchdog_passes_the_wake_up_of_a_suspended_member_on() -> TestResult {
 fn handler_receives_beside_a_suspended_stream_while_the_clock_stands_still() -> TestResult {
     let config = BrokerConfig::new().clock(ManualClock::new());
     let broker = Broker::with_config(config.wait_strategy(WaitStrategy::Park));
-    let (topic, group) = work_queue(&broker, Order::Shared, 1)?;
+    let (topic, group) = work_queue(&broker, DeliveryOrder::Shared, 1)?;
 
     let mut stream = group.consumer("stream")?.into_stream();
     let (sender, values) = mpsc::channel();
@@ -332,7 +335,7 @@ fn handler_receives_beside_a_suspended_stream_while_the_clock_stands_still() -> 
 #[test]
 fn retry_reaches_a_member_after_the_woken_one_is_cancelled() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, group) = work_queue(simulator.broker(), Order::Shared, 1)?;
+    let (topic, group) = work_queue(simulator.broker(), DeliveryOrder::Shared, 1)?;
     let mut members = Members::new(&group, 3)?;
     topic.publish(7)?;
     members.run_until_idle();
@@ -354,7 +357,7 @@ fn random_cancellations_lose_no_wake_up_and_no_record() -> TestResult {
     const WAITERS: usize = 1000;
 
     let simulator = Simulator::new(0);
-    let (topic, group) = work_queue(simulator.broker(), Order::Shared, 2)?;
+    let (topic, group) = work_queue(simulator.broker(), DeliveryOrder::Shared, 2)?;
     let mut members = Members::new(&group, WAITERS)?;
     let mut rng = fastrand::Rng::with_seed(35);
     let mut published = 0;

@@ -4,7 +4,9 @@ use std::sync::{Arc, Mutex};
 
 use ringlog::config::BrokerConfig;
 use ringlog::time::{Clock, Timestamp};
-use ringlog::{Broker, Failure, GroupConfig, Order, Overflow, RecvError, Topic, TopicConfig};
+use ringlog::{
+    Broker, DeliveryOrder, Failure, GroupConfig, Overflow, RecvError, Topic, TopicConfig,
+};
 
 use crate::support::{TestResult, consume, secs, threaded_broker};
 
@@ -47,7 +49,7 @@ fn key_order_delivers_while_drop_oldest_keeps_dropping() -> TestResult {
     });
     let topic = broker.create_topic("events", config)?;
     let config = GroupConfig::latest()
-        .order(Order::Key)
+        .order(DeliveryOrder::Key)
         .overflow(Overflow::DropOldest(1));
     let mut consumer = topic.group("group", config)?.consumer("member")?;
     topic.publish(0)?;

@@ -4,7 +4,9 @@ use std::sync::mpsc;
 
 use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::testing::Simulator;
-use ringlog::{Batch, Broker, Failure, GroupConfig, Order, RetryPolicy, Topic, TopicConfig};
+use ringlog::{
+    Batch, Broker, DeliveryOrder, Failure, GroupConfig, RetryPolicy, Topic, TopicConfig,
+};
 
 use crate::support::*;
 
@@ -81,8 +83,8 @@ fn receive_gets_all_available_records_in_every_kind_of_topic_and_group() -> Test
     let groups = [
         group_config(),
         group_config().lease(secs(60)),
-        group_config().order(Order::Shared),
-        group_config().order(Order::Key),
+        group_config().order(DeliveryOrder::Shared),
+        group_config().order(DeliveryOrder::Key),
         group_config().after(["g"]),
     ];
 
@@ -174,7 +176,7 @@ fn lapped_batch_stays_readable() -> TestResult {
 fn batch_handler_in_shared_order_leaves_records_for_other_members() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+    let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
     topic.publish_batch(&mut vec![0_u8; 600])?;
 
     let (sender, lengths) = mpsc::channel();
@@ -212,7 +214,7 @@ fn rejected_batch_keeps_the_payloads_of_all_its_pages() {
 
 #[test]
 fn batch_of_a_stage_has_only_records_that_its_upstream_group_has_processed() -> TestResult {
-    for order in [Order::Partition, Order::Shared] {
+    for order in [DeliveryOrder::Partition, DeliveryOrder::Shared] {
         let broker = Broker::new();
         let topic = full_topic(&broker, topic_config());
         let mut first = topic.find_group("g")?.consumer("m")?;

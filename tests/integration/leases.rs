@@ -9,7 +9,7 @@ use std::time::Duration;
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
 use ringlog::{
-    Consumer, Error, Group, GroupConfig, Order, Overflow, RecvError, RetryPolicy, Topic,
+    Consumer, DeliveryOrder, Error, Group, GroupConfig, Overflow, RecvError, RetryPolicy, Topic,
     TopicConfig,
 };
 
@@ -135,10 +135,10 @@ fn consumer_that_extends_its_lease_keeps_its_partition() -> TestResult {
         let batch = pair.owner.recv(1)?;
         if detaches {
             let receipt = batch.detach();
-            receipt.extend(5 * LEASE)?;
+            receipt.extend_lease(5 * LEASE)?;
             receipt.ack()?;
         } else {
-            batch.extend(5 * LEASE)?;
+            batch.extend_lease(5 * LEASE)?;
             batch.ack()?;
         }
 
@@ -221,9 +221,11 @@ fn end_of_the_lease_of_an_expired_record_wakes_a_blocked_publisher() -> TestResu
     let config = TopicConfig::<u64>::new()
         .capacity(8)
         .max_age(secs(60))
-        .block(secs(600));
+        .block_when_full(secs(600));
     let topic = simulator.broker().create_topic("t", config)?;
-    let first = GroupConfig::earliest().order(Order::Shared).lease(secs(61));
+    let first = GroupConfig::earliest()
+        .order(DeliveryOrder::Shared)
+        .lease(secs(61));
     let mut consumer = topic
         .group("first", first.retry(RetryPolicy::default()))?
         .consumer("m")?;

@@ -115,7 +115,10 @@ fn huge_durations_neither_overflow_nor_expire() {
     ] {
         with_watchdog(WATCHDOG, move || {
             let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(long));
-            let config = TopicConfig::new().capacity(1).block(long).max_age(long);
+            let config = TopicConfig::new()
+                .capacity(1)
+                .block_when_full(long)
+                .max_age(long);
             let topic = broker.create_topic("t", config)?;
             let retry = RetryPolicy::exponential(u32::MAX, long)
                 .multiplier(f64::MAX)

@@ -2,7 +2,7 @@
 
 use ringlog::config::BrokerConfig;
 use ringlog::testing::{SimulatedDisk, Simulator};
-use ringlog::{Order, Topic, TopicConfig};
+use ringlog::{DeliveryOrder, Topic, TopicConfig};
 
 use crate::support::{Fixture, TestResult, each_driver_on};
 
@@ -42,7 +42,7 @@ fn simulator_with_disk(seed: u64) -> Simulator {
 /// Runs `test` on both backends, with every driver and every combination of `orders` and
 /// `capacities`. Its topic has two partitions.
 pub(crate) fn each_backend_and_driver(
-    orders: &[Order],
+    orders: &[DeliveryOrder],
     capacities: &[u64],
     test: impl Fn(&Fixture, &Topic<u64>, Backend) -> TestResult,
 ) {

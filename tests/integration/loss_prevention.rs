@@ -7,7 +7,9 @@ use std::time::Duration;
 use ringlog::config::BrokerConfig;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{RecordingHandler, Simulator};
-use ringlog::{Broker, Error, GroupConfig, Order, Position, RetryPolicy, StartAt, TopicConfig};
+use ringlog::{
+    Broker, DeliveryOrder, Error, GroupConfig, Position, RetryPolicy, StartAt, TopicConfig,
+};
 
 use crate::support::{TestResult, WATCHDOG, each_order, keyed_topic};
 
@@ -169,8 +171,8 @@ fn unpublished_offset_is_never_reported_as_committed() {
 }
 
 /// In shared order, a retry lets another record go before the next retry.
-fn three_attempts_and_a_good_record(order: Order, bad: &str) -> [&str; 4] {
-    if order == Order::Shared {
+fn three_attempts_and_a_good_record(order: DeliveryOrder, bad: &str) -> [&str; 4] {
+    if order == DeliveryOrder::Shared {
         [bad, bad, "good", bad]
     } else {
         [bad, bad, bad, "good"]

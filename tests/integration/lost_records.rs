@@ -3,7 +3,9 @@
 use std::sync::mpsc;
 
 use ringlog::testing::Simulator;
-use ringlog::{Error, Failure, Group, GroupConfig, Order, Overflow, RetryPolicy, TopicConfig};
+use ringlog::{
+    DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, RetryPolicy, TopicConfig,
+};
 
 use crate::support::*;
 
@@ -14,7 +16,7 @@ fn gap_below_a_reported_gap_is_reported_by_the_next_delivery_after_it() -> TestR
         .broker()
         .create_topic("t", TopicConfig::<u64>::new().capacity(5))?;
     let config = GroupConfig::latest()
-        .order(Order::Shared)
+        .order(DeliveryOrder::Shared)
         .overflow(Overflow::DropOldest(2));
     let mut consumer = topic.group("g", config)?.consumer("m")?;
     topic.publish_batch(&mut vec![0, 1])?;
@@ -55,7 +57,9 @@ fn idle_member_wakes_when_a_record_that_waits_for_its_key_is_overwritten() -> Te
     let topic = simulator.broker().create_topic("t", config)?;
     let group = topic.group(
         "g",
-        GroupConfig::latest().order(Order::Key).max_in_flight(2),
+        GroupConfig::latest()
+            .order(DeliveryOrder::Key)
+            .max_in_flight(2),
     )?;
     let mut consumer = group.consumer("pull")?;
     topic.publish_batch(&mut vec![1, 11])?;
@@ -76,7 +80,7 @@ fn idle_member_wakes_when_the_oldest_record_of_a_key_expires() -> TestResult {
         .max_age(secs(10))
         .key_with(|value| value % 10);
     let topic = simulator.broker().create_topic("t", config)?;
-    let received = subscribe(&topic.group("g", GroupConfig::latest().order(Order::Key))?)?;
+    let received = subscribe(&topic.group("g", GroupConfig::latest().order(DeliveryOrder::Key))?)?;
     topic.publish(0)?;
     simulator.advance(secs(5));
     topic.publish(10)?;
@@ -109,7 +113,9 @@ fn overwritten_record_is_skipped_when_a_member_finds_its_lease_expired() -> Test
         let simulator = Simulator::new(seed);
         let config = TopicConfig::<u64>::new().capacity(3).overwrite_oldest();
         let topic = simulator.broker().create_topic("t", config)?;
-        let config = GroupConfig::latest().order(Order::Shared).lease(secs(3600));
+        let config = GroupConfig::latest()
+            .order(DeliveryOrder::Shared)
+            .lease(secs(3600));
         let group = topic.group("g", config.retry(RetryPolicy::immediate(2)))?;
         let mut consumer = group.consumer("pull")?;
         topic.publish(7)?;

@@ -11,7 +11,7 @@ use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Broker, Consumer, Error, GroupConfig, Order, RecvError, RetryPolicy, StartAt, Topic,
+    Broker, Consumer, DeliveryOrder, Error, GroupConfig, RecvError, RetryPolicy, StartAt, Topic,
     TopicConfig,
 };
 
@@ -132,7 +132,7 @@ fn visits_for_one_record(prepare: impl FnOnce(&mut Consumer<u64>)) -> Result<usi
     let clock = TestClock::default();
     let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
     let topic = broker.create_topic("t", TopicConfig::new().partitions(1024))?;
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+    let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
     let mut consumer = group.consumer("member")?;
 
     prepare(&mut consumer);

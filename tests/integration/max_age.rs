@@ -8,7 +8,7 @@ use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::executor::Step;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::ManualClock;
-use ringlog::{Broker, Failure, GroupConfig, Order, Overflow, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, Failure, GroupConfig, Overflow, TopicConfig};
 
 use crate::support::*;
 
@@ -62,7 +62,11 @@ fn prefetched_records_expire_while_the_handler_is_busy() {
 #[test]
 fn old_record_behind_a_newer_one_expires() {
     each_driver_and_order(|f| {
-        let topic = f.topic(TopicConfig::new().max_age(secs(10)).block(secs(60)));
+        let topic = f.topic(
+            TopicConfig::new()
+                .max_age(secs(10))
+                .block_when_full(secs(60)),
+        );
         let group = f.group(&topic, "g", GroupConfig::latest())?;
         let gate = topic.group("gate", GroupConfig::latest().overflow(Overflow::Block(1)))?;
         let mut context = Context::from_waker(Waker::noop());
@@ -102,7 +106,10 @@ fn old_records_of_a_stored_chunk_expire() {
             let simulator =
                 Simulator::open(0, SimulatedDisk::new(0).storage(), BrokerConfig::new())?;
             let config = TopicConfig::<u64>::new().durable().key_with(|value| *value);
-            let config = config.capacity(capacity).max_age(secs(10)).block(secs(60));
+            let config = config
+                .capacity(capacity)
+                .max_age(secs(10))
+                .block_when_full(secs(60));
             let topic = simulator.broker().create_topic("t", config)?;
             let group = topic.group("g", GroupConfig::latest().order(order))?;
             let gate = topic.group("gate", GroupConfig::latest().overflow(Overflow::Block(1)))?;
@@ -134,7 +141,7 @@ fn waiting_record_expires_after_its_slot_is_overwritten() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::<u64>::new().capacity(1).max_age(secs(10));
     let topic = simulator.broker().create_topic("t", config)?;
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+    let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
     let mut consumer = group.consumer("m")?;
 
     topic.publish(0)?;

@@ -541,7 +541,7 @@ fn window_age_tells_a_failing_key_from_a_stalled_group() -> TestResult {
     let topic = simulator.broker().create_topic("t", config)?;
 
     let config = GroupConfig::earliest()
-        .order(ringlog::Order::Key)
+        .order(ringlog::DeliveryOrder::Key)
         .max_waiting(3)
         .retry(RetryPolicy::fixed(2, secs(3600)));
     let group = topic.group("g", config)?;

@@ -14,16 +14,18 @@ use ringlog::error::SettleError;
 use ringlog::stats::DeliveryState;
 use ringlog::testing::Simulator;
 use ringlog::time::ManualClock;
-use ringlog::{Batch, Broker, Consumer, Error, Failure, Group, GroupConfig, Order, PublishError};
+use ringlog::{
+    Batch, Broker, Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig, PublishError,
+};
 use ringlog::{Receipt, Record, RecvError, RetryPolicy, StartAt, Subscription};
 use ringlog::{Topic, TopicConfig};
 
 use crate::fixtures::with_watchdog;
 use crate::support::*;
 
-const SHARED_AND_KEY: [Order; 2] = [Order::Shared, Order::Key];
+const SHARED_AND_KEY: [DeliveryOrder; 2] = [DeliveryOrder::Shared, DeliveryOrder::Key];
 
-fn shared_and_key(test: impl Fn(Order) -> TestResult) {
+fn shared_and_key(test: impl Fn(DeliveryOrder) -> TestResult) {
     for order in SHARED_AND_KEY {
         println!("{order:?} order");
         test(order).unwrap();
@@ -44,7 +46,7 @@ fn retrying_without_clone() -> GroupConfig<u64> {
 }
 
 /// Returns the settings of a group that makes three attempts without a backoff.
-fn immediate(order: Order) -> GroupConfig<u64> {
+fn immediate(order: DeliveryOrder) -> GroupConfig<u64> {
     GroupConfig::earliest()
         .order(order)
         .retry(RetryPolicy::immediate(3))
@@ -288,8 +290,8 @@ fn failure_or_panic_delays_only_the_records_that_are_ordered_after_it() {
         };
         f.publish(&topic, [0, 1, 10, 2, 11, 20]);
         let (before, after): (&[u64], &[u64]) = match f.order {
-            Order::Partition => (&[0], &[0, 1, 10, 2, 11, 20]),
-            Order::Key => (&[0, 1, 2, 11], &[0, 10, 20]),
+            DeliveryOrder::Partition => (&[0], &[0, 1, 10, 2, 11, 20]),
+            DeliveryOrder::Key => (&[0, 1, 2, 11], &[0, 10, 20]),
             _ => (&[0, 1, 10, 2, 11, 20], &[0]),
         };
         f.advance(9);
@@ -332,7 +334,7 @@ fn without_clone_publishers_wait_once_the_ring_is_full_after_a_failing_record() 
 
 #[test]
 fn without_clone_failing_key_delays_other_keys_only_at_max_waiting() {
-    each_driver_with(&[Order::Key], &[1000], |f| {
+    each_driver_with(&[DeliveryOrder::Key], &[1000], |f| {
         let topic = f.topic(TopicConfig::new());
         let group = f.group(&topic, "g", retrying_without_clone().max_waiting(4))?;
         let member = f.join_with(&group, "m", zero_fails_once);
@@ -359,7 +361,7 @@ fn long_backlog_of_a_failing_key_is_acknowledged_in_order() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::new().capacity(4096).key_with(|_| 0_u8);
     let topic = simulator.broker().create_topic("t", config)?;
-    let group = topic.group("g", retrying().order(Order::Key))?;
+    let group = topic.group("g", retrying().order(DeliveryOrder::Key))?;
     let (sender, values) = mpsc::channel();
     group.subscribe("m", move |record| {
         zero_fails_once(record)?;
@@ -391,7 +393,7 @@ fn each_key_stays_in_order_while_records_fail_and_members_change() {
         (3, _) => Err("failed".into()),
         _ => Ok(()),
     };
-    each_driver_with(&[Order::Key], &CAPACITIES, |f| {
+    each_driver_with(&[DeliveryOrder::Key], &CAPACITIES, |f| {
         let topic = f.topic(TopicConfig::new().retention(RetentionPolicy::Unacked));
         let group = f.group(
             &topic,
@@ -432,7 +434,7 @@ fn each_key_stays_in_order_while_records_fail_and_members_change() {
 // C-E4
 #[test]
 fn key_has_one_record_in_flight() -> TestResult {
-    let (queue, mut a, mut b) = Queue::new(immediate(Order::Key), &[1, 2, 11, 3, 21]);
+    let (queue, mut a, mut b) = Queue::new(immediate(DeliveryOrder::Key), &[1, 2, 11, 3, 21]);
     let first = a.try_recv(9)?.detach();
     assert_eq!(first.offsets(), 0..2);
     assert_eq!(consume(&mut b), [3]);
@@ -471,7 +473,7 @@ fn batch_that_ends_at_a_page_boundary_settles_nothing_after_it() {
 fn records_without_a_key_wait_for_no_other() -> TestResult {
     let topic = TopicConfig::new().key_with(|&value| (value >= 10).then_some(0_u8));
     let (_queue, mut a, mut b) =
-        Queue::with_topic(topic, immediate(Order::Key), &[1, 10, 11, 2, 3]);
+        Queue::with_topic(topic, immediate(DeliveryOrder::Key), &[1, 10, 11, 2, 3]);
     let first = a.try_recv(9)?.detach();
     assert_eq!((first.offsets(), b.try_recv(9)?.offsets()), (0..2, 3..5));
     Ok(())
@@ -482,16 +484,16 @@ fn key_order_requires_a_key_function() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
     assert!(matches!(
-        topic.group("g", immediate(Order::Key)),
+        topic.group("g", immediate(DeliveryOrder::Key)),
         Err(Error::InvalidConfig { .. })
     ));
     assert!(topic.group_names().is_empty());
-    topic.group("g", immediate(Order::Shared)).map(drop)
+    topic.group("g", immediate(DeliveryOrder::Shared)).map(drop)
 }
 
 #[test]
 fn key_function_that_changes_its_result_leaves_no_key_busy() {
-    each_driver_with(&[Order::Key], &CAPACITIES, |f| {
+    each_driver_with(&[DeliveryOrder::Key], &CAPACITIES, |f| {
         let calls = AtomicU64::new(0);
         let config = TopicConfig::new().key_with(move |_| calls.fetch_add(1, SeqCst) % 3);
         let topic = f
@@ -540,7 +542,8 @@ fn key_function_can_call_back_into_its_group() {
                 }
                 value % 10
             });
-            let (queue, mut a, _) = Queue::with_topic(topic, immediate(Order::Key), &[1, 2, 11]);
+            let (queue, mut a, _) =
+                Queue::with_topic(topic, immediate(DeliveryOrder::Key), &[1, 2, 11]);
             *handles.lock().unwrap() = Some((queue.topic.clone(), queue.group.clone()));
             assert_eq!(consume(&mut a), expected);
             assert!(completed.try_recv().is_ok() && queue.group.stats().is_consistent());
@@ -553,7 +556,7 @@ fn key_function_can_call_back_into_its_group() {
 fn seek_frees_every_key_and_resets_attempts() {
     let cases: [(u64, &[u64]); 3] = [(0, &[0, 10, 1, 20, 30]), (1, &[10, 1, 20, 30]), (4, &[30])];
     for (offset, expected) in cases {
-        each_driver_with(&[Order::Key], &[1000], |f| {
+        each_driver_with(&[DeliveryOrder::Key], &[1000], |f| {
             let topic = f.topic(TopicConfig::new());
             let group = f.group(&topic, "g", retrying())?;
             let failing = f.join_with(&group, "failing", zero_fails_once);
@@ -579,7 +582,7 @@ fn seek_frees_every_key_and_resets_attempts() {
 
 #[test]
 fn overwriting_a_failed_record_frees_its_key() {
-    each_driver_with(&[Order::Key], &[3], |f| {
+    each_driver_with(&[DeliveryOrder::Key], &[3], |f| {
         let topic = f.topic(TopicConfig::new().overwrite_oldest());
         let group = f.group(&topic, "g", retrying())?;
         let member = f.join_with(&group, "m", zero_fails_once);
@@ -599,7 +602,8 @@ fn overwriting_a_failed_record_frees_its_key() {
 #[test]
 fn unacked_retention_keeps_a_record_that_waits_for_its_key() -> TestResult {
     let topic = by_last_digit().retention(RetentionPolicy::Unacked);
-    let (queue, mut a, mut b) = Queue::with_topic(topic, immediate(Order::Key), &[1, 11, 2]);
+    let (queue, mut a, mut b) =
+        Queue::with_topic(topic, immediate(DeliveryOrder::Key), &[1, 11, 2]);
     let start = || queue.topic.stats().partitions[0].start;
     let first = a.try_recv(1)?;
     assert_eq!((consume(&mut b), start()), (vec![2], 0));
@@ -618,7 +622,7 @@ fn each_delivery_has_its_own_lease() {
         let extended = a.try_recv(1)?.detach();
         queue.simulator.advance(secs(5));
         let third = a.try_recv(1)?.detach();
-        extended.extend(secs(15))?;
+        extended.extend_lease(secs(15))?;
         for (receipt, value, seconds) in [(first, 0, 10), (third, 2, 15), (extended, 1, 20)] {
             let batch = b.recv(9)?;
             assert_eq!(contents(&batch), [(value, 2)]);
@@ -635,7 +639,7 @@ fn each_delivery_has_its_own_lease() {
 
 #[test]
 fn last_expired_lease_dead_letters_the_record_and_frees_its_key() -> TestResult {
-    let (queue, mut a, _) = Queue::new(immediate(Order::Key).lease(secs(1)), &[1, 11]);
+    let (queue, mut a, _) = Queue::new(immediate(DeliveryOrder::Key).lease(secs(1)), &[1, 11]);
     let mut receipts = Vec::new();
     for expected in [(1, 1), (1, 2), (1, 3), (11, 1)] {
         let batch = a.recv(9)?;
@@ -655,7 +659,10 @@ fn last_expired_lease_dead_letters_the_record_and_frees_its_key() -> TestResult 
 // B-E5, X9, X36
 #[test]
 fn hung_handler_holds_only_its_record_until_the_lease_expires() {
-    for (order, before, after) in [(Order::Shared, 3, &[0][..]), (Order::Key, 2, &[0, 10])] {
+    for (order, before, after) in [
+        (DeliveryOrder::Shared, 3, &[0][..]),
+        (DeliveryOrder::Key, 2, &[0, 10]),
+    ] {
         with_watchdog(WATCHDOG, move || {
             let (clock, barrier) = (ManualClock::new(), Arc::new(Barrier::new(2)));
             let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
@@ -848,7 +855,7 @@ fn idle_consumers_wake_when_a_key_or_the_window_becomes_free() {
         },
     ];
     for event in events {
-        assert_wakes(immediate(Order::Key), &[0, 10], event, &[10]);
+        assert_wakes(immediate(DeliveryOrder::Key), &[0, 10], event, &[10]);
         for order in SHARED_AND_KEY {
             assert_wakes(immediate(order).max_in_flight(1), &[0, 1], event, &[1]);
         }

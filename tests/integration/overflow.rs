@@ -9,7 +9,7 @@ use ringlog::config::MemberConfig;
 use ringlog::config::RetentionPolicy::{Backlog, Recent, Unacked};
 use ringlog::stats::DeliveryState;
 use ringlog::testing::Simulator;
-use ringlog::{Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Producer};
+use ringlog::{Broker, Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig, Producer};
 use ringlog::{PublishError, Record, RetryPolicy, StartAt, Topic, TopicConfig};
 
 use crate::support::*;
@@ -17,7 +17,11 @@ use crate::support::*;
 mod copies;
 mod gaps;
 
-const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
+const ORDERS: [DeliveryOrder; 3] = [
+    DeliveryOrder::Partition,
+    DeliveryOrder::Shared,
+    DeliveryOrder::Key,
+];
 
 /// A topic with one partition, and its producer if it has a single one.
 #[derive(Clone)]
@@ -79,7 +83,7 @@ impl Log<u64> {
 struct Case<'a> {
     f: &'a Fixture,
     log: Log<u64>,
-    order: Order,
+    order: DeliveryOrder,
     /// The capacity of the group.
     n: u64,
     /// The capacity of the topic.

@@ -7,7 +7,9 @@ use ringlog::PublishErrorKind::Full;
 use ringlog::config::BrokerConfig;
 use ringlog::executor::Pool;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Broker, Error, Failure, GroupConfig, Order, PublishError, RecvError, TopicConfig};
+use ringlog::{
+    Broker, DeliveryOrder, Error, Failure, GroupConfig, PublishError, RecvError, TopicConfig,
+};
 use tokio::runtime::{Builder, Handle};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -135,7 +137,9 @@ fn runtime_shuts_down_before_a_durable_broker() {
 fn blocking_calls_that_stop_the_time_still_time_out() {
     with_paused_time(async {
         let broker = Broker::with_config(config());
-        let config = TopicConfig::<u64>::new().capacity(1).block(millis(5));
+        let config = TopicConfig::<u64>::new()
+            .capacity(1)
+            .block_when_full(millis(5));
         let topic = broker.create_topic("t", config)?;
         let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
 
@@ -182,7 +186,7 @@ fn watchdog_passes_suspended_futures_while_time_is_paused() {
     with_paused_time(async {
         let broker = Broker::with_config(config());
         let topic = broker.create_topic("t", TopicConfig::<u64>::new().capacity(1))?;
-        let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+        let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
         let mut suspended = group.consumer("suspended")?;
         let mut consumer = group.consumer("m")?;
         let start = Instant::now();

@@ -15,8 +15,8 @@ use ringlog::executor::Pool;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Order, Overflow, PublishError, Record, RetryPolicy,
-    StartAt, Topic, TopicConfig,
+    Broker, DeliveryOrder, Error, Failure, GroupConfig, Overflow, PublishError, Record,
+    RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use crate::fixtures::{LiveCounts, with_watchdog};
@@ -45,7 +45,12 @@ fn manual_broker(pool: Pool) -> (Broker, ManualClock) {
 
 fn topic(broker: &Broker, name: &str, capacity: usize) -> Topic<u64> {
     broker
-        .create_topic(name, TopicConfig::new().capacity(capacity).block(WATCHDOG))
+        .create_topic(
+            name,
+            TopicConfig::new()
+                .capacity(capacity)
+                .block_when_full(WATCHDOG),
+        )
         .unwrap()
 }
 
@@ -331,17 +336,20 @@ fn slow_handler_ends_its_turn_within_a_batch() {
     let member = MemberConfig::new("m");
     let cases = [
         (GroupConfig::earliest(), member.clone()),
-        (GroupConfig::earliest().order(Order::Shared), member.clone()),
+        (
+            GroupConfig::earliest().order(DeliveryOrder::Shared),
+            member.clone(),
+        ),
         (
             GroupConfig::earliest().overflow(Overflow::DropOldest(500)),
             member.clone().prefetch(100),
         ),
         (
-            GroupConfig::earliest().order(Order::Shared),
+            GroupConfig::earliest().order(DeliveryOrder::Shared),
             member.clone().prefetch(100),
         ),
         (
-            GroupConfig::earliest().order(Order::Key),
+            GroupConfig::earliest().order(DeliveryOrder::Key),
             member.prefetch(100),
         ),
     ];
@@ -781,12 +789,14 @@ mod orders {
     #[test]
     fn shared_and_key_order_deliver_each_record_once() -> TestResult {
         const KEYS: u64 = 5;
-        for (order, capacity) in [Order::Shared, Order::Key]
+        for (order, capacity) in [DeliveryOrder::Shared, DeliveryOrder::Key]
             .map(|o| [(o, 2), (o, 64)])
             .concat()
         {
             let broker = pooled_broker(3);
-            let config = TopicConfig::<u64>::new().capacity(capacity).block(WATCHDOG);
+            let config = TopicConfig::<u64>::new()
+                .capacity(capacity)
+                .block_when_full(WATCHDOG);
             let events = broker.create_topic("events", config.key_with(|value| value % KEYS))?;
             let config = GroupConfig::latest()
                 .order(order)
@@ -798,7 +808,9 @@ mod orders {
                 group.subscribe(MemberConfig::new(member.to_string()), move |record| {
                     let values = &by_key[(*record % KEYS) as usize];
                     let mut values = match order {
-                        Order::Key => values.try_lock().map_err(|_| Failure::reject("busy key"))?,
+                        DeliveryOrder::Key => {
+                            values.try_lock().map_err(|_| Failure::reject("busy key"))?
+                        }
                         _ => values.lock().unwrap(),
                     };
                     if *record % 7 == 0 && record.attempt() == 1 {
@@ -812,7 +824,7 @@ mod orders {
             assert!(broker.close().is_drained());
             for (key, values) in (0..).zip(&*by_key) {
                 let mut values = values.lock().unwrap();
-                if order == Order::Shared {
+                if order == DeliveryOrder::Shared {
                     values.sort();
                 }
                 assert_eq!(*values, Vec::from_iter((key..100).step_by(KEYS as usize)));
@@ -823,7 +835,7 @@ mod orders {
 
     #[test]
     fn blocked_handler_keeps_only_its_record_until_the_lease_expires() -> TestResult {
-        for order in [Order::Shared, Order::Key] {
+        for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
             let (broker, clock) = manual_broker(Pool::new(2)?);
             let events = broker.create_topic("events", TopicConfig::<u64>::new().key(|v| v))?;
             let config = GroupConfig::latest().order(order).lease(secs(10));
@@ -915,7 +927,7 @@ fn joins_leaves_pauses_and_seeks_lose_no_record() {
         let config = TopicConfig::<u64>::new()
             .partitions(4)
             .capacity(8)
-            .block(WATCHDOG);
+            .block_when_full(WATCHDOG);
         let events = broker.create_topic("events", config.key(|value| value))?;
         let group = events.group("g", GroupConfig::earliest())?;
         let seen = RecordingHandler::new();

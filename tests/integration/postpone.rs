@@ -8,8 +8,8 @@ use std::time::Duration;
 use ringlog::config::BrokerConfig;
 use ringlog::testing::{RecordingHandler, SimulatedDisk, Simulator};
 use ringlog::{
-    CancellationToken, Failure, GroupConfig, Order, Overflow, RecvError, RetryPolicy, Topic,
-    TopicConfig,
+    CancellationToken, DeliveryOrder, Failure, GroupConfig, Overflow, RecvError, RetryPolicy,
+    Topic, TopicConfig,
 };
 
 use crate::support::*;
@@ -90,7 +90,7 @@ fn rate_limits_do_not_lengthen_the_backoff() {
 /// Unlike a record that has met backpressure, it does not stay in the ring.
 #[test]
 fn postponed_record_holds_up_only_its_key() {
-    each_driver_with(&[Order::Key], &[3], |fixture| {
+    each_driver_with(&[DeliveryOrder::Key], &[3], |fixture| {
         let topic = fixture.topic(TopicConfig::new());
         let group = fixture.group(&topic, "g", GroupConfig::earliest())?;
         let member = fixture.join_with(&group, "m", |record| match *record {
@@ -175,7 +175,7 @@ fn close_does_not_wait_for_a_handler_that_publishes_behind_a_stored_postponed_re
         let broker = simulator.broker();
         let input = broker.create_topic("input", TopicConfig::<u64>::new())?;
         let config = TopicConfig::<u64>::new().durable().key_with(|_| 0);
-        let output = broker.create_topic("output", config.block(Duration::MAX))?;
+        let output = broker.create_topic("output", config.block_when_full(Duration::MAX))?;
 
         let config = GroupConfig::earliest().overflow(Overflow::Block(2));
         let limited = output.group("g", config)?;
@@ -204,7 +204,7 @@ fn close_waits_for_a_handler_that_publishes_behind_a_postponed_record_in_memory(
             let broker = simulator.broker();
             let input = broker.create_topic("input", TopicConfig::<u64>::new())?;
             let config = TopicConfig::<u64>::new().capacity(2).key_with(|_| 0);
-            let output = broker.create_topic("output", config.block(Duration::MAX))?;
+            let output = broker.create_topic("output", config.block_when_full(Duration::MAX))?;
 
             // The first two calls postpone their records.
             let mut calls = 0;
@@ -304,7 +304,11 @@ fn restart_keeps_the_due_time_and_a_close_still_does_not_wait() {
 
 #[test]
 fn postponed_batch_stays_whole_only_in_partition_order() -> TestResult {
-    for (order, len) in [(Order::Partition, 5), (Order::Shared, 1), (Order::Key, 1)] {
+    for (order, len) in [
+        (DeliveryOrder::Partition, 5),
+        (DeliveryOrder::Shared, 1),
+        (DeliveryOrder::Key, 1),
+    ] {
         let (simulator, topic) = durable_topic(&SimulatedDisk::new(0));
         let mut consumer = topic.consumer(GroupConfig::earliest().order(order))?;
         topic.publish_batch(&mut (0..5).collect())?;

@@ -283,7 +283,9 @@ fn blocked_publishers_of_a_prepared_topic_all_continue() -> TestResult {
 
     for (capacity, spares) in [(1, 1), (2, 8), (3, 2)] {
         let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
-        let config = TopicConfig::new().capacity(capacity).block(WATCHDOG);
+        let config = TopicConfig::new()
+            .capacity(capacity)
+            .block_when_full(WATCHDOG);
         let topic = broker.create_topic("t", config.factory(|| Box::new((0, 0))).spares(spares))?;
         let mut consumer = topic.consumer(GroupConfig::earliest())?;
 
@@ -319,7 +321,10 @@ fn blocked_publishers_of_a_prepared_topic_all_continue() -> TestResult {
 fn cancellation_and_close_end_the_wait_of_a_prepared_producer() -> TestResult {
     for closes in [false, true] {
         let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
-        let config = TopicConfig::new().capacity(1).block(WATCHDOG).factory(|| 0);
+        let config = TopicConfig::new()
+            .capacity(1)
+            .block_when_full(WATCHDOG)
+            .factory(|| 0);
         let (topic, producer) = broker.create_single_producer("t", config)?;
         topic.group("idle", GroupConfig::earliest())?;
 

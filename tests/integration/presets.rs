@@ -207,7 +207,7 @@ fn handbook_retries_transient_failures_and_dead_letters_poison() -> TestResult {
 #[test]
 fn handbook_full_partition_blocks_until_a_group_reads() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = handbook::topic().capacity(2).block(millis(20));
+    let config = handbook::topic().capacity(2).block_when_full(millis(20));
     let topic = simulator.broker().create_topic("orders", config)?;
     topic.publish_batch(&mut vec![1, 2])?;
     assert!(matches!(

@@ -5,7 +5,7 @@ use std::task::Poll;
 use ringlog::PublishErrorKind::PartitionNotFound;
 use ringlog::config::{BrokerConfig, RoundRobin};
 use ringlog::testing::Simulator;
-use ringlog::{Broker, Consumer, Error, GroupConfig, Order, PublishError, TopicConfig};
+use ringlog::{Broker, Consumer, DeliveryOrder, Error, GroupConfig, PublishError, TopicConfig};
 
 use crate::support::*;
 
@@ -28,7 +28,7 @@ fn every_driver_shares_records_by_weight() {
     each_driver_and_order(|fixture| {
         // These drivers have a worker or a call for each level, so the levels do not compete.
         let competes = fixture.driver != Driver::PushPerPartition
-            && (fixture.driver, fixture.order) != (Driver::Run, Order::Partition);
+            && (fixture.driver, fixture.order) != (Driver::Run, DeliveryOrder::Partition);
         let topic = fixture.topic(levels(&[6, 3, 1]));
         let group = fixture.group(&topic, "g", GroupConfig::earliest())?;
         fixture.publish(&topic, (2000..2300).chain(1000..1300).chain(0..300));
@@ -162,7 +162,7 @@ fn member_in_partition_order_weighs_only_its_own_levels() -> TestResult {
 fn key_order_holds_within_each_level() -> TestResult {
     let broker = Broker::new();
     let topic = broker.create_topic("t", levels(&[1, 1]).key_with(|value| value % 10))?;
-    let mut consumer = topic.consumer(GroupConfig::latest().order(Order::Key))?;
+    let mut consumer = topic.consumer(GroupConfig::latest().order(DeliveryOrder::Key))?;
     topic.publish_batch(&mut vec![1007, 1017, 1008, 7])?;
     assert_eq!(topic.partition_for(&1007), Some(1));
 

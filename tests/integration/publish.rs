@@ -18,7 +18,7 @@ fn full_partition_waits_for_the_shorter_of_both_timeouts() -> TestResult {
         (handbook::topic(), secs(5), secs(1)),
         (handbook::topic(), millis(20), millis(20)),
         (
-            handbook::topic().block(Duration::ZERO),
+            handbook::topic().block_when_full(Duration::ZERO),
             secs(5),
             Duration::ZERO,
         ),

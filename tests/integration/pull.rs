@@ -205,7 +205,7 @@ fn late_settlement_is_refused_and_changes_nothing() {
         Receipt::ack,
         Receipt::release,
         |receipt| receipt.nack(Failure::reject("late")),
-        |receipt| receipt.extend(secs(60)),
+        |receipt| receipt.extend_lease(secs(60)),
         |receipt| receipt.ack_through(1),
         |receipt| receipt.settle(2, Ok(())),
     ];
@@ -361,7 +361,7 @@ fn expired_lease_moves_the_partition_to_another_member() -> TestResult {
     let (simulator, _, group, mut hung) = setup(lease::group(), 2);
     let mut healthy = group.consumer("second")?;
     let batch = hung.try_recv(9)?;
-    batch.extend(secs(40))?;
+    batch.extend_lease(secs(40))?;
     simulator.advance(secs(39));
     assert!(consume(&mut healthy).is_empty());
     simulator.advance(secs(1));

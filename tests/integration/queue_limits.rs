@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use ringlog::stats::Limit;
 use ringlog::testing::Simulator;
-use ringlog::{Consumer, Failure, Group, GroupConfig, Order, Record, RetryPolicy};
+use ringlog::{Consumer, DeliveryOrder, Failure, Group, GroupConfig, Record, RetryPolicy};
 use ringlog::{Topic, TopicConfig};
 
 use crate::support::*;
 
-const SHARED_AND_KEY: [Order; 2] = [Order::Shared, Order::Key];
+const SHARED_AND_KEY: [DeliveryOrder; 2] = [DeliveryOrder::Shared, DeliveryOrder::Key];
 
 /// A key, and a token that counts the payloads in memory.
 type Job = (u64, Arc<()>);
 
-fn in_order<T: Clone + Send + Sync + 'static>(order: Order) -> GroupConfig<T> {
+fn in_order<T: Clone + Send + Sync + 'static>(order: DeliveryOrder) -> GroupConfig<T> {
     GroupConfig::earliest().order(order)
 }
 
@@ -59,7 +59,7 @@ fn fail_next(consumer: &mut Consumer<u64>) -> u64 {
 fn short_outage_loses_nothing_of_a_backlog() -> TestResult {
     let simulator = Arc::new(Simulator::new(0));
     let topic = job_topic(&simulator, 8192);
-    let group = topic.group("g", in_order(Order::Shared))?;
+    let group = topic.group("g", in_order(DeliveryOrder::Shared))?;
     subscribe_with_outage(&simulator, &group, secs(2), |key| key % 1000 != 0)?;
 
     for key in 0..8000 {
@@ -107,11 +107,23 @@ fn outage_of_ten_minutes_makes_no_dead_letter_and_keeps_few_payloads() -> TestRe
 #[test]
 fn default_retry_policy_depends_on_the_order() -> TestResult {
     let cases = [
-        (in_order(Order::Partition), 5, millis(1500)..millis(1501)),
-        (in_order(Order::Shared), 20, secs(55 * 60)..secs(74 * 60)),
-        (in_order(Order::Key), 20, secs(55 * 60)..secs(74 * 60)),
         (
-            in_order(Order::Key).retry(RetryPolicy::default()),
+            in_order(DeliveryOrder::Partition),
+            5,
+            millis(1500)..millis(1501),
+        ),
+        (
+            in_order(DeliveryOrder::Shared),
+            20,
+            secs(55 * 60)..secs(74 * 60),
+        ),
+        (
+            in_order(DeliveryOrder::Key),
+            20,
+            secs(55 * 60)..secs(74 * 60),
+        ),
+        (
+            in_order(DeliveryOrder::Key).retry(RetryPolicy::default()),
             5,
             millis(1500)..millis(1501),
         ),
@@ -137,7 +149,7 @@ fn default_retry_policy_depends_on_the_order() -> TestResult {
 fn failing_key_keeps_few_payloads_and_then_applies_backpressure() -> TestResult {
     let simulator = Arc::new(Simulator::new(0));
     let topic = job_topic(&simulator, 16);
-    let group = topic.group("g", in_order(Order::Key))?;
+    let group = topic.group("g", in_order(DeliveryOrder::Key))?;
     subscribe_with_outage(&simulator, &group, secs(1), |_| true)?;
 
     let token = Arc::new(());
@@ -161,7 +173,7 @@ fn failing_key_keeps_few_payloads_and_then_applies_backpressure() -> TestResult 
 fn backlog_of_a_slow_key_delays_no_other_key() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = job_topic(&simulator, 8192);
-    let group = topic.group("g", in_order(Order::Key))?;
+    let group = topic.group("g", in_order(DeliveryOrder::Key))?;
     let (mut busy, mut idle) = (group.consumer("busy")?, group.consumer("idle")?);
 
     let token = Arc::new(());
@@ -184,7 +196,10 @@ fn records_behind_slow_and_failing_keys_share_max_waiting() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::new().key_with(|value: &u64| value / 10);
     let topic = simulator.broker().create_topic("t", config)?;
-    let group = topic.group("g", in_order(Order::Key).max_in_flight(2).max_waiting(5))?;
+    let group = topic.group(
+        "g",
+        in_order(DeliveryOrder::Key).max_in_flight(2).max_waiting(5),
+    )?;
     let mut consumer = group.consumer("m")?;
     topic.publish_batch(&mut vec![10, 11, 20, 21, 22, 30, 23, 40])?;
 
@@ -252,7 +267,7 @@ fn backlog_of_an_older_key_does_not_starve_a_retry() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::new().key_with(|value: &u64| value / 10);
     let topic = simulator.broker().create_topic("t", config)?;
-    let config = in_order(Order::Key).retry(RetryPolicy::unlimited());
+    let config = in_order(DeliveryOrder::Key).retry(RetryPolicy::unlimited());
     let mut consumer = topic.group("g", config)?.consumer("m")?;
     topic.publish_batch(&mut vec![10, 11, 12, 13, 20])?;
 

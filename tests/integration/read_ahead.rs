@@ -12,7 +12,7 @@ use ringlog::config::presets::lease;
 use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::executor::{Step, Task};
 use ringlog::testing::Simulator;
-use ringlog::{Broker, Failure, Group, GroupConfig, Order, Record, RetryPolicy, StartAt};
+use ringlog::{Broker, DeliveryOrder, Failure, Group, GroupConfig, Record, RetryPolicy, StartAt};
 use ringlog::{Topic, TopicConfig};
 
 use crate::support::*;
@@ -21,7 +21,7 @@ const RECORDS: u64 = 30;
 
 /// Runs `test` in shared and key order, with each way of retaining records. Under `Unacked` no
 /// handler reads ahead, which must not change the result.
-fn each_queue(test: impl Fn(Order, &Topic<u64>, &Group<u64>) -> TestResult) {
+fn each_queue(test: impl Fn(DeliveryOrder, &Topic<u64>, &Group<u64>) -> TestResult) {
     each_queue_with(RetentionPolicy::Recent, &test);
     each_queue_with(RetentionPolicy::Unacked, &test);
 }
@@ -29,9 +29,9 @@ fn each_queue(test: impl Fn(Order, &Topic<u64>, &Group<u64>) -> TestResult) {
 /// Runs `test` in shared and key order.
 fn each_queue_with(
     retention: RetentionPolicy,
-    test: impl Fn(Order, &Topic<u64>, &Group<u64>) -> TestResult,
+    test: impl Fn(DeliveryOrder, &Topic<u64>, &Group<u64>) -> TestResult,
 ) {
-    for order in [Order::Shared, Order::Key] {
+    for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         println!("{order:?} order, {retention:?} retention");
 
         let broker = Broker::new();
@@ -159,7 +159,7 @@ fn call_that_hangs_holds_back_only_its_record_or_key() {
             publish_all(topic);
             let handled = hanging.run();
 
-            let is_held_back = |value: &u64| order == Order::Key && value % 10 == 3;
+            let is_held_back = |value: &u64| order == DeliveryOrder::Key && value % 10 == 3;
             let (held_back, free): (Vec<_>, Vec<_>) = (4..RECORDS).partition(is_held_back);
             assert_eq!(taken.try_recv().unwrap(), (true, free));
             assert_eq!(handled, Vec::from_iter((0..=3).chain(held_back)));
@@ -284,7 +284,9 @@ fn expiry_uses_an_attempt_of_only_the_running_call() {
 fn suspension_of_a_lease_does_not_pass_to_the_next_record() -> TestResult {
     let simulator = Arc::new(Simulator::new(0));
     let topic = keyed_topic(simulator.broker());
-    let config = GroupConfig::earliest().order(Order::Shared).lease(secs(10));
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Shared)
+        .lease(secs(10));
     let group = topic.group("g", config)?;
 
     let config = TopicConfig::new().capacity(1);

@@ -4,7 +4,7 @@ use ringlog::config::Assignor;
 use ringlog::config::presets::lease;
 use ringlog::store::MemoryOffsetStore;
 use ringlog::testing::Simulator;
-use ringlog::{GroupConfig, Order, Overflow, RetryPolicy, StartAt};
+use ringlog::{DeliveryOrder, GroupConfig, Overflow, RetryPolicy, StartAt};
 
 use crate::support::*;
 
@@ -15,7 +15,7 @@ fn plain() -> GroupConfig<u64> {
 /// Returns a configuration for each setting that can be compared, with the name of that setting.
 fn comparable_settings() -> Vec<(&'static str, GroupConfig<u64>)> {
     vec![
-        ("order", plain().order(Order::Shared)),
+        ("order", plain().order(DeliveryOrder::Shared)),
         ("overflow", plain().overflow(Overflow::DropOldest(1))),
         ("lease", plain().lease(secs(1))),
         ("retry", plain().retry(RetryPolicy::default().jitter(0.5))),

@@ -9,7 +9,7 @@ use ringlog::stats::PartitionStatus;
 use ringlog::stats::RedriveRefusal::{Filtered, NoPayload, NotFound, NotSettled};
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, Consumer, DeadLetter, DeadLetterId, Error, Failure, Group, GroupConfig, Order,
+    Broker, Consumer, DeadLetter, DeadLetterId, DeliveryOrder, Error, Failure, Group, GroupConfig,
 };
 use ringlog::{Receipt, RecvError, RetryPolicy, StartAt, Topic, TopicConfig};
 
@@ -219,7 +219,7 @@ fn redriven_record_does_not_hold_the_committed_offset_back() {
 
 #[test]
 fn redriven_record_takes_turns_with_the_records_of_its_key() -> TestResult {
-    let mut p = Pull::new(retrying().order(Order::Key))?;
+    let mut p = Pull::new(retrying().order(DeliveryOrder::Key))?;
     p.reject(1);
     let in_flight = p.publish_and_receive(11);
     p.redrive_all();
@@ -267,7 +267,7 @@ fn redriven_record_that_has_failed_is_listed_and_can_be_dead_lettered() {
         // In key order, this record waits for the redriven one.
         f.publish(&topic, [11]);
         f.run();
-        if f.order == Order::Key {
+        if f.order == DeliveryOrder::Key {
             let diagnosis = group.diagnose(0)?;
             assert_eq!(diagnosis.status, PartitionStatus::RetryScheduled);
             assert_eq!(diagnosis.retry_at, retries[0].retry_at);
@@ -293,11 +293,13 @@ fn blocked_redriven_record_stays_settled_while_its_dead_letter_is_built() -> Tes
     let (group_sender, groups) = mpsc::channel::<Group<u64>>();
     let (unacked_sender, unacked) = mpsc::channel();
     let groups = Mutex::new(groups);
-    let config = retrying().order(Order::Key).on_dead_letter(move |_| {
-        if let Ok(group) = groups.lock().unwrap().try_recv() {
-            unacked_sender.send(group.stats().unacked).unwrap();
-        }
-    });
+    let config = retrying()
+        .order(DeliveryOrder::Key)
+        .on_dead_letter(move |_| {
+            if let Ok(group) = groups.lock().unwrap().try_recv() {
+                unacked_sender.send(group.stats().unacked).unwrap();
+            }
+        });
 
     let mut p = Pull::new(config)?;
     p.reject(1);
@@ -312,7 +314,7 @@ fn blocked_redriven_record_stays_settled_while_its_dead_letter_is_built() -> Tes
 
 #[test]
 fn dead_letter_now_of_a_redriven_record_keeps_the_order_of_its_key() -> TestResult {
-    let mut p = Pull::new(retrying().order(Order::Key))?;
+    let mut p = Pull::new(retrying().order(DeliveryOrder::Key))?;
     p.reject(1);
     p.reject(11);
     let in_flight = p.publish_and_receive(21);
@@ -463,7 +465,7 @@ fn redriven_record_goes_first_although_an_earlier_redrive_had_the_last_turn() ->
 fn ack_of_a_replayed_batch_does_not_settle_its_redriven_record() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    let group = topic.group("g", retrying().order(Order::Shared))?;
+    let group = topic.group("g", retrying().order(DeliveryOrder::Shared))?;
     topic.publish_batch(&mut vec![0, 1])?;
     group
         .consumer("m")?
@@ -507,7 +509,7 @@ fn drain_and_close_wait_for_a_redriven_record() -> TestResult {
 #[test]
 fn redrive_whose_last_lease_has_expired_does_not_keep_a_collecting_consumer_open() -> TestResult {
     let config = GroupConfig::earliest()
-        .order(Order::Shared)
+        .order(DeliveryOrder::Shared)
         .retry(RetryPolicy::immediate(1))
         .lease(secs(1));
     let mut p = Pull::with(TopicConfig::new().partitions(2), config)?;
@@ -562,7 +564,7 @@ fn drain_on_another_thread_sees_the_result_of_each_redrive() -> TestResult {
 struct RandomRun {
     p: Pull,
     rng: fastrand::Rng,
-    order: Order,
+    order: DeliveryOrder,
     values: Vec<u64>,
     /// The offsets that the group has yet to settle, apart from the redriven ones.
     unsettled: BTreeSet<u64>,
@@ -659,7 +661,7 @@ impl RandomRun {
         );
 
         let key = |offset: u64| self.values[offset as usize] % 10;
-        let has_key = |&other: &u64| self.order == Order::Key && key(other) == key(offset);
+        let has_key = |&other: &u64| self.order == DeliveryOrder::Key && key(other) == key(offset);
         assert!(
             !self.in_flight.keys().any(has_key),
             "a key is in flight twice"
@@ -689,7 +691,7 @@ impl RandomRun {
         }
 
         if outcome > 3 {
-            if self.order == Order::Partition && !self.redriven.contains_key(&offset) {
+            if self.order == DeliveryOrder::Partition && !self.redriven.contains_key(&offset) {
                 self.in_flight.retain(|&other, _| other < offset);
             }
             return Ok(());

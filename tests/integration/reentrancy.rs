@@ -14,7 +14,7 @@ use ringlog::executor::{Step, Task};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{
-    Batch, Broker, CancellationToken, Consumer, Error, Failure, Group, GroupConfig, Order,
+    Batch, Broker, CancellationToken, Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig,
     Overflow, Receipt, RetryPolicy, StartAt, Subscription, Topic, TopicConfig,
 };
 
@@ -98,7 +98,7 @@ impl World {
         let (topic, group) = settings(
             TopicConfig::new()
                 .capacity(3)
-                .block(Duration::ZERO)
+                .block_when_full(Duration::ZERO)
                 .retention(RetentionPolicy::Unacked),
             GroupConfig::latest()
                 .retry(RetryPolicy::immediate(2))
@@ -271,7 +271,10 @@ fn any_call_can_interrupt_any_other_on_a_lossy_topic() {
 #[test]
 fn any_call_can_interrupt_any_other_in_key_order() {
     interrupt_every_call(|topic, group| {
-        (topic, group.order(Order::Key).overflow(Overflow::Block(2)))
+        (
+            topic,
+            group.order(DeliveryOrder::Key).overflow(Overflow::Block(2)),
+        )
     });
 }
 
@@ -280,7 +283,9 @@ fn any_call_can_interrupt_any_other_while_records_are_copied_for_drop_newest() {
     interrupt_every_call(|topic, group| {
         (
             topic,
-            group.order(Order::Shared).overflow(Overflow::DropNewest(2)),
+            group
+                .order(DeliveryOrder::Shared)
+                .overflow(Overflow::DropNewest(2)),
         )
     });
 }
@@ -364,7 +369,7 @@ fn record_published_before_the_cancellation_is_received() -> TestResult {
         let topic = broker.create_topic("t", TopicConfig::<u64>::new().partitions(2))?;
         let token = CancellationToken::new();
         // In shared order, the consumer reads the clock for each partition that it checks.
-        let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+        let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
         let mut consumer = group.consumer("m")?.with_cancellation(token.clone());
         topic.publish_batch(&mut vec![0, 0])?;
         (0..2).try_for_each(|_| Ok::<_, Error>(consumer.recv(1)?.detach().ack()?))?;

@@ -169,8 +169,12 @@ fn deleting_a_topic_closes_its_handles_and_frees_its_name() {
 fn deleting_a_topic_fails_a_blocked_publisher_and_refuses_groups_and_members() {
     with_watchdog(WATCHDOG, || {
         let broker = Broker::new();
-        let topic =
-            broker.create_topic("t", TopicConfig::new().capacity(1).block(Duration::MAX))?;
+        let topic = broker.create_topic(
+            "t",
+            TopicConfig::new()
+                .capacity(1)
+                .block_when_full(Duration::MAX),
+        )?;
         let group = topic.group("g", GroupConfig::earliest())?;
         topic.publish(0)?;
 

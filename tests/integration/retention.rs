@@ -12,8 +12,8 @@ use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Broker, Failure, GroupConfig, Order, Overflow, PublishError, RetryPolicy, StartAt, Topic,
-    TopicConfig,
+    Broker, DeliveryOrder, Failure, GroupConfig, Overflow, PublishError, RetryPolicy, StartAt,
+    Topic, TopicConfig,
 };
 
 use crate::fixtures::LiveCounts;
@@ -204,7 +204,7 @@ fn age_includes_the_time_that_the_publish_was_blocked() -> TestResult {
     let config = TopicConfig::<u64>::new()
         .capacity(1)
         .max_age(secs(10))
-        .block(secs(5));
+        .block_when_full(secs(5));
     let topic = simulator.broker().create_topic("t", config)?;
     let group = topic.group(
         "g",
@@ -266,7 +266,7 @@ fn payloads_that_leave_the_log_during_a_borrow_are_dropped_after_it() {
 fn handler_in_shared_or_key_order_keeps_no_acknowledged_payload_alive() -> TestResult {
     const JOBS: usize = 256;
 
-    for order in [Order::Shared, Order::Key] {
+    for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         let simulator = Simulator::new(0);
         let config = TopicConfig::<(usize, Arc<()>)>::new()
             .key_with(|job| job.0 as u64)
@@ -501,7 +501,7 @@ fn expired_record_of_an_idle_group_does_not_keep_settled_records_in_the_log() ->
         let simulator = Simulator::new(0);
         let config = TopicConfig::<u64>::new().capacity(2).max_age(secs(10));
         let topic = simulator.broker().create_topic("t", config)?;
-        let mut consumer = topic.consumer(GroupConfig::latest().order(Order::Shared))?;
+        let mut consumer = topic.consumer(GroupConfig::latest().order(DeliveryOrder::Shared))?;
         topic.publish(0)?;
         let mut receipt = Some(consumer.try_recv(1)?.detach());
         simulator.advance(secs(5));
@@ -538,7 +538,7 @@ fn expired_record_of_an_idle_group_does_not_keep_settled_records_in_the_log() ->
 
 #[test]
 fn try_publish_replaces_the_settled_records_behind_an_expired_one_of_an_idle_group() -> TestResult {
-    let shared = GroupConfig::latest().order(Order::Shared);
+    let shared = GroupConfig::latest().order(DeliveryOrder::Shared);
     let filtered = GroupConfig::latest().filter(|value: &u64| ![1, 2].contains(value));
 
     for filters in [false, true] {
@@ -590,7 +590,7 @@ fn seek_back_protects_the_settled_records_behind_an_expired_one_again() -> TestR
     let simulator = Simulator::new(0);
     let config = TopicConfig::<u64>::new().capacity(2).max_age(secs(10));
     let topic = simulator.broker().create_topic("t", config)?;
-    let group = topic.group("g", GroupConfig::latest().order(Order::Shared))?;
+    let group = topic.group("g", GroupConfig::latest().order(DeliveryOrder::Shared))?;
     let mut consumer = group.consumer("m")?;
 
     topic.publish(0)?;

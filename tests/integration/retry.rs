@@ -8,7 +8,7 @@ use ringlog::PublishErrorKind::{Full, SingleProducer};
 use ringlog::config::presets::handbook;
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, Error, Failure, Group, GroupConfig, Order, PublishError, RetryPolicy, StartAt,
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, PublishError, RetryPolicy, StartAt,
     Subscription, Topic, TopicConfig,
 };
 
@@ -31,7 +31,7 @@ fn failures_are_retried_and_then_dead_lettered() {
 
         let mut calls = member.calls();
         // Only partition order holds back the later records during a backoff.
-        if f.order != Order::Partition {
+        if f.order != DeliveryOrder::Partition {
             calls.sort();
         }
         assert_eq!(

@@ -6,7 +6,7 @@ use std::{fmt, io};
 use ringlog::stats::{Limit, PartitionStatus, RetryBlocking};
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
-use ringlog::{Error, Failure, Group, GroupConfig, Order, Overflow, Record, RetryPolicy};
+use ringlog::{DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Record, RetryPolicy};
 use ringlog::{StartAt, Topic, TopicConfig};
 
 use crate::support::*;
@@ -39,7 +39,10 @@ fn failing_group(
 #[test]
 fn pages_have_the_keys_attempts_due_times_and_errors() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, group) = failing_group(&simulator, GroupConfig::earliest().order(Order::Key))?;
+    let (topic, group) = failing_group(
+        &simulator,
+        GroupConfig::earliest().order(DeliveryOrder::Key),
+    )?;
     topic.publish_batch(&mut vec![100, 2, 101, 10, 3, 20])?;
     simulator.advance(secs(3600));
 
@@ -136,7 +139,7 @@ fn dead_letter_now_wakes_a_member_before_the_hook_returns() -> TestResult {
         let was_woken = was_woken.clone();
         move |_| *was_woken.lock().unwrap() = Some(waker.take())
     });
-    let group = topic.group("g", config.order(Order::Partition))?;
+    let group = topic.group("g", config.order(DeliveryOrder::Partition))?;
     let mut consumer = group.consumer("m")?;
 
     topic.publish_batch(&mut vec![1, 2])?;
@@ -156,7 +159,9 @@ fn dead_letter_now_takes_a_record_from_the_middle_of_its_key() -> TestResult {
     let simulator = Simulator::new(0);
     let keyed = TopicConfig::new().capacity(1).key_with(|value| value % 10);
     let topic = simulator.broker().create_topic("t", keyed)?;
-    let config = GroupConfig::earliest().order(Order::Key).max_in_flight(1);
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Key)
+        .max_in_flight(1);
     let group = topic.group("g", hourly(config).max_waiting(4))?;
     let mut consumer = group.consumer("m")?;
 
@@ -193,8 +198,8 @@ fn dead_letter_now_takes_a_record_from_the_middle_of_its_key() -> TestResult {
 fn diagnosis_names_the_limit_the_keys_and_their_errors() -> TestResult {
     use Limit::MaxWaiting;
 
-    let keyed = || GroupConfig::earliest().order(Order::Key);
-    let no_clone = GroupConfig::without_clone(StartAt::Earliest).order(Order::Key);
+    let keyed = || GroupConfig::earliest().order(DeliveryOrder::Key);
+    let no_clone = GroupConfig::without_clone(StartAt::Earliest).order(DeliveryOrder::Key);
     let dropping = keyed().overflow(Overflow::DropOldest(100));
     let cases = [
         (keyed(), None, None),
@@ -259,7 +264,10 @@ fn diagnosis_names_partition_order_and_an_upstream_retry() -> TestResult {
 #[test]
 fn retry_displays_its_position_and_attempts() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, group) = failing_group(&simulator, GroupConfig::earliest().order(Order::Key))?;
+    let (topic, group) = failing_group(
+        &simulator,
+        GroupConfig::earliest().order(DeliveryOrder::Key),
+    )?;
     topic.publish_batch(&mut vec![100, 10])?;
     simulator.advance(secs(3600));
 
@@ -313,7 +321,7 @@ fn seek_during_dead_letter_now_leaves_the_record_in_the_order_of_its_key() -> Te
         let group = in_hook.lock().unwrap().take().unwrap();
         group.seek(0, StartAt::Earliest).unwrap();
     });
-    let group = topic.group("g", config.order(Order::Key).max_waiting(3))?;
+    let group = topic.group("g", config.order(DeliveryOrder::Key).max_waiting(3))?;
     *this.lock().unwrap() = Some(group.clone());
     let mut consumer = group.consumer("m")?;
 
@@ -338,7 +346,7 @@ fn seek_during_dead_letter_now_leaves_the_record_in_the_order_of_its_key() -> Te
 fn diagnosis_names_max_in_flight_when_it_holds_back_a_due_retry() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = keyed_topic(simulator.broker());
-    let config = GroupConfig::earliest().order(Order::Shared);
+    let config = GroupConfig::earliest().order(DeliveryOrder::Shared);
     let group = topic.group("g", hourly(config.max_in_flight(1)))?;
     let mut consumer = group.consumer("m")?;
 

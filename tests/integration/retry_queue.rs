@@ -8,18 +8,18 @@ use std::time::Duration;
 use ringlog::config::RetentionPolicy;
 use ringlog::stats::{DeliveryState, PartitionStatus};
 use ringlog::testing::Simulator;
-use ringlog::{Consumer, Error, Failure, GroupConfig, Order, PublishErrorKind, Record};
+use ringlog::{Consumer, DeliveryOrder, Error, Failure, GroupConfig, PublishErrorKind, Record};
 use ringlog::{RetryPolicy, StartAt, Topic, TopicConfig};
 
 use crate::support::*;
 
 const HOUR: Duration = secs(3600);
-const SHARED_AND_KEY: [Order; 2] = [Order::Shared, Order::Key];
+const SHARED_AND_KEY: [DeliveryOrder; 2] = [DeliveryOrder::Shared, DeliveryOrder::Key];
 
 /// Returns settings whose retry queue is not limited by a small topic.
 fn hourly<T: Clone + Send + Sync + 'static>() -> GroupConfig<T> {
     GroupConfig::earliest()
-        .order(Order::Shared)
+        .order(DeliveryOrder::Shared)
         .retry(RetryPolicy::fixed(3, HOUR))
         .max_waiting(10_000)
 }
@@ -91,7 +91,7 @@ fn waiting_record_delays_no_other_record_and_no_publisher() {
 // R7
 #[test]
 fn failing_key_delays_only_its_own_records() {
-    each_driver_with(&[Order::Key], &CAPACITIES, |f| {
+    each_driver_with(&[DeliveryOrder::Key], &CAPACITIES, |f| {
         let topic = f.topic(TopicConfig::new());
         let group = f.group(&topic, "g", hourly().max_in_flight(4))?;
         let member = f.join_with(&group, "m", fail_once(|value| value == 0));
@@ -244,7 +244,7 @@ fn record_whose_clone_panics_keeps_its_slot_and_its_order() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::new().capacity(2).key_with(|_| 0_u8);
     let topic = simulator.broker().create_topic("t", config)?;
-    let group = topic.group("g", hourly().order(Order::Key).max_in_flight(1))?;
+    let group = topic.group("g", hourly().order(DeliveryOrder::Key).max_in_flight(1))?;
 
     // The hook also shows that no lock is held, by taking the window's. The topic's records own the
     // hook, so a strong reference to the group would form a cycle.
@@ -354,7 +354,7 @@ fn max_age_removes_a_waiting_record_and_frees_its_key() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::new().capacity(1).max_age(secs(10));
     let topic = topic_with(&simulator, config.key_with(|value| value % 10));
-    let group = topic.group("g", hourly().order(Order::Key))?;
+    let group = topic.group("g", hourly().order(DeliveryOrder::Key))?;
     group.subscribe("m", fail_once(|value| value == 0))?;
 
     topic.publish(0)?;

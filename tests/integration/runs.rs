@@ -42,7 +42,7 @@ impl Stepper {
         let broker = Broker::with_config(config.close_idle_timeout(WATCHDOG));
         let config = TopicConfig::new()
             .capacity(CAPACITY as usize)
-            .block(WATCHDOG);
+            .block_when_full(WATCHDOG);
         let topic = broker.create_topic("t", config).unwrap();
 
         let store = MemoryOffsetStore::default();
@@ -252,7 +252,9 @@ fn drain_ends_with_the_last_record_of_the_last_run() -> TestResult {
 fn pauses_that_race_with_runs_lose_and_repeat_no_record() -> TestResult {
     let total = shortened(200_000);
     let broker = threaded_broker();
-    let config = TopicConfig::<u64>::new().capacity(1024).block(WATCHDOG);
+    let config = TopicConfig::<u64>::new()
+        .capacity(1024)
+        .block_when_full(WATCHDOG);
     let (topic, mut producer) = broker.create_single_producer("t", config)?;
 
     let counts = [(); 2].map(|()| Arc::new(AtomicU64::new(0)));

@@ -6,7 +6,7 @@ use ringlog::executor::Threads;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{BlockingHandler, RecordingHandler, SimulatedDisk, Simulator};
 use ringlog::time::Timestamp;
-use ringlog::{Error, Group, GroupConfig, Order, StartAt, TopicConfig};
+use ringlog::{DeliveryOrder, Error, Group, GroupConfig, StartAt, TopicConfig};
 
 use crate::support::*;
 
@@ -327,7 +327,7 @@ fn seek_to_a_time_skips_an_older_waiting_record_behind_one_in_flight() -> TestRe
     let simulator = Simulator::new(0);
     let config = TopicConfig::<u64>::new().timestamps();
     let topic = simulator.broker().create_topic("t", config)?;
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+    let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
     let mut consumer = group.consumer("m")?;
 
     topic.publish(0)?;
@@ -352,7 +352,7 @@ fn seek_that_only_discards_an_inherited_retry_is_stored() -> TestResult {
         let topic = simulator
             .broker()
             .create_topic("t", TopicConfig::<u64>::new().durable())?;
-        let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+        let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
 
         Ok::<_, Error>((simulator, topic, group))
     };

@@ -20,7 +20,10 @@ fn topic_with_consumer<T: Clone + Send + Sync + 'static>(
     config: GroupConfig<T>,
 ) -> (Topic<T>, Consumer<T>) {
     let topic = broker
-        .create_topic(name, TopicConfig::new().capacity(8).block(WATCHDOG))
+        .create_topic(
+            name,
+            TopicConfig::new().capacity(8).block_when_full(WATCHDOG),
+        )
         .unwrap();
     let consumer = topic
         .group("group", config)

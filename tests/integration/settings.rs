@@ -13,7 +13,9 @@ use ringlog::executor::{Pool, Threads};
 use ringlog::select::Select;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
-use ringlog::{Broker, CancellationToken, GroupConfig, Order, Overflow, RecvError, TopicConfig};
+use ringlog::{
+    Broker, CancellationToken, DeliveryOrder, GroupConfig, Overflow, RecvError, TopicConfig,
+};
 
 use crate::support::*;
 
@@ -126,7 +128,7 @@ fn assignor_is_rejected_unless_partitions_are_assigned() {
     let broker = Broker::new();
     let topic = keyed_topic(&broker);
 
-    for order in [Order::Shared, Order::Key] {
+    for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         for assignor in [Assignor::RoundRobin, Assignor::Range] {
             let config = GroupConfig::latest().assignor(assignor).order(order);
             assert_eq!(invalid_field(topic.group("g", config)), "assignor");

@@ -133,7 +133,7 @@ fn filled_value_is_dropped_once_if_its_claim_is_refused() -> TestResult {
     let (broker, counts) = (Broker::new(), LiveCounts::new(4));
     let config = TopicConfig::new()
         .capacity(2)
-        .block(secs(0))
+        .block_when_full(secs(0))
         .factory(|| None);
     let (topic, mut producer) =
         broker.create_single_producer("t", config.retention(RetentionPolicy::Recent))?;

@@ -13,8 +13,8 @@ use ringlog::store::MemoryOffsetStore;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Overflow, PublishError, RecvError,
-    RetryPolicy, StartAt, Topic, TopicConfig,
+    Broker, Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, PublishError,
+    RecvError, RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use crate::support::*;
@@ -550,19 +550,19 @@ fn stress_diamond_sees_the_writes_of_its_upstream_stages() -> TestResult {
     const RECORDS: u64 = if cfg!(miri) { 60 } else { 10_000 };
     let cases = [
         (
-            Order::Partition,
+            DeliveryOrder::Partition,
             4,
             RetentionPolicy::Recent,
             WaitStrategy::Park,
         ),
         (
-            Order::Partition,
+            DeliveryOrder::Partition,
             512,
             RetentionPolicy::Recent,
             WaitStrategy::Adaptive,
         ),
         (
-            Order::Shared,
+            DeliveryOrder::Shared,
             64,
             RetentionPolicy::Unacked,
             WaitStrategy::Park,
@@ -573,7 +573,7 @@ fn stress_diamond_sees_the_writes_of_its_upstream_stages() -> TestResult {
         let config = TopicConfig::new()
             .capacity(capacity)
             .retention(retention)
-            .block(WATCHDOG);
+            .block_when_full(WATCHDOG);
         let topic = broker.create_topic::<Box<AtomicU8>>("t", config)?;
         let violations = Arc::new(AtomicU64::new(0));
         let stages = [
@@ -698,7 +698,7 @@ fn deep_graph_of_diamonds_receives_and_closes() -> TestResult {
         let names = vec![format!("left{level}"), format!("right{level}")];
         for name in &names {
             let config = GroupConfig::earliest()
-                .order(Order::Shared)
+                .order(DeliveryOrder::Shared)
                 .retry(RetryPolicy::default())
                 .after(&upstream);
             topic.group(name, config)?.subscribe("m", |_| Ok(()))?;
@@ -724,7 +724,7 @@ fn stage_in_key_order_skips_a_record_that_was_withheld_after_its_key_was_compute
     let simulator = Simulator::new(0);
     let topic = keyed_topic(simulator.broker());
     let first = topic.group("first", GroupConfig::earliest())?;
-    let second = topic.group("second", after(["first"]).order(Order::Key))?;
+    let second = topic.group("second", after(["first"]).order(DeliveryOrder::Key))?;
     let mut consumer = second.consumer("m")?;
 
     // This receive computes the keys of both records.

@@ -1,13 +1,13 @@
 //! A stage in memory cannot run after a group that would hold it up for an hour.
 
-use ringlog::{Error, GroupConfig, Order, RetryPolicy};
+use ringlog::{DeliveryOrder, Error, GroupConfig, RetryPolicy};
 
 use crate::local_backends::Backend;
 use crate::support::{TestResult, secs};
 
 #[test]
 fn stage_after_a_pool_with_the_default_retries_is_rejected() -> TestResult {
-    for order in [Order::Shared, Order::Key] {
+    for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         let simulator = Backend::Memory.simulator();
         let topic = simulator
             .broker()
@@ -41,7 +41,7 @@ fn stage_passes_a_bad_record_once_the_pool_has_a_retry_policy() -> TestResult {
         .broker()
         .create_topic("t", Backend::Memory.config())?;
 
-    let config = GroupConfig::earliest().order(Order::Shared);
+    let config = GroupConfig::earliest().order(DeliveryOrder::Shared);
     let pool = topic.group("pool", config.retry(RetryPolicy::default()))?;
     pool.subscribe("m", |record| match *record {
         0 => Err("invalid".into()),
@@ -64,7 +64,7 @@ fn stage_of_a_durable_topic_can_run_after_a_pool_with_the_default_retries() -> T
         .broker()
         .create_topic("t", Backend::Disk.config())?;
 
-    topic.group("pool", GroupConfig::earliest().order(Order::Shared))?;
+    topic.group("pool", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
     topic.group("stage", GroupConfig::earliest().after(["pool"]))?;
     Ok(())
 }

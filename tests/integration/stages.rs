@@ -8,14 +8,16 @@ use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::stats::BrokerState;
 use ringlog::testing::{RecordingHandler, Simulator};
 use ringlog::time::ManualClock;
-use ringlog::{Broker, Error, Group, GroupConfig, Order, PublishError, RetryPolicy, Subscription};
+use ringlog::{
+    Broker, DeliveryOrder, Error, Group, GroupConfig, PublishError, RetryPolicy, Subscription,
+};
 use ringlog::{Topic, TopicConfig};
 
 use crate::fixtures::{JoinableThreads, with_watchdog};
 use crate::support::{TestResult, WATCHDOG, each_order, wait_until};
 
 /// Returns a group that dead-letters a record at its first failure.
-fn strict_group(topic: &Topic<u32>, order: Order) -> Result<Group<u32>, Error> {
+fn strict_group(topic: &Topic<u32>, order: DeliveryOrder) -> Result<Group<u32>, Error> {
     topic.group(
         "stage",
         GroupConfig::earliest()
@@ -47,7 +49,7 @@ struct BlockedStage {
 }
 
 impl BlockedStage {
-    fn new(order: Order) -> Result<Self, Error> {
+    fn new(order: DeliveryOrder) -> Result<Self, Error> {
         let (clock, threads) = (ManualClock::new(), JoinableThreads::default());
         let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
         let source = broker.create_topic("source", one_key())?;
@@ -83,7 +85,7 @@ impl BlockedStage {
     }
 }
 
-fn each_order_with_watchdog(test: fn(Order) -> TestResult) {
+fn each_order_with_watchdog(test: fn(DeliveryOrder) -> TestResult) {
     each_order(|order| {
         with_watchdog(WATCHDOG, move || test(order));
         Ok(())
@@ -123,7 +125,7 @@ fn output_outwaits_the_block_limit_of_its_topic() -> TestResult {
                 Ok(())
             }
         })?;
-    let output = strict_group(&source, Order::Partition)?.output(&target)?;
+    let output = strict_group(&source, DeliveryOrder::Partition)?.output(&target)?;
     output.publish(0)?;
     assert!(matches!(
         output.try_publish(1),
@@ -239,7 +241,7 @@ fn cycle_of_blocking_topics_is_refused() -> TestResult {
     let broker = Broker::new();
     let [a, b, c] = ["a", "b", "c"].map(|name| small_topic(&broker, name).unwrap());
     let lossy = broker.create_topic("lossy", TopicConfig::new().overwrite_oldest())?;
-    let connect = |from, to| strict_group(from, Order::Partition)?.output(to);
+    let connect = |from, to| strict_group(from, DeliveryOrder::Partition)?.output(to);
     let (a_to_b, _b_to_c, _a_to_c) = (connect(&a, &b)?, connect(&b, &c)?, connect(&a, &c)?);
     for (from, to) in [(&a, &a), (&b, &a), (&c, &a), (&c, &b)] {
         assert!(matches!(connect(from, to), Err(Error::OutputCycle { .. })));
@@ -258,7 +260,7 @@ fn cycle_of_blocking_topics_is_refused() -> TestResult {
 #[test]
 fn output_to_another_broker_or_a_single_producer_topic_is_refused() -> TestResult {
     let (broker, other) = (Broker::new(), Broker::new());
-    let group = strict_group(&small_topic(&broker, "source")?, Order::Partition)?;
+    let group = strict_group(&small_topic(&broker, "source")?, DeliveryOrder::Partition)?;
     let (single, _producer) = broker.create_single_producer("single", TopicConfig::new())?;
     for target in [single, small_topic(&other, "foreign")?] {
         assert!(matches!(

@@ -16,7 +16,7 @@ use ringlog::error::SettleError;
 use ringlog::stats::TopicStats;
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, Failure, Group, GroupConfig, Order, Position, Record, RecvError, RetryPolicy,
+    Broker, DeliveryOrder, Failure, Group, GroupConfig, Position, Record, RecvError, RetryPolicy,
 };
 use ringlog::{StartAt, Topic, TopicConfig};
 
@@ -72,7 +72,7 @@ enum Disruption {
 
 #[derive(Clone, Copy, Debug)]
 struct Scenario {
-    order: Order,
+    order: DeliveryOrder,
     producers: Producers,
     retention: RetentionPolicy,
     capacity: usize,
@@ -131,7 +131,7 @@ fn process(record: Record<'_, Tracked>, ticks: &AtomicUsize) -> (Delivery, Resul
 /// It sometimes calls `stall` between receiving a batch and settling it.
 fn pull(
     group: &Group<Tracked>,
-    order: Order,
+    order: DeliveryOrder,
     seed: u64,
     ticks: &AtomicUsize,
     stall: impl Fn(),
@@ -168,7 +168,8 @@ fn pull(
                         held_until,
                         ..delivery
                     });
-                    let releases_rest = outcome == Outcome::Nack && order == Order::Partition;
+                    let releases_rest =
+                        outcome == Outcome::Nack && order == DeliveryOrder::Partition;
                     if releases_rest || outcome == Outcome::Fenced {
                         break;
                     }
@@ -327,14 +328,14 @@ fn run(scenario: Scenario) -> TestResult {
         .partitions(PARTITIONS)
         .capacity(capacity)
         .retention(retention);
-    let keys = if order == Order::Partition {
+    let keys = if order == DeliveryOrder::Partition {
         total
     } else {
         KEYS
     };
     let config = config
         .key_with(move |value: &Tracked| (value.id() % keys) as u64)
-        .block(Duration::MAX);
+        .block_when_full(Duration::MAX);
     let config = match disruption {
         Disruption::DropOldest => config.overwrite_oldest(),
         Disruption::AgeExpiry => config.max_age(LEASE),
@@ -353,7 +354,7 @@ fn run(scenario: Scenario) -> TestResult {
         .retry(RetryPolicy::unlimited())
         .dead_letter_capacity(total);
     // A small window is often full, and then every member waits for an ack.
-    let config = if order == Order::Partition {
+    let config = if order == DeliveryOrder::Partition {
         config
     } else {
         config.order(order).max_in_flight(16)
@@ -373,7 +374,7 @@ fn run(scenario: Scenario) -> TestResult {
         push_group.subscribe(threads.member(format!("m{number}")), move |record| {
             let (delivery, result) = process(record, &ticks);
             // This lets another member run while the record is in flight.
-            if order != Order::Partition && delivery.tick % 32 == 0 {
+            if order != DeliveryOrder::Partition && delivery.tick % 32 == 0 {
                 thread::yield_now();
             }
             sender.send(Delivery {
@@ -505,7 +506,7 @@ fn check_log<'a>(
 /// Checks a drained group's counters and dead letters against what its members saw.
 fn check_group(
     group: &Group<Tracked>,
-    order: Order,
+    order: DeliveryOrder,
     mut history: Vec<Delivery>,
     ids: &BTreeMap<Position, usize>,
     disruption: Disruption,
@@ -543,8 +544,8 @@ fn check_group(
     history.retain(|delivery| delivery.outcome != Outcome::Fenced);
     // Deliveries must be in order if they have the same scope.
     let scope = |delivery: &Delivery| match order {
-        Order::Partition => delivery.position.partition as usize,
-        Order::Key => delivery.id % KEYS,
+        DeliveryOrder::Partition => delivery.position.partition as usize,
+        DeliveryOrder::Key => delivery.id % KEYS,
         _ => delivery.id,
     };
     history.sort_by_key(|delivery| (scope(delivery), delivery.tick));
@@ -553,7 +554,7 @@ fn check_group(
         // In partition order, one batch contains several records of the same scope.
         if scope(&previous) == scope(&next) {
             assert!(previous.position <= next.position, "out of order: {pair:?}");
-            let overlaps = order != Order::Partition && next.tick < previous.held_until;
+            let overlaps = order != DeliveryOrder::Partition && next.tick < previous.held_until;
             assert!(!overlaps, "in flight at the same time: {pair:?}");
         }
         let is_retry = previous.position == next.position;
@@ -592,10 +593,10 @@ fn run_all(disruption: Disruption) {
         .into_iter()
         .zip([Producers::Single, Producers::Multi].repeat(2))
     {
-        run_one(Order::Partition, Producers::Multi, log);
-        run_one(Order::Partition, Producers::Single, log);
-        run_one(Order::Shared, producers, log);
-        run_one(Order::Key, producers, log);
+        run_one(DeliveryOrder::Partition, Producers::Multi, log);
+        run_one(DeliveryOrder::Partition, Producers::Single, log);
+        run_one(DeliveryOrder::Shared, producers, log);
+        run_one(DeliveryOrder::Key, producers, log);
     }
 }
 
@@ -656,7 +657,7 @@ fn gauges_stay_within_the_capacity_while_publishing() {
             let config = if drop_oldest {
                 config.overwrite_oldest()
             } else {
-                config.block(Duration::MAX)
+                config.block_when_full(Duration::MAX)
             };
             let topic = broker.create_topic("t", config)?;
             let group = topic.group("g", GroupConfig::earliest())?;
@@ -691,7 +692,9 @@ fn close_delivers_every_record_that_a_racing_publish_accepted() {
         for round in 0..records_per_producer() / 10 {
             let (broker, config) = (
                 parking_broker(),
-                TopicConfig::new().capacity(4).block(Duration::MAX),
+                TopicConfig::new()
+                    .capacity(4)
+                    .block_when_full(Duration::MAX),
             );
             let multi = broker.create_topic("multi", config.clone())?;
             let (single, mut producer) = broker.create_single_producer("single", config)?;

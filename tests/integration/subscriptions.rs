@@ -11,7 +11,8 @@ use ringlog::executor::{Executor, Task};
 use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler, Simulator};
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Order, RetryPolicy, Subscription, Topic, TopicConfig,
+    Broker, DeliveryOrder, Error, Failure, GroupConfig, RetryPolicy, Subscription, Topic,
+    TopicConfig,
 };
 
 use crate::support::*;
@@ -19,7 +20,11 @@ use crate::tasks::{LOCAL_POOL, complete};
 
 /// Runs `test` with every order and overflow policy. The topic has a capacity of 4.
 fn each_config(test: impl Fn(&Simulator, &Topic<u64>, GroupConfig<u64>) -> TestResult) {
-    for order in [Order::Partition, Order::Shared, Order::Key] {
+    for order in [
+        DeliveryOrder::Partition,
+        DeliveryOrder::Shared,
+        DeliveryOrder::Key,
+    ] {
         for overflow in [
             None,
             Some(Block(3)),
@@ -375,7 +380,7 @@ fn subscription_in_shared_order_continues_while_a_record_waits_for_its_retry() -
         .broker()
         .create_topic("t", TopicConfig::<u64>::new())?;
     let config = GroupConfig::latest()
-        .order(Order::Shared)
+        .order(DeliveryOrder::Shared)
         .overflow(Block(8));
     let (sender, received) = mpsc::channel();
     topic.subscribe_with_config(config, move |record| match (*record, record.attempt()) {

@@ -15,7 +15,7 @@ use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Broker, Consumer, DeadLetter, DeadLetterId, Error, Failure, Group, GroupConfig, Order,
+    Broker, Consumer, DeadLetter, DeadLetterId, DeliveryOrder, Error, Failure, Group, GroupConfig,
     Position, Record, Subscription, Topic, TopicConfig,
 };
 use tokio::runtime::{Builder, Runtime};
@@ -178,7 +178,11 @@ impl Driver {
 /// The name of a fixture's durable topic.
 const DURABLE: &str = "durable";
 
-pub(crate) const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
+pub(crate) const ORDERS: [DeliveryOrder; 3] = [
+    DeliveryOrder::Partition,
+    DeliveryOrder::Shared,
+    DeliveryOrder::Key,
+];
 pub(crate) const CAPACITIES: [u64; 4] = [1, 2, 3, 1000];
 
 /// Creates the topic `t`, in which each value is its own key.
@@ -189,7 +193,7 @@ pub(crate) fn keyed_topic(broker: &Broker) -> Topic<u64> {
 }
 
 /// Runs `test` in every order.
-pub(crate) fn each_order(test: impl Fn(Order) -> TestResult) {
+pub(crate) fn each_order(test: impl Fn(DeliveryOrder) -> TestResult) {
     for order in ORDERS {
         println!("{order:?} order");
         test(order).unwrap();
@@ -208,12 +212,12 @@ pub(crate) fn each_driver_and_order(test: impl Fn(&Fixture) -> TestResult) {
 
 /// Runs `test` with every driver and with each of `CAPACITIES`.
 pub(crate) fn each_driver_and_capacity(test: impl Fn(&Fixture) -> TestResult) {
-    each_driver_with(&[Order::Partition], &CAPACITIES, test);
+    each_driver_with(&[DeliveryOrder::Partition], &CAPACITIES, test);
 }
 
 /// Runs `test` with every driver and a capacity of 1,000.
 pub(crate) fn each_driver(test: impl Fn(&Fixture) -> TestResult) {
-    each_driver_with(&[Order::Partition], &[1000], test);
+    each_driver_with(&[DeliveryOrder::Partition], &[1000], test);
 }
 
 /// Runs `test` with every driver and with every combination of `orders` and `capacities`.
@@ -221,7 +225,7 @@ pub(crate) fn each_driver(test: impl Fn(&Fixture) -> TestResult) {
 /// Each async driver runs on every executor. If there are enough combinations, they take the
 /// executors in turn, which saves time.
 pub(crate) fn each_driver_with(
-    orders: &[Order],
+    orders: &[DeliveryOrder],
     capacities: &[u64],
     test: impl Fn(&Fixture) -> TestResult,
 ) {
@@ -231,7 +235,7 @@ pub(crate) fn each_driver_with(
 /// Does what `each_driver_with` does, on simulators that `simulator` creates from a seed.
 pub(crate) fn each_driver_on(
     simulator: fn(u64) -> Simulator,
-    orders: &[Order],
+    orders: &[DeliveryOrder],
     capacities: &[u64],
     test: impl Fn(&Fixture) -> TestResult,
 ) {
@@ -251,7 +255,7 @@ pub(crate) fn each_driver_on(
 
 fn run_drivers(
     simulator: fn(u64) -> Simulator,
-    order: Order,
+    order: DeliveryOrder,
     capacity: u64,
     executors: &[Executor],
     test: &dyn Fn(&Fixture) -> TestResult,
@@ -308,7 +312,7 @@ type SharedRunner = Rc<RefCell<Option<Runner>>>;
 pub(crate) struct Fixture {
     pub(crate) simulator: Simulator,
     pub(crate) driver: Driver,
-    pub(crate) order: Order,
+    pub(crate) order: DeliveryOrder,
     pub(crate) capacity: u64,
     members: RefCell<Vec<SharedRunner>>,
     tasks: RefCell<Tasks>,
@@ -323,7 +327,7 @@ impl Fixture {
 
     fn named_topic(&self, name: &str, config: TopicConfig<u64>) -> Topic<u64> {
         let config = config.capacity(self.capacity as usize);
-        let config = if self.order == Order::Key {
+        let config = if self.order == DeliveryOrder::Key {
             config.key_with(|value| value % 10)
         } else {
             config

@@ -164,7 +164,7 @@ fn table_catches_up_when_every_partition_has() -> TestResult {
     let waker = Arc::new(CountingWaker::default());
     let task = Waker::from(waker.clone());
     let mut context = Context::from_waker(&task);
-    let mut caught_up = pin!(table.wait_until_caught_up_async());
+    let mut caught_up = pin!(table.wait_until_loaded_async());
 
     while table.len() < 2 {
         assert!(caught_up.as_mut().poll(&mut context).is_pending());
@@ -183,7 +183,7 @@ fn table_that_starts_at_the_end_has_caught_up() -> TestResult {
     topic.publish((0, 0))?;
 
     let (table, _) = Table::new(&topic, "table", by_key(10).start(StartAt::Latest))?;
-    table.wait_until_caught_up(Duration::ZERO)?;
+    table.wait_until_loaded(Duration::ZERO)?;
 
     topic.publish((1, 1))?;
     simulator.run_until_idle();
@@ -200,7 +200,7 @@ fn table_catches_up_with_a_topic_whose_records_have_expired() -> TestResult {
     simulator.advance(secs(2));
 
     let (table, _) = Table::new(&topic, "table", by_key(10))?;
-    table.wait_until_caught_up(secs(1))?;
+    table.wait_until_loaded(secs(1))?;
 
     assert!(table.is_empty());
     Ok(())
@@ -214,11 +214,11 @@ fn wait_fails_if_the_table_does_not_catch_up() -> TestResult {
     let group = topic.find_group("table")?;
 
     group.pause();
-    let result = table.wait_until_caught_up(secs(1));
+    let result = table.wait_until_loaded(secs(1));
     assert!(matches!(result, Err(Error::TimedOut)), "{result:?}");
 
     group.delete()?;
-    let result = table.wait_until_caught_up(secs(1));
+    let result = table.wait_until_loaded(secs(1));
     assert!(matches!(result, Err(Error::Closed)), "{result:?}");
     Ok(())
 }
@@ -243,7 +243,7 @@ fn table_takes_only_what_its_upstream_group_has_processed() -> TestResult {
     // The last record was withheld, so only the next one shows that the table has passed it.
     topic.publish((1, 3))?;
     risk.recv(1)?.ack()?;
-    table.wait_until_caught_up(secs(1))
+    table.wait_until_loaded(secs(1))
 }
 
 #[cfg(feature = "local")]
@@ -275,7 +275,7 @@ fn table_rebuilds_its_state_from_a_durable_topic() -> TestResult {
 
     let (_simulator, _topic, table) = open()?;
     assert!(table.is_empty());
-    table.wait_until_caught_up(secs(60))?;
+    table.wait_until_loaded(secs(60))?;
     assert_eq!(contents(&table), expected);
     Ok(())
 }
@@ -529,7 +529,7 @@ mod threads {
         let broker = threaded_broker();
         let config = TopicConfig::<Update>::new().capacity(capacity as usize);
         let config = config.partitions(partitions).key(|update| &update.0);
-        let topic = broker.create_topic("t", config.block(WATCHDOG))?;
+        let topic = broker.create_topic("t", config.block_when_full(WATCHDOG))?;
 
         let config = TableConfig::new(KEYS as usize, |update: &Update| update.0);
         let (table, mut changes) = Table::new(&topic, "table", config)?;

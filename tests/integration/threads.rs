@@ -114,7 +114,10 @@ fn every_wait_strategy_wakes_publishers_and_handlers() -> TestResult {
             .wait_strategy(strategy)
             .close_idle_timeout(WATCHDOG);
         let broker = Broker::with_config(config);
-        let topic = broker.create_topic("t", TopicConfig::new().capacity(2).block(WATCHDOG))?;
+        let topic = broker.create_topic(
+            "t",
+            TopicConfig::new().capacity(2).block_when_full(WATCHDOG),
+        )?;
         let recorder = RecordingHandler::new();
         topic.subscribe(recorder.handler())?;
         topic.publish_batch(&mut (0..20).collect())?;
@@ -130,7 +133,10 @@ fn each_ack_admits_one_blocked_publisher_and_other_partitions_proceed() -> TestR
     let broker = threaded_broker();
     let topic = &broker.create_topic(
         "t",
-        TopicConfig::new().partitions(2).capacity(1).block(WATCHDOG),
+        TopicConfig::new()
+            .partitions(2)
+            .capacity(1)
+            .block_when_full(WATCHDOG),
     )?;
     let group = topic.group("g", GroupConfig::earliest())?;
     topic.publish_to(0, 0)?;
@@ -291,7 +297,10 @@ fn members_can_join_at_once_while_records_are_published() -> TestResult {
     let broker = threaded_broker();
     let topic = broker.create_topic(
         "t",
-        handbook::topic().partitions(4).capacity(8).block(WATCHDOG),
+        handbook::topic()
+            .partitions(4)
+            .capacity(8)
+            .block_when_full(WATCHDOG),
     )?;
     let group = &topic.group("g", handbook::group())?;
     let (recorder, barrier) = (&RecordingHandler::new(), &Barrier::new(5));

@@ -2,7 +2,7 @@
 
 use ringlog::config::RetentionPolicy;
 use ringlog::testing::Simulator;
-use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, Overflow, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, TopicConfig};
 
 use crate::support::{TestResult, each_driver_and_order, secs};
 
@@ -38,7 +38,7 @@ fn records_that_a_close_leaves_behind_can_be_read() {
         f.run_members();
         member.leave();
 
-        let expected = if f.order == Order::Partition {
+        let expected = if f.order == DeliveryOrder::Partition {
             vec![1, 2]
         } else {
             vec![1]

@@ -11,7 +11,7 @@ use ringlog::error::StorageErrorKind;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Error, Group, GroupConfig, Order, StartAt, Subscription, Topic, TopicConfig,
+    Broker, DeliveryOrder, Error, Group, GroupConfig, StartAt, Subscription, Topic, TopicConfig,
 };
 
 use crate::support::{
@@ -70,7 +70,7 @@ struct Backlog {
 }
 
 impl Backlog {
-    fn new(order: Order) -> Result<Self, Error> {
+    fn new(order: DeliveryOrder) -> Result<Self, Error> {
         let simulator = Simulator::new(0);
         let topic = keyed_topic(simulator.broker());
         let group = topic.group("g", GroupConfig::earliest().order(order))?;
@@ -132,7 +132,7 @@ fn unsubscribe_after_an_interruption_reports_the_backlog() {
 
 #[test]
 fn unsubscribe_of_a_member_that_is_stopped_meanwhile_reports_the_backlog() -> TestResult {
-    let backlog = Backlog::new(Order::Partition)?;
+    let backlog = Backlog::new(DeliveryOrder::Partition)?;
     let subscription = backlog.subscription.clone();
     during_next_wait(&backlog.simulator, move || subscription.stop())?;
 
@@ -202,7 +202,7 @@ fn wildcard_stop_during_an_unsubscribe_deletes_the_groups() -> TestResult {
 #[test]
 fn interrupted_drain_reports_the_backlog() -> TestResult {
     for (name, interruption) in INTERRUPTIONS {
-        let backlog = Backlog::new(Order::Partition)?;
+        let backlog = Backlog::new(DeliveryOrder::Partition)?;
         backlog.interrupt_next_wait(interruption)?;
         assert_eq!(
             unacked(backlog.simulator.broker().drain(secs(60))),
@@ -210,7 +210,7 @@ fn interrupted_drain_reports_the_backlog() -> TestResult {
             "{name}"
         );
 
-        let backlog = Backlog::new(Order::Partition)?;
+        let backlog = Backlog::new(DeliveryOrder::Partition)?;
         let broker = backlog.simulator.broker();
         let mut drain = Box::pin(broker.drain_async(secs(60)));
         assert!(drain.as_mut().now_or_never().is_none());

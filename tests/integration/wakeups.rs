@@ -34,7 +34,7 @@ impl FullTopic {
             .clock(clock.clone())
             .wait_strategy(WaitStrategy::Park);
         let broker = Broker::with_config(broker);
-        let topic = broker.create_topic("t", config.capacity(1).block(HOUR))?;
+        let topic = broker.create_topic("t", config.capacity(1).block_when_full(HOUR))?;
         let group = topic.group("g", GroupConfig::earliest())?;
         topic.publish(0)?;
         Ok(Self {

@@ -10,8 +10,8 @@ use ringlog::config::BrokerConfig;
 use ringlog::stats::GroupStats;
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, Error, Group, GroupConfig, Order, Overflow, RecvError, StartAt, Topic, TopicConfig,
-    WildcardSubscription,
+    Broker, DeliveryOrder, Error, Group, GroupConfig, Overflow, RecvError, StartAt, Topic,
+    TopicConfig, WildcardSubscription,
 };
 
 use crate::support::*;
@@ -161,7 +161,7 @@ fn unsuitable_later_topic_is_not_created() -> TestResult {
         &broker,
         "a.*",
         "keyed",
-        GroupConfig::latest().order(Order::Key),
+        GroupConfig::latest().order(DeliveryOrder::Key),
     )?;
     assert_eq!(
         create(&broker, "a.b").unwrap_err().to_string(),

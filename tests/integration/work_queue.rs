@@ -10,7 +10,9 @@ use std::thread::{self, Scope};
 
 use ringlog::config::MemberConfig;
 use ringlog::executor::{Step, Task};
-use ringlog::{Broker, Failure, Group, GroupConfig, Order, RetryPolicy, Topic, TopicConfig};
+use ringlog::{
+    Broker, DeliveryOrder, Failure, Group, GroupConfig, RetryPolicy, Topic, TopicConfig,
+};
 
 use crate::support::*;
 
@@ -63,7 +65,7 @@ impl Worker {
 fn queue_with_backlog(broker: &Broker) -> (Topic<u64>, Group<u64>) {
     let topic = broker.create_topic("t", TopicConfig::new()).unwrap();
     let config = GroupConfig::earliest()
-        .order(Order::Shared)
+        .order(DeliveryOrder::Shared)
         .retry(RetryPolicy::default());
     let group = topic.group("g", config).unwrap();
 
@@ -136,7 +138,7 @@ fn call_that_hangs_in_key_order_holds_back_only_its_key() -> TestResult {
     let broker = Broker::new();
     let config = TopicConfig::<u64>::new().key_with(|value| value % 10);
     let topic = broker.create_topic("t", config)?;
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
+    let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Key))?;
     topic.publish_batch(&mut (0..RECORDS).collect())?;
 
     thread::scope(|scope| {
@@ -158,8 +160,8 @@ fn threads_handle_each_key_in_order_and_one_record_at_a_time() -> TestResult {
     for keys in [2, 16, 10_000] {
         let broker = threaded_broker();
         let config = TopicConfig::<usize>::new().key_with(|key| *key as u64);
-        let topic = broker.create_topic("t", config.block(WATCHDOG))?;
-        let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
+        let topic = broker.create_topic("t", config.block_when_full(WATCHDOG))?;
+        let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Key))?;
 
         let mut published = vec![Vec::new(); keys];
         let handled = Vec::from_iter((0..keys).map(|_| Mutex::new(Vec::new())));

@@ -7,7 +7,7 @@ use ringlog::admin::{self, BackendKind, Health, Payload};
 use ringlog::codec::{Json, MessagePack};
 use ringlog::error::StorageErrorKind;
 use ringlog::message::Message;
-use ringlog::{Error, Failure, GroupConfig, Order, RetryPolicy, StartAt, TopicConfig};
+use ringlog::{DeliveryOrder, Error, Failure, GroupConfig, RetryPolicy, StartAt, TopicConfig};
 use serde_json::json;
 
 use crate::nats::Server;
@@ -138,7 +138,9 @@ fn group_is_described_as_the_server_knows_it() {
         let server = Server::start();
         let config = || {
             let retry = RetryPolicy::fixed(5, Duration::from_secs(3600));
-            GroupConfig::earliest().order(Order::Shared).retry(retry)
+            GroupConfig::earliest()
+                .order(DeliveryOrder::Shared)
+                .retry(retry)
         };
 
         let operator = connect(&server.url(), settings("operator")).await?;
@@ -290,7 +292,11 @@ fn group_of_another_process_is_stored_with_its_owners() {
         let topic = open(&worker, keyed(2)).await?;
 
         let retry = || RetryPolicy::fixed(5, Duration::from_secs(3600));
-        let config = || GroupConfig::earliest().order(Order::Shared).retry(retry());
+        let config = || {
+            GroupConfig::earliest()
+                .order(DeliveryOrder::Shared)
+                .retry(retry())
+        };
         let group = topic.group_async("g", config()).await?;
         topic.group_async("idle", GroupConfig::earliest()).await?;
 

@@ -225,7 +225,7 @@ impl Process {
             .partitions(PARTITIONS)
             .capacity(CAPACITY);
         let config = config
-            .block(WATCHDOG)
+            .block_when_full(WATCHDOG)
             .durable()
             .key(|departure| &departure.tail_number);
         let topic = wait_for("the topic", || {

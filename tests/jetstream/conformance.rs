@@ -15,7 +15,9 @@ use ringlog::error::SettleError;
 use ringlog::jetstream::RemoteTopic;
 use ringlog::stats::{BrokerState, PartitionStatus, RedriveRefusal};
 use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler};
-use ringlog::{AnyTopic, Batch, Broker, DeadLetter, Error, Failure, Group, GroupConfig, Order};
+use ringlog::{
+    AnyTopic, Batch, Broker, DeadLetter, DeliveryOrder, Error, Failure, Group, GroupConfig,
+};
 use ringlog::{PublishError, Record, RecvError, RetryPolicy, StartAt};
 use ringlog::{Topic, TopicConfig};
 use serde::{Deserialize, Serialize};
@@ -330,7 +332,7 @@ fn records_without_key_rotate() {
 }
 
 /// Adds a member that passes its records to the inbox.
-type Join = fn(&Group<Event>, &str, Order, &Inbox) -> Result<(), Error>;
+type Join = fn(&Group<Event>, &str, DeliveryOrder, &Inbox) -> Result<(), Error>;
 
 /// Records events, after failing the first attempt of every seventh one.
 #[derive(Clone, Default)]
@@ -345,13 +347,13 @@ impl Inbox {
         }
     }
 
-    fn settle(&self, batch: &Batch<'_, Event>, order: Order) {
+    fn settle(&self, batch: &Batch<'_, Event>, order: DeliveryOrder) {
         for event in batch {
             let result = self.handler()(event);
             let failed = result.is_err();
             batch.settle(event.offset(), result).unwrap();
             // In partition order, a nack takes back the rest of the batch.
-            if failed && order == Order::Partition {
+            if failed && order == DeliveryOrder::Partition {
                 break;
             }
         }
@@ -361,7 +363,11 @@ impl Inbox {
 /// B-18: two members process each record once, in every order and capacity.
 async fn delivers(fixture: &Fixture, join: Join) -> TestResult {
     const COUNT: u64 = 48;
-    let orders = [Order::Partition, Order::Key, Order::Shared];
+    let orders = [
+        DeliveryOrder::Partition,
+        DeliveryOrder::Key,
+        DeliveryOrder::Shared,
+    ];
     let cases = orders
         .into_iter()
         .flat_map(|order| [1, 2, 3, 1000].map(|size| (order, size)));
@@ -385,7 +391,7 @@ async fn delivers(fixture: &Fixture, join: Join) -> TestResult {
     for (order, group, inbox) in cases {
         let (stats, mut received) = (group.stats(), inbox.0.payloads());
         println!("checking {}", stats.topic);
-        if order == Order::Shared {
+        if order == DeliveryOrder::Shared {
             received.sort();
         }
         assert_once_in_key_order(&received, COUNT);
@@ -503,7 +509,7 @@ fn run_delivers() {
 fn key_order_delays_only_one_key() {
     on_each_backend(async |fixture| {
         let (topic, group) = fixture
-            .filled(0, Config::earliest().order(Order::Key))
+            .filled(0, Config::earliest().order(DeliveryOrder::Key))
             .await?;
         assert_eq!(event(0).key, event(16).key);
         publish_all(&*topic, [0, 16, 1]).await?;
@@ -693,7 +699,9 @@ fn panic_is_a_failure() {
 #[test]
 fn expired_lease_fences_ack() {
     on_each_backend(async |fixture| {
-        let config = Config::earliest().order(Order::Shared).lease(millis(50));
+        let config = Config::earliest()
+            .order(DeliveryOrder::Shared)
+            .lease(millis(50));
         let (_topic, group) = fixture
             .filled(1, config.retry(RetryPolicy::unlimited()))
             .await?;
@@ -1015,7 +1023,7 @@ fn replay_redelivers_all_partitions() {
 fn lag_follows_oldest_unacked() {
     on_each_backend(async |fixture| {
         let (_topic, group) = fixture
-            .filled(5, Config::earliest().order(Order::Shared))
+            .filled(5, Config::earliest().order(DeliveryOrder::Shared))
             .await?;
         assert_eq!(group.lag_async().await?, 5);
         let mut consumer = group.consumer("m")?;

@@ -10,7 +10,7 @@ use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::stats::RedriveRefusal;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::{Clock, SystemClock, Timestamp};
-use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, RecvError, StartAt};
+use ringlog::{Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, RecvError, StartAt};
 use ringlog::{Subscription, TopicConfig};
 use serde_json::Value;
 
@@ -415,7 +415,7 @@ fn redelivered_record_is_dead_lettered_once() {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
         let start = async |name| {
-            let config = GroupConfig::earliest().order(Order::Shared);
+            let config = GroupConfig::earliest().order(DeliveryOrder::Shared);
             Process::with(&server.url(), settings(name), keyed(1), config).await
         };
         let (a, b) = (start("a").await?, start("b").await?);
@@ -853,7 +853,9 @@ fn new_owner_redrives_a_dead_letter_above_a_waiting_record() {
         let server = Server::start();
         let start = async |name| {
             let retry = ringlog::RetryPolicy::fixed(2, millis(3_600_000));
-            let config = GroupConfig::earliest().order(Order::Shared).retry(retry);
+            let config = GroupConfig::earliest()
+                .order(DeliveryOrder::Shared)
+                .retry(retry);
             Process::with(&server.url(), settings(name), keyed(1), config).await
         };
         let (a, b) = (start("a").await?, start("b").await?);

@@ -8,7 +8,7 @@ use ringlog::error::StorageErrorKind;
 use ringlog::jetstream::RemoteTopic;
 use ringlog::stats::PartitionStatus;
 use ringlog::time::Timestamp;
-use ringlog::{GroupConfig, Order, StartAt};
+use ringlog::{DeliveryOrder, GroupConfig, StartAt};
 
 use crate::nats::Server;
 use crate::support::{Admin, Event, TestResult, connect, consume, declare_group, event, keyed};
@@ -176,7 +176,7 @@ fn reused_offsets_are_reported_after_a_malformed_message() {
         publish(&topic, 0..2).await?;
 
         // These records fill the buffer, so the reader makes no request while the stream changes.
-        let config = GroupConfig::earliest().order(Order::Shared);
+        let config = GroupConfig::earliest().order(DeliveryOrder::Shared);
         let group = topic.group_async("g", config.dead_letter_undecodable());
         let mut consumer = group.await?.consumer("m")?;
         let held = [receive(&mut consumer).await?, receive(&mut consumer).await?];

@@ -197,7 +197,7 @@ fn confirmed_publish_returns_the_position_or_the_value() {
     use ringlog::error::ConfirmError;
 
     run(async {
-        let fixture = Fixture::new(keyed(1).capacity(1).block(millis(20))).await?;
+        let fixture = Fixture::new(keyed(1).capacity(1).block_when_full(millis(20))).await?;
         let topic = &fixture.topic;
         assert_eq!(topic.publish_confirmed_async(event(0)).await?, at(0, 0));
 
@@ -224,7 +224,7 @@ fn confirmed_publish_returns_the_position_or_the_value() {
 #[test]
 fn unreachable_server_fills_capacity() {
     run(async {
-        let fixture = Fixture::new(keyed(1).capacity(4).block(millis(20))).await?;
+        let fixture = Fixture::new(keyed(1).capacity(4).block_when_full(millis(20))).await?;
         let topic = &fixture.topic;
         fixture.disconnect();
         for event in events(0..4) {
@@ -308,7 +308,7 @@ fn close_confirms_records_across_server_restart() {
 #[test]
 fn output_waits_without_the_time_limit_until_its_group_is_deleted() {
     run(async {
-        let fixture = Fixture::new(keyed(1).capacity(1).block(millis(0))).await?;
+        let fixture = Fixture::new(keyed(1).capacity(1).block_when_full(millis(0))).await?;
         let input = fixture.broker.create_topic("input", keyed(1))?;
         let stage = input.group("stage", ringlog::GroupConfig::earliest())?;
         let output = stage.output(&fixture.topic)?;

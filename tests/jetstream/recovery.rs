@@ -300,7 +300,7 @@ fn error_is_cleared_after_partition_is_given_up() {
         wait_until("the partition is assigned", is_assigned).await;
         bucket.delete("g.1").await?;
         wait_until("the owner gives up", async || {
-            receipt.extend(WATCHDOG).is_err()
+            receipt.extend_lease(WATCHDOG).is_err()
         })
         .await;
 

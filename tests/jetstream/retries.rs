@@ -14,7 +14,9 @@ use ringlog::error::StorageErrorKind;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::stats::{Limit, PartitionStatus, Retry};
 use ringlog::time::{Clock, ManualClock};
-use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, Record, RetryPolicy, StartAt};
+use ringlog::{
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Record, RetryPolicy, StartAt,
+};
 use ringlog::{Subscription, TopicConfig};
 use serde_json::json;
 
@@ -212,7 +214,7 @@ impl Service {
     }
 }
 
-fn hourly(order: Order) -> GroupConfig<Event> {
+fn hourly(order: DeliveryOrder) -> GroupConfig<Event> {
     GroupConfig::earliest()
         .order(order)
         .retry(RetryPolicy::fixed(5, HOUR))
@@ -253,7 +255,7 @@ fn waiting_jobs_hold_back_no_others_and_keep_their_attempts() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let service = Service::new(&server, hourly(DeliveryOrder::Shared), zero_fails_once);
         let mut process = service.start().await?;
 
         // More records wait than `max_in_flight` or the capacity allows.
@@ -284,9 +286,11 @@ fn failing_key_holds_back_only_its_own_records() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Key), |record| match record.id {
-            0 => zero_fails_once(record),
-            _ => Ok(()),
+        let service = Service::new(&server, hourly(DeliveryOrder::Key), |record| {
+            match record.id {
+                0 => zero_fails_once(record),
+                _ => Ok(()),
+            }
         });
         let mut process = service.start().await?;
 
@@ -317,8 +321,12 @@ fn failing_key_holds_back_only_its_own_records() {
 fn new_owner_fetches_and_repeats_only_the_waiting_record() {
     const COUNT: u64 = 3000;
 
-    let filtered = hourly(Order::Key).filter(|event: &Event| event.key != 9);
-    for group in [hourly(Order::Shared), hourly(Order::Key), filtered] {
+    let filtered = hourly(DeliveryOrder::Key).filter(|event: &Event| event.key != 9);
+    for group in [
+        hourly(DeliveryOrder::Shared),
+        hourly(DeliveryOrder::Key),
+        filtered,
+    ] {
         run(async {
             let server = Server::start();
             let admin = Admin::connect(&server).await?;
@@ -361,7 +369,11 @@ fn new_owner_fetches_and_repeats_only_the_waiting_record() {
 
 #[test]
 fn backoff_continues_with_the_next_owner() {
-    for order in [Order::Shared, Order::Key, Order::Partition] {
+    for order in [
+        DeliveryOrder::Shared,
+        DeliveryOrder::Key,
+        DeliveryOrder::Partition,
+    ] {
         run(async {
             let server = Server::start();
             let admin = Admin::connect(&server).await?;
@@ -399,7 +411,7 @@ fn backoff_continues_with_the_next_owner() {
 
 #[test]
 fn postponement_continues_with_the_next_owner() {
-    for order in [Order::Key, Order::Partition] {
+    for order in [DeliveryOrder::Key, DeliveryOrder::Partition] {
         run(async {
             let server = Server::start();
             let admin = Admin::connect(&server).await?;
@@ -438,7 +450,7 @@ fn owner_that_has_not_reached_an_inherited_record_passes_its_attempts_on() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let group = hourly(Order::Key).max_in_flight(1);
+        let group = hourly(DeliveryOrder::Key).max_in_flight(1);
         let service = Service::new(&server, group, |_| Ok(()));
         let process = service.open().await?;
         store(&admin, 0..3, |id| id).await?;
@@ -498,7 +510,7 @@ fn other_process_lists_the_failed_records() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let service = Service::new(&server, hourly(DeliveryOrder::Shared), zero_fails_once);
         let (owner, operator) = (service.start().await?, service.open().await?);
         assert_eq!(operator.group.retries(0, 0, 9)?, []);
 
@@ -529,7 +541,7 @@ fn other_process_lists_the_failed_records() {
 #[test]
 fn other_process_ends_the_wait_of_a_record() {
     // Only partition order has no retry queue.
-    for order in [Order::Key, Order::Partition] {
+    for order in [DeliveryOrder::Key, DeliveryOrder::Partition] {
         run(async {
             let server = Server::start();
             let admin = Admin::connect(&server).await?;
@@ -569,7 +581,9 @@ fn owner_ends_the_wait_of_a_redriven_record() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Key), |_| Err("unavailable".into()));
+        let service = Service::new(&server, hourly(DeliveryOrder::Key), |_| {
+            Err("unavailable".into())
+        });
         let owner = service.start().await?;
         let group = &owner.group;
 
@@ -600,7 +614,7 @@ fn requests_wait_for_the_successor_of_a_failed_owner() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Key), |_| Ok(()));
+        let service = Service::new(&server, hourly(DeliveryOrder::Key), |_| Ok(()));
         let operator = service.open().await?;
         store(&admin, 0..4, |id| id).await?;
 
@@ -640,7 +654,7 @@ fn request_stays_until_its_result_is_committed() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let service = Service::new(&server, hourly(DeliveryOrder::Shared), zero_fails_once);
         let (owner, operator) = (service.start().await?, service.open().await?);
         store(&admin, 0..1, |_| 0).await?;
         service.take_calls(&owner, 1).await;
@@ -670,7 +684,7 @@ fn dead_letter_of_a_record_that_the_owner_has_not_fetched_has_its_payload() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let mut service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let mut service = Service::new(&server, hourly(DeliveryOrder::Shared), zero_fails_once);
         service.topic = keyed(1).capacity(2);
         let process = service.start().await?;
         store(&admin, 0..100, |_| 0).await?;
@@ -708,7 +722,7 @@ fn dead_letter_during_a_handover_is_left_to_the_next_owner() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let mut service = Service::new(&server, hourly(Order::Shared), |_| Ok(()));
+        let mut service = Service::new(&server, hourly(DeliveryOrder::Shared), |_| Ok(()));
         service.topic = keyed(2);
         let old = service.open().await?;
         let mut consumer = old.group.consumer("m")?;
@@ -748,7 +762,7 @@ fn dead_letter_during_a_handover_is_left_to_the_next_owner() {
 
 #[test]
 fn new_owner_lists_the_keys_of_inherited_records() {
-    for order in [Order::Shared, Order::Key] {
+    for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         run(async {
             let server = Server::start();
             let admin = Admin::connect(&server).await?;
@@ -782,7 +796,7 @@ fn new_owner_fetches_thousands_of_waiting_records_at_once_and_repeats_nothing() 
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let mut service = Service::new(&server, hourly(Order::Key), zero_fails_once);
+        let mut service = Service::new(&server, hourly(DeliveryOrder::Key), zero_fails_once);
         service.topic = keyed(1);
         let process = service.start().await?;
 
@@ -822,7 +836,7 @@ fn checkpoint_that_a_full_bucket_refuses_is_reported_and_loses_nothing() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let service = Service::new(&server, hourly(DeliveryOrder::Shared), zero_fails_once);
         let process = service.start().await?;
         let limit = |config: &mut Config| config.max_bytes = 4096;
         let unlimited = admin.update(BUCKET, limit).await?;
@@ -850,7 +864,7 @@ fn checkpoint_that_a_full_bucket_refuses_is_reported_and_loses_nothing() {
 
 #[test]
 fn waiting_records_that_the_stream_has_lost_are_counted() {
-    for order in [Order::Shared, Order::Key] {
+    for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         run(async {
             let server = Server::start();
             let admin = Admin::connect(&server).await?;
@@ -892,7 +906,7 @@ fn owner_passes_a_gap_while_an_earlier_record_waits() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let service = Service::new(&server, hourly(DeliveryOrder::Shared), zero_fails_once);
         let process = service.start().await?;
         store(&admin, 0..1, |_| 0).await?;
         service.take_calls(&process, 1).await;
@@ -926,7 +940,7 @@ fn seek_discards_the_checkpoint() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let service = Service::new(&server, hourly(DeliveryOrder::Shared), zero_fails_once);
         let process = service.start().await?;
         store(&admin, 0..10, zero_for(&[0, 5])).await?;
         service.take_calls(&process, 10).await;
@@ -947,10 +961,14 @@ fn ack_above_a_waiting_record_is_not_stored_before_an_earlier_dead_letter() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Shared), |record| match record.id {
-            2 => Err(Failure::reject("invalid")),
-            _ => zero_fails_once(record),
-        });
+        let service = Service::new(
+            &server,
+            hourly(DeliveryOrder::Shared),
+            |record| match record.id {
+                2 => Err(Failure::reject("invalid")),
+                _ => zero_fails_once(record),
+            },
+        );
         let process = service.start().await?;
         store(&admin, 0..2, zero_for(&[0])).await?;
         service.take_calls(&process, 2).await;
@@ -976,7 +994,7 @@ fn new_owner_notices_that_settled_offsets_have_been_reused() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let service = Service::new(&server, hourly(DeliveryOrder::Shared), zero_fails_once);
         let process = service.start().await?;
         store(&admin, 0..10, zero_for(&[0])).await?;
         service.take_calls(&process, 10).await;
@@ -1016,7 +1034,7 @@ fn invalid_checkpoint_only_repeats_records() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let service = Service::new(&server, hourly(Order::Shared), |_| Ok(()));
+        let service = Service::new(&server, hourly(DeliveryOrder::Shared), |_| Ok(()));
         let _idle = service.open().await?;
         store(&admin, 0..4, |_| 1).await?;
 
@@ -1040,7 +1058,7 @@ fn waiting_records_are_limited_by_their_size() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let mut service = Service::new(&server, hourly(Order::Shared), zero_fails_once);
+        let mut service = Service::new(&server, hourly(DeliveryOrder::Shared), zero_fails_once);
         service.topic = keyed(1).capacity(2);
         let process = service.open().await?;
 
@@ -1090,7 +1108,7 @@ fn failing_keys_on_a_cluster_delay_only_themselves() {
     let servers = Server::cluster(3, Cores::One);
 
     let is_failing = |event: &Event| event.key % 10 == 1;
-    let mut service = Service::new(&servers[0], hourly(Order::Key), |record| {
+    let mut service = Service::new(&servers[0], hourly(DeliveryOrder::Key), |record| {
         let is_first_of_round = record.id % PER_ROUND < KEYS;
         if record.key % 10 == 1 && is_first_of_round && record.attempt() < 3 {
             return Err("unavailable".into());

@@ -8,7 +8,7 @@ use ringlog::error::StorageErrorKind;
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::ManualClock;
-use ringlog::{Broker, Failure, Group, GroupConfig, Order, RetryPolicy, StartAt};
+use ringlog::{Broker, DeliveryOrder, Failure, Group, GroupConfig, RetryPolicy, StartAt};
 
 use crate::nats::{self, Server};
 use crate::support::*;
@@ -25,7 +25,7 @@ struct Process {
 
 impl Process {
     /// Starts a process whose group has a lease and two attempts. The topic has one partition.
-    async fn start(server: &Server, name: &'static str, order: Order) -> TestResult<Self> {
+    async fn start(server: &Server, name: &'static str, order: DeliveryOrder) -> TestResult<Self> {
         let clock = ManualClock::new();
         let broker = Broker::with_config(broker_config().clock(clock.clone()));
         let settings = settings(name).session_timeout(WATCHDOG);
@@ -67,7 +67,7 @@ async fn start_with_records(count: u64) -> TestResult<Server> {
 }
 
 /// The record hangs in `a` and then in `b`, which uses up its attempts.
-fn record_that_hangs_becomes_a_dead_letter(order: Order) {
+fn record_that_hangs_becomes_a_dead_letter(order: DeliveryOrder) {
     run(async {
         let server = start_with_records(2).await?;
         let a = Process::start(&server, "a", order).await?;
@@ -115,17 +115,17 @@ fn record_that_hangs_becomes_a_dead_letter(order: Order) {
 
 #[test]
 fn record_that_hangs_becomes_a_dead_letter_in_partition_order() {
-    record_that_hangs_becomes_a_dead_letter(Order::Partition);
+    record_that_hangs_becomes_a_dead_letter(DeliveryOrder::Partition);
 }
 
 #[test]
 fn record_that_hangs_becomes_a_dead_letter_in_shared_order() {
-    record_that_hangs_becomes_a_dead_letter(Order::Shared);
+    record_that_hangs_becomes_a_dead_letter(DeliveryOrder::Shared);
 }
 
 #[test]
 fn record_that_hangs_becomes_a_dead_letter_in_key_order() {
-    record_that_hangs_becomes_a_dead_letter(Order::Key);
+    record_that_hangs_becomes_a_dead_letter(DeliveryOrder::Key);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn consumer_that_stops_receiving_keeps_its_partition_only_while_it_is_alone() {
     run(async {
         let server = start_with_records(1).await?;
         let admin = Admin::connect(&server).await?;
-        let a = Process::start(&server, "a", Order::Partition).await?;
+        let a = Process::start(&server, "a", DeliveryOrder::Partition).await?;
         let _consumer = a.group.consumer("m")?;
         wait_until("the claim", async || a.is_owner()).await;
 
@@ -154,7 +154,7 @@ fn consumer_that_stops_receiving_keeps_its_partition_only_while_it_is_alone() {
         .await;
         assert_eq!(session().await["partitions"][0], 0);
 
-        let b = Process::start(&server, "b", Order::Partition).await?;
+        let b = Process::start(&server, "b", DeliveryOrder::Partition).await?;
         let inbox = RecordingHandler::new();
         b.group.subscribe("m", inbox.handler())?;
         wait_until("the record moves", async || inbox.len() == 1).await;
@@ -167,10 +167,10 @@ fn consumer_with_an_extended_lease_is_not_stalled() {
     run(async {
         let server = start_with_records(1).await?;
         let admin = Admin::connect(&server).await?;
-        let a = Process::start(&server, "a", Order::Partition).await?;
+        let a = Process::start(&server, "a", DeliveryOrder::Partition).await?;
         let mut consumer = a.group.consumer("m")?;
         let (_, receipt) = receive(&mut consumer).await?;
-        receipt.extend(100 * LEASE)?;
+        receipt.extend_lease(100 * LEASE)?;
 
         let mut heartbeats = Vec::new();
         wait_until("three heartbeats", async || {
@@ -193,7 +193,7 @@ fn consumer_with_an_extended_lease_is_not_stalled() {
 fn attempts_survive_a_restart_but_not_a_seek() {
     run(async {
         let server = start_with_records(3).await?;
-        let a = Process::start(&server, "a", Order::Partition).await?;
+        let a = Process::start(&server, "a", DeliveryOrder::Partition).await?;
         let mut consumer = a.group.consumer("m")?;
         let (_, receipt) = receive(&mut consumer).await?;
         receipt.nack(Failure::retry_after(LEASE, "no"))?;
@@ -201,7 +201,7 @@ fn attempts_survive_a_restart_but_not_a_seek() {
         let _ = a.broker.close_async().await;
 
         // The record comes alone, so that its failure is not blamed on the others.
-        let b = Process::start(&server, "b", Order::Partition).await?;
+        let b = Process::start(&server, "b", DeliveryOrder::Partition).await?;
         let mut consumer = b.group.consumer("m")?;
         b.clock.advance(LEASE);
         let batch = consumer.recv_async(3).await?;

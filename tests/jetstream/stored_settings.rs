@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ringlog::error::StorageErrorKind;
-use ringlog::{Broker, Error, Group, GroupConfig, Order, RetryPolicy};
+use ringlog::{Broker, DeliveryOrder, Error, Group, GroupConfig, RetryPolicy};
 
 use crate::nats::{self, Server};
 use crate::support::*;
@@ -45,7 +45,7 @@ fn stored_settings_apply_unless_a_process_declares_others() {
     run(async {
         let server = Server::start();
         let default = GroupConfig::earliest;
-        let shared = || default().order(Order::Shared);
+        let shared = || default().order(DeliveryOrder::Shared);
         let attempts = |count| shared().retry(RetryPolicy::immediate(count));
 
         assert_eq!(count_attempts(&server, attempts(30)).await?, 30);
@@ -74,22 +74,22 @@ fn order_changes_only_without_a_backlog_or_on_request() {
         };
 
         declare(&server, GroupConfig::earliest()).await?.1?;
-        declare(&server, ordered(Order::Key)).await?.1?;
+        declare(&server, ordered(DeliveryOrder::Key)).await?.1?;
         let stored = admin.entry("g.settings").await?;
 
         publish_one(&server).await?;
-        let (broker, refused) = declare(&server, ordered(Order::Shared)).await?;
+        let (broker, refused) = declare(&server, ordered(DeliveryOrder::Shared)).await?;
         assert_eq!(storage_kind(refused), StorageErrorKind::SettingsMismatch);
         assert_eq!(admin.entry("g.settings").await?, stored);
-        assert_eq!(stored_order(&broker), Some(Order::Key));
+        assert_eq!(stored_order(&broker), Some(DeliveryOrder::Key));
 
         // This setting is valid only with the inherited order.
         let limited = GroupConfig::earliest().max_waiting(10);
         declare(&server, limited).await?.1?;
 
-        let replacing = ordered(Order::Shared).replace_stored_settings();
+        let replacing = ordered(DeliveryOrder::Shared).replace_stored_settings();
         declare(&server, replacing).await?.1?;
-        assert_eq!(stored_order(&broker), Some(Order::Shared));
+        assert_eq!(stored_order(&broker), Some(DeliveryOrder::Shared));
         Ok(())
     });
 }
@@ -119,7 +119,7 @@ fn second_declaration_in_a_process_is_compared_with_the_first_and_stores_nothing
 #[test]
 fn limits_that_a_checkpoint_could_not_hold_are_rejected() {
     run(async {
-        let shared = || GroupConfig::earliest().order(Order::Shared);
+        let shared = || GroupConfig::earliest().order(DeliveryOrder::Shared);
 
         let server = Server::start();
         let admin = Admin::connect(&server).await?;

@@ -85,7 +85,7 @@ pub(crate) fn keyed(partitions: u32) -> TopicConfig<Event> {
     TopicConfig::<Event>::new()
         .partitions(partitions)
         .key(|event| &event.key)
-        .block(WATCHDOG)
+        .block_when_full(WATCHDOG)
 }
 
 /// Polls `condition` until it is true.

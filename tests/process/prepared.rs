@@ -177,7 +177,8 @@ fn reserve_and_for_each_allocate_nothing_even_if_they_sleep() -> Result<(), ring
 
     let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
     let config = TopicConfig::new().capacity(CAPACITY).factory(new_buffer);
-    let (topic, mut producer) = broker.create_single_producer("t", config.block(Duration::MAX))?;
+    let (topic, mut producer) =
+        broker.create_single_producer("t", config.block_when_full(Duration::MAX))?;
     let group = topic.group("g", GroupConfig::earliest())?;
     let consumer = group.consumer("m")?;
 

@@ -73,7 +73,9 @@ pub(crate) fn file(setup: &Setup) -> Sample {
 
 fn open(directory: &Path) -> (Broker, Topic<Vec<u8>>) {
     let broker = Broker::open(directory).unwrap();
-    let config = TopicConfig::new().durable_with(RawBytes).block(WATCHDOG);
+    let config = TopicConfig::new()
+        .durable_with(RawBytes)
+        .block_when_full(WATCHDOG);
     let topic = broker.create_topic("topic", config).unwrap();
     (broker, topic)
 }
@@ -124,7 +126,9 @@ pub(crate) fn flights(setup: &Setup, codec: impl Codec<Departure> + Copy) -> Sam
     let directory = directory();
     let open = || {
         let broker = Broker::open(directory.path()).unwrap();
-        let config = TopicConfig::new().durable_with(codec).block(WATCHDOG);
+        let config = TopicConfig::new()
+            .durable_with(codec)
+            .block_when_full(WATCHDOG);
         let topic = broker.create_topic("flights", config).unwrap();
         (broker, topic)
     };
@@ -180,7 +184,7 @@ pub(crate) fn confirm_beside(setup: &Setup, neighbors: Neighbors) -> Sample {
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         if neighbors == Neighbors::Saturated {
-            let config = config.block(WATCHDOG).max_disk_bytes(256 << 20);
+            let config = config.block_when_full(WATCHDOG).max_disk_bytes(256 << 20);
             let busy = broker.create_topic("busy", config).unwrap();
             let is_done = &is_done;
 

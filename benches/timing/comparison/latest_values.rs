@@ -149,7 +149,9 @@ fn publish_each(producer: &mut Producer<Quote>, numbers: Range<u64>) {
 
 pub(crate) fn ringlog(setup: &Setup, reader: Reader) -> Sample {
     let broker = Broker::new();
-    let config = TopicConfig::new().capacity(setup.capacity).block(WATCHDOG);
+    let config = TopicConfig::new()
+        .capacity(setup.capacity)
+        .block_when_full(WATCHDOG);
     let (topic, producer) = broker.create_single_producer("quotes", config).unwrap();
     let mut producer = CachePadded::new(producer);
 

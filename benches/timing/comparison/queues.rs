@@ -102,7 +102,9 @@ impl Drop for CloseFlag {
 
 pub(crate) mod ringlog {
     use ::ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
-    use ::ringlog::{Batch, Broker, Group, GroupConfig, Order, Producer, Topic, TopicConfig};
+    use ::ringlog::{
+        Batch, Broker, DeliveryOrder, Group, GroupConfig, Producer, Topic, TopicConfig,
+    };
 
     use super::*;
 
@@ -229,7 +231,7 @@ pub(crate) mod ringlog {
         let capacity = setup.capacity / setup.partitions as usize;
         let mut topic = TopicConfig::new()
             .capacity(capacity)
-            .block(WATCHDOG)
+            .block_when_full(WATCHDOG)
             .retention(options.retention);
         if setup.partitions > 1 {
             topic = topic
@@ -254,8 +256,8 @@ pub(crate) mod ringlog {
                     (own_group, settings.after(["group0", "group1"]))
                 }
                 Receivers::FanOut(_) | Receivers::Diamond => (own_group, settings),
-                Receivers::Competing(_) => ("group".into(), settings.order(Order::Shared)),
-                Receivers::ByKey { .. } => ("group".into(), settings.order(Order::Key)),
+                Receivers::Competing(_) => ("group".into(), settings.order(DeliveryOrder::Shared)),
+                Receivers::ByKey { .. } => ("group".into(), settings.order(DeliveryOrder::Key)),
             };
 
             let config = MemberConfig::new(format!("member{index}"));

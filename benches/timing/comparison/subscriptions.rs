@@ -60,7 +60,9 @@ pub(crate) fn ringlog(setup: &Setup, uses_publish_batch: bool) -> Sample {
     let batch = &RefCell::new(Vec::new());
     let broker = Broker::with_config(BrokerConfig::new().executor(Pool::new(THREADS).unwrap()));
     run(setup, |index, mut subscriber| {
-        let config = TopicConfig::new().capacity(setup.capacity).block(WATCHDOG);
+        let config = TopicConfig::new()
+            .capacity(setup.capacity)
+            .block_when_full(WATCHDOG);
         let topic = broker.create_topic(&index.to_string(), config).unwrap();
         let subscription = topic.subscribe(move |record| {
             subscriber.handle(&record);

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::{FutureExt, StreamExt};
 use ringlog::config::MemberConfig;
-use ringlog::{Broker, Consumer, GroupConfig, Order, Topic, TopicConfig};
+use ringlog::{Broker, Consumer, DeliveryOrder, GroupConfig, Topic, TopicConfig};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
@@ -133,12 +133,12 @@ pub(crate) fn open(setup: &Setup) -> (Broker, Topic<Payload>, Vec<Consumer<Paylo
     let config = TopicConfig::new()
         .partitions(setup.partitions)
         .capacity(setup.capacity)
-        .block(WATCHDOG);
+        .block_when_full(WATCHDOG);
     let topic = broker.create_topic("topic", config).unwrap();
 
     let order = match setup.receivers {
-        Receivers::FanOut(_) => Order::Partition,
-        Receivers::Competing(_) => Order::Shared,
+        Receivers::FanOut(_) => DeliveryOrder::Partition,
+        Receivers::Competing(_) => DeliveryOrder::Shared,
         Receivers::Diamond | Receivers::ByKey { .. } => unreachable!("only threads run these"),
     };
     let consumers = Vec::from_iter((0..setup.receivers.count()).map(|index| {

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use ringlog::config::RetentionPolicy;
 use ringlog::future::OwnedRecord;
-use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, RetryPolicy, Topic, TopicConfig};
+use ringlog::{
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, RetryPolicy, Topic, TopicConfig,
+};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
@@ -49,12 +51,14 @@ impl Webhooks {
             .retention(RetentionPolicy::Unacked)
             .max_disk_bytes(MAX_DISK_BYTES)
             .key(|event| &event.customer)
-            .block(Duration::from_secs(1));
+            .block_when_full(Duration::from_secs(1));
         let events = broker.create_topic("events", config)?;
 
         // In key order, a customer whose endpoint is down delays no other customer, until
         // `max_waiting` events are waiting.
-        let config = GroupConfig::earliest().order(Order::Key).retry(RETRY);
+        let config = GroupConfig::earliest()
+            .order(DeliveryOrder::Key)
+            .retry(RETRY);
         let group = events.group("webhooks", config)?;
 
         Ok(Self { events, group })

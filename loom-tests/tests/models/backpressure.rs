@@ -124,7 +124,9 @@ fn publisher_and_consumer_alternate() {
 fn prepared_producer_against_two_acks() {
     check(2, [[0, 1]], || {
         let fixture = Fixture::new(capacity(1));
-        let config = TopicConfig::new().capacity(1).block(Duration::MAX);
+        let config = TopicConfig::new()
+            .capacity(1)
+            .block_when_full(Duration::MAX);
         let (topic, mut producer) = fixture
             .broker
             .create_single_producer("prepared", config.factory(|| u64::MAX))

@@ -10,7 +10,7 @@ use ringlog::durable::MemoryStore;
 use ringlog::executor::{Step, Task};
 use ringlog::time::Timestamp;
 use ringlog::{
-    Consumer, Failure, GroupConfig, Order, Overflow, Position, StartAt, TopicConfig,
+    Consumer, DeliveryOrder, Failure, GroupConfig, Overflow, Position, StartAt, TopicConfig,
     preemption_point,
 };
 
@@ -474,7 +474,7 @@ fn new_group_against_erasing_of_a_saved_group_with_its_name() {
 fn second_declaration_against_deletion() {
     check(2, [false, true], || {
         let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(4));
-        let shared = start_at(StartAt::Earliest).order(Order::Shared);
+        let shared = start_at(StartAt::Earliest).order(DeliveryOrder::Shared);
         let _stored = fixture.topic.group("first", shared).unwrap();
         run_until_idle(&mut writer);
 

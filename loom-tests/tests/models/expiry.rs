@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringlog::{Consumer, Group, Order, StartAt};
+use ringlog::{Consumer, DeliveryOrder, Group, StartAt};
 
 use crate::fixture::{Fixture, Payload, capacity, consume_all, start_at};
 use crate::harness::{check, race};
@@ -13,7 +13,7 @@ const MAX_AGE: Duration = Duration::from_secs(10);
 /// The topic has room for two records. It also holds record 2, which is waiting.
 fn settled_behind_expired() -> (Fixture, Group<Payload>, Consumer<Payload>) {
     let fixture = Fixture::new(capacity(2).max_age(MAX_AGE));
-    let config = start_at(StartAt::Earliest).order(Order::Shared);
+    let config = start_at(StartAt::Earliest).order(DeliveryOrder::Shared);
     let (group, mut consumer) = fixture.consumer_with("group", config);
 
     fixture.publish(0);

@@ -147,7 +147,9 @@ pub(crate) enum Producers {
 
 /// Returns the settings of a topic whose publishers wait without a timeout.
 pub(crate) fn capacity(capacity: usize) -> TopicConfig<Payload> {
-    TopicConfig::new().capacity(capacity).block(Duration::MAX)
+    TopicConfig::new()
+        .capacity(capacity)
+        .block_when_full(Duration::MAX)
 }
 
 /// Returns the settings of a group that retries at once, and reads the payload of a dead letter.

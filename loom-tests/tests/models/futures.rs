@@ -15,7 +15,9 @@ use loom::sync::atomic::AtomicBool;
 use loom::sync::atomic::Ordering::{Acquire, Release};
 use ringlog::PublishErrorKind::{Cancelled, Closed};
 use ringlog::executor::{Sleep, Step, Task};
-use ringlog::{CancellationToken, Consumer, Group, Order, PublishError, RecvError, StartAt};
+use ringlog::{
+    CancellationToken, Consumer, DeliveryOrder, Group, PublishError, RecvError, StartAt,
+};
 
 use crate::fixture::{
     Fixture, Payload, Producers, capacity, consume, consume_all, run_until_idle, start_at,
@@ -415,7 +417,7 @@ fn dropped_publish_leaves_the_wake_up_to_another() {
 fn dropped_recv_leaves_the_wake_up_to_another_member() {
     check(2, ready_or_woken(Ok(0)), || {
         let fixture = Fixture::new(capacity(1));
-        let config = start_at(StartAt::Earliest).order(Order::Shared);
+        let config = start_at(StartAt::Earliest).order(DeliveryOrder::Shared);
         let (group, mut first) = fixture.consumer_with("group", config);
         let mut second = group.consumer("second").unwrap();
         let dropped = AsyncTask::pending(receive(&mut first));
@@ -434,7 +436,7 @@ fn dropped_recv_leaves_the_wake_up_to_another_member() {
 fn dropped_recv_leaves_a_nacked_record_to_another_member() {
     check(2, ready_or_woken(Ok(0)), || {
         let fixture = Fixture::new(capacity(1));
-        let config = start_at(StartAt::Earliest).order(Order::Shared);
+        let config = start_at(StartAt::Earliest).order(DeliveryOrder::Shared);
         let (group, mut failing) = fixture.consumer_with("group", config);
         let [mut first, mut second] = ["a", "b"].map(|name| group.consumer(name).unwrap());
         fixture.publish(0);

@@ -3,7 +3,7 @@
 //! The watchdog runs only in the models that name it, so it cannot make up for a wake-up that the
 //! others lose. A future that is never run again stands for a suspended member.
 
-use ringlog::{Consumer, Group, GroupConfig, Order, StartAt};
+use ringlog::{Consumer, DeliveryOrder, Group, GroupConfig, StartAt};
 
 use crate::fixture::{Fixture, Payload, capacity, start_at};
 use crate::futures::{AsyncTask, Watchdog};
@@ -20,7 +20,9 @@ fn members<const N: usize>(
     fixture: &Fixture,
     config: GroupConfig<Payload>,
 ) -> (Group<Payload>, [Consumer<Payload>; N]) {
-    let group = fixture.topic.group("group", config.order(Order::Shared));
+    let group = fixture
+        .topic
+        .group("group", config.order(DeliveryOrder::Shared));
     let group = group.unwrap();
     let consumers = std::array::from_fn(|index| group.consumer(format!("m{index}")).unwrap());
 

@@ -2,7 +2,7 @@
 //! committed it and no reader borrows it.
 
 use ringlog::config::RetentionPolicy;
-use ringlog::{Order, StartAt, TopicConfig};
+use ringlog::{DeliveryOrder, StartAt, TopicConfig};
 
 use crate::fixture::{
     Fixture, LEASE, Payload, Producers, capacity, consume, consume_all, ids, start_at,
@@ -117,7 +117,7 @@ fn age_expiry_against_a_reader_that_begins_to_borrow() {
 fn seek_against_a_reader_that_moves_its_hazard_offset() {
     check(2, [0, 1], || {
         let fixture = Fixture::new(eager(2).key_with(Payload::id));
-        let config = start_at(StartAt::Earliest).order(Order::Key);
+        let config = start_at(StartAt::Earliest).order(DeliveryOrder::Key);
         let (group, mut consumer) = fixture.consumer_with("group", config);
         fixture.publish_batch([0, 1]);
         let (batch, _) = race(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringlog::{Consumer, Failure, Group, GroupConfig, Order, RetryPolicy, StartAt};
+use ringlog::{Consumer, DeliveryOrder, Failure, Group, GroupConfig, RetryPolicy, StartAt};
 
 use crate::fixture::{Fixture, Payload, capacity, consume, consume_all, start_at};
 use crate::harness::{Memory, check, race};
@@ -12,7 +12,7 @@ const BACKOFF: Duration = Duration::from_secs(1);
 /// Creates the group `first`, which clones the records that wait for a retry.
 fn retrying(fixture: &Fixture) -> (Group<Payload>, Consumer<Payload>) {
     let config = GroupConfig::earliest()
-        .order(Order::Shared)
+        .order(DeliveryOrder::Shared)
         .max_waiting(4)
         .retry(RetryPolicy::fixed(5, BACKOFF));
 

@@ -9,13 +9,13 @@ use loom::sync::atomic::AtomicU64;
 use loom::sync::atomic::Ordering::Relaxed;
 use ringlog::config::MemberConfig;
 use ringlog::executor::Task;
-use ringlog::{Batch, Consumer, Group, Order, Record, RecvError, StartAt};
+use ringlog::{Batch, Consumer, DeliveryOrder, Group, Record, RecvError, StartAt};
 
 use crate::fixture::{Fixture, Payload, capacity, consume, run_until_idle, start_at};
 use crate::harness::{check, race, race3};
 
 /// Returns a group with two consumers. The key of a payload is the last digit of its id.
-fn two_members(order: Order) -> (Fixture, Group<Payload>, [Consumer<Payload>; 2]) {
+fn two_members(order: DeliveryOrder) -> (Fixture, Group<Payload>, [Consumer<Payload>; 2]) {
     let fixture = Fixture::new(capacity(2).key_with(|payload| payload.id() % 10));
     let (group, first) = fixture.consumer_with("group", start_at(StartAt::Earliest).order(order));
     let mut second = group.consumer("second").unwrap();
@@ -31,7 +31,7 @@ fn receive(consumer: &mut Consumer<Payload>) -> u64 {
 #[test]
 fn two_members_against_publish() {
     check(1, [(0, 1), (1, 0)], || {
-        let (fixture, _group, [mut a, mut b]) = two_members(Order::Shared);
+        let (fixture, _group, [mut a, mut b]) = two_members(DeliveryOrder::Shared);
         let take = |consumer: &mut Consumer<_>| consumer.recv(1).unwrap().detach();
         let (a, b, ()) = race3(
             || take(&mut a),
@@ -45,7 +45,7 @@ fn two_members_against_publish() {
 #[test]
 fn sleep_against_nack() {
     check(2, [0], || {
-        let (fixture, _group, [mut a, mut b]) = two_members(Order::Shared);
+        let (fixture, _group, [mut a, mut b]) = two_members(DeliveryOrder::Shared);
         fixture.publish(0);
         let receipt = a.try_recv(1).unwrap().detach();
         race(|| receive(&mut b), || receipt.nack("failed").unwrap()).0
@@ -55,7 +55,7 @@ fn sleep_against_nack() {
 #[test]
 fn sleep_against_leave() {
     check(2, [0], || {
-        let (fixture, _group, [mut a, mut b]) = two_members(Order::Shared);
+        let (fixture, _group, [mut a, mut b]) = two_members(DeliveryOrder::Shared);
         fixture.publish(0);
         let _receipt = a.try_recv(1).unwrap().detach();
         race(|| receive(&mut b), || drop(a)).0
@@ -66,7 +66,7 @@ fn sleep_against_leave() {
 #[test]
 fn sleep_against_close_and_last_ack() {
     check(1, [true], || {
-        let (fixture, _group, [mut a, mut b]) = two_members(Order::Shared);
+        let (fixture, _group, [mut a, mut b]) = two_members(DeliveryOrder::Shared);
         fixture.publish(0);
         let receipt = a.try_recv(1).unwrap().detach();
         race3(
@@ -81,7 +81,7 @@ fn sleep_against_close_and_last_ack() {
 #[test]
 fn sleep_against_ack_that_frees_a_key() {
     check(2, [10], || {
-        let (fixture, _group, [mut a, mut b]) = two_members(Order::Key);
+        let (fixture, _group, [mut a, mut b]) = two_members(DeliveryOrder::Key);
         fixture.publish_batch([0, 10]);
         let receipt = a.try_recv(1).unwrap().detach();
         race(|| receive(&mut b), || receipt.ack().unwrap()).0
@@ -92,7 +92,7 @@ fn sleep_against_ack_that_frees_a_key() {
 #[test]
 fn sleep_against_publish_and_ack_of_one_key() {
     check(1, [10], || {
-        let (fixture, _group, [mut a, mut b]) = two_members(Order::Key);
+        let (fixture, _group, [mut a, mut b]) = two_members(DeliveryOrder::Key);
         fixture.publish(0);
         let receipt = a.try_recv(1).unwrap().detach();
         race3(
@@ -108,7 +108,7 @@ fn sleep_against_publish_and_ack_of_one_key() {
 #[test]
 fn two_members_admit_one_key() {
     check(2, [[1, 0], [0, 1]], || {
-        let (fixture, _group, [mut a, mut b]) = two_members(Order::Key);
+        let (fixture, _group, [mut a, mut b]) = two_members(DeliveryOrder::Key);
         fixture.publish_batch([0, 10]);
         let (a, b) = race(
             || a.try_recv(2).ok().map(Batch::detach),
@@ -153,9 +153,10 @@ fn blocked_publisher_against_ack_that_acquires_the_next_record() {
 fn blocked_publisher_against_ack(member: fn() -> MemberConfig) {
     check(2, [2], move || {
         let (fixture, resume) = (Fixture::new(capacity(2)), Arc::new(Notify::new()));
-        let group = fixture
-            .topic
-            .group("group", start_at(StartAt::Earliest).order(Order::Shared));
+        let group = fixture.topic.group(
+            "group",
+            start_at(StartAt::Earliest).order(DeliveryOrder::Shared),
+        );
         let mut task = waiting_handler(&fixture, &group.unwrap(), member(), resume.clone());
         fixture.publish_batch([0, 1]);
         race(
@@ -171,7 +172,7 @@ fn blocked_publisher_against_ack(member: fn() -> MemberConfig) {
 fn sleep_against_ack_of_a_prefetched_record_that_frees_a_key() {
     check(2, [0, 10], || {
         let fixture = Fixture::new(capacity(4).key_with(|payload| payload.id() % 10));
-        let config = start_at(StartAt::Earliest).order(Order::Key);
+        let config = start_at(StartAt::Earliest).order(DeliveryOrder::Key);
         let ((group, mut consumer), resume) = (
             fixture.consumer_with("group", config),
             Arc::new(Notify::new()),
@@ -189,7 +190,7 @@ fn sleep_against_ack_of_a_prefetched_record_that_frees_a_key() {
 /// The handler has borrowed the second record, which exactly one of the members must get.
 #[test]
 fn acquire_against_ack_that_acquires_the_next_record() {
-    for order in [Order::Shared, Order::Key] {
+    for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         check(2, [None, Some(0), Some(1)], move || {
             let config = capacity(4).key_with(|payload| payload.id() % 10);
             let fixture = Fixture::new(config);
@@ -229,7 +230,7 @@ fn two_advancing_members_against_pause() {
 
     check(2, [4, 5, 6], || {
         let fixture = Fixture::new(capacity(8));
-        let config = start_at(StartAt::Earliest).order(Order::Shared);
+        let config = start_at(StartAt::Earliest).order(DeliveryOrder::Shared);
         let group = fixture.topic.group("group", config).unwrap();
 
         let (sender, handled) = mpsc::channel();
@@ -273,7 +274,7 @@ fn two_advancing_members_against_each_others_keys() {
 
     check(2, [false, true], || {
         let fixture = Fixture::new(capacity(8).key_with(|payload| payload.id() % KEYS));
-        let config = start_at(StartAt::Earliest).order(Order::Key);
+        let config = start_at(StartAt::Earliest).order(DeliveryOrder::Key);
         let group = fixture.topic.group("group", config).unwrap();
 
         let next_ids = Arc::new(Vec::from_iter((0..KEYS).map(AtomicU64::new)));

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use ringlog::{Consumer, Failure, Order, RecvError, StartAt};
+use ringlog::{Consumer, DeliveryOrder, Failure, RecvError, StartAt};
 
 use crate::fixture::{Fixture, Payload, capacity, consume, consume_all, start_at};
 use crate::harness::{Memory, check, race, race3};
 
-fn stage(fixture: &Fixture, order: Order, upstream: &[&str]) -> Consumer<Payload> {
+fn stage(fixture: &Fixture, order: DeliveryOrder, upstream: &[&str]) -> Consumer<Payload> {
     let config = start_at(StartAt::Earliest)
         .order(order)
         .after(upstream.iter().copied());
@@ -15,7 +15,7 @@ fn stage(fixture: &Fixture, order: Order, upstream: &[&str]) -> Consumer<Payload
 }
 
 /// Reading the memory is a data race unless the stage's receive follows both commits.
-fn join_against_commits(order: Order) {
+fn join_against_commits(order: DeliveryOrder) {
     check(1, [false, true], move || {
         let fixture = Fixture::new(capacity(2));
         let [mut left, mut right] = ["left", "right"].map(|name| fixture.consumer(name).1);
@@ -43,12 +43,12 @@ fn join_against_commits(order: Order) {
 
 #[test]
 fn join_on_the_fast_path_against_commits() {
-    join_against_commits(Order::Partition);
+    join_against_commits(DeliveryOrder::Partition);
 }
 
 #[test]
 fn join_under_the_lock_against_commits() {
-    join_against_commits(Order::Shared);
+    join_against_commits(DeliveryOrder::Shared);
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn sleeping_stage_against_commit() {
     check(2, [(vec![0], false), (vec![0], true)], || {
         let fixture = Fixture::new(capacity(2));
         let (_group, mut upstream) = fixture.consumer("first");
-        let mut stage = stage(&fixture, Order::Partition, &["first"]);
+        let mut stage = stage(&fixture, DeliveryOrder::Partition, &["first"]);
         fixture.publish(0);
         let commit = || consume(upstream.try_recv(1).unwrap());
         (
@@ -71,7 +71,7 @@ fn stage_against_dead_letter() {
     check(2, [(vec![], vec![1]), (vec![1], vec![])], || {
         let fixture = Fixture::new(capacity(2));
         let (_group, mut upstream) = fixture.consumer("first");
-        let mut stage = stage(&fixture, Order::Partition, &["first"]);
+        let mut stage = stage(&fixture, DeliveryOrder::Partition, &["first"]);
         fixture.publish_batch(0..2);
         let reject = || {
             upstream
@@ -94,7 +94,7 @@ fn stage_against_replay_of_a_dead_letter() {
     check(2, [0, 1], || {
         let fixture = Fixture::new(capacity(2));
         let (group, mut upstream) = fixture.consumer("first");
-        let mut stage = stage(&fixture, Order::Partition, &["first"]);
+        let mut stage = stage(&fixture, DeliveryOrder::Partition, &["first"]);
         fixture.publish(0);
         upstream
             .try_recv(1)
@@ -121,7 +121,7 @@ fn sleeping_stage_against_the_last_upstream_member_leaving() {
     check(2, [true], || {
         let fixture = Fixture::new(capacity(2));
         let (_group, upstream) = fixture.consumer("first");
-        let mut stage = stage(&fixture, Order::Partition, &["first"]);
+        let mut stage = stage(&fixture, DeliveryOrder::Partition, &["first"]);
         fixture.publish(0);
         let _ = fixture.broker.close_timeout(Duration::ZERO);
         race(|| drop(upstream), || stage.recv(1).unwrap_err()).1 == RecvError::Closed

@@ -103,7 +103,7 @@ fn wait_against_catching_up_and_stop() {
         let (table, _changes, mut handler) = start(&fixture);
 
         let read = || {
-            table.wait_until_caught_up(Duration::MAX).unwrap();
+            table.wait_until_loaded(Duration::MAX).unwrap();
             table.get(&KEY).map(|payload| payload.id())
         };
         let (found, _) = race(read, move || handler.poll(None));
@@ -119,7 +119,7 @@ fn wait_against_stop_without_catching_up() {
         fixture.publish(0);
         let (table, _changes, handler) = start(&fixture);
 
-        let wait = || table.wait_until_caught_up(Duration::MAX);
+        let wait = || table.wait_until_loaded(Duration::MAX);
         let (result, ()) = race(wait, || drop(handler));
 
         assert!(matches!(result, Err(Error::Closed)));

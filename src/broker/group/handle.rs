@@ -29,7 +29,7 @@ use crate::stats::{DeliveryState, Diagnosis, GroupStats, RedriveReport};
 /// A consumer group: a set of members that share one offset in each partition of a topic.
 ///
 /// By default, every group receives every record, and each partition is assigned to one member,
-/// which receives its records in order and at least once; see [`Order`](crate::Order) for the
+/// which receives its records in order and at least once; see [`DeliveryOrder`](crate::DeliveryOrder) for the
 /// alternatives. Members can join and leave at any time.
 ///
 /// A group lives until it is [deleted](Self::delete), even if it has no members and all handles

@@ -30,7 +30,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # let broker = Broker::new();
     /// let events = broker.create_topic("events", TopicConfig::<String>::new().key(|name| name))?;
     /// let config = GroupConfig::earliest()
-    ///     .order(Order::Key)
+    ///     .order(DeliveryOrder::Key)
     ///     .retry(RetryPolicy::fixed(5, Duration::from_secs(3600)));
     /// let webhooks = events.group("webhooks", config)?;
     /// let mut consumer = webhooks.consumer("worker")?;

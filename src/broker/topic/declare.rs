@@ -15,7 +15,7 @@ use crate::driver::record::Record;
 use crate::error::{Error, Failure};
 use crate::group::{GroupList, GroupSettings, GroupState, StoredSettings, TopicLogs};
 use crate::log::LogConfig;
-use crate::policy::{Order, RetryPolicy, WhenFull};
+use crate::policy::{DeliveryOrder, RetryPolicy, WhenFull};
 
 /// The default `max_waiting` on a topic whose waiting records are read again from its storage.
 const DEFAULT_STORED_MAX_WAITING: u64 = 65_536;
@@ -312,7 +312,7 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
         upstream: upstream.into(),
         ..config.settings
     };
-    if settings.window.order == Order::Key {
+    if settings.window.order == DeliveryOrder::Key {
         settings.hash_keys = router.hash_keys();
         let reason = "key order needs a topic with a key function";
         Error::require(settings.hash_keys.is_some(), "order", reason)?;

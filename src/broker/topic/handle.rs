@@ -142,7 +142,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
 
     /// Publishes a record and returns its position.
     ///
-    /// If the partition is full, this waits for as long as [`TopicConfig::block`] allows. A
+    /// If the partition is full, this waits for as long as [`TopicConfig::block_when_full`] allows. A
     /// [halt](crate::GroupConfig::halt_on_failure) can end that wait at once. A publish may drop
     /// the value of the old record whose slot it reuses.
     ///
@@ -170,7 +170,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # Ok::<(), Error>(())
     /// ```
     ///
-    /// [`TopicConfig::block`]: crate::TopicConfig::block
+    /// [`TopicConfig::block_when_full`]: crate::TopicConfig::block_when_full
     #[inline]
     pub fn publish(&self, value: T) -> Result<Position, PublishError<T>> {
         self.publish_timeout(value, Duration::MAX)
@@ -520,13 +520,13 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # Examples
     ///
     /// ```
-    /// use ringlog::{Broker, GroupConfig, Order, TopicConfig};
+    /// use ringlog::{Broker, GroupConfig, DeliveryOrder, TopicConfig};
     /// use std::thread;
     /// use std::time::Duration;
     ///
     /// let broker = Broker::new();
     /// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
-    /// let pool = jobs.group("pool", GroupConfig::earliest().order(Order::Shared))?;
+    /// let pool = jobs.group("pool", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
     ///
     /// let mut workers = Vec::new();
     /// for name in ["first", "second"] {
@@ -609,7 +609,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// Publishes a record as [`publish`](Self::publish) does, but suspends the task while the
     /// partition is full.
     ///
-    /// The wait is limited by [`TopicConfig::block`](crate::TopicConfig::block), which is 30
+    /// The wait is limited by [`TopicConfig::block_when_full`](crate::TopicConfig::block_when_full), which is 30
     /// seconds by default. About once in 1,024 records, a publish yields to other tasks first even
     /// if it need not wait, so that a loop of publishes cannot starve them.
     ///

@@ -14,14 +14,14 @@ use crate::durable::format::{
 };
 use crate::durable::retries::Decoder;
 use crate::log::ClockReading;
-use crate::policy::{Order, RetryPolicy};
+use crate::policy::{DeliveryOrder, RetryPolicy};
 use crate::position::LogStart;
 
 /// The rows of a group in one partition, and what it resumes with. The log is short, so that a
 /// filter does not need much memory.
 #[derive(Deserialize)]
 struct Restart {
-    order: Order,
+    order: DeliveryOrder,
     has_filter: bool,
     log: Range<u16>,
     committed: u16,

@@ -1,7 +1,7 @@
 //! A crash uses no attempt, whether or not a record has caused it.
 
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Failure, GroupConfig, Order, RetryPolicy};
+use ringlog::{DeliveryOrder, Failure, GroupConfig, RetryPolicy};
 
 use super::{config, simulator_on, store};
 use crate::support::*;
@@ -10,7 +10,11 @@ use crate::support::*;
 fn record_that_is_in_flight_in_many_crashes_keeps_its_attempts() -> TestResult {
     const CRASHES: u32 = 15;
 
-    for order in [Order::Partition, Order::Key, Order::Shared] {
+    for order in [
+        DeliveryOrder::Partition,
+        DeliveryOrder::Key,
+        DeliveryOrder::Shared,
+    ] {
         let mut disk = SimulatedDisk::new(0);
 
         for start in 0..=CRASHES {

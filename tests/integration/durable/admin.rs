@@ -20,8 +20,8 @@ use ringlog::store::MemoryOffsetStore;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::{ManualClock, Timestamp};
 use ringlog::{
-    Broker, Error, Failure, Group, GroupConfig, Order, Overflow, Position, Record, RetryPolicy,
-    StartAt, Topic, TopicConfig,
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Position, Record,
+    RetryPolicy, StartAt, Topic, TopicConfig,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -30,10 +30,10 @@ use super::{DATA_FILE, config, find_all, noise, simulator_on, storage_kind, stor
 use crate::support::*;
 
 const HOUR: Duration = secs(3600);
-const GROUPS: [(&str, Order); 3] = [
-    ("partition", Order::Partition),
-    ("key", Order::Key),
-    ("shared", Order::Shared),
+const GROUPS: [(&str, DeliveryOrder); 3] = [
+    ("partition", DeliveryOrder::Partition),
+    ("key", DeliveryOrder::Key),
+    ("shared", DeliveryOrder::Shared),
 ];
 
 /// A broker on a directory of its own.
@@ -201,7 +201,7 @@ fn stopped_directory_shows_what_the_running_broker_showed() -> TestResult {
                 // In partition order, the key of a failed record is not stored.
                 let mut retries = admin.retries("t", name, position(0, 0), 100)?;
                 retries.extend(admin.retries("t", name, position(0, 4), 2)?);
-                if group.order == Order::Partition {
+                if group.order == DeliveryOrder::Partition {
                     retries.iter_mut().for_each(|retry| retry.key = None);
                 }
 

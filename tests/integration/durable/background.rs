@@ -10,8 +10,8 @@ use ringlog::config::BrokerConfig;
 use ringlog::testing::SimulatedDisk;
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, Consumer, Error, Failure, GroupConfig, Order, Overflow, PublishErrorKind, Receipt,
-    RecvError, Topic,
+    Broker, Consumer, DeliveryOrder, Error, Failure, GroupConfig, Overflow, PublishErrorKind,
+    Receipt, RecvError, Topic,
 };
 
 use super::{config, store, take};
@@ -31,7 +31,7 @@ fn open(disk: &SimulatedDisk) -> Result<(Broker, Topic<u64>), Error> {
 }
 
 fn shared() -> GroupConfig<u64> {
-    GroupConfig::earliest().order(Order::Shared)
+    GroupConfig::earliest().order(DeliveryOrder::Shared)
 }
 
 /// Fills the topic, and returns receipts for its first `count` records. It acknowledges the others,

@@ -15,8 +15,8 @@ use ringlog::error::StorageErrorKind;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, CancellationToken, Error, Failure, GroupConfig, Order, Overflow, PublishErrorKind,
-    RecvError, RetryPolicy, StartAt, Topic, TopicConfig,
+    Broker, CancellationToken, DeliveryOrder, Error, Failure, GroupConfig, Overflow,
+    PublishErrorKind, RecvError, RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use super::failures::{Checked, accept, panic_at_3, refuse_3};
@@ -757,7 +757,7 @@ fn unreadable_record_is_reported_while_an_earlier_one_waits_for_a_retry() -> Tes
     let topic = simulator.broker().create_topic("t", config)?;
     store(&topic, 0..9);
 
-    let config = GroupConfig::earliest().order(Order::Shared);
+    let config = GroupConfig::earliest().order(DeliveryOrder::Shared);
     let group = topic.group("g", config.retry(RetryPolicy::fixed(9, secs(3600))))?;
     let mut consumer = group.consumer("m")?;
     consumer.try_recv(1)?.nack("unavailable")?;

@@ -19,8 +19,8 @@ use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, StorageConfig};
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Broker, Error, Failure, Group, GroupConfig, Order, PublishError, Record, RecvError, Topic,
-    TopicConfig,
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, PublishError, Record, RecvError,
+    Topic, TopicConfig,
 };
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -95,7 +95,7 @@ impl GroupId {
     fn declare(self, inputs: &Topic<Value>) -> Result<Group<Value>, Error> {
         let config = match self {
             Self::Ordered => GroupConfig::earliest(),
-            Self::Shared => GroupConfig::earliest().order(Order::Shared),
+            Self::Shared => GroupConfig::earliest().order(DeliveryOrder::Shared),
             Self::Stage => GroupConfig::earliest().after(["Ordered"]),
             Self::Late => GroupConfig::latest(),
         };
@@ -123,7 +123,7 @@ type Report = Arc<dyn Fn(Event) + Send + Sync>;
 /// Declares the topics of the inputs and of the outputs.
 fn declare_topics(broker: &Broker, capacity: usize) -> Result<[Topic<Value>; 2], Error> {
     let config = TopicConfig::new().durable().partitions(PARTITIONS as u32);
-    let config = config.capacity(capacity).block(WATCHDOG);
+    let config = config.capacity(capacity).block_when_full(WATCHDOG);
     Ok([
         broker.create_topic("inputs", config.clone())?,
         broker.create_topic("outputs", config)?,

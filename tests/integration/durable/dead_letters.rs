@@ -14,7 +14,7 @@ use ringlog::error::StorageErrorKind;
 use ringlog::stats::DeliveryState;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Error, Failure, Group, GroupConfig, Order, RetryPolicy, StartAt, Topic, TopicConfig,
+    DeliveryOrder, Error, Failure, Group, GroupConfig, RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use super::{DATA_FILE, config, salvage_with_stale_rows, simulator_on, storage_kind, store, take};
@@ -431,7 +431,7 @@ fn redrive_after_a_restart_leaves_the_waiting_records_as_they_are() -> TestResul
         let topic = simulator
             .broker()
             .create_topic("t", config().key_with(|value| value % 10))?;
-        let config = GroupConfig::earliest().order(Order::Key);
+        let config = GroupConfig::earliest().order(DeliveryOrder::Key);
         let group = topic.group("g", config.retry(RetryPolicy::fixed(3, secs(3600))))?;
         Ok((group.consumer("m")?, group, topic, simulator))
     };

@@ -16,7 +16,8 @@ use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::time::Timestamp;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Order, RecvError, RetryPolicy, StartAt, Topic, TopicConfig,
+    Broker, DeliveryOrder, Error, Failure, GroupConfig, RecvError, RetryPolicy, StartAt, Topic,
+    TopicConfig,
 };
 
 use super::{config, open, simulator, simulator_on, storage_kind, store, take};
@@ -413,7 +414,7 @@ fn waiting_consumer_is_woken_when_its_group_reaches_an_undecodable_record() -> T
     let config = config().durable_with(Checked(accept, refuse_3)).capacity(1);
     let topic = simulator.broker().create_topic("t", config)?;
     store(&topic, 2..9);
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+    let group = topic.group("g", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
     let (mut first, mut second) = (group.consumer("first")?, group.consumer("second")?);
     let batch = first.recv(1)?;
     let mut waiting = FuturesUnordered::from_iter([second.recv_async(1)]);
@@ -443,7 +444,7 @@ fn retries_that_alternate_with_new_records_do_not_repeat_their_reads() -> TestRe
     let topic = simulator.broker().create_topic("t", config)?;
     store(&topic, 0..3000);
 
-    let config = GroupConfig::earliest().order(Order::Shared);
+    let config = GroupConfig::earliest().order(DeliveryOrder::Shared);
     let mut consumer = topic.group("g", config)?.consumer("m")?;
     for _ in 0..1500 {
         consumer.try_recv(1)?.nack("down")?;
@@ -476,7 +477,9 @@ fn unreadable_retry_and_unreadable_new_record_give_an_error() -> TestResult {
     let retry = RetryPolicy::fixed(10, secs(0));
     let group = topic.group(
         "g",
-        GroupConfig::earliest().order(Order::Shared).retry(retry),
+        GroupConfig::earliest()
+            .order(DeliveryOrder::Shared)
+            .retry(retry),
     )?;
     let mut consumer = group.consumer("m")?;
     for _ in 0..2 {

@@ -10,7 +10,9 @@ use std::time::Duration;
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, StorageConfig};
 use ringlog::testing::Simulator;
-use ringlog::{Error, Failure, GroupConfig, Order, Overflow, RetryPolicy, Topic, TopicConfig};
+use ringlog::{
+    DeliveryOrder, Error, Failure, GroupConfig, Overflow, RetryPolicy, Topic, TopicConfig,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{DATA_FILE, stored_topics, take};
@@ -63,7 +65,7 @@ fn write_fixture() -> TestResult {
     topic.confirm(topic.publish(payment(100))?)?;
 
     let config = GroupConfig::earliest()
-        .order(Order::Key)
+        .order(DeliveryOrder::Key)
         .overflow(Overflow::Block(500))
         .retry(RetryPolicy::immediate(1))
         .lease(secs(30));
@@ -72,7 +74,10 @@ fn write_fixture() -> TestResult {
     take(&mut consumer, 9);
 
     // These groups have a retry queue with acks above it, and a failed record in partition order.
-    for (name, order) in [("receipts", Order::Key), ("ledger", Order::Partition)] {
+    for (name, order) in [
+        ("receipts", DeliveryOrder::Key),
+        ("ledger", DeliveryOrder::Partition),
+    ] {
         let config = GroupConfig::earliest().order(order);
         let group = topic.group(name, config.retry(RetryPolicy::fixed(3, secs(60))))?;
 
@@ -134,7 +139,7 @@ fn fixture_is_readable() -> TestResult {
         (info.max_age, info.max_disk_bytes),
         (Some(secs(3600)), Some(1 << 20))
     );
-    assert_eq!(info.groups[0].order, Some(Order::Key));
+    assert_eq!(info.groups[0].order, Some(DeliveryOrder::Key));
     assert_eq!(info.groups[0].overflow, Some(Overflow::Block(500)));
 
     let epochs = [0, 99, 100, 101].map(|offset| topic.epoch(at(0, offset)));

@@ -6,7 +6,7 @@ use ringlog::codec::RawBytes;
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Failure, GroupConfig, Order, Overflow, PublishError, RecvError, RetryPolicy, StartAt,
+    DeliveryOrder, Failure, GroupConfig, Overflow, PublishError, RecvError, RetryPolicy, StartAt,
     TopicConfig,
 };
 
@@ -34,7 +34,7 @@ fn group_replays_history_and_joins_the_ring() {
 
         let mut first = member.values();
         let replayed = first.split_off(16);
-        if fixture.order == Order::Partition {
+        if fixture.order == DeliveryOrder::Partition {
             assert!(first.is_sorted() && replayed.is_sorted());
         }
         assert_eq!(
@@ -402,7 +402,9 @@ fn filtered_group_finds_a_free_key_behind_many_busy_ones() -> TestResult {
     let topic = simulator.broker().create_topic("jobs", config)?;
     store(&topic, (0..40).chain([100]));
 
-    let config = GroupConfig::earliest().order(Order::Key).filter(|_| true);
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Key)
+        .filter(|_| true);
     let mut consumer = topic.group("workers", config)?.consumer("worker")?;
     let _first = consumer.try_recv(1)?.detach();
 

@@ -5,7 +5,7 @@ use futures::task::LocalSpawnExt;
 use ringlog::codec::RawBytes;
 use ringlog::config::RetentionPolicy;
 use ringlog::testing::Simulator;
-use ringlog::{Error, Failure, GroupConfig, Order, RetryPolicy, Topic, TopicConfig};
+use ringlog::{DeliveryOrder, Error, Failure, GroupConfig, RetryPolicy, Topic, TopicConfig};
 
 use super::{noise, simulator};
 use crate::support::{TestResult, secs};
@@ -24,7 +24,9 @@ fn queue() -> TopicConfig<Job> {
 }
 
 fn workers() -> GroupConfig<Job> {
-    GroupConfig::earliest().order(Order::Shared).lease(secs(60))
+    GroupConfig::earliest()
+        .order(DeliveryOrder::Shared)
+        .lease(secs(60))
 }
 
 fn schedule() -> RetryPolicy {

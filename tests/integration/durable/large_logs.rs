@@ -18,7 +18,9 @@ fn directory() -> TempDir {
 }
 
 fn config() -> TopicConfig<Vec<u8>> {
-    TopicConfig::new().durable_with(RawBytes).block(WATCHDOG)
+    TopicConfig::new()
+        .durable_with(RawBytes)
+        .block_when_full(WATCHDOG)
 }
 
 /// Returns a record that starts with its offset, and that cannot be compressed.

@@ -12,8 +12,8 @@ use ringlog::stats::PartitionStatus;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Broker, Error, Failure, Group, GroupConfig, Order, Overflow, Receipt, RecvError, StartAt,
-    Topic, TopicConfig,
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Receipt, RecvError,
+    StartAt, Topic, TopicConfig,
 };
 
 use super::failures::{Checked, accept};
@@ -489,7 +489,7 @@ fn create_around(
 
 /// Stops a group `g` in shared order that has rejected the first record. Its state stays stored.
 fn stopped_group_with_a_dead_letter(broker: &Broker) -> Group<u64> {
-    let config = GroupConfig::<u64>::earliest().order(Order::Shared);
+    let config = GroupConfig::<u64>::earliest().order(DeliveryOrder::Shared);
     let wildcard = broker.group_matching("t", "g", config, |_| Ok(())).unwrap();
     let group = broker.topic::<u64>("t").unwrap().find_group("g").unwrap();
 
@@ -514,7 +514,7 @@ fn new_group_does_not_resume_from_state_that_is_erased_during_its_creation() -> 
     assert_eq!(group.stats().dead_letters, 0);
     assert_eq!(
         stored_topics(&broker)?[0].groups[0].order,
-        Some(Order::Partition)
+        Some(DeliveryOrder::Partition)
     );
     Ok(())
 }
@@ -533,7 +533,7 @@ fn new_group_resumes_from_state_that_is_saved_during_its_creation() -> TestResul
     assert_eq!(group.dead_letters(None, usize::MAX)?.len(), 1);
     assert_eq!(
         stored_topics(&broker)?[0].groups[0].order,
-        Some(Order::Shared)
+        Some(DeliveryOrder::Shared)
     );
     Ok(())
 }

@@ -12,7 +12,7 @@ use ringlog::codec::RawBytes;
 use ringlog::config::RetentionPolicy;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::Timestamp;
-use ringlog::{Error, Group, GroupConfig, Order, RetryPolicy, Topic, TopicConfig};
+use ringlog::{DeliveryOrder, Error, Group, GroupConfig, RetryPolicy, Topic, TopicConfig};
 
 use super::{noise, simulator_on};
 use crate::support::{TestResult, secs};
@@ -56,7 +56,9 @@ impl Process {
         let topic = simulator.broker().create_topic("jobs", config)?;
 
         let retry = RetryPolicy::fixed(1, secs(10)).unlimited_attempts();
-        let config = GroupConfig::earliest().order(Order::Key).retry(retry);
+        let config = GroupConfig::earliest()
+            .order(DeliveryOrder::Key)
+            .retry(retry);
         let group = topic.group("workers", config)?;
 
         let world = world.clone();

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::Timestamp;
-use ringlog::{Error, GroupConfig, Order, RetryPolicy, Topic};
+use ringlog::{DeliveryOrder, Error, GroupConfig, RetryPolicy, Topic};
 
 use super::{config, simulator_on, store};
 use crate::support::{TestResult, secs};
@@ -134,7 +134,9 @@ fn declare(
     let config = config().key_with(move |value| value % keys);
     let topic = simulator.broker().create_topic("t", config)?;
 
-    let config = GroupConfig::earliest().order(Order::Key).retry(RETRY);
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Key)
+        .retry(RETRY);
     let group = topic.group("g", config)?;
     for name in ["a", "b"] {
         let report = report.clone();

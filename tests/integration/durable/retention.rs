@@ -11,8 +11,8 @@ use ringlog::config::RetentionPolicy::{Backlog, Recent, Unacked};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Error, Failure, Group, GroupConfig, Order, Overflow, PublishErrorKind, RetryPolicy,
-    StartAt, Topic, TopicConfig,
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, PublishErrorKind,
+    RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use super::{config, noise, open, simulator, simulator_on, store, take};
@@ -126,7 +126,7 @@ fn unacked_removes_a_record_when_every_group_has_finished_it() -> TestResult {
 fn records_that_wait_for_a_retry_fill_the_topic_and_are_not_removed() -> TestResult {
     let mut disk = SimulatedDisk::new(1);
     let group_config = GroupConfig::<Bytes>::earliest()
-        .order(Order::Shared)
+        .order(DeliveryOrder::Shared)
         .retry(RetryPolicy::fixed(2, secs(60)));
 
     let simulator = simulator_on(&disk);

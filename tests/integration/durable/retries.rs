@@ -7,8 +7,8 @@ use ringlog::stats::{DeliveryState, PartitionStatus};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::Timestamp;
 use ringlog::{
-    Consumer, Error, Failure, Group, GroupConfig, Order, Overflow, Record, RetryPolicy, StartAt,
-    Topic,
+    Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Record, RetryPolicy,
+    StartAt, Topic,
 };
 
 use super::{config, simulator_on, store, stored_topics};
@@ -100,7 +100,7 @@ impl Process {
     }
 }
 
-fn hourly(order: Order) -> GroupConfig<u64> {
+fn hourly(order: DeliveryOrder) -> GroupConfig<u64> {
     GroupConfig::earliest()
         .order(order)
         .retry(RetryPolicy::fixed(5, HOUR))
@@ -116,7 +116,7 @@ fn zero_fails(record: Record<'_, u64>) -> Result<(), Failure> {
 
 #[test]
 fn redrive_after_a_restart_lets_the_earlier_records_of_its_key_go_first() -> TestResult {
-    let process = Process::new(hourly(Order::Key))?;
+    let process = Process::new(hourly(DeliveryOrder::Key))?;
     let mut consumer = process.group.consumer("m")?;
     process.process([2, 12, 22]);
 
@@ -129,7 +129,7 @@ fn redrive_after_a_restart_lets_the_earlier_records_of_its_key_go_first() -> Tes
     drop(consumer);
 
     // The full queue keeps the window from reaching the redriven record until 2 is settled.
-    let process = process.restart(Stop::Crash, hourly(Order::Key).max_waiting(1))?;
+    let process = process.restart(Stop::Crash, hourly(DeliveryOrder::Key).max_waiting(1))?;
     _ = process.group.redrive(dead_letter_ids(&process.group))?;
     process.subscribe(zero_fails)?;
     assert_eq!(process.calls(), [(2, 2, 0), (12, 1, 0), (22, 1, 0)]);
@@ -139,13 +139,13 @@ fn redrive_after_a_restart_lets_the_earlier_records_of_its_key_go_first() -> Tes
 #[test]
 fn restart_leaves_only_the_waiting_record() -> TestResult {
     for stop in STOPS {
-        let process = Process::new(hourly(Order::Shared))?;
+        let process = Process::new(hourly(DeliveryOrder::Shared))?;
         process.subscribe(zero_fails)?;
         process.process(0..5_000);
 
         // The second restart shows that a group without members keeps what it has inherited.
-        let process = process.restart(stop, hourly(Order::Shared))?;
-        let process = process.restart(stop, hourly(Order::Shared))?;
+        let process = process.restart(stop, hourly(DeliveryOrder::Shared))?;
+        let process = process.restart(stop, hourly(DeliveryOrder::Shared))?;
         let stats = process.group.stats();
         assert_eq!((stats.unacked, stats.partitions[0].waiting), (1, 1));
         assert!(stats.is_consistent());
@@ -169,7 +169,7 @@ fn restart_leaves_only_the_waiting_record() -> TestResult {
             .consumer(GroupConfig::earliest().after(["g"]))?;
         assert_eq!(consume(&mut stage)[..3], [0, 2, 3]);
 
-        let process = process.restart(stop, hourly(Order::Shared))?;
+        let process = process.restart(stop, hourly(DeliveryOrder::Shared))?;
         assert_eq!(process.group.lag()?, 0);
     }
     Ok(())
@@ -209,7 +209,7 @@ fn attempts_and_due_time_survive_a_restart_in_every_order() {
 #[test]
 fn delayed_key_keeps_its_order_and_delays_no_other_after_a_restart() -> TestResult {
     for stop in STOPS {
-        let config = hourly(Order::Key).max_in_flight(2);
+        let config = hourly(DeliveryOrder::Key).max_in_flight(2);
         let process = Process::new(config.clone())?;
         process.subscribe(zero_fails)?;
         process.process(0..300);
@@ -247,7 +247,7 @@ fn restart_repeats_only_the_records_in_flight() {
 
 #[test]
 fn ack_above_a_record_in_flight_is_saved_without_a_flush() -> TestResult {
-    let process = Process::new(hourly(Order::Shared))?;
+    let process = Process::new(hourly(DeliveryOrder::Shared))?;
     let mut consumer = process.group.consumer("m")?;
     process.process(0..2);
 
@@ -259,21 +259,25 @@ fn ack_above_a_record_in_flight_is_saved_without_a_flush() -> TestResult {
     receipt.ack()?;
     process.simulator.advance(HOUR);
 
-    let process = Process::open(process.disk.restart(), 2 * HOUR, hourly(Order::Shared))?;
+    let process = Process::open(
+        process.disk.restart(),
+        2 * HOUR,
+        hourly(DeliveryOrder::Shared),
+    )?;
     assert_eq!(consume(&mut process.group.consumer("m")?), [0]);
     Ok(())
 }
 
 #[test]
 fn new_filter_applies_to_the_waiting_records() -> TestResult {
-    let process = Process::new(hourly(Order::Shared))?;
+    let process = Process::new(hourly(DeliveryOrder::Shared))?;
     process.subscribe(|record| match *record {
         0 | 2 => Err("unavailable".into()),
         _ => Ok(()),
     })?;
     process.process(0..5);
 
-    let config = hourly(Order::Shared).filter(|value| *value != 0);
+    let config = hourly(DeliveryOrder::Shared).filter(|value| *value != 0);
     let process = process.restart(Stop::Close, config)?;
     process.subscribe(|_| Ok(()))?;
     process.simulator.advance(HOUR);
@@ -286,7 +290,7 @@ fn new_filter_applies_to_the_waiting_records() -> TestResult {
 #[test]
 fn waiting_records_survive_a_change_of_the_order_and_the_limits() -> TestResult {
     for order in ORDERS {
-        let process = Process::new(hourly(Order::Shared))?;
+        let process = Process::new(hourly(DeliveryOrder::Shared))?;
         process.subscribe(|record| match *record % 10 {
             0 => Err("unavailable".into()),
             _ => Ok(()),
@@ -307,14 +311,14 @@ fn waiting_records_survive_a_change_of_the_order_and_the_limits() -> TestResult 
 
 #[test]
 fn seek_discards_the_stored_retries() -> TestResult {
-    let process = Process::new(hourly(Order::Shared))?;
+    let process = Process::new(hourly(DeliveryOrder::Shared))?;
     process.subscribe(zero_fails)?;
     process.process([0, 2, 3]);
 
-    let process = process.restart(Stop::Close, hourly(Order::Shared))?;
+    let process = process.restart(Stop::Close, hourly(DeliveryOrder::Shared))?;
     process.group.seek(0, StartAt::Earliest)?;
 
-    let process = process.restart(Stop::Crash, hourly(Order::Shared))?;
+    let process = process.restart(Stop::Crash, hourly(DeliveryOrder::Shared))?;
     process.subscribe(|_| Ok(()))?;
     assert_eq!(process.calls(), [(0, 1, 0), (2, 1, 0), (3, 1, 0)]);
     Ok(())
@@ -322,11 +326,15 @@ fn seek_discards_the_stored_retries() -> TestResult {
 
 #[test]
 fn clock_that_has_stepped_back_does_not_delay_a_retry_by_the_step() -> TestResult {
-    let process = Process::open(SimulatedDisk::new(0), 100 * HOUR, hourly(Order::Shared))?;
+    let process = Process::open(
+        SimulatedDisk::new(0),
+        100 * HOUR,
+        hourly(DeliveryOrder::Shared),
+    )?;
     process.subscribe(zero_fails)?;
     process.process([0]);
 
-    let process = process.restart_at(Stop::Close, Duration::ZERO, hourly(Order::Shared))?;
+    let process = process.restart_at(Stop::Close, Duration::ZERO, hourly(DeliveryOrder::Shared))?;
     process.subscribe(|_| Ok(()))?;
     process.simulator.advance(HOUR);
     assert_eq!(process.calls(), [(0, 2, 3600)]);
@@ -344,7 +352,7 @@ fn retention_counts_only_the_unsettled_records_as_lost() -> TestResult {
         let topic = simulator
             .broker()
             .create_topic("t", config().max_age(secs(60)))?;
-        let group = topic.group("g", hourly(Order::Shared))?;
+        let group = topic.group("g", hourly(DeliveryOrder::Shared))?;
         group.subscribe("m", zero_fails)?;
 
         if now.is_zero() {
@@ -384,7 +392,7 @@ fn attempts_survive_restarts_between_which_no_member_runs() {
 fn attempts_survive_behind_an_earlier_record_of_the_same_key() -> TestResult {
     // The first record is in flight or waits for a retry when the second one is reached.
     for first_fails in [false, true] {
-        let process = Process::new(hourly(Order::Shared))?;
+        let process = Process::new(hourly(DeliveryOrder::Shared))?;
         let mut consumer = process.group.consumer("m")?;
         process.process([0, 10]);
 
@@ -392,7 +400,7 @@ fn attempts_survive_behind_an_earlier_record_of_the_same_key() -> TestResult {
         let failure = Failure::retry_after(2 * HOUR, "unavailable");
         consumer.try_recv(1)?.nack(failure)?;
 
-        let config = hourly(Order::Key).replace_stored_settings();
+        let config = hourly(DeliveryOrder::Key).replace_stored_settings();
         let process = process.restart(Stop::Crash, config)?;
         let mut consumer = process.group.consumer("c")?;
         let first = consumer.try_recv(1)?.detach();
@@ -415,11 +423,11 @@ fn attempts_survive_behind_an_earlier_record_of_the_same_key() -> TestResult {
 
 #[test]
 fn filtered_record_no_longer_counts_as_waiting() -> TestResult {
-    let process = Process::new(hourly(Order::Shared))?;
+    let process = Process::new(hourly(DeliveryOrder::Shared))?;
     process.subscribe(|_| Err("unavailable".into()))?;
     process.process(0..2);
 
-    let config = hourly(Order::Shared).filter(|value| *value != 1);
+    let config = hourly(DeliveryOrder::Shared).filter(|value| *value != 1);
     let process = process.restart(Stop::Close, config)?;
     process.group.pause();
     process.subscribe(|_| Ok(()))?;
@@ -431,7 +439,7 @@ fn filtered_record_no_longer_counts_as_waiting() -> TestResult {
 
 #[test]
 fn record_that_is_filtered_again_keeps_its_turn() -> TestResult {
-    let config = hourly(Order::Shared).filter(|_| true);
+    let config = hourly(DeliveryOrder::Shared).filter(|_| true);
     let process = Process::new(config.clone())?;
     process.subscribe(zero_fails)?;
     process.process([0, 2]);
@@ -494,7 +502,7 @@ fn restarted_with_waiting(config: &GroupConfig<u64>, waiting: &[u64]) -> Result<
 
 #[test]
 fn restored_record_can_be_dead_lettered_before_a_member_reaches_it() -> TestResult {
-    let shared = || hourly(Order::Shared);
+    let shared = || hourly(DeliveryOrder::Shared);
     let all = Vec::from_iter(0..200);
     let cases: [(_, &[u64], u64); 9] = [
         (shared().overflow(Overflow::DropOldest(4)), &[0, 150], 150),
@@ -504,8 +512,8 @@ fn restored_record_can_be_dead_lettered_before_a_member_reaches_it() -> TestResu
         (shared(), &all, 150),
         (shared().filter(|_| true), &[0, 150], 150),
         (shared().filter(|_| true), &all, 150),
-        (hourly(Order::Key), &[0, 5], 5),
-        (hourly(Order::Partition), &[0], 0),
+        (hourly(DeliveryOrder::Key), &[0, 5], 5),
+        (hourly(DeliveryOrder::Partition), &[0], 0),
     ];
 
     for (config, waiting, offset) in cases {
@@ -543,7 +551,7 @@ fn restored_record_can_be_dead_lettered_before_a_member_reaches_it() -> TestResu
 
 #[test]
 fn paused_group_controls_its_restored_records() -> TestResult {
-    let config = hourly(Order::Key);
+    let config = hourly(DeliveryOrder::Key);
     let process = restarted_with_waiting(&config, &[0, 5])?;
     process.group.pause();
     process.subscribe(|_| Ok(()))?;
@@ -611,17 +619,17 @@ fn restart_drops_no_record_that_had_reached_a_member() -> TestResult {
 
     // The waiting records, the new records that the group keeps, and the number that it drops.
     let cases = [
-        (oldest(Order::Shared), vec![0], 296..300, 96),
+        (oldest(DeliveryOrder::Shared), vec![0], 296..300, 96),
         (
-            oldest(Order::Shared).filter(|_| true),
+            oldest(DeliveryOrder::Shared).filter(|_| true),
             vec![0],
             296..300,
             96,
         ),
-        (oldest(Order::Key), whole_key.clone(), 296..300, 96),
-        (oldest(Order::Partition), vec![0], 296..300, 295),
-        (newest(Order::Shared), vec![0], 200..204, 96),
-        (newest(Order::Key), whole_key, 200..204, 96),
+        (oldest(DeliveryOrder::Key), whole_key.clone(), 296..300, 96),
+        (oldest(DeliveryOrder::Partition), vec![0], 296..300, 295),
+        (newest(DeliveryOrder::Shared), vec![0], 200..204, 96),
+        (newest(DeliveryOrder::Key), whole_key, 200..204, 96),
     ];
 
     for (config, waiting, kept, dropped) in cases {
@@ -652,12 +660,12 @@ fn restart_drops_no_record_that_had_reached_a_member() -> TestResult {
 
 #[test]
 fn redrive_above_a_full_queue_of_its_key_does_not_stop_the_group() -> TestResult {
-    let process = Process::new(hourly(Order::Key))?;
+    let process = Process::new(hourly(DeliveryOrder::Key))?;
     process.subscribe(zero_fails)?;
     process.process([0, 10, 20]);
     assert!(process.group.dead_letter_now(at(0, 2))?);
 
-    let process = process.restart(Stop::Close, hourly(Order::Key).max_waiting(1))?;
+    let process = process.restart(Stop::Close, hourly(DeliveryOrder::Key).max_waiting(1))?;
     let report = process.group.redrive(dead_letter_ids(&process.group))?;
     assert_eq!(report.accepted, 1);
 

@@ -6,7 +6,7 @@ use ringlog::durable::{Directory, StorageConfig};
 use ringlog::error::StorageErrorKind;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Order, Overflow, RetryPolicy, Topic, TopicConfig,
+    Broker, DeliveryOrder, Error, Failure, GroupConfig, Overflow, RetryPolicy, Topic, TopicConfig,
 };
 
 use super::{config, simulator_on, storage_kind, store, stored_topics};
@@ -118,7 +118,7 @@ fn group_keeps_the_stored_settings_that_its_declaration_does_not_set() -> TestRe
     let disk = SimulatedDisk::new(1);
     let first = GroupConfig::earliest()
         .retry(RetryPolicy::immediate(1))
-        .order(Order::Shared);
+        .order(DeliveryOrder::Shared);
     with_topic(&disk, config(), |_, topic| {
         topic.group("g", first).map(drop)
     })?;
@@ -146,7 +146,7 @@ fn group_keeps_the_stored_settings_that_its_declaration_does_not_set() -> TestRe
         assert_eq!(Vec::from_iter(attempts), [1, 1]);
         assert_eq!(
             stored_topics(broker)?[0].groups[0].order,
-            Some(Order::Shared)
+            Some(DeliveryOrder::Shared)
         );
         Ok(())
     })
@@ -155,7 +155,7 @@ fn group_keeps_the_stored_settings_that_its_declaration_does_not_set() -> TestRe
 #[test]
 fn group_with_a_backlog_refuses_another_order_or_overflow_policy() -> TestResult {
     for changed in [
-        GroupConfig::earliest().order(Order::Key),
+        GroupConfig::earliest().order(DeliveryOrder::Key),
         GroupConfig::earliest().overflow(Overflow::DropOldest(1)),
     ] {
         for backlog in [0, 3] {
@@ -190,9 +190,12 @@ fn group_of_a_wildcard_is_checked_against_its_stored_settings() -> TestResult {
     };
 
     with_topic(&disk, config(), |broker, topic| {
-        let _wildcard = declare(broker, GroupConfig::earliest().order(Order::Key))?;
+        let _wildcard = declare(broker, GroupConfig::earliest().order(DeliveryOrder::Key))?;
         store(topic, 0..3);
-        assert_eq!(stored_topics(broker)?[0].groups[0].order, Some(Order::Key));
+        assert_eq!(
+            stored_topics(broker)?[0].groups[0].order,
+            Some(DeliveryOrder::Key)
+        );
         Ok(())
     })?;
 

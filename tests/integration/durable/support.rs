@@ -41,7 +41,7 @@ pub(super) fn stored_topics(broker: &Broker) -> Result<Vec<StoredTopicInfo>, Err
 }
 
 pub(super) fn config() -> TopicConfig<u64> {
-    TopicConfig::new().durable().block(WATCHDOG)
+    TopicConfig::new().durable().block_when_full(WATCHDOG)
 }
 
 /// Publishes the values and waits until they are on disk.

@@ -299,7 +299,7 @@ fn salvage_of_an_intact_directory_copies_it_without_what_was_removed() -> TestRe
 #[test]
 #[cfg(unix)]
 fn salvaged_group_resumes_at_its_committed_offset_and_loses_no_waiting_record() -> TestResult {
-    let group_config = || GroupConfig::earliest().order(ringlog::Order::Shared);
+    let group_config = || GroupConfig::earliest().order(ringlog::DeliveryOrder::Shared);
 
     let directory = new_directory();
     let simulator = open(&directory)?;

@@ -12,7 +12,7 @@ use std::task::Context;
 
 use futures::StreamExt;
 use futures::channel::oneshot;
-use ringlog::{Consumer, Failure, Order, Record};
+use ringlog::{Consumer, DeliveryOrder, Failure, Record};
 
 use super::super::model::{BatchSize, Event, Settlement};
 use super::super::scenario::{Driver, Fault, MemberSpec};
@@ -166,7 +166,7 @@ impl Harness {
             calls: 0,
             suspended,
         };
-        let is_key_order = self.model.groups[group].spec.order == Order::Key;
+        let is_key_order = self.model.groups[group].spec.order == DeliveryOrder::Key;
 
         Handle::Async(self.tasks.spawn(async move {
             let mut future = pin!(consume(consumer, spec, handler));
@@ -224,7 +224,7 @@ impl Harness {
             .any(|&id| self.model.deliveries[id].partition == partition);
         let group = &mut self.model.groups[group];
         running.len() < group.member(member).spec.concurrency()
-            && !(is_busy && group.spec.order == Order::Partition)
+            && !(is_busy && group.spec.order == DeliveryOrder::Partition)
             && !self.ending.contains(&member)
     }
 

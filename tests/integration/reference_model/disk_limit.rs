@@ -17,7 +17,8 @@ use ringlog::config::BrokerConfig;
 use ringlog::config::RetentionPolicy::{self, Backlog, Recent, Unacked};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Failure, Group, GroupConfig, Order, PublishErrorKind, RetryPolicy, StartAt, Topic, TopicConfig,
+    DeliveryOrder, Failure, Group, GroupConfig, PublishErrorKind, RetryPolicy, StartAt, Topic,
+    TopicConfig,
 };
 
 use super::Runner;
@@ -171,7 +172,7 @@ impl Harness {
 
     fn declare(&mut self, name: Name) {
         let config = GroupConfig::earliest()
-            .order(Order::Shared)
+            .order(DeliveryOrder::Shared)
             .retry(RetryPolicy::fixed(1, secs(30)).unlimited_attempts());
         let group = self.process.topic.group(name, config).unwrap();
         self.process.groups.insert(name, group);

@@ -3,7 +3,7 @@
 //! An end and a close both *seal* the topic. After an end, groups and members can still join, and
 //! each member runs until its partitions are finished.
 
-use ringlog::Order;
+use ringlog::DeliveryOrder;
 
 use super::{Event, Model};
 
@@ -49,7 +49,7 @@ impl Model {
         }
 
         self.groups[group].fix_owners();
-        if self.groups[group].spec.order == Order::Partition {
+        if self.groups[group].spec.order == DeliveryOrder::Partition {
             self.groups[group].member(member).has_finished = true;
         }
 

@@ -32,9 +32,9 @@ use ringlog::error::SettleError;
 use ringlog::stats::{GroupStats, PartitionStats};
 use ringlog::testing::Simulator;
 use ringlog::{
-    Batch, Broker, Consumer, DeadLetter, Error, Failure, Group, GroupConfig, Order, Position,
-    Producer, PublishError, Receipt, Record, RecvError, RetryPolicy, StartAt, Subscription, Topic,
-    TopicConfig,
+    Batch, Broker, Consumer, DeadLetter, DeliveryOrder, Error, Failure, Group, GroupConfig,
+    Position, Producer, PublishError, Receipt, Record, RecvError, RetryPolicy, StartAt,
+    Subscription, Topic, TopicConfig,
 };
 use self_cell::{MutBorrow, self_cell};
 
@@ -396,7 +396,7 @@ fn create_topic(
     config = if spec.drop_oldest {
         config.overwrite_oldest()
     } else {
-        config.block(max_wait)
+        config.block_when_full(max_wait)
     };
     if let Some(max_age) = spec.max_age {
         // The model's clock has whole milliseconds. A member in a backoff wakes when its record
@@ -437,7 +437,7 @@ fn group_config(spec: GroupSpec) -> GroupConfig<Payload> {
     } else {
         config.retry(retry)
     };
-    if spec.order == Order::Partition {
+    if spec.order == DeliveryOrder::Partition {
         config = config.assignor(spec.assignor);
     }
     if let Some(max_waiting) = spec.max_waiting {
@@ -489,7 +489,7 @@ macro_rules! settle {
                 drop($take);
                 Ok(())
             }
-            Settle::Extend(by) => $slot.extend(ms(by)),
+            Settle::Extend(by) => $slot.extend_lease(ms(by)),
             Settle::AckThrough(index) => $slot.ack_through(first + index),
             Settle::One(index, fault) => $slot.settle(first + index, outcome(fault)),
             Settle::Detach => Ok(()),
@@ -922,7 +922,7 @@ impl Harness {
 
         // An async member does not report which partitions it has found empty before it starts a
         // handler. After a restart, such an attempt often admits records in key order.
-        let is_key_order = self.model.groups[group].spec.order == Order::Key;
+        let is_key_order = self.model.groups[group].spec.order == DeliveryOrder::Key;
         let partitions = self.model.spec.partitions;
         if self.model.spec.is_durable && is_key_order && spec.driver.is_async() && partitions > 1 {
             let partition = self.next_member % partitions;
@@ -943,7 +943,7 @@ impl Harness {
         let (calls, harness) = (self.calls_of(group), self.this.clone());
         // Only the stats show a per-record handler where its batch ends.
         let settings = self.model.groups[group].spec;
-        let is_size_free = settings.order == Order::Key || settings.keeps_copies();
+        let is_size_free = settings.order == DeliveryOrder::Key || settings.keeps_copies();
         let is_inspected = settings.after != 0
             || self.model.spec.is_durable
             || (is_size_free && spec.prefetch > Some(1));

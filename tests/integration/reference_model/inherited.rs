@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use ringlog::Order;
+use ringlog::DeliveryOrder;
 
 use super::halts::HALTED;
 use super::{Entry, Event, Model, Progress, State};
@@ -27,7 +27,7 @@ impl Progress {
     }
 
     /// Returns the records that the group inherits if the broker restarts now.
-    pub(super) fn records_to_inherit(&self, order: Order) -> BTreeMap<u64, Entry> {
+    pub(super) fn records_to_inherit(&self, order: DeliveryOrder) -> BTreeMap<u64, Entry> {
         let mut inherited = self.inherited.clone();
 
         for (&offset, entry) in &self.window {
@@ -49,7 +49,7 @@ impl Progress {
                 state,
                 failures: entry.failures,
                 is_postponed,
-                is_in_retry_queue: order != Order::Partition,
+                is_in_retry_queue: order != DeliveryOrder::Partition,
                 has_copy: false,
                 is_inherited: true,
             };

@@ -10,7 +10,7 @@ use std::thread::{self, Scope};
 use fastrand::Rng;
 use ringlog::config::{Assignor, MemberConfig, RetentionPolicy};
 use ringlog::executor::{Step, Task};
-use ringlog::{Broker, Failure, Group, GroupConfig, Order, StartAt, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, Failure, Group, GroupConfig, StartAt, TopicConfig};
 
 use super::model::{BatchSize, Model, Settlement, Stored};
 use super::scenario::{Driver, Fault, GroupSpec, MemberSpec, TopicSpec};
@@ -39,7 +39,7 @@ const TOPIC: TopicSpec = TopicSpec {
 
 const GROUP: GroupSpec = GroupSpec {
     start: StartAt::Earliest,
-    order: Order::Key,
+    order: DeliveryOrder::Key,
     policy: None,
     capacity: 0,
     custom_copy: false,
@@ -129,7 +129,7 @@ impl Worker {
 fn compare(members: usize, keys: u8, rng: &mut Rng) -> TestResult {
     let broker = Broker::new();
     let topic = broker.create_topic("t", TopicConfig::<u8>::new().key_with(|key| [*key]))?;
-    let config = GroupConfig::earliest().order(Order::Key);
+    let config = GroupConfig::earliest().order(DeliveryOrder::Key);
     let group = topic.group("g", config.on_dead_letter(drop))?;
 
     let mut model = Model::new(TOPIC);

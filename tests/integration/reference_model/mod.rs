@@ -52,7 +52,7 @@ use std::convert::identity;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner, contextualize_config};
-use ringlog::{Order, StartAt};
+use ringlog::{DeliveryOrder, StartAt};
 
 use crate::support::EXECUTORS;
 use crate::tasks::LOCAL_POOL;
@@ -286,7 +286,7 @@ fn required_events(combination: Combination) -> impl Iterator<Item = Event> {
         (Event::Redelivered, true),
         (
             Event::WaitedForKey,
-            order == Order::Key && capacity != Some(1),
+            order == DeliveryOrder::Key && capacity != Some(1),
         ),
         (Event::Overflowed, policy.is_some()),
     ];
@@ -308,12 +308,12 @@ fn rare_events(
 
     let events: [(Event, bool, &[Condition]); 16] = [
         (DeadLettered, true, &[]),
-        (SharedPartition, order != Order::Partition, &[]),
+        (SharedPartition, order != DeliveryOrder::Partition, &[]),
         (GapReported, true, &[]),
         (Lapped, policy != Some(Policy::Block), &[]),
         (OverwrittenInWindow, drops_oldest, &[FAILS]),
         (ExpiredByAge, true, &[MAX_AGE]),
-        (Overlapped, order != Order::Partition, &[RUNS]),
+        (Overlapped, order != DeliveryOrder::Partition, &[RUNS]),
         (Ended, true, &[]),
         (Due, true, &[DELAYS]),
         (DueWhileFull, blocks, &[DELAYS]),
@@ -331,7 +331,7 @@ fn rare_events(
 
 /// Runs each valid combination with this order once. Further scenarios follow until each overflow
 /// policy has reached its events with each driver and each capacity.
-fn check_combinations(order: Order) {
+fn check_combinations(order: DeliveryOrder) {
     let mut runner = Runner::fixed();
     let all = combinations(|other| other.order == order);
 
@@ -387,19 +387,19 @@ fn check_each_combination(runner: &mut Runner, all: &[Combination]) {
 #[test]
 #[ignore = "slow; run by `.ci/run model`"]
 fn partition_order_matches_model() {
-    check_combinations(Order::Partition);
+    check_combinations(DeliveryOrder::Partition);
 }
 
 #[test]
 #[ignore = "slow; run by `.ci/run model`"]
 fn shared_order_matches_model() {
-    check_combinations(Order::Shared);
+    check_combinations(DeliveryOrder::Shared);
 }
 
 #[test]
 #[ignore = "slow; run by `.ci/run model`"]
 fn key_order_matches_model() {
-    check_combinations(Order::Key);
+    check_combinations(DeliveryOrder::Key);
 }
 
 #[test]
@@ -415,7 +415,7 @@ fn work_queues_match_model() {
     let queues = combinations(|other| {
         let is_plain = other.policy.is_none() && !other.has_lease && other.capacity.is_none();
 
-        is_plain && other.order != Order::Partition && other.driver == Driver::PushRecords
+        is_plain && other.order != DeliveryOrder::Partition && other.driver == Driver::PushRecords
     });
 
     let mut runner = Runner {
@@ -530,7 +530,7 @@ fn durable_topics_match_model() {
     }
 
     for driver in scenario::DRIVERS.into_iter().filter(|d| d.is_async()) {
-        let all = combinations(|other| other.driver == driver && other.order == Order::Key);
+        let all = combinations(|other| other.driver == driver && other.order == DeliveryOrder::Key);
         let events = [Event::Delivered(driver), Event::DeliveredInherited];
         runner.reach(&all, &[DURABLE, FAILS], events);
     }
@@ -551,7 +551,7 @@ fn durable_topics_match_model() {
 }
 
 /// The orders that have a retry queue.
-const RETRY_ORDERS: [Order; 2] = [Order::Shared, Order::Key];
+const RETRY_ORDERS: [DeliveryOrder; 2] = [DeliveryOrder::Shared, DeliveryOrder::Key];
 
 #[test]
 #[ignore = "slow; run by `.ci/run model`"]
@@ -564,7 +564,7 @@ fn retry_queues_match_model() {
         for capacity in scenario::CAPACITIES {
             let all = combinations(|other| is_plain(other) && other.capacity == capacity);
             let events = [Event::PassedRetries, Event::DeliveredCopy];
-            let in_key_order = (order == Order::Key).then_some(Event::FollowedKey);
+            let in_key_order = (order == DeliveryOrder::Key).then_some(Event::FollowedKey);
 
             runner.reach(
                 &all,
@@ -640,9 +640,13 @@ fn restarts_with_unsettled_records_match_model() {
     }
 
     let cases = [
-        (Order::Shared, FIRST_FILTERS, Event::Rechecked),
-        (Order::Shared, STAGES, Event::DeliveredInheritedToStage),
-        (Order::Key, SHORT_QUEUE, Event::InheritedWhileFull),
+        (DeliveryOrder::Shared, FIRST_FILTERS, Event::Rechecked),
+        (
+            DeliveryOrder::Shared,
+            STAGES,
+            Event::DeliveredInheritedToStage,
+        ),
+        (DeliveryOrder::Key, SHORT_QUEUE, Event::InheritedWhileFull),
     ];
     for (order, condition, event) in cases {
         runner.reach(&in_order(order), &[FAILS, DURABLE, condition], [event]);
@@ -698,7 +702,9 @@ fn redrives_with_other_features_match_model() {
     let in_order = |order| combinations(|other| other.order == order && other.policy.is_none());
     let any = combinations(|other| other.policy.is_none());
     let pulling = combinations(|other| {
-        other.order == Order::Shared && other.driver == Driver::Pull && other.capacity.is_none()
+        other.order == DeliveryOrder::Shared
+            && other.driver == Driver::Pull
+            && other.capacity.is_none()
     });
 
     let cases: [(&[Combination], &[Condition], &[Event]); 9] = [
@@ -730,9 +736,13 @@ fn redrives_with_other_features_match_model() {
                 InheritedDeadLetteredNow,
             ],
         ),
-        (&in_order(Order::Partition), &[], &[RedrivenDuringBackoff]),
         (
-            &in_order(Order::Key),
+            &in_order(DeliveryOrder::Partition),
+            &[],
+            &[RedrivenDuringBackoff],
+        ),
+        (
+            &in_order(DeliveryOrder::Key),
             &[],
             &[RedriveWaitedForKey, FollowedRedrive],
         ),
@@ -748,12 +758,12 @@ fn redrives_with_other_features_match_model() {
 fn limits_and_turns_match_model() {
     let mut runner = Runner::fixed();
 
-    for order in [Order::Shared, Order::Key] {
+    for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         let all = combinations(|combination| combination.order == order);
         runner.reach(&all, &[FAILS], [Event::RetryGaveWay, Event::RetriesRotated]);
     }
 
-    let keyed = combinations(|combination| combination.order == Order::Key);
+    let keyed = combinations(|combination| combination.order == DeliveryOrder::Key);
     runner.reach(&keyed, &[SMALL_WINDOW], [Event::PassedSlowKey]);
     runner.reach(&keyed, &[SHORT_QUEUE], [Event::SlowKeyAtLimit]);
 }
@@ -806,7 +816,8 @@ fn halts_match_model() {
 
     let mut runner = Runner::fixed();
     let can_halt = |other: &Combination| {
-        other.order == Order::Partition && matches!(other.policy, None | Some(Policy::Block))
+        other.order == DeliveryOrder::Partition
+            && matches!(other.policy, None | Some(Policy::Block))
     };
 
     for driver in scenario::DRIVERS {

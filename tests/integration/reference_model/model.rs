@@ -25,7 +25,7 @@ use std::ops::Range;
 
 use ringlog::config::{Assignor, RetentionPolicy};
 use ringlog::stats::{Counters, PartitionStatus};
-use ringlog::{Order, StartAt};
+use ringlog::{DeliveryOrder, StartAt};
 
 use super::scenario::{Driver, Fault, GroupSpec, MemberSpec, Policy, TopicSpec};
 use redrives::Redriven;
@@ -584,8 +584,8 @@ impl GroupSpec {
     /// Returns the setting that makes the group invalid on this topic, if there is one.
     pub(super) fn problem(&self, topic: &TopicSpec) -> Option<&'static str> {
         Some(match self.policy {
-            _ if self.order == Order::Key && !topic.has_keys => "key order without keys",
-            _ if self.order == Order::Partition && self.max_waiting.is_some() => {
+            _ if self.order == DeliveryOrder::Key && !topic.has_keys => "key order without keys",
+            _ if self.order == DeliveryOrder::Partition && self.max_waiting.is_some() => {
                 "a retry queue in partition order"
             }
             Some(Policy::DropNewest) if self.after != 0 => "a drop-newest stage",
@@ -617,7 +617,7 @@ impl Group {
     /// Returns whether a member may acquire records from a partition, if the group is not paused.
     fn reads(&self, id: usize, partition: usize) -> bool {
         match self.spec.order {
-            Order::Partition => self.owner(partition) == Some(id),
+            DeliveryOrder::Partition => self.owner(partition) == Some(id),
             _ => self.readers(partition).any(|member| member.id == id),
         }
     }
@@ -1200,7 +1200,7 @@ impl Model {
             Err(Refusal::NoPartition)
         } else if group.deleted {
             Err(Refusal::Closed)
-        } else if is_taken && group.spec.order == Order::Partition {
+        } else if is_taken && group.spec.order == DeliveryOrder::Partition {
             Err(Refusal::Invalid)
         } else {
             group.members.push(Member {
@@ -1436,10 +1436,10 @@ impl Model {
             return 1;
         }
         prefetch.unwrap_or(match driver {
-            Driver::PushBatches if order != Order::Partition => 256,
+            Driver::PushBatches if order != DeliveryOrder::Partition => 256,
             Driver::PushBatches => usize::MAX,
             _ if group.spec.has_filter() => 1,
-            _ if order != Order::Partition || policy.is_some() => 1,
+            _ if order != DeliveryOrder::Partition || policy.is_some() => 1,
             Driver::PushRecords if group.partitions_of(member).len() > 1 => 8,
             _ => usize::MAX,
         })
@@ -1497,7 +1497,7 @@ impl Model {
             &self.groups[group].partitions[partition],
         );
         let is_handing_over =
-            spec.order == Order::Partition && self.is_shared(group, member, partition);
+            spec.order == DeliveryOrder::Partition && self.is_shared(group, member, partition);
         if is_handing_over || !self.may_deliver(group, member, partition) {
             return None;
         }
@@ -1721,7 +1721,7 @@ impl Model {
 
             let may_go = may_retry || !entry.is_in_retry_queue;
             let is_eligible = entry.is_due(self.now) && may_go && !is_key_busy;
-            let holds_back_later = spec.order == Order::Partition && entry.is_waiting();
+            let holds_back_later = spec.order == DeliveryOrder::Partition && entry.is_waiting();
             if holds_back_later && !is_eligible {
                 break;
             }
@@ -1774,7 +1774,8 @@ impl Model {
 
         // The broker is free to end a batch early in key order, which hashes keys in chunks, and
         // among the records that are not in the ring.
-        let may_end = self.groups[group].spec.order == Order::Key || batch[0] < log.memory_start();
+        let may_end =
+            self.groups[group].spec.order == DeliveryOrder::Key || batch[0] < log.memory_start();
 
         may_end && batch.len() == size.actual
     }
@@ -1789,7 +1790,7 @@ impl Model {
             spec, partitions, ..
         } = &self.groups[group];
         let mut affected = partitions[partition].in_flight();
-        affected.retain(|&(_, other)| other == id || spec.order == Order::Partition);
+        affected.retain(|&(_, other)| other == id || spec.order == DeliveryOrder::Partition);
         let deadlines = affected
             .iter()
             .map(|&(_, other)| self.deliveries[other].deadline);
@@ -1926,7 +1927,7 @@ impl Model {
                 }
             }
         }
-        if spec.order == Order::Partition
+        if spec.order == DeliveryOrder::Partition
             && !is_redriven
             && (settlement == Settlement::Release || settlement.is_nack())
         {
@@ -1946,7 +1947,9 @@ impl Model {
         if !matches!(settlement, Settlement::Extend(_)) {
             delivery.settled.extend(offsets);
         }
-        if settlement.is_nack() && self.groups[delivery.group].spec.order == Order::Partition {
+        if settlement.is_nack()
+            && self.groups[delivery.group].spec.order == DeliveryOrder::Partition
+        {
             delivery.first_nack = Some(offsets[0].min(delivery.first_nack.unwrap_or(u64::MAX)));
         }
     }
@@ -2075,7 +2078,7 @@ impl Model {
             .iter_mut()
             .filter(|group| !group.deleted && group.final_owners.is_none())
         {
-            if group.spec.order == Order::Partition && group.members.len() > 1 {
+            if group.spec.order == DeliveryOrder::Partition && group.members.len() > 1 {
                 for member in &mut group.members {
                     let has_deadline = !member.spec.driver.is_push() || member.outlasts_seek;
                     member.stalled |= has_deadline && member.poll_deadline <= self.now;
@@ -2093,7 +2096,8 @@ impl Model {
                     ) = (self.live(id), &self.deliveries[id]);
                     if *deadline <= self.now && !live.is_empty() {
                         let group = &mut self.groups[group];
-                        group.member(*member).stalled = group.spec.order == Order::Partition;
+                        group.member(*member).stalled =
+                            group.spec.order == DeliveryOrder::Partition;
                         let driver = group.member(*member).spec.driver;
                         group.events.insert(Event::LeaseExpired(driver));
                         let has_copy = group.partitions[partition].has_copy(live[0]);

@@ -3,7 +3,7 @@
 //! A redriven record is settled as far as the offsets and the counters are concerned, so it is in a
 //! table of its own. The rules here decide when it may be delivered, and how it shares its key.
 
-use ringlog::Order;
+use ringlog::DeliveryOrder;
 use ringlog::stats::RedriveRefusal;
 
 use super::{DeadLetter, Entry, Event, Group, Model, Progress, Refusal, State};
@@ -380,7 +380,7 @@ impl Model {
         let is_full = spec
             .max_waiting
             .is_some_and(|max| progress.retry_queue_len() >= max);
-        let is_stopped = spec.order == Order::Partition
+        let is_stopped = spec.order == DeliveryOrder::Partition
             && (progress.window.values()).any(|e| e.is_waiting() && !e.is_due(self.now));
         let is_at_end = self.finished && !self.closed && progress.unacked() == 0;
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringlog::{Order, StartAt};
+use ringlog::{DeliveryOrder, StartAt};
 
 use super::{Entry, Event, Group, Model, Progress, Settlement, State};
 
@@ -109,12 +109,12 @@ impl Model {
     /// Returns the key that orders a record in a group, if there is one.
     pub(super) fn ordering_key(&self, group: usize, partition: usize, offset: u64) -> Option<u8> {
         let key = self.logs[partition].records[offset as usize].key;
-        key.filter(|_| self.groups[group].spec.order == Order::Key)
+        key.filter(|_| self.groups[group].spec.order == DeliveryOrder::Key)
     }
 
     /// Moves a record that has failed to the retry queue, with the records that wait for its key.
     pub(super) fn move_to_retry_queue(&mut self, group: usize, partition: usize, failed: u64) {
-        if self.groups[group].spec.order == Order::Partition {
+        if self.groups[group].spec.order == DeliveryOrder::Partition {
             return;
         }
 

@@ -4,7 +4,7 @@
 use arbitrary::{Result, Unstructured};
 use ringlog::config::{Assignor, RetentionPolicy};
 use ringlog::time::Timestamp;
-use ringlog::{Order, Overflow, StartAt};
+use ringlog::{DeliveryOrder, Overflow, StartAt};
 
 /// The bytes of one step. A fixed size lets a shrinker or a fuzzer remove or change one step
 /// without changing the others.
@@ -16,7 +16,11 @@ pub(super) type Setup = [Chunk; 5];
 /// A time that no scenario reaches.
 const HOUR: u64 = 3_600_000;
 
-pub(super) const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
+pub(super) const ORDERS: [DeliveryOrder; 3] = [
+    DeliveryOrder::Partition,
+    DeliveryOrder::Shared,
+    DeliveryOrder::Key,
+];
 pub(super) const CAPACITIES: [Option<u64>; 4] = [Some(1), Some(2), Some(3), None];
 const WEIGHTS: [[u32; 3]; 4] = [[1, 1, 1], [3, 2, 1], [1, 4, 2], [9, 1, 3]];
 pub(super) const POLICIES: [Option<Policy>; 4] = [
@@ -38,7 +42,7 @@ pub(super) const DRIVERS: [Driver; 7] = [
 /// The settings of a scenario's first group that the tests enumerate. The bytes decide the others.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Combination {
-    pub(super) order: Order,
+    pub(super) order: DeliveryOrder,
     pub(super) policy: Option<Policy>,
     pub(super) has_lease: bool,
     pub(super) driver: Driver,
@@ -151,7 +155,7 @@ impl TopicSpec {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GroupSpec {
     pub(super) start: StartAt,
-    pub(super) order: Order,
+    pub(super) order: DeliveryOrder,
     pub(super) policy: Option<Policy>,
     /// The capacity of the overflow policy, if there is one.
     pub(super) capacity: usize,
@@ -177,19 +181,22 @@ impl GroupSpec {
     pub(super) fn clones_retries(&self, topic: &TopicSpec) -> bool {
         let is_lossless = !topic.drop_oldest && !self.drops();
 
-        self.order != Order::Partition && is_lossless && !topic.is_durable && !self.custom_copy
+        self.order != DeliveryOrder::Partition
+            && is_lossless
+            && !topic.is_durable
+            && !self.custom_copy
     }
 
     /// Returns whether a receive that returns nothing can change the effect of the next append, by
     /// settling, cloning or admitting a record. A handler cannot report such a receive,
     /// so these groups have only pull members in a scenario that delays records.
     pub(super) fn has_unreported_effects(&self, topic: &TopicSpec) -> bool {
-        let admits_records = self.order == Order::Key && self.policy.is_some();
+        let admits_records = self.order == DeliveryOrder::Key && self.policy.is_some();
         // The model repeats a stage's empty receives, but not once its member is busy with a record
         // of another partition.
         let skips_records = self.after != 0 && (topic.drop_oldest || topic.partitions > 1);
-        let clones_records =
-            self.clones_retries(topic) && (self.lease.is_some() || self.order == Order::Key);
+        let clones_records = self.clones_retries(topic)
+            && (self.lease.is_some() || self.order == DeliveryOrder::Key);
 
         self.can_exhaust_by_lease() || admits_records || skips_records || clones_records
     }
@@ -442,7 +449,7 @@ impl Scenario {
             max_age: *u.choose(&[None, None, None, None, Some(2), Some(9)])?,
             single_producer: chance(u, 3)?,
             // Without keys, the model could not tell which partitions a batch is published to.
-            has_keys: !chance(u, 2)? || partitions > 1 || combination.order == Order::Key,
+            has_keys: !chance(u, 2)? || partitions > 1 || combination.order == DeliveryOrder::Key,
             delay_capacity: None,
             weights: weights.filter(|_| partitions > 1),
             wildcards: setup[1][13],
@@ -578,7 +585,7 @@ fn script(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Script> {
 fn group(
     u: &mut Unstructured<'_>,
     topic: &TopicSpec,
-    order: Order,
+    order: DeliveryOrder,
     policy: Option<Policy>,
     has_lease: bool,
 ) -> Result<GroupSpec> {
@@ -602,7 +609,7 @@ fn group(
         halts: false,
         backoff: *u.choose(&[0, 0, 1, 2])?,
         max_in_flight,
-        max_waiting: max_waiting.filter(|_| order != Order::Partition),
+        max_waiting: max_waiting.filter(|_| order != DeliveryOrder::Partition),
         assignor: *u.choose(&[Assignor::RoundRobin, Assignor::Range])?,
         // The order of dead letters across partitions depends on the scheduler, and so would the
         // choice of those that are evicted.
@@ -615,7 +622,7 @@ fn group(
     };
 
     let may_lose_records = spec.drops() || topic.drop_oldest || topic.max_age.is_some();
-    if topic.has_halts && order == Order::Partition && !may_lose_records {
+    if topic.has_halts && order == DeliveryOrder::Partition && !may_lose_records {
         return Ok(GroupSpec {
             halts: true,
             max_attempts: Some(1),
@@ -635,7 +642,8 @@ fn with_filter(u: &mut Unstructured<'_>, topic: &TopicSpec, spec: GroupSpec) -> 
     // and the filter's calls do not show where it has switched. That decides which records are
     // dropped. It happens for a record that waits for its key, and for one that a lease had
     // exhausted before a restart.
-    let alternates = topic.is_durable && (spec.order == Order::Key || spec.can_exhaust_by_lease());
+    let alternates =
+        topic.is_durable && (spec.order == DeliveryOrder::Key || spec.can_exhaust_by_lease());
     if alternates && spec.drops() {
         return Ok(spec);
     }

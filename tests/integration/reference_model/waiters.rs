@@ -15,7 +15,7 @@ use std::thread;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use ringlog::stats::PartitionStatus;
-use ringlog::{Consumer, Order, Position, Producer, PublishError, PublishErrorKind, Topic};
+use ringlog::{Consumer, DeliveryOrder, Position, Producer, PublishError, PublishErrorKind, Topic};
 use self_cell::{MutBorrow, self_cell};
 
 use super::super::model::{BatchSize, Event, Refusal, Stored};
@@ -269,7 +269,7 @@ impl Harness {
         // Such a consumer loses its partitions one lease after any wake-up, even a spurious one.
         // The async members cover these groups, because they are polled as soon as they are woken.
         let spec = self.model.groups[self.members[member].group].spec;
-        if spec.order == Order::Partition && spec.lease.is_some() {
+        if spec.order == DeliveryOrder::Partition && spec.lease.is_some() {
             return;
         }
 

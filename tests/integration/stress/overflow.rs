@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use ringlog::Overflow::{self, Block, DropNewest, DropOldest};
-use ringlog::{Error, Order, Subscription};
+use ringlog::{DeliveryOrder, Error, Subscription};
 
 use super::*;
 
@@ -60,7 +60,7 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
     let config = TopicConfig::new()
         .capacity(n + 2)
         .retention(retention)
-        .block(Duration::MAX);
+        .block_when_full(Duration::MAX);
     let (topic, mut producer) = match producers {
         Producers::Multi => (broker.create_topic("t", config)?, None),
         Producers::Single => broker
@@ -70,11 +70,11 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
     let policies = &[Block(n), DropOldest(n), DropNewest(n)][usize::from(!blocks)..];
     let (mut groups, mut consumers, mut visitors) = (Vec::new(), Vec::new(), Vec::new());
     for &policy in policies {
-        for order in [Order::Partition, Order::Shared] {
+        for order in [DeliveryOrder::Partition, DeliveryOrder::Shared] {
             let config = GroupConfig::latest().order(order).overflow(policy);
             let group = topic.group(&format!("{policy:?} {order:?}"), config)?;
             let history = History::default();
-            if order == Order::Shared {
+            if order == DeliveryOrder::Shared {
                 consumers.push(pull_into(&group, &history));
             }
             group.subscribe("push", recorder(&history))?;
@@ -120,7 +120,7 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
         .map(|(p, order, g, history)| (p, order, g.stats(), history));
     let visitors = visitors
         .into_iter()
-        .map(|(p, s, h)| (p, Order::Partition, s.stats(), h));
+        .map(|(p, s, h)| (p, DeliveryOrder::Partition, s.stats(), h));
     let mut deliveries = Vec::new();
     for (policy, order, stats, history) in groups.chain(visitors) {
         let history = history.lock().unwrap();
@@ -149,7 +149,7 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
 /// Checks that a drained group acknowledged each record once or counted it as dropped.
 fn check_history(
     policy: Overflow,
-    order: Order,
+    order: DeliveryOrder,
     stats: &ringlog::stats::GroupStats,
     history: &[(u64, usize, u64)],
 ) {
@@ -166,7 +166,7 @@ fn check_history(
     );
 
     let mut history = history.to_vec();
-    if order == Order::Shared {
+    if order == DeliveryOrder::Shared {
         history.sort();
     }
     let mut next = start;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ringlog::config::{BrokerConfig, WaitStrategy};
 use ringlog::durable::StorageConfig;
-use ringlog::{Broker, Group, GroupConfig, Order, RetryPolicy, Topic, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, Group, GroupConfig, RetryPolicy, Topic, TopicConfig};
 
 use super::job::{Job, PARTITIONS, TOPIC};
 use super::ledger::Ledger;
@@ -42,7 +42,7 @@ impl Service {
             .partitions(PARTITIONS)
             .capacity(32)
             .key_with(|job: &Job| job.key)
-            .block(WATCHDOG)
+            .block_when_full(WATCHDOG)
             .durable()
             .max_disk_bytes(256 << 10);
         let topic = broker.create_topic(TOPIC, config).unwrap();
@@ -53,7 +53,7 @@ impl Service {
         let groups = [0, 1].map(|index| {
             let ledger = ledgers[index].clone();
             let config = GroupConfig::earliest()
-                .order(Order::Key)
+                .order(DeliveryOrder::Key)
                 .retry(policies[index])
                 .on_dead_letter(move |dead_letter| {
                     ledger

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::{Relaxed, Release};
 use std::sync::atomic::{AtomicIsize, AtomicU8, AtomicU64};
 
 use ringlog::stats::GroupStats;
-use ringlog::{DeadLetter, Order, Overflow};
+use ringlog::{DeadLetter, DeliveryOrder, Overflow};
 
 pub(super) const PUBLISHERS: usize = 3;
 pub(super) const KEYS_PER_PUBLISHER: usize = 5;
@@ -69,7 +69,7 @@ impl Drop for Trace {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GroupKind {
-    pub(super) order: Order,
+    pub(super) order: DeliveryOrder,
     pub(super) overflow: Option<Overflow>,
     pub(super) has_lease: bool,
 }
@@ -78,7 +78,7 @@ impl GroupKind {
     /// Returns each order with each overflow policy, and a plain group, which uses the fast path.
     pub(super) fn all() -> Vec<Self> {
         let mut kinds = vec![Self {
-            order: Order::Partition,
+            order: DeliveryOrder::Partition,
             overflow: None,
             has_lease: false,
         }];
@@ -87,7 +87,11 @@ impl GroupKind {
             Overflow::DropOldest(8),
             Overflow::DropNewest(8),
         ];
-        for order in [Order::Partition, Order::Shared, Order::Key] {
+        for order in [
+            DeliveryOrder::Partition,
+            DeliveryOrder::Shared,
+            DeliveryOrder::Key,
+        ] {
             let policies = policies.map(Some).into_iter().chain([None]);
             kinds.extend(policies.map(|overflow| Self {
                 order,

@@ -170,7 +170,7 @@ fn create_topic(broker: &Broker, retention: RetentionPolicy) -> (Topic<Event>, V
         .capacity(CAPACITY)
         .retention(retention)
         .key_with(|event: &Event| event.0.key as u64)
-        .block(Duration::MAX);
+        .block_when_full(Duration::MAX);
     let topic = broker
         .create_topic(&format!("{retention:?}"), config)
         .unwrap();

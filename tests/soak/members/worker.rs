@@ -9,7 +9,7 @@ use std::time::Duration;
 use ringlog::config::MemberConfig;
 use ringlog::error::SettleError;
 use ringlog::stats::DeliveryState;
-use ringlog::{Batch, Failure, Group, Order, Position};
+use ringlog::{Batch, DeliveryOrder, Failure, Group, Position};
 use ringlog::{Record, RecvError, Subscription};
 
 use super::checker::{ACKED, Checker, DELIVERED, Event, HANDLED, Trace};
@@ -51,7 +51,7 @@ impl Worker {
 
         let latest = &self.checker.latest[trace.key];
         let previous = match kind.order {
-            Order::Key => latest.fetch_max(trace.sequence, Relaxed),
+            DeliveryOrder::Key => latest.fetch_max(trace.sequence, Relaxed),
             _ => latest.load(Relaxed),
         };
 
@@ -87,7 +87,7 @@ impl Worker {
                     !hangs,
                     "{name}: {position} was settled after its lease had expired"
                 );
-                let is_in_order = kind.order == Order::Shared || previous <= trace.sequence;
+                let is_in_order = kind.order == DeliveryOrder::Shared || previous <= trace.sequence;
                 assert!(
                     is_in_order,
                     "{name}: a later record of its key overtook {position}"

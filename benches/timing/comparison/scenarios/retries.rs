@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringlog::{Broker, GroupConfig, Order, RetryPolicy, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, GroupConfig, RetryPolicy, TopicConfig};
 use ringlog_benches::{Payload, payload};
 
 use super::common::UNPINNED;
@@ -19,12 +19,12 @@ const BURST: u64 = 64;
 
 pub(super) fn all() -> Vec<Scenario> {
     vec![
-        beside_waiting("A healthy record in shared order", Order::Shared),
-        beside_waiting("A healthy record in key order", Order::Key),
+        beside_waiting("A healthy record in shared order", DeliveryOrder::Shared),
+        beside_waiting("A healthy record in key order", DeliveryOrder::Key),
     ]
 }
 
-fn beside_waiting(name: &str, order: Order) -> Scenario {
+fn beside_waiting(name: &str, order: DeliveryOrder) -> Scenario {
     let with = |name, waiting| Queue::new(name, move |setup| run(setup, order, waiting));
 
     scenario(
@@ -47,7 +47,7 @@ fn beside_waiting(name: &str, order: Order) -> Scenario {
 
 /// Fails `waiting` records, each with a key of its own, and then measures healthy ones. One thread
 /// publishes, receives each record alone and acknowledges it.
-fn run(setup: &Setup, order: Order, waiting: u64) -> Sample {
+fn run(setup: &Setup, order: DeliveryOrder, waiting: u64) -> Sample {
     let broker = Broker::new();
     let config = TopicConfig::<(u64, Payload)>::new().key(|(key, _)| key);
     let topic = broker.create_topic("topic", config).unwrap();

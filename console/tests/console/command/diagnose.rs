@@ -9,7 +9,7 @@ use ringlog::admin::Admin;
 use ringlog::config::BrokerConfig;
 use ringlog::durable::StorageConfig;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Broker, Failure, GroupConfig, Order};
+use ringlog::{Broker, DeliveryOrder, Failure, GroupConfig};
 use ringlog_console::{Access, Console, Permission};
 
 use super::support::*;
@@ -74,7 +74,9 @@ fn watching_ends_once_a_group_with_a_backlog_has_made_progress() {
 fn failing_key_is_quoted_only_for_a_token_that_may_read_it() {
     let program = Program::in_memory();
     let topic = program.topic("t", config());
-    let config = GroupConfig::earliest().order(Order::Key).retry(HOURLY);
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Key)
+        .retry(HOURLY);
     let mut consumer = topic.group("g", config).unwrap().consumer("w").unwrap();
     publish(&topic, ["x"]);
     consumer.recv(1).unwrap().nack("it is down").unwrap();
@@ -249,7 +251,11 @@ fn damage_is_reported_even_after_the_group_has_skipped_it() {
 
 #[test]
 fn postponed_record_is_shown_as_postponed_and_is_healthy() {
-    for order in [Order::Partition, Order::Key, Order::Shared] {
+    for order in [
+        DeliveryOrder::Partition,
+        DeliveryOrder::Key,
+        DeliveryOrder::Shared,
+    ] {
         let program = Program::with_stall_threshold(Duration::ZERO);
         let topic = program.topic("t", config());
         let config = GroupConfig::earliest().order(order).retry(HOURLY);
@@ -266,7 +272,7 @@ fn postponed_record_is_shown_as_postponed_and_is_healthy() {
         printed.prints("postponed");
 
         // Postponed records do not hide a later failure.
-        if order != Order::Partition {
+        if order != DeliveryOrder::Partition {
             publish(&topic, ["b", "c", "d", "e"]);
             consumer.recv(3).unwrap().nack(postpone()).unwrap();
             consumer.recv(1).unwrap().nack("it is down").unwrap();

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use ringlog::admin::Admin;
-use ringlog::{Broker, GroupConfig, Order, RetryPolicy, Topic, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, GroupConfig, RetryPolicy, Topic, TopicConfig};
 use ringlog_console::protocol::Permission;
 use ringlog_console::{BearerTokens, Console, Server};
 use serde_json::Value;
@@ -153,7 +153,9 @@ pub(super) fn fail_with(
     count: usize,
     error: &'static str,
 ) {
-    let config = GroupConfig::earliest().order(Order::Key).retry(retry);
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Key)
+        .retry(retry);
     let group = topic.group(group, config).unwrap();
     let mut consumer = group.consumer("worker").unwrap();
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use ringlog::admin::Admin;
-use ringlog::{Broker, Consumer, Failure, GroupConfig, Order, RetryPolicy, TopicConfig};
+use ringlog::{Broker, Consumer, DeliveryOrder, Failure, GroupConfig, RetryPolicy, TopicConfig};
 use ringlog_console::{Console, Server};
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::Value;
@@ -83,7 +83,9 @@ fn create_groups(broker: &Broker, groups: usize, is_durable: bool) -> Vec<Consum
 
         for index in 0..10 {
             let retry = RetryPolicy::fixed(5, Duration::from_secs(3600));
-            let config = GroupConfig::earliest().order(Order::Key).retry(retry);
+            let config = GroupConfig::earliest()
+                .order(DeliveryOrder::Key)
+                .retry(retry);
             let group = topic.group(&format!("group-{index}"), config).unwrap();
             let mut member = group.consumer("worker").unwrap();
 
@@ -166,7 +168,7 @@ fn page_of_a_million_dead_letters_takes_under_3_percent_of_a_core() {
         let broker = Broker::open(&directory).unwrap();
         let config = TopicConfig::<u32>::new()
             .format_with(|job| *job)
-            .block(WATCHDOG);
+            .block_when_full(WATCHDOG);
         let config = if is_durable { config.durable() } else { config };
         let topic = broker.create_topic("jobs", config).unwrap();
 

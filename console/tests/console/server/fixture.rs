@@ -7,7 +7,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Request};
 use ringlog::admin::Admin;
-use ringlog::{Broker, Failure, GroupConfig, Order, RetryPolicy, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, Failure, GroupConfig, RetryPolicy, TopicConfig};
 use ringlog_console::protocol::Problem;
 use ringlog_console::{Access, Console, Permission};
 use serde_json::{Value, json};
@@ -44,7 +44,9 @@ impl Fixture {
             .unwrap();
 
         let retry = RetryPolicy::fixed(5, Duration::from_secs(3600));
-        let config = GroupConfig::earliest().order(Order::Key).retry(retry);
+        let config = GroupConfig::earliest()
+            .order(DeliveryOrder::Key)
+            .retry(retry);
         let mut worker = jobs
             .group("workers", config)
             .unwrap()

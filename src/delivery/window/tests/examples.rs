@@ -13,10 +13,10 @@ use crate::delivery::window::{
     AdvanceCache, Exhausted, LastError, Outcome, ReadAhead, SettleErrorKind,
 };
 use crate::error::Failure;
-use crate::policy::{Order, Overflow, RetryPolicy};
+use crate::policy::{DeliveryOrder, Overflow, RetryPolicy};
 use crate::stats::Counters;
 
-fn config(order: Order) -> WindowConfig {
+fn config(order: DeliveryOrder) -> WindowConfig {
     let retry = RetryPolicy::fixed(2, ms(10));
     WindowConfig {
         order,
@@ -35,7 +35,7 @@ fn config(order: Order) -> WindowConfig {
 
 #[test]
 fn key_order_acks_a_long_queue_after_its_first_record_fails() {
-    let mut fixture = Fixture::new(config(Order::Key), [7; 8000]);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Key), [7; 8000]);
     let id = fixture.receive(A, 10, 0..1);
     fixture.settle(id, Outcome::Nack(None)).unwrap();
     assert!(fixture.is_empty_for(B));
@@ -62,7 +62,7 @@ fn key_order_acks_a_long_queue_after_its_first_record_fails() {
 
 #[test]
 fn key_order_tries_again_if_a_busy_key_passes_upstream_during_the_acquire() {
-    let mut fixture = Fixture::new(config(Order::Key), [1, 1, 2]);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Key), [1, 1, 2]);
     fixture.receive(A, 1, 0..1);
 
     fixture.log.is_upstream_behind = true;
@@ -72,7 +72,7 @@ fn key_order_tries_again_if_a_busy_key_passes_upstream_during_the_acquire() {
 
 #[test]
 fn key_order_delivers_other_keys_past_a_busy_key() {
-    let mut fixture = Fixture::new(config(Order::Key), [1, 1, 2, 3]);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Key), [1, 1, 2, 3]);
     let first = fixture.receive(A, 10, 0..1);
     fixture.receive(B, 10, 2..4);
     assert!(fixture.is_empty_for(B));
@@ -82,7 +82,7 @@ fn key_order_delivers_other_keys_past_a_busy_key() {
 
 #[test]
 fn key_order_reports_a_lost_record() {
-    let mut fixture = Fixture::new(config(Order::Key), [1, 2]);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Key), [1, 2]);
     fixture.log.start.offset = 1;
     assert_eq!(fixture.acquire(A, 10), Acquired::Lost(0));
     fixture.progress.skip_to(fixture.log.start);
@@ -91,7 +91,7 @@ fn key_order_reports_a_lost_record() {
 
 #[test]
 fn key_order_keeps_a_shortened_batch_readable_when_it_is_overwritten() {
-    let mut fixture = Fixture::new(config(Order::Key), [1, 2, 1]);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Key), [1, 2, 1]);
     fixture.log.overwrite_after_fetch = true;
     fixture.receive(A, 10, 0..2);
     assert_eq!(fixture.log.borrowed, 0..2);
@@ -99,7 +99,7 @@ fn key_order_keeps_a_shortened_batch_readable_when_it_is_overwritten() {
 
 #[test]
 fn try_ack_handles_all_but_the_last_record_of_a_delivery() {
-    for order in [Order::Shared, Order::Key] {
+    for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         let mut fixture = Fixture::new(config(order), 0..6);
         let first = fixture.receive(A, 3, 0..3);
         let second = fixture.receive(B, 3, 3..6);
@@ -121,7 +121,7 @@ fn try_ack_handles_all_but_the_last_record_of_a_delivery() {
 
 #[test]
 fn try_advance_refuses_an_ack_that_leaves_a_retry_holding_back_the_ring() {
-    let mut fixture = Fixture::new(config(Order::Shared), 0..5);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Shared), 0..5);
     let before = fixture.receive(A, 1, 0..1);
     let failed = fixture.receive(B, 1, 1..2);
     let after = fixture.receive(B, 1, 2..3);
@@ -142,7 +142,7 @@ fn try_advance_refuses_an_ack_that_leaves_a_retry_holding_back_the_ring() {
 
 #[test]
 fn shared_order_delivers_past_a_retry() {
-    let mut fixture = Fixture::new(config(Order::Shared), 0..3);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Shared), 0..3);
     let failed = fixture.receive(A, 1, 0..1);
     fixture.settle(failed, Outcome::Nack(None)).unwrap();
     let later = fixture.receive(B, 10, 1..3);
@@ -161,7 +161,7 @@ fn failed_batch_is_redelivered_one_record_at_a_time() {
     let mut fixture = Fixture::new(
         WindowConfig {
             retry,
-            ..config(Order::Partition)
+            ..config(DeliveryOrder::Partition)
         },
         0..2,
     );
@@ -181,7 +181,7 @@ fn failed_batch_is_redelivered_one_record_at_a_time() {
 
 #[test]
 fn handover_wakes_the_new_member_after_the_last_ack() {
-    let mut fixture = Fixture::new(config(Order::Partition), 0..2);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Partition), 0..2);
     let id = fixture.receive(A, 1, 0..1);
     fixture.progress.window.assign(Some(B));
     assert!(fixture.is_empty_for(B));
@@ -196,7 +196,7 @@ fn handover_wakes_the_new_member_after_the_last_ack() {
 fn lease_ends_when_its_expiry_is_detected() {
     let config = WindowConfig {
         lease: Some(ms(5)),
-        ..config(Order::Partition)
+        ..config(DeliveryOrder::Partition)
     };
     let mut fixture = Fixture::new(config, 0..2);
     let undetected = fixture.receive(A, 1, 0..1);
@@ -220,7 +220,7 @@ fn lease_ends_when_its_expiry_is_detected() {
 fn drop_oldest_drops_the_oldest_new_records() {
     let config = WindowConfig {
         overflow: Some(Overflow::DropOldest(2)),
-        ..config(Order::Partition)
+        ..config(DeliveryOrder::Partition)
     };
     let mut fixture = Fixture::new(config, 0..5);
     fixture.receive(A, 10, 3..5);
@@ -232,7 +232,7 @@ fn records_that_a_lease_has_exhausted_are_claimed_in_order() {
     let config = WindowConfig {
         lease: Some(ms(5)),
         retry: RetryPolicy::immediate(1),
-        ..config(Order::Shared)
+        ..config(DeliveryOrder::Shared)
     };
     let mut fixture = Fixture::new(config, 0..2);
     fixture.receive(A, 1, 0..1);
@@ -254,7 +254,7 @@ fn records_that_a_lease_has_exhausted_are_claimed_in_order() {
 fn try_advance_refuses_a_new_record_at_max_waiting() {
     let config = WindowConfig {
         max_waiting: 1,
-        ..config(Order::Key)
+        ..config(DeliveryOrder::Key)
     };
     let keys = [1, 2, 2, 3];
     let mut fixture = Fixture::new(config, keys);
@@ -273,7 +273,7 @@ fn try_advance_refuses_a_new_record_at_max_waiting() {
 
 #[test]
 fn deferred_record_does_not_get_the_error_of_another() {
-    let mut fixture = Fixture::new(config(Order::Shared), [0; 2]);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Shared), [0; 2]);
     let failed = fixture.receive(A, 1, 0..1);
     let deferred = fixture.receive(A, 1, 1..2);
 
@@ -294,7 +294,7 @@ fn deferred_record_does_not_get_the_error_of_another() {
 fn group_with_too_many_records_to_filter_again_repeats_the_settled_ones() {
     let config = Arc::new(WindowConfig {
         has_filter: true,
-        ..config(Order::Shared)
+        ..config(DeliveryOrder::Shared)
     });
 
     for (count, settled) in [(2, 1), ((1 << 20) + 1, 0)] {
@@ -313,7 +313,7 @@ fn group_with_too_many_records_to_filter_again_repeats_the_settled_ones() {
 
 #[test]
 fn sealed_window_and_its_cache_advance_up_to_the_final_end() {
-    let mut fixture = Fixture::new(config(Order::Shared), 0..5);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Shared), 0..5);
     fixture.progress.seal(3);
     let id = fixture.receive(A, 1, 0..1);
 
@@ -336,7 +336,7 @@ fn sealed_window_and_its_cache_advance_up_to_the_final_end() {
 
 #[test]
 fn sealed_window_needs_a_settle_only_for_the_last_record_of_a_batch() {
-    let mut fixture = Fixture::new(config(Order::Partition), 0..2);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Partition), 0..2);
     fixture.progress.seal(2);
     let id = fixture.receive(A, 2, 0..2);
 
@@ -347,7 +347,7 @@ fn sealed_window_needs_a_settle_only_for_the_last_record_of_a_batch() {
 
 #[test]
 fn failed_write_after_the_end_closes_no_member_until_it_is_reported() {
-    let mut fixture = Fixture::new(config(Order::Shared), 0..2);
+    let mut fixture = Fixture::new(config(DeliveryOrder::Shared), 0..2);
     fixture.progress.seal(2);
 
     fixture.progress.window.make_read_only();

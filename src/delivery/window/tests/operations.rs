@@ -7,7 +7,7 @@ use proptest::{collection, option};
 use super::fixture::{MEMBERS, ms};
 use crate::delivery::config::WindowConfig;
 use crate::delivery::window::Outcome;
-use crate::policy::{Order, Overflow, RetryPolicy};
+use crate::policy::{DeliveryOrder, Overflow, RetryPolicy};
 
 #[derive(Clone, Debug)]
 pub(super) enum Operation {
@@ -92,7 +92,11 @@ fn configs_without_retry_queue() -> impl Strategy<Value = WindowConfig> {
         RetryPolicy::unlimited(),
         RetryPolicy::fixed(1, ms(2)).unlimited_attempts(),
     ]);
-    let order = select(vec![Order::Partition, Order::Shared, Order::Key]);
+    let order = select(vec![
+        DeliveryOrder::Partition,
+        DeliveryOrder::Shared,
+        DeliveryOrder::Key,
+    ]);
     let lease = option::of((1..8_u64).prop_map(ms));
     let overflow = prop_oneof![
         3 => Just(None),
@@ -172,7 +176,7 @@ fn continuations() -> impl Strategy<Value = Operation> {
 }
 
 /// Returns settings with which the advance cache can open.
-pub(super) fn work_queue_configs(order: Order) -> impl Strategy<Value = WindowConfig> {
+pub(super) fn work_queue_configs(order: DeliveryOrder) -> impl Strategy<Value = WindowConfig> {
     configs().prop_map(move |config| WindowConfig {
         order,
         overflow: None,

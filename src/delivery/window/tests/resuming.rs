@@ -9,7 +9,7 @@ use crate::delivery::acquire::Acquired;
 use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::config::WindowConfig;
 use crate::delivery::window::{Outcome, WaitingRecord};
-use crate::policy::{Order, RetryPolicy};
+use crate::policy::{DeliveryOrder, RetryPolicy};
 
 const LOG_END: u64 = 12;
 
@@ -62,7 +62,7 @@ proptest! {
     #[test]
     fn resumed_group_settles_each_unsettled_record_once(
         unsettled in checkpoints(),
-        order in select(vec![Order::Partition, Order::Shared, Order::Key]),
+        order in select(vec![DeliveryOrder::Partition, DeliveryOrder::Shared, DeliveryOrder::Key]),
         limit in 1..4_u64,
     ) {
         let config = WindowConfig {

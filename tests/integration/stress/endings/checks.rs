@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use ringlog::error::StorageErrorKind;
 use ringlog::stats::GroupStats;
-use ringlog::{Error, Order};
+use ringlog::{DeliveryOrder, Error};
 
 use super::ledger::{Close, GroupLedger, Ledger, Outcome};
 use super::plan::{Feed, Id, Plan, group_name, key_of};
@@ -110,8 +110,8 @@ impl<'a> GroupCheck<'a> {
             );
 
             let sequence = match self.order() {
-                Order::Partition => u64::from(position.partition),
-                Order::Key => key_of(id),
+                DeliveryOrder::Partition => u64::from(position.partition),
+                DeliveryOrder::Key => key_of(id),
                 _ => continue,
             };
             if seen.insert(id) {
@@ -150,7 +150,7 @@ impl<'a> GroupCheck<'a> {
         // Other members may own partitions, or still have records in flight after a close.
         let is_cut_short = outcome.was_closing && !is_healthy(self.plan, self.ledger);
         let is_partial =
-            !outcome.was_only_member && (self.order() == Order::Partition || is_cut_short);
+            !outcome.was_only_member && (self.order() == DeliveryOrder::Partition || is_cut_short);
 
         let is_left_for_restart =
             is_cut_short && self.plan.is_stored(self.index) && !self.ledger.has_ended_before_close;
@@ -248,7 +248,7 @@ impl<'a> GroupCheck<'a> {
                 .any(|&up| self.here_or_upstream(up, condition))
     }
 
-    fn order(&self) -> Order {
+    fn order(&self) -> DeliveryOrder {
         self.plan.groups[self.index].order
     }
 }

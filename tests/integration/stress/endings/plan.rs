@@ -5,7 +5,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use ringlog::Overflow::{self, Block, DropNewest, DropOldest};
 use ringlog::config::RetentionPolicy;
-use ringlog::{GroupConfig, Order, RetryPolicy, TopicConfig};
+use ringlog::{DeliveryOrder, GroupConfig, RetryPolicy, TopicConfig};
 
 use crate::support::ORDERS;
 
@@ -61,7 +61,7 @@ pub(super) enum CloseCall {
 
 #[derive(Clone, Debug)]
 pub(super) struct GroupPlan {
-    pub(super) order: Order,
+    pub(super) order: DeliveryOrder,
     overflow: Option<Overflow>,
     /// The indexes of the earlier groups that this one runs after.
     pub(super) upstream: Vec<usize>,
@@ -202,7 +202,7 @@ impl Plan {
         };
 
         let can_halt =
-            group.order == Order::Partition && !group.drops_records() && !self.overwrites;
+            group.order == DeliveryOrder::Partition && !group.drops_records() && !self.overwrites;
         group.fault = match rng.u32(..10) {
             0..2 => Some(Fault::Transient),
             2..4 => Some(Fault::Reject(rng.u64(..self.records))),
@@ -271,7 +271,7 @@ impl Plan {
             .capacity(self.capacity)
             .retention(self.retention)
             .key_with(|id| key_of(*id))
-            .block(Duration::MAX);
+            .block_when_full(Duration::MAX);
 
         #[cfg(feature = "local")]
         if self.is_durable {
