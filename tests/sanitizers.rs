@@ -6,18 +6,28 @@
 #![allow(dead_code, reason = "the other integration tests use the rest")]
 
 mod integration {
-    pub(crate) mod fixtures;
-    mod large_batches;
-    mod overflow;
-    mod prepared;
-    mod retention;
-    mod runs;
-    mod single_producer;
     mod stress;
     pub(crate) mod support;
-    mod table;
-    pub(crate) mod tasks;
-    mod threads;
+
+    mod members {
+        mod threads;
+    }
+
+    mod publish {
+        mod prepared;
+        mod single_producer;
+    }
+
+    mod receive {
+        mod large_batches;
+        mod runs;
+        mod table;
+    }
+
+    mod retention {
+        mod overflow;
+        mod policies;
+    }
 }
 
-use integration::{fixtures, support, tasks};
+use integration::support;

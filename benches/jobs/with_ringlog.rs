@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use ringlog::{Broker, Failure, Group, GroupConfig, DeliveryOrder, RetryPolicy, Topic, TopicConfig};
+use ringlog::{
+    Broker, DeliveryOrder, Failure, Group, GroupConfig, RetryPolicy, Topic, TopicConfig,
+};
 use tokio::task::JoinSet;
 
 use crate::workload::{CONCURRENCY, Handler, Job, Workload};
@@ -50,7 +52,9 @@ fn declare(broker: &Broker) -> Result<(Topic<Job>, Group<Job>)> {
 
     // The peer retries at its next poll, so the backoff is as short as its polling interval.
     let retry = RetryPolicy::fixed(2, Duration::from_millis(1));
-    let config = GroupConfig::earliest().order(DeliveryOrder::Shared).retry(retry);
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Shared)
+        .retry(retry);
     let group = topic.group("workers", config)?;
 
     Ok((topic, group))

@@ -9,8 +9,10 @@ mod harness;
 mod model;
 #[path = "../../tests/integration/reference_model/scenario.rs"]
 mod scenario;
-#[path = "../../tests/integration/tasks.rs"]
-mod tasks;
+#[path = "../../tests/integration/support"]
+mod support {
+    pub(crate) mod tasks;
+}
 
 use std::sync::LazyLock;
 
@@ -23,6 +25,6 @@ libfuzzer_sys::fuzz_target!(|input: (u16, Setup, &[u8])| {
     let combination = COMBINATIONS[usize::from(index) % COMBINATIONS.len()];
     harness::run(
         &Scenario::decode(combination, &setup, steps),
-        tasks::LOCAL_POOL,
+        support::tasks::LOCAL_POOL,
     );
 });

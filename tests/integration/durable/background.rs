@@ -15,8 +15,8 @@ use ringlog::{
 };
 
 use super::{config, store, take};
-use crate::fixtures::{HandleOwner, with_watchdog};
 use crate::support::WATCHDOG;
+use crate::support::fixtures::{HandleOwner, with_watchdog};
 
 /// The number of records in the topic. The first half of them is only on disk.
 const RECORDS: u64 = 100;

@@ -21,7 +21,7 @@ use ringlog::{
 
 use super::failures::{Checked, accept, panic_at_3, refuse_3};
 use super::{DATA_FILE, config, noise, simulator, simulator_on, store, stored_topics, take};
-use crate::fixtures::with_watchdog;
+use crate::support::fixtures::with_watchdog;
 use crate::support::{
     ORDERS, TestResult, WATCHDOG, at, consume, dead_letter_ids, each_driver_on, invalid_field,
     publish_slot, secs, wait_until,

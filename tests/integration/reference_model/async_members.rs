@@ -19,7 +19,7 @@ use super::super::scenario::{Driver, Fault, MemberSpec};
 use super::{
     Call, Calls, Handle, Harness, Member, Payload, Seen, follow_scripts, outcome, settlement,
 };
-use crate::tasks::yield_now;
+use crate::support::tasks::yield_now;
 
 /// The number of steps that each suspended handler still waits for, and a sender that resumes it.
 pub(super) type Suspended = Arc<Mutex<Vec<(usize, oneshot::Sender<()>)>>>;

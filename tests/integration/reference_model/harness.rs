@@ -42,7 +42,7 @@ use super::model::{self, BatchSize, Event, Model, Refusal, Settlement, Stored, U
 use super::scenario::{
     Driver, Fault, GroupSpec, MemberSpec, Operation, Scenario, Script, Settle, Step, TopicSpec,
 };
-use crate::tasks::{self, Executor, Task, Tasks};
+use crate::support::tasks::{self, Executor, Task, Tasks};
 use async_members::{AsyncCall, Report, Suspended};
 use operator::Selected;
 use restarts::Storage;

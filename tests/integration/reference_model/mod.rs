@@ -55,7 +55,7 @@ use proptest::test_runner::{RngSeed, TestRunner, contextualize_config};
 use ringlog::{DeliveryOrder, StartAt};
 
 use crate::support::EXECUTORS;
-use crate::tasks::LOCAL_POOL;
+use crate::support::tasks::LOCAL_POOL;
 use model::{Event, Refusal};
 use scenario::{
     Combination, Driver, GroupSpec, Operation, Policy, Scenario, Setup, Step, TopicSpec,

@@ -1,0 +1,9 @@
+//! Inspecting a broker: stats, diagnoses, metrics, the admin API and the handlers for tests.
+
+mod admin;
+mod diagnosis;
+mod histograms;
+mod metrics;
+mod serialization;
+mod test_handlers;
+mod unacked;

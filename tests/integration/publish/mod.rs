@@ -1,0 +1,11 @@
+//! Publishing records: routing them, reusing slots, delays, and waiting for capacity.
+
+mod blocked_publishers;
+mod blocking;
+mod confirmed;
+mod delay;
+mod free_slots;
+mod message_ids;
+mod prepared;
+mod routing;
+mod single_producer;

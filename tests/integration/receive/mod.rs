@@ -1,0 +1,15 @@
+//! Receiving and acknowledging records, with each driver and in each order.
+
+mod asynchronous;
+mod delivery;
+mod for_each;
+mod large_batches;
+mod many_partitions;
+mod orders;
+mod priorities;
+mod pull;
+mod read_ahead;
+mod runs;
+mod select;
+mod table;
+mod work_queue;

@@ -1,0 +1,12 @@
+//! Ending a topic, and draining and closing a broker.
+//!
+//! `idle_timeout` tests when a close gives up, and `tests/process/dropped_broker.rs` what a drop
+//! prints.
+
+mod close;
+mod close_report;
+mod collected_records;
+mod end_of_topic;
+mod graceful_close;
+mod idle_timeout;
+mod unfinished_work;

@@ -1,0 +1,6 @@
+//! Pipelines: groups that run after others, and groups that publish to other topics.
+
+mod forwarding;
+mod graphs;
+mod outputs;
+mod retries;
