@@ -43,7 +43,6 @@ pub(crate) mod receipt;
 pub(crate) mod record;
 #[cfg(feature = "async")]
 mod run;
-mod stopwatch;
 #[cfg(feature = "async")]
 pub(crate) mod stream;
 pub(crate) mod unacked;

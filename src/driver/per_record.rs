@@ -286,9 +286,9 @@ impl<'a> Shortcut<'a> {
             return Self::Advance(partition_reader.records_ahead());
         }
 
-        // The shortcut neither advances the gating sequence of the copies nor measures the ack.
+        // The shortcut does not advance the gating sequence of the copies.
         let settings = &partition_reader.group.settings;
-        let end = if settings.window.keeps_copies() || settings.is_measured() {
+        let end = if settings.window.keeps_copies() {
             0
         } else {
             // The last ack must also end the delivery.

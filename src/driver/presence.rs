@@ -7,7 +7,6 @@ use std::time::Duration;
 // This atomic only chooses which caller leaves. It synchronizes nothing, so loom need not see it.
 use portable_atomic::AtomicBool;
 
-use super::stopwatch::Stopwatches;
 use crate::group::{GroupState, Worker};
 
 /// Makes a worker leave its group when it is dropped.
@@ -17,7 +16,6 @@ use crate::group::{GroupState, Worker};
 pub(super) struct Presence {
     pub(super) group: Arc<GroupState>,
     pub(super) worker: Arc<Worker>,
-    pub(super) stopwatches: Stopwatches,
     has_left: AtomicBool,
 }
 
@@ -26,7 +24,6 @@ impl Presence {
         Arc::new(Self {
             group,
             worker,
-            stopwatches: Stopwatches::default(),
             has_left: AtomicBool::new(false),
         })
     }

@@ -13,7 +13,6 @@ use crate::policy::{Assignor, StartAt};
 use crate::ring::{Reader, UNLIMITED};
 use crate::store::OffsetStore;
 use crate::sync::unwind::ContainedArc;
-use crate::trace::Histograms;
 
 /// Replaces the key hashes with those of the records that a reader has borrowed.
 pub(crate) type HashKeys = dyn Fn(&Reader, &mut KeyHashes) + Send + Sync;
@@ -45,7 +44,6 @@ pub(crate) struct Settings<G> {
     pub(crate) batch_filter: Option<Arc<BatchFilter>>,
     /// Present if a durable topic stores the group.
     pub(crate) stored: Option<Arc<SettingsOrigin>>,
-    pub(crate) histograms: Histograms,
     /// The groups that must commit a record before this group receives it.
     pub(crate) upstream: Box<[Arc<G>]>,
 }
@@ -61,7 +59,6 @@ impl<G> Clone for Settings<G> {
             describe_key: self.describe_key.clone(),
             batch_filter: self.batch_filter.clone(),
             stored: self.stored.clone(),
-            histograms: self.histograms.clone(),
             upstream: self.upstream.clone(),
             ..*self
         }
@@ -77,15 +74,6 @@ impl<G> Settings<G> {
     /// Returns `true` if no later run can declare the group again, so that it is never stored.
     pub(crate) fn is_temporary(&self) -> bool {
         self.ephemeral || self.has_generated_name
-    }
-
-    /// Returns `true` if a driver must measure each delivery and each settle.
-    ///
-    /// Such a group uses none of the three ways to acknowledge a record directly on the cursor: the
-    /// fast path, the window's shortcut and reading ahead. Its stopwatches would miss those acks.
-    #[inline]
-    pub(crate) fn is_measured(&self) -> bool {
-        self.histograms.setting().is_some()
     }
 
     /// Returns `true` if the group resumes from the user's offset store, whatever its topic stores.
@@ -181,7 +169,7 @@ impl<G> Settings<G> {
         } else if self.dead_letters.copy_type.is_none() {
             Some("with_payload_copy")
         } else {
-            self.histograms.setting()
+            None
         }
     }
 }

@@ -64,7 +64,10 @@ pub mod low_latency {}
 pub mod migrating_from_tokio {}
 
 #[doc = include_str!("links.md")]
-#[doc = include_str!("../../docs/guides/operating.md")]
+#[cfg_attr(
+    any(not(doctest), feature = "metrics"),
+    doc = include_str!("../../docs/guides/operating.md")
+)]
 pub mod operating {}
 
 #[doc = include_str!("links.md")]

@@ -4,10 +4,6 @@
 //! [`Reporter::report`] before each scrape or on an interval. Publishing and delivery do no work
 //! for a reporter. See also [what to alert on](crate::guides::operating#what-to-alert-on).
 //!
-//! A group can also fill histograms of its
-//! [handler time](crate::GroupConfig::handler_time_histogram) and of the time
-//! [from publish to ack](crate::GroupConfig::publish_to_ack_histogram). Those need no reporter.
-//!
 //! # Metrics
 //!
 //! Names that end in `_total` are counters, and the others are gauges. The

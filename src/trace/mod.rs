@@ -5,16 +5,12 @@
 //!
 //! A subscriber is user code, so callers must hold no lock and no unpublished claim. This module
 //! contains the subscriber's panics, keeps it from recursing, and keeps it off the timer thread.
-//!
-//! [`Histograms`] are here too. They depend on the `metrics` feature in the same way, and their
-//! recorder is also user code.
 #![cfg_attr(
     not(feature = "tracing"),
     allow(unused, reason = "the function bodies are absent")
 )]
 
 mod events;
-mod histograms;
 mod list;
 mod origin;
 #[cfg(feature = "tracing")]
@@ -29,9 +25,6 @@ pub(crate) use events::{
     Gaps, closed, closing, dead_letter, halted, lease_expired, offset_lowered, partition_assigned,
     publisher_blocked, retry, storage_failed,
 };
-#[cfg(feature = "metrics")]
-pub(crate) use histograms::Histogram;
-pub(crate) use histograms::Histograms;
 pub(crate) use list::List;
 pub(crate) use origin::{DELAY_THREAD, Origin, TIMER_THREAD};
 #[cfg(feature = "tracing")]

@@ -1,12 +1,9 @@
-//! Traces and histograms on a remote topic.
+//! Traces on a remote topic.
 
 #[path = "../traces/exporter.rs"]
 mod exporter;
 
-use std::sync::{Arc, mpsc};
-use std::time::SystemTime;
-
-use ringlog::{CancellationToken, GroupConfig, TopicConfig};
+use ringlog::{CancellationToken, GroupConfig};
 
 use self::exporter::{Exporter, assert_continues, traced};
 use crate::nats::Server;
@@ -38,39 +35,6 @@ fn delivery_in_another_process_continues_the_trace() {
         })?;
 
         assert_continues(&exporter.span("process t"), &exporter.span("request"));
-        Ok(())
-    });
-}
-
-#[test]
-fn time_to_ack_counts_from_the_timestamp_of_the_server() {
-    struct Samples(mpsc::Sender<f64>);
-
-    impl metrics::HistogramFn for Samples {
-        fn record(&self, seconds: f64) {
-            self.0.send(seconds).unwrap();
-        }
-    }
-
-    run(async {
-        let server = Server::start();
-        let broker = connect(&server.url(), settings("a")).await?;
-        let config = TopicConfig::<u64>::new().durable();
-        let topic = broker.remote_topic_async("t", config).await?;
-        topic.publish(7)?.await?;
-
-        let (sender, samples) = mpsc::channel();
-        let histogram = metrics::Histogram::from_arc(Arc::new(Samples(sender)));
-        let config = GroupConfig::earliest().publish_to_ack_histogram(histogram);
-        let mut consumer = topic.group_async("g", config).await?.consumer("m")?;
-
-        let batch = consumer.recv_async(1).await?;
-        let stored = SystemTime::from(batch.iter().next().unwrap().timestamp().unwrap());
-        let age = || stored.elapsed().unwrap_or_default().as_secs_f64();
-
-        let before = age();
-        batch.ack()?;
-        assert!((before..=age()).contains(&samples.try_recv()?));
         Ok(())
     });
 }

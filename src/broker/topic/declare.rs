@@ -25,9 +25,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// An existing group keeps its offsets, whatever the start in `config` is, and all other
     /// settings must be the ones that it has. User code cannot be compared, so a group with a
-    /// filter, a dead-letter hook, an offset store, a histogram or a copy function that captures
-    /// values can be declared only once. [`find_group`](Self::find_group) returns any existing
-    /// group.
+    /// filter, a dead-letter hook, an offset store or a copy function that captures values can be
+    /// declared only once. [`find_group`](Self::find_group) returns any existing group.
     ///
     /// On a durable topic, a group that was stored before a restart resumes at its committed
     /// offsets instead of the configured start, and keeps the stored settings that `config` does not

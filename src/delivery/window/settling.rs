@@ -221,7 +221,7 @@ impl Window {
     }
 
     /// Returns those of `offsets` that are in flight with `id`, in order.
-    pub(crate) fn in_flight_with(
+    pub(super) fn in_flight_with(
         &self,
         id: DeliveryId,
         mut offsets: Range<u64>,

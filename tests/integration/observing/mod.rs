@@ -2,7 +2,6 @@
 
 mod admin;
 mod diagnosis;
-mod histograms;
 mod metrics;
 mod serialization;
 mod test_handlers;
