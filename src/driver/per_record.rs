@@ -158,7 +158,7 @@ impl<T: 'static> Batch<'_, T> {
             }
 
             let offsets = run_start..first + finished;
-            if !batch.try_ack(offsets.clone()) {
+            if !batch.try_ack_lock_free(offsets.clone()) {
                 return self.end_revoked_run(offsets);
             }
             log.after_commit();
@@ -179,7 +179,7 @@ impl<T: 'static> Batch<'_, T> {
         let offset = finished.end;
 
         if !finished.is_empty() {
-            if batch.try_ack(finished.clone()) {
+            if batch.try_ack_lock_free(finished.clone()) {
                 self.partition_reader().log.after_commit();
             } else {
                 self.ack_revoked(finished);
@@ -224,7 +224,7 @@ impl<T: 'static> Batch<'_, T> {
             let action = handler(record);
 
             if matches!(action, Action::Ack) {
-                if let Some(next) = shortcut.try_ack(partition_reader, offset) {
+                if let Some(next) = shortcut.try_ack_or_advance(partition_reader, offset) {
                     log.after_commit();
                     offset = next;
                     continue;
@@ -271,8 +271,9 @@ impl<T: 'static> Batch<'_, T> {
 /// An ack under the lock that has no effect other than a commit, and is cheaper than a full settle.
 #[derive(Clone, Copy)]
 enum Shortcut<'a> {
-    /// Acknowledges a record that is below `end`, so zero disables the shortcut. The log's session
-    /// is checked if it `is_remote`.
+    /// Every ack needs a full settle.
+    Unavailable,
+    /// Acknowledges a record that is below `end`. The log's session is checked if it `is_remote`.
     Ack { end: u64, is_remote: bool },
     /// Acknowledges the only record in flight, and acquires the next of those that were read ahead.
     Advance(ReadAhead<'a>),
@@ -287,16 +288,13 @@ impl<'a> Shortcut<'a> {
         }
 
         // The shortcut does not advance the gating sequence of the copies.
-        let settings = &partition_reader.group.settings;
-        let end = if settings.window.keeps_copies() {
-            0
-        } else {
-            // The last ack must also end the delivery.
-            partition_reader.delivery.offsets.end - 1
-        };
+        if partition_reader.group.settings.window.keeps_copies() {
+            return Self::Unavailable;
+        }
 
         Self::Ack {
-            end,
+            // The last ack must also end the delivery.
+            end: partition_reader.delivery.offsets.end - 1,
             is_remote: partition_reader.log.is_remote(),
         }
     }
@@ -305,10 +303,11 @@ impl<'a> Shortcut<'a> {
     /// of its next record. Otherwise this changes nothing.
     // A call for each record would add a tenth to the instructions in shared order.
     #[inline(always)]
-    fn try_ack(self, partition_reader: &PartitionReader, offset: u64) -> Option<u64> {
+    fn try_ack_or_advance(self, partition_reader: &PartitionReader, offset: u64) -> Option<u64> {
         let (end, is_remote) = match self {
             Self::Advance(read_ahead) => return partition_reader.try_advance(offset, read_ahead),
             Self::Ack { end, is_remote } => (end, is_remote),
+            Self::Unavailable => return None,
         };
 
         if offset >= end || partition_reader.worker.member.is_stopping() {
@@ -320,7 +319,8 @@ impl<'a> Shortcut<'a> {
 
         let delivery = &partition_reader.delivery;
         let rest = offset..delivery.offsets.end;
-        let is_acked = partition_reader.cursor.try_ack(delivery.id, rest);
+        let cursor = &partition_reader.cursor;
+        let is_acked = cursor.try_ack_first_locked(delivery.id, rest);
         is_acked.then_some(offset + 1)
     }
 }

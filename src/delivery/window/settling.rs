@@ -120,9 +120,9 @@ impl Window {
     ///
     /// This does what [`settle`](Self::settle) would, if the member can continue with the next
     /// record and no waiter needs a notification. Otherwise it changes nothing and returns `false`.
-    // Inlined for the same reason as `Cursor::try_ack`.
+    // Inlined for the same reason as `Cursor::try_ack_first_locked`.
     #[inline(always)]
-    pub(in crate::delivery) fn try_ack(&mut self, id: DeliveryId, rest: Range<u64>) -> bool {
+    pub(in crate::delivery) fn try_ack_first(&mut self, id: DeliveryId, rest: Range<u64>) -> bool {
         let offset = rest.start;
         if self.awaiting_ack | self.needs_checks {
             return false;

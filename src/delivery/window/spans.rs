@@ -422,7 +422,7 @@ impl Spans {
 
     /// If `offsets` are a span of several records in flight, and `accept` returns `true` for that
     /// delivery, marks the first record as Done and returns `true`.
-    // Inlined for the same reason as `Cursor::try_ack`.
+    // Inlined for the same reason as `Cursor::try_ack_first_locked`.
     #[inline(always)]
     pub(super) fn finish_first(
         &mut self,

@@ -98,7 +98,7 @@ fn key_order_keeps_a_shortened_batch_readable_when_it_is_overwritten() {
 }
 
 #[test]
-fn try_ack_handles_all_but_the_last_record_of_a_delivery() {
+fn try_ack_first_handles_all_but_the_last_record_of_a_delivery() {
     for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
         let mut fixture = Fixture::new(config(order), 0..6);
         let first = fixture.receive(A, 3, 0..3);
@@ -106,13 +106,13 @@ fn try_ack_handles_all_but_the_last_record_of_a_delivery() {
 
         let window = &mut fixture.progress.window;
         assert_eq!(
-            [3, 4, 5].map(|offset| window.try_ack(second, offset..6)),
+            [3, 4, 5].map(|offset| window.try_ack_first(second, offset..6)),
             [true, true, false]
         );
         assert_eq!(window.committed(), 0);
 
         assert_eq!(
-            [0, 1, 2].map(|offset| window.try_ack(first, offset..3)),
+            [0, 1, 2].map(|offset| window.try_ack_first(first, offset..3)),
             [true, true, false]
         );
         assert_eq!((window.committed(), window.counters.acked), (2, 4));
@@ -341,8 +341,8 @@ fn sealed_window_needs_a_settle_only_for_the_last_record_of_a_batch() {
     let id = fixture.receive(A, 2, 0..2);
 
     let window = &mut fixture.progress.window;
-    assert!(window.try_ack(id, 0..2));
-    assert!(!window.try_ack(id, 1..2));
+    assert!(window.try_ack_first(id, 0..2));
+    assert!(!window.try_ack_first(id, 1..2));
 }
 
 #[test]
