@@ -283,7 +283,7 @@ impl<'a> Shortcut<'a> {
     /// Returns the shortcut for the current batch of a reader.
     #[inline]
     fn of(partition_reader: &'a PartitionReader) -> Self {
-        if partition_reader.read_ahead.is_some() {
+        if partition_reader.reads_ahead() {
             return Self::Advance(partition_reader.records_ahead());
         }
 
