@@ -214,7 +214,7 @@ fn arm_and_check(
             // for nothing.
             unpublished = None;
             must_recheck |= arming.may_miss_run() && upstream.is_in_run();
-            must_recheck |= group.has_abandoned_upstream(partition);
+            must_recheck |= group.is_cut_off_by_upstream(partition);
         }
     }
 

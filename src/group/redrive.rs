@@ -241,7 +241,7 @@ impl GroupState {
 
     /// Returns a condition for a wait. It holds when a partition has no redriven record, or the
     /// group is deleted, or `give_up` returns `true`.
-    pub(crate) fn has_finished_redrives(
+    pub(crate) fn redrive_condition(
         &self,
         partition: u32,
         give_up: impl Fn() -> bool,

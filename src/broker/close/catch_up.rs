@@ -32,13 +32,14 @@ pub(in crate::broker) async fn catch_up(
             for group in topic.groups() {
                 for partition in group.partitions() {
                     let end = group.log(partition).ring().end();
-                    let condition = group.has_committed(partition, end, || skip(&group, partition));
+                    let condition =
+                        group.commit_condition(partition, end, || skip(&group, partition));
 
                     waits.until(condition).await.map_err(|_| Error::TimedOut)?;
 
                     if matches!(extent, Extent::All) || group.must_finish_before_exit() {
                         let condition =
-                            group.has_finished_redrives(partition, || skip(&group, partition));
+                            group.redrive_condition(partition, || skip(&group, partition));
                         waits.until(condition).await.map_err(|_| Error::TimedOut)?;
                     }
                 }

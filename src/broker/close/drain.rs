@@ -116,13 +116,14 @@ impl Broker {
 
     /// Returns `true` if a group can no longer advance in a partition.
     fn is_stuck(&self, group: &GroupState, partition: u32) -> bool {
-        group.blocking_error(partition).is_some() || self.is_abandoned(group, partition)
+        group.blocking_error(partition).is_some()
+            || self.is_ended_by_deletion_or_close(group, partition)
     }
 
     /// Returns `true` if a deletion or a close has ended delivery in a partition of a group.
-    fn is_abandoned(&self, group: &GroupState, partition: u32) -> bool {
+    fn is_ended_by_deletion_or_close(&self, group: &GroupState, partition: u32) -> bool {
         let is_closing = self.0.context.closing.is_cancelled();
-        group.deleted.is_cancelled() || (is_closing && group.is_abandoned(partition))
+        group.deleted.is_cancelled() || (is_closing && group.will_never_deliver(partition))
     }
 
     /// Returns `true` if a group of a local topic has records that it can still settle.
@@ -152,7 +153,7 @@ impl Broker {
         for group in &seen.groups {
             let is_removed = !listed.contains(&Arc::as_ptr(group));
             for partition in group.partitions() {
-                if is_removed || self.is_abandoned(group, partition) {
+                if is_removed || self.is_ended_by_deletion_or_close(group, partition) {
                     count += group.partition_stats(partition).unacked;
                 }
             }

@@ -203,8 +203,8 @@ impl Subscription {
                 || group.waits_beyond(partition, end, waits.deadline())
         };
 
-        let has_committed = group.has_committed(partition, end, give_up);
-        waits.until(has_committed).await.is_ok()
+        let condition = group.commit_condition(partition, end, give_up);
+        waits.until(condition).await.is_ok()
     }
 
     /// Returns the end of the records that `unsubscribe` waits for in each partition.

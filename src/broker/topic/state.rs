@@ -153,7 +153,7 @@ impl TopicState {
         }
 
         let is_stuck =
-            |group: &GroupState| group.is_unattended(partition) || group.has_failed(partition);
+            |group: &GroupState| group.needs_member(partition) || group.has_failed(partition);
         is_stuck(&group) || group.is_stalled_by_upstream(partition, &is_stuck)
     }
 

@@ -414,9 +414,10 @@ fn until_drained(group: &Arc<GroupState>) -> impl FnMut(Option<&Waker>) -> Resul
     let mut conditions = Vec::new();
     for partition in group.partitions() {
         let end = group.partition_stats(partition).end;
-        let give_up =
-            move || group.blocking_error(partition).is_some() || group.is_abandoned(partition);
-        conditions.push(group.has_committed(partition, end, give_up));
+        let give_up = move || {
+            group.blocking_error(partition).is_some() || group.will_never_deliver(partition)
+        };
+        conditions.push(group.commit_condition(partition, end, give_up));
     }
 
     move |waker| {

@@ -35,7 +35,7 @@ impl Model {
         let is_finished = |&partition: &usize| {
             self.has_ended(index, partition)
                 || self.is_halted(index, partition)
-                || self.has_abandoned_upstream(index, partition)
+                || self.is_cut_off_by_upstream(index, partition)
         };
 
         group.deleted || (self.is_sealed() && group.partitions_of(member).iter().all(is_finished))

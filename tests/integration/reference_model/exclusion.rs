@@ -134,20 +134,20 @@ impl Model {
 
     /// Returns whether a stage of a sealed topic has caught up with a group that has halted, or
     /// that the close has left without members.
-    pub(super) fn has_abandoned_upstream(&self, group: usize, partition: usize) -> bool {
+    pub(super) fn is_cut_off_by_upstream(&self, group: usize, partition: usize) -> bool {
         let committed = |group: usize| self.groups[group].partitions[partition].committed();
         self.groups[group].spec.upstream().any(|up| {
             let is_abandoned = self.closed && self.groups[up].readers(partition).next().is_none();
             let has_halted =
                 self.is_sealed() && self.groups[up].partitions[partition].has_reached_halt();
 
-            (is_abandoned || has_halted || self.has_abandoned_upstream(up, partition))
+            (is_abandoned || has_halted || self.is_cut_off_by_upstream(up, partition))
                 && committed(group) >= committed(up)
         })
     }
 
     /// Returns whether a stage of `group` has finished a partition because of an
-    /// [abandoned](Self::has_abandoned_upstream) upstream group. If `group` then moves, a member of
+    /// [abandoned](Self::is_cut_off_by_upstream) upstream group. If `group` then moves, a member of
     /// that stage notices it only if it still reads another partition, and something there wakes
     /// it.
     pub(in super::super) fn has_ended_a_stage(&self, group: usize, partition: usize) -> bool {
@@ -156,7 +156,7 @@ impl Model {
                 .spec
                 .upstream()
                 .any(|upstream| upstream == group)
-                && self.has_abandoned_upstream(stage, partition)
+                && self.is_cut_off_by_upstream(stage, partition)
         };
 
         self.spec.partitions > 1
