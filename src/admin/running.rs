@@ -206,7 +206,7 @@ impl Target for Running {
         let group = self.find_group(name)?;
 
         collect_delayed_keys(group.inner.partitions(), limit, |partition| {
-            Ok(group.inner.delayed_keys(partition, limit))
+            Ok(group.inner.partition(partition).delayed_keys(limit))
         })
     }
 

@@ -66,7 +66,8 @@ impl GroupFacts<'_> {
             return Wait::Other;
         }
 
-        let status = self.group.upstream(partition).pending_status(offset);
+        let view = self.group.partition(partition);
+        let status = view.upstream().pending_status(offset);
         match (status, self.processed.get(&partition)) {
             (PartitionStatus::WaitingForUpstream, _) => Wait::Upstream,
             (PartitionStatus::Pending, Some(&processed)) => Wait::Member { processed },
@@ -164,7 +165,8 @@ impl<'a> Survey<'a> {
 
             // The diagnosis would name a pause or a missing member first.
             let upstream = group
-                .upstream(partition)
+                .partition(partition)
+                .upstream()
                 .pending_status(progress.window_start);
             let waits_for_upstream = upstream == PartitionStatus::WaitingForUpstream;
 
@@ -179,7 +181,7 @@ impl<'a> Survey<'a> {
             let waits_for_topic = facts.full_topic.is_some() && !has_own_cause && !stats.paused;
 
             if !waits_for_upstream && !waits_for_topic {
-                starts_backpressure |= group.is_keeping_partition_full(partition);
+                starts_backpressure |= group.partition(partition).is_keeping_partition_full();
             }
 
             partitions.push(PartitionDescription {
@@ -292,7 +294,7 @@ impl<'a> Survey<'a> {
             diagnosis,
             is_paused: stats.paused,
             has_member,
-            has_only_postponements: group.has_only_postponements(partition),
+            has_only_postponements: group.partition(partition).has_only_postponements(),
             pending: &pending,
             unchanged: unchanged.unwrap_or_default(),
             stall_threshold: facts.stall_threshold,
@@ -329,11 +331,11 @@ impl<'a> Survey<'a> {
 
     /// Returns the records on which the progress of a partition depends.
     fn pending(&self, facts: &GroupFacts<'_>, partition: u32, diagnosis: &Diagnosis) -> Pending {
-        let group = facts.group;
+        let view = facts.group.partition(partition);
         let stats = &facts.stats.partitions[partition as usize];
 
         // The stats read the end first, so a busy group may have reached it and still be behind.
-        let end = stats.end.max(group.log(partition).ring().end());
+        let end = stats.end.max(view.log().ring().end());
 
         // In partition order, no record is expected to move until a postponed one is due.
         let is_due = |at| at <= self.now;
@@ -349,10 +351,10 @@ impl<'a> Survey<'a> {
             let due = retry.filter(|retry| retry.retry_at.is_some_and(is_due));
 
             let due = due.map(|retry| retry.position.offset);
-            due.or_else(|| group.first_due_redriven(partition))
+            due.or_else(|| view.first_due_redriven())
         };
 
-        let in_flight = group.oldest_in_flight(partition);
+        let in_flight = view.oldest_in_flight();
         let wait = match next {
             Some(offset) if in_flight.is_none() => facts.wait_of(partition, offset, diagnosis),
             _ => Wait::Other,
@@ -372,7 +374,7 @@ impl<'a> Survey<'a> {
     fn full_topic_of(&mut self, group: &Arc<GroupState>) -> Option<Arc<str>> {
         let mut sources = group.full_topics.waiting();
         if let Some((record, source)) = group.full_topics.last_deferral() {
-            if group.committed(record.partition) <= record.offset {
+            if group.partition(record.partition).committed() <= record.offset {
                 sources.push(source);
             }
         }

@@ -248,8 +248,8 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     /// Returns the records that a group has not committed in each partition.
     fn backlogs<'a>(&'a self, group: &'a GroupState, _: Waits<'a>) -> Operation<'a, Vec<Backlog>> {
         let mut backlogs = Vec::new();
-        for partition in group.partitions() {
-            let stats = group.partition_stats(partition);
+        for partition in group.views() {
+            let stats = partition.partition_stats();
             backlogs.push(Backlog {
                 offsets: stats.committed..stats.committed + stats.lag,
                 settled: RangeSet::new(),
@@ -304,7 +304,7 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         Box::pin(async move {
             group.check_partition(position.partition)?;
 
-            let Some(stored) = group.source(position.partition).on_disk() else {
+            let Some(stored) = group.partition(position.partition).source().on_disk() else {
                 return group.dead_letter_now(position);
             };
             let group = group.clone();

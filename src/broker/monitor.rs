@@ -95,13 +95,13 @@ fn read_group(group: &Arc<GroupState>) -> GroupSnapshot {
 
     let mut timestamps = Vec::new();
     for (index, partition) in (0..).zip(&stats.partitions) {
-        let committed = group.timestamp(index, partition.committed);
+        let committed = group.partition(index).timestamp(partition.committed);
 
         // Each call can read from the disk.
         let window_start = if partition.window_start == partition.committed {
             committed
         } else {
-            group.timestamp(index, partition.window_start)
+            group.partition(index).timestamp(partition.window_start)
         };
         timestamps.push(Timestamps {
             committed,

@@ -145,7 +145,7 @@ impl MemberConfig {
         executor: &dyn Executor,
     ) -> Result<(), Error> {
         let window = &group.settings.window;
-        let log = group.log(0);
+        let log = group.partition(0).log();
 
         if let Some(prefetch) = self.prefetch.or(group.settings.prefetch) {
             validate_capacity(window.overflow, prefetch, log.config())?;

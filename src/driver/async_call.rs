@@ -194,7 +194,7 @@ impl<Fut> Drop for CallSlot<Fut> {
 /// Returns the earliest time at which the lease of a record can end. It is in the past if the
 /// delivery is fenced.
 fn deadline_of(id: CallId, group: &GroupState) -> Timestamp {
-    let cursor = group.cursor(id.partition);
+    let cursor = group.partition(id.partition).cursor();
     let now = group.runtime().clock.now();
 
     cursor

@@ -69,7 +69,8 @@ fn handle_with_checks<T: 'static>(
     batch.settle_each(|record| {
         // A prefetched record can become too old during the earlier calls. The next acquire then
         // counts it as expired.
-        let is_too_old = |timestamp| timestamp < group.oldest_deliverable(record.partition());
+        let is_too_old =
+            |timestamp| timestamp < group.partition(record.partition()).oldest_deliverable();
         if can_expire && record.timestamp.is_some_and(is_too_old) {
             return Action::Release;
         }

@@ -20,11 +20,11 @@ pub(crate) async fn visit_partition<T: 'static>(
     waits: Waits<'_>,
     visit: &mut impl FnMut(Record<'_, T>),
 ) -> Result<(), Error> {
-    let log = group.log(partition);
+    let log = group.partition(partition).log();
     let end = readable_end(group, partition);
 
     // `visit` is user code, so this works on a copy of the progress instead of holding its lock.
-    let progress = group.cursor(partition).inspect(Progress::clone);
+    let progress = group.partition(partition).cursor().inspect(Progress::clone);
 
     let mut borrow = Borrow {
         group,
@@ -67,8 +67,8 @@ pub(crate) async fn visit_partition<T: 'static>(
 
 /// Returns the end of the records of a partition that this process can read.
 fn readable_end(group: &GroupState, partition: u32) -> u64 {
-    let log = group.log(partition);
-    let end = group.partition_stats(partition).end;
+    let log = group.partition(partition).log();
+    let end = group.partition(partition).partition_stats().end;
 
     match log.external() {
         // The records beyond the high watermark have not been fetched from the server.
@@ -91,7 +91,7 @@ impl Borrow<'_> {
             return Ok(count > 0);
         }
 
-        let log = self.group.log(self.partition);
+        let log = self.group.partition(self.partition).log();
         if log.external().is_some() {
             let (start, _) = log.bounds();
             if offset < start.offset {
@@ -142,7 +142,8 @@ impl Borrow<'_> {
 
     /// Returns `true` if the group will pass over the borrowed record when it gets that far.
     fn would_be_skipped(&self, offset: u64) -> bool {
-        let upstream = self.group.upstream(self.partition).state(offset);
+        let view = self.group.partition(self.partition);
+        let upstream = view.upstream().state(offset);
         if matches!(upstream, UpstreamState::Withheld(_)) {
             return true;
         }
@@ -160,7 +161,7 @@ impl Borrow<'_> {
     fn release(&mut self) {
         // The borrow may have kept records alive that a member has acknowledged in the meantime.
         if self.reader.release() {
-            self.group.log(self.partition).reclaim();
+            self.group.partition(self.partition).log().reclaim();
         }
     }
 }

@@ -23,7 +23,7 @@ use std::task::Waker;
 use crate::delivery::progress::Progress;
 use crate::delivery::wake_on::WakeOn;
 use crate::executor::{Scheduler, Waiter};
-use crate::group::{GroupState, IdleMembers};
+use crate::group::{IdleMembers, PartitionView};
 use crate::log::Log;
 use crate::wait::{Arming, ExclusiveWaiter, Registration, WaitList};
 
@@ -49,12 +49,12 @@ impl Wakeups {
 
     /// Allocates the entry that the worker would otherwise add when it first waits for an upstream
     /// group.
-    pub(super) fn prepare(&mut self, group: &GroupState, partition: u32) {
+    pub(super) fn prepare(&mut self, view: PartitionView<'_>) {
         let Self::Own(own) = self else { return };
-        let upstream = group.upstream(partition);
+        let upstream = view.upstream();
 
         if own.upstream.is_none() && !upstream.is_empty() {
-            let waiters = upstream.waiters(group.log(partition));
+            let waiters = upstream.waiters(view.log());
             let registration = waiters.register(own.publish.waker().clone());
             own.upstream = Some(Box::new(Some(registration)));
         }
@@ -73,25 +73,24 @@ impl Wakeups {
         wake_on: &WakeOn,
         may_share: bool,
         pool: Option<&Arc<Scheduler>>,
-        group: &GroupState,
-        partition: u32,
+        view: PartitionView<'_>,
     ) -> bool {
         let can_share = may_share && wake_on.needs_only_record();
         if can_share {
-            self.begin_sharing(pool, group, partition);
+            self.begin_sharing(pool, view);
         }
 
         match self {
-            Self::Own(own) => arm_and_check(own, wake_on, group, partition),
-            Self::Shared(shared) if can_share => shared.wait(wake_on, group, partition),
-            Self::Shared(_) => self.register_alone(wake_on, pool, group, partition),
+            Self::Own(own) => arm_and_check(own, wake_on, view),
+            Self::Shared(shared) if can_share => shared.wait(wake_on, view),
+            Self::Shared(_) => self.register_alone(wake_on, pool, view),
         }
     }
 
     /// Replaces the worker's own entries with shared ones, unless the watchdog cannot start.
-    fn begin_sharing(&mut self, pool: Option<&Arc<Scheduler>>, group: &GroupState, partition: u32) {
+    fn begin_sharing(&mut self, pool: Option<&Arc<Scheduler>>, view: PartitionView<'_>) {
         let Self::Own(own) = self else { return };
-        let Ok(members) = group.idle_members(partition, pool) else {
+        let Ok(members) = view.idle_members(pool) else {
             return;
         };
 
@@ -106,10 +105,9 @@ impl Wakeups {
         &mut self,
         wake_on: &WakeOn,
         pool: Option<&Arc<Scheduler>>,
-        group: &GroupState,
-        partition: u32,
+        view: PartitionView<'_>,
     ) -> bool {
-        self.stop_waiting(group, partition);
+        self.stop_waiting(view);
 
         // A wait for the window is common under load, and needs no entry of either kind.
         if !wake_on.needs_wait_list() {
@@ -117,9 +115,9 @@ impl Wakeups {
         }
 
         if let Self::Shared(shared) = self {
-            *self = Self::new(group.log(partition), shared.waiter.waker().clone(), pool);
+            *self = Self::new(view.log(), shared.waiter.waker().clone(), pool);
         }
-        self.register(wake_on, false, pool, group, partition)
+        self.register(wake_on, false, pool, view)
     }
 
     /// Returns `true` if a new record may wake another worker instead of this one.
@@ -128,17 +126,15 @@ impl Wakeups {
     }
 
     /// Ends a wait with other workers, and wakes one of those if there are records for it.
-    pub(super) fn stop_waiting(&mut self, group: &GroupState, partition: u32) {
+    pub(super) fn stop_waiting(&mut self, view: PartitionView<'_>) {
         let Self::Shared(shared) = self else { return };
         let SharedEntries { members, waiter } = &mut **shared;
 
         waiter.leave(|| {
-            let wake_on = group
-                .cursor(partition)
-                .inspect(Progress::wake_idle_member_on);
+            let wake_on = view.cursor().inspect(Progress::wake_idle_member_on);
             let mut entries: &IdleMembers = members;
 
-            arm_and_check(&mut entries, &wake_on, group, partition)
+            arm_and_check(&mut entries, &wake_on, view)
         });
     }
 }
@@ -174,8 +170,8 @@ pub(super) struct SharedEntries {
 }
 
 impl SharedEntries {
-    fn wait(&mut self, wake_on: &WakeOn, group: &GroupState, partition: u32) -> bool {
-        let renew = || arm_and_check(&mut &*self.members, wake_on, group, partition);
+    fn wait(&mut self, wake_on: &WakeOn, view: PartitionView<'_>) -> bool {
+        let renew = || arm_and_check(&mut &*self.members, wake_on, view);
 
         self.waiter.wait(renew)
     }
@@ -192,14 +188,9 @@ impl Entries for &IdleMembers {
 }
 
 /// Arms the entries that `wake_on` needs. Returns `true` if one of its events may have begun.
-fn arm_and_check(
-    entries: &mut impl Entries,
-    wake_on: &WakeOn,
-    group: &GroupState,
-    partition: u32,
-) -> bool {
-    let log = group.log(partition);
-    let upstream = group.upstream(partition);
+fn arm_and_check(entries: &mut impl Entries, wake_on: &WakeOn, view: PartitionView<'_>) -> bool {
+    let log = view.log();
+    let upstream = view.upstream();
 
     let mut must_recheck = wake_on.immediately;
     let mut unpublished = wake_on.record;
@@ -214,7 +205,7 @@ fn arm_and_check(
             // for nothing.
             unpublished = None;
             must_recheck |= arming.may_miss_run() && upstream.is_in_run();
-            must_recheck |= group.is_cut_off_by_upstream(partition);
+            must_recheck |= view.is_cut_off_by_upstream();
         }
     }
 

@@ -179,7 +179,7 @@ impl GroupWriter {
         let is_first = !self.has_saved_queues;
 
         // The clock can be user code, so read it before locking.
-        let clock = group.log(0).read_clock();
+        let clock = group.partition(0).log().read_clock();
 
         // If these were read separately, a dead letter could be stored although its record is
         // stored as unsettled, and a crash would repeat that record (the writer's invariant 6).
@@ -221,7 +221,7 @@ impl GroupWriter {
         }
 
         // No stage can read the records that retention has removed.
-        let (log_start, _) = group.log(partition).bounds();
+        let (log_start, _) = group.partition(partition).log().bounds();
         let end = log_start.offset;
 
         // The ranges below `end` become one, which saves memory only if there are at least two.

@@ -348,7 +348,7 @@ impl TopicWriter {
         for (index, partition) in (0..).zip(&mut self.partitions) {
             if partition.apply_retention(now, changes) {
                 for group in self.host.groups() {
-                    group.trim(index);
+                    group.partition(index).trim();
                 }
             }
 

@@ -5,24 +5,37 @@
 
 use std::sync::Arc;
 
-use super::state::GroupState;
+use super::state::{GroupState, PartitionView};
 use crate::delivery::window::{Arrival, RecordCopy};
 use crate::ring::Reader;
 
 impl GroupState {
+    /// Clones the record that `reader` borrows. If that fails, the record keeps its slot.
+    fn copy_record(&self, offset: u64, reader: &Reader) -> Option<RecordCopy> {
+        let copy_records = self.settings.copy_records?;
+        let records = copy_records(reader).filter(|records| records.contains(offset))?;
+
+        Some(RecordCopy {
+            timestamp: records.timestamp(offset),
+            payload: Arc::new(records),
+        })
+    }
+}
+
+impl PartitionView<'_> {
     /// Prepares the new records in the retry queue of a partition, and returns their number.
     #[cold]
-    pub(crate) fn prepare_arrivals(&self, partition: u32) -> u64 {
-        let arrivals = self.update(partition, |progress| progress.window.take_arrivals());
-        let log = self.log(partition);
+    pub(crate) fn prepare_arrivals(self) -> u64 {
+        let arrivals = self.update(|progress| progress.window.take_arrivals());
+        let log = self.log();
 
         let mut reader = None;
         for &arrival in &arrivals {
-            let has_key = arrival.needs_key_name && self.settings.describe_key.is_some();
+            let has_key = arrival.needs_key_name && self.group.settings.describe_key.is_some();
 
             if arrival.needs_copy || has_key {
                 let reader = reader.get_or_insert_with(|| Reader::new(log.ring().clone()));
-                self.prepare_arrival(partition, arrival, reader);
+                self.prepare_arrival(arrival, reader);
             }
         }
 
@@ -34,14 +47,14 @@ impl GroupState {
         arrivals.len() as u64
     }
 
-    fn prepare_arrival(&self, partition: u32, arrival: Arrival, reader: &mut Reader) {
+    fn prepare_arrival(self, arrival: Arrival, reader: &mut Reader) {
         let offset = arrival.offset;
-        if !self.borrow_from_memory(partition, offset, reader) {
+        if !self.borrow_from_memory(offset, reader) {
             return;
         }
 
         let mut key_name = None;
-        if let Some(describe_key) = &self.settings.describe_key {
+        if let Some(describe_key) = &self.group.settings.describe_key {
             if arrival.needs_key_name {
                 key_name = describe_key(reader, offset);
             }
@@ -49,10 +62,10 @@ impl GroupState {
 
         let mut copy = None;
         if arrival.needs_copy {
-            copy = self.copy_record(offset, reader);
+            copy = self.group.copy_record(offset, reader);
         }
 
-        let unused_copy = self.update(partition, |progress| {
+        let unused_copy = self.update(|progress| {
             if let Some(name) = key_name {
                 progress.window.set_key_name(offset, name);
             }
@@ -64,28 +77,12 @@ impl GroupState {
     }
 
     /// Makes `reader` borrow a record. Returns `false` if that is gone, or only on disk.
-    pub(super) fn borrow_from_memory(
-        &self,
-        partition: u32,
-        offset: u64,
-        reader: &mut Reader,
-    ) -> bool {
+    pub(super) fn borrow_from_memory(self, offset: u64, reader: &mut Reader) -> bool {
         if reader.fetch_with_copies(offset, 1) == Some(1) {
             return true;
         }
 
-        self.source(partition).fetch_from_memory(offset, reader);
+        self.source().fetch_from_memory(offset, reader);
         reader.fetch_with_copies(offset, 1) == Some(1)
-    }
-
-    /// Clones the record that `reader` borrows. If that fails, the record keeps its slot.
-    fn copy_record(&self, offset: u64, reader: &Reader) -> Option<RecordCopy> {
-        let copy_records = self.settings.copy_records?;
-        let records = copy_records(reader).filter(|records| records.contains(offset))?;
-
-        Some(RecordCopy {
-            timestamp: records.timestamp(offset),
-            payload: Arc::new(records),
-        })
     }
 }

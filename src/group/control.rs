@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::history_guard::HistoryGuard;
-use super::state::GroupState;
+use super::state::{GroupState, PartitionView};
 use super::target::{needs_io, prepare_target, resolve_target};
 use crate::delivery::checkpoint::Unsettled;
 use crate::delivery::progress::Progress;
@@ -30,8 +30,9 @@ impl GroupState {
             self.prepare_seek(partition, target)?
         };
 
-        let offset = self.reposition(partition, target, |progress, offset, (_, end)| {
-            self.require_upstream_history(partition, offset)?;
+        let view = self.partition(partition);
+        let offset = view.reposition(target, |progress, offset, (_, end)| {
+            view.require_upstream_history(offset)?;
 
             let requested = requested_offset(target, offset, end, &progress.window);
             progress.seek_and_keep(requested, offset, false);
@@ -42,14 +43,73 @@ impl GroupState {
         Ok(offset)
     }
 
+    /// Suspends the forgetting of a new stage's upstream groups. It fails if the stage starts among
+    /// records that one has already [forgotten](crate::delivery::withheld).
+    pub(crate) fn guard_upstream_history(&self) -> Result<HistoryGuard<'_>, Error> {
+        let history = HistoryGuard::new(self);
+        if self.settings.upstream.is_empty() {
+            return Ok(history);
+        }
+
+        for partition in self.views() {
+            let (log_start, _) = partition.log().bounds();
+            let offset = partition.committed().max(log_start.offset);
+
+            partition.require_upstream_history(offset)?;
+        }
+        Ok(history)
+    }
+
+    /// Checks that the group can move in a partition, and [prepares](prepare_target) the target.
+    fn prepare_seek(&self, partition: u32, target: StartAt) -> Result<StartAt, Error> {
+        self.check_partition(partition)?;
+        if let Some(reason) = self.settings.window.reason_to_refuse_seek() {
+            return Err(Error::invalid("seek", reason));
+        }
+
+        let store = self.settings.store.as_deref();
+        prepare_target(target, store, &self.name, &self.topic, partition)
+    }
+
+    pub(crate) fn set_paused(&self, paused: bool) {
+        self.paused.store(paused, Relaxed);
+
+        for partition in self.views() {
+            // Reading the flag under each lock makes concurrent calls agree on the final state.
+            partition.update(|progress| progress.window.set_paused(self.paused.load(Relaxed)));
+        }
+
+        // Publishers wait for a halted group only while it is paused.
+        if self.settings.window.halts_on_failure {
+            self.topic.wake_commit_waiters();
+        }
+    }
+
+    /// Writes the committed offsets to the group's store, if it has one. `before_write` receives
+    /// each partition and offset first, and its error ends the call.
+    pub(crate) fn save_offsets(
+        &self,
+        before_write: impl Fn(u32, u64) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let Some(store) = self.settings.store.as_deref() else {
+            return Ok(());
+        };
+
+        let committed = |partition| self.partition(partition).committed();
+        self.offset_saver
+            .save(store, &self.name, &self.topic, committed, before_write)
+    }
+}
+
+impl PartitionView<'_> {
     /// Sets the committed offset to `new` if it is `expected`, and returns whether it was.
-    pub(crate) fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
+    pub(crate) fn commit(self, expected: u64, new: u64) -> Result<bool, Error> {
         // Later stages would receive records that the upstream groups have not processed.
         let reason = "a group that runs after other groups can only seek";
-        Error::require(self.settings.upstream.is_empty(), "commit", reason)?;
+        Error::require(self.group.settings.upstream.is_empty(), "commit", reason)?;
 
-        let target = self.prepare_seek(partition, StartAt::Offset(new))?;
-        let has_moved = self.reposition(partition, target, |progress, clamped, (start, end)| {
+        let target = self.group.prepare_seek(self.index, StartAt::Offset(new))?;
+        let has_moved = self.reposition(target, |progress, clamped, (start, end)| {
             if progress.window.committed() != expected {
                 return Ok(false);
             }
@@ -65,43 +125,27 @@ impl GroupState {
         })?;
 
         if has_moved {
-            self.membership.start_poll_deadlines(partition);
+            self.group.membership.start_poll_deadlines(self.index);
         }
         Ok(has_moved)
     }
 
-    /// Suspends the forgetting of a new stage's upstream groups. It fails if the stage starts among
-    /// records that one has already [forgotten](crate::delivery::withheld).
-    pub(crate) fn guard_upstream_history(&self) -> Result<HistoryGuard<'_>, Error> {
-        let history = HistoryGuard::new(self);
-        if self.settings.upstream.is_empty() {
-            return Ok(history);
-        }
-
-        for partition in self.partitions() {
-            let (log_start, _) = self.log(partition).bounds();
-            let offset = self.committed(partition).max(log_start.offset);
-
-            self.require_upstream_history(partition, offset)?;
-        }
-        Ok(history)
-    }
-
     /// Checks that the upstream groups know which records they withhold from `offset` on.
     /// Otherwise the stage would skip records that it should receive.
-    fn require_upstream_history(&self, partition: u32, offset: u64) -> Result<(), Error> {
-        for upstream in self.settings.upstream.iter() {
-            let first_known = upstream.cursor(partition).forgotten_end();
+    fn require_upstream_history(self, offset: u64) -> Result<(), Error> {
+        for upstream in self.group.settings.upstream.iter() {
+            let first_known = upstream.partition(self.index).cursor().forgotten_end();
             if offset < first_known {
                 // A stored stage resumes at its offset, so only the first remedy helps it. It gets
                 // here if a crash or a salvage has lost state of its upstream group.
+                let partition = self.index;
                 let reason = format!(
                     "group `{}` no longer knows which of the older records of {}/{partition} it \
                      has processed; if the stage needs them, seek that group back to offset \
                      {offset}, which makes it process every record from there again; otherwise \
-                     start a new stage at `Latest`, and seek it in that partition no further back \
+                     start a new stage at `Latest`, and seek it in that self.index no further back \
                      than offset {first_known}",
-                    upstream.name, self.topic.name
+                    upstream.name, self.group.topic.name
                 );
                 return Err(Error::invalid("after", reason));
             }
@@ -109,34 +153,22 @@ impl GroupState {
         Ok(())
     }
 
-    /// Checks that the group can move in a partition, and [prepares](prepare_target) the target.
-    fn prepare_seek(&self, partition: u32, target: StartAt) -> Result<StartAt, Error> {
-        self.check_partition(partition)?;
-        if let Some(reason) = self.settings.window.reason_to_refuse_seek() {
-            return Err(Error::invalid("seek", reason));
-        }
-
-        let store = self.settings.store.as_deref();
-        prepare_target(target, store, &self.name, &self.topic, partition)
-    }
-
     /// Runs `operation` on the window while the record at a prepared `target` cannot be
     /// overwritten. It receives the offset of that record, and the start and the end of the log.
     fn reposition<R>(
-        &self,
-        partition: u32,
+        self,
         target: StartAt,
         operation: impl FnOnce(&mut Progress, u64, (u64, u64)) -> Result<R, Error>,
     ) -> Result<R, Error> {
         // The records that the log has already lost must be counted as lost, not as passed over.
-        self.trim(partition);
-        self.source(partition).before_seek();
+        self.trim();
+        self.source().before_seek();
 
-        let log = self.log(partition);
-        let capacity = self.settings.target_capacity(log);
+        let log = self.log();
+        let capacity = self.group.settings.target_capacity(log);
         let resolve = |start, end| resolve_target(target, log, start, end);
         let update = |offset, bounds| {
-            self.cursor(partition).update(|progress| {
+            self.cursor().update(|progress| {
                 if progress.window.is_read_only() {
                     return Err(Error::Closed);
                 }
@@ -144,18 +176,18 @@ impl GroupState {
             })
         };
 
-        let (result, effects) = log.with_retained(&self.name, capacity, resolve, update);
-        self.apply(partition, effects);
+        let (result, effects) = log.with_retained(&self.group.name, capacity, resolve, update);
+        self.apply(effects);
         result
     }
 
     /// Fences all deliveries of a remote partition and continues at `offset`. Unless that is a
     /// seek, other processes have settled or will settle the records in between. `unsettled` is
     /// what the last owner has stored about the records from `offset` on.
-    pub(crate) fn restart(&self, partition: u32, offset: u64, unsettled: Unsettled, is_seek: bool) {
-        self.source(partition).before_seek();
+    pub(crate) fn restart(self, offset: u64, unsettled: Unsettled, is_seek: bool) {
+        self.source().before_seek();
 
-        self.update(partition, |progress| {
+        self.update(|progress| {
             if is_seek {
                 progress.seek(offset, false);
             } else {
@@ -165,43 +197,12 @@ impl GroupState {
             progress.resume_unsettled(unsettled);
         });
 
-        self.membership.start_poll_deadlines(partition);
-    }
-
-    pub(crate) fn set_paused(&self, paused: bool) {
-        self.paused.store(paused, Relaxed);
-
-        for partition in self.partitions() {
-            // Reading the flag under each lock makes concurrent calls agree on the final state.
-            self.update(partition, |progress| {
-                progress.window.set_paused(self.paused.load(Relaxed))
-            });
-        }
-
-        // Publishers wait for a halted group only while it is paused.
-        if self.settings.window.halts_on_failure {
-            self.topic.wake_commit_waiters();
-        }
+        self.group.membership.start_poll_deadlines(self.index);
     }
 
     /// Delivers no postponed record of a partition from now on.
-    pub(crate) fn hold_postponed(&self, partition: u32) {
-        self.update(partition, |progress| progress.window.hold_postponed());
-    }
-
-    /// Writes the committed offsets to the group's store, if it has one. `before_write` receives
-    /// each partition and offset first, and its error ends the call.
-    pub(crate) fn save_offsets(
-        &self,
-        before_write: impl Fn(u32, u64) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        let Some(store) = self.settings.store.as_deref() else {
-            return Ok(());
-        };
-
-        let committed = |partition| self.committed(partition);
-        self.offset_saver
-            .save(store, &self.name, &self.topic, committed, before_write)
+    pub(crate) fn hold_postponed(self) {
+        self.update(|progress| progress.window.hold_postponed());
     }
 }
 

@@ -56,7 +56,7 @@ impl GroupState {
         for (partition, start) in (0..).zip(starts) {
             let log = &topic.logs[partition as usize];
             let groups = settings.upstream.iter();
-            let cursors = groups.map(|group| group.cursor(partition).clone());
+            let cursors = groups.map(|group| group.partition(partition).cursor().clone());
             let upstream = Upstream::new(log, cursors.collect());
 
             let state = GroupPartition::new(&name, &settings, partition, log, upstream, start);

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::state::GroupState;
+use super::state::{GroupState, PartitionView};
 use crate::delivery::window::Window;
 use crate::error::Error;
 use crate::policy::WhenFull;
@@ -23,14 +23,15 @@ impl GroupState {
         let Position { partition, offset } = position;
         self.check_partition(partition)?;
 
-        let end = self.trim(partition);
+        let view = self.partition(partition);
+        let end = view.trim();
         if offset >= end {
-            let (start, _) = self.log(partition).bounds();
+            let (start, _) = view.log().bounds();
             let valid = start.offset..=end;
             return Err(Error::OffsetOutOfRange { offset, valid });
         }
 
-        let cursor = self.cursor(partition);
+        let cursor = view.cursor();
         let state = cursor.inspect(|progress| progress.delivery_state(offset));
 
         // The window does not remember which of its finished records were dead-lettered.
@@ -44,10 +45,11 @@ impl GroupState {
     pub(crate) fn diagnose(&self, partition: u32) -> Result<Diagnosis, Error> {
         self.check_partition(partition)?;
 
-        let end = self.trim(partition);
+        let view = self.partition(partition);
+        let end = view.trim();
         let now = self.runtime().clock.now();
 
-        let (mut diagnosis, member_id) = self.cursor(partition).inspect(|progress| {
+        let (mut diagnosis, member_id) = view.cursor().inspect(|progress| {
             let (mut diagnosis, member_id) = progress.diagnose(end, now);
 
             diagnosis.next_retries = progress.window.next_retries(partition, MAX_NEXT_RETRIES);
@@ -56,16 +58,16 @@ impl GroupState {
         });
 
         // The window knows nothing about storage or upstream groups.
-        let has_stopped = self.storage_error(partition).is_some();
-        diagnosis.storage_error = self.storage_error_to_report(partition);
+        let has_stopped = view.storage_error().is_some();
+        diagnosis.storage_error = view.storage_error_to_report();
         if has_stopped {
             diagnosis.status = PartitionStatus::StorageFailed;
         } else if diagnosis.status == PartitionStatus::Pending {
-            diagnosis.status = self.upstream(partition).pending_status(diagnosis.offset);
+            diagnosis.status = view.upstream().pending_status(diagnosis.offset);
         }
 
         let has_failed = |upstream: &Arc<Self>| {
-            let cursor = upstream.cursor(partition);
+            let cursor = upstream.partition(partition).cursor();
             cursor.inspect(|progress| progress.window.failed_attempts(diagnosis.offset) > 0)
         };
         let waits_for_upstream = diagnosis.status == PartitionStatus::WaitingForUpstream;
@@ -89,8 +91,8 @@ impl GroupState {
         }
 
         // In these cases no publisher waits for the record's slot.
-        let overwrites = self.log(0).config().when_full == WhenFull::OverwriteOldest;
-        if config.drops_records() || overwrites || self.source(0).is_storage() {
+        let overwrites = self.partition(0).log().config().when_full == WhenFull::OverwriteOldest;
+        if config.drops_records() || overwrites || self.partition(0).source().is_storage() {
             return None;
         }
 
@@ -99,28 +101,8 @@ impl GroupState {
             .then_some(RetryBlocking::NoClone)
     }
 
-    pub(crate) fn partition_stats(&self, partition: u32) -> GroupPartitionStats {
-        let end = self.trim(partition);
-        let now = self.runtime().clock.now();
-
-        self.cursor(partition)
-            .inspect(|progress| progress.stats(end, now))
-    }
-
-    /// Returns the timestamp of a record, or of a later one if it has been overwritten.
-    #[cfg(feature = "metrics")]
-    pub(crate) fn timestamp(&self, partition: u32, offset: u64) -> Option<crate::time::Timestamp> {
-        let cursor = self.cursor(partition);
-        if offset < cursor.sequence().offset() {
-            return cursor.inspect(|progress| progress.window.copy_of(offset)?.timestamp);
-        }
-
-        self.source(partition)
-            .timestamp(self.log(partition), offset)
-    }
-
     pub(crate) fn stats(&self) -> GroupStats {
-        let partitions: Vec<_> = self.partitions().map(|p| self.partition_stats(p)).collect();
+        let partitions: Vec<_> = self.views().map(|p| p.partition_stats()).collect();
         let (dead_letters, dead_letters_evicted) = self.dead_letters.counts();
 
         let mut counters = Counters::default();
@@ -138,9 +120,29 @@ impl GroupState {
             dead_letters,
             dead_letters_evicted,
             paused: self.paused.load(Relaxed),
-            halts: self.partitions().filter_map(|p| self.halt(p)).collect(),
+            halts: self.views().filter_map(|p| p.halt()).collect(),
             members: self.membership.stats(),
             partitions,
         }
+    }
+}
+
+impl PartitionView<'_> {
+    pub(crate) fn partition_stats(self) -> GroupPartitionStats {
+        let end = self.trim();
+        let now = self.group.runtime().clock.now();
+
+        self.cursor().inspect(|progress| progress.stats(end, now))
+    }
+
+    /// Returns the timestamp of a record, or of a later one if it has been overwritten.
+    #[cfg(feature = "metrics")]
+    pub(crate) fn timestamp(self, offset: u64) -> Option<crate::time::Timestamp> {
+        let cursor = self.cursor();
+        if offset < cursor.sequence().offset() {
+            return cursor.inspect(|progress| progress.window.copy_of(offset)?.timestamp);
+        }
+
+        self.source().timestamp(self.log(), offset)
     }
 }

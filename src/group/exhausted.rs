@@ -12,7 +12,7 @@ use super::current::{HandlerScope, RunningHandler};
 use super::exhausted_queue::{Cause, ExhaustedQueue};
 use super::loading::{DiskAccess, READ_THREAD};
 use super::membership::Worker;
-use super::state::GroupState;
+use super::state::{GroupState, PartitionView};
 use crate::dead_letter::{AnyDeadLetter, Details, Undecodable};
 use crate::delivery::source::{Fetched, Redriven};
 use crate::delivery::window::Exhausted;
@@ -43,69 +43,9 @@ enum Built {
 }
 
 impl GroupState {
-    pub(super) fn exhausted(&self, partition: u32) -> &ExhaustedQueue {
-        &self.partitions[partition as usize].exhausted
-    }
-
-    /// Builds and stores the dead letters of exhausted records, and commits those records. This
-    /// must not unwind, because no other thread would finish them.
-    pub(crate) fn dead_letter(
-        &self,
-        partition: u32,
-        records: &[Exhausted],
-        failure: Failure,
-        payloads: Payloads<'_>,
-    ) {
-        let cause = self.cause_of(partition, failure);
-
-        match payloads {
-            Payloads::Borrowed(reader) => {
-                for &record in records {
-                    let reader = reader.part_with(record.offset);
-                    self.store_dead_letter(record, &cause, reader);
-                }
-            }
-            Payloads::Released(worker) => {
-                let may_read_disk = !worker.polls.has_task();
-
-                for (index, &record) in records.iter().enumerate() {
-                    let built = self.fetch_and_store(record, &cause, may_read_disk);
-                    if built == Built::NeedsDisk {
-                        return self.store_in_background(&records[index..], cause);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Does what [`dead_letter`](Self::dead_letter) does for one record that no member has, and can
-    /// block to read it. Returns `false` if the record has been fenced meanwhile.
-    pub(super) fn dead_letter_blocking(
-        &self,
-        partition: u32,
-        record: Exhausted,
-        failure: Failure,
-    ) -> bool {
-        let cause = self.cause_of(partition, failure);
-        let may_read_disk = true;
-
-        self.fetch_and_store(record, &cause, may_read_disk) == Built::Stored
-    }
-
-    fn cause_of(&self, partition: u32, failure: Failure) -> Cause {
-        let (kind, error) = failure.into_parts();
-
-        Cause {
-            partition,
-            kind,
-            error: error.into(),
-            failed_at: self.log(partition).read_clock().timestamp,
-        }
-    }
-
     /// Fetches a record and stores its dead letter.
     fn fetch_and_store(&self, record: Exhausted, cause: &Cause, may_read_disk: bool) -> Built {
-        let log = self.log(cause.partition);
+        let log = self.partition(cause.partition).log();
         let mut reader = Reader::new(log.ring().clone());
         let position = cause.position_of(record);
 
@@ -139,7 +79,7 @@ impl GroupState {
             return Fetched::Records;
         }
 
-        if !may_read_disk && self.source(partition).on_disk().is_some() {
+        if !may_read_disk && self.partition(partition).source().on_disk().is_some() {
             return Fetched::Loading;
         }
 
@@ -151,7 +91,8 @@ impl GroupState {
     }
 
     fn store_in_background(&self, records: &[Exhausted], cause: Cause) {
-        let needs_job = self.exhausted(cause.partition).push(records, &cause);
+        let view = self.partition(cause.partition);
+        let needs_job = view.exhausted().push(records, &cause);
         if !needs_job {
             return;
         }
@@ -170,7 +111,8 @@ impl GroupState {
     fn store_dead_letter(&self, record: Exhausted, cause: &Cause, reader: &Reader) -> Built {
         let position = cause.position_of(record);
         let details = self.describe_failure(record, cause, reader);
-        let cursor = self.cursor(position.partition);
+        let view = self.partition(position.partition);
+        let cursor = view.cursor();
         let copy = cursor.retry_copy(record.offset);
         let redriven = copy.as_ref().and_then(Redriven::of);
 
@@ -190,11 +132,11 @@ impl GroupState {
         drop(checkpoint_guard);
 
         // The effects and a payload's destructor run user code, so they must be outside the locks.
-        self.apply(position.partition, effects);
+        view.apply(effects);
         drop(discarded);
 
         if redriven.is_some() {
-            self.after_redrive(position.partition);
+            view.after_redrive();
         }
 
         if !is_stored {
@@ -247,6 +189,62 @@ impl GroupState {
     }
 }
 
+impl<'a> PartitionView<'a> {
+    pub(super) fn exhausted(self) -> &'a ExhaustedQueue {
+        &self.group.partitions[self.index as usize].exhausted
+    }
+
+    /// Builds and stores the dead letters of exhausted records, and commits those records. This
+    /// must not unwind, because no other thread would finish them.
+    pub(crate) fn dead_letter(
+        self,
+        records: &[Exhausted],
+        failure: Failure,
+        payloads: Payloads<'_>,
+    ) {
+        let cause = self.cause_of(failure);
+
+        match payloads {
+            Payloads::Borrowed(reader) => {
+                for &record in records {
+                    let reader = reader.part_with(record.offset);
+                    self.group.store_dead_letter(record, &cause, reader);
+                }
+            }
+            Payloads::Released(worker) => {
+                let may_read_disk = !worker.polls.has_task();
+
+                for (index, &record) in records.iter().enumerate() {
+                    let built = self.group.fetch_and_store(record, &cause, may_read_disk);
+                    if built == Built::NeedsDisk {
+                        return self.group.store_in_background(&records[index..], cause);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Does what [`dead_letter`](Self::dead_letter) does for one record that no member has, and can
+    /// block to read it. Returns `false` if the record has been fenced meanwhile.
+    pub(super) fn dead_letter_blocking(self, record: Exhausted, failure: Failure) -> bool {
+        let cause = self.cause_of(failure);
+        let may_read_disk = true;
+
+        self.group.fetch_and_store(record, &cause, may_read_disk) == Built::Stored
+    }
+
+    fn cause_of(self, failure: Failure) -> Cause {
+        let (kind, error) = failure.into_parts();
+
+        Cause {
+            partition: self.index,
+            kind,
+            error: error.into(),
+            failed_at: self.log().read_clock().timestamp,
+        }
+    }
+}
+
 /// The job that reads exhausted records from the disk, and stores their dead letters.
 struct StoreDeadLetters {
     group: Arc<GroupState>,
@@ -257,7 +255,7 @@ struct StoreDeadLetters {
 impl StoreDeadLetters {
     fn run(&mut self) {
         let group = &self.group;
-        let queue = group.exhausted(self.partition);
+        let queue = group.partition(self.partition).exhausted();
         let may_read_disk = true;
 
         loop {
@@ -284,7 +282,7 @@ impl Job for StoreDeadLetters {
     }
 
     fn payload_size(&self) -> usize {
-        let stored = self.group.source(self.partition).on_disk();
+        let stored = self.group.partition(self.partition).source().on_disk();
 
         stored.map_or(0, |stored| stored.payload_size())
     }

@@ -25,7 +25,7 @@ impl<'a> HistoryGuard<'a> {
     fn for_each_upstream_cursor(&self, visit: fn(&Cursor)) {
         for upstream in self.stage.settings.upstream.iter() {
             for partition in self.stage.partitions() {
-                visit(upstream.cursor(partition));
+                visit(upstream.partition(partition).cursor());
             }
         }
     }

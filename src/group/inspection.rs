@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use super::state::GroupState;
+use super::state::{GroupState, PartitionView};
 use crate::stats::Retry;
 
 /// One attempt at a record.
@@ -14,9 +14,17 @@ pub(crate) struct InFlightRecord {
 }
 
 impl GroupState {
+    /// Returns `true` if a publish to some partition must wait until this group advances.
+    pub(crate) fn is_keeping_full(&self) -> bool {
+        self.views()
+            .any(|partition| partition.is_keeping_partition_full())
+    }
+}
+
+impl PartitionView<'_> {
     /// Returns the oldest record of a partition that a member has received and not settled.
-    pub(crate) fn oldest_in_flight(&self, partition: u32) -> Option<InFlightRecord> {
-        let (offset, failed_attempts, holder) = self.cursor(partition).inspect(|progress| {
+    pub(crate) fn oldest_in_flight(self) -> Option<InFlightRecord> {
+        let (offset, failed_attempts, holder) = self.cursor().inspect(|progress| {
             let window = &progress.window;
             let offset = *window.in_flight_bounds()?.start();
             let holder = window.holders().next()?;
@@ -27,31 +35,25 @@ impl GroupState {
         Some(InFlightRecord {
             offset,
             failed_attempts,
-            member: self.membership.find_member(holder)?.name.clone(),
+            member: self.group.membership.find_member(holder)?.name.clone(),
         })
     }
 
     /// Returns `true` if the records in a partition's retry queue wait only for postponements.
-    pub(crate) fn has_only_postponements(&self, partition: u32) -> bool {
-        self.cursor(partition)
+    pub(crate) fn has_only_postponements(self) -> bool {
+        self.cursor()
             .inspect(|progress| progress.window.has_only_postponements())
     }
 
     /// Returns the lowest redriven record of a partition that a member could receive now.
-    pub(crate) fn first_due_redriven(&self, partition: u32) -> Option<u64> {
-        self.cursor(partition)
+    pub(crate) fn first_due_redriven(self) -> Option<u64> {
+        self.cursor()
             .inspect(|progress| progress.window.first_due_redriven())
     }
 
-    /// Returns `true` if a publish to some partition must wait until this group advances.
-    pub(crate) fn is_keeping_full(&self) -> bool {
-        self.partitions()
-            .any(|partition| self.is_keeping_partition_full(partition))
-    }
-
-    pub(crate) fn is_keeping_partition_full(&self, partition: u32) -> bool {
-        let log = self.log(partition);
-        let cursor = self.cursor(partition);
+    pub(crate) fn is_keeping_partition_full(self) -> bool {
+        let log = self.log();
+        let cursor = self.cursor();
 
         let queue = cursor.queue_sequence();
         queue.is_some_and(|queue| log.is_limited_by(queue)) || log.is_full_for(cursor.sequence())
@@ -59,15 +61,15 @@ impl GroupState {
 
     /// Returns up to `limit` of a partition's delayed keys, starting with the one that has the most
     /// records. Each is given as its oldest record and the number of its records.
-    pub(crate) fn delayed_keys(&self, partition: u32, limit: usize) -> Vec<(Retry, u64)> {
-        self.trim(partition);
-        let cursor = self.cursor(partition);
+    pub(crate) fn delayed_keys(self, limit: usize) -> Vec<(Retry, u64)> {
+        self.trim();
+        let cursor = self.cursor();
 
         // Members need the lock, so the sort happens outside it.
         let mut keys = cursor.inspect(|progress| progress.window.records_by_key());
         keys.sort_unstable_by_key(|&(offset, count)| (Reverse(count), offset));
         keys.truncate(limit);
 
-        cursor.inspect(|progress| progress.window.describe_keys(partition, &keys))
+        cursor.inspect(|progress| progress.window.describe_keys(self.index, &keys))
     }
 }

@@ -69,6 +69,6 @@ pub(crate) use records::AfterMiss;
 pub(crate) use redrive::PreparedRedrive;
 pub(crate) use settings::{DescribeKey, HashKeys};
 pub(crate) use settling::Action;
-pub(crate) use state::{GroupList, GroupSettings, GroupState};
+pub(crate) use state::{GroupList, GroupSettings, GroupState, PartitionView};
 pub(crate) use stored_settings::{SettingsOrigin, StoredSettings};
 pub(crate) use topic::TopicLogs;

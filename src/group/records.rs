@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::filter::PartitionFilter;
 use super::loading::DiskAccess;
-use super::state::GroupState;
+use super::state::{GroupState, PartitionView};
 use crate::dead_letter::Undecodable;
 use crate::delivery::intake::SkipReason;
 use crate::delivery::source::{Fetched, Redriven, UpstreamState};
@@ -28,35 +28,6 @@ pub(crate) enum AfterMiss {
 }
 
 impl GroupState {
-    pub(super) fn filter(&self, partition: u32) -> Option<&PartitionFilter> {
-        self.partitions[partition as usize].filter.as_deref()
-    }
-
-    /// If the group has a filter, applies it to the new records of a partition, and returns the
-    /// first offset that it has yet to filter, if there is one. It filters at most `budget`
-    /// records, and subtracts their number.
-    #[inline]
-    pub(crate) fn filter_new_records(
-        &self,
-        partition: u32,
-        reader: &mut Reader,
-        access: DiskAccess<'_>,
-        budget: &mut u64,
-    ) -> Option<u64> {
-        let filter = self.filter(partition)?;
-        let end = self.trim(partition);
-
-        let apply = |effects| self.apply(partition, effects);
-        filter.filter_as_member(reader, access, end, budget, apply)
-    }
-
-    /// Returns `true` if the group filters, but only a limited number of records ahead of its
-    /// window.
-    pub(crate) fn limits_filtering(&self, partition: u32) -> bool {
-        self.filter(partition)
-            .is_some_and(|filter| filter.limits_queue())
-    }
-
     /// Gives `reader` a copy of a record that is not in the ring, if there is one.
     pub(crate) fn load_copy(
         &self,
@@ -64,26 +35,11 @@ impl GroupState {
         reader: &mut Reader,
         access: DiskAccess<'_>,
     ) -> Fetched {
-        if self.lend_retry_copy(partition, offset, reader) {
+        if self.partition(partition).lend_retry_copy(offset, reader) {
             return Fetched::Records;
         }
 
-        access.fetch(self.source(partition), offset, reader)
-    }
-
-    /// Gives `reader` the copy that the retry queue has of a record. Returns `false` if it has none.
-    fn lend_retry_copy(&self, partition: u32, offset: u64, reader: &mut Reader) -> bool {
-        let Some(copy) = self.cursor(partition).retry_copy(offset) else {
-            return false;
-        };
-
-        if let Some(redriven) = Redriven::of(&copy) {
-            reader.set_substitutes(redriven.records.clone());
-        } else {
-            let records = copy.payload.downcast().expect("a member has made the copy");
-            reader.set_copies(Some(records));
-        }
-        true
+        access.fetch(self.partition(partition).source(), offset, reader)
     }
 
     fn has_retry_copies(&self) -> bool {
@@ -98,18 +54,17 @@ impl GroupState {
         reader: &mut Reader,
         access: DiskAccess<'_>,
     ) -> AfterMiss {
-        let (start, _) = self.log_bounds(partition);
+        let view = self.partition(partition);
+        let (start, _) = view.log_bounds();
 
-        if self.lend_retry_copy(partition, offset, reader) {
+        if view.lend_retry_copy(offset, reader) {
             return AfterMiss::Continue(start);
         }
 
         // A record that has also left the log is counted as lost, and not as withheld.
-        match self.upstream(partition).state(offset) {
+        match view.upstream().state(offset) {
             UpstreamState::Withheld(end) if offset >= start.offset => {
-                self.update(partition, |progress| {
-                    progress.skip(offset..end, SkipReason::Withheld)
-                });
+                view.update(|progress| progress.skip(offset..end, SkipReason::Withheld));
                 return AfterMiss::Continue(start);
             }
             _ => {}
@@ -120,21 +75,17 @@ impl GroupState {
             return AfterMiss::Continue(start);
         }
 
-        match access.fetch(self.source(partition), offset, reader) {
+        match access.fetch(view.source(), offset, reader) {
             Fetched::Failed | Fetched::Loading => return AfterMiss::Unreadable,
             Fetched::Undecodable(record) => return AfterMiss::Undecodable(record),
             Fetched::Lost(end) => {
                 // A stage must not pass its upstream groups.
-                let end = end.min(self.upstream(partition).limit()).max(offset + 1);
-                self.update(partition, |progress| {
-                    progress.skip(offset..end, SkipReason::Overwritten)
-                });
+                let end = end.min(view.upstream().limit()).max(offset + 1);
+                view.update(|progress| progress.skip(offset..end, SkipReason::Overwritten));
             }
             // Such a group does not skip to the start of the log, so it must drop the record.
             Fetched::Gone if self.settings.window.keeps_copies() => {
-                self.update(partition, |progress| {
-                    progress.skip(offset..offset + 1, SkipReason::Dropped)
-                });
+                view.update(|progress| progress.skip(offset..offset + 1, SkipReason::Dropped));
             }
             Fetched::Records | Fetched::NotYet | Fetched::Gone => {}
         }
@@ -143,29 +94,73 @@ impl GroupState {
 
     /// Returns `true` if records can leave the log before the group has committed them.
     pub(crate) fn is_lossy(&self) -> bool {
-        self.log(0).is_lossy() || self.settings.window.drops_records()
+        self.partition(0).log().is_lossy() || self.settings.window.drops_records()
+    }
+}
+
+impl<'a> PartitionView<'a> {
+    pub(super) fn filter(self) -> Option<&'a PartitionFilter> {
+        self.group.partitions[self.index as usize].filter.as_deref()
+    }
+
+    /// If the group has a filter, applies it to the new records of a partition, and returns the
+    /// first offset that it has yet to filter, if there is one. It filters at most `budget`
+    /// records, and subtracts their number.
+    #[inline]
+    pub(crate) fn filter_new_records(
+        self,
+        reader: &mut Reader,
+        access: DiskAccess<'_>,
+        budget: &mut u64,
+    ) -> Option<u64> {
+        let filter = self.filter()?;
+        let end = self.trim();
+
+        let apply = |effects| self.apply(effects);
+        filter.filter_as_member(reader, access, end, budget, apply)
+    }
+
+    /// Returns `true` if the group filters, but only a limited number of records ahead of its
+    /// window.
+    pub(crate) fn limits_filtering(self) -> bool {
+        self.filter().is_some_and(|filter| filter.limits_queue())
+    }
+
+    /// Gives `reader` the copy that the retry queue has of a record. Returns `false` if it has none.
+    fn lend_retry_copy(self, offset: u64, reader: &mut Reader) -> bool {
+        let Some(copy) = self.cursor().retry_copy(offset) else {
+            return false;
+        };
+
+        if let Some(redriven) = Redriven::of(&copy) {
+            reader.set_substitutes(redriven.records.clone());
+        } else {
+            let records = copy.payload.downcast().expect("a member has made the copy");
+            reader.set_copies(Some(records));
+        }
+        true
     }
 
     /// Returns the start and the end of a partition's log. If the group is behind that start, the
     /// log's stats are updated first, so the caller may skip to it.
-    pub(crate) fn log_bounds(&self, partition: u32) -> (LogStart, u64) {
-        let log = self.log(partition);
-        let (mut start, end) = log.bounds_for(self.cursor(partition).sequence());
+    pub(crate) fn log_bounds(self) -> (LogStart, u64) {
+        let log = self.log();
+        let (mut start, end) = log.bounds_for(self.cursor().sequence());
 
-        let is_behind = self.committed(partition) < start.offset;
+        let is_behind = self.committed() < start.offset;
         if is_behind {
             log.count_dropped(start.offset);
         }
 
         // The log knows only the ages of the records that it still has.
-        if self.has_retry_copies() {
+        if self.group.has_retry_copies() {
             // The start of a group that applies backpressure does not pass overwritten records.
-            if let Some((expired_end, _)) = self.expired_copies(partition) {
+            if let Some((expired_end, _)) = self.expired_copies() {
                 start.expired_end = start.expired_end.max(expired_end);
                 start.offset = start.offset.max(expired_end);
             }
         } else if is_behind {
-            if let Some((expired_end, _)) = self.expired_copies(partition) {
+            if let Some((expired_end, _)) = self.expired_copies() {
                 start.expired_end = start.expired_end.max(expired_end.min(start.offset));
             }
         }
@@ -175,29 +170,29 @@ impl GroupState {
 
     /// Skips the records that a partition's log has lost or that the overflow policy drops, and
     /// returns the end of that log.
-    pub(crate) fn trim(&self, partition: u32) -> u64 {
-        let (start, end) = self.log_bounds(partition);
+    pub(crate) fn trim(self) -> u64 {
+        let (start, end) = self.log_bounds();
 
         // Avoid the lock, which also revokes the fast path, if there can be nothing to skip.
-        let skippable_end = if self.settings.window.drops_records() {
+        let skippable_end = if self.group.settings.window.drops_records() {
             end
         } else {
             start.offset
         };
 
-        if self.is_lossy() && self.committed(partition) < skippable_end {
-            self.update(partition, |progress| {
+        if self.group.is_lossy() && self.committed() < skippable_end {
+            self.update(|progress| {
                 progress.skip_to(start);
-                progress.drop_overflow(end.min(self.upstream(partition).limit()));
+                progress.drop_overflow(end.min(self.upstream().limit()));
             });
         }
         end
     }
 
     /// Returns the events that can remove a record from a log whose start was `known_start`.
-    pub(crate) fn next_removal(&self, partition: u32, known_start: LogStart) -> WakeOn {
-        let next_expiry = self.next_expiry(partition);
-        let (start, end) = self.log_bounds(partition);
+    pub(crate) fn next_removal(self, known_start: LogStart) -> WakeOn {
+        let next_expiry = self.next_expiry();
+        let (start, end) = self.log_bounds();
 
         WakeOn {
             // A ring removes old records when a new one is published, and storage removes them
@@ -212,37 +207,36 @@ impl GroupState {
     }
 
     /// Returns when the next record in a partition's log, or the next copy, becomes too old.
-    pub(super) fn next_expiry(&self, partition: u32) -> Timestamp {
-        let in_log = self.log(partition).expire_now().until;
+    pub(super) fn next_expiry(self) -> Timestamp {
+        let in_log = self.log().expire_now().until;
 
-        match self.expired_copies(partition) {
+        match self.expired_copies() {
             Some((_, in_copies)) => in_log.min(in_copies),
             None => in_log,
         }
     }
 
     /// Returns the end of the copies that are too old, and when the next copy will be.
-    fn expired_copies(&self, partition: u32) -> Option<(u64, Timestamp)> {
-        if self.has_retry_copies() {
-            return self.expired_retry_copies(partition);
+    fn expired_copies(self) -> Option<(u64, Timestamp)> {
+        if self.group.has_retry_copies() {
+            return self.expired_retry_copies();
         }
 
-        let now = || self.runtime().clock.now();
-        self.source(partition)
-            .expired_copies(self.log(partition), now)
+        let now = || self.group.runtime().clock.now();
+        self.source().expired_copies(self.log(), now)
     }
 
     /// Does the same for the copies in the retry queue.
-    fn expired_retry_copies(&self, partition: u32) -> Option<(u64, Timestamp)> {
-        let max_age = self.topic.max_age?;
+    fn expired_retry_copies(self) -> Option<(u64, Timestamp)> {
+        let max_age = self.group.topic.max_age?;
 
         // The lock is needed only if publishers have been let past a record.
-        let cursor = self.cursor(partition);
+        let cursor = self.cursor();
         if cursor.committed() >= cursor.sequence().offset() {
             return None;
         }
 
-        let oldest = self.runtime().clock.now().saturating_sub(max_age);
+        let oldest = self.group.runtime().clock.now().saturating_sub(max_age);
         let (end, next) = cursor.inspect(|progress| {
             let window = &progress.window;
             window.find_time_in_copies(oldest, window.gating_offset())
@@ -253,12 +247,12 @@ impl GroupState {
     }
 
     /// Returns the earliest timestamp that a record may have if it is delivered now.
-    pub(crate) fn oldest_deliverable(&self, partition: u32) -> Timestamp {
-        let Some(max_age) = self.topic.max_age else {
+    pub(crate) fn oldest_deliverable(self) -> Timestamp {
+        let Some(max_age) = self.group.topic.max_age else {
             return Timestamp::ZERO;
         };
 
-        let now = self.log(partition).retention_time(max_age).time;
+        let now = self.log().retention_time(max_age).time;
         now.saturating_sub(max_age)
     }
 }

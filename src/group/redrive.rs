@@ -16,7 +16,7 @@ use std::mem;
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::state::GroupState;
+use super::state::{GroupState, PartitionView};
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::delivery::progress::Progress;
 use crate::delivery::source::{KeyHashes, Redriven};
@@ -49,17 +49,15 @@ impl GroupState {
             return Err(RedriveRefusal::NotSettled);
         }
 
-        let mut reader = Reader::new(self.log(partition).ring().clone());
+        let view = self.partition(partition);
+        let mut reader = Reader::new(view.log().ring().clone());
         reader.set_substitutes(records.clone());
         reader
             .fetch_substitute(offset, &records)
             .ok_or(RedriveRefusal::NoPayload)?;
 
         // The record may have become a dead letter before the filter had accepted it.
-        if self
-            .filter(partition)
-            .is_some_and(|filter| !filter.accepts(&reader))
-        {
+        if view.filter().is_some_and(|filter| !filter.accepts(&reader)) {
             return Err(RedriveRefusal::Filtered);
         }
 
@@ -97,14 +95,8 @@ impl GroupState {
     pub(crate) fn accepts_redrives(&self) -> bool {
         let accepts = |progress: &Progress| progress.window.accepts_redrives();
 
-        self.partitions()
-            .any(|partition| self.cursor(partition).inspect(accepts))
-    }
-
-    /// Returns `true` if step 2 would accept a record now.
-    pub(crate) fn can_redrive(&self, partition: u32, offset: u64) -> bool {
-        self.cursor(partition)
-            .inspect(|progress| progress.window.accepts_redrives() && progress.can_redrive(offset))
+        self.views()
+            .any(|partition| partition.cursor().inspect(accepts))
     }
 
     /// Takes step 2. Fails if the group delivers no new records any more.
@@ -116,9 +108,9 @@ impl GroupState {
         let id = id_of(&record.copy);
 
         // A record that the group has lost is settled, even if no member has noticed that yet.
-        self.trim(*partition);
+        self.partition(*partition).trim();
 
-        self.update(*partition, |progress| {
+        self.partition(*partition).update(|progress| {
             if !progress.window.accepts_redrives() {
                 return Err(Error::Closed);
             }
@@ -139,56 +131,9 @@ impl GroupState {
         })
     }
 
-    /// Runs an operation that can acknowledge records, as [`update`](Self::update) does, and takes
-    /// step 3 for the redriven ones.
-    #[inline]
-    pub(super) fn update_with_acks<R>(
-        &self,
-        partition: u32,
-        operation: impl FnOnce(&mut Progress) -> R,
-    ) -> R {
-        let (result, removed) = self.update(partition, |progress| {
-            let result = operation(progress);
-            let has_queue = progress.window.has_retry_queue();
-
-            (
-                result,
-                has_queue.then(|| self.remove_acked(partition, progress)),
-            )
-        });
-
-        if let Some(Some(removed)) = removed {
-            self.after_redrive(partition);
-
-            // Dropping a payload runs user code, so it must happen outside the lock.
-            drop(removed);
-        }
-        result
-    }
-
-    /// Removes the dead letters of the redriven records that have just been acknowledged, and
-    /// returns those in memory. Returns `None` if there is no such record.
-    #[cold]
-    fn remove_acked(&self, partition: u32, progress: &mut Progress) -> Option<Vec<AnyDeadLetter>> {
-        let acked = progress.window.take_acked_redriven();
-
-        let mut removed = Vec::new();
-        for id in acked.iter().map(id_of) {
-            if self.owns_dead_letters() {
-                removed.extend(self.dead_letters.remove_redriven(id));
-            } else {
-                self.partitions[partition as usize]
-                    .settled_redrives
-                    .lock()
-                    .push(id);
-            }
-        }
-        (!acked.is_empty()).then_some(removed)
-    }
-
     /// Returns `false` if a server has the dead letters, and the queue only those on their way there.
     fn owns_dead_letters(&self) -> bool {
-        !self.log(0).is_remote()
+        !self.partition(0).log().is_remote()
     }
 
     /// Queues a dead letter under the cursor's lock, and takes step 3 if it replaces another. The
@@ -210,55 +155,101 @@ impl GroupState {
         None
     }
 
-    /// Wakes the drains and the storage, because the end of a redrive moves no offset.
-    pub(super) fn after_redrive(&self, partition: u32) {
-        self.log(partition).wake_commit_waiters();
-    }
-
-    /// Returns the dead letters on a server whose records have been settled again since the last
-    /// call.
-    pub(crate) fn take_settled_redrives(&self, partition: u32) -> Vec<DeadLetterId> {
-        mem::take(&mut self.partitions[partition as usize].settled_redrives.lock())
-    }
-
     /// Returns the number of redriven records that are not settled again yet.
     pub(crate) fn unsettled_redrives(&self) -> u64 {
         let count = |progress: &Progress| progress.window.unsettled_redrives();
 
-        self.partitions()
-            .map(|p| self.cursor(p).inspect(count))
-            .sum()
+        self.views().map(|p| p.cursor().inspect(count)).sum()
     }
 
     /// Returns the number of redriven records that have ever been acknowledged.
     pub(crate) fn acked_redrives(&self) -> u64 {
         let count = |progress: &Progress| progress.window.acked_redrives();
 
-        self.partitions()
-            .map(|p| self.cursor(p).inspect(count))
-            .sum()
+        self.views().map(|p| p.cursor().inspect(count)).sum()
+    }
+}
+
+impl PartitionView<'_> {
+    /// Returns `true` if step 2 would accept a record now.
+    pub(crate) fn can_redrive(self, offset: u64) -> bool {
+        self.cursor()
+            .inspect(|progress| progress.window.accepts_redrives() && progress.can_redrive(offset))
+    }
+
+    /// Runs an operation that can acknowledge records, as [`update`](Self::update) does, and takes
+    /// step 3 for the redriven ones.
+    #[inline]
+    pub(super) fn update_with_acks<R>(self, operation: impl FnOnce(&mut Progress) -> R) -> R {
+        let (result, removed) = self.update(|progress| {
+            let result = operation(progress);
+            let has_queue = progress.window.has_retry_queue();
+
+            (result, has_queue.then(|| self.remove_acked(progress)))
+        });
+
+        if let Some(Some(removed)) = removed {
+            self.after_redrive();
+
+            // Dropping a payload runs user code, so it must happen outside the lock.
+            drop(removed);
+        }
+        result
+    }
+
+    /// Removes the dead letters of the redriven records that have just been acknowledged, and
+    /// returns those in memory. Returns `None` if there is no such record.
+    #[cold]
+    fn remove_acked(self, progress: &mut Progress) -> Option<Vec<AnyDeadLetter>> {
+        let acked = progress.window.take_acked_redriven();
+
+        let mut removed = Vec::new();
+        for id in acked.iter().map(id_of) {
+            if self.group.owns_dead_letters() {
+                removed.extend(self.group.dead_letters.remove_redriven(id));
+            } else {
+                self.group.partitions[self.index as usize]
+                    .settled_redrives
+                    .lock()
+                    .push(id);
+            }
+        }
+        (!acked.is_empty()).then_some(removed)
+    }
+
+    /// Wakes the drains and the storage, because the end of a redrive moves no offset.
+    pub(super) fn after_redrive(self) {
+        self.log().wake_commit_waiters();
+    }
+
+    /// Returns the dead letters on a server whose records have been settled again since the last
+    /// call.
+    pub(crate) fn take_settled_redrives(self) -> Vec<DeadLetterId> {
+        mem::take(
+            &mut self.group.partitions[self.index as usize]
+                .settled_redrives
+                .lock(),
+        )
     }
 
     /// Returns a condition for a wait. It holds when a partition has no redriven record, or the
     /// group is deleted, or `give_up` returns `true`.
     pub(crate) fn redrive_condition(
-        &self,
-        partition: u32,
+        self,
         give_up: impl Fn() -> bool,
     ) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
         let mut registration = None;
 
         move |waker| {
-            self.log(partition)
-                .check_commits(&mut registration, waker, |_| {
-                    let has_redriven = self.cursor(partition).has_redriven();
+            self.log().check_commits(&mut registration, waker, |_| {
+                let has_redriven = self.cursor().has_redriven();
 
-                    if !has_redriven || self.deleted.is_cancelled() || give_up() {
-                        Ok(())
-                    } else {
-                        Err(Sleep::UNTIL_WOKEN)
-                    }
-                })
+                if !has_redriven || self.group.deleted.is_cancelled() || give_up() {
+                    Ok(())
+                } else {
+                    Err(Sleep::UNTIL_WOKEN)
+                }
+            })
         }
     }
 }

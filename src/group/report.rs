@@ -63,12 +63,12 @@ impl GroupState {
         // A postponed record has not failed.
         let is_failing = |retry: &Retry| retry.failed_attempts > 0;
 
-        let retry = self.partitions().find_map(|partition| {
+        let retry = self.views().find_map(|partition| {
             let first = Position {
-                partition,
+                partition: partition.index,
                 offset: 0,
             };
-            let cursor = self.cursor(partition);
+            let cursor = partition.cursor();
             let waiting = cursor.inspect(|progress| progress.window.retries(first, MAX_SEARCHED));
 
             // A report lists a halt separately. The records after it are the rest of its batch.

@@ -1,7 +1,7 @@
 //! Listing the records that wait for a retry, and ending the wait of one of them.
 
 use super::loading::DiskAccess;
-use super::state::GroupState;
+use super::state::{GroupState, PartitionView};
 use crate::delivery::progress::Progress;
 use crate::error::{Error, Failure};
 use crate::position::Position;
@@ -13,39 +13,14 @@ impl GroupState {
     pub(crate) fn retries(&self, from: Position, limit: usize) -> Result<Vec<Retry>, Error> {
         let partition = from.partition;
         self.check_partition(partition)?;
-        self.trim(partition);
+        let view = self.partition(partition);
+        view.trim();
 
-        let cursor = self.cursor(partition);
+        let cursor = view.cursor();
         let mut retries = cursor.inspect(|progress| progress.window.retries(from, limit));
 
-        self.add_missing_keys(partition, &mut retries);
+        view.add_missing_keys(&mut retries);
         Ok(retries)
-    }
-
-    /// Looks up the keys that the window does not know, as in partition order.
-    pub(crate) fn add_missing_keys(&self, partition: u32, retries: &mut [Retry]) {
-        let Some(describe_key) = &self.settings.describe_key else {
-            return;
-        };
-        let log = self.log(partition);
-        let mut reader = Reader::new(log.ring().clone());
-
-        for retry in retries.iter_mut().filter(|retry| retry.key.is_none()) {
-            let offset = retry.position.offset;
-
-            // In shared order, the new owner of a remote partition has not decoded what it inherits.
-            if !self.borrow_from_memory(partition, offset, &mut reader) {
-                self.source(partition).decode_fetched(offset, &mut reader);
-            }
-
-            if reader.fetch_with_copies(offset, 1) == Some(1) {
-                retry.key = describe_key(&reader, offset).map(|key| key.to_string());
-            }
-        }
-
-        if reader.release() {
-            log.reclaim();
-        }
     }
 
     /// Makes a record's retry due now. Returns `false` unless it is waiting for one.
@@ -64,9 +39,10 @@ impl GroupState {
         self.check_partition(partition)?;
         self.filter_inherited(position);
 
+        let view = self.partition(partition);
         let (record, exhausted) = self.change_waiting(partition, |progress| {
             // The new owner of a remote partition may not have fetched the payload yet.
-            if self.upstream(partition).is_unstored(offset) {
+            if view.upstream().is_unstored(offset) {
                 return (None, None);
             }
 
@@ -85,12 +61,13 @@ impl GroupState {
         let message = format!("the record was dead-lettered on request; {message}");
         let failure = Failure::internal("Requested", &message);
 
-        Ok(self.dead_letter_blocking(partition, exhausted, failure))
+        Ok(view.dead_letter_blocking(exhausted, failure))
     }
 
     /// Runs the group's filter as far as an inherited record, in case no member has done so yet.
     fn filter_inherited(&self, Position { partition, offset }: Position) {
-        let mut budget = self.cursor(partition).inspect(|progress| {
+        let view = self.partition(partition);
+        let mut budget = view.cursor().inspect(|progress| {
             if progress.window.is_in_retry_queue(offset) {
                 (offset + 1).saturating_sub(progress.accepted_end())
             } else {
@@ -98,9 +75,9 @@ impl GroupState {
             }
         });
 
-        let log = self.log(partition);
+        let log = view.log();
         let mut reader = Reader::new(log.ring().clone());
-        self.filter_new_records(partition, &mut reader, DiskAccess::Blocking, &mut budget);
+        view.filter_new_records(&mut reader, DiskAccess::Blocking, &mut budget);
 
         if reader.release() {
             log.reclaim();
@@ -114,13 +91,41 @@ impl GroupState {
         operation: impl FnOnce(&mut Progress) -> R,
     ) -> Result<R, Error> {
         self.check_partition(partition)?;
-        self.trim(partition);
+        self.partition(partition).trim();
 
-        self.update(partition, |progress| {
+        self.partition(partition).update(|progress| {
             if progress.window.is_read_only() {
                 return Err(Error::Closed);
             }
             Ok(operation(progress))
         })
+    }
+}
+
+impl PartitionView<'_> {
+    /// Looks up the keys that the window does not know, as in partition order.
+    pub(crate) fn add_missing_keys(self, retries: &mut [Retry]) {
+        let Some(describe_key) = &self.group.settings.describe_key else {
+            return;
+        };
+        let log = self.log();
+        let mut reader = Reader::new(log.ring().clone());
+
+        for retry in retries.iter_mut().filter(|retry| retry.key.is_none()) {
+            let offset = retry.position.offset;
+
+            // In shared order, the new owner of a remote partition has not decoded what it inherits.
+            if !self.borrow_from_memory(offset, &mut reader) {
+                self.source().decode_fetched(offset, &mut reader);
+            }
+
+            if reader.fetch_with_copies(offset, 1) == Some(1) {
+                retry.key = describe_key(&reader, offset).map(|key| key.to_string());
+            }
+        }
+
+        if reader.release() {
+            log.reclaim();
+        }
     }
 }

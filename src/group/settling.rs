@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::exhausted::Payloads;
-use super::state::GroupState;
+use super::state::{GroupState, PartitionView};
 use crate::delivery::MemberId;
 use crate::delivery::intake::{Check, FilterResult};
 use crate::delivery::window::{DeliveryId, LastError, Outcome, SettleErrorKind, Settled};
@@ -23,139 +23,6 @@ pub(crate) enum Action {
 }
 
 impl GroupState {
-    /// Settles records under the lock, and dead-letters those that this exhausts.
-    // A call would pass the action through memory, only to match on it again.
-    #[inline(always)]
-    pub(crate) fn settle(
-        &self,
-        partition: u32,
-        id: DeliveryId,
-        offsets: Range<u64>,
-        action: Action,
-        payloads: Payloads<'_>,
-    ) -> Result<Settled, SettleErrorKind> {
-        match action {
-            Action::Ack => self.ack(partition, id, offsets),
-            Action::Fail(failure) => self.fail(partition, id, offsets, failure, payloads),
-            Action::Release => self.release_or_extend(partition, id, offsets, Outcome::Release),
-            Action::Extend(by) => {
-                self.release_or_extend(partition, id, offsets, Outcome::Extend(by))
-            }
-        }
-    }
-
-    /// Does what [`settle`](Self::settle) does for an ack, without reading the clock.
-    // A member that keeps up calls this for each record. Each call along this path would add 20 to
-    // 40 instructions.
-    #[inline(always)]
-    fn ack(
-        &self,
-        partition: u32,
-        id: DeliveryId,
-        offsets: Range<u64>,
-    ) -> Result<Settled, SettleErrorKind> {
-        let result = self.update_with_acks(partition, |progress| progress.window.ack(id, offsets));
-
-        self.wake_saver(partition);
-        result
-    }
-
-    fn release_or_extend(
-        &self,
-        partition: u32,
-        id: DeliveryId,
-        offsets: Range<u64>,
-        outcome: Outcome,
-    ) -> Result<Settled, SettleErrorKind> {
-        let moment = self.membership.moment(partition);
-        let result = self.update_with_acks(partition, |progress| {
-            progress.window.settle(id, offsets, outcome, moment)
-        });
-
-        if outcome == Outcome::Release {
-            self.after_return(partition);
-        }
-
-        self.wake_saver(partition);
-        result
-    }
-
-    /// Wakes a backend that saves single records. A settle above an unsettled record commits
-    /// nothing, and must be saved all the same.
-    #[inline]
-    fn wake_saver(&self, partition: u32) {
-        let window = &self.settings.window;
-        if window.tracks_unsaved && !window.is_partition_order() {
-            self.log(partition).wake_commit_waiters();
-        }
-    }
-
-    /// Does what [`settle`](Self::settle) does for records that have failed.
-    #[cold]
-    fn fail(
-        &self,
-        partition: u32,
-        id: DeliveryId,
-        offsets: Range<u64>,
-        failure: Failure,
-        payloads: Payloads<'_>,
-    ) -> Result<Settled, SettleErrorKind> {
-        let first = offsets.start;
-        let last = Position {
-            partition,
-            offset: offsets.end - 1,
-        };
-        let (outcome, member_to_stop) = self.outcome_of(&failure, id, last);
-
-        let error = LastError::of(&failure);
-
-        let moment = self.membership.moment(partition);
-        let (has_queue, result) = self.update(partition, |progress| {
-            let result = progress.window.fail(id, offsets, outcome, moment, &error);
-            (progress.window.has_retry_queue(), result)
-        });
-
-        if let Some(member) = member_to_stop {
-            self.stop_refused_member(&member);
-        }
-
-        // The next acquire would do this too, but publishers must not depend on there being one.
-        if has_queue {
-            self.prepare_arrivals(partition);
-        }
-        self.after_return(partition);
-
-        // A close does not wait for a late retry, and that of a redriven record has not woken it.
-        if has_queue && self.runtime().closing.is_cancelled() {
-            self.log(partition).wake_commit_waiters();
-        }
-
-        // The failure owns the user's error, whose destructor may panic.
-        match &result {
-            Ok(Settled { exhausted, .. }) if !exhausted.is_empty() => {
-                self.dead_letter(partition, exhausted, failure, payloads);
-            }
-            Ok(_) if matches!(outcome, Outcome::Nack(_)) => {
-                if self.settings.window.halts_on_failure {
-                    self.membership.report_halt(partition);
-                } else {
-                    trace::retry(self.membership.origin(partition), first, &failure);
-                }
-                unwind::drop_contained(failure);
-            }
-            _ => unwind::drop_contained(failure),
-        }
-        result
-    }
-
-    /// Wakes the publishers whose wait can end because a record has been released or has failed.
-    fn after_return(&self, partition: u32) {
-        // A record that has left the log can be skipped now that it is no longer in flight.
-        if self.is_lossy() {
-            self.log(partition).wake_commit_waiters();
-        }
-    }
-
     /// Acknowledges the records that `member` has in flight, up to and including `position`.
     pub(crate) fn ack_through(
         &self,
@@ -167,9 +34,9 @@ impl GroupState {
             return Err(self.not_in_flight(position));
         }
 
-        let is_acked = self.update_with_acks(partition, |progress| {
-            progress.window.ack_through(member, offset)
-        });
+        let is_acked = self
+            .partition(partition)
+            .update_with_acks(|progress| progress.window.ack_through(member, offset));
 
         if is_acked {
             Ok(())
@@ -204,18 +71,17 @@ impl GroupState {
         check: Check,
         reader: &Reader,
     ) -> bool {
+        let view = self.partition(partition);
         let failure = match check {
             Check::Fail(message) => Failure::panicked(&message),
             Check::Reject(message) => Failure::panicked(&message).into_rejection(),
             Check::Repeat => {
-                let filter = self.filter(partition);
+                let filter = view.filter();
                 let result = filter.expect("the group has a filter").repeat(reader);
 
                 let FilterResult::Failed(message) = result else {
                     let is_accepted = result != FilterResult::Filtered;
-                    self.update(partition, |progress| {
-                        progress.pass_check(id, offset, is_accepted)
-                    });
+                    view.update(|progress| progress.pass_check(id, offset, is_accepted));
                     return false;
                 };
                 Failure::panicked(&message)
@@ -224,7 +90,131 @@ impl GroupState {
 
         let action = Action::Fail(failure);
         let payloads = Payloads::Borrowed(reader);
-        let settled = self.settle(partition, id, offset..offset + 1, action, payloads);
+        let settled = view.settle(id, offset..offset + 1, action, payloads);
         settled.is_ok_and(|settled| settled.exhausted.is_empty())
+    }
+}
+
+impl PartitionView<'_> {
+    /// Settles records under the lock, and dead-letters those that this exhausts.
+    // A call would pass the action through memory, only to match on it again.
+    #[inline(always)]
+    pub(crate) fn settle(
+        self,
+        id: DeliveryId,
+        offsets: Range<u64>,
+        action: Action,
+        payloads: Payloads<'_>,
+    ) -> Result<Settled, SettleErrorKind> {
+        match action {
+            Action::Ack => self.ack(id, offsets),
+            Action::Fail(failure) => self.fail(id, offsets, failure, payloads),
+            Action::Release => self.release_or_extend(id, offsets, Outcome::Release),
+            Action::Extend(by) => self.release_or_extend(id, offsets, Outcome::Extend(by)),
+        }
+    }
+
+    /// Does what [`settle`](Self::settle) does for an ack, without reading the clock.
+    // A member that keeps up calls this for each record. Each call along this path would add 20 to
+    // 40 instructions.
+    #[inline(always)]
+    fn ack(self, id: DeliveryId, offsets: Range<u64>) -> Result<Settled, SettleErrorKind> {
+        let result = self.update_with_acks(|progress| progress.window.ack(id, offsets));
+
+        self.wake_saver();
+        result
+    }
+
+    fn release_or_extend(
+        self,
+        id: DeliveryId,
+        offsets: Range<u64>,
+        outcome: Outcome,
+    ) -> Result<Settled, SettleErrorKind> {
+        let moment = self.group.membership.moment(self.index);
+        let result =
+            self.update_with_acks(|progress| progress.window.settle(id, offsets, outcome, moment));
+
+        if outcome == Outcome::Release {
+            self.after_return();
+        }
+
+        self.wake_saver();
+        result
+    }
+
+    /// Wakes a backend that saves single records. A settle above an unsettled record commits
+    /// nothing, and must be saved all the same.
+    #[inline]
+    fn wake_saver(self) {
+        let window = &self.group.settings.window;
+        if window.tracks_unsaved && !window.is_partition_order() {
+            self.log().wake_commit_waiters();
+        }
+    }
+
+    /// Does what [`settle`](Self::settle) does for records that have failed.
+    #[cold]
+    fn fail(
+        self,
+        id: DeliveryId,
+        offsets: Range<u64>,
+        failure: Failure,
+        payloads: Payloads<'_>,
+    ) -> Result<Settled, SettleErrorKind> {
+        let first = offsets.start;
+        let last = Position {
+            partition: self.index,
+            offset: offsets.end - 1,
+        };
+        let (outcome, member_to_stop) = self.group.outcome_of(&failure, id, last);
+
+        let error = LastError::of(&failure);
+
+        let moment = self.group.membership.moment(self.index);
+        let (has_queue, result) = self.update(|progress| {
+            let result = progress.window.fail(id, offsets, outcome, moment, &error);
+            (progress.window.has_retry_queue(), result)
+        });
+
+        if let Some(member) = member_to_stop {
+            self.group.stop_refused_member(&member);
+        }
+
+        // The next acquire would do this too, but publishers must not depend on there being one.
+        if has_queue {
+            self.prepare_arrivals();
+        }
+        self.after_return();
+
+        // A close does not wait for a late retry, and that of a redriven record has not woken it.
+        if has_queue && self.group.runtime().closing.is_cancelled() {
+            self.log().wake_commit_waiters();
+        }
+
+        // The failure owns the user's error, whose destructor may panic.
+        match &result {
+            Ok(Settled { exhausted, .. }) if !exhausted.is_empty() => {
+                self.dead_letter(exhausted, failure, payloads);
+            }
+            Ok(_) if matches!(outcome, Outcome::Nack(_)) => {
+                if self.group.settings.window.halts_on_failure {
+                    self.group.membership.report_halt(self.index);
+                } else {
+                    trace::retry(self.group.membership.origin(self.index), first, &failure);
+                }
+                unwind::drop_contained(failure);
+            }
+            _ => unwind::drop_contained(failure),
+        }
+        result
+    }
+
+    /// Wakes the publishers whose wait can end because a record has been released or has failed.
+    fn after_return(self) {
+        // A record that has left the log can be skipped now that it is no longer in flight.
+        if self.group.is_lossy() {
+            self.log().wake_commit_waiters();
+        }
     }
 }

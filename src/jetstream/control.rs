@@ -144,7 +144,7 @@ impl Control {
 
         self.task = Some(AbortOnDrop(tokio::spawn(async move {
             let waits = Waits::new(group.runtime(), Mode::Suspend, Duration::MAX);
-            let external = group.log(partition).external();
+            let external = group.partition(partition).log().external();
             let payload_size = external.map_or(0, |external| external.records.payload_size());
 
             for offset in offsets {

@@ -182,7 +182,7 @@ impl Coordinator {
     /// Returns `true` if the process should own partitions.
     fn wants_partitions(&self, session: &Session) -> bool {
         let group = &self.shared.group;
-        let is_closing = group.log(0).ring().is_sealed();
+        let is_closing = group.partition(0).log().ring().is_sealed();
 
         if group.deleted.is_cancelled() {
             return false;
@@ -377,7 +377,7 @@ impl Coordinator {
         for ((index, partition), bounds) in (0..).zip(&self.partitions).zip(all_bounds) {
             while partition.has_work_below(bounds.end).await? {
                 // The caller reports a record that cannot be decoded.
-                if group.storage_error(index).is_some() {
+                if group.partition(index).storage_error().is_some() {
                     break;
                 }
 
@@ -560,7 +560,7 @@ impl Coordinator {
             }
 
             // A process that is closing claims no partitions.
-            if self.shared.group.log(0).ring().is_sealed() {
+            if self.shared.group.partition(0).log().ring().is_sealed() {
                 return Err(StorageError::new(
                     StorageErrorKind::Closed,
                     "the broker is closing",

@@ -86,7 +86,8 @@ impl Inspector {
 
         for (index, bounds) in (0..).zip(&mut partitions) {
             for group in groups {
-                bounds.end = bounds.end.max(group.group().log(index).ring().end());
+                let view = group.group().partition(index);
+                bounds.end = bounds.end.max(view.log().ring().end());
             }
         }
         partitions
@@ -289,7 +290,7 @@ fn describe_partition(
     let backlog = entry.backlog(bounds.clone());
     let committed = backlog.offsets.start;
 
-    let clock = coordinator.group().log(index).read_clock();
+    let clock = coordinator.group().partition(index).log().read_clock();
     let checkpoint = entry.checkpoint().map(|stored| stored.restore(clock));
     let checkpoint = checkpoint.unwrap_or_default();
 

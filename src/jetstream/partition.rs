@@ -206,7 +206,7 @@ impl Partition {
     }
 
     fn log(&self) -> &Log {
-        self.shared.group.log(self.index)
+        self.shared.group.partition(self.index).log()
     }
 
     pub(super) fn set_deadline(&self, deadline: Option<SessionDeadline>) {
@@ -238,8 +238,8 @@ impl Partition {
 
     /// Returns `true` if this process owns the partition, and fails to fetch or to decode a record.
     pub(super) fn is_unreadable(&self) -> bool {
-        let group = &self.shared.group;
-        let is_undecodable = || group.storage_error_to_report(self.index).is_some();
+        let view = self.shared.group.partition(self.index);
+        let is_undecodable = || view.storage_error_to_report().is_some();
 
         self.is_owned() && (self.fetch_error.get().is_some() || is_undecodable())
     }
@@ -621,7 +621,8 @@ impl Partition {
             None => Unsettled::default(),
         };
         log.ring().extend(offset.max(unsettled.end));
-        group.restart(self.index, offset, unsettled, cause == Start::Seek);
+        let view = group.partition(self.index);
+        view.restart(offset, unsettled, cause == Start::Seek);
         dead_letters.set_epoch(self.index, entry.epoch.clone());
 
         // No record can be delivered until the buffer is open, so the entry is still up to date.
@@ -675,7 +676,8 @@ impl Partition {
         let end = self.log().ring().end();
         self.shared
             .group
-            .restart(self.index, end, Unsettled::default(), false);
+            .partition(self.index)
+            .restart(end, Unsettled::default(), false);
     }
 
     /// Stops the reader after a close.

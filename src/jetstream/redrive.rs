@@ -109,7 +109,7 @@ impl Redrives {
         partition: u32,
     ) -> Self {
         // The outputs of those deliveries may have been lost, so their dead letters stay.
-        group.take_settled_redrives(partition);
+        group.partition(partition).take_settled_redrives();
 
         Self {
             group,
@@ -140,7 +140,7 @@ impl Redrives {
         F: Future<Output = Result<bool, StorageError>> + Send + 'static,
     {
         self.settled
-            .extend(self.group.take_settled_redrives(self.partition));
+            .extend(self.group.partition(self.partition).take_settled_redrives());
 
         // A request that has left the entry can be made again.
         let requests = Vec::from_iter(requests.iter().filter_map(Request::as_redrive));
@@ -179,7 +179,7 @@ impl Redrives {
     {
         let can_start = |&&(id, offset): &&(DeadLetterId, u64)| {
             let is_new = !self.started.contains(&id) && !self.finished.contains(&id);
-            is_new && self.group.can_redrive(self.partition, offset)
+            is_new && self.group.partition(self.partition).can_redrive(offset)
         };
         let new = requests.iter().filter(can_start).take(MAX_PER_TASK);
         let new = Vec::from_iter(new.copied());

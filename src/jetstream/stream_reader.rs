@@ -122,7 +122,7 @@ impl StreamReader {
     }
 
     fn log(&self) -> &Log {
-        self.group.log(self.partition)
+        self.group.partition(self.partition).log()
     }
 
     /// Creates a consumer, and appends its records until it must be replaced.

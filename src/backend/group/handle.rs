@@ -8,7 +8,7 @@ use crate::delivery::cursor::{Cursor, Effects};
 use crate::delivery::intake::SkipReason;
 use crate::delivery::progress::Progress;
 use crate::delivery::window::WaitingRecord;
-use crate::group::GroupState;
+use crate::group::{GroupState, PartitionView};
 use crate::ring::GatingSequence;
 
 /// A running group in one partition.
@@ -17,17 +17,17 @@ use crate::ring::GatingSequence;
 /// code. The methods that change the group can drop payloads, so their caller must hold no lock.
 #[derive(Clone, Copy)]
 pub(crate) struct PartitionHandle<'a> {
-    group: &'a GroupState,
-    index: u32,
+    view: PartitionView<'a>,
 }
 
 impl<'a> PartitionHandle<'a> {
     pub(crate) fn new(group: &'a GroupState, index: u32) -> Self {
-        Self { group, index }
+        let view = group.partition(index);
+        Self { view }
     }
 
     fn cursor(self) -> &'a Cursor {
-        self.group.cursor(self.index)
+        self.view.cursor()
     }
 
     /// Reads the group's state, without forcing a member off the fast path.
@@ -47,7 +47,7 @@ impl<'a> PartitionHandle<'a> {
 
     /// Returns `true` if the record is below the high watermark.
     pub(crate) fn is_available(self, offset: u64) -> bool {
-        !self.group.upstream(self.index).is_unstored(offset)
+        !self.view.upstream().is_unstored(offset)
     }
 
     /// Returns the length of the longest chain of groups that this one runs after.
@@ -87,7 +87,7 @@ impl<'a> PartitionHandle<'a> {
     /// Makes the group skip records that storage has lost, unless `is_current` returns `false`. The
     /// group must have admitted all earlier records.
     pub(crate) fn skip_lost(self, offsets: Range<u64>, is_current: impl FnOnce() -> bool) {
-        self.group.update(self.index, |progress| {
+        self.view.update(|progress| {
             if is_current() {
                 progress.skip(offsets, SkipReason::Overwritten);
             }
@@ -96,24 +96,23 @@ impl<'a> PartitionHandle<'a> {
 
     /// Tells the group whether the backend has no room for the payloads of more waiting records.
     pub(crate) fn set_full(self, is_full: impl FnOnce() -> bool) {
-        self.group.update(self.index, |progress| {
+        self.view.update(|progress| {
             progress.window.set_backend_full(is_full());
         });
 
         // A close may now have nothing left to wait for.
-        self.group.log(self.index).wake_commit_waiters();
+        self.view.log().wake_commit_waiters();
     }
 
     /// Makes the group withhold all records below `end` from its stages, as one range.
     pub(crate) fn withhold_below(self, end: u64) {
-        self.group
-            .update(self.index, |progress| progress.withhold_below(end));
+        self.view.update(|progress| progress.withhold_below(end));
     }
 
     /// Makes the group forget which records below `end` it withholds from its stages.
     pub(crate) fn forget_withheld_below(self, end: u64) {
-        self.group
-            .update(self.index, |progress| progress.forget_withheld_below(end));
+        self.view
+            .update(|progress| progress.forget_withheld_below(end));
     }
 
     /// Runs no user code. The caller must apply the effects without holding a lock.
@@ -182,7 +181,7 @@ pub(crate) fn take_changes<D>(
 
     let mut partitions = Vec::new();
     for (partition, (changes, effects)) in (0..).zip(taken) {
-        group.apply(partition, effects);
+        group.partition(partition).apply(effects);
         partitions.push(changes);
     }
 

@@ -9,7 +9,7 @@ use crate::error::{Error, StorageError};
 #[cfg(feature = "async")]
 use crate::executor::mode::Mode;
 use crate::executor::mode::Waits;
-use crate::group::GroupState;
+use crate::group::{GroupState, PartitionView};
 
 /// Waits until the groups have committed everything and nothing more was published meanwhile. It
 /// does not wait for a partition of a group while `skip` is true.
@@ -22,7 +22,7 @@ pub(in crate::broker) async fn catch_up(
     topics: &[Arc<TopicState>],
     waits: Waits<'_>,
     extent: Extent,
-    skip: impl Fn(&GroupState, u32) -> bool,
+    skip: impl Fn(PartitionView<'_>) -> bool,
 ) -> Result<(), Error> {
     loop {
         let before = count_published(context, topics);
@@ -30,16 +30,14 @@ pub(in crate::broker) async fn catch_up(
 
         for topic in topics {
             for group in topic.groups() {
-                for partition in group.partitions() {
-                    let end = group.log(partition).ring().end();
-                    let condition =
-                        group.commit_condition(partition, end, || skip(&group, partition));
+                for partition in group.views() {
+                    let end = partition.log().ring().end();
+                    let condition = partition.commit_condition(end, || skip(partition));
 
                     waits.until(condition).await.map_err(|_| Error::TimedOut)?;
 
                     if matches!(extent, Extent::All) || group.must_finish_before_exit() {
-                        let condition =
-                            group.redrive_condition(partition, || skip(&group, partition));
+                        let condition = partition.redrive_condition(|| skip(partition));
                         waits.until(condition).await.map_err(|_| Error::TimedOut)?;
                     }
                 }
@@ -148,8 +146,8 @@ pub(in crate::broker) fn storage_errors(
 ) -> Vec<StorageError> {
     let mut errors = Vec::new();
     for group in groups {
-        for partition in group.partitions() {
-            add_distinct(&mut errors, group.storage_error_to_report(partition));
+        for partition in group.views() {
+            add_distinct(&mut errors, partition.storage_error_to_report());
         }
     }
 

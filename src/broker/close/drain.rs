@@ -13,7 +13,7 @@ use crate::broker::handle::Broker;
 use crate::broker::topic::TopicState;
 use crate::error::Error;
 use crate::executor::mode::{Mode, Waits, complete};
-use crate::group::GroupState;
+use crate::group::{GroupState, PartitionView};
 
 impl Broker {
     /// Blocks until every group has settled every record, including those that stages publish in
@@ -64,7 +64,7 @@ impl Broker {
 
         let context = &self.0.context;
         let waits = Waits::new(&context.runtime, mode, timeout);
-        let is_stuck = |group: &GroupState, partition| self.is_stuck(group, partition);
+        let is_stuck = |view: PartitionView<'_>| self.is_stuck(view);
 
         let mut seen = Seen::default();
         seen.add(&self.0.topics());
@@ -107,7 +107,7 @@ impl Broker {
 
     fn require_no_halt(&self) -> Result<(), Error> {
         for group in groups_of(&self.0.topics()) {
-            if let Some(halt) = group.partitions().find_map(|p| group.halt(p)) {
+            if let Some(halt) = group.views().find_map(|p| p.halt()) {
                 return Err(Error::Halted(halt.into()));
             }
         }
@@ -115,25 +115,24 @@ impl Broker {
     }
 
     /// Returns `true` if a group can no longer advance in a partition.
-    fn is_stuck(&self, group: &GroupState, partition: u32) -> bool {
-        group.blocking_error(partition).is_some()
-            || self.is_ended_by_deletion_or_close(group, partition)
+    fn is_stuck(&self, view: PartitionView<'_>) -> bool {
+        view.blocking_error().is_some() || self.is_ended_by_deletion_or_close(view)
     }
 
     /// Returns `true` if a deletion or a close has ended delivery in a partition of a group.
-    fn is_ended_by_deletion_or_close(&self, group: &GroupState, partition: u32) -> bool {
+    fn is_ended_by_deletion_or_close(&self, view: PartitionView<'_>) -> bool {
         let is_closing = self.0.context.closing.is_cancelled();
-        group.deleted.is_cancelled() || (is_closing && group.will_never_deliver(partition))
+        view.group.deleted.is_cancelled() || (is_closing && view.will_never_deliver())
     }
 
     /// Returns `true` if a group of a local topic has records that it can still settle.
     fn is_behind(&self, group: &GroupState) -> bool {
-        group.partitions().any(|partition| {
-            let log = group.log(partition);
-            let has_records = !log.is_remote() && group.committed(partition) < log.ring().end();
-            let has_redriven = group.cursor(partition).has_redriven();
+        group.views().any(|partition| {
+            let log = partition.log();
+            let has_records = !log.is_remote() && partition.committed() < log.ring().end();
+            let has_redriven = partition.cursor().has_redriven();
 
-            (has_records || has_redriven) && !self.is_stuck(group, partition)
+            (has_records || has_redriven) && !self.is_stuck(partition)
         })
     }
 
@@ -152,9 +151,9 @@ impl Broker {
 
         for group in &seen.groups {
             let is_removed = !listed.contains(&Arc::as_ptr(group));
-            for partition in group.partitions() {
-                if is_removed || self.is_ended_by_deletion_or_close(group, partition) {
-                    count += group.partition_stats(partition).unacked;
+            for partition in group.views() {
+                if is_removed || self.is_ended_by_deletion_or_close(partition) {
+                    count += partition.partition_stats().unacked;
                 }
             }
         }

@@ -31,7 +31,7 @@ use crate::broker::topic::TopicState;
 use crate::error::{Error, StorageError};
 use crate::executor::mode::{Mode, Waits};
 use crate::group::current::{HandlerKind, RunningHandler};
-use crate::group::{ClosePhase, GroupState, Member, MemberKind};
+use crate::group::{ClosePhase, GroupState, Member, MemberKind, PartitionView};
 use crate::stats::close_report::{CloseReport, RetiredGroups};
 use crate::time::Timestamp;
 
@@ -182,15 +182,14 @@ fn add_topic_failures(report: &mut CloseReport, state: &TopicState, retired: Ret
 
 /// Returns `true` if an exit would lose a retry for which a longer timeout would have waited.
 fn has_late_retry(group: &GroupState, waits: Waits<'_>) -> bool {
-    let is_late = |partition| {
-        let end = group.log(partition).ring().end();
+    let is_late = |view: PartitionView<'_>| {
+        let end = view.log().ring().end();
 
         // A halted record is never due.
-        group.waits_beyond(partition, end, waits.deadline())
-            && !group.waits_beyond(partition, end, Timestamp::MAX)
+        view.waits_beyond(end, waits.deadline()) && !view.waits_beyond(end, Timestamp::MAX)
     };
 
-    group.must_finish_before_exit() && group.partitions().any(is_late)
+    group.must_finish_before_exit() && group.views().any(is_late)
 }
 
 fn set_phase(topics: &[Arc<TopicState>], phase: ClosePhase) {
@@ -255,37 +254,38 @@ impl Caller {
         waits: Waits<'_>,
     ) -> bool {
         let deadline = waits.deadline();
-        let skip = with_stages(|group, partition| self.cannot_wait_for(group, partition, deadline));
+        let skip = with_stages(|view| self.cannot_wait_for(view, deadline));
 
         let result = catch_up(context, topics, waits, Extent::Close, skip).await;
         result.is_ok()
     }
 
     /// Returns `true` if a group will not advance in a partition while the caller waits.
-    fn cannot_wait_for(&self, group: &GroupState, partition: u32, deadline: Timestamp) -> bool {
+    fn cannot_wait_for(&self, view: PartitionView<'_>, deadline: Timestamp) -> bool {
+        let group = view.group;
         let is_own_group = self.handler.iter().any(|handler| handler.belongs_to(group));
-        if is_own_group || group.has_failed(partition) {
+        if is_own_group || view.has_failed() {
             return true;
         }
 
-        let end = group.log(partition).ring().end();
-        if group.waits_beyond(partition, end, deadline) {
+        let end = view.log().ring().end();
+        if view.waits_beyond(end, deadline) {
             return true;
         }
 
-        !self.waits_for_settling(group, partition)
+        !self.waits_for_settling(view)
     }
 
     /// Returns `true` if a member or a job that the caller waits for can settle records of a
     /// partition.
-    fn waits_for_settling(&self, group: &GroupState, partition: u32) -> bool {
-        let readers = group.membership.readers(partition);
+    fn waits_for_settling(&self, view: PartitionView<'_>) -> bool {
+        let readers = view.group.membership.readers(view.index);
         let is_awaited = |member: &Member| self.waits_for_consumers || !member.is_consumer();
 
         // The job comes last, because a member or a receipt can start one just before it is gone.
         readers.iter().any(|reader| is_awaited(&reader.member))
-            || (self.waits_for_consumers && group.has_receipts(partition))
-            || group.has_dead_letter_job(partition)
+            || (self.waits_for_consumers && view.has_receipts())
+            || view.has_dead_letter_job()
     }
 }
 
@@ -295,8 +295,8 @@ fn end_optional_waits(topics: &[Arc<TopicState>]) {
     for group in groups_of(topics) {
         // The next run delivers these. In memory there is none, so the close waits for them.
         if group.survives_restart() {
-            for partition in group.partitions() {
-                group.hold_postponed(partition);
+            for partition in group.views() {
+                partition.hold_postponed();
             }
         }
     }
@@ -308,11 +308,8 @@ fn end_optional_waits(topics: &[Arc<TopicState>]) {
 }
 
 /// Extends `is_stuck` to the stages that have caught up with a group for which it is true.
-fn with_stages(is_stuck: impl Fn(&GroupState, u32) -> bool) -> impl Fn(&GroupState, u32) -> bool {
-    move |group, partition| {
-        is_stuck(group, partition)
-            || group.is_stalled_by_upstream(partition, &|upstream| is_stuck(upstream, partition))
-    }
+fn with_stages(is_stuck: impl Fn(PartitionView<'_>) -> bool) -> impl Fn(PartitionView<'_>) -> bool {
+    move |view| is_stuck(view) || view.is_stalled_by_upstream(&is_stuck)
 }
 
 /// Waits for the dead-letter hooks that jobs have yet to call, because those may publish. The

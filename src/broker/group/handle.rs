@@ -513,7 +513,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     pub fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
         self.topic.backend.require(Capability::Commit)?;
 
-        let result = self.inner.commit(partition, expected, new);
+        let result = self.inner.partition(partition).commit(expected, new);
         result.map_err(|error| self.topic.explain_closed(error))
     }
 
@@ -810,7 +810,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         if group.settings.store.is_some() {
             // The group can resume from the store, so the dead letters and the outputs of the
             // records before an offset must be on disk first.
-            let flushed = Vec::from_iter(group.partitions().map(|index| group.committed(index)));
+            let flushed = Vec::from_iter(group.views().map(|view| view.committed()));
             self.topic.flush(waits).await?;
 
             let topic = self.topic.clone();
@@ -891,8 +891,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     pub fn diagnose(&self, partition: u32) -> Result<Diagnosis, Error> {
         let mut diagnosis = self.topic.backend.diagnose(&self.inner, partition)?;
 
-        self.inner
-            .add_missing_keys(partition, &mut diagnosis.next_retries);
+        let view = self.inner.partition(partition);
+        view.add_missing_keys(&mut diagnosis.next_retries);
         Ok(diagnosis)
     }
 

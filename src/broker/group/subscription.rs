@@ -162,14 +162,14 @@ impl Subscription {
         let mut in_time = true;
         let mut failure = None;
         let mut unfinished = Vec::new();
-        for (partition, &end) in (0..).zip(self.backlog_ends()) {
+        for (view, &end) in group.views().zip(self.backlog_ends()) {
             if in_time && !self.is_in_handler() {
-                in_time = self.wait_for_commit(partition, end, waits).await;
+                in_time = self.wait_for_commit(view.index, end, waits).await;
             }
 
-            if group.committed(partition) < end && self.is_responsible_for(partition) {
-                failure = failure.or_else(|| group.blocking_error(partition));
-                unfinished.push((partition, end));
+            if view.committed() < end && self.is_responsible_for(view.index) {
+                failure = failure.or_else(|| view.blocking_error());
+                unfinished.push((view, end));
             }
         }
 
@@ -184,8 +184,8 @@ impl Subscription {
 
         // Count only now, because the handler's last call may have settled these records.
         let mut unacked = 0;
-        for (partition, end) in unfinished {
-            let stats = group.partition_stats(partition);
+        for (view, end) in unfinished {
+            let stats = view.partition_stats();
             unacked += stats.unacked.min(end.saturating_sub(stats.committed));
         }
         Error::require_settled(unacked)?;
@@ -196,14 +196,14 @@ impl Subscription {
     /// Waits until the group has committed `end`, or the member can no longer make it do so.
     /// Returns `false` on timeout.
     async fn wait_for_commit(&self, partition: u32, end: u64, waits: Waits<'_>) -> bool {
-        let group = &self.group;
+        let view = self.group.partition(partition);
         let give_up = || {
             !self.reads(partition)
-                || group.blocking_error(partition).is_some()
-                || group.waits_beyond(partition, end, waits.deadline())
+                || view.blocking_error().is_some()
+                || view.waits_beyond(end, waits.deadline())
         };
 
-        let condition = group.commit_condition(partition, end, give_up);
+        let condition = view.commit_condition(end, give_up);
         waits.until(condition).await.is_ok()
     }
 
@@ -219,10 +219,7 @@ impl Subscription {
         group.seal_for_last_member(&self.member, &ends);
 
         // The group may have accepted later records before it was sealed.
-        let ends = group
-            .partitions()
-            .map(|p| group.partition_stats(p).end)
-            .collect();
+        let ends = group.views().map(|p| p.partition_stats().end).collect();
         self.member.unsubscribe_ends.get_or_init(|| ends)
     }
 

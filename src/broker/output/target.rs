@@ -58,7 +58,9 @@ impl OutputSource<'_> {
         let group_blocks = match group.settings.window.overflow {
             Some(_) => !group.settings.window.drops_records(),
             // A group that falls behind a stored log reads from the storage, until that is full.
-            None => group.log(0).external().is_none() || from.backend.blocks_at_disk_limit(),
+            None => {
+                group.partition(0).log().external().is_none() || from.backend.blocks_at_disk_limit()
+            }
         };
 
         let edge = OutputEdge {

@@ -220,7 +220,7 @@ impl GroupSet {
         found.retain(|other| is_at_or_downstream_of(other, group));
 
         // The deletion of a stage may have begun before that of its upstream group.
-        found.sort_by_key(|other| other.cursor(0).depth());
+        found.sort_by_key(|other| other.partition(0).cursor().depth());
         found
     }
 

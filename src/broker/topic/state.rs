@@ -12,7 +12,9 @@ use crate::broker::publish::ErrorCode;
 use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::current::RunningHandler;
-use crate::group::{GroupList, GroupSettings, GroupState, StoredSettings, TopicLogs};
+use crate::group::{
+    GroupList, GroupSettings, GroupState, PartitionView, StoredSettings, TopicLogs,
+};
 use crate::log::{Limit, Log};
 use crate::message::{MESSAGE_PREFIX, Message};
 use crate::position::Position;
@@ -88,7 +90,7 @@ impl TopicState {
         move || {
             let groups = weak.upgrade().map(|state| state.groups());
             for group in groups.unwrap_or_default() {
-                _ = group.trim(partition);
+                _ = group.partition(partition).trim();
             }
         }
     }
@@ -148,13 +150,13 @@ impl TopicState {
 
         // During a close, a postponed record of a durable group is never due.
         let end = log.ring().end();
-        if group.committed(partition) < end && group.waits_beyond(partition, end, Timestamp::MAX) {
+        let view = group.partition(partition);
+        if view.committed() < end && view.waits_beyond(end, Timestamp::MAX) {
             return true;
         }
 
-        let is_stuck =
-            |group: &GroupState| group.needs_member(partition) || group.has_failed(partition);
-        is_stuck(&group) || group.is_stalled_by_upstream(partition, &is_stuck)
+        let is_stuck = |view: PartitionView<'_>| view.needs_member() || view.has_failed();
+        is_stuck(view) || view.is_stalled_by_upstream(&is_stuck)
     }
 
     /// Returns the name of the halted group that keeps a partition at `limit`, either itself or
@@ -171,7 +173,9 @@ impl TopicState {
         }
 
         // A stage reaches its limit before its upstream groups do if it has a capacity of its own.
-        self.find_group(&name)?.halted_upstream(partition)
+        self.find_group(&name)?
+            .partition(partition)
+            .halted_upstream()
     }
 
     pub(in crate::broker) fn delay_queue(&self) -> Option<&DelayQueue> {
@@ -610,7 +614,7 @@ impl TopicState {
         let _ = write!(line, ", backlog {}/{}", stats.backlog, stats.capacity);
 
         for group in self.groups() {
-            let stats = group.partition_stats(partition);
+            let stats = group.partition(partition).partition_stats();
             let name = &group.name;
             let _ = write!(
                 line,

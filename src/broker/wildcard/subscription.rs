@@ -393,7 +393,7 @@ async fn delete_when_drained(
         for (_, group) in &drained {
             if failure.is_none() {
                 let mut partitions = group.partitions();
-                *failure = partitions.find_map(|p| group.blocking_error(p));
+                *failure = partitions.find_map(|p| group.partition(p).blocking_error());
             }
         }
 
@@ -412,12 +412,11 @@ async fn delete_when_drained(
 /// Returns a condition that holds when a sealed group has committed all records that it can.
 fn until_drained(group: &Arc<GroupState>) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
     let mut conditions = Vec::new();
-    for partition in group.partitions() {
-        let end = group.partition_stats(partition).end;
-        let give_up = move || {
-            group.blocking_error(partition).is_some() || group.will_never_deliver(partition)
-        };
-        conditions.push(group.commit_condition(partition, end, give_up));
+    for partition in group.views() {
+        let end = partition.partition_stats().end;
+        let give_up =
+            move || partition.blocking_error().is_some() || partition.will_never_deliver();
+        conditions.push(partition.commit_condition(end, give_up));
     }
 
     move |waker| {

@@ -40,7 +40,7 @@ impl Window {
     }
 
     /// Does what [`settle`](Self::settle) does for an ack, which does not depend on the time.
-    // Part of the inlined path of `GroupState::ack`.
+    // Part of the inlined path of `PartitionView::ack`.
     #[inline(always)]
     pub(crate) fn ack(
         &mut self,
@@ -77,7 +77,7 @@ impl Window {
     }
 
     /// Ends a settle that has changed records of the delivery `id`, which `member` has.
-    // Part of the inlined path of `GroupState::ack`.
+    // Part of the inlined path of `PartitionView::ack`.
     #[inline(always)]
     fn end_settle(
         &mut self,
@@ -210,7 +210,7 @@ impl Window {
 
     /// Removes the first records among `offsets` that are in flight with `id`, and advances the
     /// start of `offsets` past them.
-    // Part of the inlined path of `GroupState::ack`.
+    // Part of the inlined path of `PartitionView::ack`.
     #[inline(always)]
     fn take_in_flight(&mut self, id: DeliveryId, offsets: &mut Range<u64>) -> Option<Span> {
         let is_own = |state: State| state.is_in_flight_with(id);
@@ -237,7 +237,7 @@ impl Window {
     }
 
     /// Marks those of `offsets` that are in flight with `id` as Done. Returns `false` if none is.
-    // Part of the inlined path of `GroupState::ack`.
+    // Part of the inlined path of `PartitionView::ack`.
     #[inline(always)]
     fn mark_done(&mut self, id: DeliveryId, mut offsets: Range<u64>) -> bool {
         let mut count = 0;
@@ -380,7 +380,7 @@ impl Window {
     }
 
     /// Restores invariant 6 after records have left a delivery. Returns `true` if it has others.
-    // Part of the inlined path of `GroupState::ack`.
+    // Part of the inlined path of `PartitionView::ack`.
     #[inline(always)]
     fn update_delivery(&mut self, id: DeliveryId) -> bool {
         let Some(DeliveryInfo { offsets, .. }) = self.deliveries.get_mut(id) else {

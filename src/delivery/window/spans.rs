@@ -340,7 +340,7 @@ impl Spans {
     }
 
     /// [Finds](Self::find) a span, and removes and returns the part of it that is within `offsets`.
-    // Part of the inlined path of `GroupState::ack`.
+    // Part of the inlined path of `PartitionView::ack`.
     #[inline(always)]
     pub(super) fn take(
         &mut self,
