@@ -58,7 +58,7 @@ fn main() -> anyhow::Result<()> {
         }
     }
     // Closing delivers the quotes that are still queued.
-    broker.close_timeout(Duration::MAX).into_result()?;
+    broker.close_timeout(Duration::MAX)?;
 
     println!("\n{QUOTES} quotes published");
     for (name, subscription) in [("ledger", ledger), ("screen", screen), ("sampler", sampler)] {

@@ -45,5 +45,6 @@ fn main() -> anyhow::Result<()> {
     println!("the total is {total}");
     assert_eq!(total, 50_005_000);
 
-    Ok(broker.close().into_result()?)
+    broker.close()?;
+    Ok(())
 }

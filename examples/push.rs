@@ -62,7 +62,7 @@ fn main() -> anyhow::Result<()> {
         orders.publish(Purchase { customer, cents })?;
     }
 
-    let report = broker.close_timeout(Duration::from_secs(60));
+    let report = broker.close_timeout(Duration::from_secs(60))?;
     println!("{report}");
-    Ok(report.into_result()?)
+    Ok(())
 }

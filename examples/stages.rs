@@ -17,7 +17,7 @@ use ringlog::{Broker, Error, GroupConfig, Producer, TopicConfig};
 const TRADES: u64 = 10_000;
 const PRICE: u64 = 25;
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct Trade {
     shares: u64,
     /// The pricer writes this, and the engine reads it from the same slot.
@@ -44,10 +44,9 @@ fn main() -> Result<(), Error> {
     let (trades, feed) = broker.create_single_producer("trades", config)?;
 
     // Create all groups before the feed starts, because it waits only for those that exist.
-    let stage = || GroupConfig::earliest().halt_on_failure();
-    let journal = trades.group("journal", stage())?;
-    let pricer = trades.group("pricer", stage())?;
-    let engine = trades.group("engine", stage().after(["journal", "pricer"]))?;
+    let journal = trades.group("journal", GroupConfig::stage())?;
+    let pricer = trades.group("pricer", GroupConfig::stage())?;
+    let engine = trades.group("engine", GroupConfig::stage().after(["journal", "pricer"]))?;
 
     // A batch has everything that is available, so a real journal would sync once for all of it.
     journal.subscribe_batch("writer", |batch| {
@@ -75,7 +74,7 @@ fn main() -> Result<(), Error> {
     })?;
 
     // The close reports a halt in any stage, which would be the cause of an error in the feed.
-    broker.close().into_result()?;
+    broker.close()?;
     feeder.join().expect("the feed has panicked")?;
 
     println!("the total is {total}");

@@ -87,7 +87,7 @@ fn main() -> anyhow::Result<()> {
     broker.drain(Duration::from_secs(30))?;
     // That worker now finishes its job too. Its lease has expired, so the group ignores its ack.
     unblock.wait();
-    broker.close().into_result()?;
+    broker.close()?;
 
     let (counters, dead_letters) = (
         workers.stats().counters,

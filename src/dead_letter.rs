@@ -28,8 +28,8 @@ use crate::time::Timestamp;
 /// let billing = orders.group("billing", GroupConfig::earliest())?;
 /// billing.subscribe("worker", |_| Err(Failure::reject("negative amount")))?;
 /// orders.publish(-5)?;
-/// let report = broker.close_timeout(std::time::Duration::from_secs(60));
-/// assert!(report.into_result().is_err());
+/// let result = broker.close_timeout(std::time::Duration::from_secs(60));
+/// assert!(result.is_err());
 ///
 /// let dead_letter = &billing.dead_letters(None, 10)?[0];
 /// assert_eq!(dead_letter.payload(), Some(&-5));

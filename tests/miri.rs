@@ -12,8 +12,8 @@ use ringlog::executor::Pool;
 use ringlog::table::{Table, TableConfig};
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, Consumer, Error, Failure, GroupConfig, Overflow, RecvError, ReservedSlot, RetryPolicy,
-    Topic, TopicConfig,
+    Broker, CloseError, Consumer, Error, Failure, GroupConfig, Overflow, RecvError, ReservedSlot,
+    RetryPolicy, Topic, TopicConfig,
 };
 
 type Payload = Box<u8>;
@@ -386,7 +386,9 @@ mod threads {
             publish(&topic, 0..3).unwrap();
         });
 
-        let report = broker.close_timeout(Duration::MAX);
+        let report = broker
+            .close_timeout(Duration::MAX)
+            .unwrap_or_else(CloseError::into_report);
         assert!(report.groups.iter().all(|group| group.counters.acked == 6));
         Ok(())
     }
@@ -473,7 +475,9 @@ mod threads {
         })?;
         publish(&topic, 0..2)?;
 
-        let report = broker.close_timeout(Duration::MAX);
+        let report = broker
+            .close_timeout(Duration::MAX)
+            .unwrap_or_else(CloseError::into_report);
 
         assert_eq!(report.groups[0].counters.acked, 1);
         assert_eq!(

@@ -18,7 +18,8 @@ use ringlog::config::BrokerConfig;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{
-    Broker, DeliveryOrder, Failure, GroupConfig, Overflow, RetryPolicy, StartAt, Topic, TopicConfig,
+    Broker, CloseError, DeliveryOrder, Failure, GroupConfig, Overflow, RetryPolicy, StartAt, Topic,
+    TopicConfig,
 };
 use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
@@ -582,7 +583,10 @@ fn cause_every_event(simulator: &Simulator, topic: &Topic<u64>) -> TestResult {
     lossy.subscribe("c", |_| Ok(()))?;
     simulator.advance(LEASE * 2);
     assert!(receipt.ack().is_err());
-    let report = simulator.broker().close();
+    let report = simulator
+        .broker()
+        .close()
+        .unwrap_or_else(CloseError::into_report);
     let counts = report.groups.iter().filter(|group| group.topic == "t");
     let counts = counts.map(|group| (group.counters.acked, group.counters.dead_lettered));
     assert_eq!(Vec::from_iter(counts), [(1, 1), (1, 0)]);

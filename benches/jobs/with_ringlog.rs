@@ -41,7 +41,7 @@ pub async fn run(directory: &Path, workload: Workload, handler: Arc<Handler>) ->
     ensure!(stats.unacked == 0 && stats.lag == 0, "{stats:?}");
     ensure!(group.dead_letters_async(None, usize::MAX).await?.is_empty());
 
-    broker.close_async().await.into_result()?;
+    broker.close_async().await?;
     worker.await??;
 
     Ok(elapsed)

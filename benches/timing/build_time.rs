@@ -21,7 +21,7 @@ const RINGLOG: &str = r#"{
     let topic = broker.create_topic("hello", ringlog::TopicConfig::<Greeting>::new()).unwrap();
     topic.subscribe(|greeting| Ok(println!("{}", greeting.0))).unwrap();
     assert!(topic.publish(Greeting("hello")).is_ok());
-    broker.close().into_result().unwrap();
+    broker.close().unwrap();
 }"#;
 
 const CROSSBEAM: &str = r#"{

@@ -15,7 +15,7 @@ use indicatif::ProgressBar;
 use ringlog::config::BrokerConfig;
 use ringlog::config::presets::mailbox;
 use ringlog::executor::Pool;
-use ringlog::{Broker, Consumer, GroupConfig, Overflow, RecvError, Topic, TopicConfig};
+use ringlog::{Broker, CloseError, Consumer, GroupConfig, Overflow, RecvError, Topic, TopicConfig};
 use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
 use ringlog_benches::workload::{Publish, Receive, Report, Workload};
 use ringlog_benches::{Payload, payload, progress_bar, verify};
@@ -123,7 +123,7 @@ fn groups(max_groups: usize) -> Result<[Chart; 2]> {
             deliveries[index].1.push(point(0));
             publishes[index].1.push(point(1));
         }
-        broker.close().into_result().unwrap();
+        broker.close().unwrap();
         (0..groups).for_each(|_| verify(&reports.recv_timeout(WATCHDOG).unwrap(), sent, 0));
     }
     Ok([
@@ -229,7 +229,10 @@ fn deliver_one(broker: &Broker, topics: &[Topic<Payload>]) -> Result<Duration> {
 /// Closes the broker, and checks that each subscription has acknowledged one record.
 fn close(broker: &Broker, subscriptions: usize) -> Duration {
     let start = Instant::now();
-    let groups = broker.close().groups;
+    let groups = broker
+        .close()
+        .unwrap_or_else(CloseError::into_report)
+        .groups;
     assert_eq!(
         groups
             .iter()
@@ -315,7 +318,11 @@ fn task_each(progress: &ProgressBar, count: usize) -> Result<()> {
             let (deliver, start) = (start.elapsed(), Instant::now());
             let bytes = (heap_bytes() - before) / count;
 
-            let groups = broker.close_timeout_async(WATCHDOG).await.groups;
+            let groups = broker
+                .close_timeout_async(WATCHDOG)
+                .await
+                .unwrap_or_else(CloseError::into_report)
+                .groups;
             for task in tasks {
                 task.await?;
             }

@@ -117,9 +117,9 @@ impl Workload {
 
         let start = Instant::now();
         publish(records);
-        let report = broker.close();
+        let result = broker.close();
         let elapsed = start.elapsed();
-        report.into_result().unwrap();
+        result.unwrap();
 
         for (group, reports) in groups {
             let dropped = if self.drop_oldest {

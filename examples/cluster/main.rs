@@ -161,8 +161,11 @@ async fn publish(topic: &RemoteTopic<Departure>, departures: &[Departure]) -> Re
 }
 
 async fn close(broker: &Broker) -> Result<()> {
-    let report = broker.close_async().await;
-    report.into_result().context("cannot close the broker")
+    broker
+        .close_async()
+        .await
+        .context("cannot close the broker")?;
+    Ok(())
 }
 
 /// Prints each change of the partitions' owners until `workers` own equal shares.

@@ -28,7 +28,7 @@ use hdrhistogram::Histogram;
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::executor::{self, PinnedThreads};
 use ringlog::table::{Changes, Table, TableConfig};
-use ringlog::{Broker, Consumer, Failure, GroupConfig, Producer, StartAt, TopicConfig};
+use ringlog::{Broker, Consumer, Failure, GroupConfig, Producer, TopicConfig};
 
 use crate::book::{Book, Order, Quote, SYMBOLS};
 
@@ -124,12 +124,11 @@ impl Market {
         let config = config.factory(Quote::default);
         let (quotes, quoter) = broker.create_single_producer("quotes", config)?;
 
-        // No stage may retry or skip a record after a failure, because it has changed its state.
-        let stage = || GroupConfig::without_clone(StartAt::Earliest).halt_on_failure();
-
         // A batch is everything that is waiting, so a burst needs only one flush.
         let mut file = BufWriter::new(file);
-        let journal = orders.group("journal", stage().max_in_flight(CAPACITY))?;
+
+        // No stage may retry or skip a record after a failure, because it has changed its state.
+        let journal = orders.group("journal", GroupConfig::stage().max_in_flight(CAPACITY))?;
         journal.subscribe_batch(placement.member("journal"), move |batch| {
             for event in batch {
                 file.write_all(&event.message)?;
@@ -141,7 +140,7 @@ impl Market {
         })?;
 
         // A rejection does not halt. The message becomes a dead letter, which the engine skips.
-        let config = stage().on_dead_letter(|dead_letter| eprintln!("{dead_letter}"));
+        let config = GroupConfig::stage().on_dead_letter(|dead_letter| eprintln!("{dead_letter}"));
         let decoder = orders.group("decoder", config)?;
         decoder.subscribe(placement.member("decoder"), move |event| {
             let order = wire::decode(&event.message).map_err(Failure::reject)?;
@@ -151,7 +150,7 @@ impl Market {
             Ok(())
         })?;
 
-        let engine = orders.group("engine", stage().after(["journal", "decoder"]))?;
+        let engine = orders.group("engine", GroupConfig::stage().after(["journal", "decoder"]))?;
 
         // The table's handler is not urgent, so it need not occupy a core.
         let config = TableConfig::new(SYMBOLS.len(), |quote: &Quote| quote.symbol);
@@ -199,7 +198,7 @@ impl Market {
         })?;
 
         drop(self.quoter);
-        self.broker.close().into_result()?;
+        self.broker.close()?;
         Ok(books)
     }
 }

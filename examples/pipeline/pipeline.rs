@@ -55,10 +55,9 @@ pub(crate) fn run(
             progress.set_rows(published);
         }
         // Closing the broker waits until the groups have processed their backlog.
-        Ok(broker.close_timeout(Duration::MAX))
+        Ok(broker.close_timeout(Duration::MAX)?)
     })?;
     let drained = close_report.is_drained();
-    close_report.into_result()?;
 
     Ok(Summary {
         published,

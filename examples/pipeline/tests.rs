@@ -196,7 +196,7 @@ fn interrupted_run_continues_with_the_same_totals() {
             stored += 1;
         }
     }
-    broker.close().into_result().unwrap();
+    broker.close().unwrap();
 
     let in_memory = run_with(&[path(&file)]);
     for recovered in [stored, 100] {

@@ -90,7 +90,7 @@ impl Admin {
     /// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new().durable())?;
     /// jobs.group("workers", GroupConfig::earliest())?;
     /// jobs.publish(7)?;
-    /// broker.close().into_result()?;
+    /// broker.close()?;
     ///
     /// let admin = Admin::open(&path)?;
     /// assert_eq!(admin.group("jobs", "workers")?.summary.lag, 1);

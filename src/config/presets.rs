@@ -138,7 +138,7 @@ pub mod lease {
 /// let config = mailbox::group(Overflow::Block(100));
 /// orders.subscribe_with_config(config, |order| Ok(println!("{order}")))?;
 /// orders.publish("o-1".into())?;
-/// broker.close().into_result()?;
+/// broker.close()?;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub mod mailbox {

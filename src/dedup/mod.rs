@@ -53,7 +53,7 @@ use crate::time::Timestamp;
 /// for (id, cents) in [(1, 250), (2, 100), (1, 250)] {
 ///     payments.publish(Payment { id, cents })?;
 /// }
-/// broker.close_timeout(std::time::Duration::from_secs(60)).into_result()?;
+/// broker.close_timeout(std::time::Duration::from_secs(60))?;
 /// assert_eq!(entries.iter().sum::<u64>(), 350);
 /// # Ok::<(), ringlog::Error>(())
 /// ```

@@ -13,7 +13,7 @@
 //! let orders = broker.create_topic("orders", TopicConfig::<String>::new().durable())?;
 //! let position = orders.publish("two coffees".into())?;
 //! orders.confirm(position)?; // The record is on disk.
-//! broker.close().into_result()?;
+//! broker.close()?;
 //!
 //! // After a restart, declare the same topics and groups again.
 //! let broker = Broker::open(directory)?;
@@ -99,7 +99,7 @@
 //! let reminders = broker.create_topic("reminders", TopicConfig::<String>::new().durable())?;
 //! reminders.publish_after("Your trial has ended.".into(), Duration::from_secs(30 * 86_400))?;
 //! reminders.flush()?; // The record is on disk.
-//! broker.close().into_result()?;
+//! broker.close()?;
 //!
 //! let broker = Broker::open(&directory)?;
 //! let reminders = broker.create_topic("reminders", TopicConfig::<String>::new().durable())?;

@@ -14,6 +14,7 @@ use super::publish::PublishError;
 /// - `Unconfirmed` uses an attempt, unless the member's own broker has closed. The next delivery of
 ///   the record can publish a duplicate.
 #[derive(Clone)]
+#[non_exhaustive]
 pub enum ConfirmError<T> {
     /// The topic has refused the record. The error contains the value, which can be published again
     /// without creating a duplicate.

@@ -27,6 +27,7 @@ pub enum Error {
     /// No topic has this name.
     TopicNotFound(String),
     /// The topic was created with a different payload type.
+    #[non_exhaustive]
     WrongType {
         /// The topic's name.
         topic: String,
@@ -38,6 +39,7 @@ pub enum Error {
     /// The topic has no group with this name.
     GroupNotFound(String),
     /// The group already has a member with this name.
+    #[non_exhaustive]
     MemberExists {
         /// The group's name.
         group: String,
@@ -56,6 +58,7 @@ pub enum Error {
     /// The output would complete a cycle of blocking topics, which could deadlock when they fill.
     /// Make one of the topics [overwrite its oldest records](crate::TopicConfig::overwrite_oldest),
     /// or give one of the groups an [overflow policy](crate::Overflow) that drops records.
+    #[non_exhaustive]
     OutputCycle {
         /// The topic that the group reads.
         from: String,
@@ -72,6 +75,7 @@ pub enum Error {
     WouldDeadlock,
     /// The call ended although records that it was waiting for are not settled, for example because
     /// their group was deleted or the broker closed.
+    #[non_exhaustive]
     Incomplete {
         /// The number of those records, counted once for each group.
         unacked: u64,
@@ -80,7 +84,7 @@ pub enum Error {
     /// [halted](crate::GroupConfig::halt_on_failure).
     Halted(Box<Halt>),
     /// A close has left records that would be lost, or failures that nothing has handled; see
-    /// [`CloseReport::into_result`](crate::CloseReport::into_result).
+    /// [`CloseError`](crate::CloseError), which converts into this.
     UncleanClose(CloseProblems),
     /// The admin API's seek in all partitions has failed after it had moved some of them.
     #[non_exhaustive]
@@ -266,7 +270,7 @@ pub enum RecvError {
     /// consumer has [nacked some with a publish's
     /// `Closed`](crate::Failure#backpressure-and-shutdown). After a close has returned, a receive
     /// also gets this error whenever it would have to wait. The
-    /// [report](crate::CloseReport::into_result) of the close has those records.
+    /// [report](crate::CloseReport) of the close has those records.
     Closed,
     /// The topic is durable or remote, and the next record of a partition cannot be stored or read.
     /// No other partition has a record to deliver. [`Group::diagnose`](crate::Group::diagnose) has

@@ -1,7 +1,7 @@
 //! Errors that most programs only pass on.
 //!
-//! [`Error`](crate::Error), [`PublishError`](crate::PublishError), [`RecvError`](crate::RecvError)
-//! and [`Failure`](crate::Failure) are in the crate's root.
+//! [`Error`](crate::Error), [`PublishError`](crate::PublishError), [`RecvError`](crate::RecvError),
+//! [`CloseError`](crate::CloseError) and [`Failure`](crate::Failure) are in the crate's root.
 
 // This folder defines the errors of the whole library:
 //
@@ -14,6 +14,8 @@
 // | `refusal` | The sources by which a failure shows that its record is not to blame |
 // | `causes` | Formatting an error with its sources |
 // | `halt`, `status` | Why a group does not advance. Errors contain these, and `stats` exports them. |
+//
+// `CloseError` contains a report, so it is defined in `stats::close_report`.
 
 pub(crate) mod causes;
 mod confirm;

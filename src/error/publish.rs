@@ -43,11 +43,6 @@ impl<T> PublishError<T> {
     pub fn into_value(self) -> T {
         self.value
     }
-
-    /// Drops the value, for a call that does not return it.
-    pub(crate) fn without_value(self) -> PublishError<()> {
-        self.kind.with_value(())
-    }
 }
 
 impl<T> fmt::Display for PublishError<T> {
@@ -151,6 +146,7 @@ pub enum PublishErrorKind {
         source: Backpressure,
     },
     /// The caller, the partitioner or the level function chose a partition that does not exist.
+    #[non_exhaustive]
     PartitionNotFound {
         /// The partition that was chosen.
         partition: u32,
@@ -184,6 +180,7 @@ pub enum PublishErrorKind {
     /// The storage of a durable topic has failed and accepts no more records, the topic's codec
     /// cannot [encode](crate::error::StorageErrorKind::Encode) this value, or the stream of a
     /// remote topic cannot store it.
+    #[non_exhaustive]
     Storage {
         /// The reason. If the storage has failed, this is its first failure.
         error: StorageError,

@@ -72,7 +72,7 @@ const POLLS_PER_TURN: u32 = 2;
 ///     news.subscribe(move |headline| Ok(println!("{reader}: {}", headline.value())))?;
 /// }
 /// news.publish("two threads serve a hundred readers".into())?;
-/// broker.close().into_result()?;
+/// broker.close()?;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 #[derive(Clone)]

@@ -3,7 +3,9 @@
 //! Handlers, consumers, records and settings are those of local topics. The server, which must be
 //! version 2.10.27 or later, stores and replicates the records, the offsets and the dead letters.
 //! For TLS and credentials, add the `async-nats` crate, version 0.53, to your own dependencies, and
-//! set the [options](JetStreamConfig::connect_options) of the client.
+//! set the [options](JetStreamConfig::connect_options) of the client. Because its types are part of
+//! this module's API, a new major version of `async-nats` needs a new major version of ringlog.
+//!
 //! [Scaling out](crate::guides::scaling_out) lists the guarantees that differ from those of a local topic,
 //! and the layout on the server.
 //!
@@ -22,7 +24,7 @@
 //!     greeters.subscribe("worker", |name| Ok(println!("hello, {name}")))?;
 //!
 //!     names.publish_async("world".into()).await?;
-//!     broker.close_async().await.into_result()?;
+//!     broker.close_async().await?;
 //!     Ok(())
 //! }
 //! ```

@@ -106,8 +106,8 @@ pub enum DeliveryOrder {
 /// The limit is exact. It must be at least 1, and the limit plus a member's
 /// [prefetch](crate::config::MemberConfig::prefetch), which is normally 1, must not exceed the
 /// topic's capacity. The limit counts records that have never been delivered. In
-/// [key order](DeliveryOrder::Key), the records behind a busy or failing key do not count. Dropped records
-/// are counted in [`Counters::dropped`](crate::stats::Counters::dropped) and reported by
+/// [key order](DeliveryOrder::Key), the records behind a busy or failing key do not count. Dropped
+/// records are counted in [`Counters::dropped`](crate::stats::Counters::dropped) and reported by
 /// [`Record::gap`](crate::Record::gap). They remain available to other groups.
 ///
 /// # Examples
@@ -130,9 +130,9 @@ pub enum DeliveryOrder {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum Overflow {
-    /// Publishers wait, for as long as [the topic allows](crate::TopicConfig::block_when_full). The topic
-    /// must not [overwrite its oldest records](crate::TopicConfig::overwrite_oldest), and a stage
-    /// with this policy must not have a filter.
+    /// Publishers wait, for as long as [the topic allows](crate::TopicConfig::block_when_full). The
+    /// topic must not [overwrite its oldest records](crate::TopicConfig::overwrite_oldest), and a
+    /// stage with this policy must not have a filter.
     Block(usize),
     /// The oldest waiting record is dropped, so publishers do not wait for this group to receive
     /// records. A record that waits for a retry or for its key is also dropped if the topic

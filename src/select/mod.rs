@@ -65,7 +65,7 @@ pub use selectable::Selectable;
 /// });
 /// order_topic.publish("buy".into())?;
 /// price_topic.publish(9.75)?;
-/// broker.close().into_result()?;
+/// broker.close()?;
 /// assert_eq!(trader.join().unwrap(), 2);
 /// # Ok::<(), ringlog::Error>(())
 /// ```

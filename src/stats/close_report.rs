@@ -7,7 +7,7 @@ use crate::error::{CloseProblems, Error};
 
 /// What a broker had and had not delivered when it closed.
 ///
-/// End a program with [`into_result`](Self::into_result), so that it fails if it has lost a record.
+/// A clean close returns it, and the [`CloseError`] of any other close contains it.
 /// The report displays as one line for each group, followed by any problems.
 ///
 /// # Examples
@@ -18,13 +18,14 @@ use crate::error::{CloseProblems, Error};
 /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
 /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
 /// jobs.publish(7)?; // The group `workers` has no members.
-/// let report = broker.close();
+///
+/// // This takes the report whether or not the close was clean.
+/// let report = broker.close().unwrap_or_else(CloseError::into_report);
 /// assert_eq!((report.is_drained(), report.unacked()), (false, 1));
 /// # Ok::<(), Error>(())
 /// ```
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
-#[must_use = "a close can leave records unprocessed; call `into_result` to make that an error"]
 #[non_exhaustive]
 pub struct CloseReport {
     /// The stats of every group when the close ended, ordered by topic and then by name. They are
@@ -90,60 +91,19 @@ impl CloseReport {
     /// Returns `true` if every group, with or without members, has settled all of its records,
     /// no delayed record is left, no offset store or storage has failed, and the close has
     /// finished. Dead-lettered records count as settled, so this can be `true` although every
-    /// record has failed; see [`into_result`](Self::into_result).
+    /// record has failed; see [`CloseError`].
     pub fn is_drained(&self) -> bool {
         let is_stored = self.store_errors.is_empty() && !self.in_progress;
         self.unacked() == 0 && self.delayed.is_empty() && is_stored
     }
 
-    /// Returns an error if exiting now would lose a record or hide a failure.
-    ///
-    /// A backlog or a dead letter that a durable or remote topic has stored is not an error,
-    /// because the next run finds it. Neither is a record that was dropped by a rule which you
-    /// chose, or the backlog of a group whose [overflow policy](crate::Overflow) drops records, even if
-    /// it has no member. A group that you have deleted before the close is not in the report.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::UncleanClose`], which names each group and its last error, if there is:
-    ///
-    /// - an unsettled or [delayed](Self::delayed) record that is not stored. A topic without groups
-    ///   has unsettled records only under [`Backlog`](crate::config::RetentionPolicy::Backlog);
-    /// - a [halt](Self::halts), an error of [storage](Self::store_errors), or a close that is still
-    ///   [in progress](Self::in_progress);
-    /// - a [running member](Self::running_members) whose handler has not returned or is still
-    ///   being dropped, unless its group is stored or drops records, or the timeout is zero;
-    /// - a [producer](Self::panicked_producers) that a panic has dropped while its topic was open;
-    /// - a dead letter that is not stored, even a rejection or one that has been evicted. If you
-    ///   expect those, handle them with [`on_dead_letter`](crate::GroupConfig::on_dead_letter), or
-    ///   [delete](crate::Group::delete_dead_letters) them before the close. A hook counts even if
-    ///   it panics.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use ringlog::*;
-    /// # use std::time::Duration;
-    /// # let broker = Broker::new();
-    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
-    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
-    /// workers.subscribe("worker", |_| Err(Failure::reject("unknown job")))?;
-    /// jobs.publish(7)?;
-    ///
-    /// let error = broker.close_timeout(Duration::from_secs(60)).into_result().unwrap_err();
-    /// assert_eq!(
-    ///     error.to_string(),
-    ///     "the close was not clean: jobs/workers has 1 dead letter, \
-    ///      and last failed at offset 0 of partition 0: \"unknown job\""
-    /// );
-    /// # Ok::<(), Error>(())
-    /// ```
-    pub fn into_result(self) -> Result<(), Error> {
+    /// Decides whether the close was clean, by the rule that [`CloseError`] states.
+    pub(crate) fn into_result(self) -> Result<Self, CloseError> {
         // Halts and errors of storage come first, because they cause the backlogs of other groups.
         let mut problems = Vec::from_iter(self.halts().map(Halt::to_string));
         problems.extend(self.store_errors.iter().map(Error::to_string));
         problems.extend(self.describe_panics());
-        problems.extend(self.losses);
+        problems.extend_from_slice(&self.losses);
 
         for (topic, count) in &self.delayed {
             let records = counted(*count, "delayed record");
@@ -154,9 +114,12 @@ impl CloseReport {
         }
 
         if problems.is_empty() {
-            return Ok(());
+            return Ok(self);
         }
-        Err(Error::UncleanClose(CloseProblems(problems)))
+        Err(CloseError {
+            problems: CloseProblems(problems),
+            report: Box::new(self),
+        })
     }
 
     fn describe_panics(&self) -> impl Iterator<Item = String> {
@@ -180,6 +143,90 @@ impl CloseReport {
             let loss = format!("{groups} left {topic} after a failure");
             self.losses.push(loss);
         }
+    }
+}
+
+/// The error of a close after which an exit would lose a record or hide a failure.
+///
+/// It displays as one line that names each group and its last error, and it contains the whole
+/// [report](Self::report). The `?` operator converts it into [`Error::UncleanClose`], which keeps
+/// only the message.
+///
+/// A close fails if there is:
+///
+/// - an unsettled or [delayed](CloseReport::delayed) record that is not stored. A topic without
+///   groups has unsettled records only under [`Backlog`](crate::config::RetentionPolicy::Backlog);
+/// - a [halt](CloseReport::halts), an error of [storage](CloseReport::store_errors), or a close
+///   that is still [in progress](CloseReport::in_progress);
+/// - a [running member](CloseReport::running_members) whose handler has not returned or is still
+///   being dropped, unless its group is stored or drops records, or the timeout is zero;
+/// - a [producer](CloseReport::panicked_producers) that a panic has dropped while its topic was open;
+/// - a dead letter that is not stored, even a rejection or one that has been evicted. If you
+///   expect those, handle them with [`on_dead_letter`](crate::GroupConfig::on_dead_letter), or
+///   [delete](crate::Group::delete_dead_letters) them before the close. A hook counts even if
+///   it panics.
+///
+/// A backlog or a dead letter that a durable or remote topic has stored is not an error,
+/// because the next run finds it. Neither is a record that was dropped by a rule which you
+/// chose, or the backlog of a group whose [overflow policy](crate::Overflow) drops records, even if
+/// it has no member. A group that you have deleted before the close is not in the report.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # use std::time::Duration;
+/// # let broker = Broker::new();
+/// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+/// workers.subscribe("worker", |_| Err(Failure::reject("unknown job")))?;
+/// jobs.publish(7)?;
+///
+/// let error = broker.close_timeout(Duration::from_secs(60)).unwrap_err();
+/// assert_eq!(
+///     error.to_string(),
+///     "the close was not clean: jobs/workers has 1 dead letter, \
+///      and last failed at offset 0 of partition 0: \"unknown job\""
+/// );
+/// assert_eq!(error.report().groups[0].dead_letters, 1);
+/// # Ok::<(), Error>(())
+/// ```
+#[derive(Clone)]
+pub struct CloseError {
+    problems: CloseProblems,
+    report: Box<CloseReport>,
+}
+
+impl CloseError {
+    /// Returns the report of the close.
+    pub fn report(&self) -> &CloseReport {
+        &self.report
+    }
+
+    /// Consumes the error, and returns the report of the close. [`CloseReport`] has an example.
+    pub fn into_report(self) -> CloseReport {
+        *self.report
+    }
+}
+
+impl fmt::Display for CloseError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the close was not clean: {}", self.problems)
+    }
+}
+
+// `main` and `unwrap` print this, so it omits the report, which has the stats of every group.
+impl fmt::Debug for CloseError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("CloseError").field(&self.problems).finish()
+    }
+}
+
+impl std::error::Error for CloseError {}
+
+impl From<CloseError> for Error {
+    fn from(error: CloseError) -> Self {
+        Self::UncleanClose(error.problems)
     }
 }
 

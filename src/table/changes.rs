@@ -31,7 +31,7 @@ use crate::wait::{Parker, Registration, Sleep};
 /// let config = TableConfig::new(100, |price: &(char, u32)| price.0);
 /// let (table, mut changes) = Table::new(&prices, "latest", config)?;
 /// prices.publish_batch(&mut vec![('a', 10), ('b', 50), ('a', 12)])?;
-/// broker.close().into_result()?;
+/// broker.close()?;
 ///
 /// assert_eq!(changes.recv()?, ('a', ('a', 12)));
 /// assert_eq!(changes.recv()?, ('b', ('b', 50)));

@@ -103,7 +103,7 @@ where
     /// # let config = TableConfig::new(100, |price: &(char, u32)| price.0);
     /// let (table, _) = Table::new(&prices, "latest", config)?;
     /// prices.publish_batch(&mut vec![('a', 10), ('b', 50), ('a', 12)])?;
-    /// broker.close().into_result()?;
+    /// broker.close()?;
     ///
     /// let total: u32 = table.iter().map(|(_, (_, price))| price).sum();
     /// assert_eq!(total, 62);

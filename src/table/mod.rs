@@ -29,7 +29,7 @@
 //!     quotes.publish(Quote { symbol, price })?;
 //! }
 //!
-//! broker.close().into_result()?;
+//! broker.close()?;
 //! screen.join().unwrap();
 //! assert_eq!(table.get("ABC").unwrap().price, 12);
 //! # Ok::<(), ringlog::Error>(())

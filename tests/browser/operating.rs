@@ -201,7 +201,7 @@ async fn values_that_cannot_be_decoded_or_formatted_are_explained() {
     let config = TopicConfig::<[u8; 2]>::new().durable_with(Postcard);
     let binary = broker.create_topic("binary", config).unwrap();
     binary.publish([1, 255]).unwrap();
-    broker.close().into_result().unwrap();
+    broker.close().unwrap();
     drop((binary, broker));
 
     // Those bytes are not a string.

@@ -94,7 +94,7 @@ async fn stopped_groups_are_listed_before_idle_ones() {
     topic.confirm(topic.publish(7).unwrap()).unwrap();
     topic.group("audit", GroupConfig::latest()).unwrap();
     topic.group("billing", GroupConfig::earliest()).unwrap();
-    broker.close().into_result().unwrap();
+    broker.close().unwrap();
 
     let admin = Admin::open(directory.path()).unwrap();
     let site = Site::with_console(Console::new(admin, tokens())).await;

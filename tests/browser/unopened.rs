@@ -17,7 +17,7 @@ async fn a_group_that_is_not_open_is_listed_and_its_view_says_so() {
     let (broker, jobs) = start();
     jobs.group("old", GroupConfig::earliest()).unwrap();
     jobs.publish_batch(&mut vec![7; 5]).unwrap();
-    broker.close().into_result().unwrap();
+    broker.close().unwrap();
 
     let (broker, jobs) = start();
     let site = Site::new(&broker).await;

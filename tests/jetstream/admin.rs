@@ -360,7 +360,7 @@ fn overview_and_topic_do_not_read_the_groups_of_other_processes() {
         let worker = connect(&server.url(), settings("worker")).await?;
         let topic = open(&worker, keyed(2)).await?;
         declare_group(&topic).await?;
-        worker.close_async().await.into_result()?;
+        worker.close_async().await?;
 
         let operator = connect(&server.url(), settings("operator")).await?;
         open(&operator, keyed(2)).await?;

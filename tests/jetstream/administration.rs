@@ -115,7 +115,7 @@ fn topics_and_groups_are_listed_with_their_backlogs() {
         service
             .remote_topic_async("invalid", keyed(1).durable())
             .await?;
-        service.close_async().await.into_result()?;
+        service.close_async().await?;
 
         // A group is deleted, the deletion of `t_0` is interrupted, and two streams are no topics.
         let bucket = admin.context.get_key_value("ringlog_t").await?;

@@ -38,6 +38,7 @@ use tokio::runtime::Runtime;
 
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy, Routes};
+use crate::support::CloseResultExt;
 
 const PARTITIONS: u32 = 6;
 const WORKERS: usize = 3;
@@ -243,7 +244,10 @@ impl Process {
     }
 
     fn close(&self) {
-        let report = self.runtime.block_on(self.broker.close_async());
+        let report = self
+            .runtime
+            .block_on(self.broker.close_async())
+            .into_report();
         assert!(report.store_errors.is_empty(), "{:?}", report.store_errors);
     }
 }

@@ -25,7 +25,9 @@ use tempfile::TempDir;
 
 use crate::nats::Server;
 use crate::support::take_dead_letters;
-use crate::support::{self, Event, TestResult, WATCHDOG, assert_clean, assert_once_in_key_order};
+use crate::support::{
+    self, CloseResultExt, Event, TestResult, WATCHDOG, assert_clean, assert_once_in_key_order,
+};
 use crate::support::{at, consume, event, events, keyed, millis, receive, wait_until};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -1134,7 +1136,11 @@ fn close_timeout_reports_unacked() {
         let stuck = BlockingHandler::new();
         group.subscribe("m", stuck.handler())?;
         assert!(stuck.wait_for(1, WATCHDOG));
-        let report = fixture.broker.close_timeout_async(millis(50)).await;
+        let report = fixture
+            .broker
+            .close_timeout_async(millis(50))
+            .await
+            .into_report();
         assert_eq!(
             (report.is_drained(), report.unacked()),
             (false, 3),

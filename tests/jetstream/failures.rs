@@ -60,7 +60,7 @@ fn unreachable_server_fails_setup_and_queries() {
 #[test]
 fn closed_broker_is_reported_before_an_unreachable_server() {
     let broker = Broker::new();
-    broker.close().into_result().unwrap();
+    broker.close().unwrap();
 
     let result = broker.connect("127.0.0.1:1", settings("a"));
     assert!(matches!(result, Err(Error::Closed)), "{result:?}");
@@ -341,7 +341,7 @@ fn unencodable_record_is_returned() {
         for id in [1, 3] {
             let Err(PublishError {
                 value,
-                kind: Storage { error },
+                kind: Storage { error, .. },
             }) = topic.publish(event(id))
             else {
                 panic!("the record was not rejected");

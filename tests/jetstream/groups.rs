@@ -18,7 +18,7 @@ use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
 use crate::support::redrive_all;
 use crate::support::take_dead_letters;
-use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, assert_clean, at};
+use crate::support::{Admin, CloseResultExt, Event, Json, TestResult, WATCHDOG, assert_clean, at};
 use crate::support::{assert_once_in_key_order, connect, consume, event, events, keyed, millis};
 use crate::support::{broker_config, retry_timeouts};
 use crate::support::{open, publish, receive, run, settings, short_timeouts, wait_until};
@@ -170,7 +170,14 @@ fn join_and_leave_move_partitions_without_duplicates() {
         takes_part(&b, &["a", "b"]).await;
         c.join(&inbox)?;
         takes_part(&c, &["a", "b", "c"]).await;
-        assert!(a.broker.close_async().await.store_errors.is_empty());
+        assert!(
+            a.broker
+                .close_async()
+                .await
+                .report()
+                .store_errors
+                .is_empty()
+        );
         takes_part(&b, &["b", "c"]).await;
         member.stop();
         takes_part(&c, &["c"]).await;
@@ -269,7 +276,15 @@ fn restarted_process_resumes_at_committed_offset() {
             let mut consumer = process.group.consumer("m")?;
             assert_eq!(consume(&mut consumer, 1).await?, [first]);
             drop(consumer);
-            assert!(process.broker.close_async().await.store_errors.is_empty());
+            assert!(
+                process
+                    .broker
+                    .close_async()
+                    .await
+                    .report()
+                    .store_errors
+                    .is_empty()
+            );
             server.restart();
         }
         Ok(())
@@ -692,7 +707,7 @@ fn unsubscribe_counts_the_records_of_partitions_that_the_process_has_given_up() 
 
         let result = subscription.unsubscribe(WATCHDOG);
         assert!(
-            matches!(result, Err(Error::Incomplete { unacked: 5 })),
+            matches!(result, Err(Error::Incomplete { unacked: 5, .. })),
             "{result:?}"
         );
         Ok(())

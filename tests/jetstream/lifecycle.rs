@@ -201,7 +201,7 @@ fn close_reports_why_a_process_could_not_join() {
             !broker.storage_errors().is_empty()
         })
         .await;
-        let report = broker.close_timeout_async(millis(1)).await;
+        let report = broker.close_timeout_async(millis(1)).await.into_report();
         assert!(!report.is_drained());
         assert!(
             report

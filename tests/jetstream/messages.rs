@@ -151,7 +151,7 @@ fn header_that_nats_cannot_carry_fails_its_publish() {
             text(&topic).with_key("1\r\nNats-Rollup: all"),
         ] {
             let error = topic.publish(message.clone()).unwrap_err();
-            let PublishErrorKind::Storage { error: cause } = &error.kind else {
+            let PublishErrorKind::Storage { error: cause, .. } = &error.kind else {
                 panic!("{error}");
             };
             assert_eq!(cause.kind(), StorageErrorKind::Encode);

@@ -7,7 +7,9 @@ use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::{Broker, Error, Failure, Group, GroupConfig, PublishErrorKind};
 
 use crate::nats::{Server, binary};
-use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, connect, connect_options, consume};
+use crate::support::{
+    Admin, CloseResultExt, Event, Json, TestResult, WATCHDOG, connect, connect_options, consume,
+};
 use crate::support::{event, events, keyed, millis, open, publish, retry_timeouts, run, settings};
 use crate::support::{short_timeouts, storage_kind, wait_until};
 
@@ -304,7 +306,7 @@ fn record_whose_output_has_failed_is_delivered_again() {
         assert_eq!(dead_letters.len(), 1);
         assert!(dead_letters[0].to_string().contains("deleted"));
 
-        let report = fixture.broker.close_async().await;
+        let report = fixture.broker.close_async().await.into_report();
         assert_eq!(report.store_errors.len(), 1, "{report}");
         Ok(())
     });

@@ -11,7 +11,9 @@ use ringlog::{Broker, Error, PublishError, TopicConfig};
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
 use crate::support::wait_until;
-use crate::support::{Admin, Event, TestResult, assert_clean, assert_once_in_key_order, at};
+use crate::support::{
+    Admin, CloseResultExt, Event, TestResult, assert_clean, assert_once_in_key_order, at,
+};
 use crate::support::{connect, event, events, keyed, millis, open, publish, run, short_timeouts};
 
 const STREAM: &str = "ringlog_t_0";
@@ -268,7 +270,11 @@ fn close_wakes_blocked_publisher_and_returns_unconfirmed() {
         let mut blocked = Box::pin(fixture.topic.publish_async(event(3)));
         assert!(futures::poll!(&mut blocked).is_pending());
 
-        let report = fixture.broker.close_timeout_async(millis(100)).await;
+        let report = fixture
+            .broker
+            .close_timeout_async(millis(100))
+            .await
+            .into_report();
         assert!(
             matches!(blocked.await, Err(PublishError { value, kind: Closed { .. } }) if value == event(3))
         );

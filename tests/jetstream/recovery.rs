@@ -340,6 +340,7 @@ fn slow_close_does_not_fetch_backlog() {
             broker
                 .close_timeout_async(millis(0))
                 .await
+                .report()
                 .store_errors
                 .len(),
             1

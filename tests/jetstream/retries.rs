@@ -138,7 +138,7 @@ impl Service {
         let new = match how {
             Move::Restart => {
                 // The clock stands still, so a close that waited for a retry would never return.
-                let report = old.broker.close_async().await;
+                let report = old.broker.close_async().await.into_report();
                 assert!(report.store_errors.is_empty(), "{report}");
                 self.start().await?
             }

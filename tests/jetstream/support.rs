@@ -13,7 +13,8 @@ use ringlog::error::StorageErrorKind;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::stats::RedriveReport;
 use ringlog::{
-    Broker, CloseReport, Consumer, DeadLetter, Error, Group, GroupConfig, Position, Receipt,
+    Broker, CloseError, CloseReport, Consumer, DeadLetter, Error, Group, GroupConfig, Position,
+    Receipt,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -217,8 +218,28 @@ pub(crate) async fn consume(consumer: &mut Consumer<Event>, count: usize) -> Tes
     Ok(ids)
 }
 
+pub(crate) type CloseResult = Result<CloseReport, CloseError>;
+
+/// Access to the report of a close, whether or not that was clean.
+pub(crate) trait CloseResultExt {
+    fn report(&self) -> &CloseReport;
+
+    fn into_report(self) -> CloseReport;
+}
+
+impl CloseResultExt for CloseResult {
+    fn report(&self) -> &CloseReport {
+        self.as_ref().unwrap_or_else(CloseError::report)
+    }
+
+    fn into_report(self) -> CloseReport {
+        self.unwrap_or_else(CloseError::into_report)
+    }
+}
+
 #[track_caller]
-pub(crate) fn assert_clean(report: CloseReport) {
+pub(crate) fn assert_clean(result: CloseResult) {
+    let report = result.report();
     assert!(
         report.is_drained() && report.store_errors.is_empty(),
         "{report}"

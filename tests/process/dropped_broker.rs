@@ -6,7 +6,7 @@ use std::{io, mem, thread};
 
 use ringlog::config::BrokerConfig;
 use ringlog::time::ManualClock;
-use ringlog::{Broker, Failure, Group, GroupConfig, TopicConfig};
+use ringlog::{Broker, CloseError, Failure, Group, GroupConfig, TopicConfig};
 
 use crate::run_in_child;
 
@@ -102,7 +102,8 @@ fn drop_prints_the_backlog_of_a_consumer_without_waiting() {
 fn drop_prints_nothing_after_a_close_or_during_a_panic() {
     let lines = printed_by(|| {
         let (broker, _) = with_backlog(&ManualClock::new(), GroupConfig::earliest());
-        assert_eq!(broker.close().unacked(), 100);
+        let report = broker.close().unwrap_or_else(CloseError::into_report);
+        assert_eq!(report.unacked(), 100);
 
         let _ = catch_unwind(|| {
             let _backlog = with_backlog(&ManualClock::new(), GroupConfig::earliest());

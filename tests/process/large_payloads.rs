@@ -5,7 +5,7 @@
 use ringlog::codec::{Codec, CodecError};
 use ringlog::executor::{Executor, Threads};
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Error, Overflow};
+use ringlog::{CloseError, Error, Overflow};
 
 use super::*;
 
@@ -157,7 +157,10 @@ fn storage_thread_encodes_and_handler_thread_decodes() {
 
         let group = topic.group("g", GroupConfig::earliest().on_dead_letter(drop))?;
         group.subscribe("m", |_| Err(Failure::reject("failed")))?;
-        assert!(broker.close_timeout(Duration::MAX).is_drained());
+        let report = broker
+            .close_timeout(Duration::MAX)
+            .unwrap_or_else(CloseError::into_report);
+        assert!(report.is_drained());
 
         assert_eq!(
             group.dead_letters(None, usize::MAX).unwrap()[0]

@@ -1,10 +1,10 @@
 //! Programs whose system calls are restricted by a seccomp filter.
 
 use libc::{SECCOMP_RET_ALLOW, SECCOMP_RET_KILL_PROCESS};
+use ringlog::CloseError;
 use ringlog::config::WaitStrategy::{BusySpin, Park};
 
 use super::*;
-
 /// Makes the kernel kill the process if this thread, or one that it starts, calls `membarrier`.
 fn forbid_membarrier() {
     install_filter(
@@ -90,7 +90,10 @@ fn default_topics_and_those_without_membarrier_never_call_it() {
             multi.publish(value).unwrap();
             producer.publish(value).unwrap();
         }
-        assert!(broker.close_timeout(Duration::MAX).is_drained());
+        let report = broker
+            .close_timeout(Duration::MAX)
+            .unwrap_or_else(CloseError::into_report);
+        assert!(report.is_drained());
     });
 }
 

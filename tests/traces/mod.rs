@@ -121,7 +121,7 @@ fn delivery_after_a_restart_is_linked_to_its_request() -> TestResult {
         let topic = simulator.broker().create_topic("t", traced().durable())?;
         topic.publish(request(&topic, 0))?;
         topic.publish_after(request(&topic, 1), LEASE)?;
-        simulator.broker().close().into_result()?;
+        simulator.broker().close()?;
 
         let requests = before.spans("request");
         drop((topic, simulator, before));
@@ -384,7 +384,7 @@ fn propagator_may_use_the_broker_and_panic() -> TestResult {
         assert_eq!((counters.acked, counters.retried), (1, 0));
         assert_links(&exporter.span("process t"), &[]);
 
-        simulator.broker().close().into_result()?;
+        simulator.broker().close()?;
         Ok(())
     })
 }

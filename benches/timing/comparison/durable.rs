@@ -9,7 +9,7 @@ use std::{iter, thread};
 use flights::{Departure, FlightReader};
 use kafko::{LogConfig, Partition};
 use ringlog::codec::{Codec, RawBytes};
-use ringlog::{Broker, GroupConfig, Topic, TopicConfig};
+use ringlog::{Broker, CloseError, GroupConfig, Topic, TopicConfig};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 use tempfile::TempDir;
 
@@ -99,7 +99,8 @@ pub(crate) fn ringlog(setup: &Setup, publish_batch: bool) -> (Sample, Sample) {
         }
     }
     let publish = stopwatch.stop(setup.records);
-    assert!(broker.close().store_errors.is_empty());
+    let report = broker.close().unwrap_or_else(CloseError::into_report);
+    assert!(report.store_errors.is_empty());
 
     let (stopwatch, mut verifier) = (Stopwatch::start(), Verifier::new(1));
     let (_broker, topic) = open(directory.path());
@@ -138,7 +139,8 @@ pub(crate) fn flights(setup: &Setup, codec: impl Codec<Departure> + Copy) -> Sam
     for departure in departures() {
         topic.publish(departure.clone()).unwrap();
     }
-    assert!(broker.close().store_errors.is_empty());
+    let report = broker.close().unwrap_or_else(CloseError::into_report);
+    assert!(report.store_errors.is_empty());
 
     let (_broker, topic) = open();
     let mut consumer = topic.consumer(GroupConfig::earliest()).unwrap();

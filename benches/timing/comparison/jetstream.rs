@@ -15,7 +15,7 @@ use async_nats::{Client, Subject};
 use futures_util::{Stream, StreamExt};
 use ringlog::codec::{Codec, MessagePack};
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
-use ringlog::{Broker, GroupConfig, TopicConfig};
+use ringlog::{Broker, CloseError, GroupConfig, TopicConfig};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 use server::{Cores, Server};
 use tokio::runtime::Builder;
@@ -162,7 +162,11 @@ impl Load {
 }
 
 async fn close(broker: Broker) {
-    let errors = broker.close_async().await.store_errors;
+    let errors = broker
+        .close_async()
+        .await
+        .unwrap_or_else(CloseError::into_report)
+        .store_errors;
     assert!(errors.is_empty(), "{errors:?}");
 }
 

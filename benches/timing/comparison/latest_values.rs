@@ -185,7 +185,7 @@ pub(crate) fn ringlog(setup: &Setup, reader: Reader) -> Sample {
         let sample = spawn_pinned(scope, 0, feed).join();
 
         IS_FINISHED.store(true, Relaxed);
-        broker.close().into_result().unwrap();
+        broker.close().unwrap();
         sample.unwrap()
     });
     reader_thread.join().unwrap();

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::{FutureExt, StreamExt};
 use ringlog::config::MemberConfig;
-use ringlog::{Broker, Consumer, DeliveryOrder, GroupConfig, Topic, TopicConfig};
+use ringlog::{Broker, CloseError, Consumer, DeliveryOrder, GroupConfig, Topic, TopicConfig};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
@@ -155,7 +155,11 @@ pub(crate) fn open(setup: &Setup) -> (Broker, Topic<Payload>, Vec<Consumer<Paylo
 }
 
 pub(crate) async fn close(broker: Broker) {
-    assert!(broker.close_timeout_async(WATCHDOG).await.is_drained());
+    let report = broker
+        .close_timeout_async(WATCHDOG)
+        .await
+        .unwrap_or_else(CloseError::into_report);
+    assert!(report.is_drained());
 }
 
 /// `Topic::publish_async`, and a consumer for each receiver.

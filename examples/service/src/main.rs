@@ -13,8 +13,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Parser;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use ringlog::Broker;
 use ringlog::admin::Admin;
+use ringlog::{Broker, CloseError};
 use ringlog_console::{BearerTokens, Console, Permission, Token};
 use service::client::Client;
 use service::webhooks::Webhooks;
@@ -124,17 +124,19 @@ async fn main() -> Result<ExitCode> {
         stdout(),
         "Finishing the current calls. Press Ctrl-C again to stop at once."
     );
-    let report = tokio::select! {
+    let result = tokio::select! {
         biased;
         // A call that is running now has the time to finish.
-        report = broker.close_timeout_async(longest_call) => report,
+        result = broker.close_timeout_async(longest_call) => result,
         // Dropping the first close ends its wait, and the second one returns its report.
         () = stop_signal() => broker.close_async().await,
     };
-    _ = writeln!(stdout(), "{report}");
 
     // The events that are left are not an error. They are on disk, and the next start has them.
-    let mut is_success = report.into_result().is_ok();
+    let mut is_success = result.is_ok();
+    let report = result.unwrap_or_else(CloseError::into_report);
+    _ = writeln!(stdout(), "{report}");
+
     worker.abort();
     if worker.await.is_err_and(|error| error.is_panic()) {
         is_success = false;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ringlog::config::BrokerConfig;
 use ringlog::durable::StorageConfig;
-use ringlog::{AnyTopic, Broker};
+use ringlog::{AnyTopic, Broker, CloseError};
 use service::webhooks::{Event, RETRY, Webhooks};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -68,7 +68,11 @@ async fn twelve_hours_of_retries_continue_across_a_restart() -> anyhow::Result<(
             break time;
         }
     };
-    assert_eq!(broker.close_async().await.unacked(), 2);
+    let report = broker
+        .close_async()
+        .await
+        .unwrap_or_else(CloseError::into_report);
+    assert_eq!(report.unacked(), 2);
     sleep(HOUR / 6).await;
     assert!(stop_time.elapsed() < HOUR / 2);
 

@@ -176,7 +176,7 @@ fn drain_against_group_deletion() {
         )
         .0
         {
-            Err(ringlog::Error::Incomplete { unacked }) => unacked,
+            Err(ringlog::Error::Incomplete { unacked, .. }) => unacked,
             result => result.map(|()| 0).unwrap(),
         }
     });

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ringlog::{GroupConfig, PublishErrorKind, RecvError, TopicConfig};
 
-use crate::fixture::{Fixture, Producers, capacity, consume, consume_all};
+use crate::fixture::{Fixture, Producers, capacity, consume, consume_all, report_of};
 use crate::harness::{check, race};
 
 fn publish_against_close(producers: Producers) {
@@ -16,10 +16,10 @@ fn publish_against_close(producers: Producers) {
         // After this publish, the claim limit is cached, and a single producer's fast path is open.
         fixture.publish(0);
         consume_all(&mut consumer);
-        let (offset, report) = race(|| fixture.try_publish(1), || fixture.broker.close());
+        let (offset, result) = race(|| fixture.try_publish(1), || fixture.broker.close());
         let ids = consume_all(&mut consumer);
         assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
-        (offset.is_some(), report.unacked(), ids)
+        (offset.is_some(), report_of(result).unacked(), ids)
     });
 }
 
@@ -80,7 +80,7 @@ fn close_waits_for_a_consumer_and_then_wakes_it() {
             consumer.recv(1).unwrap_err().to_string()
         };
         race(receive, || {
-            fixture.broker.close_timeout(Duration::MAX).is_drained()
+            report_of(fixture.broker.close_timeout(Duration::MAX)).is_drained()
         })
     });
 }
@@ -97,7 +97,7 @@ fn close_waits_for_a_push_member() {
         let task = fixture.take_task();
         let ((), report) = race(
             || task.run(),
-            || fixture.broker.close_timeout(Duration::MAX),
+            || report_of(fixture.broker.close_timeout(Duration::MAX)),
         );
         (
             report.groups[0].counters.acked,

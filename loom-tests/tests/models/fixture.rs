@@ -14,8 +14,8 @@ use ringlog::durable::MemoryStore;
 use ringlog::executor::{Executor, Step, Task};
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Batch, Broker, Consumer, Group, GroupConfig, Position, Producer, PublishError, RetryPolicy,
-    StartAt, Topic, TopicConfig, preemption_point,
+    Batch, Broker, CloseError, CloseReport, Consumer, Group, GroupConfig, Position, Producer,
+    PublishError, RetryPolicy, StartAt, Topic, TopicConfig, preemption_point,
 };
 
 use crate::harness::Memory;
@@ -433,4 +433,9 @@ pub(crate) fn consume_all(consumer: &mut Consumer<Payload>) -> Vec<u64> {
     iter::from_fn(|| consumer.try_recv(usize::MAX).ok().map(consume))
         .flatten()
         .collect()
+}
+
+/// Returns the report of a close, whether or not that was clean.
+pub(crate) fn report_of(result: Result<CloseReport, CloseError>) -> CloseReport {
+    result.unwrap_or_else(CloseError::into_report)
 }

@@ -20,7 +20,8 @@ use ringlog::{
 };
 
 use crate::fixture::{
-    Fixture, Payload, Producers, capacity, consume, consume_all, run_until_idle, start_at,
+    Fixture, Payload, Producers, capacity, consume, consume_all, report_of, run_until_idle,
+    start_at,
 };
 use crate::harness::{Memory, check, race, race3, uninterrupted};
 
@@ -272,7 +273,9 @@ fn close_against_ack() {
         let (fixture, _group, mut consumer) = full_topic(Producers::Multi);
         // This future is large, and a loom thread has a stack of only 32 KiB.
         let close = Box::pin(fixture.broker.close_timeout_async(Duration::MAX));
-        wait_against_ack(&fixture, &mut consumer, async { close.await.is_drained() })
+        wait_against_ack(&fixture, &mut consumer, async {
+            report_of(close.await).is_drained()
+        })
     });
 }
 

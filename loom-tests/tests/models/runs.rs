@@ -11,7 +11,7 @@ use ringlog::executor::Task;
 use ringlog::{Consumer, Failure, Group, StartAt, Subscription};
 
 use crate::fixture::{
-    Fixture, Payload, capacity, consume, consume_all, ids, run_until_idle, start_at,
+    Fixture, Payload, capacity, consume, consume_all, ids, report_of, run_until_idle, start_at,
 };
 use crate::harness::{Memory, check, race, race3};
 
@@ -241,7 +241,7 @@ fn run_against_close() {
         fixture.publish_batch(0..2);
 
         let close = || {
-            let report = fixture.broker.close_timeout(Duration::ZERO);
+            let report = report_of(fixture.broker.close_timeout(Duration::ZERO));
             let acked = report.groups[0].counters.acked;
             assert_eq!(acked + report.unacked(), 2);
 

@@ -6,7 +6,7 @@ use ringlog::error::SettleError;
 use ringlog::{Batch, StartAt};
 
 use crate::fixture::{
-    Fixture, LEASE, Payload, capacity, consume, consume_all, run_until_idle, start_at,
+    Fixture, LEASE, Payload, capacity, consume, consume_all, report_of, run_until_idle, start_at,
 };
 use crate::harness::{check, race};
 
@@ -279,7 +279,7 @@ fn ack_against_close() {
         let (_group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
         let batch = consumer.try_recv(1).unwrap();
-        let (ack, report) = race(|| ack(batch), || fixture.broker.close());
+        let (ack, report) = race(|| ack(batch), || report_of(fixture.broker.close()));
         assert_eq!(ack, Accepted);
         (report.groups[0].counters.acked, report.unacked())
     });

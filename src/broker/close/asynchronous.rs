@@ -6,7 +6,7 @@ use super::timeout::CloseTimeout;
 use crate::broker::handle::{Broker, Inner};
 use crate::error::Error;
 use crate::executor::mode::{Mode, complete};
-use crate::stats::close_report::CloseReport;
+use crate::stats::close_report::{CloseError, CloseReport};
 use crate::sync::unwind;
 
 /// These methods need the `async` feature. They never block the thread.
@@ -44,11 +44,17 @@ impl Broker {
 
     /// Closes the broker as [`close`](Self::close) does.
     ///
+    /// # Errors
+    ///
+    /// Returns a [`CloseError`] if an exit would now lose a record or hide a failure.
+    ///
     /// # Cancel safety
     ///
     /// See [`close_timeout_async`](Self::close_timeout_async).
-    pub async fn close_async(&self) -> CloseReport {
-        self.close_with_async(self.0.default_timeout).await
+    pub async fn close_async(&self) -> Result<CloseReport, CloseError> {
+        self.close_with_async(self.0.default_timeout)
+            .await
+            .into_result()
     }
 
     /// Closes the broker as [`close_timeout`](Self::close_timeout) does.
@@ -60,6 +66,10 @@ impl Broker {
     ///
     /// Close the broker before you drop its last clone. Dropping an open broker blocks the thread
     /// for push members, and does not wait for tasks.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CloseError`] if an exit would now lose a record or hide a failure.
     ///
     /// # Cancel safety
     ///
@@ -80,12 +90,14 @@ impl Broker {
     /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
     /// tokio::spawn(workers.consumer("worker")?.run(1, async |_| Ok(())));
     /// jobs.publish_async(1).await?;
-    /// broker.close_timeout_async(Duration::from_secs(60)).await.into_result()?;
+    /// broker.close_timeout_async(Duration::from_secs(60)).await?;
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn close_timeout_async(&self, timeout: Duration) -> CloseReport {
-        self.close_with_async(CloseTimeout::Fixed(timeout)).await
+    pub async fn close_timeout_async(&self, timeout: Duration) -> Result<CloseReport, CloseError> {
+        self.close_with_async(CloseTimeout::Fixed(timeout))
+            .await
+            .into_result()
     }
 
     async fn close_with_async(&self, timeout: CloseTimeout) -> CloseReport {

@@ -29,8 +29,9 @@ use crate::stats::{DeliveryState, Diagnosis, GroupStats, RedriveReport};
 /// A consumer group: a set of members that share one offset in each partition of a topic.
 ///
 /// By default, every group receives every record, and each partition is assigned to one member,
-/// which receives its records in order and at least once; see [`DeliveryOrder`](crate::DeliveryOrder) for the
-/// alternatives. Members can join and leave at any time.
+/// which receives its records in order and at least once; see
+/// [`DeliveryOrder`](crate::DeliveryOrder) for the alternatives. Members can join and leave at any
+/// time.
 ///
 /// A group lives until it is [deleted](Self::delete), even if it has no members and all handles
 /// are dropped. Until then it makes publishers wait when it is a full partition behind, unless the
@@ -70,7 +71,7 @@ use crate::stats::{DeliveryState, Diagnosis, GroupStats, RedriveReport};
 ///     billing.subscribe(name, move |order| Ok(println!("{name} bills {order}")))?;
 /// }
 /// orders.publish_batch(&mut (0..100).collect())?;
-/// broker.close_timeout(std::time::Duration::from_secs(60)).into_result()?;
+/// broker.close_timeout(std::time::Duration::from_secs(60))?;
 /// assert_eq!(billing.stats().counters.acked, 100);
 /// # Ok::<(), ringlog::Error>(())
 /// ```
@@ -390,7 +391,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///     Ok(())
     /// })?;
     /// lines.publish("hello".into())?;
-    /// broker.close_timeout(std::time::Duration::from_secs(60)).into_result()?;
+    /// broker.close_timeout(std::time::Duration::from_secs(60))?;
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn output<U, O: OutputTarget<U> + ?Sized>(&self, topic: &O) -> Result<O::Output, Error> {
@@ -571,7 +572,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// let workers = jobs.group("workers", GroupConfig::earliest())?;
     /// jobs.publish_batch(&mut vec![1, 2, 3])?;
     /// workers.consumer("worker")?.recv(1)?.ack()?;
-    /// assert_eq!(broker.close().unacked(), 2);
+    /// assert_eq!(broker.close().unwrap_err().report().unacked(), 2);
     ///
     /// let mut unprocessed = Vec::new();
     /// workers.for_each_unacked(|job| unprocessed.push(*job))?;
@@ -711,8 +712,7 @@ impl<T: Send + Sync + 'static> Group<T> {
 
     /// Delivers the records of the dead letters with these ids to the group's members again.
     ///
-    /// A redrive concerns only this group, whereas [`Topic::republish`](crate::Topic::republish)
-    /// makes new records that all groups receive.
+    /// A redrive concerns only this group. To give the payloads to all groups, publish them again.
     ///
     /// This blocks while it reads them from a disk or a server. It does not wait for the
     /// deliveries, but [`Broker::drain`](crate::Broker::drain) does.

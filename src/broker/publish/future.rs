@@ -49,7 +49,8 @@ const RECORDS_PER_TURN: u64 = 1024;
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Error> {
 /// # let broker = Broker::new();
-/// let jobs = broker.create_topic("jobs", TopicConfig::new().capacity(1).block_when_full(Duration::MAX))?;
+/// let config = TopicConfig::new().capacity(1).block_when_full(Duration::MAX);
+/// let jobs = broker.create_topic("jobs", config)?;
 /// jobs.group("idle", GroupConfig::earliest())?;
 /// jobs.publish_async("first").await?;
 ///

@@ -10,7 +10,6 @@ use crate::broker::output::graph::OutputEdge;
 use crate::broker::publish::future::{self, Publish};
 use crate::broker::publish::{MultiWriter, Publisher};
 use crate::config::router::Router;
-use crate::dead_letter::DeadLetter;
 #[cfg(doc)]
 use crate::error::PublishErrorKind;
 use crate::error::{Error, PublishError};
@@ -395,7 +394,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
     /// let time = Timestamp::from_nanos(10_000_000_000_000_000_000); // In the year 2286.
     /// jobs.publish_at(7, time)?;
-    /// assert!(!broker.close().is_drained());
+    /// assert!(!broker.close().unwrap_err().report().is_drained());
     /// assert_eq!(jobs.take_delayed()?, [(time, 7)]);
     /// # Ok::<(), Error>(())
     /// ```
@@ -427,57 +426,6 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// ```
     pub fn partition_for(&self, value: &T) -> Option<u32> {
         self.router.by_key(value)
-    }
-
-    /// Publishes the payloads of dead letters as new records, and removes those dead letters from
-    /// the vector. Dead letters without a payload stay in it. Their group keeps all of them until
-    /// they are [deleted](crate::Group::delete_dead_letters).
-    ///
-    /// **All** groups receive the new records. To retry them in one group only, use
-    /// [`Group::redrive`](crate::Group::redrive).
-    ///
-    /// # Errors
-    ///
-    /// Stops at the first error of [`publish`](Self::publish), and leaves the rest in the vector.
-    /// A single-producer topic refuses the first record.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use ringlog::*;
-    /// # let broker = Broker::new();
-    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
-    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
-    /// # let mut consumer = workers.consumer("worker")?;
-    /// jobs.publish(7)?;
-    /// consumer.recv(1)?.nack(Failure::reject("unknown job"))?;
-    ///
-    /// jobs.republish(&mut workers.dead_letters(None, 10)?)?;
-    /// assert_eq!(consumer.recv(1)?.offsets(), 1..2);
-    /// # Ok::<(), Error>(())
-    /// ```
-    pub fn republish(&self, dead_letters: &mut Vec<DeadLetter<T>>) -> Result<(), PublishError<()>>
-    where
-        T: Clone,
-    {
-        let mut result = Ok(());
-
-        // `retain` leaves the vector correct even if a clone or the key function panics.
-        dead_letters.retain(|dead_letter| {
-            let Some(value) = dead_letter.payload() else {
-                return true;
-            };
-            if result.is_err() {
-                return true;
-            }
-
-            if let Err(error) = self.publish(value.clone()) {
-                result = Err(error.without_value());
-            }
-            result.is_err()
-        });
-
-        result
     }
 
     /// Returns the stats of the topic's partitions and groups.
@@ -538,7 +486,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// jobs.finish();
     ///
     /// // The report comes first, because it has the cause of any error that the workers return.
-    /// broker.close_timeout(Duration::from_secs(60)).into_result()?;
+    /// broker.close_timeout(Duration::from_secs(60))?;
     /// for worker in workers {
     ///     worker.join().unwrap()?;
     /// }
@@ -609,9 +557,10 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// Publishes a record as [`publish`](Self::publish) does, but suspends the task while the
     /// partition is full.
     ///
-    /// The wait is limited by [`TopicConfig::block_when_full`](crate::TopicConfig::block_when_full), which is 30
-    /// seconds by default. About once in 1,024 records, a publish yields to other tasks first even
-    /// if it need not wait, so that a loop of publishes cannot starve them.
+    /// The wait is limited by
+    /// [`TopicConfig::block_when_full`](crate::TopicConfig::block_when_full), which is 30 seconds
+    /// by default. About once in 1,024 records, a publish yields to other tasks first even if it
+    /// need not wait, so that a loop of publishes cannot starve them.
     ///
     /// Waiting publishers are woken [roughly in order](Self#waiting-for-capacity).
     ///

@@ -78,7 +78,7 @@ impl Directory {
     /// use ringlog::durable::Directory;
     ///
     /// # let path = tempfile::tempdir().unwrap();
-    /// # ringlog::Broker::open(&path)?.close().into_result()?;
+    /// # ringlog::Broker::open(&path)?.close()?;
     /// Directory::open(&path)?.verify(|progress| println!("{progress:?}"))?;
     /// # Ok::<(), ringlog::Error>(())
     /// ```
@@ -193,7 +193,7 @@ impl Directory {
     /// use ringlog::durable::Directory;
     ///
     /// # let path = tempfile::tempdir().unwrap();
-    /// # ringlog::Broker::open(&path)?.close().into_result()?;
+    /// # ringlog::Broker::open(&path)?.close()?;
     /// let report = Directory::compact(&path, |_| {})?;
     /// println!("{} bytes instead of {}", report.new_bytes, report.old_bytes);
     /// # Ok::<(), ringlog::Error>(())
@@ -224,7 +224,7 @@ impl Directory {
     /// # let path = tempfile::tempdir().unwrap();
     /// # let broker = ringlog::Broker::open(&path)?;
     /// # broker.create_topic("reminders", ringlog::TopicConfig::<u32>::new().durable())?;
-    /// # broker.close().into_result()?;
+    /// # broker.close()?;
     /// let count = Directory::delete_undecodable_delayed(&path, "reminders")?;
     /// println!("deleted {count} reminders");
     /// # Ok::<(), ringlog::Error>(())

@@ -12,7 +12,7 @@ use ringlog::time::Timestamp;
 use ringlog::{Broker, Error, Failure, GroupConfig, RecvError, RetryPolicy, StartAt, TopicConfig};
 
 use crate::support::fixtures::{LiveCounts, with_watchdog};
-use crate::support::{TestResult, WATCHDOG, invalid_field};
+use crate::support::{CloseResultExt, TestResult, WATCHDOG, invalid_field};
 
 /// Sends 40 clones of `value` through a small ring, and checks each one's address and contents.
 fn round_trip<T: Clone + Debug + PartialEq + Send + Sync + 'static>(value: T) -> TestResult {
@@ -81,7 +81,12 @@ fn megabyte_payload_is_delivered_and_dead_lettered_on_a_library_thread() {
             })?;
             topic.publish([0; 1 << 20])?;
             topic.publish([1; 1 << 20])?;
-            assert_eq!(broker.close_timeout(WATCHDOG).groups[0].counters.acked, 1);
+            assert_eq!(
+                broker.close_timeout(WATCHDOG).report().groups[0]
+                    .counters
+                    .acked,
+                1
+            );
             assert!(
                 group.dead_letters(None, usize::MAX).unwrap()[0].payload() == Some(&[1; 1 << 20])
             );
@@ -130,7 +135,7 @@ fn huge_durations_neither_overflow_nor_expire() {
             });
             for _ in 0..19 {
                 let batch = consumer.recv_timeout(1, long)?;
-                batch.extend(long)?;
+                batch.extend_lease(long)?;
                 batch.ack()?;
             }
             publisher.join().unwrap()?;
@@ -141,7 +146,7 @@ fn huge_durations_neither_overflow_nor_expire() {
             }
             consumer.recv(1)?.ack()?;
             broker.drain(long).unwrap();
-            assert!(broker.close().is_drained());
+            assert!(broker.close().report().is_drained());
             assert_eq!(group.stats().counters.acked, 20);
             Ok(())
         });
@@ -182,7 +187,7 @@ fn huge_counts_and_offsets_are_clamped() -> TestResult {
         "prefetch"
     );
     group.subscribe("push", |_| Err(Failure::reject("failed")))?;
-    assert!(simulator.broker().close().is_drained());
+    assert!(simulator.broker().close().report().is_drained());
     assert_eq!(group.dead_letters(None, usize::MAX).unwrap().len(), 3);
     Ok(())
 }
@@ -241,6 +246,7 @@ fn public_types_are_send_and_sync() {
         RecvError,
         SettleError,
         Failure,
+        CloseError,
         CloseReport,
     )>();
     shared::<(

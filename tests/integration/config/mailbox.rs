@@ -81,7 +81,7 @@ fn every_subscriber_gets_every_record_in_order() {
     with_orders(|broker, orders| {
         let recorders = [record(orders)?, record(orders)?];
         publish(orders, 0..100)?;
-        broker.close().into_result().unwrap();
+        broker.close().unwrap();
         for recorder in recorders {
             assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
             assert_eq!(
@@ -105,7 +105,7 @@ fn only_the_subscribers_of_a_topic_get_its_records() {
         let other = record(&prices)?;
         assert_eq!(broker.topic("unrelated")?.publish(9)?, at(0, 0));
         orders.publish(1)?;
-        broker.close().into_result().unwrap();
+        broker.close().unwrap();
         assert_eq!(Vec::from_iter(received), [("orders".to_owned(), 0, 1)]);
         assert!(other.is_empty());
         Ok(())
@@ -171,7 +171,7 @@ fn brief_failure_is_retried() {
         let flaky = FlakyHandler::new(1);
         let subscription = subscribe(orders, flaky.handler())?;
         orders.publish(1)?;
-        broker.close().into_result().unwrap();
+        broker.close().unwrap();
         assert_eq!((flaky.payloads(), flaky.attempts(&1)), (vec![1], 2));
         assert!(
             subscription
@@ -311,7 +311,7 @@ fn close_fails_a_blocked_publish_and_delivers_the_accepted_records() {
         thread::scope(|scope| {
             let publisher = scope.spawn(|| orders.publish(3));
             wait_for_blocked(orders, 1);
-            let closer = scope.spawn(|| broker.close());
+            let closer = scope.spawn(|| broker.close().into_report());
             assert!(matches!(
                 publisher.join().unwrap(),
                 Err(PublishError {
@@ -363,7 +363,7 @@ fn concurrent_publishers_produce_one_order_for_all_subscribers() {
                     scope.spawn(move || publish(orders, first..first + 250).unwrap());
                 }
             });
-            broker.close().into_result().unwrap();
+            broker.close().unwrap();
             let [mut first, second] = recorders.map(|recorder| recorder.payloads());
             assert_eq!(first, second);
             // The sort is stable, so it keeps the order of each publisher's records.
@@ -386,7 +386,7 @@ fn each_subscription_runs_on_one_thread_of_its_own() {
             })?;
         }
         publish(orders, 0..50)?;
-        broker.close().into_result().unwrap();
+        broker.close().unwrap();
         let calls = HashSet::<_>::from_iter(calls.try_iter());
         let threads = HashSet::<_>::from_iter(calls.iter().map(|&(_, thread)| thread));
         assert_eq!((calls.len(), threads.len()), (2, 2));
@@ -408,7 +408,7 @@ fn record_without_subscribers_takes_an_offset_and_is_kept_nowhere() {
         let late = record(orders)?;
         orders.publish(3)?;
         stuck.finish();
-        broker.close().into_result().unwrap();
+        broker.close().unwrap();
         assert_eq!(early.positions(), [at(0, 2), at(0, 3)]);
         assert_eq!(late.payloads(), [3]);
         Ok(())
@@ -450,7 +450,7 @@ fn records_queued_at_the_close_deadline_are_reported_and_do_not_survive_the_brok
     with_orders(|broker, orders| {
         let stuck = Stuck::new(orders, Block(9))?;
         publish(orders, 2..=4)?;
-        let report = broker.close_timeout(millis(1));
+        let report = broker.close_timeout(millis(1)).into_report();
         assert_eq!((report.groups[0].queued, report.unacked()), (3, 4));
         assert_eq!(report.running_members, ["orders/s1/s1"]);
         stuck.handler.release();
@@ -513,7 +513,7 @@ fn preset_retries_in_place_with_a_linear_backoff_and_close_waits_for_it() -> Tes
         assert_eq!([0, 1].map(|value| flaky.attempts(&value)), attempts);
     }
     // The rest takes 5.7 seconds, which is longer than other brokers wait.
-    let report = simulator.broker().close();
+    let report = simulator.broker().close().into_report();
     assert!(
         report.is_drained() && report.running_members.is_empty(),
         "{report}"

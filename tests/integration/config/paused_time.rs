@@ -55,7 +55,7 @@ fn time_skips_ahead_while_the_storage_is_idle_and_only_then() {
             consumer.recv_async(1).await?.ack()?;
         }
 
-        let report = broker.close_async().await;
+        let report = broker.close_async().await.into_report();
         assert!(
             report.is_drained() && report.store_errors.is_empty(),
             "{report}"
@@ -79,7 +79,7 @@ fn time_skips_to_a_stored_delayed_record() {
         consumer.recv_async(1).await?.ack()?;
 
         topic.publish_after(8, year)?;
-        assert!(broker.close_async().await.is_drained());
+        assert!(broker.close_async().await.report().is_drained());
         assert_eq!(start.elapsed(), year);
         Ok(())
     });
@@ -116,7 +116,7 @@ fn blocking_storage_calls_work_on_the_only_thread_of_the_runtime() {
         assert_eq!(topic.stats().partitions[0].expired, 1);
 
         broker.delete_topic("t")?;
-        assert!(broker.close().store_errors.is_empty());
+        assert!(broker.close().report().store_errors.is_empty());
         Ok(())
     });
 }

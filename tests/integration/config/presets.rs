@@ -136,7 +136,13 @@ fn handbook_order_events_with_three_groups() -> TestResult {
         assert_eq!((dead.attempts(), billing.lag().unwrap()), (3, 0));
 
         billing.seek_all(StartAt::Offset(0))?;
-        let dead_letters: u64 = broker.close().groups.iter().map(|g| g.dead_letters).sum();
+        let dead_letters: u64 = broker
+            .close()
+            .report()
+            .groups
+            .iter()
+            .map(|g| g.dead_letters)
+            .sum();
         assert_eq!(
             (billed.len(), broker.state(), dead_letters),
             (12, BrokerState::Stopped, 1)

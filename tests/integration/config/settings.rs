@@ -168,7 +168,7 @@ fn receive_of_zero_records_fails_and_acquires_nothing() -> TestResult {
 fn run_rejects_a_concurrency_of_zero() -> TestResult {
     let broker = Broker::new();
     let consumer = keyed_topic(&broker).consumer(GroupConfig::latest())?;
-    broker.close().into_result()?;
+    broker.close()?;
 
     let run = consumer.run(0, async |_| Ok(()));
     assert_eq!(

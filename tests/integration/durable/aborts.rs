@@ -90,7 +90,7 @@ fn record_that_aborts_the_process_is_delivered_until_an_operator_seeks() -> anyh
     let directory = temporary.path();
     let (broker, topic, _) = open(directory)?;
     store(&topic, 0..COUNT);
-    broker.close().into_result()?;
+    broker.close()?;
 
     let run_program = || -> anyhow::Result<_> {
         let output = child_command(directory).current_dir(directory).output()?;

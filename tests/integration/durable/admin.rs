@@ -78,7 +78,6 @@ impl Program {
             self.simulator
                 .broker()
                 .close_timeout(Duration::ZERO)
-                .into_result()
                 .unwrap();
         }
         copy_of(&self.directory)
@@ -846,7 +845,7 @@ fn page_leaves_out_the_expired_records_of_a_chunk() -> TestResult {
     clock.advance(HOUR * 20);
     topic.publish(2)?;
     barrier.wait();
-    broker.close().into_result()?;
+    broker.close()?;
 
     let program = Program::open(copy_of(&directory))?;
     let simulator = &program.simulator;

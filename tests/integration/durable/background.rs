@@ -15,8 +15,8 @@ use ringlog::{
 };
 
 use super::{config, store, take};
-use crate::support::WATCHDOG;
 use crate::support::fixtures::{HandleOwner, with_watchdog};
+use crate::support::{CloseResultExt, WATCHDOG};
 
 /// The number of records in the topic. The first half of them is only on disk.
 const RECORDS: u64 = 100;
@@ -75,7 +75,7 @@ fn close_waits_for_the_dead_letter_of_a_consumer_that_has_left() {
         let mut close = Box::pin(broker.close_async());
         assert!((&mut close).now_or_never().is_none());
         disk.resume_reads();
-        assert!(block_on(close).is_drained());
+        assert!(block_on(close).report().is_drained());
 
         let (_broker, topic) = open(&disk)?;
         let group = topic.group("g", shared())?;
@@ -130,7 +130,7 @@ fn stage_of_an_ended_topic_waits_for_the_last_dead_letter_of_its_upstream_group(
         assert_eq!(while_paused, RecvError::Empty);
         assert_eq!(take(&mut stage, 99), Vec::from_iter(1..RECORDS));
         assert_eq!(stage.recv(1).unwrap_err(), RecvError::Closed);
-        assert!(broker.close_timeout(WATCHDOG).is_drained());
+        assert!(broker.close_timeout(WATCHDOG).report().is_drained());
         Ok(())
     });
 }

@@ -36,7 +36,7 @@ fn read_as<Old: Payload, New: Payload>(value: Old) -> Result<New, RecvError> {
         .broker()
         .create_topic("t", TopicConfig::new().durable());
     topic.unwrap().publish(value).unwrap();
-    simulator.broker().close().into_result().unwrap();
+    simulator.broker().close().unwrap();
 
     let simulator = simulator_on(&disk);
     let topic = simulator
@@ -121,7 +121,7 @@ fn message_keeps_its_id_key_and_headers_across_a_restart() -> TestResult {
     let topic = simulator.broker().create_topic("t", config.clone())?;
     let message = topic.message(7).with_key("k").with_header("tenant", "a");
     topic.publish(message.clone())?;
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config)?;

@@ -23,13 +23,13 @@ use super::failures::{Checked, accept, panic_at_3, refuse_3};
 use super::{DATA_FILE, config, noise, simulator, simulator_on, store, stored_topics, take};
 use crate::support::fixtures::with_watchdog;
 use crate::support::{
-    ORDERS, TestResult, WATCHDOG, at, consume, dead_letter_ids, each_driver_on, invalid_field,
-    publish_slot, secs, wait_until,
+    CloseResultExt, ORDERS, TestResult, WATCHDOG, at, consume, dead_letter_ids, each_driver_on,
+    invalid_field, publish_slot, secs, wait_until,
 };
 
 #[track_caller]
 fn assert_unencodable(kind: &PublishErrorKind) {
-    let PublishErrorKind::Storage { error } = kind else {
+    let PublishErrorKind::Storage { error, .. } = kind else {
         panic!("{kind:?}");
     };
     assert_eq!(error.kind(), StorageErrorKind::Encode);
@@ -148,7 +148,7 @@ fn dead_letter_whose_payload_cannot_be_encoded_is_stored_without_it() -> TestRes
     )?;
     group.subscribe("m", |_| Err(ringlog::Failure::reject("no")))?;
     topic.publish(1)?;
-    assert!(simulator.broker().close().is_drained());
+    assert!(simulator.broker().close().report().is_drained());
 
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config)?;
@@ -212,7 +212,7 @@ fn dead_letter_of_an_undecodable_record_can_be_redriven_by_a_later_version() -> 
     store(&topic, 0..9);
     let group = topic.group("g", GroupConfig::earliest().dead_letter_undecodable())?;
     consume(&mut group.consumer("m")?);
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config())?;

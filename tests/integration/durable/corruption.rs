@@ -11,7 +11,7 @@ use ringlog::error::StorageErrorKind;
 use ringlog::{Broker, Error, Failure, GroupConfig, RecvError, Topic, TopicConfig};
 
 use super::{DATA_FILE, take};
-use crate::support::{TestResult, WATCHDOG};
+use crate::support::{CloseResultExt, TestResult, WATCHDOG};
 
 const RECORDS: u64 = 60;
 const DEAD_LETTERS: u64 = 3;
@@ -50,7 +50,13 @@ fn sample() -> Result<Vec<u8>, Error> {
         consumer.recv(1)?.nack(Failure::reject("rejected"))?;
     }
     take(&mut consumer, (COMMITTED - DEAD_LETTERS) as usize);
-    assert!(broker.close_timeout(Duration::ZERO).store_errors.is_empty());
+    assert!(
+        broker
+            .close_timeout(Duration::ZERO)
+            .report()
+            .store_errors
+            .is_empty()
+    );
     Ok(fs::read(directory.path().join(DATA_FILE)).unwrap())
 }
 
@@ -113,6 +119,7 @@ fn check(open_and_damage: impl Fn(&Path, &mut Rng) -> Result<Broker, Error>) -> 
         // A failed write closes the storage, and then only the close report has the cause.
         broker
             .close_timeout(Duration::ZERO)
+            .into_report()
             .store_errors
             .pop()
             .map_or(result, Err)

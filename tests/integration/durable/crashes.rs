@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use super::{stored_topics, take};
-use crate::support::WATCHDOG;
+use crate::support::{CloseResultExt, WATCHDOG};
 
 const PARTITIONS: usize = 3;
 const PUBLISHERS: u32 = 3;
@@ -179,6 +179,7 @@ fn run_workload(storage: StorageConfig, run: u32, seed: u64, report: Report) -> 
     // The last error is the failure that has closed the storage.
     broker
         .close_timeout(Duration::ZERO)
+        .into_report()
         .store_errors
         .pop()
         .unwrap()

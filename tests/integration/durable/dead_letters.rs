@@ -18,7 +18,7 @@ use ringlog::{
 };
 
 use super::{DATA_FILE, config, salvage_with_stale_rows, simulator_on, storage_kind, store, take};
-use crate::support::{TestResult, WATCHDOG, at, consume, dead_letter_ids, secs};
+use crate::support::{CloseResultExt, TestResult, WATCHDOG, at, consume, dead_letter_ids, secs};
 
 /// One run of a program that declares the topic and the group.
 struct Run {
@@ -106,7 +106,7 @@ fn pages_join_the_dead_letters_on_disk_and_in_memory() -> TestResult {
     }
 
     let ids = dead_letter_ids(&run.group);
-    run.simulator.broker().close().into_result()?;
+    run.simulator.broker().close()?;
     let run = Run::start(&disk, None);
     assert_eq!(
         (run.payloads(), dead_letter_ids(&run.group)),
@@ -196,7 +196,7 @@ fn stored_dead_letters_leave_memory_and_are_not_read_at_a_start() -> TestResult 
     simulator.broker().drain(WATCHDOG)?;
     topic.flush()?;
     assert_eq!(Arc::strong_count(&copies) - 1, 1024);
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     codec.calls.store(0, SeqCst);
     let (_simulator, topic, group) = start()?;
@@ -281,7 +281,7 @@ fn declaring_with_fewer_fields_keeps_the_stored_payloads() -> TestResult {
     let group = topic.group("g", GroupConfig::earliest())?;
     topic.confirm(topic.publish((1, 2))?)?;
     group.consumer("m")?.recv(1)?.nack(Failure::reject("no"))?;
-    service.broker().close().into_result()?;
+    service.broker().close()?;
 
     let script = simulator_on(&disk);
     let topic = script
@@ -295,7 +295,7 @@ fn declaring_with_fewer_fields_keeps_the_stored_payloads() -> TestResult {
             .payload(),
         Some(&1)
     );
-    script.broker().close().into_result()?;
+    script.broker().close()?;
 
     let service = simulator_on(&disk);
     let topic = service
@@ -344,7 +344,7 @@ fn removal_errors(group: &Group<u64>) -> [Error; 3] {
 fn removing_dead_letters_fails_after_a_close() {
     let run = Run::start(&SimulatedDisk::new(1), None);
     run.reject(0..2);
-    run.simulator.broker().close().into_result().unwrap();
+    run.simulator.broker().close().unwrap();
 
     assert!(
         removal_errors(&run.group)
@@ -493,7 +493,7 @@ fn close_cancels_a_redrive() {
     _ = run.group.redrive(dead_letter_ids(&run.group)).unwrap();
     let mut consumer = run.group.consumer("m").unwrap();
     let receipt = consumer.try_recv(1).unwrap().detach();
-    assert!(run.simulator.broker().close().is_drained());
+    assert!(run.simulator.broker().close().report().is_drained());
 
     assert!(receipt.ack().is_err());
     assert_eq!(run.group.dead_letters(None, usize::MAX).unwrap().len(), 1);
@@ -523,7 +523,7 @@ fn failed_redrive_keeps_the_fields_that_its_payload_type_ignores() -> TestResult
     let group = topic.group("g", GroupConfig::earliest())?;
     group.subscribe("m", |_| Err(Failure::reject("no")))?;
     topic.publish(whole.clone())?;
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     let simulator = simulator_on(&disk);
     let partial = TopicConfig::<Partial>::new().durable();
@@ -534,7 +534,7 @@ fn failed_redrive_keeps_the_fields_that_its_payload_type_ignores() -> TestResult
         .consumer("m")?
         .try_recv(1)?
         .nack(Failure::reject("again"))?;
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config)?;
@@ -578,7 +578,7 @@ fn cost_of_a_save_does_not_grow_with_the_deleted_dead_letters() -> TestResult {
     let even = ids.iter().copied().step_by(2);
     run.group.delete_dead_letters(even)?;
     let fragmented = delete(&run, 2001)?;
-    run.simulator.broker().close().into_result()?;
+    run.simulator.broker().close()?;
 
     let run = Run::start(&disk, None);
     let restored = delete(&run, 3001)?;
@@ -610,12 +610,12 @@ fn salvage_does_not_return_deleted_dead_letters() -> TestResult {
     deleted.retain(|dead| !kept.contains(&dead.position().offset));
     run.group
         .delete_dead_letters(deleted.iter().flat_map(|dead| dead.id()))?;
-    run.simulator.broker().close().into_result()?;
+    run.simulator.broker().close()?;
 
     // A start rewrites most rows of the group.
     let run = Run::in_directory(directory.path());
     assert_eq!(run.payloads(), kept);
-    run.simulator.broker().close().into_result()?;
+    run.simulator.broker().close()?;
 
     let (salvaged, report) = salvage_with_stale_rows(directory.path(), &earlier);
     assert_eq!(report.lost_dead_letters, []);
@@ -634,7 +634,7 @@ fn dead_letter_that_is_only_on_disk_is_never_reported_as_acked() -> TestResult {
 
         for is_closed in [false, true] {
             if is_closed {
-                run.simulator.broker().close().into_result()?;
+                run.simulator.broker().close()?;
                 let result = run.group.dead_letters(None, usize::MAX);
                 let message = result.as_ref().unwrap_err().to_string();
 
@@ -707,7 +707,7 @@ fn further_dead_letter_of_a_group_with_a_stage_costs_as_much_as_an_early_one() -
     let early = bytes_for(0..2);
     bytes_for(2..COUNT - 2);
     let late = bytes_for(COUNT - 2..COUNT);
-    simulator.broker().close_timeout(secs(0)).into_result()?;
+    simulator.broker().close_timeout(secs(0))?;
 
     // The B-tree has become deeper.
     assert!(late <= early + 10 * 4096, "{early} and {late} bytes");

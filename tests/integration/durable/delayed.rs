@@ -20,7 +20,9 @@ use super::{
     DATA_FILE, config, find_all, noise, open, salvage_with_stale_rows, simulator, simulator_on,
     storage_kind, stored_topics, take,
 };
-use crate::support::{CAPACITIES, TestResult, WATCHDOG, consume, invalid_field, secs, wait_until};
+use crate::support::{
+    CAPACITIES, CloseResultExt, TestResult, WATCHDOG, consume, invalid_field, secs, wait_until,
+};
 
 fn time(seconds: u64) -> Timestamp {
     Timestamp::ZERO.saturating_add(secs(seconds))
@@ -93,7 +95,7 @@ fn record_is_delivered_once_and_on_time_across_restarts() -> TestResult {
             simulator.advance(secs(3600));
 
             if closes {
-                let report = simulator.broker().close();
+                let report = simulator.broker().close().into_report();
                 assert!(report.is_drained(), "{report}");
             }
             simulator = restart(simulator, &mut disk);
@@ -112,7 +114,7 @@ fn flush_and_close_confirm_a_record() -> TestResult {
     let confirmations: [Confirm; 3] = [
         |_, topic| topic.flush().unwrap(),
         |_, topic| futures::executor::block_on(topic.flush_async()).unwrap(),
-        |broker, _| assert!(broker.close_timeout(Duration::ZERO).is_drained()),
+        |broker, _| assert!(broker.close_timeout(Duration::ZERO).report().is_drained()),
     ];
 
     for confirm in confirmations {
@@ -317,7 +319,9 @@ fn refused_publish_returns_its_value() -> TestResult {
 
     let error = topic.publish_after(13, secs(1)).unwrap_err();
     assert_eq!(error.value, 13);
-    assert!(matches!(error.kind, Storage { error } if error.kind() == StorageErrorKind::Encode));
+    assert!(
+        matches!(error.kind, Storage { error, .. } if error.kind() == StorageErrorKind::Encode)
+    );
 
     topic.publish_after(1, secs(1))?;
     topic.publish_after(2, secs(2))?;
@@ -334,7 +338,7 @@ fn refused_publish_returns_its_value() -> TestResult {
     simulator.advance(secs(1));
     topic.publish_after(3, secs(1))?;
 
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
     let error = topic.publish_after(4, secs(1)).unwrap_err();
     assert!(matches!((error.value, error.kind), (4, Closed { .. })));
     Ok(())
@@ -368,7 +372,10 @@ fn records_that_wait_for_the_disk_are_limited_and_reported_if_it_fails() -> Test
     assert_eq!(storage_kind(topic.flush()), StorageErrorKind::Io);
     let error = topic.publish_after(vec![3], secs(DAY)).unwrap_err();
     assert!(matches!(error.kind, Storage { .. }));
-    assert_eq!(simulator.broker().close().delayed, [("t".into(), 64)]);
+    assert_eq!(
+        simulator.broker().close().report().delayed,
+        [("t".into(), 64)]
+    );
     Ok(())
 }
 
@@ -397,7 +404,7 @@ fn undecodable_record_affects_only_itself_and_is_kept() -> TestResult {
 
     // The attempts are at 1, 2, 4 and 8 seconds.
     simulator.advance(secs(10));
-    let report = broker.close();
+    let report = broker.close().into_report();
     assert_eq!((report.store_errors.len(), report.delayed), (1, vec![]));
 
     Directory::open(&directory)?.verify(|_| {})?;
@@ -435,7 +442,7 @@ fn admin_lists_the_delayed_records_of_a_stopped_program_in_pages() -> TestResult
 
     let running = Admin::new(simulator.broker()).delayed_records("t", 0, 10);
     assert_eq!(invalid_field(running), "delayed_records");
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     let admin = Admin::open(&directory)?;
     let page = |skip, limit| {
@@ -560,7 +567,7 @@ fn drain_waits_for_all_records_and_close_only_for_the_due_ones() -> TestResult {
         for _ in 0..4 {
             topic.publish_after(3, Duration::ZERO)?;
         }
-        let report = broker.close();
+        let report = broker.close().into_report();
         assert!(report.is_drained(), "{report}");
         assert_eq!(simulator.now(), time(DAY));
         assert_eq!(group.stats().counters.acked, 1 + 4 * 3);
@@ -579,7 +586,7 @@ fn close_does_not_wait_for_a_partition_that_stays_full() -> TestResult {
     topic.publish_after(2, Duration::ZERO)?;
     simulator.run_until_idle();
 
-    let report = broker.close_timeout(secs(3600));
+    let report = broker.close_timeout(secs(3600)).into_report();
     assert!(simulator.now() < time(60), "{:?}", simulator.now());
     assert_eq!((report.unacked(), report.delayed), (1, vec![]));
     Ok(())

@@ -8,7 +8,7 @@ use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{Error, GroupConfig, TopicConfig};
 
 use super::{noise, simulator_on, take};
-use crate::support::TestResult;
+use crate::support::{CloseResultExt, TestResult};
 
 /// Each record fills several pages even after compression, and later transactions do not write
 /// those again.
@@ -40,7 +40,7 @@ fn run_service(disk: &SimulatedDisk, ends: &mut Range<u64>) -> bool {
             ends.start += 1;
         }
 
-        Ok::<_, Error>(simulator.broker().close().store_errors.is_empty())
+        Ok::<_, Error>(simulator.broker().close().report().store_errors.is_empty())
     };
 
     run().unwrap_or(false)

@@ -21,7 +21,9 @@ use ringlog::{
 };
 
 use super::{config, open, simulator, simulator_on, storage_kind, store, take};
-use crate::support::{ORDERS, TestResult, WATCHDOG, at, consume, each_driver_on, each_order, secs};
+use crate::support::{
+    CloseResultExt, ORDERS, TestResult, WATCHDOG, at, consume, each_driver_on, each_order, secs,
+};
 
 /// MessagePack, except that it calls a function first.
 pub(super) struct Checked<E, D>(pub(super) E, pub(super) D);
@@ -97,7 +99,7 @@ fn write_error_reaches_every_caller_and_damages_nothing() -> TestResult {
         );
         assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Storage(kind));
         assert_eq!(storage_kind(broker.drain(WATCHDOG)), kind);
-        let report = broker.close_timeout(WATCHDOG);
+        let report = broker.close_timeout(WATCHDOG).into_report();
         assert!(matches!(&report.store_errors[..], [Error::Storage(e)] if e.kind() == kind));
 
         let broker = open(&disk.restart());
@@ -197,7 +199,7 @@ fn close_reports_unstored_records_of_a_topic_without_groups() -> TestResult {
     let simulator = simulator_on(&disk);
     simulator.broker().create_topic("t", config())?.publish(1)?;
     disk.cut_power();
-    assert!(!simulator.broker().close().is_drained());
+    assert!(!simulator.broker().close().report().is_drained());
     Ok(())
 }
 
@@ -214,7 +216,7 @@ fn postcard_refuses_a_type_that_it_could_not_decode() -> TestResult {
         .broker()
         .create_topic("t", TopicConfig::new().durable_with(Postcard))?;
     let refused = topic.publish(Untagged::Number(1)).unwrap_err().kind;
-    assert!(matches!(refused, Storage { error } if error.kind() == StorageErrorKind::Encode));
+    assert!(matches!(refused, Storage { error, .. } if error.kind() == StorageErrorKind::Encode));
     Ok(())
 }
 
@@ -276,7 +278,7 @@ fn consumer_gets_a_decode_error_after_the_other_partitions() -> TestResult {
             consumer.recv(1).unwrap_err(),
             RecvError::Storage(StorageErrorKind::Decode)
         );
-        assert_eq!(simulator.broker().close().store_errors.len(), 1);
+        assert_eq!(simulator.broker().close().report().store_errors.len(), 1);
     }
     Ok(())
 }
@@ -292,7 +294,7 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
     let (group, topic, simulator) = open_group(config());
     store(&topic, [3]);
     group?.consumer("m")?.recv(1)?.nack(Failure::reject("no"))?;
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     let (group, _, simulator) = open_group(config().durable_with(Checked(accept, refuse_3)));
     let group = group?;
@@ -304,7 +306,7 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
     );
     let refused = group.redrive(dead_letter.id())?.refused;
     assert_eq!(refused[0].1, ringlog::stats::RedriveRefusal::NoPayload);
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
     assert_eq!(
         open_group(config())
             .0?

@@ -11,7 +11,9 @@ use ringlog::{
 };
 
 use super::{config, open, simulator, simulator_on, store, take};
-use crate::support::{ORDERS, TestResult, at, consume, each_driver_on, millis, secs};
+use crate::support::{
+    CloseResultExt, ORDERS, TestResult, at, consume, each_driver_on, millis, secs,
+};
 
 fn sorted(mut values: Vec<u64>) -> Vec<u64> {
     values.sort_unstable();
@@ -284,7 +286,7 @@ fn close_reports_the_unsettled_records_that_retention_has_removed_from_disk() ->
         drop(consumer);
 
         topic.publish_batch(&mut (0..200).map(|index| super::noise(index, 2000)).collect())?;
-        let report = simulator.broker().close();
+        let report = simulator.broker().close().into_report();
 
         let restarted = simulator_on(&disk.restart());
         let topic = restarted.broker().create_topic("t", config)?;
@@ -317,7 +319,7 @@ fn close_reports_the_records_of_a_stopped_wildcard_that_retention_has_removed() 
         topic.find_group("g")?.consumer("m")?.recv(1)?.ack()?;
         topic.publish_batch(&mut (0..200).map(|index| super::noise(index, 2000)).collect())?;
         wildcard.stop()?;
-        let report = broker.close();
+        let report = broker.close().into_report();
 
         let restarted = simulator_on(&disk.restart());
         let topic = restarted.broker().create_topic("t", config)?;

@@ -17,7 +17,7 @@ use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{Broker, Error, Failure, GroupConfig, StartAt, Topic, TopicConfig};
 
 use super::{DATA_FILE, config, find_all, noise, simulator_on, storage_kind, store};
-use crate::support::{TestResult, at, consume, dead_letter_ids, secs};
+use crate::support::{CloseResultExt, TestResult, at, consume, dead_letter_ids, secs};
 
 fn open(directory: &Path) -> Result<(Simulator, Topic<u64>), Error> {
     let simulator = Simulator::open(1, StorageConfig::new(directory), BrokerConfig::new())?;
@@ -67,7 +67,7 @@ fn offset_from_an_epoch_after_the_backup_is_an_error() -> TestResult {
     let (simulator, topic) = open(original.path())?;
     store(&topic, 0..10);
     simulator.broker().backup(&backup, |_| {})?;
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     let (_simulator, topic) = open(original.path())?;
     store(&topic, 10..20);
@@ -126,7 +126,7 @@ fn offset_store_does_not_pass_a_dead_letter_that_a_crash_loses() -> TestResult {
         disk.cut_power();
 
         if saves_by_closing {
-            assert!(!simulator.broker().close().store_errors.is_empty());
+            assert!(!simulator.broker().close().report().store_errors.is_empty());
         } else {
             assert!(matches!(group.save_offsets(), Err(Error::Storage(_))));
         }
@@ -158,7 +158,7 @@ fn offset_store_of_an_ephemeral_group_does_not_pass_an_output_that_a_crash_loses
         disk.cut_power();
 
         if saves_by_closing {
-            assert!(!simulator.broker().close().store_errors.is_empty());
+            assert!(!simulator.broker().close().report().store_errors.is_empty());
         } else {
             assert!(matches!(group.save_offsets(), Err(Error::Storage(_))));
         }
@@ -300,12 +300,12 @@ fn records_do_not_expire_because_the_broker_started_at_a_wrong_time() -> TestRes
         clock.set_wall_time(10);
         store(&topic, 0..100);
         assert_eq!(count_readable(&topic)?, 100);
-        broker.close().into_result()?;
+        broker.close()?;
 
         for (day, expected) in [(10, 100), (12, 0)] {
             let (broker, topic) = open_with(&disk, &SteppingClock::at_day(day))?;
             assert_eq!(count_readable(&topic)?, expected);
-            broker.close().into_result()?;
+            broker.close()?;
         }
     }
     Ok(())
@@ -388,7 +388,7 @@ fn records_from_the_future_expire_with_those_that_follow_them() -> TestResult {
         clock.set_wall_time(day);
         values.for_each(|value| store(&topic, [value]));
     }
-    broker.close().into_result()?;
+    broker.close()?;
 
     let clock = SteppingClock::at_day(11);
     clock.advance(secs(1));

@@ -7,7 +7,7 @@ use ringlog::{Broker, GroupConfig, TopicConfig};
 use tempfile::TempDir;
 
 use super::{DATA_FILE, noise};
-use crate::support::{TestResult, WATCHDOG};
+use crate::support::{CloseResultExt, TestResult, WATCHDOG};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -46,7 +46,7 @@ fn check_disk_use(limit: u64, len: u64, batch: u64) -> TestResult {
         topic.flush()?;
         peak = peak.max(file_len());
     }
-    assert!(broker.close().store_errors.is_empty());
+    assert!(broker.close().report().store_errors.is_empty());
     peak = peak.max(file_len());
 
     // The ring can have older records than the file, so a new broker counts them.
@@ -115,7 +115,7 @@ mod memory {
             topic.publish(value(offset, RECORD_LEN))?;
         }
         topic.flush()?;
-        assert!(broker.close().store_errors.is_empty());
+        assert!(broker.close().report().store_errors.is_empty());
 
         // The filters accept every other record, and only the first and the last one.
         for step in [1, 2, count - 1] {

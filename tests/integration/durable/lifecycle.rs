@@ -18,7 +18,7 @@ use ringlog::{
 
 use super::failures::{Checked, accept};
 use super::{config, crash, open, simulator, simulator_on, store, stored_topics};
-use crate::support::{TestResult, at, consume, each_order, invalid_field, secs};
+use crate::support::{CloseResultExt, TestResult, at, consume, each_order, invalid_field, secs};
 
 /// A payload or a codec whose destructor calls a function.
 struct OnDrop(Mutex<Option<Box<dyn FnOnce() + Send>>>);
@@ -154,7 +154,7 @@ fn wildcard_group_is_saved_when_it_unsubscribes() -> TestResult {
         store(&topic, 0..3);
         simulator.run_until_idle();
         wildcard.unsubscribe(timeout)?;
-        simulator.broker().close().into_result()?;
+        simulator.broker().close()?;
 
         let restarted = simulator_on(&disk);
         let topic = restarted.broker().create_topic("t", config())?;
@@ -177,7 +177,7 @@ fn clean_close_is_not_a_storage_failure() -> TestResult {
     let group = topic.group("g", GroupConfig::earliest())?;
     group.subscribe("m", |_| Ok(()))?;
     topic.publish(1)?;
-    assert!(simulator.broker().close().is_drained());
+    assert!(simulator.broker().close().report().is_drained());
 
     assert_eq!(group.diagnose(0)?.status, PartitionStatus::CaughtUp);
     simulator.broker().drain(secs(0)).unwrap();
@@ -193,7 +193,7 @@ fn drop_newest_group_does_not_resume_at_dropped_records() -> TestResult {
         let group = topic.group("g", GroupConfig::latest().overflow(Overflow::DropNewest(1)))?;
         store(&topic, values.clone());
         assert_eq!(consume(&mut group.consumer("m")?), [values.start]);
-        simulator.broker().close().into_result()?;
+        simulator.broker().close()?;
     }
     Ok(())
 }
@@ -225,7 +225,10 @@ fn settling_after_the_close_is_fenced() {
         let acked = consumer.try_recv(1)?.detach();
         let rejected = consumer.try_recv(1)?.detach();
         let batch = consumer.try_recv(1)?;
-        assert_eq!(simulator.broker().close_timeout(secs(0)).unacked(), 4);
+        assert_eq!(
+            simulator.broker().close_timeout(secs(0)).report().unacked(),
+            4
+        );
 
         assert_eq!(acked.ack(), Err(SettleError::Fenced));
         assert_eq!(
@@ -252,7 +255,7 @@ fn seek_and_commit_fail_after_the_close() -> TestResult {
     let topic = simulator.broker().create_topic("t", config())?;
     let group = topic.group("g", GroupConfig::earliest())?;
     store(&topic, 0..3);
-    simulator.broker().close_timeout(secs(0)).into_result()?;
+    simulator.broker().close_timeout(secs(0))?;
 
     assert!(matches!(group.commit(0, 0, 1), Err(Error::Closed)));
     assert!(matches!(group.seek(0, StartAt::Latest), Err(Error::Closed)));
@@ -270,7 +273,7 @@ fn unacked_records_of_a_filtering_group_are_readable_after_the_close() -> TestRe
     let topic = simulator.broker().create_topic("t", config())?;
     let group = topic.group("g", GroupConfig::earliest().filter(|value| value % 2 == 1))?;
     store(&topic, 0..5);
-    simulator.broker().close_timeout(secs(0)).into_result()?;
+    simulator.broker().close_timeout(secs(0))?;
 
     let mut unacked = Vec::new();
     group.for_each_unacked(|record| unacked.push(*record))?;
@@ -385,7 +388,7 @@ fn failed_declaration_of_a_topic_leaves_only_the_groups_that_were_stored_before(
     let latest = GroupConfig::<u64>::latest;
     let broker = open(&disk);
     broker.create_topic("t", config())?.group("old", latest())?;
-    broker.close().into_result()?;
+    broker.close()?;
 
     // The flush stores the new group before the declaration fails.
     let broker = open(&disk);
@@ -654,7 +657,7 @@ fn deletion_of_a_stopped_group_finishes_although_its_topic_is_gone() -> TestResu
     group.delete()?;
 
     // This would fail if anything were left to erase.
-    broker.close().into_result()?;
+    broker.close()?;
     group.delete()?;
     Ok(())
 }

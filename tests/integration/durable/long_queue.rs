@@ -125,11 +125,7 @@ fn file_and_opening_level_off_and_every_job_succeeds() -> TestResult {
         process.simulator.run_until_idle();
         process.assert_nothing_lost();
         if index % 3 == 0 {
-            process
-                .simulator
-                .broker()
-                .close_timeout(Duration::ZERO)
-                .into_result()?;
+            process.simulator.broker().close_timeout(Duration::ZERO)?;
         }
         disk = disk.restart();
         process = Process::start(&disk, process.simulator.now(), &world)?;

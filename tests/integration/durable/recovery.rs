@@ -12,7 +12,7 @@ use super::{
     DATA_FILE, config, crash, find_all, open, salvage_with_stale_rows, simulator_on, storage_kind,
     store, take,
 };
-use crate::support::{CAPACITIES, TestResult, at, consume, dead_letter_ids, secs};
+use crate::support::{CAPACITIES, CloseResultExt, TestResult, at, consume, dead_letter_ids, secs};
 
 // A-E1, B-E1
 #[test]
@@ -24,7 +24,7 @@ fn close_and_reopen_keep_records_and_offsets() -> TestResult {
     topic.publish_batch(&mut (0..10).collect())?;
     assert_eq!(take(&mut consumer, 4), [0, 1, 2, 3]);
     drop(consumer);
-    assert!(broker.close().store_errors.is_empty());
+    assert!(broker.close().report().store_errors.is_empty());
 
     // The old handles are still alive, and must not keep the directory locked.
     let broker = Broker::open(&directory)?;
@@ -163,7 +163,7 @@ fn wildcard_group_with_a_generated_name_is_not_restored() -> TestResult {
             .broker()
             .subscribe_matching::<u64>("t", |_| Ok(()))?;
         assert_eq!(subscription.stats()[0].partitions[0].start, run + 1);
-        simulator.broker().close().into_result()?;
+        simulator.broker().close()?;
     }
     Ok(())
 }
@@ -502,12 +502,12 @@ fn stored_stage_resumes_after_the_seek_that_the_error_advises() -> TestResult {
     };
 
     let (broker, ..) = declare(directory.path())?;
-    broker.close().into_result()?;
+    broker.close()?;
     let without_stage = fs::read(&data_file).unwrap();
 
     let (broker, topic, _) = declare(directory.path())?;
     topic.group("stage", stage.clone())?;
-    broker.close().into_result()?;
+    broker.close()?;
 
     // This is the end of the key of the row that says that the group has a stage. With that row
     // damaged, the salvage finds its earlier version.

@@ -16,7 +16,7 @@ use ringlog::{
 };
 
 use super::{config, noise, open, simulator, simulator_on, store, take};
-use crate::support::{TestResult, WATCHDOG, consume, publish_slot, secs};
+use crate::support::{CloseResultExt, TestResult, WATCHDOG, consume, publish_slot, secs};
 
 const LIMIT: u64 = 256 << 10;
 const RECORD_LEN: usize = 1000;
@@ -118,7 +118,7 @@ fn unacked_removes_a_record_when_every_group_has_finished_it() -> TestResult {
     consume(&mut ephemeral);
     simulator.run_until_idle();
     assert_eq!(retained(&topic), 9..9);
-    assert_eq!(simulator.broker().close().dropped, []);
+    assert_eq!(simulator.broker().close().report().dropped, []);
     Ok(())
 }
 
@@ -278,7 +278,7 @@ fn close_does_not_wait_for_room_that_an_undeclared_group_keeps() -> TestResult {
     })?;
     store(&input, [0]);
 
-    simulator.broker().close_timeout(secs(3600)).into_result()?;
+    simulator.broker().close_timeout(secs(3600))?;
     assert!(simulator.now().as_nanos() < secs(60).as_nanos() as u64);
     assert_eq!(group.stats().lag, 1);
     Ok(())
@@ -547,7 +547,7 @@ fn full_disk_can_be_opened_and_drained() -> TestResult {
 #[test]
 fn directory_reserves_space_for_a_full_disk() -> TestResult {
     let directory = tempfile::tempdir().unwrap();
-    Broker::open(&directory)?.close().into_result()?;
+    Broker::open(&directory)?.close()?;
 
     let reserve = std::fs::metadata(directory.path().join("ringlog.reserve")).unwrap();
     assert_eq!(reserve.len(), 4 << 20);
@@ -566,7 +566,7 @@ fn stored_retention_policy_applies_unless_it_is_replaced() -> TestResult {
         take(&mut group.consumer("m")?, 3);
         topic.flush()?;
 
-        simulator.broker().close().into_result()?;
+        simulator.broker().close()?;
         Ok(retained(&topic))
     };
     let unacked = config().retention(Unacked);
@@ -592,7 +592,7 @@ fn adding_overwrite_oldest_to_a_stored_topic_must_be_confirmed() {
         let simulator = simulator_on(&disk);
         let result = simulator.broker().create_topic("t", config);
 
-        simulator.broker().close().into_result().unwrap();
+        simulator.broker().close().unwrap();
         result.is_ok()
     };
     let overwriting = limited().overwrite_oldest();

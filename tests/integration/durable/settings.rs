@@ -10,7 +10,7 @@ use ringlog::{
 };
 
 use super::{config, simulator_on, storage_kind, store, stored_topics};
-use crate::support::{TestResult, consume, invalid_field, secs};
+use crate::support::{CloseResultExt, TestResult, consume, invalid_field, secs};
 
 /// Runs `test` with the topic `t` of a new broker on `disk`, and closes that broker.
 fn with_topic<R>(
@@ -24,7 +24,7 @@ fn with_topic<R>(
         .create_topic("t", config.key_with(|value| *value))?;
     let result = test(simulator.broker(), &topic);
 
-    simulator.broker().close_timeout(secs(0)).into_result()?;
+    simulator.broker().close_timeout(secs(0))?;
     result
 }
 
@@ -104,7 +104,7 @@ fn topic_keeps_the_stored_settings_that_its_declaration_does_not_set() -> TestRe
         consume(&mut topic.consumer(GroupConfig::earliest())?),
         [0; 0]
     );
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     assert_eq!(
         settings_after(config().replace_stored_settings())?,
@@ -252,7 +252,7 @@ fn undeclared_groups_are_listed_and_reported_by_a_close() -> TestResult {
     );
     assert_eq!(groups, [("done", 0), ("waiting", 100)]);
 
-    let report = simulator.broker().close();
+    let report = simulator.broker().close().into_report();
     assert_eq!(report.undeclared, [("t/waiting".into(), 100)]);
     assert_eq!((report.unacked(), report.is_drained()), (100, false));
     Ok(())

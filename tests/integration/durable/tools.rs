@@ -92,10 +92,7 @@ fn samples() -> Result<[Vec<u8>; 2], Error> {
     // Only then is the last transaction with rows known to be complete.
     simulator.advance(Duration::from_secs(2));
     let crashed = read();
-    simulator
-        .broker()
-        .close_timeout(Duration::ZERO)
-        .into_result()?;
+    simulator.broker().close_timeout(Duration::ZERO)?;
     Ok([read(), crashed])
 }
 
@@ -180,7 +177,7 @@ fn reader_and_broker_exclude_each_other() -> TestResult {
         storage_kind(Directory::salvage(&directory, &target, |_| {})),
         locked
     );
-    broker.close().into_result()?;
+    broker.close()?;
 
     let readers = (Admin::open(&directory)?, Directory::open(&directory)?);
     assert_eq!(storage_kind(Broker::open(&directory)), locked);
@@ -258,10 +255,7 @@ fn compaction_frees_the_space_of_a_deleted_topic() -> TestResult {
     large.publish_batch(&mut (0..100).map(|seed| noise(seed, 60_000)).collect())?;
     store_sample(simulator.broker())?;
     simulator.broker().delete_topic("large")?;
-    simulator
-        .broker()
-        .close_timeout(Duration::ZERO)
-        .into_result()?;
+    simulator.broker().close_timeout(Duration::ZERO)?;
 
     let before = file_len();
     let mut reports = Vec::new();
@@ -316,10 +310,7 @@ fn salvaged_group_resumes_at_its_committed_offset_and_loses_no_waiting_record() 
             batch.ack()?;
         }
     }
-    simulator
-        .broker()
-        .close_timeout(Duration::ZERO)
-        .into_result()?;
+    simulator.broker().close_timeout(Duration::ZERO)?;
 
     let backlog = |path: &TempDir| -> Result<u64, Error> {
         Ok(Admin::open(path)?.stored_topics()?[0].groups[0].unacked)
@@ -433,7 +424,7 @@ fn salvage_reports_the_partitions_of_a_topic_that_has_lost_its_name() -> TestRes
         topic.publish_to(partition, noise(partition.into(), 100))?;
     }
     topic.group("g", GroupConfig::earliest())?;
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     // The topic loses its last partition with records, and then both of them.
     for damaged_partitions in [1..2, 0..2] {
@@ -535,7 +526,7 @@ fn salvaged_group_that_has_lost_its_row_keeps_its_history_for_a_stage() -> TestR
     let topic = simulator.broker().create_topic("t", config())?;
     topic.group("first", GroupConfig::earliest())?;
     topic.group("stage", stage())?;
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     // This is the end of the key of the row that says whether the group has stages.
     let mut bytes = fs::read(directory.path().join(DATA_FILE)).unwrap();
@@ -586,7 +577,7 @@ fn salvage_does_not_replace_a_dead_letter_with_one_of_an_earlier_run() -> TestRe
         // Appending each version stands for free pages that have not been used again.
         bytes.extend(fs::read(&path).unwrap());
         group.delete_dead_letters(dead_letter_ids(&group))?;
-        simulator.broker().close().into_result()?;
+        simulator.broker().close()?;
     }
     for start in find_all(&bytes, b"the second reason") {
         bytes[start] ^= 1;
@@ -623,7 +614,7 @@ fn new_directories_and_files_are_only_for_their_owner() -> TestResult {
     let broker = Broker::open(&data)?;
     broker.create_topic("t", TopicConfig::<u32>::new().durable())?;
     broker.backup(&backup, |_| {})?;
-    broker.close().into_result()?;
+    broker.close()?;
     let report = Directory::salvage(&data, &salvaged, |_| {})?;
     assert!(report.lost_records.is_empty());
     Directory::compact(&data, |_| {})?;
@@ -742,10 +733,7 @@ fn delayed_samples(retains: bool) -> Result<[Vec<u8>; 2], Error> {
     simulator.advance(Duration::from_millis(2 * u64::from(!retains)));
 
     let crashed = read();
-    simulator
-        .broker()
-        .close_timeout(Duration::ZERO)
-        .into_result()?;
+    simulator.broker().close_timeout(Duration::ZERO)?;
     Ok([crashed, read()])
 }
 
@@ -847,7 +835,7 @@ fn salvage_neither_repeats_a_delayed_record_nor_loses_one_silently() -> TestResu
 #[cfg(unix)]
 fn salvage_copies_a_directory_that_never_had_a_topic() -> TestResult {
     let directory = new_directory();
-    open(&directory)?.broker().close().into_result()?;
+    open(&directory)?.broker().close()?;
 
     let target = new_directory();
     let report = Directory::salvage(&directory, &target, |_| {})?;

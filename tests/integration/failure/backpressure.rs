@@ -22,7 +22,7 @@ use ringlog::{
 };
 
 use crate::support::{
-    CountingWaker, TestResult, WATCHDOG, consume, dead_letter_ids, each_driver,
+    CloseResultExt, CountingWaker, TestResult, WATCHDOG, consume, dead_letter_ids, each_driver,
     each_driver_and_order, each_order, millis, secs, wait_until,
 };
 
@@ -284,7 +284,7 @@ fn default_publish_outwaits_the_default_retries() -> TestResult {
     })?;
 
     topic.publish_batch(&mut (0..10_000).collect())?;
-    assert!(simulator.broker().close().is_drained());
+    assert!(simulator.broker().close().report().is_drained());
     assert_eq!(subscription.stats().counters.acked, 10_000);
     Ok(())
 }
@@ -586,7 +586,7 @@ mod shutdown {
     /// Calls `during` once the broker is draining, and returns whether it has drained.
     fn close_during(broker: &Broker, during: impl FnOnce()) -> bool {
         thread::scope(|scope| {
-            let close = scope.spawn(|| broker.close_timeout(WATCHDOG));
+            let close = scope.spawn(|| broker.close_timeout(WATCHDOG).into_report());
             wait_until(|| broker.state() != BrokerState::Running);
             during();
             close.join().unwrap().is_drained()
@@ -621,16 +621,16 @@ mod shutdown {
                     consumer = None;
                 }
                 let mut close = pin!(broker.close_timeout_async(Duration::MAX));
-                let mut report = close.as_mut().now_or_never();
+                let mut result = close.as_mut().now_or_never();
                 drop(consumer);
 
                 wait_until(|| {
-                    if report.is_none() {
-                        report = close.as_mut().now_or_never();
+                    if result.is_none() {
+                        result = close.as_mut().now_or_never();
                     }
-                    report.is_some()
+                    result.is_some()
                 });
-                assert_eq!(report.unwrap().unacked(), 2);
+                assert_eq!(result.unwrap().report().unacked(), 2);
                 assert_no_attempt_used(&group, 0);
             }
         }
@@ -644,7 +644,7 @@ mod shutdown {
         let group = source(simulator.broker(), strict(), 1)?;
         group.subscribe("m", move |record| Ok(target.publish(*record).map(drop)?))?;
 
-        let report = simulator.broker().close_timeout(secs(100));
+        let report = simulator.broker().close_timeout(secs(100)).into_report();
 
         assert_eq!((simulator.now().as_nanos(), report.unacked()), (0, 1));
         assert_no_attempt_used(&group, 0);
@@ -667,7 +667,7 @@ mod shutdown {
 
         // The stage needs the collector's ack, which needs the stage's target to be sealed.
         let receipt = collector.recv(1)?.detach();
-        let is_drained = broker.close_timeout(secs(60)).is_drained();
+        let is_drained = broker.close_timeout(secs(60)).report().is_drained();
 
         assert!(collector.recv(1).is_err());
         receipt.ack()?;
@@ -687,7 +687,7 @@ mod shutdown {
 
         let other = Broker::new();
         let foreign = other.create_topic("foreign", TopicConfig::new())?;
-        other.close().into_result()?;
+        other.close()?;
         Ok([deleted, foreign])
     }
 
@@ -702,7 +702,7 @@ mod shutdown {
                 _ => Ok(()),
             })?;
 
-            let report = simulator.broker().close();
+            let report = simulator.broker().close().into_report();
             assert!(report.is_drained(), "{report}");
             assert_eq!(
                 (
@@ -897,7 +897,7 @@ fn record_whose_output_never_fits_is_diagnosed_and_reported_by_a_close() -> Test
         "{diagnosis}"
     );
 
-    let report = simulator.broker().close();
+    let report = simulator.broker().close().into_report();
     assert!(!report.is_drained(), "{report}");
     assert_eq!(group.stats().unacked, 1);
     Ok(())

@@ -20,8 +20,8 @@ use ringlog::{
 
 use crate::support::tasks::{self, LOCAL_POOL};
 use crate::support::{
-    CAPACITIES, Fixture, TestResult, WATCHDOG, at, consume, dead_letter_ids, each_driver,
-    each_driver_on, invalid_field, millis, secs, wait_until,
+    CAPACITIES, CloseResultExt, Fixture, TestResult, WATCHDOG, at, consume, dead_letter_ids,
+    each_driver, each_driver_on, invalid_field, millis, secs, wait_until,
 };
 
 fn halting() -> GroupConfig<u64> {
@@ -105,11 +105,14 @@ fn simulated(config: GroupConfig<u64>) -> Result<(Simulator, Topic<u64>, Group<u
 
 /// Closes a broker that has real threads without a timeout, and fails if that hangs.
 fn close_without_timeout(broker: &Broker) -> ringlog::CloseReport {
-    let (sender, report) = mpsc::channel();
+    let (sender, result) = mpsc::channel();
     let broker = broker.clone();
     thread::spawn(move || sender.send(broker.close_timeout(Duration::MAX)));
 
-    report.recv_timeout(WATCHDOG).expect("the close hangs")
+    result
+        .recv_timeout(WATCHDOG)
+        .expect("the close hangs")
+        .into_report()
 }
 
 #[test]
@@ -201,8 +204,9 @@ fn close_lets_stages_catch_up_and_does_not_wait_for_a_halt() {
         // With a large capacity, the group halts only during the close.
         fixture.publish(topic, 0..end_of_values(fixture));
         let broker = fixture.simulator.broker().clone();
-        let report =
-            fixture.complete(async move { broker.close_timeout_async(Duration::MAX).await });
+        let report = fixture
+            .complete(async move { broker.close_timeout_async(Duration::MAX).await })
+            .into_report();
 
         assert_eq!(last.values(), [0, 1]);
         assert_eq!(Vec::from_iter(report.halts().map(summary)), [damaged(2)]);
@@ -268,7 +272,7 @@ fn restart_delivers_the_failed_record_with_or_without_the_setting() -> TestResul
         let topic = simulator.broker().create_topic("t", durable.clone())?;
         topic.group("g", halting())?.subscribe("m", fail_at(2))?;
         topic.publish_batch(&mut (0..5).collect())?;
-        assert_eq!(simulator.broker().close().halts().count(), 1);
+        assert_eq!(simulator.broker().close().report().halts().count(), 1);
 
         let simulator = simulator_on(&disk.restart());
         let topic = simulator.broker().create_topic("t", durable)?;
@@ -351,7 +355,7 @@ fn close_does_not_wait_for_a_chain_of_handlers_behind_a_halt() -> TestResult {
     simulator.run_until_idle();
 
     let start = simulator.now();
-    let report = broker.close_timeout(secs(60));
+    let report = broker.close_timeout(secs(60)).into_report();
     assert!(simulator.now() < start.saturating_add(secs(1)));
     assert_eq!((report.halts().count(), report.unacked()), (1, 6));
     Ok(())
@@ -542,7 +546,12 @@ fn halt_of_a_paused_group_ends_the_wait_of_a_close() -> TestResult {
     group.pause();
 
     let broker = simulator.broker().clone();
-    let close = async move { broker.close_timeout_async(Duration::MAX).await };
+    let close = async move {
+        broker
+            .close_timeout_async(Duration::MAX)
+            .await
+            .into_report()
+    };
     let mut receipt = Some(receipt);
     let report = tasks::complete(LOCAL_POOL, close, |waits| {
         assert!(waits < 100, "the close is not woken");
@@ -695,5 +704,33 @@ fn redeclaration_must_have_the_same_setting() -> TestResult {
     for (name, config) in [("g", GroupConfig::earliest()), ("plain", halting())] {
         assert_eq!(invalid_field(topic.group(name, config)), "halt_on_failure");
     }
+    Ok(())
+}
+
+#[test]
+fn stage_starts_at_the_earliest_record_and_halts_without_cloning() -> TestResult {
+    struct NotClone(u64);
+
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let topic = broker.create_topic("t", TopicConfig::<NotClone>::new())?;
+    for value in 0..4 {
+        topic.publish(NotClone(value))?;
+    }
+
+    let group = topic.group("g", GroupConfig::stage())?;
+    group.subscribe("m", |record| match record.value().0 {
+        1 => Err(Failure::reject("malformed")),
+        2 => Err("damaged".into()),
+        _ => Ok(()),
+    })?;
+
+    let report = broker.close().unwrap_err().into_report();
+    assert_eq!(report.groups[0].counters.acked, 1);
+    assert_eq!(report.halts().next().unwrap().position, at(0, 2));
+
+    let dead_letters = group.dead_letters(None, usize::MAX)?;
+    assert_eq!(dead_letters.len(), 1);
+    assert!(dead_letters[0].payload().is_none());
     Ok(())
 }

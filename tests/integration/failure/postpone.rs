@@ -156,7 +156,7 @@ fn close_waits_for_a_stored_retry_but_not_for_a_stored_postponed_record() {
             topic.publish_to(1, 2)?;
             simulator.advance(secs(1));
 
-            let report = simulator.broker().close_timeout(timeout);
+            let report = simulator.broker().close_timeout(timeout).into_report();
             assert_eq!((report.unacked(), group.stats().counters.acked), (1, 1));
             assert_eq!(postponements.load(SeqCst), 1);
             assert!(simulator.now().as_nanos() < (2 * MINUTE).as_nanos() as u64);
@@ -189,7 +189,7 @@ fn close_does_not_wait_for_a_handler_that_publishes_behind_a_stored_postponed_re
         })?;
         input.publish_batch(&mut (0..20).collect())?;
 
-        assert_eq!(broker.close_timeout(60 * MINUTE).unacked(), 20);
+        assert_eq!(broker.close_timeout(60 * MINUTE).report().unacked(), 20);
         assert!(forwarder.stats().unacked > 0);
         assert!(simulator.now().as_nanos() < MINUTE.as_nanos() as u64);
     }
@@ -225,7 +225,7 @@ fn close_waits_for_a_handler_that_publishes_behind_a_postponed_record_in_memory(
             })?;
             input.publish_batch(&mut (0..20).collect())?;
 
-            broker.close_timeout(60 * MINUTE).into_result()?;
+            broker.close_timeout(60 * MINUTE)?;
             assert_eq!(limited.stats().counters.acked, 20);
         }
         Ok(())
@@ -253,7 +253,7 @@ fn jobs_that_are_postponed_at_shutdown_all_run_after_the_restart() {
         topic.publish_batch(&mut (10..110).collect())?;
         shutdown.cancel();
         let start = simulator.now();
-        assert_eq!(simulator.broker().close().unacked(), 100);
+        assert_eq!(simulator.broker().close().report().unacked(), 100);
         assert!(simulator.now() < start.saturating_add(secs(1)));
 
         let (simulator, topic) = durable_topic(&disk.restart());
@@ -279,7 +279,7 @@ fn restart_keeps_the_due_time_and_a_close_still_does_not_wait() {
         topic.flush()?;
         consumer.try_recv(1)?.nack(Failure::postpone(MINUTE))?;
         drop(consumer);
-        simulator.broker().close().into_result()?;
+        simulator.broker().close()?;
 
         disk = disk.restart();
         let (simulator, topic) = durable_topic(&disk);
@@ -287,7 +287,14 @@ fn restart_keeps_the_due_time_and_a_close_still_does_not_wait() {
         topic
             .group("g", config())?
             .subscribe("m", recorder.handler())?;
-        assert_eq!(simulator.broker().close_timeout(Duration::MAX).unacked(), 1);
+        assert_eq!(
+            simulator
+                .broker()
+                .close_timeout(Duration::MAX)
+                .report()
+                .unacked(),
+            1
+        );
         assert_eq!(recorder.payloads(), [0_u64; 0]);
 
         disk = disk.restart();

@@ -424,7 +424,7 @@ fn redrive_after_a_close_fails_for_any_ids() -> TestResult {
     let ids = dead_letter_ids(&p.group);
     p.group.delete_dead_letters(ids.clone())?;
 
-    p.simulator.broker().close().into_result()?;
+    p.simulator.broker().close()?;
     assert!(matches!(p.group.redrive(ids), Err(Error::Closed)));
     Ok(())
 }
@@ -498,7 +498,7 @@ fn drain_and_close_wait_for_a_redriven_record() -> TestResult {
     let broker = p.simulator.broker();
     assert!(matches!(broker.drain(secs(1)), Err(Error::TimedOut)));
     let start = p.simulator.now();
-    assert!(broker.close().is_drained());
+    assert!(broker.close().report().is_drained());
     assert_eq!(
         (p.simulator.now(), p.group.stats().dead_letters),
         (start.saturating_add(secs(2)), 1)

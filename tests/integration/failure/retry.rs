@@ -1,15 +1,12 @@
 //! Retries, backoff, and dead letters.
 
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 
-use ringlog::PublishErrorKind::{Full, SingleProducer};
 use ringlog::config::presets::handbook;
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, PublishError, RetryPolicy, StartAt,
-    Subscription, Topic, TopicConfig,
+    DeliveryOrder, Failure, Group, GroupConfig, RetryPolicy, StartAt, Subscription, TopicConfig,
 };
 
 use crate::support::*;
@@ -261,47 +258,6 @@ fn dead_payloads(group: &Group<u64>) -> Vec<u64> {
         .collect()
 }
 
-/// Returns a group that has rejected the values 0 to 3. The dead letter of 0 has no payload.
-fn rejecting_group(topic: &Topic<u64>) -> Result<Group<u64>, Error> {
-    let config = GroupConfig::with_payload_copy(StartAt::Earliest, |&v| (v > 0).then_some(v));
-    let group = topic.group("g", config)?;
-    for value in 0..4 {
-        topic.publish(value)?;
-        group
-            .consumer("m")?
-            .try_recv(1)?
-            .nack(Failure::reject("malformed"))?;
-    }
-    Ok(group)
-}
-
-#[test]
-fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::new().capacity(2))?;
-    let group = rejecting_group(&topic)?;
-    let mut other = topic.group("other", GroupConfig::latest())?.consumer("m")?;
-    let mut dead_letters = group.dead_letters(None, usize::MAX)?;
-    assert!(matches!(
-        topic.republish(&mut dead_letters),
-        Err(PublishError {
-            kind: Full { .. },
-            ..
-        })
-    ));
-    assert!(
-        dead_letters
-            .iter()
-            .map(|d| d.payload())
-            .eq([None, Some(&3)])
-    );
-    assert_eq!((consume(&mut other), group.lag().unwrap()), (vec![1, 2], 2));
-    assert_eq!(group.dead_letters(None, usize::MAX)?.len(), 4);
-    Ok(())
-}
-
 #[test]
 fn subscription_keeps_its_dead_letters_after_close() -> TestResult {
     let simulator = Simulator::new(0);
@@ -353,37 +309,4 @@ fn simulator_reports_endless_immediate_retries() {
     group.subscribe("m", |_| Err("always".into())).unwrap();
     topic.publish(7).unwrap();
     let _ = simulator.broker().close();
-}
-
-#[test]
-fn topic_redrive_that_fails_or_panics_keeps_the_remaining_dead_letters() -> TestResult {
-    let broker = Broker::new();
-    let group = rejecting_group(&broker.create_topic("t", TopicConfig::new())?)?;
-    let mut dead_letters = group.dead_letters(None, usize::MAX)?;
-    let (single, _producer) = broker.create_single_producer("single", TopicConfig::new())?;
-    assert_eq!(
-        single.republish(&mut dead_letters),
-        Err(PublishError {
-            value: (),
-            kind: SingleProducer
-        })
-    );
-    assert_eq!(dead_letters.len(), 4);
-
-    let key = |&value: &u64| {
-        if value == 2 {
-            panic!("the key is missing")
-        } else {
-            value
-        }
-    };
-    let keyed = broker.create_topic("keyed", TopicConfig::new().partitions(2).key_with(key))?;
-    assert!(catch_unwind(AssertUnwindSafe(|| keyed.republish(&mut dead_letters))).is_err());
-    assert!(
-        dead_letters
-            .iter()
-            .map(|d| d.payload())
-            .eq([None, Some(&2), Some(&3)])
-    );
-    Ok(())
 }

@@ -386,7 +386,7 @@ fn close_does_not_wait_for_what_is_due_after_its_deadline() {
         })?;
         topic.publish_batch(&mut vec![0, 1, 2])?;
 
-        let report = simulator.broker().close_timeout(secs(60));
+        let report = simulator.broker().close_timeout(secs(60)).into_report();
         assert_eq!(simulator.now().as_nanos(), 3_000_000_000);
         assert_eq!(
             Vec::from_iter(report.groups.iter().map(|g| g.unacked)),

@@ -265,7 +265,7 @@ fn stress_publishers_and_members_check_each_record_once() -> TestResult {
                 scope.spawn(|| values.for_each(|value| _ = topic.publish(value.into()).unwrap()));
             }
         });
-        assert!(broker.close().is_drained());
+        assert!(broker.close().report().is_drained());
 
         let (blocking, dropping) = (blocking.stats().counters, dropping.stats().counters);
         assert_eq!(

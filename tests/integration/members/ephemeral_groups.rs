@@ -7,7 +7,7 @@ use ringlog::{
     CancellationToken, Error, Failure, GroupConfig, Overflow, PublishErrorKind, Topic, TopicConfig,
 };
 
-use crate::support::{TestResult, at, consume, each_driver_and_order, problems};
+use crate::support::{CloseResultExt, TestResult, at, consume, each_driver_and_order, problems};
 
 /// Creates the topic `t`, whose capacity is taken by the records 0, 1 and 2.
 fn full_topic() -> Result<(Simulator, Topic<u64>), Error> {
@@ -34,9 +34,10 @@ fn groups_that_have_read_an_ended_topic_leave() -> TestResult {
     }
     assert_eq!(topic.stats().groups.len(), 0);
 
-    let report = simulator.broker().close();
-    assert_eq!(report.groups.len(), 0);
-    report.into_result()
+    let result = simulator.broker().close();
+    assert_eq!(result.report().groups.len(), 0);
+    result?;
+    Ok(())
 }
 
 #[test]
@@ -68,7 +69,8 @@ fn halted_group_can_be_repaired_and_then_leaves() -> TestResult {
     assert_eq!(consume(&mut group.consumer("second")?), [0, 1, 2]);
 
     assert_eq!(topic.stats().groups.len(), 0);
-    simulator.broker().close().into_result()
+    simulator.broker().close()?;
+    Ok(())
 }
 
 #[test]
@@ -182,8 +184,8 @@ fn topic_describes_only_the_first_groups_that_have_failed() -> TestResult {
         consumer.for_each(|_| Err(Failure::reject("invalid")))?;
     }
 
-    let report = simulator.broker().close();
-    assert_eq!(report.groups.len(), 4);
-    assert!(problems(report).ends_with("; 96 more groups left t after a failure"));
+    let result = simulator.broker().close();
+    assert_eq!(result.report().groups.len(), 4);
+    assert!(problems(result).ends_with("; 96 more groups left t after a failure"));
     Ok(())
 }

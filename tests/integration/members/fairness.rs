@@ -12,7 +12,7 @@ use ringlog::time::ManualClock;
 use ringlog::{Broker, Failure, GroupConfig, RetryPolicy, TopicConfig};
 
 use crate::support::fixtures::with_watchdog;
-use crate::support::{CountingWaker, TestResult, WATCHDOG};
+use crate::support::{CloseResultExt, CountingWaker, TestResult, WATCHDOG};
 
 #[test]
 fn backlog_in_one_partition_delays_another_by_a_few_calls() -> TestResult {
@@ -89,7 +89,7 @@ fn blocked_hook_delays_no_lease_on_another_topic() {
 
         hook.wait();
         handler.wait();
-        assert!(broker.close().is_drained());
+        assert!(broker.close().report().is_drained());
         assert_eq!(
             hooked.dead_letters(None, usize::MAX).unwrap()[0].kind(),
             "LeaseExpired"

@@ -20,7 +20,7 @@ use ringlog::{
 };
 
 use crate::support::fixtures::{LiveCounts, with_watchdog};
-use crate::support::{CountingWaker, TestResult, WATCHDOG, secs, wait_until};
+use crate::support::{CloseResultExt, CountingWaker, TestResult, WATCHDOG, secs, wait_until};
 
 /// Enough subscriptions of one topic for most of them to be woken through a relay.
 const MANY: usize = 40;
@@ -190,7 +190,7 @@ fn subscriptions_see_one_order_and_never_run_on_two_threads_at_once() -> TestRes
             scope.spawn(|| publish(&events, 0..50));
             scope.spawn(|| publish(&events, 50..100));
         });
-        assert!(broker.close().is_drained());
+        assert!(broker.close().report().is_drained());
         let first = logs[0].lock().unwrap().clone();
         let (low, high): (Vec<u64>, Vec<u64>) = first.iter().partition(|&&value| value < 50);
         assert_eq!([low, high].concat(), Vec::from_iter(0..100));
@@ -467,7 +467,7 @@ fn threads_exit_when_the_handles_are_dropped_and_the_members_have_stopped() -> T
     }
     drop(pool);
     events.publish(counts.track(0))?;
-    assert!(broker.close_timeout(WATCHDOG).is_drained());
+    assert!(broker.close_timeout(WATCHDOG).report().is_drained());
     assert_eq!(total.load(SeqCst), MANY as u64);
     assert_ne!(next(&exits), next(&exits));
     drop((events, broker));
@@ -685,7 +685,7 @@ mod blocking_calls {
                 let output = group.output(&topics[index + 1])?;
                 group.subscribe("m", move |record| Ok(_ = output.publish(*record)?))?;
             }
-            assert!(broker.close().is_drained());
+            assert!(broker.close().report().is_drained());
             assert_eq!(total.load(SeqCst), 20);
         }
         Ok(())
@@ -728,7 +728,7 @@ mod blocking_calls {
         let ((sender, results), handle) = (mpsc::channel(), broker.clone());
         control.subscribe(move |_| {
             publish(&events, 0..16);
-            Ok(sender.send(handle.close().running_members.len())?)
+            Ok(sender.send(handle.close().report().running_members.len())?)
         })?;
         control.publish(0)?;
         assert_eq!((next(&results), total.load(SeqCst)), (1, 16));
@@ -821,7 +821,7 @@ mod orders {
                 })?;
             }
             publish(&events, 0..100);
-            assert!(broker.close().is_drained());
+            assert!(broker.close().report().is_drained());
             for (key, values) in (0..).zip(&*by_key) {
                 let mut values = values.lock().unwrap();
                 if order == DeliveryOrder::Shared {
@@ -949,7 +949,7 @@ fn joins_leaves_pauses_and_seeks_lose_no_record() {
             }
             TestResult::Ok(())
         })?;
-        assert!(broker.close().is_drained());
+        assert!(broker.close().report().is_drained());
         assert_eq!(
             HashSet::<u64>::from_iter(seen.payloads()),
             (0..RECORDS).collect()
@@ -1002,7 +1002,7 @@ mod scale {
             .iter()
             .try_for_each(|s| s.unsubscribe(WATCHDOG))?;
         report("unsubscribe");
-        let closed = broker.close();
+        let closed = broker.close().into_report();
         report("close");
         assert!(closed.is_drained() && closed.running_members.is_empty());
         assert_eq!(Arc::strong_count(&total), 1);

@@ -249,7 +249,7 @@ fn unsubscribe_drains_and_stop_does_not() {
         let failing = group.subscribe("m", |_| Err("unavailable".into()))?;
         assert!(matches!(
             failing.unsubscribe(millis(50)),
-            Err(Error::Incomplete { unacked: 1 })
+            Err(Error::Incomplete { unacked: 1, .. })
         ));
         simulator.run_until_idle();
         assert_eq!((group.stats().members.len(), group.lag().unwrap()), (0, 1));

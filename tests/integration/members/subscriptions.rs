@@ -93,7 +93,7 @@ fn unsubscribe_waits_for_the_retries_that_are_due_before_its_timeout() {
             topic.publish(0)?;
             let result = subscription.unsubscribe(timeout);
             assert_eq!(
-                matches!(result, Err(Error::Incomplete { unacked: 1 })),
+                matches!(result, Err(Error::Incomplete { unacked: 1, .. })),
                 unacked > 0,
                 "{result:?}"
             );
@@ -158,7 +158,7 @@ fn handler_can_end_its_own_subscription() {
             let result = shared.0.get().unwrap().unsubscribe(secs(60));
             shared.1.lock().unwrap().push(matches!(
                 result,
-                Err(ringlog::Error::Incomplete { unacked: 3 })
+                Err(ringlog::Error::Incomplete { unacked: 3, .. })
             ));
             Ok(())
         })?;
@@ -360,7 +360,7 @@ fn close_report_includes_the_groups_of_subscriptions() {
     each_config(|simulator, topic, config| {
         topic.subscribe_with_config(config, |_| Err("failed".into()))?;
         topic.publish(0)?;
-        let report = simulator.broker().close_timeout(secs(1));
+        let report = simulator.broker().close_timeout(secs(1)).into_report();
         assert!(
             report
                 .groups
@@ -388,7 +388,7 @@ fn subscription_in_shared_order_continues_while_a_record_waits_for_its_retry() -
         (value, _) => Ok(sender.send(value)?),
     })?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
     assert_eq!(Vec::from_iter(received.try_iter()), [1, 2, 0]);
     Ok(())
 }
@@ -424,7 +424,7 @@ fn auto_creation_uses_the_template_only_for_a_missing_topic() -> TestResult {
         broker.topic::<u8>("created")?.epoch(at(0, 0)),
         created.epoch(at(0, 0))
     );
-    broker.close().into_result()?;
+    broker.close()?;
     assert!(matches!(broker.topic::<u8>("late"), Err(Error::Closed)));
     Ok(())
 }

@@ -72,7 +72,7 @@ fn handlers_run_on_a_named_thread_per_member_or_partition() -> TestResult {
         .group("b", GroupConfig::earliest())?
         .subscribe_per_partition("m", |_| handler.clone())?;
     topic.publish_batch(&mut vec![0, 1])?;
-    broker.close().into_result()?;
+    broker.close()?;
 
     let mut calls: Vec<_> = calls.try_iter().collect();
     calls.sort();
@@ -121,7 +121,7 @@ fn every_wait_strategy_wakes_publishers_and_handlers() -> TestResult {
         let recorder = RecordingHandler::new();
         topic.subscribe(recorder.handler())?;
         topic.publish_batch(&mut (0..20).collect())?;
-        assert!(broker.close().is_drained());
+        assert!(broker.close().report().is_drained());
         assert_eq!(recorder.payloads(), Vec::from_iter(0..20), "{strategy:?}");
     }
     Ok(())
@@ -224,7 +224,7 @@ fn draining_broker_refuses_publishes_and_finishes_its_backlog() -> TestResult {
     topic.subscribe(handler)?;
     topic.publish_batch(&mut vec![0, 1])?;
     thread::scope(|scope| {
-        let closer = scope.spawn(|| broker.close());
+        let closer = scope.spawn(|| broker.close().into_report());
         wait_until(|| broker.state() == BrokerState::Draining);
         assert!(matches!(
             topic.publish(2),
@@ -322,7 +322,7 @@ fn members_can_join_at_once_while_records_are_published() -> TestResult {
             .map(|m| m.partitions)
             .eq([[0], [1], [2], [3]])
     );
-    broker.close().into_result()?;
+    broker.close()?;
     let mut values = recorder.payloads();
     values.sort_by_key(|value| value % 4);
     assert!(
@@ -426,7 +426,7 @@ fn backpressure_keeps_key_order_and_bounds_the_backlog() -> TestResult {
         producers
             .into_iter()
             .for_each(|producer| producer.join().unwrap());
-        broker.close().into_result().unwrap();
+        broker.close().unwrap();
         consumers
             .into_iter()
             .map(|consumer| consumer.join().unwrap())
@@ -503,12 +503,12 @@ fn stuck_handler_delays_only_its_partition_and_every_close_reports_it() -> TestR
     wait_until(|| group.lag().unwrap() == 3);
 
     thread::scope(|scope| {
-        let first = scope.spawn(|| broker.close_timeout(secs(1)));
+        let first = scope.spawn(|| broker.close_timeout(secs(1)).into_report());
         clock.wait_for_sleepers(1);
-        let second = scope.spawn(|| broker.close_timeout(secs(3600)));
+        let second = scope.spawn(|| broker.close_timeout(secs(3600)).into_report());
         clock.wait_for_sleepers(2);
         // A call that cannot wait for the first one returns the current stats.
-        assert_eq!(broker.close_timeout(secs(0)).unacked(), 3);
+        assert_eq!(broker.close_timeout(secs(0)).report().unacked(), 3);
         clock.advance(secs(1));
         wait_until(|| second.is_finished());
         for report in [first, second].map(|closer| closer.join().unwrap()) {

@@ -108,7 +108,9 @@ fn every_way_to_pass_a_record_wakes_a_publisher_a_drain_and_a_close() -> TestRes
         let mut full = FullTopic::new(config.clone())?;
         let broker = full.broker.clone();
         match full.wake(move || broker.drain(HOUR), event) {
-            Err(Error::Incomplete { unacked: 1 }) => assert!(name.starts_with("delete"), "{name}"),
+            Err(Error::Incomplete { unacked: 1, .. }) => {
+                assert!(name.starts_with("delete"), "{name}")
+            }
             result => assert!(
                 result.is_ok() && !name.starts_with("delete"),
                 "{name}: {result:?}"
@@ -117,7 +119,7 @@ fn every_way_to_pass_a_record_wakes_a_publisher_a_drain_and_a_close() -> TestRes
 
         let mut full = FullTopic::new(config)?;
         let broker = full.broker.clone();
-        let report = full.wake(move || broker.close_timeout(HOUR), event);
+        let report = full.wake(move || broker.close_timeout(HOUR).into_report(), event);
         assert_eq!(report.is_drained(), !name.starts_with("delete"), "{name}");
     }
     Ok(())
@@ -128,7 +130,10 @@ fn every_way_to_pass_a_record_wakes_a_publisher_a_drain_and_a_close() -> TestRes
 fn close_stops_waiting_when_the_last_member_leaves() -> TestResult {
     let mut full = FullTopic::new(TopicConfig::new())?;
     let broker = full.broker.clone();
-    let report = full.wake(move || broker.close_timeout(HOUR), |t| t.consumer = None);
+    let report = full.wake(
+        move || broker.close_timeout(HOUR).into_report(),
+        |t| t.consumer = None,
+    );
     assert_eq!(report.unacked(), 1);
     Ok(())
 }

@@ -290,7 +290,7 @@ fn unsubscribe_and_close_deliver_the_backlog() -> TestResult {
     assert_eq!(acked(first.stats()), [2, 1]);
 
     create(broker, "c")?.publish(4)?;
-    assert!(broker.close().is_drained());
+    assert!(broker.close().report().is_drained());
     assert_eq!(acked(second.stats()), [2, 1, 1]);
     assert!(groups.recv().is_err(), "the callback is dropped");
     assert!(matches!(
@@ -418,7 +418,7 @@ fn racing_creation_subscription_and_close_miss_no_record() {
                 .group_matching("t.*", "g", GroupConfig::earliest(), on_group)
                 .unwrap();
             wait_until(|| broker.stats().topics.len() >= round % 9);
-            assert!(broker.close().is_drained());
+            assert!(broker.close().report().is_drained());
             publishers
                 .map(|publisher| publisher.join().unwrap())
                 .concat()
@@ -444,7 +444,7 @@ fn auto_create_returns_a_callback_error_about_another_topic() -> TestResult {
     })?;
     broker.topic::<u64>("a.1")?;
     assert!(matches!(broker.topic::<u64>("a.2"), Err(Error::TopicExists(t)) if t == "errors"));
-    broker.close().into_result()?;
+    broker.close()?;
     Ok(())
 }
 

@@ -257,7 +257,7 @@ fn handler_on_a_thread_avoids_the_deadlock_by_publishing_to_another_topic() {
                 .is_err_and(|error| error.to_string().contains("deadlock"))
         );
         assert_deadlock(own_topic, 0);
-        broker.close_timeout(WATCHDOG).into_result()?;
+        broker.close_timeout(WATCHDOG)?;
         assert_eq!(
             (other_topic, downstream.stats().counters.acked),
             (Ok(()), 20)

@@ -7,7 +7,7 @@ use ringlog::testing::Simulator;
 use ringlog::{Error, Failure, GroupConfig, Position, TopicConfig};
 use serde_json::{from_value, json};
 
-use crate::support::{TestResult, at, keyed_topic, secs};
+use crate::support::{CloseResultExt, TestResult, at, keyed_topic, secs};
 
 #[test]
 fn stats_round_trip() -> TestResult {
@@ -91,7 +91,7 @@ fn close_report_has_errors_as_messages() -> TestResult {
     let topic = simulator.broker().create_topic("t", config)?;
     let group = topic.group("g", GroupConfig::earliest())?;
     topic.publish_batch(&mut vec![1, 2, 3])?;
-    let mut report = simulator.broker().close();
+    let mut report = simulator.broker().close().into_report();
     report
         .store_errors
         .push(Error::OffsetStore(Arc::new(std::io::Error::other(

@@ -112,7 +112,7 @@ fn stored_records_can_be_read_while_the_directory_is_open() -> TestResult {
     topic.publish_batch(&mut (0..2000).collect())?;
     assert_eq!(unacked(&group), Vec::from_iter(0..2000));
 
-    broker.close_timeout(secs(0)).into_result()?;
+    broker.close_timeout(secs(0))?;
     let mut in_memory = Vec::new();
     let result = group.for_each_unacked(|record| in_memory.push(*record));
     assert!(matches!(result, Err(Error::Storage(_))));

@@ -132,7 +132,7 @@ fn every_producer_method_publishes_in_order() -> TestResult {
                     kind: SingleProducer
                 })
             );
-            assert!(simulator.broker().close().is_drained());
+            assert!(simulator.broker().close().report().is_drained());
             assert!(matches!(
                 producer.publish(9),
                 Err(PublishError {
@@ -163,15 +163,15 @@ fn single_producer_topic_refuses_batches_of_others_and_invalid_reservations() ->
     assert_eq!(values, [1]);
 
     let result = producer.reserve_to(1).map(drop);
-    assert_eq!(
+    assert!(matches!(
         result,
         Err(PublishError {
             value: (),
-            kind: PartitionNotFound { partition: 1 }
+            kind: PartitionNotFound { partition: 1, .. }
         })
-    );
+    ));
 
-    broker.close().into_result()?;
+    broker.close()?;
     let result = producer.reserve();
     assert!(matches!(
         result,

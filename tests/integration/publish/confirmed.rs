@@ -33,7 +33,7 @@ fn confirmed_publish_returns_the_position_or_the_value() -> TestResult {
             assert_eq!(publish(&topic, 7)?, at(0, 0));
             assert_eq!(publish(&topic, 8)?, at(0, 1));
 
-            broker.close().into_result()?;
+            broker.close()?;
             assert_eq!(publish(&topic, 9).unwrap_err().into_value(), Some(9));
         }
     }

@@ -12,8 +12,8 @@ use ringlog::time::{ManualClock, Timestamp};
 use ringlog::{Broker, Error, GroupConfig, PublishError, Topic, TopicConfig};
 
 use crate::support::{
-    TestResult, WATCHDOG, consume, each_driver_and_capacity, keyed_topic, millis, secs,
-    threaded_broker, wait_until,
+    CloseResultExt, TestResult, WATCHDOG, consume, each_driver_and_capacity, keyed_topic, millis,
+    secs, threaded_broker, wait_until,
 };
 
 fn time(seconds: u64) -> Timestamp {
@@ -102,13 +102,13 @@ fn refused_publish_returns_the_value() -> TestResult {
     let broker = simulator.broker();
     let topic = broker.create_topic("t", two_partitions().delay_capacity(2))?;
     let error = topic.publish_after(20, secs(1)).unwrap_err();
-    assert_eq!(
+    assert!(matches!(
         error,
         PublishError {
             value: 20,
-            kind: PartitionNotFound { partition: 2 }
+            kind: PartitionNotFound { partition: 2, .. }
         }
-    );
+    ));
     topic.publish_after(0, secs(1))?;
     topic.publish_after(10, secs(2))?;
     let error = topic.publish_after(1, secs(1)).unwrap_err();
@@ -243,7 +243,7 @@ fn close_delivers_due_records_and_reports_the_others() -> TestResult {
             .into_iter()
             .try_for_each(|v| first.publish_after(v, secs(0)))?;
 
-        let report = broker.close_timeout(secs(60));
+        let report = broker.close_timeout(secs(60)).into_report();
         assert_eq!(
             (simulator.now(), subscription.stats().counters.acked),
             (time(0), 3)
@@ -284,7 +284,7 @@ fn close_without_waiting_publishes_the_due_records_that_fit() -> TestResult {
         topic.publish(0)?;
         topic.publish_after(1, secs(0))?;
         topic.publish_after(2, secs(0))?;
-        let report = simulator.broker().close_timeout(timeout);
+        let report = simulator.broker().close_timeout(timeout).into_report();
         assert_eq!((report.unacked(), simulator.now()), (2, time(0)));
         assert_eq!(topic.take_delayed()?, [(time(0), 2)]);
     }
@@ -372,7 +372,10 @@ fn blocked_destructor_holds_up_neither_publishers_nor_close() -> TestResult {
     clock.advance(secs(1));
     barrier.wait();
     topic.publish_after(OnDrop::new(|| {}), secs(0))?;
-    assert_eq!(broker.close_timeout(secs(0)).delayed, [("t".into(), 1)]);
+    assert_eq!(
+        broker.close_timeout(secs(0)).report().delayed,
+        [("t".into(), 1)]
+    );
     barrier.wait();
     assert_eq!(topic.take_delayed()?.len(), 1);
     Ok(())
@@ -408,6 +411,7 @@ fn every_record_is_delivered_or_taken_once_while_close_races() -> TestResult {
             let mut taken = topic.take_delayed().unwrap();
             let left: u64 = broker
                 .close_timeout(WATCHDOG)
+                .report()
                 .delayed
                 .iter()
                 .map(|(_, n)| n)
@@ -443,6 +447,6 @@ async fn paused_tokio_clock_skips_to_the_next_record() -> TestResult {
     tokio::spawn(consumer.run(1, async |_| Ok(())));
     broker.drain_async(secs(86_400)).await.unwrap();
     assert_eq!(start.elapsed().as_secs(), 7200);
-    assert!(broker.close_async().await.is_drained());
+    assert!(broker.close_async().await.report().is_drained());
     Ok(())
 }

@@ -25,8 +25,8 @@ use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{
-    CountingWaker, ORDERS, TestResult, WATCHDOG, consume, keyed_topic, millis, secs, shortened,
-    threaded_broker, wait_until,
+    CloseResultExt, CountingWaker, ORDERS, TestResult, WATCHDOG, consume, keyed_topic, millis,
+    secs, shortened, threaded_broker, wait_until,
 };
 
 /// Returns a broker that follows the paused time of the test's runtime.
@@ -102,7 +102,7 @@ mod publishing {
             }
             broker.close_async().await
         });
-        assert!(finish(publisher).await.unwrap().is_drained());
+        assert!(finish(publisher).await.unwrap().report().is_drained());
         assert_eq!(finish(receiver).await.unwrap(), Vec::from_iter(0..10_000));
         Ok(())
     }
@@ -171,7 +171,7 @@ mod publishing {
                 error,
                 PublishError {
                     value: 3,
-                    kind: PartitionNotFound { partition: 1 }
+                    kind: PartitionNotFound { partition: 1, .. }
                 }
             ));
         }
@@ -379,7 +379,7 @@ mod cancellation {
         });
         let cancelled = future::try_join_all(publishers).await.unwrap();
         assert!(cancelled.iter().sum::<u32>() > 0);
-        assert!(broker.close_async().await.is_drained());
+        assert!(broker.close_async().await.report().is_drained());
         let (mut all, mut cancelled) = (Vec::new(), 0);
         for consumer in consumers {
             let (values, count) = consumer.await.unwrap();
@@ -425,7 +425,7 @@ mod cancellation {
                 ..
             })
         ));
-        let report = second.now_or_never().unwrap();
+        let report = second.now_or_never().unwrap().into_report();
         assert_eq!(report.unacked(), 1);
         assert_eq!(
             report.running_members, [""; 0],
@@ -525,7 +525,7 @@ mod scheduling {
         wait_until(|| group.stats().counters.retried == 1);
         tokio::time::advance(secs(3600)).await;
         wait_until(|| group.lag().unwrap() == 0);
-        broker.close_async().await.into_result()?;
+        broker.close_async().await?;
         Ok(())
     }
 
@@ -535,7 +535,7 @@ mod scheduling {
             let broker = paused_broker();
             let config = GroupConfig::earliest().offset_store(MemoryOffsetStore::new());
             keyed_topic(&broker).group("g", config)?;
-            assert!(broker.close_async().await.store_errors.is_empty());
+            assert!(broker.close_async().await.report().store_errors.is_empty());
         }
         Ok(())
     }
@@ -575,7 +575,7 @@ mod scheduling {
                     .await
                     .unwrap();
                 thread.await.unwrap().unwrap();
-                assert!(broker.close_async().await.is_drained());
+                assert!(broker.close_async().await.report().is_drained());
             };
             finish_within(WATCHDOG, future::join(member, publish))
                 .await
@@ -615,7 +615,8 @@ mod stream {
                 order == DeliveryOrder::Partition && is_first && value > 2
             );
         });
-        let ((), report) = finish(future::join(process, broker.close_async())).await;
+        let ((), closed) = finish(future::join(process, broker.close_async())).await;
+        let report = closed.into_report();
         assert_eq!(report.groups[0].counters.acked, 8);
         delivered.into_inner()
     }
@@ -656,7 +657,8 @@ mod stream {
                 broker.drain_async(secs(60)).await.unwrap();
                 broker.close_async().await
             };
-            let ((), report) = finish(future::join(process, close)).await;
+            let ((), closed) = finish(future::join(process, close)).await;
+            let report = closed.into_report();
             assert_eq!(dead_letters(&group), [(2, 3, "Unsettled")]);
             assert_eq!(report.groups[0].counters.acked, 2);
         }
@@ -837,7 +839,8 @@ mod run {
                 Poll::Ready(Ok(()))
             })
         });
-        let (result, report) = finish(future::join(run, broker.close_async())).await;
+        let (result, closed) = finish(future::join(run, broker.close_async())).await;
+        let report = closed.into_report();
         result?;
         assert_eq!(dead_letters(&group), [(1, 3, "Panic"), (2, 3, "Panic")]);
         assert_eq!(report.groups[0].counters.acked, 1);
@@ -864,7 +867,8 @@ mod run {
                     }
                 });
             let start = Instant::now();
-            let (result, report) = finish(future::join(run, broker.close_async())).await;
+            let (result, closed) = finish(future::join(run, broker.close_async())).await;
+            let report = closed.into_report();
             result?;
             assert_eq!(dead_letters(&group), [(1, 3, "LeaseExpired")]);
             assert_eq!(
@@ -1086,7 +1090,7 @@ mod stages {
         for driver in ["stream", "run", "run with a plain topic"] {
             let broker = paused_broker();
             let groups = start_pipeline(&broker, driver);
-            assert!(finish(broker.close_async()).await.is_drained());
+            assert!(finish(broker.close_async()).await.report().is_drained());
             for counters in groups.map(|group| group.stats().counters) {
                 assert_eq!((counters.acked, counters.retried), (100, 0), "{driver}");
             }
@@ -1116,7 +1120,8 @@ mod stages {
                 .unwrap();
             };
             let start = Instant::now();
-            let (report, ()) = finish(future::join(broker.close_async(), forward)).await;
+            let (closed, ()) = finish(future::join(broker.close_async(), forward)).await;
+            let report = closed.into_report();
             assert_eq!((report.is_drained(), start.elapsed()), (is_acked, secs(1)));
         }
         Ok(())
@@ -1155,6 +1160,7 @@ mod stages {
             assert!(
                 !finish(broker.close_timeout_async(secs(35)))
                     .await
+                    .report()
                     .is_drained()
             );
             sleep(secs(100_000)).await;
@@ -1184,7 +1190,7 @@ mod stages {
         }))
         .await;
         assert!(
-            matches!(result, Err(ringlog::Error::Incomplete { unacked: 3 })),
+            matches!(result, Err(ringlog::Error::Incomplete { unacked: 3, .. })),
             "{result:?}"
         );
         assert_eq!((dead_letters(&group), group.lag().unwrap()), (vec![], 3));
@@ -1203,7 +1209,7 @@ mod stages {
                 broker.drain_async(Duration::MAX).await,
                 Err(ringlog::Error::TimedOut)
             ));
-            assert_eq!(broker.close_async().await.unacked(), 1);
+            assert_eq!(broker.close_async().await.report().unacked(), 1);
             Ok(())
         }))
         .await?;

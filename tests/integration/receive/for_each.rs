@@ -16,7 +16,9 @@ use ringlog::{
 
 use crate::support::fixtures::with_watchdog;
 use crate::support::local_backends::{BACKENDS, Backend};
-use crate::support::{CAPACITIES, ORDERS, TestResult, WATCHDOG, at, millis, secs, wait_until};
+use crate::support::{
+    CAPACITIES, CloseResultExt, ORDERS, TestResult, WATCHDOG, at, millis, secs, wait_until,
+};
 
 fn halting() -> GroupConfig<u64> {
     GroupConfig::earliest().halt_on_failure()
@@ -134,7 +136,7 @@ fn returns_when_a_close_has_drained_it() {
             let worker = thread::spawn(move || consumer.for_each(|_| Ok(())));
             topic.publish_batch(&mut (0..1000).collect())?;
 
-            broker.close_timeout(WATCHDOG).into_result()?;
+            broker.close_timeout(WATCHDOG)?;
             worker.join().unwrap()?;
             assert_eq!(group.stats().counters.acked, 1000);
         }
@@ -151,12 +153,12 @@ fn reports_the_records_that_a_close_or_a_deletion_has_left() -> TestResult {
 
     deleted.delete()?;
     paused.pause();
-    assert_eq!(simulator.broker().close().unacked(), 3);
+    assert_eq!(simulator.broker().close().report().unacked(), 3);
 
     for consumer in consumers {
         let result = consumer.for_each(|_| Ok(()));
         assert!(
-            matches!(result, Err(Error::Incomplete { unacked: 3 })),
+            matches!(result, Err(Error::Incomplete { unacked: 3, .. })),
             "{result:?}"
         );
     }
@@ -200,7 +202,7 @@ fn check_close_during_retry(
 
             let incomplete = match run_to_end(consumer) {
                 Ok(()) => None,
-                Err(Error::Incomplete { unacked }) => Some(unacked),
+                Err(Error::Incomplete { unacked, .. }) => Some(unacked),
                 Err(error) => panic!("{error}"),
             };
             assert_eq!(incomplete, expected, "driver {index} in {order:?} order");
@@ -212,7 +214,7 @@ fn check_close_during_retry(
 #[test]
 fn stored_backlog_is_no_error_after_a_close() -> TestResult {
     check_close_during_retry(GroupConfig::earliest(), None, |broker, _, _| {
-        broker.close().into_result()?;
+        broker.close()?;
         Ok(())
     })
 }
@@ -592,7 +594,7 @@ fn upstream_halt_ends_every_call_in_a_group() {
 
             let handled = workers.map(|worker| worker.join().unwrap().0);
             assert_eq!(handled.concat().len(), 100);
-            assert_eq!(broker.close().halts().count(), 2);
+            assert_eq!(broker.close().report().halts().count(), 2);
         }
         Ok(())
     });

@@ -222,7 +222,7 @@ fn consumer_is_closed_only_when_its_idle_partitions_are_finished() -> TestResult
     }
 
     receipt.ack()?;
-    assert!(close.now_or_never().unwrap().is_drained());
+    assert!(close.now_or_never().unwrap().report().is_drained());
     assert!(waker.take());
     assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Closed));
     Ok(())

@@ -156,7 +156,7 @@ fn idle_members_process_a_burst_in_parallel() {
                 topic.publish_batch(&mut vec![0, 1, 2, 3])?;
                 barrier.wait();
             }
-            assert_eq!(broker.close().groups[0].counters.acked, 20);
+            assert_eq!(broker.close().report().groups[0].counters.acked, 20);
             Ok(())
         });
     }
@@ -897,7 +897,7 @@ fn consumer_is_not_closed_while_another_can_still_return_a_record() {
         assert!(waker.poll(&mut a).is_pending());
         waker.take();
         held.ack()?;
-        assert!(close.now_or_never().unwrap().is_drained());
+        assert!(close.now_or_never().unwrap().report().is_drained());
         assert!(waker.take());
         assert_eq!(a.try_recv(1).unwrap_err(), RecvError::Closed);
         Ok(())

@@ -185,13 +185,13 @@ fn unknown_level_returns_value() -> TestResult {
     let (_, mut producer) = broker.create_single_producer("single", levels(&[2, 1]))?;
     let topic = broker.create_topic("t", levels(&[2, 1]))?;
     for result in [topic.publish(2000), producer.publish(2000)] {
-        assert_eq!(
+        assert!(matches!(
             result,
             Err(PublishError {
                 value: 2000,
-                kind: PartitionNotFound { partition: 2 }
+                kind: PartitionNotFound { partition: 2, .. }
             })
-        );
+        ));
     }
     let mut values = vec![1000, 2000, 0];
     assert!(topic.publish_batch(&mut values).is_err());

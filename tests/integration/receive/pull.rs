@@ -299,7 +299,7 @@ fn publish_wakes_every_group_and_a_commit_wakes_no_consumer() -> TestResult {
     assert_eq!(consume(&mut second), [0]);
     assert!(!wakers[0].take());
 
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
     assert!(wakers[0].take() && wakers[0].poll(&mut first).is_ready());
     Ok(())
 }

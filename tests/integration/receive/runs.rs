@@ -229,7 +229,7 @@ fn failure_in_a_run_affects_only_its_own_record() {
 fn close_that_times_out_reports_only_the_unfinished_records() {
     let stepper = Stepper::in_a_run();
 
-    let report = stepper.broker.close_timeout(secs(0));
+    let report = stepper.broker.close_timeout(secs(0)).into_report();
 
     assert_eq!(report.unacked(), CAPACITY - 10);
 }
@@ -283,7 +283,7 @@ fn pauses_that_race_with_runs_lose_and_repeat_no_record() -> TestResult {
         }
     });
 
-    let report = broker.close();
+    let report = broker.close().into_report();
     assert_eq!(*errors.lock().unwrap(), [0_u64; 0]);
     assert!(
         report

@@ -87,7 +87,7 @@ fn closed_consumers_are_skipped_until_all_are_closed() -> TestResult {
     second.publish(7)?;
     assert_eq!(select.ready(&mut [&mut a, &mut b]), Ok(1));
     assert_eq!(consume(&mut b), [7]);
-    broker.close().into_result()?;
+    broker.close()?;
     assert_eq!(select.ready(&mut [&mut a, &mut b]), Err(RecvError::Closed));
     Ok(())
 }

@@ -17,7 +17,8 @@ use ringlog::testing::Simulator;
 use ringlog::{Error, Failure, GroupConfig, RecvError, StartAt, Topic, TopicConfig};
 
 use crate::support::{
-    CAPACITIES, CountingWaker, TestResult, invalid_field, secs, threaded_broker, wait_until,
+    CAPACITIES, CloseResultExt, CountingWaker, TestResult, invalid_field, secs, threaded_broker,
+    wait_until,
 };
 
 /// A key and its value.
@@ -164,16 +165,16 @@ fn table_catches_up_when_every_partition_has() -> TestResult {
     let waker = Arc::new(CountingWaker::default());
     let task = Waker::from(waker.clone());
     let mut context = Context::from_waker(&task);
-    let mut caught_up = pin!(table.wait_until_loaded_async());
+    let mut loaded = pin!(table.wait_until_loaded_async());
 
     while table.len() < 2 {
-        assert!(caught_up.as_mut().poll(&mut context).is_pending());
+        assert!(loaded.as_mut().poll(&mut context).is_pending());
         waker.take();
         assert!(simulator.step());
     }
 
     assert!(waker.take());
-    assert!(matches!(caught_up.poll(&mut context), Poll::Ready(Ok(()))));
+    assert!(matches!(loaded.poll(&mut context), Poll::Ready(Ok(()))));
     Ok(())
 }
 
@@ -269,7 +270,7 @@ fn table_rebuilds_its_state_from_a_durable_topic() -> TestResult {
         for value in 0..100 {
             topic.publish((1 + (value + 2) % 3, value))?;
         }
-        assert!(simulator.broker().close().is_drained());
+        assert!(simulator.broker().close().report().is_drained());
         assert_eq!(contents(&table), expected);
     }
 
@@ -286,7 +287,7 @@ fn close_delivers_the_last_changes_and_ends_the_receiver() -> TestResult {
     let (table, mut changes) = Table::new(&topic, "table", by_key(10))?;
     topic.publish_batch(&mut vec![(0, 1), (0, 2)])?;
 
-    assert!(simulator.broker().close().is_drained());
+    assert!(simulator.broker().close().report().is_drained());
 
     assert_eq!(changes.try_recv()?, (0, (0, 2)));
     assert_eq!(changes.try_recv(), Err(RecvError::Closed));
@@ -329,7 +330,7 @@ fn task_is_woken_by_a_change_and_by_the_close() -> TestResult {
     assert_eq!(poll(), Poll::Ready(Ok((0, (0, 1)))));
 
     assert!(poll().is_pending());
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
     assert!(waker.take());
     assert_eq!(poll(), Poll::Ready(Err(RecvError::Closed)));
     Ok(())
@@ -568,7 +569,7 @@ mod threads {
                     publishers.spawn(move || publish(publisher));
                 }
             });
-            assert!(broker.close().is_drained());
+            assert!(broker.close().report().is_drained());
 
             let expected = ([last_version; KEYS as usize], RecvError::Closed);
             assert_eq!(receiver.join().unwrap(), expected);

@@ -152,7 +152,8 @@ fn call_that_hangs_in_key_order_holds_back_only_its_key() -> TestResult {
         assert_eq!(hanging.step(Ok(())), 20);
     });
 
-    broker.close().into_result()
+    broker.close()?;
+    Ok(())
 }
 
 #[test]
@@ -191,7 +192,7 @@ fn threads_handle_each_key_in_order_and_one_record_at_a_time() -> TestResult {
             }
             topic.finish();
         });
-        broker.close().into_result()?;
+        broker.close()?;
 
         for (handled, published) in handled.into_iter().zip(published) {
             assert_eq!(handled.into_inner().unwrap(), published, "{keys} keys");

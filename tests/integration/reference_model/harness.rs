@@ -32,9 +32,9 @@ use ringlog::error::SettleError;
 use ringlog::stats::{GroupStats, PartitionStats};
 use ringlog::testing::Simulator;
 use ringlog::{
-    Batch, Broker, Consumer, DeadLetter, DeliveryOrder, Error, Failure, Group, GroupConfig,
-    Position, Producer, PublishError, Receipt, Record, RecvError, RetryPolicy, StartAt,
-    Subscription, Topic, TopicConfig,
+    Batch, Broker, CloseError, Consumer, DeadLetter, DeliveryOrder, Error, Failure, Group,
+    GroupConfig, Position, Producer, PublishError, Receipt, Record, RecvError, RetryPolicy,
+    StartAt, Subscription, Topic, TopicConfig,
 };
 use self_cell::{MutBorrow, self_cell};
 
@@ -712,7 +712,7 @@ impl Harness {
 
     fn close(&mut self) {
         let broker = self.simulator.broker().clone();
-        let report = if self.is_async {
+        let result = if self.is_async {
             let close = async move { broker.close_timeout_async(ms(0)).await };
             tasks::complete(self.tasks.executor, close, |_| {
                 assert!(
@@ -724,6 +724,7 @@ impl Harness {
         } else {
             broker.close_timeout(ms(0))
         };
+        let report = result.unwrap_or_else(CloseError::into_report);
 
         assert!(report.groups.iter().all(GroupStats::is_consistent));
         assert!(report.store_errors.is_empty(), "{report}");

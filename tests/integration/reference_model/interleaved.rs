@@ -165,7 +165,8 @@ fn compare(members: usize, keys: u8, rng: &mut Rng) -> TestResult {
         }
     });
 
-    broker.close().into_result()
+    broker.close()?;
+    Ok(())
 }
 
 #[test]

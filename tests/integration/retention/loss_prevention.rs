@@ -11,7 +11,7 @@ use ringlog::{
     Broker, DeliveryOrder, Error, GroupConfig, Position, RetryPolicy, StartAt, TopicConfig,
 };
 
-use crate::support::{TestResult, WATCHDOG, each_order, keyed_topic};
+use crate::support::{CloseResultExt, TestResult, WATCHDOG, each_order, keyed_topic};
 
 #[test]
 fn default_retries_outlast_a_short_outage() -> TestResult {
@@ -121,7 +121,7 @@ fn close_reports_the_backlog_of_a_dropped_consumer() -> TestResult {
     let consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
     topic.publish_batch(&mut (0..8_192).collect())?;
     drop(consumer);
-    let report = broker.close();
+    let report = broker.close().into_report();
     assert_eq!((report.is_drained(), report.unacked()), (false, 8_192));
     Ok(())
 }
@@ -261,7 +261,7 @@ fn stored_offset_of_an_earlier_log_skips_nothing() -> TestResult {
         let config = GroupConfig::new(StartAt::Committed).offset_store(store.clone());
         let group = topic.group("g", config)?;
         group.subscribe("m", |_| Ok(()))?;
-        broker.close_timeout(WATCHDOG).into_result()?;
+        broker.close_timeout(WATCHDOG)?;
         assert_eq!(group.stats().counters.acked, count);
         assert_eq!(store.offset(&OffsetKey::new("g", "t", 0)), count);
     }

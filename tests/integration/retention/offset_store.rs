@@ -123,7 +123,7 @@ fn store_error_is_reported_and_affects_nothing_else() -> TestResult {
     }
     store.fail_next_call();
     assert!(matches!(
-        broker.close().store_errors[..],
+        broker.close().report().store_errors[..],
         [Error::OffsetStore(_)]
     ));
     assert_eq!((store.offset("a"), store.offset("b")), (0, 3));
@@ -149,7 +149,7 @@ fn blocked_store_does_not_keep_close_from_returning() {
         let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
         store.group(&broker.create_topic("t", TopicConfig::new())?, "g")?;
         let barrier = store.block_next_call();
-        let closer = thread::spawn(move || broker.close_timeout(Duration::ZERO));
+        let closer = thread::spawn(move || broker.close_timeout(Duration::ZERO).into_report());
         barrier.wait();
         clock.wait_for_sleepers(1);
         clock.advance(millis(100));
@@ -178,7 +178,13 @@ fn store_that_closes_the_broker_does_not_wait_for_the_close_that_called_it() {
             Ok(())
         }));
 
-        assert!(broker.close_timeout(Duration::MAX).store_errors.is_empty());
+        assert!(
+            broker
+                .close_timeout(Duration::MAX)
+                .report()
+                .store_errors
+                .is_empty()
+        );
         assert_eq!(store.offset("g"), 1);
         Ok(())
     });
@@ -197,7 +203,7 @@ fn slow_save_does_not_replace_a_later_one() {
 
         topic.publish_batch(&mut vec![0, 1, 2])?;
         assert_eq!(consume(&mut consumer), [0, 1, 2]);
-        assert!(broker.close().store_errors.is_empty());
+        assert!(broker.close().report().store_errors.is_empty());
         barrier.wait();
         saver.join().unwrap()?;
         assert_eq!(store.offset("g"), 3);

@@ -639,7 +639,7 @@ fn close_reports_the_queued_and_the_dropped_records() {
             let (group, end) = (c.group(policy)?, 4 * c.capacity);
             let mut consumer = group.consumer("m")?;
             c.log.publish(0..end);
-            let report = c.f.close_now();
+            let report = c.f.close_now().into_report();
             assert_eq!(
                 (report.unacked(), report.groups[0].counters.dropped),
                 (c.n, end - c.n)

@@ -271,7 +271,7 @@ fn group_resumes_from_its_stored_offset() -> TestResult {
         consume(&mut topic.group("g", config)?.consumer("m")?),
         [5, 6, 7, 8]
     );
-    assert!(broker.close().store_errors.is_empty());
+    assert!(broker.close().report().store_errors.is_empty());
     assert_eq!(store.offset(&key), 4);
     Ok(())
 }
@@ -361,13 +361,13 @@ fn seek_that_only_discards_an_inherited_retry_is_stored() -> TestResult {
     topic.publish(7)?;
     topic.flush()?;
     group.consumer("m")?.try_recv(1)?.nack("down")?;
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     let (simulator, topic, group) = restart()?;
     topic.flush()?;
     assert_eq!(group.stats().partitions[0].waiting, 1);
     group.seek(0, StartAt::Earliest)?;
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     let (_simulator, _topic, group) = restart()?;
     assert_eq!(group.stats().partitions[0].waiting, 0);

@@ -72,6 +72,7 @@ fn async_drain_and_close_wait_for_the_last_retry_of_every_driver() {
         let broker = f.simulator.broker().clone();
         assert!(
             f.complete(async move { broker.close_async().await })
+                .report()
                 .is_drained()
         );
         assert_eq!(member.calls(), [(0, 1), (0, 2), (1, 1), (1, 2)]);
@@ -99,7 +100,7 @@ fn waiting_consumer_of_a_paused_group_is_woken_and_closed_when_the_close_returns
     waker.take();
 
     simulator.advance(secs(1));
-    assert_eq!(close.now_or_never().unwrap().unacked(), 1);
+    assert_eq!(close.now_or_never().unwrap().report().unacked(), 1);
     assert!(waker.take());
     assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
     Ok(())
@@ -125,7 +126,7 @@ fn close_delivers_accepted_records_and_refuses_new_work() {
         topic.publish_batch(&mut (0..100).collect())?;
         assert_eq!(broker.state(), BrokerState::Running);
 
-        assert!(broker.close().is_drained());
+        assert!(broker.close().report().is_drained());
         assert_eq!(
             (recorder.len(), broker.state()),
             (100, BrokerState::Stopped)
@@ -173,7 +174,7 @@ fn close_stops_after_two_seconds_without_an_ack_and_reports_each_group() -> Test
 
     // The second call returns the same report without waiting again.
     for _ in 0..2 {
-        let report = simulator.broker().close();
+        let report = simulator.broker().close().into_report();
         let rows = report
             .groups
             .iter()
@@ -200,7 +201,13 @@ fn close_without_a_limit_waits_for_a_long_backoff() {
             .group("g", config)?
             .subscribe("m", FlakyHandler::new(1).handler())?;
         topic.publish(0)?;
-        assert!(simulator.broker().close_timeout(Duration::MAX).is_drained());
+        assert!(
+            simulator
+                .broker()
+                .close_timeout(Duration::MAX)
+                .report()
+                .is_drained()
+        );
         Ok(())
     });
 }
@@ -215,7 +222,7 @@ fn consumer_reads_its_backlog_after_close() {
             .group("g", GroupConfig::earliest().order(order))?
             .consumer("m")?;
         topic.publish_batch(&mut vec![0, 1])?;
-        assert_eq!(simulator.broker().close().unacked(), 2);
+        assert_eq!(simulator.broker().close().report().unacked(), 2);
         assert_eq!(consume(&mut consumer), [0, 1]);
         assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
         Ok(())
@@ -258,7 +265,7 @@ fn dead_letter_hook_of_a_consumer_publishes_during_close() -> TestResult {
 fn drain_or_close_in_a_dead_letter_hook_does_not_wait_for_its_record() {
     let calls: [fn(&Broker) -> bool; 2] = [
         |broker| broker.drain(secs(60)).is_ok(),
-        |broker| broker.close().is_drained(),
+        |broker| broker.close().report().is_drained(),
     ];
 
     for call in calls {
@@ -296,7 +303,7 @@ fn close_in_a_dead_letter_hook_does_not_wait_for_a_close_that_waits_for_the_hook
         topic.publish(0)?;
 
         let own = broker.clone();
-        let first_close = std::thread::spawn(move || own.close());
+        let first_close = std::thread::spawn(move || own.close().into_report());
         wait_until(|| broker.state() == BrokerState::Draining);
         consumer
             .recv(1)?
@@ -321,7 +328,7 @@ fn close_report_names_every_loss() -> TestResult {
         .recv(1)?
         .nack(ringlog::Failure::reject("bad"))?;
     assert_eq!(
-        simulator.broker().close().to_string(),
+        simulator.broker().close().report().to_string(),
         "closed with 1 unacknowledged record\n\
          t/g: 0 acked, 1 dead-lettered, 1 evicted from the dead-letter queue, 1 unacked\n\
          t: 1 dropped from the log unacknowledged"
@@ -340,7 +347,7 @@ fn consumer_keeps_its_backlog_when_another_leaves_after_close() -> TestResult {
     let [mut first, mut second, mut third] = ["a", "b", "c"].map(|m| group.consumer(m).unwrap());
     let partition = group.stats().members[1].partitions[0];
     topic.publish_to(partition, 7)?;
-    assert_eq!(simulator.broker().close().unacked(), 1);
+    assert_eq!(simulator.broker().close().report().unacked(), 1);
 
     // A rebalance must not move the backlog to a consumer that has already received `Closed`.
     assert_eq!(first.try_recv(1).unwrap_err(), RecvError::Closed);
@@ -381,7 +388,7 @@ fn finished_partition_does_not_stop_its_member_during_close() -> TestResult {
             .is_pending()
     );
 
-    let report = broker.close();
+    let report = broker.close().into_report();
     assert!(sink.stats().partitions[1].end > 0);
     assert!(report.is_drained(), "{report:?}");
     Ok(())
@@ -403,7 +410,7 @@ fn drain_and_close_follow_a_record_that_handlers_pass_between_topics() -> TestRe
         }
         a.publish(20)?;
         assert!(if close {
-            broker.close().is_drained()
+            broker.close().report().is_drained()
         } else {
             broker.drain(secs(1)).is_ok()
         });
@@ -466,7 +473,7 @@ fn members_that_join_during_a_close_or_a_deletion_are_refused_or_stopped() {
                 let joiner = scope.spawn(|| (0..50).find_map(|name| join(name).err()));
                 wait_until(|| topic.group_names().len() > round / 2);
                 match round % 2 {
-                    0 => assert_eq!(broker.close().running_members, [""; 0]),
+                    0 => assert_eq!(broker.close().report().running_members, [""; 0]),
                     _ => broker.delete_topic("t").unwrap(),
                 }
                 assert!(matches!(joiner.join().unwrap(), None | Some(Error::Closed)));
@@ -492,7 +499,7 @@ fn close_that_times_out_reports_only_the_members_that_are_busy() -> TestResult {
     let group = topic.group("idle", GroupConfig::latest())?;
     group.subscribe(MemberConfig::new("m").executor(executor), |_| Ok(()))?;
 
-    let report = broker.close_timeout(Duration::ZERO);
+    let report = broker.close_timeout(Duration::ZERO).into_report();
     stuck.release();
     assert_eq!(report.running_members, ["t/stuck/m"]);
     Ok(())
@@ -513,7 +520,7 @@ fn close_that_times_out_reports_a_member_whose_filter_blocks() -> TestResult {
     topic.publish(1)?;
     barrier.wait();
 
-    let report = broker.close_timeout(Duration::ZERO);
+    let report = broker.close_timeout(Duration::ZERO).into_report();
     barrier.wait();
     assert_eq!(report.running_members, ["t/g/m"]);
     Ok(())

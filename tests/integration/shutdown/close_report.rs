@@ -16,7 +16,9 @@ use ringlog::{
 };
 
 use crate::support::local_backends::{Backend, each_backend_and_driver};
-use crate::support::{ORDERS, TestResult, at, dead_letter_ids, millis, problems, secs};
+use crate::support::{
+    CloseResultExt, ORDERS, TestResult, at, dead_letter_ids, millis, problems, secs,
+};
 
 fn simulated() -> Result<(Simulator, Topic<u64>), Error> {
     let simulator = Simulator::new(1);
@@ -35,7 +37,8 @@ fn handler_that_always_fails_makes_main_print_its_error() -> TestResult {
     topic.subscribe(|_| Err("the \"price\" is wrong".into()))?;
     topic.publish(1250)?;
 
-    let report = simulator.broker().close();
+    let result = simulator.broker().close();
+    let report = result.report();
     let last_failure = r#"last failed at offset 0 of partition 0: "the \"price\" is wrong""#;
     assert!(
         report
@@ -45,7 +48,14 @@ fn handler_that_always_fails_makes_main_print_its_error() -> TestResult {
     );
 
     // `main` prints an error with `Debug`.
-    let printed = format!("{:?}", report.into_result().unwrap_err());
+    let error = result.unwrap_err();
+    assert_eq!(
+        format!("{error:?}"),
+        format!("CloseError(t/s1 has 1 dead letter, and {last_failure})")
+    );
+    assert_eq!(error.to_string(), Error::from(error.clone()).to_string());
+
+    let printed = format!("{:?}", Error::from(error));
     assert_eq!(
         printed,
         format!("UncleanClose(t/s1 has 1 dead letter, and {last_failure})")
@@ -62,17 +72,18 @@ fn waiting_retry_is_an_error_with_its_cause_only_in_memory() {
         topic.publish_to(1, 7)?;
 
         let broker = fixture.simulator.broker().clone();
-        let report = fixture.complete(async move { broker.close_async().await });
-        assert_eq!(report.unacked(), 1);
+        let result = fixture.complete(async move { broker.close_async().await });
+        assert_eq!(result.report().unacked(), 1);
 
         if backend == Backend::Disk {
-            assert_eq!(report.last_errors, []);
-            return report.into_result();
+            assert_eq!(result.report().last_errors, []);
+            result?;
+            return Ok(());
         }
 
-        assert_eq!(report.last_errors[0].position, at(1, 0));
+        assert_eq!(result.report().last_errors[0].position, at(1, 0));
         assert_eq!(
-            problems(report),
+            problems(result),
             "events/g has 1 unacknowledged record, and last failed at offset 0 of partition 1: \
              \"the database is down\"; \
              the close has given up because of its `close_idle_timeout` of 2s"
@@ -89,11 +100,11 @@ fn dead_letter_is_an_error_only_in_memory() {
         topic.publish_to(0, 7)?;
 
         let broker = fixture.simulator.broker().clone();
-        let report = fixture.complete(async move { broker.close_async().await });
-        assert_eq!(report.groups[0].dead_letters, 1);
-        assert!(report.is_drained());
+        let result = fixture.complete(async move { broker.close_async().await });
+        assert_eq!(result.report().groups[0].dead_letters, 1);
+        assert!(result.report().is_drained());
 
-        assert_eq!(report.into_result().is_err(), backend == Backend::Memory);
+        assert_eq!(result.is_err(), backend == Backend::Memory);
         Ok(())
     });
 }
@@ -128,12 +139,12 @@ fn last_error_is_that_of_a_waiting_retry_or_else_of_the_newest_dead_letter() -> 
     topic.group("c", config())?.subscribe("m", |_| Ok(()))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
 
-    let report = simulator.broker().close();
-    let errors = report.last_errors.iter();
+    let result = simulator.broker().close();
+    let errors = result.report().last_errors.iter();
     let errors = Vec::from_iter(errors.map(|error| (&*error.group, &*error.error)));
     assert_eq!(errors, [("a", "2 is invalid"), ("b", "unavailable")]);
 
-    let problems = problems(report);
+    let problems = problems(result);
     assert!(
         problems.starts_with("t/a has 3 dead letters,"),
         "{problems}"
@@ -171,7 +182,8 @@ fn dead_letters_that_a_hook_or_an_operator_has_handled_are_no_error() -> TestRes
         1
     );
 
-    simulator.broker().close().into_result()
+    simulator.broker().close()?;
+    Ok(())
 }
 
 #[test]
@@ -181,7 +193,7 @@ fn records_that_a_chosen_rule_has_dropped_are_no_error() -> TestResult {
     let subscription = topic.subscribe_with_config(config, |_| Ok(()))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
 
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
     assert_eq!(subscription.stats().counters.dropped, 2);
     Ok(())
 }
@@ -197,8 +209,8 @@ fn backlog_of_a_durable_topic_is_an_error_if_its_group_is_not_stored() -> TestRe
     topic.publish(0)?;
     topic.publish_after(1, secs(3600))?;
 
-    let report = simulator.broker().close();
-    assert_eq!(problems(report), "t/temporary has 1 unacknowledged record");
+    let result = simulator.broker().close();
+    assert_eq!(problems(result), "t/temporary has 1 unacknowledged record");
     Ok(())
 }
 
@@ -213,11 +225,12 @@ fn backlog_of_an_undeclared_group_is_no_error() -> TestResult {
         .create_topic("t", Backend::Disk.config())?;
     topic.group("g", GroupConfig::earliest())?;
     topic.publish(0)?;
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
-    let report = open()?.broker().close();
-    assert_eq!(report.unacked(), 1);
-    report.into_result()
+    let result = open()?.broker().close();
+    assert_eq!(result.report().unacked(), 1);
+    result?;
+    Ok(())
 }
 
 #[test]
@@ -267,8 +280,8 @@ fn delayed_record_in_memory_is_an_error() -> TestResult {
     let (simulator, topic) = simulated()?;
     topic.publish_after(0, secs(3600))?;
 
-    let report = simulator.broker().close();
-    assert_eq!(problems(report), "t has not published 1 delayed record");
+    let result = simulator.broker().close();
+    assert_eq!(problems(result), "t has not published 1 delayed record");
     Ok(())
 }
 
@@ -306,9 +319,9 @@ fn close_that_has_not_finished_is_an_error() -> TestResult {
     assert!(first.as_mut().now_or_never().is_none());
     simulator.advance(millis(1));
 
-    let report = broker.close_timeout(Duration::ZERO);
+    let result = broker.close_timeout(Duration::ZERO);
     assert_eq!(
-        problems(report),
+        problems(result),
         "an earlier call is still closing the broker"
     );
     Ok(())
@@ -331,7 +344,7 @@ fn error_that_panics_when_it_is_formatted_does_not_end_the_close() -> TestResult
     topic.subscribe(|_| Err(Failure::reject(Unprintable)))?;
     topic.publish(0)?;
 
-    let report = simulator.broker().close();
+    let report = simulator.broker().close().into_report();
     assert_eq!(
         report.last_errors[0].error,
         "the error could not be formatted"
@@ -374,9 +387,14 @@ fn producer_that_a_panic_drops_is_an_error_unless_its_topic_has_ended() -> TestR
         panic!("row 50 is invalid");
     }));
 
-    let report = broker.close();
-    assert!(report.to_string().ends_with("of open has panicked"));
-    assert_eq!(problems(report), "the producer of open has panicked");
+    let result = broker.close();
+    assert!(
+        result
+            .report()
+            .to_string()
+            .ends_with("of open has panicked")
+    );
+    assert_eq!(problems(result), "the producer of open has panicked");
     Ok(())
 }
 
@@ -410,11 +428,11 @@ fn handler_that_is_still_flushing_is_an_error_unless_it_drops_records_or_gets_no
             Ok(())
         })?;
 
-        let report = broker.close_timeout(timeout);
+        let result = broker.close_timeout(timeout);
         if is_error {
-            assert!(problems(report).starts_with("t/g/m is still running;"));
+            assert!(problems(result).starts_with("t/g/m is still running;"));
         } else {
-            report.into_result()?;
+            result?;
         }
     }
     Ok(())
@@ -433,8 +451,9 @@ fn unread_display_is_no_error_and_leaves_another_handler_the_time_to_flush() -> 
     })?;
     topic.publish(0)?;
 
-    let report = simulator.broker().close();
-    assert_eq!(report.unacked(), 1);
+    let result = simulator.broker().close();
+    assert_eq!(result.report().unacked(), 1);
     assert_eq!(flushed.try_recv(), Ok(()));
-    report.into_result()
+    result?;
+    Ok(())
 }

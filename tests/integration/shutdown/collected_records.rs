@@ -45,14 +45,14 @@ fn ack_chunks(
 /// Closes a broker with paused time, and checks that it has drained without waiting for a timer.
 async fn close_at_once(broker: &Broker) {
     let start = Instant::now();
-    let report = broker.close_timeout_async(secs(60)).await;
+    let report = broker.close_timeout_async(secs(60)).await.into_report();
 
     assert!(report.is_drained(), "{report}");
     assert_eq!(start.elapsed(), Duration::ZERO);
 }
 
 /// Starts a close, and runs it until it waits.
-fn begin_close(broker: &Broker) -> impl Future<Output = ringlog::CloseReport> + Unpin {
+fn begin_close(broker: &Broker) -> impl Future<Output = CloseResult> + Unpin {
     let mut close = Box::pin(broker.close_timeout_async(secs(3600)));
     assert!(close.as_mut().now_or_never().is_none());
 
@@ -131,10 +131,11 @@ async fn stream_of_a_stage_ends_when_its_upstream_group_has_no_member() -> TestR
     upstream.try_recv(1)?.ack()?;
 
     let start = Instant::now();
-    let (report, ()) = tokio::join!(broker.close_timeout_async(secs(60)), async {
+    let (closed, ()) = tokio::join!(broker.close_timeout_async(secs(60)), async {
         sleep(secs(1)).await;
         drop(upstream);
     });
+    let report = closed.into_report();
 
     assert_eq!((task.await.unwrap(), report.unacked()), (1, 2));
     assert_eq!(start.elapsed(), secs(1));
@@ -172,7 +173,7 @@ fn members_are_closed_only_when_all_receipts_are_settled() -> TestResult {
     assert_eq!(holders[1].try_recv(1).unwrap_err(), RecvError::Empty);
 
     receipts.remove(0).ack()?;
-    close.now_or_never().unwrap().into_result()?;
+    close.now_or_never().unwrap()?;
     for member in holders.iter_mut().chain([&mut idle]) {
         assert_eq!(member.try_recv(1).unwrap_err(), RecvError::Closed);
     }
@@ -268,7 +269,7 @@ async fn close_waits_for_a_stream_whose_next_record_needs_a_slow_ack() -> TestRe
     );
     topic.publish_batch(&mut vec![7; 5])?;
 
-    let report = broker.close_timeout_async(secs(60)).await;
+    let report = broker.close_timeout_async(secs(60)).await.into_report();
     assert!(report.is_drained(), "{report}");
     Ok(())
 }
@@ -283,7 +284,7 @@ async fn partial_chunk_blocks_the_close_until_its_timeout() -> TestResult {
         topic.publish_batch(&mut (0..150).collect())?;
 
         let start = Instant::now();
-        let report = broker.close_timeout_async(secs(60)).await;
+        let report = broker.close_timeout_async(secs(60)).await.into_report();
         assert_eq!((start.elapsed(), report.unacked()), (secs(60), 50));
 
         // The stream then ends, so the last chunk is settled after all.
@@ -310,7 +311,7 @@ async fn chunk_that_can_never_fill_blocks_the_close_until_its_timeout() -> TestR
         topic.publish_batch(&mut vec![0, 1, 0])?;
 
         let start = Instant::now();
-        let report = broker.close_timeout_async(secs(60)).await;
+        let report = broker.close_timeout_async(secs(60)).await.into_report();
         assert_eq!((start.elapsed(), report.unacked()), (secs(60), 3));
 
         // The stream ends instead of waiting, so the chunk is settled after all.
@@ -343,16 +344,17 @@ async fn error_of_a_stream_that_outlasts_the_close_counts_only_undelivered_recor
         topic.publish_to(0, 0)?;
         let collected = [first.next().await.unwrap(), second.next().await.unwrap()];
 
-        let (report, ()) = tokio::join!(broker.close_timeout_async(secs(60)), async {
+        let (closed, ()) = tokio::join!(broker.close_timeout_async(secs(60)), async {
             let ends = tokio::join!(first.next(), second.next());
             assert!(matches!(ends, (None, None)));
         });
+        let report = closed.into_report();
 
         assert_eq!(report.unacked(), 3);
         collected.into_iter().try_for_each(Delivery::ack)?;
         for error in [first.error(), second.error()] {
             assert!(
-                matches!(error, Some(Error::Incomplete { unacked: 1 })),
+                matches!(error, Some(Error::Incomplete { unacked: 1, .. })),
                 "{error:?}"
             );
         }

@@ -14,8 +14,8 @@ use ringlog::{
 use crate::support::fixtures::with_watchdog;
 use crate::support::local_backends::{BACKENDS, Backend, each_backend_and_driver};
 use crate::support::{
-    CAPACITIES, CountingWaker, Driver, Fixture, ORDERS, TestResult, WATCHDOG, consume,
-    dead_letter_ids, each_order, millis, secs,
+    CAPACITIES, CloseResultExt, CountingWaker, Driver, Fixture, ORDERS, TestResult, WATCHDOG,
+    consume, dead_letter_ids, each_order, millis, secs,
 };
 
 fn retrying() -> GroupConfig<u64> {
@@ -72,7 +72,8 @@ fn members_get_their_backlog_with_retries_and_then_end() {
         fixture.advance(20);
         assert_eq!(group.stats().counters.acked, count);
         assert_members_ended(fixture, &group);
-        fixture.close_now().into_result()
+        fixture.close_now()?;
+        Ok(())
     });
 }
 
@@ -258,7 +259,7 @@ fn no_member_waits_for_a_halt_before_or_after_the_end() {
                 assert_eq!(downstream.values(), Vec::from_iter((0..count).step_by(2)));
                 assert_members_ended(fixture, &engine);
                 assert_members_ended(fixture, &stage);
-                assert_eq!(fixture.close_now().halts().count(), 1);
+                assert_eq!(fixture.close_now().report().halts().count(), 1);
                 Ok(())
             },
         );
@@ -338,7 +339,7 @@ fn halt_of_an_ephemeral_group_reaches_its_loop_and_the_report() -> TestResult {
             result => assert!(name == "recv" && result.is_ok(), "{name}: {result:?}"),
         }
 
-        let report = simulator.broker().close();
+        let report = simulator.broker().close().into_report();
         assert_eq!(report.halts().count(), 1, "{name}");
     }
     Ok(())
@@ -352,7 +353,7 @@ fn dead_letters_of_an_ephemeral_group_reach_the_report() -> TestResult {
         let (simulator, topic) = finished_topic()?;
         run_loop(topic.consumer(GroupConfig::earliest())?, reject)?;
 
-        let report = simulator.broker().close();
+        let report = simulator.broker().close().into_report();
         assert_eq!(report.groups[0].dead_letters, 3, "{name}");
     }
 
@@ -360,7 +361,10 @@ fn dead_letters_of_an_ephemeral_group_reach_the_report() -> TestResult {
     let subscription = topic.subscribe_with_config(GroupConfig::earliest(), reject)?;
     simulator.run_until_idle();
     assert_eq!(subscription.stats().members, []);
-    assert_eq!(simulator.broker().close().groups[0].dead_letters, 3);
+    assert_eq!(
+        simulator.broker().close().report().groups[0].dead_letters,
+        3
+    );
     Ok(())
 }
 
@@ -372,7 +376,7 @@ fn dead_letters_of_a_member_that_is_unsubscribed_after_the_end_reach_the_report(
 
     // The call stops the member before that has seen the end itself.
     subscription.unsubscribe(secs(1))?;
-    assert!(simulator.broker().close().into_result().is_err());
+    assert!(simulator.broker().close().is_err());
     Ok(())
 }
 
@@ -397,7 +401,7 @@ fn ephemeral_group_leaves_once_it_has_settled_what_a_close_has_left() -> TestRes
     let consumer = topic.consumer(GroupConfig::earliest())?;
     topic.publish(7)?;
     topic.finish();
-    assert!(!broker.close_timeout(millis(5)).is_drained());
+    assert!(!broker.close_timeout(millis(5)).report().is_drained());
 
     consumer.for_each(|_| Err(Failure::reject("invalid")))?;
 
@@ -462,7 +466,7 @@ fn refused_publish_fails_its_record_even_during_a_close() -> TestResult {
     group.subscribe("m", move |record| Ok(sink.publish(*record).map(drop)?))?;
     source.publish_batch(&mut vec![0, 1])?;
 
-    let report = broker.close();
+    let report = broker.close().into_report();
     assert_eq!(report.groups[0].counters.dead_lettered, 2, "{report}");
     Ok(())
 }
@@ -494,7 +498,7 @@ fn delayed_records_are_reported_and_never_published() -> TestResult {
     assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
 
     let before = simulator.now();
-    let report = simulator.broker().close();
+    let report = simulator.broker().close().into_report();
     assert_eq!(report.delayed, [("t".to_owned(), 1)]);
     assert_eq!(simulator.now(), before, "the close has nothing to wait for");
     Ok(())
@@ -583,7 +587,7 @@ fn durable_topic_accepts_records_again_after_a_restart() -> TestResult {
     topic.publish_after(2, secs(10))?;
     topic.finish();
     simulator.advance(secs(20));
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
 
     let (simulator, topic, group) = open()?;
     topic.publish(1)?;
@@ -614,7 +618,7 @@ fn push_member_that_ends_drops_its_producer_and_so_ends_the_next_topic() -> Test
             Ok(())
         })?;
         assert_eq!(received, [1, 2, 3]);
-        broker.close().into_result()?;
+        broker.close()?;
     }
     Ok(())
 }
@@ -655,6 +659,7 @@ fn pipeline_on_threads_ends_by_cascade() {
 
         assert_eq!(engine.join().unwrap()?, (0..20_000).sum::<u64>());
         assert!(received.iter().eq(0..20_000));
-        broker.close_timeout(WATCHDOG).into_result()
+        broker.close_timeout(WATCHDOG)?;
+        Ok(())
     });
 }

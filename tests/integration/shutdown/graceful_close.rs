@@ -17,7 +17,7 @@ use ringlog::{
 use crate::support::fixtures::{HandleOwner, with_watchdog};
 use crate::support::local_backends::{BACKENDS, Backend, each_backend_and_driver};
 use crate::support::tasks::{LOCAL_POOL, Tasks};
-use crate::support::{ORDERS, TestResult, WATCHDOG, millis, secs, wait_until};
+use crate::support::{CloseResultExt, ORDERS, TestResult, WATCHDOG, millis, secs, wait_until};
 
 /// Begins a close, and only then starts `workers` as tasks. Returns the report.
 fn close_with_tasks<F>(simulator: &Simulator, workers: impl IntoIterator<Item = F>) -> CloseReport
@@ -29,8 +29,8 @@ where
     let _running = Vec::from_iter(workers.into_iter().map(|worker| tasks.spawn(worker)));
 
     loop {
-        if let Some(report) = close.as_mut().now_or_never() {
-            return report;
+        if let Some(result) = close.as_mut().now_or_never() {
+            return result.into_report();
         }
 
         while simulator.step() | tasks.step() {}
@@ -169,8 +169,8 @@ fn close_while_processing(
     running.into_iter().for_each(finish);
 
     loop {
-        if let Some(report) = close.as_mut().now_or_never() {
-            return report;
+        if let Some(result) = close.as_mut().now_or_never() {
+            return result.into_report();
         }
         simulator.advance(millis(1));
     }
@@ -249,7 +249,9 @@ fn close_waits_for_postponed_records_only_in_memory() {
         });
 
         let closing = fixture.simulator.broker().clone();
-        let report = fixture.complete(async move { closing.close_timeout_async(secs(60)).await });
+        let report = fixture
+            .complete(async move { closing.close_timeout_async(secs(60)).await })
+            .into_report();
 
         let expected = match backend {
             Backend::Memory => 100,
@@ -269,7 +271,7 @@ fn record_that_is_always_postponed_uses_the_whole_timeout() -> TestResult {
     jobs.subscribe(|_| Err(Failure::postpone(secs(1))))?;
     jobs.publish(0)?;
 
-    let report = simulator.broker().close_timeout(secs(60));
+    let report = simulator.broker().close_timeout(secs(60)).into_report();
     assert_eq!(report.unacked(), 1);
     assert_eq!(Duration::from_nanos(simulator.now().as_nanos()), secs(60));
     Ok(())
@@ -293,7 +295,7 @@ fn close_waits_for_receipts_that_other_threads_settle() {
         });
 
         let closing = broker.clone();
-        let closer = thread::spawn(move || closing.close_timeout(WATCHDOG));
+        let closer = thread::spawn(move || closing.close_timeout(WATCHDOG).into_report());
         wait_until(|| broker.state() == BrokerState::Draining);
 
         // The dispatcher is still there for the retry.

@@ -11,14 +11,13 @@ use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
 use ringlog::{
-    Broker, CloseReport, Consumer, Error, Failure, Group, GroupConfig, Overflow, RetryPolicy,
-    Topic, TopicConfig,
+    Broker, Consumer, Error, Failure, Group, GroupConfig, Overflow, RetryPolicy, Topic, TopicConfig,
 };
 
 use crate::support::local_backends::Backend;
 use crate::support::{
-    CAPACITIES, CountingWaker, TestResult, dead_letter_ids, each_driver_and_order, each_order,
-    millis, problems, secs,
+    CAPACITIES, CloseResult, CloseResultExt, CountingWaker, TestResult, dead_letter_ids,
+    each_driver_and_order, each_order, millis, problems, secs,
 };
 
 /// The time that one record takes. The default period has four of these.
@@ -69,7 +68,7 @@ impl Backlog {
     }
 
     /// Closes the broker while a consumer acknowledges one record in each tick.
-    fn close_while_reading(&self) -> Result<CloseReport, Error> {
+    fn close_while_reading(&self) -> Result<CloseResult, Error> {
         let mut consumer = self.group.consumer("m")?;
 
         Ok(close_with(&self.simulator, || ack_one(&mut consumer)))
@@ -85,14 +84,14 @@ fn elapsed(simulator: &Simulator) -> Duration {
 }
 
 /// Closes the broker, and calls `work` once in each tick until the close returns.
-fn close_with(simulator: &Simulator, mut work: impl FnMut()) -> CloseReport {
+fn close_with(simulator: &Simulator, mut work: impl FnMut()) -> CloseResult {
     let mut close = pin!(simulator.broker().close_async());
 
     for _ in 0..10_000 {
         // The last steps of a close wait for tasks, but take no time.
         loop {
-            if let Some(report) = close.as_mut().now_or_never() {
-                return report;
+            if let Some(result) = close.as_mut().now_or_never() {
+                return result;
             }
             if !simulator.step() {
                 break;
@@ -117,7 +116,7 @@ fn close_finishes_the_long_backlog_of_a_handler() {
         let backlog = Backlog::new(Backend::Memory, GroupConfig::earliest().order(order))?;
         backlog.subscribe_slowly()?;
 
-        backlog.simulator.broker().close().into_result()?;
+        backlog.simulator.broker().close()?;
         assert_eq!(backlog.group.stats().counters.acked, 100);
         assert_eq!(backlog.elapsed(), 100 * TICK);
         Ok(())
@@ -140,7 +139,7 @@ fn acks_of_every_driver_extend_the_wait_to_later_retries() {
         });
         topic.publish_batch(&mut Vec::from_iter(0..10))?;
 
-        close_with(&fixture.simulator, || fixture.run()).into_result()?;
+        close_with(&fixture.simulator, || fixture.run())?;
         assert_eq!(group.stats().counters.acked, 10);
         Ok(())
     });
@@ -165,7 +164,7 @@ fn close_finishes_a_chain_in_which_each_topic_gets_more_records() -> TestResult 
         }
         let mut sink = group.consumer("m")?;
 
-        let report = close_with(&simulator, || {
+        let result = close_with(&simulator, || {
             ack_one(&mut sink);
 
             for (consumer, output) in &mut steps {
@@ -178,7 +177,7 @@ fn close_finishes_a_chain_in_which_each_topic_gets_more_records() -> TestResult 
             }
         });
 
-        report.into_result()?;
+        result?;
         assert_eq!(group.stats().counters.acked, 10 * copies.pow(3));
     }
     Ok(())
@@ -194,12 +193,12 @@ fn close_gives_up_one_whole_period_after_a_handler_gets_stuck() -> TestResult {
         Ok(())
     }));
 
-    let report = close_with(&backlog.simulator, || {
+    let result = close_with(&backlog.simulator, || {
         assert!(run.as_mut().now_or_never().is_none());
     });
     assert_eq!(backlog.elapsed(), secs(4));
     assert_eq!(
-        problems(report),
+        problems(result),
         format!("t/g has 90 unacknowledged records; {GAVE_UP}")
     );
     Ok(())
@@ -211,10 +210,10 @@ fn unread_consumer_is_reported_and_does_not_cut_another_group_short() -> TestRes
     let unread = backlog.topic.group("a", GroupConfig::earliest())?;
     let _consumer = unread.consumer("m")?;
 
-    let report = backlog.close_while_reading()?;
+    let result = backlog.close_while_reading()?;
     assert_eq!(backlog.elapsed(), 100 * TICK + secs(2));
     assert_eq!(
-        problems(report),
+        problems(result),
         format!("t/a has 100 unacknowledged records; {GAVE_UP}")
     );
     Ok(())
@@ -225,10 +224,10 @@ fn paused_group_gets_one_period() -> TestResult {
     let backlog = Backlog::in_memory()?;
     backlog.group.pause();
 
-    let report = backlog.close_while_reading()?;
+    let result = backlog.close_while_reading()?;
     assert_eq!(backlog.elapsed(), secs(2));
     assert_eq!(
-        problems(report),
+        problems(result),
         format!("t/g has 100 unacknowledged records; {GAVE_UP}")
     );
     Ok(())
@@ -283,10 +282,10 @@ fn slow_lossy_reader_gets_one_period_and_causes_no_error() -> TestResult {
     for overflow in [Overflow::DropOldest(50), Overflow::DropNewest(50)] {
         let backlog = Backlog::new(Backend::Memory, GroupConfig::latest().overflow(overflow))?;
 
-        let report = backlog.close_while_reading()?;
+        let result = backlog.close_while_reading()?;
         assert_eq!(backlog.elapsed(), secs(2));
-        assert_eq!(report.unacked(), 46);
-        report.into_result()?;
+        assert_eq!(result.report().unacked(), 46);
+        result?;
     }
     Ok(())
 }
@@ -295,20 +294,21 @@ fn slow_lossy_reader_gets_one_period_and_causes_no_error() -> TestResult {
 fn stored_backlog_gets_one_period_and_causes_no_error() -> TestResult {
     let backlog = Backlog::new(Backend::Disk, GroupConfig::earliest())?;
 
-    let report = backlog.close_while_reading()?;
+    let result = backlog.close_while_reading()?;
     assert_eq!(backlog.elapsed(), secs(2));
-    assert_eq!(report.unacked(), 96);
-    report.into_result()
+    assert_eq!(result.report().unacked(), 96);
+    result?;
+    Ok(())
 }
 
 #[test]
 fn unstored_replay_of_a_durable_topic_gets_one_period_and_is_reported() -> TestResult {
     let backlog = Backlog::new(Backend::Disk, GroupConfig::earliest().ephemeral())?;
 
-    let report = backlog.close_while_reading()?;
+    let result = backlog.close_while_reading()?;
     assert_eq!(backlog.elapsed(), secs(2));
     assert_eq!(
-        problems(report),
+        problems(result),
         format!("t/g has 96 unacknowledged records; {GAVE_UP}")
     );
     Ok(())
@@ -339,7 +339,7 @@ fn longer_idle_timeout_waits_for_a_late_retry() -> TestResult {
     })?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
 
-    simulator.broker().close().into_result()?;
+    simulator.broker().close()?;
     assert_eq!(elapsed(&simulator), secs(27));
     Ok(())
 }
@@ -356,7 +356,8 @@ fn second_close_waits_for_as_long_as_the_first() -> TestResult {
         ack_one(&mut consumer);
         let _ = first.as_mut().now_or_never();
     });
-    second.into_result()
+    second?;
+    Ok(())
 }
 
 #[test]
@@ -425,7 +426,7 @@ fn close_finishes_a_backlog_of_redriven_records() {
         let backlog = redriven_backlog(GroupConfig::earliest().order(order))?;
         backlog.subscribe_slowly()?;
 
-        backlog.simulator.broker().close().into_result()?;
+        backlog.simulator.broker().close()?;
         assert_eq!(backlog.group.stats().dead_letters, 0);
         assert_eq!(backlog.elapsed(), 100 * TICK);
         Ok(())
@@ -452,7 +453,7 @@ fn close_finishes_what_a_stored_backlog_has_forwarded_to_memory() -> TestResult 
     let output = backlog.group.output(&results)?;
     let mut forwarder = backlog.group.consumer("m")?;
 
-    let report = close_with(&backlog.simulator, || {
+    let result = close_with(&backlog.simulator, || {
         ack_one(&mut sink);
 
         while let Ok(batch) = forwarder.try_recv(1) {
@@ -462,7 +463,7 @@ fn close_finishes_what_a_stored_backlog_has_forwarded_to_memory() -> TestResult 
             batch.ack().unwrap();
         }
     });
-    report.into_result()?;
+    result?;
 
     let forwarded = backlog.group.stats().counters.acked;
     assert!(
@@ -484,13 +485,14 @@ fn idle_member_gets_a_period_to_stop_after_a_lossy_reader_has_used_one() -> Test
     let writer = backlog.topic.group("writer", GroupConfig::latest())?;
     writer.subscribe(MemberConfig::new("m").executor(executor), |_| Ok(()))?;
 
-    let report = close_with(&backlog.simulator, || {
+    let result = close_with(&backlog.simulator, || {
         if backlog.elapsed() == secs(3) {
             drop(tasks.try_recv());
         }
     });
-    assert_eq!(report.running_members, [""; 0]);
-    report.into_result()
+    assert_eq!(result.report().running_members, [""; 0]);
+    result?;
+    Ok(())
 }
 
 #[test]

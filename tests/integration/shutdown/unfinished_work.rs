@@ -15,7 +15,8 @@ use ringlog::{
 };
 
 use crate::support::{
-    Driver, ORDERS, TestResult, consume, each_driver_on, each_order, keyed_topic, secs,
+    CloseResultExt, Driver, ORDERS, TestResult, consume, each_driver_on, each_order, keyed_topic,
+    secs,
 };
 
 type Interruption = fn(&Broker, &Group<u64>);
@@ -34,7 +35,7 @@ const INTERRUPTIONS: [(&str, Interruption); 3] = [
 #[track_caller]
 fn unacked(result: Result<(), Error>) -> u64 {
     match result {
-        Err(Error::Incomplete { unacked }) => unacked,
+        Err(Error::Incomplete { unacked, .. }) => unacked,
         other => panic!("expected `Incomplete`, found {other:?}"),
     }
 }
@@ -284,13 +285,13 @@ fn close_that_finds_another_close_running_does_not_report_success() -> TestResul
     assert!(first.as_mut().now_or_never().is_none());
     consume(&mut consumer);
 
-    let second = broker.close_timeout(Duration::ZERO);
+    let second = broker.close_timeout(Duration::ZERO).into_report();
     assert!(!second.is_drained());
     assert!(
         second.to_string().starts_with("still closing with 0 "),
         "{second}"
     );
-    assert!(first.now_or_never().unwrap().is_drained());
+    assert!(first.now_or_never().unwrap().report().is_drained());
     Ok(())
 }
 
@@ -311,7 +312,7 @@ fn close_that_cannot_save_offsets_does_not_report_success() -> TestResult {
     let simulator = Simulator::new(0);
     keyed_topic(simulator.broker()).group("g", GroupConfig::earliest().offset_store(FullStore))?;
 
-    assert!(!simulator.broker().close().is_drained());
+    assert!(!simulator.broker().close().report().is_drained());
     Ok(())
 }
 

@@ -75,7 +75,8 @@ async fn pull_loop_with_an_output_finishes_its_backlog_during_a_close() -> TestR
 
         // The close is polled first, so it has begun before the first receive.
         let close = broker.close_timeout_async(secs(60));
-        let (report, result) = futures::join!(close, forward(&mut consumer, &output));
+        let (closed, result) = futures::join!(close, forward(&mut consumer, &output));
+        let report = closed.into_report();
         result?;
 
         assert!(report.is_drained(), "{report}");
@@ -99,7 +100,7 @@ async fn pull_loop_without_an_output_gets_closed_and_uses_no_attempt() -> TestRe
             source.publish_batch(&mut (0..10).collect())?;
 
             let close = broker.close_timeout_async(secs(60));
-            let (report, ()) = futures::join!(close, async move {
+            let (closed, ()) = futures::join!(close, async move {
                 let batch = consumer.recv_async(3).await.unwrap();
                 let error = target.publish_async(0).await.unwrap_err();
                 assert!(error.to_string().contains("`Group::output`"), "{error}");
@@ -107,6 +108,7 @@ async fn pull_loop_without_an_output_gets_closed_and_uses_no_attempt() -> TestRe
 
                 assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
             });
+            let report = closed.into_report();
 
             let counters = group.stats().counters;
             assert_eq!((counters.retried, counters.dead_lettered), (0, 0));
@@ -141,10 +143,11 @@ async fn report_counts_the_records_that_reach_an_ephemeral_group_after_its_consu
     source.publish(1)?;
 
     let close = broker.close_timeout_async(secs(60));
-    let (report, ()) = futures::join!(close, async move {
+    let (closed, ()) = futures::join!(close, async move {
         let refusal = source.try_publish(2).unwrap_err();
         consumer.try_recv(1).unwrap().nack(refusal).unwrap();
     });
+    let report = closed.into_report();
 
     assert_eq!(report.unacked(), 2, "{report}");
     Ok(())
@@ -180,7 +183,7 @@ async fn report_counts_the_records_that_reach_an_ephemeral_group_after_its_handl
     source.publish(1)?;
 
     // One record is in `full`, and two are in `target`.
-    let report = broker.close_timeout_async(secs(60)).await;
+    let report = broker.close_timeout_async(secs(60)).await.into_report();
     assert_eq!(report.unacked(), 3, "{report}");
     Ok(())
 }
@@ -244,7 +247,8 @@ async fn concurrent_calls_of_a_stream_keep_their_leases_through_an_output() -> T
         output.publish_async(*delivery.value()).await.unwrap();
         delivery.ack().unwrap();
     });
-    let (report, ()) = futures::join!(broker.close_timeout_async(secs(600)), forward);
+    let (closed, ()) = futures::join!(broker.close_timeout_async(secs(600)), forward);
+    let report = closed.into_report();
 
     assert!(report.is_drained(), "{report}");
     assert_eq!(sink.stats().counters.acked, 10);
@@ -286,7 +290,7 @@ fn pull_loop_can_feed_its_own_durable_topic_through_an_output() -> TestResult {
         batch.ack()?;
     }
 
-    let report = futures::executor::block_on(close);
+    let report = futures::executor::block_on(close).into_report();
     assert!(report.is_drained(), "{report}");
     Ok(())
 }

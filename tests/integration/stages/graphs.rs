@@ -281,6 +281,7 @@ fn close_drains_a_chain_in_any_name_order() -> TestResult {
     assert!(
         broker
             .close()
+            .report()
             .groups
             .iter()
             .all(|group| group.counters.acked == 1000)
@@ -298,7 +299,7 @@ fn close_ends_a_stage_whose_upstream_group_has_no_members() -> TestResult {
         .subscribe("m", |_| Ok(()))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
     first.commit(0, 0, 2)?;
-    let report = simulator.broker().close_timeout(secs(10));
+    let report = simulator.broker().close_timeout(secs(10)).into_report();
     assert_eq!(
         simulator.now().as_nanos(),
         0,
@@ -599,7 +600,7 @@ fn stress_diamond_sees_the_writes_of_its_upstream_stages() -> TestResult {
             }
         }
         (0..RECORDS).try_for_each(|_| topic.publish(Box::default()).map(drop))?;
-        assert!(broker.close().is_drained());
+        assert!(broker.close().report().is_drained());
         let counters = topic.find_group("join")?.stats().counters;
         assert_eq!(
             (counters.acked, counters.withheld),
@@ -712,6 +713,7 @@ fn deep_graph_of_diamonds_receives_and_closes() -> TestResult {
         simulator
             .broker()
             .close()
+            .report()
             .groups
             .iter()
             .all(|group| group.counters.acked == 2)

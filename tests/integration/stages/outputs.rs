@@ -14,7 +14,7 @@ use ringlog::{
 use ringlog::{Topic, TopicConfig};
 
 use crate::support::fixtures::{JoinableThreads, with_watchdog};
-use crate::support::{TestResult, WATCHDOG, each_order, wait_until};
+use crate::support::{CloseResultExt, TestResult, WATCHDOG, each_order, wait_until};
 
 /// Returns a group that dead-letters a record at its first failure.
 fn strict_group(topic: &Topic<u32>, order: DeliveryOrder) -> Result<Group<u32>, Error> {
@@ -102,7 +102,7 @@ fn full_output_uses_no_attempt() {
             .target
             .group("sink", GroupConfig::earliest())?
             .subscribe("m", recorder.handler())?;
-        assert!(stage.broker.close().is_drained());
+        assert!(stage.broker.close().report().is_drained());
         assert_eq!(recorder.payloads(), [0, 1]);
         Ok(())
     });
@@ -158,7 +158,14 @@ fn stop_releases_the_record_of_a_blocked_stage() {
 fn close_timeout_releases_the_record_of_a_blocked_stage() {
     each_order_with_watchdog(|order| {
         let stage = BlockedStage::new(order)?;
-        assert_eq!(stage.broker.close_timeout(Duration::ZERO).unacked(), 1);
+        assert_eq!(
+            stage
+                .broker
+                .close_timeout(Duration::ZERO)
+                .report()
+                .unacked(),
+            1
+        );
         stage.assert_released();
         Ok(())
     });
@@ -191,7 +198,7 @@ fn close_drains_a_push_pipeline_to_its_end() {
             })?;
         }
         source.publish_batch(&mut (0..100).collect())?;
-        assert!(broker.close_timeout(Duration::MAX).is_drained());
+        assert!(broker.close_timeout(Duration::MAX).report().is_drained());
         assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
         Ok(())
     });
@@ -207,7 +214,7 @@ fn close_drains_a_pull_pipeline_to_its_end() {
         let (mut consumer, output) = (group.consumer("m")?, group.output(&sink)?);
         source.publish_batch(&mut (0..100).collect())?;
         thread::scope(|scope| {
-            let close = scope.spawn(|| broker.close_timeout(Duration::MAX));
+            let close = scope.spawn(|| broker.close_timeout(Duration::MAX).into_report());
             wait_until(|| broker.state() == BrokerState::Draining);
             assert!(matches!(
                 sink.publish(0),
@@ -253,7 +260,7 @@ fn cycle_of_blocking_topics_is_refused() -> TestResult {
     );
     drop(a_to_b);
     let _b_to_a = connect(&b, &a)?;
-    assert!(broker.close().is_drained());
+    assert!(broker.close().report().is_drained());
     Ok(())
 }
 

@@ -21,7 +21,7 @@ use ringlog::{
 use ringlog::{StartAt, Topic, TopicConfig};
 
 use crate::support::fixtures::{JoinableThreads, LiveCounts, Tracked, with_watchdog};
-use crate::support::{TestResult, WATCHDOG};
+use crate::support::{CloseResultExt, TestResult, WATCHDOG};
 
 mod endings;
 mod overflow;
@@ -424,7 +424,7 @@ fn run(scenario: Scenario) -> TestResult {
         let publishes = Vec::from_iter(publishers.into_iter().flat_map(|p| p.join().unwrap()));
         // Consumers cannot rejoin once the broker is closing.
         broker.drain(Duration::MAX).unwrap();
-        assert!(broker.close_timeout(Duration::MAX).is_drained());
+        assert!(broker.close_timeout(Duration::MAX).report().is_drained());
         let pulled = Vec::from_iter(consumers.into_iter().flat_map(|c| c.join().unwrap()));
         Ok::<_, ringlog::Error>((publishes, pulled))
     })?;
@@ -707,7 +707,7 @@ fn close_delivers_every_record_that_a_racing_publish_accepted() {
                 while subscriptions[round % 2].stats().counters.acked < round as u64 % 20 {
                     thread::yield_now();
                 }
-                assert!(broker.close_timeout(Duration::MAX).is_drained());
+                assert!(broker.close_timeout(Duration::MAX).report().is_drained());
                 publishers.map(|publisher| publisher.join().unwrap() as u64)
             });
             assert_eq!(subscriptions.map(|s| s.stats().counters.acked), accepted);

@@ -6,6 +6,7 @@ use ringlog::Overflow::{self, Block, DropNewest, DropOldest};
 use ringlog::{DeliveryOrder, Error, Subscription};
 
 use super::*;
+use crate::support::CloseResultExt;
 
 /// The offset, the id and the gap of each record that a group has acknowledged.
 type History = Arc<Mutex<Vec<(u64, usize, u64)>>>;
@@ -109,7 +110,7 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
             (visitor, next_round) = (Some(subscription), ticks.load(Relaxed) + 60);
         }
         let publishes = Vec::from_iter(publishers.into_iter().flat_map(|p| p.join().unwrap()));
-        assert!(broker.close_timeout(Duration::MAX).is_drained());
+        assert!(broker.close_timeout(Duration::MAX).report().is_drained());
         Ok::<_, Error>(publishes)
     })?;
     threads.join();

@@ -17,14 +17,13 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use futures::StreamExt;
-use ringlog::CloseReport;
 use ringlog::PublishErrorKind::Full;
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Broker, Consumer, DeadLetter, DeadLetterId, DeliveryOrder, Error, Failure, Group, GroupConfig,
-    Position, Record, Subscription, Topic, TopicConfig,
+    Broker, CloseError, CloseReport, Consumer, DeadLetter, DeadLetterId, DeliveryOrder, Error,
+    Failure, Group, GroupConfig, Position, Record, Subscription, Topic, TopicConfig,
 };
 use tokio::runtime::{Builder, Runtime};
 
@@ -108,10 +107,29 @@ pub(crate) fn invalid_field<T>(result: Result<T, Error>) -> &'static str {
     }
 }
 
-/// Returns the message of the error that a report converts to.
+pub(crate) type CloseResult = Result<CloseReport, CloseError>;
+
+/// Access to the report of a close, whether or not that was clean.
+pub(crate) trait CloseResultExt {
+    fn report(&self) -> &CloseReport;
+
+    fn into_report(self) -> CloseReport;
+}
+
+impl CloseResultExt for CloseResult {
+    fn report(&self) -> &CloseReport {
+        self.as_ref().unwrap_or_else(CloseError::report)
+    }
+
+    fn into_report(self) -> CloseReport {
+        self.unwrap_or_else(CloseError::into_report)
+    }
+}
+
+/// Returns the problems of a close that must have failed.
 #[track_caller]
-pub(crate) fn problems(report: CloseReport) -> String {
-    match report.into_result() {
+pub(crate) fn problems(result: CloseResult) -> String {
+    match result.map_err(Error::from) {
         Err(Error::UncleanClose(problems)) => problems.to_string(),
         other => panic!("expected an unclean close, found {other:?}"),
     }
@@ -501,7 +519,7 @@ impl Fixture {
     }
 
     /// Closes the broker without waiting for its members.
-    pub(crate) fn close_now(&self) -> CloseReport {
+    pub(crate) fn close_now(&self) -> CloseResult {
         let broker = self.simulator.broker().clone();
         match self.driver.is_async() {
             true => self.complete(async move { broker.close_timeout_async(Duration::ZERO).await }),

@@ -18,7 +18,9 @@ use ringlog::{Broker, Error, Failure, Group, GroupConfig, PublishError, RetryPol
 use ringlog::{Subscription, TopicConfig};
 
 use crate::support::fixtures::{JoinableThreads, LiveCounts, Tracked, with_watchdog};
-use crate::support::{TestResult, WATCHDOG, dead_letter_ids, each_driver_and_order};
+use crate::support::{
+    CloseResultExt, TestResult, WATCHDOG, dead_letter_ids, each_driver_and_order,
+};
 use crate::support::{publish_slot, secs, wait_until};
 
 /// A payload or an error whose destructor panics.
@@ -171,7 +173,7 @@ fn payloads_that_panic_on_drop_are_dropped_once() -> TestResult {
             producer.publish(payload(20 + id))?;
         }
         multi.publish_batch(&mut (40..60).map(payload).collect())?;
-        assert!(simulator.broker().close().is_drained());
+        assert!(simulator.broker().close().report().is_drained());
         assert_eq!(subscriptions.map(|s| s.stats().counters.acked), [40, 20]);
         drop((simulator, multi, single, producer));
         counts.assert_all_dropped_once();
@@ -206,7 +208,7 @@ fn panicking_clone_and_hook_still_produce_a_dead_letter() -> TestResult {
     let group = topic.group("g", GroupConfig::earliest().on_dead_letter(|_| panic!()))?;
     group.subscribe("m", |_| Err(Failure::reject("failed")))?;
     topic.publish_batch(&mut vec![panicking(), panicking()])?;
-    assert!(simulator.broker().close().is_drained());
+    assert!(simulator.broker().close().report().is_drained());
     assert_eq!(
         Vec::from_iter(
             group
@@ -247,7 +249,7 @@ fn panicking_waker_harms_neither_the_publisher_nor_other_consumers() -> TestResu
     for consumer in &mut consumers {
         consumer.try_recv(1)?.ack()?;
     }
-    assert!(broker.close().is_drained());
+    assert!(broker.close().report().is_drained());
     Ok(())
 }
 
@@ -301,21 +303,17 @@ fn partitioner_that_returns_an_unknown_partition_fails_the_publish() -> TestResu
         Broker::new(),
         TopicConfig::new().partitions(2).partitioner(OutOfRange),
     );
-    let expected = Err(PublishError {
-        value: 7,
-        kind: PartitionNotFound { partition: 2 },
-    });
-    assert_eq!(
-        broker.create_topic("multi", config.clone())?.publish(7),
-        expected
-    );
-    assert_eq!(
-        broker
-            .create_single_producer("single", config)?
-            .1
-            .publish(7),
-        expected
-    );
+    let multi = broker.create_topic("multi", config.clone())?.publish(7);
+    let single = broker
+        .create_single_producer("single", config)?
+        .1
+        .publish(7);
+
+    for result in [multi, single] {
+        let error = result.unwrap_err();
+        assert_eq!(error.value, 7);
+        assert!(matches!(error.kind, PartitionNotFound { partition: 2, .. }));
+    }
     Ok(())
 }
 
@@ -366,7 +364,7 @@ fn panicking_store_is_reported_as_an_error() -> TestResult {
         "the offset store failed: the store panicked: the callback panicked"
     );
     assert!(matches!(
-        simulator.broker().close().store_errors[..],
+        simulator.broker().close().report().store_errors[..],
         [Error::OffsetStore(_)]
     ));
     Ok(())
@@ -467,7 +465,7 @@ fn every_kind_of_user_code_can_call_back_into_the_broker() {
             for _ in 0..5 {
                 topic.publish(CallOnDrop(callback("payload")))?;
             }
-            let report = simulator.broker().close();
+            let report = simulator.broker().close().into_report();
             assert!(report.is_drained() && report.store_errors.is_empty());
             assert_eq!(group.stats().counters.dead_lettered, 6);
 
@@ -583,9 +581,9 @@ fn acked_after_handler_calls(action: fn(Broker, Group<Tracked>, Subscription)) -
 #[test]
 fn handler_can_close_the_broker() {
     let acked = acked_after_handler_calls(|broker, _, _| {
-        assert_eq!(broker.close().running_members, ["t/a/m"]);
+        assert_eq!(broker.close().report().running_members, ["t/a/m"]);
         assert_eq!(
-            (broker.close().unacked(), broker.state()),
+            (broker.close().report().unacked(), broker.state()),
             (3, BrokerState::Stopped)
         );
     });

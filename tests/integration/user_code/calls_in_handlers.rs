@@ -501,13 +501,13 @@ fn handlers_that_unsubscribe_each_other_both_return() {
         // The handler that returns first has left the other one's record in flight.
         let first = results.recv().unwrap();
         assert!(
-            matches!(first, Err(Error::Incomplete { unacked: 1 })),
+            matches!(first, Err(Error::Incomplete { unacked: 1, .. })),
             "{first:?}"
         );
 
         let second = results.recv().unwrap();
         assert!(
-            matches!(second, Ok(()) | Err(Error::Incomplete { unacked: 1 })),
+            matches!(second, Ok(()) | Err(Error::Incomplete { unacked: 1, .. })),
             "{second:?}"
         );
         Ok(())
@@ -532,7 +532,7 @@ fn unsubscribe_in_a_handler_stops_another_member_without_waiting() -> TestResult
 
     let result = results.try_recv().unwrap();
     assert!(
-        matches!(result, Err(Error::Incomplete { unacked: 1 })),
+        matches!(result, Err(Error::Incomplete { unacked: 1, .. })),
         "{result:?}"
     );
     assert_eq!(simulator.now(), start);
@@ -556,7 +556,7 @@ fn close_in_a_handler_skips_its_group_and_its_stages_and_drains_the_others() -> 
         let late = other.clone();
         own.subscribe("m", move |_| {
             late.subscribe("m", |_| Ok(()))?;
-            Ok(sender.send(broker.close_timeout(Duration::MAX))?)
+            Ok(sender.send(broker.close_timeout(Duration::MAX).into_report())?)
         })?;
         topic.publish(0)?;
 
@@ -578,7 +578,8 @@ fn close_in_a_handler_waits_for_at_most_30_seconds() -> TestResult {
 
     let broker = simulator.broker().clone();
     let (sender, reports) = mpsc::channel();
-    topic.subscribe(move |_| Ok(sender.send(broker.close_timeout(Duration::MAX))?))?;
+    topic
+        .subscribe(move |_| Ok(sender.send(broker.close_timeout(Duration::MAX).into_report())?))?;
     topic.publish(0)?;
 
     let start = simulator.now();

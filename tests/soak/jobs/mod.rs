@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use ringlog::durable::StorageConfig;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Error, Position};
+use ringlog::{CloseError, Error, Position};
 use tempfile::TempDir;
 
 use self::archive::Archive;
@@ -211,7 +211,10 @@ impl Jobs {
 
         // The storage gets its own time after this, so the result does not depend on the load.
         let timeout = Duration::from_millis(round % 2 * 50);
-        let report = service.broker.close_timeout(timeout);
+        let report = service
+            .broker
+            .close_timeout(timeout)
+            .unwrap_or_else(CloseError::into_report);
         assert!(report.store_errors.is_empty(), "{report}");
     }
 
@@ -319,7 +322,11 @@ impl Workload for Jobs {
         });
 
         self.check_totals(&run.service, rounds);
-        let report = run.service.broker.close_timeout(WATCHDOG);
+        let report = run
+            .service
+            .broker
+            .close_timeout(WATCHDOG)
+            .unwrap_or_else(CloseError::into_report);
         assert!(report.is_drained(), "{report}");
         self.release(run);
     }

@@ -13,7 +13,7 @@ use std::{array, thread};
 
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::executor::Pool;
-use ringlog::{Broker, GroupConfig, RetryPolicy, Subscription, Topic, TopicConfig};
+use ringlog::{Broker, CloseError, GroupConfig, RetryPolicy, Subscription, Topic, TopicConfig};
 
 use self::checker::{Checker, Event, GroupKind, Totals, Trace};
 use self::checker::{KEYS_PER_PUBLISHER, LIVE_PAYLOADS, PUBLISHERS};
@@ -126,7 +126,10 @@ impl Workload for Members {
     }
 
     fn finish(mut self: Box<Self>, rounds: u64) {
-        let report = self.broker.close_timeout(WATCHDOG);
+        let report = self
+            .broker
+            .close_timeout(WATCHDOG)
+            .unwrap_or_else(CloseError::into_report);
         assert!(
             report.is_drained() && report.running_members.is_empty(),
             "{report}"

@@ -163,7 +163,7 @@ fn failure_of_the_storage_comes_first() {
     let program = Program::durable();
     let topic = program.topic("t", config().durable());
     publish(&topic, ["not a number"]);
-    program.broker.close().into_result().unwrap();
+    program.broker.close().unwrap();
 
     let broker = Broker::open(program.directory()).unwrap();
     let numbers = ringlog::TopicConfig::<u32>::new().durable();

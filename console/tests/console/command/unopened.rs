@@ -28,7 +28,7 @@ fn group_that_is_not_declared_is_listed_and_described() {
     let failure = Failure::reject("invalid");
     worker.recv(1).unwrap().nack(failure).unwrap();
     drop(worker);
-    broker.close().into_result().unwrap();
+    broker.close().unwrap();
 
     let (broker, jobs) = start();
     let policy = BearerTokens::new().grant(TOKEN, Permission::ALL);
@@ -60,7 +60,7 @@ fn group_that_is_not_declared_is_listed_and_described() {
     assert_eq!(groups["unopened"], json!([]));
 
     // A closed directory cannot be read.
-    broker.close().into_result().unwrap();
+    broker.close().unwrap();
     let listed = command("groups").succeeds();
     listed.prints("jobs new").notes("cannot be listed");
 }

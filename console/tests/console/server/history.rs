@@ -112,7 +112,7 @@ async fn further_group_has_no_history_until_one_of_1000_others_is_forgotten() {
 fn thread_ends_when_the_broker_is_closed_or_dropped() {
     let (broker, _jobs, _console, sample_after) = start();
     assert!(sample_after(INTERVAL));
-    broker.close().into_result().unwrap();
+    broker.close().unwrap();
     assert!(!sample_after(INTERVAL));
 
     let (broker, _jobs, _console, sample_after) = start();

@@ -111,7 +111,7 @@ async fn error_of_a_codec_needs_read_data() {
 
         let (broker, jobs, _) = start();
         jobs.publish_batch(&mut vec![1, 2]).unwrap();
-        broker.close().into_result().unwrap();
+        broker.close().unwrap();
 
         let (broker, _, workers) = start();
         let mut worker = workers.consumer("worker").unwrap();

@@ -8,6 +8,7 @@ use std::thread;
 use ringlog::time::Timestamp;
 
 use super::*;
+use crate::support::CloseResultExt;
 use crate::support::fixtures::{LiveCounts, Tracked, with_watchdog};
 
 /// A payload that calls a function with its id whenever it is cloned.
@@ -372,7 +373,7 @@ fn megabyte_payload_reaches_a_drop_newest_subscriber_on_a_library_thread() {
             })?;
             broker.drain(WATCHDOG).unwrap();
             topic.publish([16; 1 << 20])?;
-            assert!(broker.close().is_drained());
+            assert!(broker.close().report().is_drained());
             assert_eq!(Vec::from_iter(received), [0, 16]);
             assert!(
                 group.dead_letters(None, usize::MAX).unwrap()[0].payload() == Some(&[1; 1 << 20])

@@ -8,10 +8,11 @@ use ringlog::{DeliveryOrder, Error};
 
 use super::ledger::{Close, GroupLedger, Ledger, Outcome};
 use super::plan::{Feed, Id, Plan, group_name, key_of};
+use crate::support::CloseResultExt;
 
 /// Checks a round whose threads have all ended.
 pub(super) fn check_round(plan: &Plan, ledger: &Ledger, close: &Close, stats: &[GroupStats]) {
-    let result = close.report.clone().into_result();
+    let result = close.result.as_ref();
     let is_healthy = is_healthy(plan, ledger);
 
     for (group, stats) in GroupCheck::all(plan, ledger).zip(stats) {
@@ -39,7 +40,7 @@ pub(super) fn check_round(plan: &Plan, ledger: &Ledger, close: &Close, stats: &[
     let has_panicked = plan.feed == Feed::PanickingProducer;
     if has_panicked && plan.finish_at.is_none() && ledger.has_ended_before_close {
         assert!(result.is_err(), "the close hides the producer's panic");
-        assert_eq!(close.report.panicked_producers, ["t"]);
+        assert_eq!(close.result.report().panicked_producers, ["t"]);
     }
 
     let may_lose_dead_letter = GroupCheck::all(plan, ledger)

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use ringlog::{CloseReport, Error, Position};
+use ringlog::{Error, Position};
 
 use super::plan::Id;
+use crate::support::CloseResult;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ledger {
@@ -50,7 +51,7 @@ pub(super) struct Outcome {
 
 /// The result of the close, and the ledger just after it has returned.
 pub(super) struct Close {
-    pub(super) report: CloseReport,
+    pub(super) result: CloseResult,
     pub(super) ledger: Ledger,
 }
 

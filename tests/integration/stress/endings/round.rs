@@ -119,7 +119,8 @@ impl Round {
         for (consumer, handler) in consumers {
             consumer.for_each(|record| handler.handle(record))?;
         }
-        broker.close().into_result()
+        broker.close()?;
+        Ok(())
     }
 
     pub(super) fn stats(&self) -> Vec<GroupStats> {
@@ -209,14 +210,14 @@ impl Round {
     fn close(&self) -> Close {
         self.lock_ledger().is_closing = true;
 
-        let report = match self.plan.close_call {
+        let result = match self.plan.close_call {
             CloseCall::Blocking => self.broker.close(),
             CloseCall::Async => block_on(self.broker.close_async()),
             CloseCall::ZeroTimeout => self.broker.close_timeout(Duration::ZERO),
         };
 
         Close {
-            report,
+            result,
             ledger: self.ledger(),
         }
     }

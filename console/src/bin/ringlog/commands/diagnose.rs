@@ -208,6 +208,7 @@ fn examine_broker(overview: &Overview) -> Vec<Finding> {
         BrokerState::Running => None,
         BrokerState::Draining => Some("The broker is closing, and accepts no new records."),
         BrokerState::Stopped => Some("The broker is closed, although its program still runs."),
+        _ => Some("The broker is not running."),
     };
     findings.extend(state.map(|message| Finding::new(Kind::NotRunning, message)));
 
