@@ -249,7 +249,7 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     fn backlogs<'a>(&'a self, group: &'a GroupState, _: Waits<'a>) -> Operation<'a, Vec<Backlog>> {
         let mut backlogs = Vec::new();
         for partition in group.views() {
-            let stats = partition.partition_stats();
+            let stats = partition.stats();
             backlogs.push(Backlog {
                 offsets: stats.committed..stats.committed + stats.lag,
                 settled: RangeSet::new(),

@@ -68,7 +68,7 @@ pub(crate) async fn visit_partition<T: 'static>(
 /// Returns the end of the records of a partition that this process can read.
 fn readable_end(group: &GroupState, partition: u32) -> u64 {
     let log = group.partition(partition).log();
-    let end = group.partition(partition).partition_stats().end;
+    let end = group.partition(partition).stats().end;
 
     match log.external() {
         // The records beyond the high watermark have not been fetched from the server.

@@ -102,7 +102,7 @@ impl GroupState {
     }
 
     pub(crate) fn stats(&self) -> GroupStats {
-        let partitions: Vec<_> = self.views().map(|p| p.partition_stats()).collect();
+        let partitions: Vec<_> = self.views().map(|p| p.stats()).collect();
         let (dead_letters, dead_letters_evicted) = self.dead_letters.counts();
 
         let mut counters = Counters::default();
@@ -128,7 +128,7 @@ impl GroupState {
 }
 
 impl PartitionView<'_> {
-    pub(crate) fn partition_stats(self) -> GroupPartitionStats {
+    pub(crate) fn stats(self) -> GroupPartitionStats {
         let end = self.trim();
         let now = self.group.runtime().clock.now();
 

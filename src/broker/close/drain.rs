@@ -153,7 +153,7 @@ impl Broker {
             let is_removed = !listed.contains(&Arc::as_ptr(group));
             for partition in group.views() {
                 if is_removed || self.is_ended_by_deletion_or_close(partition) {
-                    count += partition.partition_stats().unacked;
+                    count += partition.stats().unacked;
                 }
             }
         }

@@ -185,7 +185,7 @@ impl Subscription {
         // Count only now, because the handler's last call may have settled these records.
         let mut unacked = 0;
         for (view, end) in unfinished {
-            let stats = view.partition_stats();
+            let stats = view.stats();
             unacked += stats.unacked.min(end.saturating_sub(stats.committed));
         }
         Error::require_settled(unacked)?;
@@ -219,7 +219,7 @@ impl Subscription {
         group.seal_for_last_member(&self.member, &ends);
 
         // The group may have accepted later records before it was sealed.
-        let ends = group.views().map(|p| p.partition_stats().end).collect();
+        let ends = group.views().map(|p| p.stats().end).collect();
         self.member.unsubscribe_ends.get_or_init(|| ends)
     }
 

@@ -614,7 +614,7 @@ impl TopicState {
         let _ = write!(line, ", backlog {}/{}", stats.backlog, stats.capacity);
 
         for group in self.groups() {
-            let stats = group.partition(partition).partition_stats();
+            let stats = group.partition(partition).stats();
             let name = &group.name;
             let _ = write!(
                 line,

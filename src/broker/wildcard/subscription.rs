@@ -413,7 +413,7 @@ async fn delete_when_drained(
 fn until_drained(group: &Arc<GroupState>) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
     let mut conditions = Vec::new();
     for partition in group.views() {
-        let end = partition.partition_stats().end;
+        let end = partition.stats().end;
         let give_up =
             move || partition.blocking_error().is_some() || partition.will_never_deliver();
         conditions.push(partition.commit_condition(end, give_up));
