@@ -46,30 +46,39 @@ impl<S: AsMut<Window>> StateLock<S> {
     }
 
     /// Locks without folding, for an advance.
-    #[inline]
+    // Inlined for the same reason as `Cursor::try_advance`.
+    #[inline(always)]
     pub(super) fn lock_cache(&self) -> CacheGuard<'_, S> {
         // Retrying changes only the timing, and would multiply the executions of a model.
         if cfg!(ringlog_loom) {
             return CacheGuard(self.0.lock());
         }
 
-        CacheGuard(self.0.try_lock().unwrap_or_else(|| self.lock_contended()))
-    }
+        if let Some(guard) = self.0.try_lock() {
+            return CacheGuard(guard);
+        }
 
-    /// Retries briefly before it sleeps. Another advance holds the lock for a few nanoseconds, but
-    /// once a member has slept on the mutex, both keep making system calls.
-    #[cold]
-    fn lock_contended(&self) -> MutexGuard<'_, Locked<S>> {
+        // Another advance holds the lock for a few nanoseconds. But once a member has slept on the
+        // mutex, both keep making system calls, so this retries briefly first.
         let backoff = Backoff::new();
-
-        while !backoff.is_completed() {
-            backoff.snooze();
+        while snooze(&backoff) {
             if let Some(guard) = self.0.try_lock() {
-                return guard;
+                return CacheGuard(guard);
             }
         }
-        self.0.lock()
+        CacheGuard(self.0.lock())
     }
+}
+
+/// Spins or yields once. Returns `false` if it is time to sleep instead.
+#[cold]
+fn snooze(backoff: &Backoff) -> bool {
+    if backoff.is_completed() {
+        return false;
+    }
+
+    backoff.snooze();
+    true
 }
 
 impl<'a, S: AsMut<Window>> CacheGuard<'a, S> {
