@@ -94,14 +94,14 @@ fn read_group(group: &Arc<GroupState>) -> GroupSnapshot {
     let stats = group.stats();
 
     let mut timestamps = Vec::new();
-    for (index, partition) in (0..).zip(&stats.partitions) {
-        let committed = group.partition(index).timestamp(partition.committed);
+    for (view, partition) in group.views().zip(&stats.partitions) {
+        let committed = view.timestamp(partition.committed);
 
         // Each call can read from the disk.
         let window_start = if partition.window_start == partition.committed {
             committed
         } else {
-            group.partition(index).timestamp(partition.window_start)
+            view.timestamp(partition.window_start)
         };
         timestamps.push(Timestamps {
             committed,

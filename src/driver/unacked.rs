@@ -7,7 +7,7 @@ use crate::delivery::source::UpstreamState;
 use crate::error::Error;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
-use crate::group::{DiskAccess, GroupState};
+use crate::group::{DiskAccess, GroupState, PartitionView};
 use crate::log::Read;
 use crate::position::Position;
 use crate::ring::Reader;
@@ -20,11 +20,12 @@ pub(crate) async fn visit_partition<T: 'static>(
     waits: Waits<'_>,
     visit: &mut impl FnMut(Record<'_, T>),
 ) -> Result<(), Error> {
-    let log = group.partition(partition).log();
-    let end = readable_end(group, partition);
+    let view = group.partition(partition);
+    let log = view.log();
+    let end = readable_end(view);
 
     // `visit` is user code, so this works on a copy of the progress instead of holding its lock.
-    let progress = group.partition(partition).cursor().inspect(Progress::clone);
+    let progress = view.cursor().inspect(Progress::clone);
 
     let mut borrow = Borrow {
         group,
@@ -66,9 +67,9 @@ pub(crate) async fn visit_partition<T: 'static>(
 }
 
 /// Returns the end of the records of a partition that this process can read.
-fn readable_end(group: &GroupState, partition: u32) -> u64 {
-    let log = group.partition(partition).log();
-    let end = group.partition(partition).stats().end;
+fn readable_end(view: PartitionView<'_>) -> u64 {
+    let log = view.log();
+    let end = view.stats().end;
 
     match log.external() {
         // The records beyond the high watermark have not been fetched from the server.

@@ -23,7 +23,7 @@ impl GroupState {
 }
 
 impl PartitionView<'_> {
-    /// Prepares the new records in the retry queue of a partition, and returns their number.
+    /// Prepares the new records in the retry queue of the partition, and returns their number.
     #[cold]
     pub(crate) fn prepare_arrivals(self) -> u64 {
         let arrivals = self.update(|progress| progress.window.take_arrivals());

@@ -200,7 +200,7 @@ impl PartitionView<'_> {
         self.group.membership.start_poll_deadlines(self.index);
     }
 
-    /// Delivers no postponed record of a partition from now on.
+    /// Delivers no postponed record of the partition from now on.
     pub(crate) fn hold_postponed(self) {
         self.update(|progress| progress.window.hold_postponed());
     }

@@ -91,8 +91,9 @@ impl GroupState {
         }
 
         // In these cases no publisher waits for the record's slot.
-        let overwrites = self.partition(0).log().config().when_full == WhenFull::OverwriteOldest;
-        if config.drops_records() || overwrites || self.partition(0).source().is_storage() {
+        let view = self.partition(0);
+        let overwrites = view.log().config().when_full == WhenFull::OverwriteOldest;
+        if config.drops_records() || overwrites || view.source().is_storage() {
             return None;
         }
 

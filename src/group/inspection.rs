@@ -22,7 +22,7 @@ impl GroupState {
 }
 
 impl PartitionView<'_> {
-    /// Returns the oldest record of a partition that a member has received and not settled.
+    /// Returns the oldest record of the partition that a member has received and not settled.
     pub(crate) fn oldest_in_flight(self) -> Option<InFlightRecord> {
         let (offset, failed_attempts, holder) = self.cursor().inspect(|progress| {
             let window = &progress.window;
@@ -39,13 +39,13 @@ impl PartitionView<'_> {
         })
     }
 
-    /// Returns `true` if the records in a partition's retry queue wait only for postponements.
+    /// Returns `true` if the records in the partition's retry queue wait only for postponements.
     pub(crate) fn has_only_postponements(self) -> bool {
         self.cursor()
             .inspect(|progress| progress.window.has_only_postponements())
     }
 
-    /// Returns the lowest redriven record of a partition that a member could receive now.
+    /// Returns the lowest redriven record of the partition that a member could receive now.
     pub(crate) fn first_due_redriven(self) -> Option<u64> {
         self.cursor()
             .inspect(|progress| progress.window.first_due_redriven())
@@ -59,8 +59,8 @@ impl PartitionView<'_> {
         queue.is_some_and(|queue| log.is_limited_by(queue)) || log.is_full_for(cursor.sequence())
     }
 
-    /// Returns up to `limit` of a partition's delayed keys, starting with the one that has the most
-    /// records. Each is given as its oldest record and the number of its records.
+    /// Returns up to `limit` of the partition's delayed keys, starting with the one that has the
+    /// most records. Each is given as its oldest record and the number of its records.
     pub(crate) fn delayed_keys(self, limit: usize) -> Vec<(Retry, u64)> {
         self.trim();
         let cursor = self.cursor();

@@ -9,7 +9,8 @@
 //! - [`partition`]: its cursor, its source and its [`filter`] in one partition.
 //! - [`membership`], [`idle_members`], [`dead_letters`] and [`offset_store`].
 //!
-//! Its operations are in a file for each concern:
+//! An operation on one partition is usually a method of [`PartitionView`]. The operations of both
+//! types are in a file for each concern:
 //!
 //! - [`create`] and [`lifecycle`]: from the group's start to its deletion.
 //! - [`records`]: filtering, loading and skipping the records that members are about to acquire.

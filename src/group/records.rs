@@ -35,11 +35,12 @@ impl GroupState {
         reader: &mut Reader,
         access: DiskAccess<'_>,
     ) -> Fetched {
-        if self.partition(partition).lend_retry_copy(offset, reader) {
+        let view = self.partition(partition);
+        if view.lend_retry_copy(offset, reader) {
             return Fetched::Records;
         }
 
-        access.fetch(self.partition(partition).source(), offset, reader)
+        access.fetch(view.source(), offset, reader)
     }
 
     fn has_retry_copies(&self) -> bool {
@@ -103,7 +104,7 @@ impl<'a> PartitionView<'a> {
         self.group.partitions[self.index as usize].filter.as_deref()
     }
 
-    /// If the group has a filter, applies it to the new records of a partition, and returns the
+    /// If the group has a filter, applies it to the new records of the partition, and returns the
     /// first offset that it has yet to filter, if there is one. It filters at most `budget`
     /// records, and subtracts their number.
     #[inline]
@@ -141,7 +142,7 @@ impl<'a> PartitionView<'a> {
         true
     }
 
-    /// Returns the start and the end of a partition's log. If the group is behind that start, the
+    /// Returns the start and the end of the partition's log. If the group is behind that start, the
     /// log's stats are updated first, so the caller may skip to it.
     pub(crate) fn log_bounds(self) -> (LogStart, u64) {
         let log = self.log();
@@ -168,7 +169,7 @@ impl<'a> PartitionView<'a> {
         (start, end)
     }
 
-    /// Skips the records that a partition's log has lost or that the overflow policy drops, and
+    /// Skips the records that the partition's log has lost or that the overflow policy drops, and
     /// returns the end of that log.
     pub(crate) fn trim(self) -> u64 {
         let (start, end) = self.log_bounds();
@@ -206,7 +207,7 @@ impl<'a> PartitionView<'a> {
         }
     }
 
-    /// Returns when the next record in a partition's log, or the next copy, becomes too old.
+    /// Returns when the next record in the partition's log, or the next copy, becomes too old.
     pub(super) fn next_expiry(self) -> Timestamp {
         let in_log = self.log().expire_now().until;
 

@@ -105,12 +105,13 @@ impl GroupState {
         redrive: &PreparedRedrive,
     ) -> Result<Result<(), RedriveRefusal>, Error> {
         let PreparedRedrive { partition, record } = redrive;
+        let view = self.partition(*partition);
         let id = id_of(&record.copy);
 
         // A record that the group has lost is settled, even if no member has noticed that yet.
-        self.partition(*partition).trim();
+        view.trim();
 
-        self.partition(*partition).update(|progress| {
+        view.update(|progress| {
             if !progress.window.accepts_redrives() {
                 return Err(Error::Closed);
             }
@@ -232,7 +233,7 @@ impl PartitionView<'_> {
         )
     }
 
-    /// Returns a condition for a wait. It holds when a partition has no redriven record, or the
+    /// Returns a condition for a wait. It holds when the partition has no redriven record, or the
     /// group is deleted, or `give_up` returns `true`.
     pub(crate) fn redrive_condition(
         self,

@@ -91,9 +91,10 @@ impl GroupState {
         operation: impl FnOnce(&mut Progress) -> R,
     ) -> Result<R, Error> {
         self.check_partition(partition)?;
-        self.partition(partition).trim();
+        let view = self.partition(partition);
+        view.trim();
 
-        self.partition(partition).update(|progress| {
+        view.update(|progress| {
             if progress.window.is_read_only() {
                 return Err(Error::Closed);
             }

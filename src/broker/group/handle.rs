@@ -1,7 +1,7 @@
 //! The handle of a group, which is the same on every backend.
 //!
 //! A method that may need I/O is a private async function that takes a [`Mode`] and calls the
-//! topic's backend. Its blocking form is here, and its async form is in `group_async`.
+//! topic's backend. Its blocking form is here, and its async form is in `asynchronous`.
 
 use std::fmt;
 use std::marker::PhantomData;

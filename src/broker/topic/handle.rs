@@ -141,8 +141,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
 
     /// Publishes a record and returns its position.
     ///
-    /// If the partition is full, this waits for as long as [`TopicConfig::block_when_full`] allows. A
-    /// [halt](crate::GroupConfig::halt_on_failure) can end that wait at once. A publish may drop
+    /// If the partition is full, this waits for as long as [`TopicConfig::block_when_full`] allows.
+    /// A [halt](crate::GroupConfig::halt_on_failure) can end that wait at once. A publish may drop
     /// the value of the old record whose slot it reuses.
     ///
     /// # Errors

@@ -392,8 +392,7 @@ async fn delete_when_drained(
         // A deleted group no longer reports its failure.
         for (_, group) in &drained {
             if failure.is_none() {
-                let mut partitions = group.partitions();
-                *failure = partitions.find_map(|p| group.partition(p).blocking_error());
+                *failure = group.views().find_map(|view| view.blocking_error());
             }
         }
 

@@ -1,7 +1,7 @@
 //! Delivering the records of dead letters again.
 //!
-//! A redriven record is an entry of the [retry queue](super::retry_queue), in every order. It has a copy
-//! from the start, and is delivered, retried and exhausted as any other entry is.
+//! A redriven record is an entry of the [retry queue](super::retry_queue), in every order. It has a
+//! copy from the start, and is delivered, retried and exhausted as any other entry is.
 //!
 //! It differs in two ways. Its ack and its dead letter are handled here, because they must not count
 //! the record again. Its delivery and its failure do not affect partition order.
