@@ -8,7 +8,7 @@
 // | File | Contents |
 // |---|---|
 // | `control` | `Error`, and the errors of receiving and settling |
-// | `publish`, `confirm` | `PublishError` and `ConfirmError`, which return the value |
+// | `publish`, `confirm` | `PublishError` and `ConfirmError`, which `tests/integration/publish` tests |
 // | `storage` | `StorageError`, from a disk or a server |
 // | `failure` | `Failure`, which a handler returns |
 // | `refusal` | The sources by which a failure shows that its record is not to blame |

@@ -143,7 +143,7 @@ impl PartitionView<'_> {
                     "group `{}` no longer knows which of the older records of {}/{partition} it \
                      has processed; if the stage needs them, seek that group back to offset \
                      {offset}, which makes it process every record from there again; otherwise \
-                     start a new stage at `Latest`, and seek it in that self.index no further back \
+                     start a new stage at `Latest`, and seek it in that partition no further back \
                      than offset {first_known}",
                     upstream.name, self.group.topic.name
                 );

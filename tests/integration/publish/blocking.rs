@@ -1,4 +1,4 @@
-//! Publishing: backpressure, batches and the single producer.
+//! Publishing: backpressure, batches, the single producer, and `PublishError`.
 
 use std::time::Duration;
 
