@@ -1,7 +1,7 @@
 //! Errors that most programs only pass on.
 //!
-//! [`Error`](crate::Error), [`PublishError`](crate::PublishError), [`RecvError`](crate::RecvError),
-//! [`CloseError`](crate::CloseError) and [`Failure`](crate::Failure) are in the crate's root.
+//! [`Error`], [`PublishError`], [`RecvError`], [`CloseError`](crate::CloseError) and [`Failure`] are
+//! in the crate's root.
 
 // This folder defines the errors of the whole library:
 //
