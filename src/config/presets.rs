@@ -32,6 +32,7 @@ pub use super::partitioner::{Crc32, JavaString, Sticky};
 ///
 /// let billing = orders.group("billing", handbook::group())?;
 /// assert_eq!(billing.lag()?, 1);
+/// billing.consumer("worker")?.recv(1)?.ack()?;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub mod handbook {

@@ -432,6 +432,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// let audit = events.group("audit", GroupConfig::latest())?;
     /// assert_eq!(audit.seek(0, StartAt::LastN(2))?, 1);
     /// assert_eq!(audit.lag()?, 2);
+    /// audit.consumer("reader")?.recv(2)?.ack()?;
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn seek(&self, partition: u32, to: StartAt) -> Result<u64, Error> {

@@ -72,6 +72,9 @@ use crate::wait::CancellationToken;
 ///     }
 /// });
 /// assert_eq!(audit.lag()?, 4);
+///
+/// audit.subscribe("printer", |event| Ok(println!("{event}")))?;
+/// broker.close()?;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub struct Topic<T> {
