@@ -393,7 +393,7 @@ impl Storage {
     }
 
     fn open(&self) -> Result<Broker, Error> {
-        // A close that waits in vain must be reported as a hang, instead of giving up.
+        // A close that makes no progress must be reported as a hang, instead of giving up.
         let config = BrokerConfig::new()
             .wait_strategy(WaitStrategy::Park)
             .close_idle_timeout(WATCHDOG * 10);
