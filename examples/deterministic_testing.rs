@@ -47,6 +47,9 @@ fn check(seed: u64) -> Result<Duration, Error> {
     let dead_letters = mailer.dead_letters(None, usize::MAX)?;
     assert_eq!(dead_letters.len(), 1);
     assert_eq!(dead_letters[0].payload().unwrap(), "invalid");
+
+    // The dead letter is only in memory, so the close reports it.
+    assert!(simulator.broker().close().is_err());
     Ok(dead_letters[0].failed_at().saturating_duration_since(start))
 }
 
