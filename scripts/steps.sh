@@ -148,7 +148,7 @@ run_tests() {
 run_ignored_model_tests() { run_tests reference_model:: "$@" -- --ignored; }
 
 # Usage: run_examples PROFILE
-# Runs every example except `cluster` and `service`, which need a server or a client.
+# Runs every example except those that need a server or a client.
 run_examples() {
     local path
     for path in examples/*.rs; do

@@ -1,7 +1,7 @@
 //! Starts and stops `nats-server` processes on the loopback interface.
 //!
-//! The `cluster` example, the JetStream tests and the benchmark share this file. Its functions
-//! block, and all but `try_start` panic if a server cannot be started.
+//! The `cluster` example shares this file with the tests and benchmarks that need a server. Its
+//! functions block, and all but `try_start` panic if a server cannot be started.
 
 // Each target that includes this file uses a part of it.
 #![allow(dead_code)]
