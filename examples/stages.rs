@@ -60,7 +60,9 @@ fn main() -> Result<(), Error> {
         if should_panic && trade.shares == 4321 {
             panic!("there is no price for {} shares", trade.shares);
         }
-        trade.cost.get_or_init(|| trade.shares * PRICE);
+
+        let cost = trade.shares * PRICE;
+        trade.cost.set(cost).or(Err("the slot was not reset"))?;
         Ok(())
     })?;
 

@@ -1,5 +1,7 @@
 //! Which operations allocate.
 
+use std::sync::Mutex;
+
 use super::*;
 
 const CAPACITY: u64 = 600;
@@ -374,6 +376,46 @@ fn single_producer_allocates_nothing_from_its_first_publish() {
         let before = ALLOCATIONS.get();
         (0..CAPACITY).for_each(|value| assert!(producer.publish(value).is_ok()));
         assert_eq!(ALLOCATIONS.get(), before);
+    });
+}
+
+#[test]
+fn stages_that_change_and_take_a_buffer_allocate_nothing() {
+    isolated(|| {
+        let broker = Broker::new();
+        let config = TopicConfig::<Mutex<Option<Vec<u64>>>>::new();
+        let config = config.capacity(CAPACITY as usize).factory(Mutex::default);
+        let (topic, mut feed) = broker.create_single_producer("t", config).unwrap();
+
+        let first = topic.group("first", GroupConfig::stage()).unwrap();
+        let mut changer = first.consumer("m").unwrap();
+        let mut taker = topic
+            .consumer(GroupConfig::stage().after(["first"]))
+            .unwrap();
+
+        let mut buffer = Some(vec![0]);
+        ringlog::executor::prepare_thread();
+        let before = ALLOCATIONS.get();
+
+        for _ in 0..5 * CAPACITY {
+            feed.publish(Mutex::new(buffer.take())).unwrap();
+
+            let batch = changer.recv(1).unwrap();
+            for record in &batch {
+                record.try_lock().unwrap().as_mut().unwrap()[0] += 1;
+            }
+            assert!(taker.try_recv(1).is_err());
+            batch.ack().unwrap();
+
+            let batch = taker.recv(1).unwrap();
+            for record in &batch {
+                buffer = record.try_lock().unwrap().take();
+            }
+            batch.ack().unwrap();
+        }
+
+        assert_eq!(ALLOCATIONS.get(), before);
+        assert_eq!(buffer, Some(vec![5 * CAPACITY]));
     });
 }
 
