@@ -10,7 +10,8 @@ use crate::time::Timestamp;
 ///
 /// Each value is stored once and shared by all groups; use `record.value().clone()` to keep it,
 /// because `record.clone()` copies only the borrow. A record dereferences to its value, and
-/// displays as that value.
+/// displays as that value. Its own methods, such as `offset`, `position` and `timestamp`, hide the
+/// value's methods of the same names, so call those through [`value`](Self::value).
 ///
 /// # Examples
 ///

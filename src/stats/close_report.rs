@@ -154,8 +154,11 @@ impl CloseReport {
 ///
 /// A close fails if there is:
 ///
-/// - an unsettled or [delayed](CloseReport::delayed) record that is not stored. A topic without
-///   groups has unsettled records only under [`Backlog`](crate::config::RetentionPolicy::Backlog);
+/// - an unsettled record that is not stored. A topic without groups has such records only under
+///   [`Backlog`](crate::config::RetentionPolicy::Backlog). Otherwise, records that are overwritten
+///   before the first group exists are only counted as dropped;
+/// - a [delayed](CloseReport::delayed) record that is not stored. A recurring job in memory always
+///   has one, so stop its member and call [`take_delayed`](crate::Topic::take_delayed) first;
 /// - a [halt](CloseReport::halts), an error of [storage](CloseReport::store_errors), or a close
 ///   that is still [in progress](CloseReport::in_progress);
 /// - a [running member](CloseReport::running_members) whose handler has not returned or is still
