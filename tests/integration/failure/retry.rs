@@ -310,3 +310,19 @@ fn simulator_reports_endless_immediate_retries() {
     topic.publish(7).unwrap();
     let _ = simulator.broker().close();
 }
+
+#[test]
+fn group_keeps_its_last_1024_dead_letters_by_default() {
+    each_driver(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let group = f.group(&topic, "g", GroupConfig::earliest())?;
+        f.join_with(&group, "m", |_| Err(Failure::reject("malformed")));
+
+        f.publish(&topic, 0..=1024);
+        f.run();
+
+        assert_eq!(dead_payloads(&group), Vec::from_iter(1..=1024));
+        assert_eq!(group.stats().dead_letters_evicted, 1);
+        Ok(())
+    });
+}
