@@ -15,7 +15,7 @@
 //! ```
 //!
 //! A worker acknowledges only what its last stage has finished. If it dies or halts, another one
-//! repeats the rest, so the stages must be idempotent. Here, whoever reads the journal or the output
+//! repeats the rest, so the stages must be idempotent. Here, a reader of the journal or the output
 //! can recognize a repeated trade by its number. `docs/guides/scaling-out.md` has the other limits.
 #![forbid(unsafe_code)]
 
@@ -32,7 +32,7 @@ use ringlog::{
     TopicConfig,
 };
 
-/// This is also the capacity of the stages' ring, so a publish to it never waits.
+/// The most trades in a batch. The stages' ring has this capacity, so a publish never waits.
 const BATCH_SIZE: usize = 256;
 const PRICE: u64 = 25;
 
@@ -73,7 +73,8 @@ fn publish(server: &str) -> Result<()> {
     let (broker, trades) = connect(server)?;
 
     let published = io::stdin().lines().try_for_each(|line| {
-        drop(trades.publish(parse(&line?)?)?);
+        let trade = parse(&line?)?;
+        let _confirmation = trades.publish(trade)?;
         Ok(())
     });
 
@@ -167,7 +168,7 @@ impl Stages {
             let cost = PRICE
                 .checked_mul(trade.shares)
                 .ok_or("the cost overflows")?;
-            trade.cost.set(cost).or(Err("the trade has a price"))?;
+            trade.cost.set(cost).or(Err("it has a price already"))?;
             Ok(())
         })?;
 

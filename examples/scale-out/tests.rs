@@ -19,9 +19,6 @@ use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::{AnyTopic, Broker, Group, GroupConfig, StartAt, TopicConfig};
 use tempfile::NamedTempFile;
 
-/// This exceeds the number of attempts that the remote group gives a record.
-const RESTARTS: usize = 7;
-
 #[test]
 fn other_worker_finishes_the_batch_of_a_killed_one() -> Result<()> {
     let cluster = Cluster::start()?;
@@ -68,6 +65,8 @@ fn other_worker_finishes_the_batch_of_a_halted_one() -> Result<()> {
 #[test]
 fn trade_that_always_halts_stops_each_worker_until_a_seek() -> Result<()> {
     const BAD: usize = 1300;
+    /// This exceeds the number of attempts that the remote group gives a record.
+    const RESTARTS: usize = 7;
 
     let cluster = Cluster::start()?;
     let mut trades = trades();

@@ -186,10 +186,10 @@ pub enum RetentionPolicy {
     /// A durable or remote topic keeps those records in storage. A durable one becomes full only at
     /// its `max_disk_bytes`.
     Backlog,
-    /// Drops each payload as soon as all groups have acknowledged it and no batch borrows it. A
-    /// slow handler can thus keep a batch of acknowledged payloads alive while the topic fills
-    /// again. Nothing can be replayed. While the topic has no groups, records are counted as
-    /// dropped.
+    /// Drops each payload as soon as all groups have acknowledged it and all earlier records, and no
+    /// batch borrows it. A slow handler can thus keep a batch of acknowledged payloads alive while
+    /// the topic fills again. Nothing can be replayed. While the topic has no groups, records are
+    /// counted as dropped.
     ///
     /// This makes each publish and each ack several times as expensive. In shared and key order, a
     /// per-record handler also fetches each record separately, unless it has a prefetch. A job of a
