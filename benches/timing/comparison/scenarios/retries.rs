@@ -80,5 +80,8 @@ fn run(setup: &Setup, order: DeliveryOrder, waiting: u64) -> Sample {
     let sample = stopwatch.stop(setup.records);
 
     assert_eq!(group.stats().unacked, waiting);
+
+    // Dropping the broker would report the waiting records on stderr.
+    group.delete().unwrap();
     sample
 }
