@@ -49,9 +49,11 @@ fn two_publishers_compete_for_the_slot_that_an_acquire_frees() {
         let (_group, mut consumer) = fixture.consumer_with("group", config(Block(1)));
         fixture.publish(0);
         let acquire = || uninterrupted(|| consume(consumer.try_recv(1).unwrap()));
+
+        // The publishers are alike, so the one preemption need only be tried in the first.
         let (first, second, _) = race3(
             || fixture.try_publish(1),
-            || fixture.try_publish(2),
+            || uninterrupted(|| fixture.try_publish(2)),
             acquire,
         );
         (first, second)
