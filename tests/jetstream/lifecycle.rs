@@ -1,7 +1,12 @@
-//! Remote topics beside local ones, and after a group is deleted.
+//! Remote topics beside local ones, after a group is deleted, and at a close.
 
+use std::time::Duration;
+
+use futures::StreamExt;
 use ringlog::stats::PartitionStatus;
-use ringlog::{Broker, Error, Failure, GroupConfig, TopicConfig};
+use ringlog::{
+    Broker, Consumer, DeliveryOrder, Error, Failure, GroupConfig, RetryPolicy, TopicConfig,
+};
 
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
@@ -209,5 +214,57 @@ fn close_reports_why_a_process_could_not_join() {
                 .starts_with("closed with 0 unacknowledged records and errors")
         );
         Ok(())
+    });
+}
+
+/// Closes the broker while a record waits for a retry. `run_to_end` must then succeed, and the next
+/// process must find that record.
+fn check_close_during_retry(run_to_end: impl AsyncFn(Consumer<Event>) -> Result<(), Error>) {
+    for order in [
+        DeliveryOrder::Partition,
+        DeliveryOrder::Key,
+        DeliveryOrder::Shared,
+    ] {
+        let server = Server::start();
+        let retry = RetryPolicy::fixed(2, Duration::from_secs(3600));
+        let config = GroupConfig::earliest().order(order).retry(retry);
+
+        run(async {
+            let broker = connect(&server.url(), settings("a")).await?;
+            let topic = open(&broker, keyed(1)).await?;
+            let group = topic.group_async("g", config.clone()).await?;
+            let mut consumer = group.consumer("m")?;
+            publish(&topic, 0..1).await?;
+            consumer.recv_async(1).await?.nack("unavailable")?;
+
+            broker.close_async().await?;
+            let result = run_to_end(consumer).await;
+            assert!(result.is_ok(), "{result:?} in {order:?} order");
+
+            let broker = connect(&server.url(), settings("b")).await?;
+            let topic = open(&broker, keyed(1)).await?;
+            let group = topic.group_async("g", config).await?;
+            assert_eq!(group.lag_async().await?, 1, "{order:?} order");
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn for_each_succeeds_if_a_close_leaves_a_remote_backlog() {
+    check_close_during_retry(async |consumer| consumer.for_each(|_| Ok(())));
+}
+
+#[test]
+fn run_succeeds_if_a_close_leaves_a_remote_backlog() {
+    check_close_during_retry(async |consumer| consumer.run(1, async |_| Ok(())).await);
+}
+
+#[test]
+fn stream_succeeds_if_a_close_leaves_a_remote_backlog() {
+    check_close_during_retry(async |consumer| {
+        let mut deliveries = consumer.into_stream();
+        assert!(deliveries.next().await.is_none());
+        deliveries.error().cloned().map_or(Ok(()), Err)
     });
 }
