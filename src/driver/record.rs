@@ -107,9 +107,10 @@ impl<'a, T> Record<'a, T> {
     ///     prices.publish(price)?;
     /// }
     ///
-    /// let batch = consumer.recv(1)?;
+    /// let batch = consumer.recv(2)?;
     /// let record = batch.iter().next().unwrap();
     /// assert_eq!((*record, record.gap()), (13, 3));
+    /// batch.ack()?;
     /// # Ok::<(), Error>(())
     /// ```
     #[doc(alias = "lagged")]

@@ -143,7 +143,10 @@ impl Failure {
     /// emails.publish("hello")?;
     ///
     /// consumer.recv(1)?.nack(Failure::postpone(Duration::from_millis(5)))?;
-    /// assert_eq!(consumer.recv(1)?.iter().next().unwrap().attempt(), 1);
+    ///
+    /// let again = consumer.recv(1)?;
+    /// assert_eq!(again.iter().next().unwrap().attempt(), 1);
+    /// again.ack()?;
     /// # Ok::<(), Error>(())
     /// ```
     #[doc(alias = "snooze", alias = "defer")]

@@ -471,7 +471,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// consumer.recv(1)?.ack()?;
     ///
     /// workers.seek_all(StartAt::Earliest)?;
-    /// assert_eq!(consumer.recv(1)?.offsets(), 0..1);
+    /// let again = consumer.recv(1)?;
+    /// assert_eq!(again.offsets(), 0..1);
+    /// again.ack()?;
     /// # Ok::<(), Error>(())
     /// ```
     #[doc(alias = "replay")]
@@ -887,6 +889,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// let diagnosis = billing.diagnose(0)?.to_string();
     /// assert_eq!(diagnosis, "offset 0, lag 2, member `worker`: the oldest record is in flight");
+    /// batch.ack()?;
+    /// # consumer.recv(1)?.ack()?;
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn diagnose(&self, partition: u32) -> Result<Diagnosis, Error> {
