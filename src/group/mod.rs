@@ -65,7 +65,7 @@ pub(crate) use idle_members::IdleMembers;
 #[cfg(feature = "admin")]
 pub(crate) use inspection::InFlightRecord;
 pub(crate) use loading::DiskAccess;
-pub(crate) use membership::{ClosePhase, Member, MemberKind, Worker, WorkerEnd};
+pub(crate) use membership::{ClosePhase, IfHalted, Member, MemberKind, Worker, WorkerEnd};
 pub(crate) use records::AfterMiss;
 pub(crate) use redrive::PreparedRedrive;
 pub(crate) use settings::{DescribeKey, HashKeys};

@@ -10,7 +10,7 @@ use crate::dead_letter::{DeadLetter, DeadLetterId};
 use crate::error::Error;
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::current::RunningHandler;
-use crate::group::{GroupState, Member};
+use crate::group::{GroupState, IfHalted, Member};
 use crate::stats::GroupStats;
 
 /// A handle to a push member.
@@ -283,7 +283,7 @@ impl Subscription {
         }
 
         // A member that has reached the end of its topic leaves a halted group behind.
-        self.group.retire_if_unused();
+        self.group.retire_if_unused(IfHalted::Close);
         Ok(())
     }
 }

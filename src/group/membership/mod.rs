@@ -25,7 +25,7 @@ mod polls;
 mod state;
 mod worker;
 
-pub(crate) use coordinator::{Membership, WorkerEnd};
+pub(crate) use coordinator::{IfHalted, Membership, WorkerEnd};
 pub(crate) use member::{Member, MemberKind};
 pub(crate) use polls::Polls;
 pub(crate) use state::ClosePhase;
