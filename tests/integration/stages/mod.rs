@@ -4,3 +4,4 @@ mod forwarding;
 mod graphs;
 mod outputs;
 mod retries;
+mod wakeups;
