@@ -132,7 +132,8 @@ pub(crate) enum Placement {
 pub(crate) struct Sample {
     /// The elapsed time for each record that was sent.
     pub(crate) time: f64,
-    /// The CPU time of the process for each record that was sent.
+    /// The CPU time for each record that was sent. It is that of the whole process, except with a
+    /// [slow journal](crate::slow_journal).
     pub(crate) cpu: f64,
     /// The fraction of the records that was not dropped.
     pub(crate) delivered: f64,
@@ -204,7 +205,7 @@ impl Setup {
     }
 
     /// Returns the number of records that precede the measured ones.
-    fn warm_up(&self) -> u64 {
+    pub(crate) fn warm_up(&self) -> u64 {
         // A ring allocates and first touches its memory during the first lap and a few more pages.
         let first_lap = self.capacity as u64 + 4096;
 
@@ -395,7 +396,8 @@ impl Setup {
         sample
     }
 
-    fn one_way(&self, queue: (impl Sender, impl Receiver), period: Duration) -> Sample {
+    /// Sends a record in each period, and measures its latency.
+    pub(crate) fn one_way(&self, queue: (impl Sender, impl Receiver), period: Duration) -> Sample {
         let (mut sender, receiver) = queue;
         let total = self.warm_up() + self.records;
 

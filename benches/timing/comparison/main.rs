@@ -19,6 +19,7 @@ mod pipeline;
 mod queues;
 mod scenario;
 mod scenarios;
+mod slow_journal;
 mod subscriptions;
 mod tasks;
 mod waiters;

@@ -16,8 +16,9 @@ use ringlog_benches::workload::Receive;
 use ringlog_benches::{Payload, WATCHDOG, payload};
 
 use crate::chain::{ChainSender, EarlierStage, Locked};
-use crate::handlers::{Handler, order_key, spin_for};
+use crate::handlers::{Handler, InOrder, order_key, spin_for};
 use crate::harness::{Receiver, Receivers, Sample, Sender, Setup};
+use crate::slow_journal;
 
 /// The type in which a queue carries a payload.
 pub(crate) trait Message: Clone + Send + Sync + 'static {
@@ -189,6 +190,60 @@ pub(crate) mod ringlog {
             }];
             let publisher = Publisher::new(producer, &members, broker);
             (vec![ChainSender::new(publisher, stages)], members)
+        })
+    }
+
+    /// Runs the pipeline with a [slow journal](crate::slow_journal).
+    pub(crate) fn slow_journal(setup: &Setup, period: Duration) -> Sample {
+        let (broker, config) = broker::<Payload>(setup, Options::PRODUCER);
+        let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
+
+        let journal = topic.group("journal", GroupConfig::stage()).unwrap();
+        let pricer = Member {
+            group: topic.group("pricer", GroupConfig::stage()).unwrap(),
+            config: MemberConfig::new("member"),
+            driver: Receive::Handler,
+        };
+        let after_both = GroupConfig::stage().after(["journal", "pricer"]);
+        let engine = topic.group("engine", after_both).unwrap();
+
+        let (output, journal_output) = mpsc::channel();
+        let mut state = CachePadded::new(Reporting {
+            handler: InOrder::default(),
+            output,
+        });
+        let subscription = journal.subscribe_batch("member", move |batch| {
+            let values = batch.iter().map(|record| *record.value());
+            slow_journal::write_batch(&mut state.handler, values);
+            Ok(())
+        });
+        subscription.unwrap();
+
+        let consumer = engine.consumer("member").unwrap();
+        let run_engine = move |handler: &mut InOrder| {
+            let result = consumer.for_each(|record| {
+                handler.handle(record.value());
+                Ok(())
+            });
+            result.unwrap();
+        };
+
+        let feed = Publisher {
+            handle: producer,
+            batch: Vec::new(),
+            groups: vec![engine],
+            _broker: broker,
+        };
+
+        thread::scope(|scope| {
+            let engine = scope.spawn(|| slow_journal::measure_engine(setup, run_engine));
+            let sample = setup.one_way((feed, pricer), period);
+
+            slow_journal::verify(setup, &journal_output.recv().unwrap());
+            Sample {
+                cpu: engine.join().unwrap(),
+                ..sample
+            }
         })
     }
 
@@ -757,6 +812,84 @@ pub(crate) mod crossbeam {
                 (vec![ChainSender::new(sender, stages)], vec![receiver])
             })
         })
+    }
+
+    /// Runs the pipeline with a [slow journal](crate::slow_journal), with a channel into and out of
+    /// both the journal and the pricer.
+    pub(crate) fn slow_journal(setup: &Setup, period: Duration) -> Sample {
+        let channel = || crossbeam_channel::bounded::<Payload>(setup.capacity);
+        let (to_journal, journal_input) = channel();
+        let (to_pricer, pricer_input) = channel();
+        let (journal_output, from_journal) = channel();
+        let (pricer_output, from_pricer) = channel();
+
+        let feed = Broadcast([to_pricer, to_journal]);
+        let pricer = Forwarding {
+            input: pricer_input,
+            output: pricer_output,
+        };
+
+        let run_journal = move || {
+            let mut journal = InOrder::default();
+            let mut batch = Vec::with_capacity(setup.capacity);
+
+            for first in &journal_input {
+                batch.push(first);
+                batch.extend(journal_input.try_iter());
+                slow_journal::write_batch(&mut journal, batch.iter().copied());
+
+                for value in batch.drain(..) {
+                    journal_output.send(value).unwrap();
+                }
+            }
+            slow_journal::verify(setup, &journal);
+        };
+
+        let run_engine = move |handler: &mut InOrder| {
+            for value in from_journal {
+                assert_eq!(from_pricer.recv(), Ok(value));
+                handler.handle(&value);
+            }
+        };
+
+        thread::scope(|scope| {
+            scope.spawn(run_journal);
+            let engine = scope.spawn(|| slow_journal::measure_engine(setup, run_engine));
+            let sample = setup.one_way((feed, pricer), period);
+
+            Sample {
+                cpu: engine.join().unwrap(),
+                ..sample
+            }
+        })
+    }
+
+    /// Sends each payload to both channels.
+    struct Broadcast([crossbeam_channel::Sender<Payload>; 2]);
+
+    impl Sender for Broadcast {
+        fn send(&mut self, value: Payload) {
+            for channel in &self.0 {
+                channel.send(value).unwrap();
+            }
+        }
+    }
+
+    /// A stage that passes each payload on after it has handled it.
+    struct Forwarding {
+        input: crossbeam_channel::Receiver<Payload>,
+        output: crossbeam_channel::Sender<Payload>,
+    }
+
+    impl Receiver for Forwarding {
+        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H::Output, u64) {
+            ready();
+            for value in self.input {
+                handler.handle(&value);
+                self.output.send(value).unwrap();
+            }
+            (handler.finish(), 0)
+        }
     }
 
     /// Keeps the order of each key by sending it to the same thread every time.

@@ -1,4 +1,5 @@
-//! [Chains](crate::chain) of stages, each on a thread that is not pinned.
+//! [Chains](crate::chain) of stages, and a pipeline with a [slow journal](crate::slow_journal).
+//! Each stage is on a thread that is not pinned.
 
 use std::time::Duration;
 
@@ -7,10 +8,16 @@ use super::disruptor::peers_on_shared_cores;
 use crate::harness::{Setup, Traffic};
 use crate::queues;
 use crate::scenario::Metric::{Cpu, Time};
-use crate::scenario::{Queue, Scenario, compare, scenario};
+use crate::scenario::{Comparison, Queue, Scenario, compare, scenario};
 
 pub(super) fn all() -> Vec<Scenario> {
-    vec![full_speed(), paced(3), paced(10)]
+    vec![
+        full_speed(),
+        paced(3, None),
+        paced(10, Some(1.3)),
+        slow_journal("50,000", Duration::from_micros(20), 15_000),
+        slow_journal("10,000", Duration::from_micros(100), 4_096),
+    ]
 }
 
 fn ringlog_and_channels(stages: u64) -> Vec<Queue> {
@@ -40,7 +47,7 @@ fn full_speed() -> Scenario {
 }
 
 /// At this rate, every stage is asleep when a record arrives.
-fn paced(stages: u64) -> Scenario {
+fn paced(stages: u64, latency_limit: Option<f64>) -> Scenario {
     scenario(
         format!("Single producer, {stages} stages at 500 records/s"),
         Setup {
@@ -49,6 +56,38 @@ fn paced(stages: u64) -> Scenario {
             ..UNPINNED
         },
         ringlog_and_channels(stages),
-        [compare(P50, CROSSBEAM), compare(Cpu, CROSSBEAM)],
+        [
+            Comparison {
+                limit: latency_limit,
+                ..compare(P50, CROSSBEAM)
+            },
+            compare(Cpu, CROSSBEAM),
+        ],
+    )
+}
+
+fn slow_journal(rate: &str, period: Duration, records: u64) -> Scenario {
+    let queues = [
+        Queue::new("ringlog", move |setup| {
+            queues::ringlog::slow_journal(setup, period)
+        }),
+        Queue::new("crossbeam-channel each", move |setup| {
+            queues::crossbeam::slow_journal(setup, period)
+        }),
+    ];
+    let engine_cpu = Comparison {
+        limit: Some(2.5),
+        ..compare(Cpu, CROSSBEAM)
+    };
+
+    scenario(
+        format!("Slow journal at {rate} records/s (engine's CPU, pricer's latency)"),
+        Setup {
+            traffic: Traffic::Paced(period),
+            records,
+            ..UNPINNED
+        },
+        queues,
+        [engine_cpu, compare(P50, CROSSBEAM)],
     )
 }
