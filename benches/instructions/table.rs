@@ -30,10 +30,10 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("partition order, handler, 1 available", 262.0, |broker| {
         receive::handler(broker, Partition, 1)
     }),
-    Scenario::new("partition order, handler, 64 available", 26.7, |broker| {
+    Scenario::new("partition order, handler, 64 available", 28.8, |broker| {
         receive::handler(broker, Partition, 64)
     }),
-    Scenario::new("Consumer::for_each", 27.1, receive::for_each),
+    Scenario::new("Consumer::for_each", 29.0, receive::for_each),
     Scenario::new("partition order, after finish", 143.0, |broker| {
         receive::for_each_after_finish(broker, Partition)
     }),
