@@ -48,7 +48,8 @@ impl TopicLogs {
         epoch.unwrap_or(self.log_id)
     }
 
-    /// Makes everything that waits for a commit in any partition check its condition again.
+    /// Wakes the commit waiters of every partition. Those do not include a stage that waits for one
+    /// upstream group.
     pub(crate) fn wake_commit_waiters(&self) {
         for log in self.logs.iter() {
             log.wake_commit_waiters();

@@ -1,4 +1,4 @@
-//! A stage is woken by the events that it waits for, and by no others.
+//! A stage is woken by the group that it waits for and by its end, but not by other groups.
 //!
 //! A stage is polled only after its waker has been woken, so these tests need no timing.
 
@@ -88,6 +88,7 @@ fn receipt(consumer: &mut Consumer<u64>) -> Receipt {
 
 #[test]
 fn stage_behind_a_stuck_journal_is_not_woken_by_the_pricer() {
+    // The journal's name decides whether it comes before or after the pricer.
     // An engine that waits for the pricer first is woken once, and then waits for the journal.
     for (journal, expected_wakeups) in [("journal", 0), ("slow-journal", 1)] {
         each_backend_and_driver(&ORDERS, &[1000], |fixture, topic, _| {
