@@ -41,7 +41,8 @@ impl GroupState {
         report
     }
 
-    /// Returns the [report](Self::report) of an ephemeral group that leaves with its last member.
+    /// Returns the [report](Self::report) of a group that leaves with its last member, or with its
+    /// wildcard subscription.
     pub(crate) fn report_at_retirement(&self) -> GroupReport {
         let mut report = self.report();
 

@@ -45,7 +45,7 @@ pub(super) struct GroupSet {
     saved: BTreeMap<Arc<str>, Weak<GroupState>>,
     /// The attempts to create a group that can still succeed.
     creations: Vec<Weak<CreationAttempt>>,
-    /// What a close must report about the ephemeral groups that have left.
+    /// What a close must report about the ephemeral and wildcard groups that have left.
     pub(in crate::broker) retired: RetiredGroups,
     /// Whether new groups are refused.
     pub(in crate::broker) is_sealed: bool,

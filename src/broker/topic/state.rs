@@ -402,16 +402,21 @@ impl TopicState {
     }
 
     /// Deletes a group and everything downstream of it. On a durable topic, this first blocks until
-    /// their state is on disk, from which later groups with their names resume.
+    /// their state is on disk, from which later groups with their names resume. The close will
+    /// report their failures.
     pub(in crate::broker) fn save_and_delete_group(
         &self,
         group: &Arc<GroupState>,
     ) -> Result<(), Error> {
         let stages = self.groups.lock().begin_saving(group);
 
-        // A later group resumes from this save, so it would undo any later ack or other change.
+        let mut reports = Vec::new();
         if !group.deleted.is_cancelled() {
             for other in stages.iter().chain([group]) {
+                reports.push(other.report_at_retirement());
+
+                // A later group resumes from this save, so it would undo any later ack or other
+                // change.
                 if other.settings.is_stored() {
                     other.end_delivery();
                 }
@@ -422,6 +427,11 @@ impl TopicState {
         let mut groups = self.groups.lock();
         let removed = groups.remove(group);
         groups.remember_saved(&removed);
+        if !removed.is_empty() {
+            for report in reports {
+                groups.retired.add_if_failed(report);
+            }
+        }
         drop(groups);
 
         self.finish_deletions(&removed);
@@ -661,8 +671,8 @@ impl GroupList for TopicState {
         // Both changes are made under one lock, so that a close finds the group exactly once.
         let mut groups = self.groups.lock();
         let removed = groups.remove(group);
-        if !removed.is_empty() && report.has_failure() {
-            groups.retired.add(report);
+        if !removed.is_empty() {
+            groups.retired.add_if_failed(report);
         }
         drop(groups);
 

@@ -10,7 +10,7 @@ use ringlog::config::BrokerConfig;
 use ringlog::stats::GroupStats;
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, DeliveryOrder, Error, Group, GroupConfig, Overflow, RecvError, StartAt, Topic,
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, RecvError, StartAt, Topic,
     TopicConfig, WildcardSubscription,
 };
 
@@ -525,5 +525,41 @@ fn cancelled_unsubscribe_async_deletes_the_groups() -> TestResult {
         topic.find_group("g"),
         Err(Error::GroupNotFound(_))
     ));
+    Ok(())
+}
+
+#[test]
+fn close_reports_the_failures_of_a_subscription_that_has_ended() -> TestResult {
+    let cases: [(fn() -> Failure, _); 2] = [
+        (
+            || Failure::reject("invalid"),
+            "has 1 dead letter, and last failed",
+        ),
+        (|| Failure::from("invalid"), "has halted"),
+    ];
+
+    for (failure, problem) in cases {
+        for unsubscribes in [false, true] {
+            let simulator = Simulator::new(1);
+            let broker = simulator.broker();
+            let config = GroupConfig::<u64>::stage();
+            let wildcard = broker.group_matching("*", "g", config, move |group| {
+                group.subscribe("m", move |_| Err(failure())).map(drop)
+            })?;
+
+            broker
+                .create_topic("t", TopicConfig::<u64>::new())?
+                .publish(0)?;
+            simulator.run_until_idle();
+
+            if unsubscribes {
+                let _ = wildcard.unsubscribe(secs(1));
+            }
+            wildcard.stop()?;
+
+            let expected = format!(r#"t/g {problem} at offset 0 of partition 0: "invalid""#);
+            assert_eq!(problems(broker.close()), expected);
+        }
+    }
     Ok(())
 }
