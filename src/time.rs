@@ -251,7 +251,8 @@ fn monotonic_nanos() -> u64 {
 
 /// A clock for tests that moves only when it is advanced.
 ///
-/// Clones share the same time, so a test can give one clone to the broker and keep another.
+/// Clones share the same time, so a test can give one clone to the broker and keep another. If a
+/// close has to give up, keep advancing the clock until it has returned, because it waits in steps.
 ///
 /// # Examples
 ///

@@ -120,10 +120,11 @@ impl<'a> Waits<'a> {
         self.wait.block_on(&mut Parker::default(), check)
     }
 
-    /// Waits for `token` to be cancelled. Returns `false` if the deadline passes first.
-    pub(crate) async fn until_cancelled(self, token: &'a CancellationToken) -> bool {
-        let waits = self.cancelled_by([Some(token), None, None]);
-        let _ = waits.until(|_| Err(Sleep::UNTIL_WOKEN)).await;
+    /// Waits for `token` to be cancelled. Returns `false` if the wait ends first. `token` replaces
+    /// the first of the tokens from [`cancelled_by`](Self::cancelled_by).
+    pub(crate) async fn until_cancelled(mut self, token: &'a CancellationToken) -> bool {
+        self.wait.tokens[0] = Some(token);
+        let _ = self.until(|_| Err(Sleep::UNTIL_WOKEN)).await;
 
         token.is_cancelled()
     }

@@ -33,6 +33,8 @@ pub(super) struct Plan {
     pub(super) finish_at: Option<Id>,
     pub(super) close_time: CloseTime,
     pub(super) close_call: CloseCall,
+    /// A call on another thread, which races with the first.
+    pub(super) second_close_call: Option<CloseCall>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -57,6 +59,16 @@ pub(super) enum CloseCall {
     Blocking,
     Async,
     ZeroTimeout,
+}
+
+impl CloseCall {
+    fn random(rng: &mut Rng) -> Self {
+        match rng.u32(..4) {
+            0 => Self::ZeroTimeout,
+            1 => Self::Async,
+            _ => Self::Blocking,
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -132,11 +144,8 @@ impl Plan {
             1 => CloseTime::AfterTopicEnds,
             _ => CloseTime::AfterMembersEnd,
         };
-        let close_call = match rng.u32(..4) {
-            0 => CloseCall::ZeroTimeout,
-            1 => CloseCall::Async,
-            _ => CloseCall::Blocking,
-        };
+        let close_call = CloseCall::random(rng);
+        let second_close_call = rng.bool().then(|| CloseCall::random(rng));
 
         let needs_finish = feed == Feed::TwoPublishers && !matches!(close_time, CloseTime::At(_));
         let finish_at = (needs_finish || one_in(rng, 3)).then(|| random_time(rng, records));
@@ -154,6 +163,7 @@ impl Plan {
             finish_at,
             close_time,
             close_call,
+            second_close_call,
         };
 
         for _ in 0..rng.u32(1..=3) {
@@ -253,7 +263,10 @@ impl Plan {
 
     /// Returns `true` if the close may return while members are still working.
     pub(super) fn interrupts_members(&self) -> bool {
-        self.close_call == CloseCall::ZeroTimeout && self.close_time != CloseTime::AfterMembersEnd
+        let calls = [Some(self.close_call), self.second_close_call];
+
+        calls.contains(&Some(CloseCall::ZeroTimeout))
+            && self.close_time != CloseTime::AfterMembersEnd
     }
 
     /// Returns `true` if a policy of the group or of the topic may drop the group's records.

@@ -16,7 +16,7 @@ use ringlog::{Broker, Error, Group, Position, Producer, PublishError, PublishErr
 use super::ledger::{Close, GroupLedger, Ledger};
 use super::members::{Handler, Member, maybe_yield};
 use super::plan::{Action, CloseCall, CloseTime, Feed, Id, MemberKind, Plan, Step, group_name};
-use crate::support::{TestResult, WATCHDOG};
+use crate::support::{CloseResult, CloseResultExt, TestResult, WATCHDOG};
 
 const TOPIC: &str = "t";
 
@@ -210,15 +210,36 @@ impl Round {
     fn close(&self) -> Close {
         self.lock_ledger().is_closing = true;
 
-        let result = match self.plan.close_call {
+        thread::scope(|scope| {
+            let second_call = self.plan.second_close_call;
+            let second = second_call.map(|call| scope.spawn(move || self.call_close(call)));
+            maybe_yield();
+
+            let result = self.call_close(self.plan.close_call);
+            let ledger = self.ledger();
+
+            if let Some(second) = second {
+                let second = second.join().unwrap();
+                assert_eq!(format!("{second:?}"), format!("{result:?}"));
+            }
+            Close { result, ledger }
+        })
+    }
+
+    /// Makes the call, and returns the final result of the close.
+    fn call_close(&self, call: CloseCall) -> CloseResult {
+        match call {
             CloseCall::Blocking => self.broker.close(),
             CloseCall::Async => block_on(self.broker.close_async()),
-            CloseCall::ZeroTimeout => self.broker.close_timeout(Duration::ZERO),
-        };
+            CloseCall::ZeroTimeout => {
+                let result = self.broker.close_timeout(Duration::ZERO);
+                if !result.report().in_progress {
+                    return result;
+                }
 
-        Close {
-            result,
-            ledger: self.ledger(),
+                assert!(self.plan.second_close_call.is_some());
+                self.broker.close()
+            }
         }
     }
 }
