@@ -43,6 +43,8 @@ pub(super) struct GroupSet {
     erasing: Vec<Arc<GroupState>>,
     /// The deleted groups whose state stays stored, until a later group resumes from it.
     saved: BTreeMap<Arc<str>, Weak<GroupState>>,
+    /// The deleted groups of wildcard subscriptions, whose members may still be stopping.
+    unsubscribed: Vec<Weak<GroupState>>,
     /// The attempts to create a group that can still succeed.
     creations: Vec<Weak<CreationAttempt>>,
     /// What a close must report about the ephemeral and wildcard groups that have left.
@@ -194,6 +196,16 @@ impl GroupSet {
         for group in removed.iter().filter(|group| group.settings.is_stored()) {
             self.saved.insert(group.name.clone(), Arc::downgrade(group));
         }
+    }
+
+    /// Remembers removed groups, so that a close can wait for their members to stop.
+    pub(super) fn remember_unsubscribed(&mut self, removed: &[Arc<GroupState>]) {
+        self.unsubscribed.retain(|group| group.strong_count() > 0);
+        self.unsubscribed.extend(removed.iter().map(Arc::downgrade));
+    }
+
+    pub(super) fn unsubscribed(&self) -> Vec<Arc<GroupState>> {
+        self.unsubscribed.iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Returns those of `group` and the groups downstream of it whose state must be erased, each

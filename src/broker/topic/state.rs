@@ -427,6 +427,7 @@ impl TopicState {
         let mut groups = self.groups.lock();
         let removed = groups.remove(group);
         groups.remember_saved(&removed);
+        groups.remember_unsubscribed(&removed);
         if !removed.is_empty() {
             for report in reports {
                 groups.retired.add_if_failed(report);
@@ -436,6 +437,11 @@ impl TopicState {
 
         self.finish_deletions(&removed);
         saved
+    }
+
+    /// Returns the deleted groups of wildcard subscriptions, whose members may still be stopping.
+    pub(in crate::broker) fn unsubscribed_groups(&self) -> Vec<Arc<GroupState>> {
+        self.groups.lock().unsubscribed()
     }
 
     /// Deletes a group that a failed declaration has opened, and everything downstream of it.

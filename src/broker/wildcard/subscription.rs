@@ -177,8 +177,8 @@ impl WildcardSubscription {
     }
 
     /// Stops matching new topics, and [deletes](crate::Group::delete) the groups without waiting
-    /// for their members. The broker's close still [reports](crate::CloseError) their halts and dead
-    /// letters.
+    /// for their members. The broker's close still waits for their handlers to be dropped, and
+    /// [reports](crate::CloseError) the halts and dead letters that the groups had.
     ///
     /// The group of a durable topic is not erased from disk. This blocks until its offsets and
     /// dead letters are stored, and a later group with the same name resumes from them. Until then,

@@ -1,7 +1,7 @@
 //! Subscriptions to all topics whose names match a pattern.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::sync::{Arc, Barrier, Mutex, OnceLock};
 use std::thread;
 
@@ -561,5 +561,22 @@ fn close_reports_the_failures_of_a_subscription_that_has_ended() -> TestResult {
             assert_eq!(problems(broker.close()), expected);
         }
     }
+    Ok(())
+}
+
+#[test]
+fn close_waits_until_the_handlers_of_a_stopped_subscription_are_dropped() -> TestResult {
+    let simulator = Simulator::new(1);
+    let broker = simulator.broker();
+    create(broker, "t")?;
+
+    let (sender, receiver) = channel();
+    let wildcard =
+        broker.subscribe_matching::<u64>("*", move |record| Ok(sender.send(*record)?))?;
+    wildcard.stop()?;
+    assert_eq!(receiver.try_recv(), Err(TryRecvError::Empty));
+
+    broker.close()?;
+    assert_eq!(receiver.try_recv(), Err(TryRecvError::Disconnected));
     Ok(())
 }
