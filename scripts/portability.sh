@@ -25,9 +25,9 @@ emulate_aarch64() {
 # Packages the published crates, and unpacks each into $scratch/NAME, outside the workspace.
 unpack_packages() {
     local name version
-    cargo package --package ringlog --package ringlog-console --allow-dirty --no-verify
+    cargo package --package ringlog-broker --package ringlog-console --allow-dirty --no-verify
 
-    for name in ringlog ringlog-console; do
+    for name in ringlog-broker ringlog-console; do
         version=$(cargo pkgid --package "$name" | sed 's/.*[#@]//')
         tar -xzf "target/package/$name-$version.crate" -C "$scratch"
         rm -rf "${scratch:?}/$name"
@@ -35,7 +35,8 @@ unpack_packages() {
     done
 
     # This version of the library may not have been published yet.
-    printf '[patch.crates-io]\nringlog.path = "../ringlog"\n' >>"$scratch/ringlog-console/Cargo.toml"
+    printf '[patch.crates-io]\nringlog-broker.path = "../ringlog-broker"\n' \
+        >>"$scratch/ringlog-console/Cargo.toml"
 }
 
 # Usage: minimum_rust PACKAGE
@@ -52,5 +53,5 @@ check_package() {
 check_library_without_storage() {
     local features
     features=$(list_features | grep -vxe durable -e jetstream | xargs)
-    check_package ringlog "$(minimum_rust ringlog)" --locked --features "$features"
+    check_package ringlog-broker "$(minimum_rust ringlog-broker)" --locked --features "$features"
 }

@@ -38,7 +38,7 @@ fn main() -> Result<()> {
         return Ok(());
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let ringlog = format!("ringlog = {{ path = {root:?} }}");
+    let ringlog = format!("ringlog-broker = {{ path = {root:?} }}");
     let one = Program::new(&root, &ringlog, RINGLOG)?;
     // Each copy of the block declares a payload type of its own.
     let five = Program::new(&root, &ringlog, &RINGLOG.repeat(5))?;
