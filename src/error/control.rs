@@ -117,6 +117,14 @@ impl Error {
         }
     }
 
+    /// Refuses a group that halts. The user may have chosen that without naming the setting.
+    pub(crate) fn cannot_halt(reason: &str) -> Self {
+        let remedy = "`GroupConfig::stage` includes this setting. For a group that does not halt, \
+                      start from `GroupConfig::earliest`, `latest` or `without_clone`";
+
+        Self::invalid("halt_on_failure", format!("{reason}. {remedy}"))
+    }
+
     /// Returns `InvalidConfig` unless `valid` is true.
     pub(crate) fn require(valid: bool, field: &'static str, reason: &str) -> Result<(), Self> {
         if valid {

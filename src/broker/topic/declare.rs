@@ -297,7 +297,9 @@ pub(crate) fn group_settings<T: Send + Sync + 'static>(
 
         let reason = "the topic could drop the record at which the group has halted; \
                       it must not have `overwrite_oldest` or `max_age`";
-        Error::require(!drops_records, "halt_on_failure", reason)?;
+        if drops_records {
+            return Err(Error::cannot_halt(reason));
+        }
     }
 
     let mut upstream = Vec::new();

@@ -734,3 +734,23 @@ fn stage_starts_at_the_earliest_record_and_halts_without_cloning() -> TestResult
     assert!(dead_letters[0].payload().is_none());
     Ok(())
 }
+
+#[test]
+fn refusal_of_a_lossy_stage_names_the_constructor_and_the_remedy() -> TestResult {
+    let simulator = Simulator::new(1);
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new())?;
+    let lossy = Overflow::DropOldest(1);
+
+    let refused = topic.group("g", GroupConfig::stage().overflow(lossy));
+    let message = refused.unwrap_err().to_string();
+    assert!(message.contains("`GroupConfig::stage`"), "{message}");
+    assert!(message.contains("`without_clone`"), "{message}");
+
+    topic.group(
+        "g",
+        GroupConfig::without_clone(StartAt::Latest).overflow(lossy),
+    )?;
+    Ok(())
+}
