@@ -104,7 +104,10 @@ fn work(server: &str, journal: &str) -> Result<()> {
     let mut stages = Stages::start(file.with_context(|| format!("cannot open {journal}"))?)?;
 
     let (remote, trades) = connect(server)?;
-    let group = trades.group("pipeline", GroupConfig::earliest())?;
+
+    // Other clients can publish to the topic, and one malformed record must not stop every worker.
+    let config = GroupConfig::earliest().dead_letter_undecodable();
+    let group = trades.group("pipeline", config)?;
     let fed = stages.feed_from(&group, &cancel_on_enter());
 
     // Even after a halt, the close commits the finished trades and hands the partitions over.
@@ -223,16 +226,21 @@ impl Stages {
             let _ = self.broker.close_timeout(Duration::MAX);
         }
 
+        let offsets = batch.offsets();
+        let first_unfinished = offsets.end - self.last.lag()?;
+
         // Settling fails if the trade is settled already, or if the partition has moved. Its new
         // owner then repeats the trade, so both errors are harmless.
-        let offsets = batch.offsets();
         for rejection in self.rejections.try_iter() {
-            let index = rejection.position().offset - first_in_ring;
-            let failure = Failure::reject(rejection.error().to_string());
-            let _ = batch.settle(offsets.start + index, Err(failure));
+            let offset = offsets.start + (rejection.position().offset - first_in_ring);
+
+            // After a halt, the journal may lack a trade that the pricer has already rejected.
+            if offset < first_unfinished {
+                let failure = Failure::reject(rejection.error().to_string());
+                let _ = batch.settle(offset, Err(failure));
+            }
         }
 
-        let first_unfinished = offsets.end - self.last.lag()?;
         if first_unfinished > offsets.start {
             let _ = batch.ack_through(first_unfinished - 1);
         }

@@ -7,6 +7,7 @@ mod nats;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -91,6 +92,45 @@ fn trade_that_always_halts_stops_each_worker_until_a_seek() -> Result<()> {
 
     cluster.group.seek(partition, StartAt::Offset(offset + 1))?;
     cluster.finish(cluster.worker()?, &trades)
+}
+
+#[test]
+fn rejected_trade_is_journaled_although_the_first_journal_halts() -> Result<()> {
+    let cluster = Cluster::start()?;
+    let rejected = &trades()[..1];
+    cluster.publish(rejected)?;
+
+    let faulty = cluster.worker_with(Path::new("/dev/full"), Stdio::null())?;
+    let error = faulty.wait().unwrap_err().to_string();
+    assert!(error.contains("No space left on device"), "{error}");
+
+    cluster.finish(cluster.worker()?, rejected)
+}
+
+#[test]
+fn malformed_record_of_another_client_becomes_a_dead_letter() -> Result<()> {
+    let cluster = Cluster::start()?;
+    let trade = &trades()[1];
+
+    let mut client = TcpStream::connect(cluster.server.url().trim_start_matches("nats://"))?;
+    let subject = format!("ringlog.trades.{}", cluster.partition_of(trade));
+    write!(client, "CONNECT {{}}\r\nPUB {subject} 2\r\nxx\r\n")?;
+    wait_until(|| Ok(cluster.group.lag()? == 1))?;
+    cluster.topic.publish_confirmed(trade.clone())?;
+
+    let mut worker = cluster.worker()?;
+    wait_until(|| {
+        ensure!(worker.0.try_wait()?.is_none(), "the worker has exited");
+        Ok(cluster.group.lag()? == 0)
+    })?;
+    worker.enter("")?;
+    worker.wait()?;
+
+    let dead_letters = cluster.group.dead_letters(None, usize::MAX)?;
+    assert_eq!(dead_letters.len(), 1);
+    assert_eq!(dead_letters[0].bytes(), Some(&b"xx"[..]));
+    assert_eq!(fs::read_to_string(&cluster.output)?, "1 1 25\n");
+    Ok(())
 }
 
 /// What the example stores on the server.
@@ -202,9 +242,12 @@ impl Cluster {
 
         let journal = fs::read_to_string(&self.journal)?;
         let journal = BTreeSet::from_iter(journal.lines());
+        for trade in trades {
+            assert!(journal.contains(&*trade.line()), "{} is lost", trade.line());
+        }
+
         let mut expected = String::new();
         for trade in healthy {
-            assert!(journal.contains(&*trade.line()), "{} is lost", trade.line());
             expected += &format!("{} {} {}\n", trade.account, trade.number, trade.shares * 25);
         }
 
