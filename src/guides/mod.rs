@@ -56,8 +56,8 @@ pub mod event_bus {}
 pub mod job_queue {}
 
 #[doc = include_str!("links.md")]
-#[doc = include_str!("../../docs/guides/low-latency.md")]
-pub mod low_latency {}
+#[doc = include_str!("../../docs/guides/latency.md")]
+pub mod latency {}
 
 #[doc = include_str!("links.md")]
 #[doc = include_str!("../../docs/guides/migrating-from-tokio.md")]
@@ -69,6 +69,10 @@ pub mod migrating_from_tokio {}
     doc = include_str!("../../docs/guides/operating.md")
 )]
 pub mod operating {}
+
+#[doc = include_str!("links.md")]
+#[doc = include_str!("../../docs/guides/pipeline.md")]
+pub mod pipeline {}
 
 #[doc = include_str!("links.md")]
 #[cfg_attr(

@@ -46,7 +46,7 @@ impl Drop for ServerProcess {
     }
 }
 
-/// If this count changes, update the low-latency guide's table of locks.
+/// If this count changes, update the latency guide's table of locks.
 #[test]
 #[ignore = "needs the path of nats-server in NATS_SERVER"]
 fn remote_publish_takes_two_locks_for_each_record() {

@@ -1,4 +1,4 @@
-//! The program of "A thread that must not block" in the low-latency guide.
+//! The program of "A thread that must not block" in the latency guide.
 
 use ringlog::executor::prepare_thread;
 
@@ -49,7 +49,7 @@ impl Callback {
 
 #[test]
 fn real_time_publisher_neither_allocates_nor_makes_a_system_call() {
-    let guide = include_str!("../../docs/guides/low-latency.md");
+    let guide = include_str!("../../docs/guides/latency.md");
     assert!(guide.contains(include_str!("audio.rs")));
 
     isolated(|| {
