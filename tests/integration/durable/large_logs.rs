@@ -9,7 +9,6 @@ use tempfile::TempDir;
 use super::{DATA_FILE, noise};
 use crate::support::{CloseResultExt, TestResult, WATCHDOG};
 
-const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
 /// Creates a directory under `target`, because the system's temporary directory may be in memory.
@@ -97,6 +96,8 @@ mod memory {
 
     use super::super::{child_argument, child_command};
     use super::*;
+
+    const KIB: u64 = 1 << 10;
 
     const RECORD_LEN: u64 = 1000;
     const MAX_RESIDENT_BYTES: u64 = 200_000_000;
