@@ -180,6 +180,7 @@ impl Sample {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn stopped_directory_shows_what_the_running_broker_showed() -> TestResult {
     for stop in [Stop::Close, Stop::Crash] {
         let sample = Sample::with_failures()?;
@@ -311,6 +312,7 @@ fn bytes_config() -> TopicConfig<Vec<u8>> {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn transaction_that_was_rolled_back_is_a_problem() -> TestResult {
     let program = Program::new()?;
     let topic = program.topic(bytes_config())?;
@@ -327,6 +329,7 @@ fn transaction_that_was_rolled_back_is_a_problem() -> TestResult {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn stopped_directory_pages_through_dead_letters_and_makes_a_backup() -> TestResult {
     let directory = Sample::with_failures()?.stop(Stop::Crash)?;
     let target = tempfile::tempdir().unwrap();
@@ -394,6 +397,7 @@ fn futures(directory: TempDir) -> Result<Vec<Future>, Error> {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn offline_seek_leaves_what_a_running_seek_and_a_close_leave() -> TestResult {
     let time = Timestamp::ZERO.saturating_add(secs(6));
     let seeks = [
@@ -470,6 +474,7 @@ fn offline_seek_passes_the_records_that_have_expired() -> TestResult {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn refused_offline_seek_changes_no_byte() -> TestResult {
     let program = Program::new()?;
     let topic = program.topic(config())?;
@@ -860,6 +865,7 @@ fn page_leaves_out_the_expired_records_of_a_chunk() -> TestResult {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn pages_continue_after_a_chunk_that_is_damaged_or_lost() -> TestResult {
     let program = Program::new()?;
     let topic = program.topic(bytes_config())?;

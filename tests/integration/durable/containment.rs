@@ -335,7 +335,7 @@ fn two_unreadable_records_are_not_read_again() -> TestResult {
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn chunk_that_is_damaged_while_open_stops_only_its_readers() -> TestResult {
     let directory = tempfile::tempdir().unwrap();
     let storage = StorageConfig::new(&directory).cache_bytes(0);

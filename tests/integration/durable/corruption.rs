@@ -152,6 +152,7 @@ fn damage_to_a_closed_file_gives_the_right_data_or_an_error() -> TestResult {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn damage_to_an_open_file_gives_the_right_data_or_an_error() -> TestResult {
     check(|directory, rng| {
         let broker = open(directory).unwrap();

@@ -496,7 +496,7 @@ fn deleted_undecodable_record_stays_deleted_even_after_a_salvage() -> TestResult
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn row_that_is_damaged_while_open_affects_only_itself() -> TestResult {
     let directory = tempfile::tempdir().unwrap();
     let storage = StorageConfig::new(&directory).cache_bytes(0);

@@ -172,7 +172,6 @@ fn offset_store_of_an_ephemeral_group_does_not_pass_an_output_that_a_crash_loses
 
 /// Confirms two records, lets `idle_time` pass, and returns a copy of the directory as a crash leaves
 /// it, with one bit of the second record flipped. Also returns that record's epoch.
-#[cfg(unix)]
 fn crash_and_flip(idle_time: Duration) -> Result<(tempfile::TempDir, u64), Error> {
     let [original, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let simulator = Simulator::open(1, StorageConfig::new(&original), BrokerConfig::new())?;
@@ -192,7 +191,7 @@ fn crash_and_flip(idle_time: Duration) -> Result<(tempfile::TempDir, u64), Error
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn damage_to_the_last_transaction_is_reported_and_reuses_no_identity() -> TestResult {
     let (directory, lost_epoch) = crash_and_flip(Duration::ZERO)?;
     assert!(Directory::open(&directory)?.is_rolled_back());
@@ -208,7 +207,7 @@ fn damage_to_the_last_transaction_is_reported_and_reuses_no_identity() -> TestRe
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn compaction_reports_the_transaction_that_it_leaves_out() -> TestResult {
     let (directory, _) = crash_and_flip(Duration::ZERO)?;
 
@@ -218,7 +217,7 @@ fn compaction_reports_the_transaction_that_it_leaves_out() -> TestResult {
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn damage_after_an_idle_second_is_not_taken_for_an_interrupted_transaction() -> TestResult {
     let (directory, _) = crash_and_flip(secs(1))?;
 

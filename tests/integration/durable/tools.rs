@@ -153,7 +153,7 @@ fn assert_is_sample(directory: impl AsRef<Path>) -> TestResult {
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn inspection_lists_everything_and_changes_no_file() -> TestResult {
     for sample in samples()? {
         let directory = directory_with(&sample);
@@ -272,7 +272,7 @@ fn compaction_frees_the_space_of_a_deleted_topic() -> TestResult {
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn salvage_of_an_intact_directory_copies_it_without_what_was_removed() -> TestResult {
     for sample in samples()? {
         let damaged = directory_with(&sample);
@@ -291,7 +291,7 @@ fn salvage_of_an_intact_directory_copies_it_without_what_was_removed() -> TestRe
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn salvaged_group_resumes_at_its_committed_offset_and_loses_no_waiting_record() -> TestResult {
     let group_config = || GroupConfig::earliest().order(ringlog::DeliveryOrder::Shared);
 
@@ -355,7 +355,7 @@ fn group_resumes_from_random_rows() {
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn flip_inside_a_chunk_loses_only_that_chunk_which_groups_see_as_a_gap() -> TestResult {
     let [sample, _] = samples()?;
 
@@ -454,7 +454,7 @@ fn salvage_reports_the_partitions_of_a_topic_that_has_lost_its_name() -> TestRes
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn salvage_ignores_the_rows_of_a_transaction_that_was_rolled_back() -> TestResult {
     let directory = new_directory();
     let simulator = open(&directory)?;
@@ -486,7 +486,7 @@ fn salvage_ignores_the_rows_of_a_transaction_that_was_rolled_back() -> TestResul
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn salvage_keeps_no_ack_of_a_transaction_that_may_be_incomplete() -> TestResult {
     let directory = new_directory();
     let simulator = open(&directory)?;
@@ -555,7 +555,7 @@ fn salvaged_group_that_has_lost_its_row_keeps_its_history_for_a_stage() -> TestR
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn salvage_does_not_replace_a_dead_letter_with_one_of_an_earlier_run() -> TestResult {
     let directory = new_directory();
     let path = directory.path().join(DATA_FILE);
@@ -635,7 +635,7 @@ fn new_directories_and_files_are_only_for_their_owner() -> TestResult {
 /// After each flip, the directory either has the right data or names the remedy, and a salvage
 /// reports exactly the records that it lacks.
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn random_bit_flips_are_refused_and_salvaged() -> TestResult {
     let flips = env::var("RINGLOG_FLIPS").map_or(30, |flips| flips.parse().unwrap());
     let [sample, _] = samples()?;
@@ -761,6 +761,7 @@ fn delayed_indices(path: impl AsRef<Path>) -> Result<[Vec<u64>; 2], Error> {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn copies_of_a_directory_have_exactly_its_delayed_records() -> TestResult {
     for retains in [true, false] {
         let published = if retains {
@@ -795,6 +796,7 @@ fn copies_of_a_directory_have_exactly_its_delayed_records() -> TestResult {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn salvage_neither_repeats_a_delayed_record_nor_loses_one_silently() -> TestResult {
     let [_, sample] = delayed_samples(true)?;
     let salvage = |bytes: &[u8]| {

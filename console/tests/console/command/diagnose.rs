@@ -216,6 +216,7 @@ fn full_disk_is_explained_with_its_remedy_and_the_cost_of_a_restart() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
 fn damage_is_reported_even_after_the_group_has_skipped_it() {
     let mut program = Program::durable();
     publish_around_marker(&program.topic("t", config().durable()));
