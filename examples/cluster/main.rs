@@ -1,7 +1,8 @@
 //! Spreads one group over three worker processes on NATS JetStream, and kills one of them halfway.
 //!
-//! `cargo run --release -p cluster` starts its own `nats-server`, which
-//! `scripts/install-nats` provides. Append `-- --help` to list the options.
+//! `cargo run --release -p cluster` starts its own server. Append `-- --help` to list the options.
+//! It needs `nats-server` 2.10.27 or later: put that on the `PATH`, or set `NATS_SERVER` to its
+//! absolute path. On Debian, you can run `scripts/install-nats` instead.
 //!
 //! The first process publishes flight departures and starts the workers, which are copies of this
 //! program. A worker prints each departure that it processes. The publisher adds up that output and

@@ -238,8 +238,8 @@ impl Server {
             .spawn()
             .map_err(|error| {
                 io::Error::other(format!(
-                    "cannot run {}: {error}; run scripts/install-nats, or install nats-server \
-                     2.10.27 or later and put it on the PATH or in $NATS_SERVER",
+                    "cannot run {}: {error}; put nats-server 2.10.27 or later on the PATH, set \
+                     NATS_SERVER to its absolute path, or run scripts/install-nats on Debian",
                     self.binary.display(),
                 ))
             })?;

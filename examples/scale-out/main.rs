@@ -6,7 +6,8 @@
 //!                   └─► pricer ──┘
 //! ```
 //!
-//! Start `nats-server --jetstream`, which `scripts/install-nats` puts in `target/nats`. Then run any
+//! Download nats-server 2.10.27 or later from <https://nats.io/download/>. On Debian,
+//! `scripts/install-nats` puts it in `target/nats`. Start `nats-server --jetstream`. Then run any
 //! number of workers, and publish lines with an account, a trade's number and its shares:
 //!
 //! ```sh

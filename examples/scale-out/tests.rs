@@ -1,4 +1,4 @@
-//! Runs the example's processes against the server that `scripts/install-nats` provides.
+//! Runs the example's processes against a real server. `docs/testing.md` says how to install one.
 #![cfg(target_os = "linux")]
 
 #[path = "../cluster/nats.rs"]

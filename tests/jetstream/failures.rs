@@ -119,7 +119,7 @@ fn old_server_is_rejected() {
     let binary = nats::install_dir().join("old/nats-server");
     if !binary.exists() {
         return eprintln!(
-            "skipped: {} is missing; run scripts/install-nats",
+            "skipped: {} is missing; scripts/install-nats provides it on Debian",
             binary.display()
         );
     }

@@ -12,7 +12,7 @@ use crate::support::{TestResult, WATCHDOG, at, connect, event, keyed, open, run,
 
 /// Runs a command of `interop.py`, and returns its output.
 fn python(server: &Server, command: &str) -> TestResult<Vec<u8>> {
-    const ADVICE: &str = "this test needs Python with nats-py, which scripts/install-nats installs";
+    const ADVICE: &str = "install nats-py for python3, or run scripts/install-nats on Debian";
     let installed = nats::install_dir().join("python/bin/python");
     let output = Command::new(if installed.exists() {
         installed

@@ -1,6 +1,6 @@
 //! Tests of the `jetstream` feature against real servers (A-E7).
 //!
-//! Run `scripts/install-nats` once, and then
+//! Install nats-server as "Remote topics" in `docs/testing.md` describes, and then run
 //! `cargo test -p ringlog-tests --features jetstream --test jetstream`.
 //!
 //! Each test starts its own server, and each broker in a test represents one process.
