@@ -132,7 +132,7 @@ pub enum DeliveryOrder {
 pub enum Overflow {
     /// Publishers wait, for as long as [the topic allows](crate::TopicConfig::block_when_full). The
     /// topic must not [overwrite its oldest records](crate::TopicConfig::overwrite_oldest), and a
-    /// stage with this policy must not have a filter.
+    /// group with this policy must not have a filter if it runs after another group.
     Block(usize),
     /// The oldest waiting record is dropped, so publishers do not wait for this group to receive
     /// records. A record that waits for a retry or for its key is also dropped if the topic

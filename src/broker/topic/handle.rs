@@ -451,8 +451,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// [ephemeral](crate::GroupConfig::ephemeral) group still leaves with its last member.
     /// A member that has reached the end gets no further partitions. From then on, a member that
     /// stalls keeps its partitions. A standby member, which has no partition, ends at once, and so
-    /// do the members of a halted group and of its stages. If you need them later, for example
-    /// after a repair, start replacements then.
+    /// do the members of a halted group and of the groups that run after it. If you need them
+    /// later, for example after a repair, start replacements then.
     ///
     /// This does not block. Unlike a [close](crate::Broker::close_timeout), it therefore **does not
     /// wait for the handlers that publish to this topic**. Their later publishes are refused, even
