@@ -3,7 +3,7 @@
 //! A stage is polled only after its waker has been woken, so these tests need no timing.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::task::Poll;
 use std::thread::{self, ThreadId};
 
@@ -11,8 +11,8 @@ use ringlog::config::{BrokerConfig, WaitStrategy};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{
-    Broker, Consumer, Error, GroupConfig, Overflow, Receipt, RecvError, RetryPolicy, Topic,
-    TopicConfig,
+    Broker, Consumer, Error, Failure, GroupConfig, Overflow, Receipt, RecvError, RetryPolicy,
+    Topic, TopicConfig,
 };
 
 use crate::support::local_backends::each_backend_and_driver;
@@ -235,6 +235,40 @@ fn ack_in_the_middle_of_a_batch_wakes_the_stage_before_the_next_call() {
             Ok(())
         });
     }
+}
+
+/// A stage that goes to sleep during a run can miss the run's progress. It then depends on this
+/// wake-up, because the hook may block.
+#[test]
+fn run_that_ends_with_a_rejection_wakes_the_stage_before_the_hook() -> TestResult {
+    let simulator = Simulator::new(1);
+    let topic = keyed_topic(simulator.broker());
+
+    let waker = Arc::<CountingWaker>::default();
+    let (sender, was_woken) = mpsc::channel();
+    let config = earliest().on_dead_letter({
+        let waker = waker.clone();
+        move |_| sender.send(waker.take()).unwrap()
+    });
+    let first = topic.group("first", config)?;
+    let mut stage = Stage::new(&topic, "stage", after(["first"]))?;
+    stage.waker = waker;
+
+    // The first record wakes the stage. The other two are one run.
+    first.subscribe("m", move |record| {
+        if *record < 2 {
+            return Ok(());
+        }
+
+        assert_eq!(consume(&mut stage.consumer), [0, 1]);
+        stage.sleep();
+        Err(Failure::reject("invalid"))
+    })?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+    simulator.run_until_idle();
+
+    assert_eq!(was_woken.try_recv(), Ok(true));
+    Ok(())
 }
 
 #[test]
