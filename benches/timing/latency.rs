@@ -19,6 +19,8 @@ mod handlers;
 mod harness;
 #[path = "comparison/queues.rs"]
 mod queues;
+#[path = "comparison/slow_journal.rs"]
+mod slow_journal;
 
 use std::env;
 use std::time::Duration;
