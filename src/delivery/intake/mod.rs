@@ -30,6 +30,7 @@
 mod gap;
 mod overflow;
 mod queue;
+mod ranges;
 mod unchecked;
 
 use std::mem;
