@@ -44,13 +44,15 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
 
     /// Passes a clone of a record of the `reader`'s batch to `handler`, and keeps the future that
     /// it returns. The call ends here if either of those steps panics.
+    ///
+    /// `handler` is `&mut impl FnMut` so that it can be inlined; see `Batch::handle_in_runs`.
     #[inline]
     pub(super) fn begin<T: Clone + 'static>(
         &mut self,
         reader: &PartitionReader,
         record: Record<'_, T>,
         topic: &Arc<str>,
-        handler: impl FnOnce(OwnedRecord<T>) -> Fut,
+        handler: &mut impl FnMut(OwnedRecord<T>) -> Fut,
     ) -> Result<(), CallEnd> {
         debug_assert!(self.future.is_none());
 

@@ -101,6 +101,7 @@ impl<T> OwnedRecord<T> {
 
 impl<T: Clone> OwnedRecord<T> {
     /// Clones the record's value. `topic` is the name of its topic, which this need not allocate.
+    #[inline]
     pub(super) fn new(record: Record<'_, T>, topic: Arc<str>) -> Self {
         Self {
             value: record.value.clone(),

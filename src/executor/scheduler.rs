@@ -141,6 +141,7 @@ impl Scheduler {
     }
 
     /// Returns `true` if a task is waiting for a thread.
+    #[inline]
     pub(super) fn has_waiting_task(&self) -> bool {
         self.queue.has_backlog()
     }

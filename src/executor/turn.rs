@@ -41,6 +41,7 @@ impl<'a> Turn<'a> {
     }
 
     /// Returns `true` if the task may call its handler once more. Call this between two calls.
+    #[inline]
     pub(crate) fn may_continue(&mut self, clock: &dyn Clock) -> bool {
         match &mut self.state {
             State::Uncontended => {

@@ -178,7 +178,10 @@ impl Drop for HandlerScope<'_> {
 #[cfg(feature = "async")]
 #[inline(always)]
 pub(crate) fn while_polling<R>(call: CallId, poll: impl FnOnce() -> R) -> R {
-    let outer = CURRENT.with(|current| current.call.replace(Some(call)));
+    // Returning the outer call from `with` would copy it through a `Result` for each record.
+    let mut outer = None;
+    CURRENT.with(|current| outer = current.call.replace(Some(call)));
+
     let result = poll();
     CURRENT.with(|current| current.call.set(outer));
 

@@ -19,6 +19,7 @@ pub(crate) fn contain<R>(f: impl FnOnce() -> R) -> Option<R> {
 }
 
 /// Runs `f` and returns the message of its panic, for a caller that reports it as an error.
+#[inline]
 pub(crate) fn contain_with_message<R>(f: impl FnOnce() -> R) -> Result<R, String> {
     catch_unwind(AssertUnwindSafe(f)).map_err(|payload| {
         let message = panic_message(&*payload).to_owned();
