@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use ringlog_benches::Payload;
 
 use crate::harness::Sender;
-use crate::queues::Message;
+use crate::message::Message;
 
 /// A payload that a stage can change while it is in a ring.
 #[derive(Default)]

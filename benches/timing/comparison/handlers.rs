@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use crossbeam_utils::CachePadded;
-use ringlog_benches::{Payload, Verifier, payload};
+use ringlog_benches::{KEYS, Payload, Verifier, payload};
 
 /// One in this many keys has its order also checked across receivers.
 const SHARED_KEY_STEP: usize = 16;
@@ -89,6 +89,63 @@ impl Counting for Verifier {
     #[inline]
     fn count(&self) -> u64 {
         Self::count(self)
+    }
+}
+
+/// A handler of a few lines, as an application would write it. It keeps the last price of each key,
+/// and the number of one record in 1,000. The sequence number serves as the price.
+#[derive(Clone)]
+pub(crate) struct Prices {
+    order: InOrder,
+    by_key: Vec<u32>,
+    sampled: Vec<u64>,
+}
+
+impl Prices {
+    pub(crate) fn new() -> Self {
+        Self {
+            order: InOrder::default(),
+            by_key: vec![0; KEYS as usize],
+            sampled: Vec::new(),
+        }
+    }
+
+    /// Panics unless the state is the result of exactly the records `0..records`.
+    pub(crate) fn verify(&self, records: u64) {
+        self.order.verify(records);
+        assert_eq!(self.sampled, Vec::from_iter((0..records).step_by(1000)));
+
+        for last in (records - KEYS..records).map(payload) {
+            assert_eq!(u64::from(self.by_key[last.key as usize]), last.sequence);
+        }
+    }
+}
+
+impl Handler for Prices {
+    type Output = Self;
+
+    #[inline]
+    fn handle(&mut self, value: &Payload) {
+        self.order.handle(value);
+
+        match u32::try_from(value.sequence) {
+            Ok(price) => self.by_key[value.key as usize] = price,
+            Err(_) => self.order.has_error = true,
+        }
+        if value.sequence.is_multiple_of(1000) {
+            self.sampled.push(value.sequence);
+        }
+    }
+
+    fn finish(&mut self) -> Self {
+        self.clone()
+    }
+}
+
+impl Counting for Prices {
+    #[inline]
+    fn count(&self) -> u64 {
+        self.order.count()
     }
 }
 

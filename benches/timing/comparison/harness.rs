@@ -14,7 +14,7 @@ use hdrhistogram::Histogram;
 use ringlog_benches::{KEYS, Payload, Verifier, payload, payloads, verify};
 
 use crate::delays::Delays;
-use crate::handlers::{Counting, Handler, InOrder, KeyOrder, Timed, WithWork};
+use crate::handlers::{Counting, Handler, InOrder, KeyOrder, Prices, Timed, WithWork};
 
 /// The sending side of a queue. Dropping the last sender closes the queue.
 pub(crate) trait Sender: Send + 'static {
@@ -241,6 +241,12 @@ impl Setup {
                 verify(std::slice::from_ref(verifier), records, 0);
             }),
         }
+    }
+
+    /// Measures the throughput with the [`Prices`] handler. This is not a part of
+    /// [`run`](Self::run), so that it is compiled only for the queues that need it.
+    pub(crate) fn prices(&self, queue: (Vec<impl Sender>, Vec<impl Receiver>)) -> Sample {
+        self.steady_state(queue, Prices::new(), Prices::verify)
     }
 
     /// Measures the middle of a run in which each receiver gets every record. This leaves out

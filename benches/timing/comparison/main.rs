@@ -15,6 +15,7 @@ mod harness;
 #[cfg(feature = "jetstream")]
 mod jetstream;
 mod latest_values;
+mod message;
 mod pipeline;
 mod queues;
 mod scenario;

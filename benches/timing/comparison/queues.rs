@@ -18,47 +18,8 @@ use ringlog_benches::{Payload, WATCHDOG, payload};
 use crate::chain::{ChainSender, EarlierStage, Locked};
 use crate::handlers::{Handler, InOrder, order_key, spin_for};
 use crate::harness::{Receiver, Receivers, Sample, Sender, Setup};
+use crate::message::Message;
 use crate::slow_journal;
-
-/// The type in which a queue carries a payload.
-pub(crate) trait Message: Clone + Send + Sync + 'static {
-    fn new(value: Payload) -> Self;
-
-    /// Passes the payload to `reader`.
-    fn read<R>(&self, reader: impl FnOnce(&Payload) -> R) -> R;
-}
-
-impl Message for Payload {
-    #[inline(always)]
-    fn new(value: Payload) -> Self {
-        value
-    }
-
-    #[inline(always)]
-    fn read<R>(&self, reader: impl FnOnce(&Payload) -> R) -> R {
-        reader(self)
-    }
-}
-
-/// What follows the payload in a `Vec`.
-const PADDING: [u8; 68] = [0xa5; 68];
-
-/// An allocation of 100 bytes for each record.
-impl Message for Vec<u8> {
-    #[inline]
-    fn new(value: Payload) -> Self {
-        let mut bytes = Vec::with_capacity(size_of::<Payload>() + PADDING.len());
-        bytes.extend_from_slice(&value.to_bytes());
-        bytes.extend_from_slice(&PADDING);
-        bytes
-    }
-
-    #[inline]
-    fn read<R>(&self, reader: impl FnOnce(&Payload) -> R) -> R {
-        assert_eq!(self[size_of::<Payload>()..], PADDING);
-        reader(&Payload::from_bytes(self))
-    }
-}
 
 /// How a thread waits for a record or for free capacity, in a queue that cannot block.
 #[derive(Clone, Copy)]
@@ -160,6 +121,16 @@ pub(crate) mod ringlog {
             ..Options::TOPIC
         };
         through_topic::<Vec<u8>>(setup, options)
+    }
+
+    /// Runs [`Options::PRODUCER`] with the [`Prices`](crate::handlers::Prices) handler.
+    pub(crate) fn prices(setup: &Setup) -> Sample {
+        let (broker, config) = broker::<Payload>(setup, Options::PRODUCER);
+        let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
+
+        let members = members(&topic, setup, Options::PRODUCER);
+        let publisher = Publisher::new(producer, &members, broker);
+        setup.prices((vec![publisher], members))
     }
 
     /// Runs a [chain](crate::chain) of groups. All but the last use the default executor.
@@ -514,6 +485,15 @@ pub(crate) mod disruptor {
                 vec![Reader(poller, options)],
             )
         })
+    }
+
+    /// Runs a single producer with the [`Prices`](crate::handlers::Prices) handler.
+    pub(crate) fn prices(setup: &Setup, options: Options) -> Sample {
+        let builder = build_single_producer(setup.capacity, Payload::default, BusySpin);
+        let (poller, builder) = builder.new_event_poller();
+
+        let publisher = Publisher(builder.build(), options.wait);
+        setup.prices((vec![publisher], vec![Reader(poller, options)]))
     }
 
     /// The number of pollers is part of the builder's type.

@@ -9,21 +9,22 @@ use std::time::Duration;
 use ringlog::config::WaitStrategy;
 
 use super::common::{
-    BATCH_HANDLER, DISRUPTOR, P50, PRODUCER, ROUND_TRIP, THROUGHPUT, TOPIC, Topology,
+    BATCH_HANDLER, DISRUPTOR, P50, PRODUCER, ROUND_TRIP, THROUGHPUT, TOPIC, Topology, against,
     both_handlers, compare_both_handlers, crossbeam, disruptor, named, photon_ring, ringlog, rtrb,
     spinning, with_batch_handler,
 };
 use crate::harness::Placement::Unpinned;
 use crate::harness::{Receivers, Setup, Traffic};
-use crate::queues::Wait;
 use crate::queues::disruptor::{self as peer, multi, single};
 use crate::queues::ringlog::{Options, Publish};
+use crate::queues::{self, Wait};
 use crate::scenario::Metric::{Percentile, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
 
 pub(super) fn all(capacity: usize) -> Vec<Scenario> {
     let mut all = vec![
         single_publishes(),
+        single_publishes_with_prices(),
         batches(),
         three_readers(
             "Fan-out to 3 groups",
@@ -99,6 +100,15 @@ fn single_publishes() -> Scenario {
             compare(Time, DISRUPTOR).of(IN_PLACE),
             compare(Time, DISRUPTOR).of(IN_PLACE_BATCH_HANDLER),
         ],
+    )
+}
+
+fn single_publishes_with_prices() -> Scenario {
+    scenario(
+        "Single publishes, prices handler",
+        THROUGHPUT,
+        against(peers_on_own_cores(peer::prices), queues::ringlog::prices),
+        [compare(Time, DISRUPTOR)],
     )
 }
 
