@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::hint::black_box;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -11,14 +12,17 @@ use anyhow::{Result, ensure};
 use futures_util::StreamExt;
 use ringlog::{Broker, Consumer, DeliveryOrder, GroupConfig, TopicConfig};
 
+use crate::backlog::Backlog;
+use crate::callgrind::measured;
 use crate::executor::Executor;
 use crate::growth::one_record_at_a_time;
+use crate::handlers::Prices;
 use crate::payload::{Checker, Sequence, Trade};
 use crate::rounds::Rounds;
 
 /// `run(1)` takes the `available` trades, with a handler that never waits.
 pub(crate) fn run(broker: &Broker, available: u64) -> Result<u64> {
-    receive_backlogs(broker, available, async |consumer, checker| {
+    receive_in_rounds(broker, available, async |consumer, checker| {
         let checker = &checker;
         let run = consumer.run(1, |trade| async move {
             checker.receive_id(&trade);
@@ -31,7 +35,7 @@ pub(crate) fn run(broker: &Broker, available: u64) -> Result<u64> {
 
 /// A stream takes 64 trades, and each delivery is acknowledged before the next.
 pub(crate) fn stream(broker: &Broker) -> Result<u64> {
-    receive_backlogs(broker, 64, async |consumer, checker| {
+    receive_in_rounds(broker, 64, async |consumer, checker| {
         let mut deliveries = consumer.into_stream();
 
         while let Some(delivery) = deliveries.next().await {
@@ -42,7 +46,7 @@ pub(crate) fn stream(broker: &Broker) -> Result<u64> {
 }
 
 /// Measures the task that `receive` returns, from each wake-up until it sleeps again.
-fn receive_backlogs<F>(
+fn receive_in_rounds<F>(
     broker: &Broker,
     available: u64,
     receive: impl FnOnce(Consumer<Trade>, Checker) -> F,
@@ -64,6 +68,57 @@ where
         ensure!(group.lag()? == 0, "a record was not acknowledged");
         sequence.ensure_all_received()
     })
+}
+
+/// `run(1)` takes a [`Backlog`] with an empty handler.
+pub(crate) fn run_on_backlog(broker: &Broker) -> Result<u64> {
+    receive_backlog(broker, async |consumer| {
+        let run = consumer.run(1, |trade| async move {
+            black_box(trade.id);
+            Ok(())
+        });
+
+        run.await.unwrap();
+    })
+}
+
+/// `run(1)` takes a [`Backlog`] with a handler that updates a [`Prices`].
+pub(crate) fn run_prices_on_backlog(broker: &Broker) -> Result<u64> {
+    receive_backlog(broker, async |consumer| {
+        let mut prices = Prices::new();
+        let run = consumer.run(1, move |trade| {
+            let result = prices.update(&trade);
+            async move { result }
+        });
+
+        run.await.unwrap();
+    })
+}
+
+/// A stream takes a [`Backlog`], and each delivery is acknowledged before the next.
+pub(crate) fn stream_on_backlog(broker: &Broker) -> Result<u64> {
+    receive_backlog(broker, async |consumer| {
+        let mut deliveries = consumer.into_stream();
+
+        while let Some(delivery) = deliveries.next().await {
+            black_box(delivery.value().id);
+            delivery.ack().unwrap();
+        }
+    })
+}
+
+/// Measures the task that `receive` returns, until it has handled a [`Backlog`].
+fn receive_backlog<F>(broker: &Broker, receive: impl FnOnce(Consumer<Trade>) -> F) -> Result<u64>
+where
+    F: Future<Output = ()> + 'static,
+{
+    let backlog = Backlog::new(broker, GroupConfig::earliest())?;
+
+    let mut executor = Executor::default();
+    executor.spawn(receive(backlog.consumer()?));
+    measured(&mut || executor.run_until_idle());
+
+    backlog.verify()
 }
 
 /// A number of `tasks` publish to a topic that a slow consumer keeps full. In each round, the

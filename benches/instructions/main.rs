@@ -1,7 +1,7 @@
 //! Counts the instructions per record of the hot paths, and fails if one exceeds its limit.
 //!
 //! ```sh
-//! cargo bench -p ringlog-instructions [FILTER]                    # the default build
+//! cargo bench -p ringlog-instructions [FILTER]                    # the default features
 //! cargo bench -p ringlog-instructions --features async [FILTER]   # the async scenarios
 //! ```
 //!
@@ -9,13 +9,18 @@
 //! the work that the scenario marks. Everything runs on one thread with a 32-byte payload, so the
 //! counts are repeatable. They include the loop that builds and reads the payloads.
 //!
+//! The limits are for Cargo's default release profile, because most applications are built with it.
+//! Add `--profile lto` to see the counts with link-time optimization.
+//!
 //! [`table`] lists the scenarios and their limits.
 
 #[cfg(feature = "async")]
 mod asynchronous;
+mod backlog;
 mod callgrind;
 mod executor;
 mod growth;
+mod handlers;
 mod payload;
 mod publish;
 mod receive;

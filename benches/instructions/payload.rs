@@ -22,8 +22,8 @@ pub(crate) fn keyed_arrays() -> TopicConfig<Array> {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Trade {
     pub(crate) id: u64,
-    account: u64,
-    price: u64,
+    pub(crate) account: u64,
+    pub(crate) price: u64,
     quantity: u32,
     venue: u16,
     flags: u16,

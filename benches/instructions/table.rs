@@ -1,8 +1,11 @@
 //! The scenarios and their limits.
 //!
-//! Each limit is a measured result plus 3%, so it detects a regression. Lower it when the result
-//! improves. A growth ratio also rises when only its smaller case gets cheaper, so compare the two
-//! counts with those in `docs/benchmarks.md` before you take that for a regression.
+//! Each limit is a result in Cargo's default release profile plus about 3%, so it detects a
+//! regression. Lower it when the result improves. A growth ratio also rises when only its smaller
+//! case gets cheaper, so compare both counts with the earlier ones before you take that for a
+//! regression.
+//!
+//! `docs/benchmarks.md` and `docs/guides/latency.md` publish the results.
 
 use ringlog::DeliveryOrder::{Key, Partition, Shared};
 use ringlog::config::RetentionPolicy::Unacked;
@@ -10,7 +13,7 @@ use ringlog::config::RetentionPolicy::Unacked;
 #[cfg(feature = "async")]
 use crate::asynchronous;
 use crate::scenario::Scenario;
-use crate::{growth, publish, receive};
+use crate::{backlog, growth, handlers, publish, receive};
 
 /// Returns the scenarios that this build measures.
 pub(crate) fn scenarios() -> &'static [Scenario] {
@@ -26,57 +29,102 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("Producer::reserve", 49.7, publish::trades_in_reserved_slots),
     Scenario::new("Topic::publish", 83.9, publish::trades),
     Scenario::new("Topic::publish, u64 key", 144.0, publish::arrays_with_keys),
-    Scenario::new("publish_batch of 64", 20.2, publish::batches),
-    Scenario::new("partition order, handler, 1 available", 262.0, |broker| {
+    Scenario::new("publish_batch of 64", 21.3, publish::batches),
+    Scenario::new("partition order, handler, 1 available", 278.0, |broker| {
         receive::handler(broker, Partition, 1)
     }),
-    Scenario::new("partition order, handler, 64 available", 28.8, |broker| {
+    Scenario::new("partition order, handler, 64 available", 32.0, |broker| {
         receive::handler(broker, Partition, 64)
     }),
-    Scenario::new("Consumer::for_each", 29.0, receive::for_each),
-    Scenario::new("partition order, after finish", 143.0, |broker| {
+    Scenario::new("Consumer::for_each", 32.4, receive::for_each),
+    Scenario::new("partition order, after finish", 147.0, |broker| {
         receive::for_each_after_finish(broker, Partition)
     }),
-    Scenario::new("shared order, after finish", 121.0, |broker| {
+    Scenario::new("shared order, after finish", 137.0, |broker| {
         receive::for_each_after_finish(broker, Shared)
     }),
-    Scenario::new("shared order, Unacked, 64 available", 2294.0, |broker| {
+    Scenario::new("shared order, Unacked, 64 available", 2481.0, |broker| {
         receive::handler_with_retention(broker, Shared, 64, Unacked)
     }),
-    Scenario::new("shared order, handler, 1 available", 1607.0, |broker| {
+    Scenario::new("shared order, handler, 1 available", 1777.0, |broker| {
         receive::handler(broker, Shared, 1)
     }),
-    Scenario::new("shared order, handler, 64 available", 144.0, |broker| {
+    Scenario::new("shared order, handler, 64 available", 161.0, |broker| {
         receive::handler(broker, Shared, 64)
     }),
-    Scenario::new("key order, handler, 1 available", 2117.0, |broker| {
+    Scenario::new("key order, handler, 1 available", 2285.0, |broker| {
         receive::handler(broker, Key, 1)
     }),
-    Scenario::new("key order, handler, 64 available", 232.0, |broker| {
+    Scenario::new("key order, handler, 64 available", 251.0, |broker| {
         receive::handler(broker, Key, 64)
     }),
-    Scenario::new("handler with a lease", 288.0, receive::handler_with_lease),
-    Scenario::new("shared order, handler, prefetch of 64", 152.0, |broker| {
+    Scenario::new("handler with a lease", 305.0, receive::handler_with_lease),
+    Scenario::new("shared order, handler, prefetch of 64", 159.0, |broker| {
         receive::handler_with_prefetch(broker, Shared)
     }),
     Scenario::new("key order, handler, prefetch of 64", 347.0, |broker| {
         receive::handler_with_prefetch(broker, Key)
     }),
-    Scenario::new("try_recv + ack, 1 available", 221.0, |broker| {
+    Scenario::new("try_recv + ack, 1 available", 229.0, |broker| {
         receive::consumer(broker, Partition, 1)
     }),
     Scenario::new("try_recv + ack, 64 available", 21.0, |broker| {
         receive::consumer(broker, Partition, 64)
     }),
-    Scenario::new("shared order, batch of 64", 40.3, |broker| {
+    Scenario::new("shared order, batch of 64", 42.4, |broker| {
         receive::consumer(broker, Shared, 64)
     }),
-    Scenario::new("key order, batch of 64", 233.0, |broker| {
+    Scenario::new("key order, batch of 64", 231.0, |broker| {
         receive::consumer(broker, Key, 64)
+    }),
+    Scenario::new("backlog, subscribe, empty", 29.0, |broker| {
+        backlog::subscribe(broker, handlers::empty())
+    }),
+    Scenario::new("backlog, subscribe, prices", 50.9, |broker| {
+        backlog::subscribe(broker, handlers::prices())
+    }),
+    Scenario::new("backlog, subscribe, ledger", 46.7, |broker| {
+        backlog::subscribe(broker, handlers::ledger())
+    }),
+    Scenario::new("backlog, subscribe, average", 68.3, |broker| {
+        backlog::subscribe(broker, handlers::average())
+    }),
+    Scenario::new("backlog, subscribe_batch", 19.8, backlog::subscribe_batch),
+    Scenario::new("backlog, for_each, prices", 54.1, |broker| {
+        backlog::for_each(broker, handlers::prices())
+    }),
+    Scenario::new(
+        "backlog, for_each with a token",
+        79.0,
+        backlog::for_each_with_token,
+    ),
+    Scenario::new("backlog, shared order", 136.0, |broker| {
+        backlog::in_order(broker, Shared)
+    }),
+    Scenario::new("backlog, key order", 214.0, |broker| {
+        backlog::in_order(broker, Key)
+    }),
+    Scenario::new("backlog, DropOldest", 2022.0, |broker| {
+        backlog::drop_oldest(broker, None)
+    }),
+    Scenario::new("backlog, DropOldest, prefetch of 64", 170.0, |broker| {
+        backlog::drop_oldest(broker, Some(64))
+    }),
+    Scenario::new("backlog, filter 99.9%", 2421.0, |broker| {
+        backlog::filter(broker, 999, 1000, None)
+    }),
+    Scenario::new("backlog, filter 99.9%, prefetch of 64", 403.0, |broker| {
+        backlog::filter(broker, 999, 1000, Some(64))
+    }),
+    Scenario::new("backlog, filter 50%", 1810.0, |broker| {
+        backlog::filter(broker, 1, 2, None)
+    }),
+    Scenario::new("backlog, filter 1%", 180.0, |broker| {
+        backlog::filter(broker, 1, 100, None)
     }),
     Scenario::growth("growth, sleeping workers", 1.25, growth::sleeping_workers),
     Scenario::growth("growth, leased keys", 2.11, growth::leased_keys),
-    Scenario::growth("growth, idle partitions", 2.17, growth::idle_partitions),
+    Scenario::growth("growth, idle partitions", 2.15, growth::idle_partitions),
 ];
 
 #[cfg(not(feature = "async"))]
@@ -84,19 +132,30 @@ const ASYNC_BUILD: &[Scenario] = &[];
 
 #[cfg(feature = "async")]
 const ASYNC_BUILD: &[Scenario] = &[
-    Scenario::new("run(1), 1 available", 1080.0, |broker| {
+    Scenario::new("run(1), 1 available", 1161.0, |broker| {
         asynchronous::run(broker, 1)
     }),
-    Scenario::new("run(1), 64 available", 190.0, |broker| {
+    Scenario::new("run(1), 64 available", 185.0, |broker| {
         asynchronous::run(broker, 64)
     }),
-    Scenario::new("stream", 520.0, asynchronous::stream),
+    Scenario::new("stream", 625.0, asynchronous::stream),
+    Scenario::new(
+        "backlog, run(1), empty",
+        164.0,
+        asynchronous::run_on_backlog,
+    ),
+    Scenario::new(
+        "backlog, run(1), prices",
+        177.0,
+        asynchronous::run_prices_on_backlog,
+    ),
+    Scenario::new("backlog, stream", 527.0, asynchronous::stream_on_backlog),
     Scenario::growth(
         "growth, publishers, 64 slots freed",
-        11.23,
+        11.94,
         |broker, tasks| asynchronous::blocked_publishers(broker, tasks, 64),
     ),
-    Scenario::growth("growth, publishers, 1 slot freed", 1.75, |broker, tasks| {
+    Scenario::growth("growth, publishers, 1 slot freed", 1.78, |broker, tasks| {
         asynchronous::blocked_publishers(broker, tasks, 1)
     }),
     Scenario::growth(
@@ -104,10 +163,10 @@ const ASYNC_BUILD: &[Scenario] = &[
         1.25,
         asynchronous::idle_members,
     ),
-    Scenario::growth("growth, running calls", 2.08, asynchronous::running_calls),
+    Scenario::growth("growth, running calls", 2.2, asynchronous::running_calls),
     Scenario::growth(
         "growth, receipts during a close",
-        2.16,
+        2.19,
         asynchronous::receipts_during_close,
     ),
 ];
