@@ -94,31 +94,6 @@ pub(crate) fn handler_with_retention(
     })
 }
 
-/// `for_each` takes a backlog of trades. The count includes starting the call and ending the topic.
-pub(crate) fn for_each(broker: &Broker) -> Result<u64> {
-    const RECORDS: u64 = 65_536;
-
-    let config = TopicConfig::new().capacity(RECORDS as usize);
-    let topic = broker.create_topic("topic", config)?;
-    let group = topic.group("group", GroupConfig::earliest())?;
-    let mut consumer = Some(group.consumer("member")?);
-    Sequence::default().publish(&topic, RECORDS);
-
-    measured(&mut || {
-        // The topic ends only at the last record, so this measures the loop of an open topic.
-        let result = consumer.take().unwrap().for_each(|trade| {
-            if trade.id == RECORDS - 1 {
-                topic.finish();
-            }
-            Ok(())
-        });
-        result.unwrap();
-    });
-
-    ensure!(group.lag()? == 0, "the handler did not get all records");
-    Ok(RECORDS)
-}
-
 /// `for_each` takes the backlog of a topic that has ended.
 pub(crate) fn for_each_after_finish(broker: &Broker, order: DeliveryOrder) -> Result<u64> {
     const RECORDS: u64 = 16_384;

@@ -18,13 +18,13 @@ use crate::{backlog, growth, handlers, publish, receive};
 /// Returns the scenarios that this build measures.
 pub(crate) fn scenarios() -> &'static [Scenario] {
     if cfg!(feature = "async") {
-        ASYNC_BUILD
+        ASYNC_FEATURE
     } else {
-        DEFAULT_BUILD
+        DEFAULT_FEATURES
     }
 }
 
-const DEFAULT_BUILD: &[Scenario] = &[
+const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("Producer::publish", 45.9, publish::trades_by_producer),
     Scenario::new("Producer::reserve", 49.7, publish::trades_in_reserved_slots),
     Scenario::new("Topic::publish", 83.9, publish::trades),
@@ -36,7 +36,6 @@ const DEFAULT_BUILD: &[Scenario] = &[
     Scenario::new("partition order, handler, 64 available", 32.0, |broker| {
         receive::handler(broker, Partition, 64)
     }),
-    Scenario::new("Consumer::for_each", 32.4, receive::for_each),
     Scenario::new("partition order, after finish", 147.0, |broker| {
         receive::for_each_after_finish(broker, Partition)
     }),
@@ -90,6 +89,9 @@ const DEFAULT_BUILD: &[Scenario] = &[
         backlog::subscribe(broker, handlers::average())
     }),
     Scenario::new("backlog, subscribe_batch", 19.8, backlog::subscribe_batch),
+    Scenario::new("backlog, for_each, empty", 36.6, |broker| {
+        backlog::for_each(broker, handlers::empty())
+    }),
     Scenario::new("backlog, for_each, prices", 54.1, |broker| {
         backlog::for_each(broker, handlers::prices())
     }),
@@ -128,10 +130,10 @@ const DEFAULT_BUILD: &[Scenario] = &[
 ];
 
 #[cfg(not(feature = "async"))]
-const ASYNC_BUILD: &[Scenario] = &[];
+const ASYNC_FEATURE: &[Scenario] = &[];
 
 #[cfg(feature = "async")]
-const ASYNC_BUILD: &[Scenario] = &[
+const ASYNC_FEATURE: &[Scenario] = &[
     Scenario::new("run(1), 1 available", 1161.0, |broker| {
         asynchronous::run(broker, 1)
     }),

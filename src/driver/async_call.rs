@@ -33,7 +33,7 @@ pub(super) struct AsyncCall<Fut> {
 }
 
 impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
-    pub(super) fn new() -> Self {
+    fn new() -> Self {
         Self {
             future: Box::pin(None),
             deadline: NO_DEADLINE,
@@ -148,10 +148,10 @@ pub(super) struct CallSlot<Fut> {
     receipt: Option<Receipt>,
 }
 
-impl<Fut> CallSlot<Fut> {
-    pub(super) fn new(call: AsyncCall<Fut>) -> Self {
+impl<Fut: Future<Output = Result<(), Failure>>> CallSlot<Fut> {
+    pub(super) fn new() -> Self {
         Self {
-            call,
+            call: AsyncCall::new(),
             receipt: None,
         }
     }

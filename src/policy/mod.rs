@@ -193,7 +193,7 @@ pub enum RetentionPolicy {
     ///
     /// This makes each publish and each ack several times as expensive. In shared and key order, a
     /// per-record handler also fetches each record separately, unless it has a prefetch. A job of a
-    /// backlog in shared order then takes about 2,200 instructions, against 140 under `Recent`.
+    /// backlog in shared order then takes about 2,400 instructions, against 160 under `Recent`.
     ///
     /// On a durable topic it applies to the disk instead, and memory is used as for `Recent`. A
     /// record is removed when the acks of all groups are saved, including those of stored groups

@@ -120,7 +120,8 @@ impl Ranges {
         }
     }
 
-    /// Replaces the range that has the same end as `rest`, or removes it if `rest` is empty.
+    /// Replaces the range that has the same end as `rest`, or removes it if `rest` starts at or
+    /// after that end.
     fn shorten(&mut self, rest: Range<u64>) {
         let is_last = self.last().is_some_and(|last| last.end == rest.end);
 
