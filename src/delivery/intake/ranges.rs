@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
 
+use rangemap::RangeSet;
+
 /// Sorted ranges that are neither empty nor adjacent.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges {
@@ -137,6 +139,18 @@ impl Ranges {
     }
 }
 
+impl From<RangeSet<u64>> for Ranges {
+    fn from(set: RangeSet<u64>) -> Self {
+        let mut ranges = set.into_iter();
+        let last = ranges.next_back();
+
+        // Collecting builds the map in bulk, which is much faster than a `push` for each range.
+        let earlier = ranges.map(|range| (range.end, range.start)).collect();
+
+        Self { earlier, last }
+    }
+}
+
 /// Moves `start` to `offset` if that is later, and returns how far it has moved.
 fn advance(start: &mut u64, offset: u64) -> u64 {
     let distance = offset.saturating_sub(*start);
@@ -150,7 +164,6 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
-    use rangemap::RangeSet;
 
     use super::*;
 
@@ -160,6 +173,7 @@ mod tests {
         Push { after_end: u64, len: u64 },
         Remove { before_end: u64, len: u64 },
         RemoveBelow { before_end: u64 },
+        ConvertFromSet,
     }
 
     fn operation() -> impl Strategy<Value = Operation> {
@@ -169,6 +183,7 @@ mod tests {
             2 => (0..20_u64, 1..8_u64)
                 .prop_map(|(before_end, len)| Operation::Remove { before_end, len }),
             1 => (0..30_u64).prop_map(|before_end| Operation::RemoveBelow { before_end }),
+            1 => Just(Operation::ConvertFromSet),
         ]
     }
 
@@ -206,6 +221,7 @@ mod tests {
                 assert_eq!(ranges.remove_below(limit), count(expected, 0..limit));
                 expected.remove(0..limit);
             }
+            Operation::ConvertFromSet => *ranges = expected.clone().into(),
         }
     }
 
