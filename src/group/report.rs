@@ -24,6 +24,7 @@ impl GroupState {
             last_error: None,
             lost_records: 0,
             lost_dead_letters: 0,
+            is_stored: self.settings.is_stored(),
         };
         if self.survives_restart() {
             return report;

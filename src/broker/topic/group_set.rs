@@ -119,6 +119,7 @@ impl GroupSet {
         }
         if new.settings.is_stored() {
             self.saved.remove(&new.name);
+            self.retired.forget_resumed(&new.name);
         }
         self.by_name.insert(new.name.clone(), new.clone());
 

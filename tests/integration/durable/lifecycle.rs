@@ -171,6 +171,40 @@ fn wildcard_group_is_saved_when_it_unsubscribes() -> TestResult {
 }
 
 #[test]
+fn close_reports_the_halt_of_a_stopped_wildcard_unless_its_group_has_resumed() -> TestResult {
+    // The name of the second group, whether it fails too, and the halts that the close reports.
+    for (name, fails, halts) in [("g", false, 0), ("g", true, 1), ("other", false, 1)] {
+        let simulator = simulator(1);
+        let broker = simulator.broker();
+        let topic = broker.create_topic("t", config())?;
+        store(&topic, 0..1);
+
+        let subscribe = |name: &str, fails: bool| {
+            broker.group_matching("*", name, GroupConfig::<u64>::stage(), move |group| {
+                group.subscribe("m", move |_| if fails { Err("no".into()) } else { Ok(()) })?;
+                Ok(())
+            })
+        };
+
+        let first = subscribe("g", true)?;
+        simulator.run_until_idle();
+        first.stop()?;
+
+        let _second = subscribe(name, fails)?;
+        simulator.run_until_idle();
+
+        match broker.close() {
+            Ok(_) => assert_eq!(halts, 0),
+            Err(error) => {
+                assert_ne!(halts, 0, "{error}");
+                assert_eq!(error.report().halts().count(), halts);
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn clean_close_is_not_a_storage_failure() -> TestResult {
     let simulator = simulator(1);
     let topic = simulator.broker().create_topic("t", config())?;
