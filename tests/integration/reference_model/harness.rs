@@ -383,9 +383,13 @@ fn create_topic(
     let mut config = TopicConfig::new()
         .partitions(spec.partitions as u32)
         .capacity(spec.capacity as usize)
-        .retention(spec.retention)
-        .timestamps()
-        .without_membarrier();
+        .retention(spec.retention);
+    if spec.requests_timestamps {
+        config = config.timestamps();
+    }
+    if !spec.allows_membarrier {
+        config = config.without_membarrier();
+    }
     if let Some(delay_capacity) = spec.delay_capacity {
         config = config.delay_capacity(delay_capacity);
     }
@@ -1093,7 +1097,7 @@ impl Harness {
                 attempt,
                 gap,
                 payload,
-                time: Some(time),
+                time: self.model.spec.has_timestamps().then_some(time),
             }
         };
         let kept = offsets

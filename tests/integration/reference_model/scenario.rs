@@ -108,7 +108,10 @@ pub(super) struct TopicSpec {
     pub(super) drop_oldest: bool,
     pub(super) retention: RetentionPolicy,
     pub(super) max_age: Option<u64>,
+    /// Whether the topic asks for timestamps. A topic that has them publishes on a slower path.
+    pub(super) requests_timestamps: bool,
     pub(super) single_producer: bool,
+    pub(super) allows_membarrier: bool,
     pub(super) has_keys: bool,
     /// `None` if the scenario delays no records.
     pub(super) delay_capacity: Option<usize>,
@@ -132,6 +135,10 @@ pub(super) struct TopicSpec {
 }
 
 impl TopicSpec {
+    pub(super) fn has_timestamps(&self) -> bool {
+        self.requests_timestamps || self.max_age.is_some() || self.is_durable
+    }
+
     /// Returns whether `Unacked` retention applies to the ring, and not to the disk.
     pub(super) fn drops_acked_payloads(&self) -> bool {
         self.retention == RetentionPolicy::Unacked && !self.is_durable
@@ -447,7 +454,9 @@ impl Scenario {
             drop_oldest: chance(u, 3)? && combination.policy != Some(Policy::Block),
             retention: *u.choose(&[Recent, Backlog, Unacked])?,
             max_age: *u.choose(&[None, None, None, None, Some(2), Some(9)])?,
+            requests_timestamps: setup[4][12] % 4 == 3,
             single_producer: chance(u, 3)?,
+            allows_membarrier: setup[4][11] % 2 == 1,
             // Without keys, the model could not tell which partitions a batch is published to.
             has_keys: !chance(u, 2)? || partitions > 1 || combination.order == DeliveryOrder::Key,
             delay_capacity: None,
@@ -530,9 +539,14 @@ fn partition(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<usize> {
     })
 }
 
-fn start(u: &mut Unstructured<'_>) -> Result<StartAt> {
+fn start(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<StartAt> {
     let n: u64 = u.int_in_range(0..=39)?;
-    let time = StartAt::Time(Timestamp::from_nanos(n * 1_000_000));
+    let time = if topic.has_timestamps() {
+        StartAt::Time(Timestamp::from_nanos(n * 1_000_000))
+    } else {
+        StartAt::Offset(n)
+    };
+
     let (earliest, latest) = (StartAt::Earliest, StartAt::Latest);
     u.choose(&[
         earliest,
@@ -598,7 +612,7 @@ fn group(
         start: if policy == Some(Policy::DropNewest) {
             StartAt::Latest
         } else {
-            start(u)?
+            start(u, topic)?
         },
         order,
         policy,
@@ -704,7 +718,7 @@ fn any_group(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<GroupSpec> {
             ..spec
         },
         6 => GroupSpec {
-            start: start(u)?,
+            start: start(u, topic)?,
             ..spec
         },
         _ => GroupSpec {
@@ -834,7 +848,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
         237..=241 => Operation::Seek {
             group: index(u)?,
             partition: partition(u, topic)?,
-            to: start(u)?,
+            to: start(u, topic)?,
         },
         242..=244 => Operation::Commit {
             group: index(u)?,
