@@ -64,6 +64,10 @@ pub mod latency {}
 pub mod migrating_from_tokio {}
 
 #[doc = include_str!("links.md")]
+#[doc = include_str!("../../docs/guides/more-cores.md")]
+pub mod more_cores {}
+
+#[doc = include_str!("links.md")]
 #[cfg_attr(
     any(not(doctest), feature = "metrics"),
     doc = include_str!("../../docs/guides/operating.md")

@@ -2,6 +2,7 @@
 
 mod forwarding;
 mod graphs;
+mod guides;
 mod lost_wakeups;
 mod outputs;
 mod retries;

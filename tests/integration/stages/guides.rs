@@ -1,0 +1,289 @@
+//! The remedies that the guides recommend. Where it is deterministic, a test also shows the mistake.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock, mpsc};
+use std::thread;
+
+use futures::executor::block_on;
+use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::{Broker, Error, Failure, Group, GroupConfig, Overflow, Topic, TopicConfig};
+
+use crate::support::local_backends::{BACKENDS, Backend};
+use crate::support::{TestResult, WATCHDOG, consume, secs, threaded_broker, wait_until};
+
+const PARTITIONS: u32 = 4;
+const ACCOUNTS: u64 = 20;
+const BAD_ACCOUNT: u64 = u64::MAX;
+
+/// The number of records of each account.
+type Counts = BTreeMap<u64, u64>;
+
+/// Returns a topic whose records are account numbers, and a stage without members.
+fn ledger(backend: Backend) -> Result<(Broker, Topic<u64>, Group<u64>), Error> {
+    let broker = match backend {
+        Backend::Memory => threaded_broker(),
+        Backend::Disk => {
+            let config = BrokerConfig::new().close_idle_timeout(WATCHDOG);
+            Broker::open_with_config(SimulatedDisk::new(1).storage(), config)?
+        }
+    };
+
+    let topic = broker.create_topic("t", backend.config().partitions(PARTITIONS))?;
+    let group = topic.group("ledger", GroupConfig::stage())?;
+    Ok((broker, topic, group))
+}
+
+/// Counts records on a new thread, and sends the result.
+fn spawn_worker(
+    group: &Group<u64>,
+    member: MemberConfig,
+    results: mpsc::Sender<Result<Counts, Error>>,
+) {
+    let consumer = group.consumer(member).unwrap();
+
+    thread::spawn(move || {
+        let mut counts = Counts::new();
+        let result = consumer.for_each(|account| {
+            if *account == BAD_ACCOUNT {
+                return Err("bad account".into());
+            }
+
+            *counts.entry(*account).or_default() += 1;
+            Ok(())
+        });
+
+        results.send(result.map(|()| counts))
+    });
+}
+
+fn fixed_member(partition: u32) -> MemberConfig {
+    MemberConfig::new(format!("worker-{partition}")).partitions([partition])
+}
+
+fn publish_to_each_account(topic: &Topic<u64>) {
+    for account in 0..ACCOUNTS {
+        topic.publish(account).unwrap();
+    }
+}
+
+#[test]
+fn fixed_members_that_join_late_each_get_whole_accounts() -> TestResult {
+    for backend in BACKENDS {
+        let (broker, topic, group) = ledger(backend)?;
+        let (sender, results) = mpsc::channel();
+
+        // Each member is at work before the next one joins.
+        for partition in 0..PARTITIONS {
+            publish_to_each_account(&topic);
+            spawn_worker(&group, fixed_member(partition), sender.clone());
+            wait_until(|| group.stats().partitions[partition as usize].unacked == 0);
+        }
+        topic.finish();
+
+        let mut counts = Counts::new();
+        for _ in 0..PARTITIONS {
+            counts.extend(results.recv_timeout(WATCHDOG).unwrap()?);
+        }
+
+        let expected = (0..ACCOUNTS).map(|account| (account, u64::from(PARTITIONS)));
+        assert_eq!(counts, Counts::from_iter(expected));
+        broker.close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn fixed_member_reports_its_halt_while_the_topic_is_open_and_idle() -> TestResult {
+    for backend in BACKENDS {
+        let (broker, topic, group) = ledger(backend)?;
+        publish_to_each_account(&topic);
+        let position = topic.publish(BAD_ACCOUNT)?;
+
+        let (sender, results) = mpsc::channel();
+        for partition in 0..PARTITIONS {
+            spawn_worker(&group, fixed_member(partition), sender.clone());
+        }
+
+        let first = results.recv_timeout(WATCHDOG).unwrap();
+        assert!(matches!(first, Err(Error::Halted(halt)) if halt.position == position));
+
+        // The close ends the healthy workers.
+        assert!(broker.close().is_err());
+        for _ in 1..PARTITIONS {
+            results.recv_timeout(WATCHDOG).unwrap()?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn member_of_all_partitions_reports_a_halt_when_a_watcher_ends_the_topic() -> TestResult {
+    for backend in BACKENDS {
+        let (broker, topic, group) = ledger(backend)?;
+        let (sender, results) = mpsc::channel();
+        spawn_worker(&group, MemberConfig::new("worker"), sender);
+
+        let position = topic.publish(BAD_ACCOUNT)?;
+        wait_until(|| !group.stats().halts.is_empty());
+        topic.finish();
+
+        let result = results.recv_timeout(WATCHDOG).unwrap();
+        assert!(matches!(result, Err(Error::Halted(halt)) if halt.position == position));
+        assert!(broker.close().is_err());
+    }
+    Ok(())
+}
+
+#[test]
+fn async_stage_passes_a_result_on_through_a_borrow_or_an_arc() -> TestResult {
+    #[derive(Clone, Default)]
+    struct Results {
+        set_in_clone: OnceLock<()>,
+        set_in_arc: Arc<OnceLock<()>>,
+        set_in_borrow: OnceLock<()>,
+    }
+
+    let broker = threaded_broker();
+    let topic = broker.create_topic("t", TopicConfig::<Results>::new())?;
+    let cloning = topic.group("cloning", GroupConfig::stage())?;
+    let borrowing = topic.group("borrowing", GroupConfig::stage())?;
+    let last = topic.group("last", GroupConfig::stage().after(["cloning", "borrowing"]))?;
+    topic.publish(Results::default())?;
+    topic.finish();
+
+    block_on(cloning.consumer("m")?.run(1, |record| async move {
+        record.set_in_clone.set(()).unwrap();
+        record.set_in_arc.set(()).unwrap();
+        Ok(())
+    }))?;
+
+    let mut consumer = borrowing.consumer("m")?;
+    let batch = block_on(consumer.recv_async(1))?;
+    batch.iter().next().unwrap().set_in_borrow.set(()).unwrap();
+    batch.ack()?;
+
+    let seen = consume(&mut last.consumer("m")?).remove(0);
+    assert!(seen.set_in_clone.get().is_none());
+    assert!(seen.set_in_arc.get().is_some());
+    assert!(seen.set_in_borrow.get().is_some());
+    Ok(())
+}
+
+/// Returns what a preview sees of 20 frames, if the feed refills the topic after each of them.
+fn frames_behind_a_slow_stage(stage: GroupConfig<u64>) -> Result<Vec<u64>, Error> {
+    let simulator = Simulator::new(1);
+    let config = TopicConfig::new().capacity(8);
+    let topic = simulator.broker().create_topic("t", config)?;
+
+    let mut mirror = topic.group("mirror", stage)?.consumer("m")?;
+    let lossy = GroupConfig::latest().overflow(Overflow::DropOldest(1));
+    let mut preview = topic.consumer(lossy.after(["mirror"]))?;
+
+    let mut next = 0;
+    let mut fill = || {
+        while topic.try_publish(next).is_ok() {
+            next += 1;
+        }
+    };
+
+    let mut seen = Vec::new();
+    fill();
+    for _ in 0..20 {
+        mirror.try_recv(1)?.ack()?;
+        fill();
+        seen.extend(consume(&mut preview));
+    }
+    Ok(seen)
+}
+
+#[test]
+fn limit_on_a_slow_stage_keeps_the_lossy_reader_after_it_from_starving() -> TestResult {
+    assert!(frames_behind_a_slow_stage(GroupConfig::stage())?.is_empty());
+
+    let limited = GroupConfig::stage().overflow(Overflow::Block(4));
+    assert_eq!(frames_behind_a_slow_stage(limited)?, Vec::from_iter(0..20));
+    Ok(())
+}
+
+#[test]
+fn second_topic_keeps_a_reader_after_a_lapped_stage_from_starving() -> TestResult {
+    let simulator = Simulator::new(1);
+    let config = || TopicConfig::<u64>::new().capacity(8).overwrite_oldest();
+    let frames = simulator.broker().create_topic("frames", config())?;
+    let results = simulator.broker().create_topic("results", config())?;
+
+    let mut slow = frames.group("slow", GroupConfig::latest())?.consumer("m")?;
+    let mut on_same_topic = frames.consumer(GroupConfig::latest().after(["slow"]))?;
+    let mut on_second_topic = results.consumer(GroupConfig::latest())?;
+
+    // The feed laps the stage during its call.
+    frames.publish(0)?;
+    let batch = slow.try_recv(1)?;
+    frames.publish_batch(&mut Vec::from_iter(1..=8))?;
+    results.publish(*batch.iter().next().unwrap())?;
+    batch.ack()?;
+
+    assert!(consume(&mut on_same_topic).is_empty());
+    assert_eq!(consume(&mut on_second_topic), [0]);
+    Ok(())
+}
+
+#[test]
+fn detach_collects_the_batches_that_rejected_records_have_split() -> TestResult {
+    let simulator = Simulator::new(1);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let decoder = topic.group("decoder", GroupConfig::<u64>::stage().on_dead_letter(drop))?;
+    let writers = topic.group("writers", GroupConfig::stage().after(["decoder"]))?;
+
+    decoder.subscribe("m", |number| match *number % 10 {
+        9 => Err(Failure::reject("damaged")),
+        _ => Ok(()),
+    })?;
+    topic.publish_batch(&mut Vec::from_iter(0..100))?;
+    simulator.run_until_idle();
+
+    let mut writer = writers.consumer("m")?;
+    let mut rows = Vec::new();
+    let mut receipts = Vec::new();
+    while let Ok(batch) = writer.try_recv(100) {
+        rows.extend(batch.iter().map(|number| *number));
+        receipts.push(batch.detach());
+    }
+    assert_eq!(receipts.len(), 10);
+    assert_eq!(rows, Vec::from_iter((0..100).filter(|n| n % 10 != 9)));
+
+    for receipt in receipts {
+        receipt.ack()?;
+    }
+    assert_eq!(writers.lag()?, 0);
+    Ok(())
+}
+
+/// Returns a simulator whose broker has 100 jobs. The jobs 10 and 11 always fail.
+fn backlog_with_adjacent_bad_jobs() -> Result<Simulator, Error> {
+    let simulator = Simulator::new(1);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let workers = topic.group("g", GroupConfig::<u64>::earliest().on_dead_letter(drop))?;
+
+    workers.subscribe("m", |job| match *job {
+        10 | 11 => Err("bad job".into()),
+        _ => Ok(()),
+    })?;
+    topic.publish_batch(&mut Vec::from_iter(0..100))?;
+
+    simulator.run_until_idle();
+    Ok(simulator)
+}
+
+#[test]
+fn long_close_timeout_finishes_a_backlog_with_adjacent_bad_jobs() -> TestResult {
+    let simulator = backlog_with_adjacent_bad_jobs()?;
+    let error = simulator.broker().close().unwrap_err();
+    assert_eq!(error.report().unacked(), 89);
+
+    let simulator = backlog_with_adjacent_bad_jobs()?;
+    let report = simulator.broker().close_timeout(secs(3600))?;
+    assert_eq!(report.groups[0].counters.acked, 98);
+    Ok(())
+}
