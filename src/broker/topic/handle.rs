@@ -41,6 +41,8 @@ use crate::wait::CancellationToken;
 ///   publisher that is about to overwrite records that a group [keeps](crate::Overflow::DropNewest)
 ///   clones them. Each of these steps can take that group's locks. If another publisher is still
 ///   writing a record that a step needs, the partition is full until it finishes.
+/// - **A full partition during a close.** The publish then takes locks to find out whether the
+///   partition can ever have room again.
 ///
 /// The guarantee does not cover a [delayed](Self::publish_after) publish, which locks the topic's
 /// delay queue, or a publish to a remote topic, which locks its outbox.
