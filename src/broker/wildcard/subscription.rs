@@ -183,7 +183,8 @@ impl WildcardSubscription {
     /// The group of a durable topic is not erased from disk. This blocks until its offsets and
     /// dead letters are stored, and a later group with the same name resumes from them. Until then,
     /// [`Group::delete`](crate::Group::delete) erases them. Once the group has resumed, the close
-    /// no longer reports its earlier halt, unless more than four failed groups have left the topic.
+    /// no longer reports its earlier halt, unless several other failed groups had left the topic
+    /// before it.
     ///
     /// # Errors
     ///

@@ -173,7 +173,11 @@ fn wildcard_group_is_saved_when_it_unsubscribes() -> TestResult {
 #[test]
 fn close_reports_the_halt_of_a_stopped_wildcard_unless_its_group_has_resumed() -> TestResult {
     // The name of the second group, whether it fails too, and the halts that the close reports.
-    for (name, fails, halts) in [("g", false, 0), ("g", true, 1), ("other", false, 1)] {
+    for (name, fails, halts) in [
+        ("g", false, None),
+        ("g", true, Some(1)),
+        ("other", false, Some(1)),
+    ] {
         let simulator = simulator(1);
         let broker = simulator.broker();
         let topic = broker.create_topic("t", config())?;
@@ -193,14 +197,31 @@ fn close_reports_the_halt_of_a_stopped_wildcard_unless_its_group_has_resumed() -
         let _second = subscribe(name, fails)?;
         simulator.run_until_idle();
 
-        match broker.close() {
-            Ok(_) => assert_eq!(halts, 0),
-            Err(error) => {
-                assert_ne!(halts, 0, "{error}");
-                assert_eq!(error.report().halts().count(), halts);
-            }
-        }
+        let error = broker.close().err();
+        let reported = error.map(|error| error.report().halts().count());
+        assert_eq!(reported, halts, "{name}, fails: {fails}");
     }
+    Ok(())
+}
+
+#[test]
+fn stored_group_does_not_hide_the_failure_of_an_ephemeral_one_with_its_name() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config())?;
+    store(&topic, 0..1);
+
+    let ephemeral = topic.group("g", GroupConfig::earliest().ephemeral())?;
+    let mut consumer = ephemeral.consumer("m")?;
+    consumer.try_recv(1)?.nack(Failure::reject("no"))?;
+    drop(consumer);
+
+    topic.group("g", GroupConfig::latest())?;
+
+    let error = simulator.broker().close().unwrap_err();
+    assert!(
+        error.to_string().contains("t/g has 1 dead letter"),
+        "{error}"
+    );
     Ok(())
 }
 
