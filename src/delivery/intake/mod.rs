@@ -221,6 +221,7 @@ impl Intake {
 
     /// Applies the filter's result for the next new record. The caller must end a series of offers
     /// with [`pass_holes`](Self::pass_holes).
+    #[inline]
     pub(super) fn offer(&mut self, window: &mut Window, offset: u64, result: FilterResult) {
         debug_assert_eq!(offset, self.end(window), "invariant 1");
 
