@@ -17,6 +17,8 @@ mod delays;
 mod handlers;
 #[path = "comparison/harness.rs"]
 mod harness;
+#[path = "comparison/message.rs"]
+mod message;
 #[path = "comparison/queues.rs"]
 mod queues;
 #[path = "comparison/slow_journal.rs"]
