@@ -63,6 +63,9 @@
 //! each partition and keeps fewer of the old ones, so the age of a group that is working through a
 //! backlog from many reports ago can be low by a further fraction.
 //!
+//! On a remote topic, the server sets the timestamps and the age is measured on the broker's
+//! [clock](crate::time::Clock::now), so the age can be wrong by the difference between the two.
+//!
 //! # Deleted topics and groups
 //!
 //! The first report after a topic or a group is deleted, or the broker is dropped, sets its gauges
