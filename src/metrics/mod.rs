@@ -63,8 +63,9 @@
 //! each partition and keeps fewer of the old ones, so the age of a group that is working through a
 //! backlog from many reports ago can be low by a further fraction.
 //!
-//! On a remote topic, the server sets the timestamps and the age is measured on the broker's
-//! [clock](crate::time::Clock::now), so the age can be wrong by the difference between the two.
+//! On a remote topic, the NATS server sets the timestamps, but the age is measured on this
+//! process's [clock](crate::time::Clock::now). The age can therefore be wrong by the difference
+//! between the two clocks.
 //!
 //! # Deleted topics and groups
 //!
