@@ -7,29 +7,16 @@
 //! An iteration is a run of many records through new topics. The time that criterion reports is
 //! the percentile of such a run, and not how long the run took.
 
-#![allow(dead_code, reason = "`comparison` uses the rest of these modules")]
-
-#[path = "comparison/chain.rs"]
-mod chain;
-#[path = "comparison/delays.rs"]
-mod delays;
-#[path = "comparison/handlers.rs"]
-mod handlers;
-#[path = "comparison/harness.rs"]
-mod harness;
-#[path = "comparison/message.rs"]
-mod message;
-#[path = "comparison/queues.rs"]
-mod queues;
-#[path = "comparison/slow_journal.rs"]
-mod slow_journal;
+#[allow(dead_code, reason = "`comparison` uses the rest of this module")]
+mod runner;
 
 use std::env;
 use std::time::Duration;
 
 use criterion::{Criterion, SamplingMode};
-use harness::{Placement, Receivers, Setup, Traffic};
-use queues::ringlog::Options;
+use runner::harness::{Placement, Receivers, Setup, Traffic};
+use runner::queues;
+use runner::queues::ringlog::Options;
 
 /// A million records per second.
 const ONE_WAY: Traffic = Traffic::Paced(Duration::from_micros(1));

@@ -13,7 +13,7 @@ use ringlog::{Broker, CloseError, GroupConfig, Topic, TopicConfig};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 use tempfile::TempDir;
 
-use crate::harness::{Sample, Setup, Stopwatch};
+use crate::runner::harness::{Sample, Setup, Stopwatch};
 
 const RECORD_LEN: usize = 256;
 

@@ -22,7 +22,7 @@ use tokio::runtime::Builder;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::harness::{Sample, Stopwatch};
+use crate::runner::harness::{Sample, Stopwatch};
 
 #[derive(Clone, Copy)]
 pub(crate) enum Runtime {

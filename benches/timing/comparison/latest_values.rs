@@ -19,8 +19,8 @@ use ringlog::table::{Changes, Table, TableConfig};
 use ringlog::{Broker, Producer, TopicConfig};
 use ringlog_benches::WATCHDOG;
 
-use crate::harness::{Sample, Setup, Stopwatch, cores};
-use crate::queues::Wait;
+use crate::runner::harness::{Sample, Setup, Stopwatch, cores};
+use crate::runner::queues::Wait;
 
 const KEYS: u64 = 1_000;
 const FRAME: Duration = Duration::from_millis(16);

@@ -7,20 +7,15 @@
 //! Absolute times vary between machines and from minute to minute, so each round runs every queue
 //! of a scenario, in alternating order, and ratios are taken within a round.
 
-mod chain;
-mod delays;
 mod durable;
-mod handlers;
-mod harness;
 #[cfg(feature = "jetstream")]
 mod jetstream;
 mod latest_values;
-mod message;
 mod pipeline;
-mod queues;
+#[path = "../runner/mod.rs"]
+mod runner;
 mod scenario;
 mod scenarios;
-mod slow_journal;
 mod subscriptions;
 mod tasks;
 mod waiters;
@@ -28,10 +23,10 @@ mod waiters;
 use std::env;
 
 use anyhow::{Context, Result, ensure};
-use harness::{Sample, Setup, Traffic};
 use indicatif::ProgressBar;
 use ringlog_benches::progress_bar;
 use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
+use runner::harness::{Sample, Setup, Traffic};
 use scenario::{Comparison, Metric, Queue, Scenario};
 
 /// The number of rounds, unless `RINGLOG_BENCH_ROUNDS` is set.
@@ -55,7 +50,7 @@ fn main() -> Result<()> {
         "none of the scenarios to run has a name that contains any of {filters:?}"
     );
     ensure!(
-        harness::cores().len() >= 2,
+        runner::harness::cores().len() >= 2,
         "the spinning scenarios need two cores"
     );
 

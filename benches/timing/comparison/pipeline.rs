@@ -16,8 +16,8 @@ use market::{CAPACITY, Latency, Market, Placement, STAGES, wire};
 use ringlog::config::WaitStrategy;
 use ringlog_benches::WATCHDOG;
 
-use crate::harness::{Sample, Setup, Stopwatch, Traffic};
-use crate::queues::Wait;
+use crate::runner::harness::{Sample, Setup, Stopwatch, Traffic};
+use crate::runner::queues::Wait;
 
 /// The number of orders that precede the measured ones, which is one lap of the rings.
 const WARM_UP: usize = CAPACITY;

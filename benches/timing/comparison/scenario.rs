@@ -1,6 +1,6 @@
 //! A scenario: a workload, the queues that run it, and the comparisons between them.
 
-use crate::harness::{Sample, Setup};
+use crate::runner::harness::{Sample, Setup};
 
 pub(crate) struct Scenario {
     pub(crate) name: String,

@@ -9,7 +9,7 @@ use ringlog::executor::Pool;
 use ringlog::{Broker, TopicConfig};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 
-use crate::harness::{Sample, Setup, Stopwatch};
+use crate::runner::harness::{Sample, Setup, Stopwatch};
 
 const THREADS: usize = 2;
 /// The records that each subscription receives before the measurement, and again during it.

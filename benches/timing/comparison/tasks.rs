@@ -16,7 +16,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio::task::{JoinHandle, coop};
 
-use crate::harness::{Receivers, Sample, Setup, Stopwatch, cores};
+use crate::runner::harness::{Receivers, Sample, Setup, Stopwatch, cores};
 
 #[derive(Clone, Copy)]
 pub(crate) enum Scheduler {

@@ -8,8 +8,8 @@ use ringlog_benches::{Payload, Verifier, payload, payloads, verify};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{self, JoinSet, coop};
 
-use crate::handlers::work;
-use crate::harness::{Sample, Setup, Stopwatch};
+use crate::runner::handlers::work;
+use crate::runner::harness::{Sample, Setup, Stopwatch};
 use crate::tasks::{self, Budget, Scheduler, Tasks};
 
 /// The sending side of an async queue.

@@ -5,9 +5,9 @@ use std::time::Duration;
 use ringlog_benches::Payload;
 use ringlog_benches::workload::Receive;
 
-use crate::harness::{Placement, Receivers, Sample, Setup, Traffic};
-use crate::queues::ringlog::Options;
-use crate::queues::{self, Wait};
+use crate::runner::harness::{Placement, Receivers, Sample, Setup, Traffic};
+use crate::runner::queues::ringlog::Options;
+use crate::runner::queues::{self, Wait};
 use crate::scenario::Metric::{self, Percentile, Time};
 use crate::scenario::{Comparison, Queue, compare};
 use crate::tasks::Budget;

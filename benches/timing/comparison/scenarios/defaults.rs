@@ -9,12 +9,13 @@ use super::common::{
     CROSSBEAM, DEFAULTS, P50, PUBLISH_BATCH, PULL, TOKIO, TOPIC, UNPINNED, against, both_budgets,
     both_handlers, compare_both_handlers, crossbeam, noise_floor, ringlog, tokio_broadcast,
 };
-use crate::harness::{Placement, Receivers, Setup, Traffic};
-use crate::queues::ringlog::Options;
+use crate::runner::harness::{Placement, Receivers, Setup, Traffic};
+use crate::runner::queues;
+use crate::runner::queues::ringlog::Options;
 use crate::scenario::Metric::{Cpu, Mean, Percentile, Time};
 use crate::scenario::{Comparison, Queue, Scenario, compare, scenario};
+use crate::subscriptions;
 use crate::tasks::{self, Scheduler};
-use crate::{queues, subscriptions};
 
 pub(super) fn all() -> Vec<Scenario> {
     let mut all = vec![one_handler(), one_handler_with_vec(), round_trip()];

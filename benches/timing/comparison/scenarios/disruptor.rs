@@ -13,11 +13,11 @@ use super::common::{
     both_handlers, compare_both_handlers, crossbeam, disruptor, named, photon_ring, ringlog, rtrb,
     spinning, with_batch_handler,
 };
-use crate::harness::Placement::Unpinned;
-use crate::harness::{Receivers, Setup, Traffic};
-use crate::queues::disruptor::{self as peer, multi, single};
-use crate::queues::ringlog::{Options, Publish};
-use crate::queues::{self, Wait};
+use crate::runner::harness::Placement::Unpinned;
+use crate::runner::harness::{Receivers, Setup, Traffic};
+use crate::runner::queues::disruptor::{self as peer, multi, single};
+use crate::runner::queues::ringlog::{Options, Publish};
+use crate::runner::queues::{self, Wait};
 use crate::scenario::Metric::{Percentile, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::common::{CROSSBEAM, TOKIO, TOPIC, UNPINNED, against, both_budgets, crossbeam, ringlog};
-use crate::harness::{Receivers, Setup, Traffic};
+use crate::runner::harness::{Receivers, Setup, Traffic};
 use crate::scenario::Metric::{Cpu, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
 use crate::tasks::Scheduler::CurrentThread;

@@ -6,9 +6,9 @@ use market::STAGES;
 use ringlog::config::WaitStrategy;
 
 use super::common::{DISRUPTOR, P50, UNPINNED};
-use crate::harness::{Setup, Traffic, cores};
 use crate::pipeline;
-use crate::queues::Wait;
+use crate::runner::harness::{Setup, Traffic, cores};
+use crate::runner::queues::Wait;
 use crate::scenario::Metric::{Percentile, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
 

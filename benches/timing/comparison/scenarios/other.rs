@@ -6,11 +6,11 @@ use super::common::{
     CROSSBEAM, DISRUPTOR, P50, PRODUCER, ROUND_TRIP, THROUGHPUT, TOPIC, crossbeam, disruptor,
     photon_ring, ringlog, spinning, tokio_broadcast,
 };
-use crate::harness::Placement::{BusyMachine, OneCore};
-use crate::harness::{Setup, Traffic};
-use crate::queues::Wait;
-use crate::queues::disruptor::single;
-use crate::queues::ringlog::Options;
+use crate::runner::harness::Placement::{BusyMachine, OneCore};
+use crate::runner::harness::{Setup, Traffic};
+use crate::runner::queues::Wait;
+use crate::runner::queues::disruptor::single;
+use crate::runner::queues::ringlog::Options;
 use crate::scenario::Metric::{Cpu, Time, TimePerDelivery};
 use crate::scenario::{Scenario, compare, scenario};
 

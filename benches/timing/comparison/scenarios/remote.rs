@@ -3,12 +3,12 @@
 use std::rc::Rc;
 
 use super::common::THROUGHPUT;
-use crate::harness::{Sample, Setup};
 use crate::jetstream::Consumer::{Ordered, Pull};
 use crate::jetstream::Runtime::{CurrentThread, MultiThread};
 use crate::jetstream::{
     Load, Servers, direct_consume, direct_publish, ringlog_consume, ringlog_publish,
 };
+use crate::runner::harness::{Sample, Setup};
 use crate::scenario::Metric::Time;
 use crate::scenario::{Queue, Scenario, compare, scenario};
 

@@ -6,7 +6,7 @@ use ringlog::{Broker, DeliveryOrder, GroupConfig, RetryPolicy, TopicConfig};
 use ringlog_benches::{Payload, payload};
 
 use super::common::UNPINNED;
-use crate::harness::{Sample, Setup, Stopwatch};
+use crate::runner::harness::{Sample, Setup, Stopwatch};
 use crate::scenario::Metric::Time;
 use crate::scenario::{Queue, Scenario, compare, scenario};
 

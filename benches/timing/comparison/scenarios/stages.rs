@@ -1,12 +1,12 @@
-//! [Chains](crate::chain) of stages, and a pipeline with a [slow journal](crate::slow_journal).
-//! Each stage is on a thread that is not pinned.
+//! [Chains](crate::runner::chain) of stages, and a pipeline with a
+//! [slow journal](crate::runner::slow_journal). Each stage is on a thread that is not pinned.
 
 use std::time::Duration;
 
 use super::common::{CROSSBEAM, DISRUPTOR, P50, UNPINNED};
 use super::disruptor::peers_on_shared_cores;
-use crate::harness::{Setup, Traffic};
-use crate::queues;
+use crate::runner::harness::{Setup, Traffic};
+use crate::runner::queues;
 use crate::scenario::Metric::{Cpu, Time};
 use crate::scenario::{Comparison, Queue, Scenario, compare, scenario};
 

@@ -4,7 +4,7 @@ use ringlog::codec::{MessagePack, Postcard};
 
 use super::common::{PUBLISH_BATCH, THROUGHPUT};
 use crate::durable::{self, Neighbors};
-use crate::harness::Setup;
+use crate::runner::harness::Setup;
 use crate::scenario::Metric::{Cpu, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
 

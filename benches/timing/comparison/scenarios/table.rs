@@ -1,9 +1,9 @@
 //! The table of latest values, with 1,000 keys and values of 64 bytes.
 
 use super::common::{DEFAULTS, DISRUPTOR};
-use crate::harness::Setup;
 use crate::latest_values::{self, Reader};
-use crate::queues::Wait;
+use crate::runner::harness::Setup;
+use crate::runner::queues::Wait;
 use crate::scenario::Metric::Time;
 use crate::scenario::{Queue, Scenario, compare, scenario};
 

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::handlers::spin_for;
+use crate::runner::handlers::spin_for;
 
 const WAKE_UP_DELAY: Duration = Duration::from_micros(50);
 /// Stands for an occasional slow publish, such as one that allocates.

@@ -15,11 +15,11 @@ use crossbeam_utils::{Backoff, CachePadded};
 use ringlog_benches::workload::Receive;
 use ringlog_benches::{Payload, WATCHDOG, payload};
 
-use crate::chain::{ChainSender, EarlierStage, Locked};
-use crate::handlers::{Handler, InOrder, order_key, spin_for};
-use crate::harness::{Receiver, Receivers, Sample, Sender, Setup};
-use crate::message::Message;
-use crate::slow_journal;
+use crate::runner::chain::{ChainSender, EarlierStage, Locked};
+use crate::runner::handlers::{Handler, InOrder, order_key, spin_for};
+use crate::runner::harness::{Receiver, Receivers, Sample, Sender, Setup};
+use crate::runner::message::Message;
+use crate::runner::slow_journal;
 
 /// How a thread waits for a record or for free capacity, in a queue that cannot block.
 #[derive(Clone, Copy)]
@@ -123,7 +123,7 @@ pub(crate) mod ringlog {
         through_topic::<Vec<u8>>(setup, options)
     }
 
-    /// Runs [`Options::PRODUCER`] with the [`Prices`](crate::handlers::Prices) handler.
+    /// Runs [`Options::PRODUCER`] with the [`Prices`](crate::runner::handlers::Prices) handler.
     pub(crate) fn prices(setup: &Setup) -> Sample {
         let (broker, config) = broker::<Payload>(setup, Options::PRODUCER);
         let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
@@ -133,7 +133,7 @@ pub(crate) mod ringlog {
         setup.prices((vec![publisher], members))
     }
 
-    /// Runs a [chain](crate::chain) of groups. All but the last use the default executor.
+    /// Runs a [chain](crate::runner::chain) of groups. All but the last use the default executor.
     pub(crate) fn chain(setup: &Setup, stages: u64) -> Sample {
         setup.run(|| {
             let (broker, config) = broker::<Locked>(setup, Options::PRODUCER);
@@ -164,7 +164,7 @@ pub(crate) mod ringlog {
         })
     }
 
-    /// Runs the pipeline with a [slow journal](crate::slow_journal).
+    /// Runs the pipeline with a [slow journal](crate::runner::slow_journal).
     pub(crate) fn slow_journal(setup: &Setup, period: Duration) -> Sample {
         let (broker, config) = broker::<Payload>(setup, Options::PRODUCER);
         let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
@@ -487,7 +487,7 @@ pub(crate) mod disruptor {
         })
     }
 
-    /// Runs a single producer with the [`Prices`](crate::handlers::Prices) handler.
+    /// Runs a single producer with the [`Prices`](crate::runner::handlers::Prices) handler.
     pub(crate) fn prices(setup: &Setup, options: Options) -> Sample {
         let builder = build_single_producer(setup.capacity, Payload::default, BusySpin);
         let (poller, builder) = builder.new_event_poller();
@@ -537,7 +537,7 @@ pub(crate) mod disruptor {
         }
     }
 
-    /// Runs a [chain](crate::chain) of two stages.
+    /// Runs a [chain](crate::runner::chain) of two stages.
     pub(crate) fn chain_of_2(setup: &Setup, options: Options) -> Sample {
         thread::scope(|scope| {
             setup.run(|| {
@@ -770,8 +770,8 @@ pub(crate) mod crossbeam {
         })
     }
 
-    /// Runs a [chain](crate::chain) with a channel before each stage. The channels move the payload,
-    /// so it needs no lock.
+    /// Runs a [chain](crate::runner::chain) with a channel before each stage. The channels move the
+    /// payload, so it needs no lock.
     pub(crate) fn chain(setup: &Setup, stages: u64) -> Sample {
         thread::scope(|scope| {
             setup.run(|| {
@@ -794,8 +794,8 @@ pub(crate) mod crossbeam {
         })
     }
 
-    /// Runs the pipeline with a [slow journal](crate::slow_journal), with a channel into and out of
-    /// both the journal and the pricer.
+    /// Runs the pipeline with a [slow journal](crate::runner::slow_journal), with a channel into
+    /// and out of both the journal and the pricer.
     pub(crate) fn slow_journal(setup: &Setup, period: Duration) -> Sample {
         let channel = || crossbeam_channel::bounded::<Payload>(setup.capacity);
         let (to_journal, journal_input) = channel();

@@ -13,8 +13,8 @@ use crossbeam_utils::CachePadded;
 use hdrhistogram::Histogram;
 use ringlog_benches::{KEYS, Payload, Verifier, payload, payloads, verify};
 
-use crate::delays::Delays;
-use crate::handlers::{Counting, Handler, InOrder, KeyOrder, Prices, Timed, WithWork};
+use crate::runner::delays::Delays;
+use crate::runner::handlers::{Counting, Handler, InOrder, KeyOrder, Prices, Timed, WithWork};
 
 /// The sending side of a queue. Dropping the last sender closes the queue.
 pub(crate) trait Sender: Send + 'static {
@@ -95,7 +95,7 @@ pub(crate) enum Receivers {
     /// Each record goes to one of the receivers.
     Competing(usize),
     /// Each record goes to one of the receivers, after the earlier records of its
-    /// [key](crate::handlers::order_key).
+    /// [key](crate::runner::handlers::order_key).
     ByKey { count: usize, keys: u32 },
 }
 
@@ -133,7 +133,7 @@ pub(crate) struct Sample {
     /// The elapsed time for each record that was sent.
     pub(crate) time: f64,
     /// The CPU time for each record that was sent. It is that of the whole process, except with a
-    /// [slow journal](crate::slow_journal).
+    /// [slow journal](crate::runner::slow_journal).
     pub(crate) cpu: f64,
     /// The fraction of the records that was not dropped.
     pub(crate) delivered: f64,

@@ -8,8 +8,8 @@ use std::sync::Mutex;
 
 use ringlog_benches::Payload;
 
-use crate::harness::Sender;
-use crate::message::Message;
+use crate::runner::harness::Sender;
+use crate::runner::message::Message;
 
 /// A payload that a stage can change while it is in a ring.
 #[derive(Default)]

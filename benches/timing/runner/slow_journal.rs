@@ -10,8 +10,8 @@ use std::time::Duration;
 use cpu_time::ThreadTime;
 use ringlog_benches::Payload;
 
-use crate::handlers::{Counting, Handler, InOrder};
-use crate::harness::Setup;
+use crate::runner::handlers::{Counting, Handler, InOrder};
+use crate::runner::harness::Setup;
 
 /// How long the journal takes for a batch of any size.
 const SYNC_TIME: Duration = Duration::from_millis(10);

@@ -1,0 +1,13 @@
+//! Sends records through ringlog or a peer, and measures the run.
+//!
+//! The `latency` and `comparison` benchmarks both compile this module, so it must not import
+//! anything from either of them. It is not part of this package's library, because a crate boundary
+//! would change which calls in the measured loops can be inlined.
+
+pub(crate) mod chain;
+mod delays;
+pub(crate) mod handlers;
+pub(crate) mod harness;
+mod message;
+pub(crate) mod queues;
+pub(crate) mod slow_journal;
