@@ -34,6 +34,12 @@ impl WindowConfig {
         self.order == DeliveryOrder::Partition
     }
 
+    /// Returns `true` if a record that waits for a retry stays in the window, so that no later record
+    /// is acquired before it. Otherwise it moves to the retry queue.
+    pub(crate) fn retries_in_place(&self) -> bool {
+        self.is_partition_order() || self.halts_on_failure
+    }
+
     /// Returns `true` in partition order without an overflow policy or a filter. The committed
     /// offset alone then determines which records are delivered next.
     pub(crate) fn is_plain(&self) -> bool {

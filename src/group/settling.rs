@@ -172,9 +172,14 @@ impl PartitionView<'_> {
         let error = LastError::of(&failure);
 
         let moment = self.group.membership.moment(self.index);
-        let (has_queue, result) = self.update(|progress| {
-            let result = progress.window.fail(id, offsets, outcome, moment, &error);
-            (progress.window.has_retry_queue(), result)
+        let (has_queue, has_halted, result) = self.update(|progress| {
+            let window = &mut progress.window;
+            let result = window.fail(id, offsets.clone(), outcome, moment, &error);
+
+            // In shared order, the group may already have halted at an earlier record.
+            let halted = window.halted_offset();
+            let has_halted = halted.is_some_and(|offset| offsets.contains(&offset));
+            (window.has_retry_queue(), has_halted, result)
         });
 
         if let Some(member) = member_to_stop {
@@ -198,7 +203,7 @@ impl PartitionView<'_> {
                 self.dead_letter(exhausted, failure, payloads);
             }
             Ok(_) if matches!(outcome, Outcome::Nack(_)) => {
-                if self.group.settings.window.halts_on_failure {
+                if has_halted {
                     self.group.membership.report_halt(self.index);
                 } else {
                     trace::retry(self.group.membership.origin(self.index), first, &failure);

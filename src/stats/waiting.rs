@@ -93,7 +93,8 @@ impl fmt::Display for Limit {
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum RetryBlocking {
-    /// The group is in partition order, so the later records must wait.
+    /// The later records of the partition must wait, because the group is in partition order or
+    /// [halts](crate::GroupConfig::halt_on_failure) at a failure.
     PartitionOrder,
     /// The record could not be cloned, so it keeps its slot. The group was created without `Clone`,
     /// or the clone has panicked.
@@ -105,7 +106,7 @@ pub enum RetryBlocking {
 impl fmt::Display for RetryBlocking {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::PartitionOrder => "in partition order, later records wait for a retry",
+            Self::PartitionOrder => "the later records of the partition wait for a retry",
             Self::NoClone => "a waiting record keeps its slot, because it cannot be cloned",
             Self::Upstream => "that record waits for a retry in the upstream group",
         })

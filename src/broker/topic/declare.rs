@@ -34,8 +34,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidConfig`] for an empty name, a bad setting, or a setting that differs
-    /// from that of the existing group or cannot be compared with it. Returns
+    /// Returns [`Error::InvalidConfig`] for an empty name, a bad setting, a setting that differs
+    /// from that of the existing group or cannot be compared with it, or a new
+    /// [stage](GroupConfig::stage) whose topic no longer has its first record. Returns
     /// [`Error::OffsetOutOfRange`] if a new group would start beyond the end of a partition,
     /// [`Error::Closed`] if the broker is closing or the topic is deleted, [`Error::OffsetStore`]
     /// if the offset store fails, [`Error::Storage`] if the group cannot be restored, and
@@ -334,7 +335,7 @@ fn default_max_waiting(topic: &TopicLogs, log: &LogConfig) -> u64 {
 /// Returns `true` if a group's retry queue keeps clones of its records.
 fn copies_retries(topic: &TopicLogs, log: &LogConfig, settings: &GroupSettings) -> bool {
     let window = &settings.window;
-    if window.is_partition_order() || topic.has_storage() {
+    if window.retries_in_place() || topic.has_storage() {
         return false;
     }
 
@@ -389,7 +390,8 @@ fn find_upstream(topic: &TopicState, name: &str) -> Result<Arc<GroupState>, Erro
     } else if settings.window.retry == RetryPolicy::QUEUE_DEFAULT && !topic.topic.has_storage() {
         "retries a record for about an hour, which is the default in shared and key order. One \
          record that always fails would stop this stage for that long, and soon the publishers. \
-         Set `GroupConfig::retry` on that group, for example to `RetryPolicy::default()`"
+         Make that group halt instead, with `GroupConfig::stage` in shared order, or set \
+         `GroupConfig::retry` on it, for example to `RetryPolicy::default()`"
     } else {
         return Ok(group);
     };

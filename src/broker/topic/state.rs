@@ -338,7 +338,8 @@ impl TopicState {
             resumes,
         })?;
 
-        let history = match new.guard_upstream_history() {
+        let checked = new.require_first_record();
+        let history = match checked.and_then(|()| new.guard_upstream_history()) {
             Ok(history) => history,
             Err(error) => {
                 new.delete();

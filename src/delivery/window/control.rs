@@ -35,7 +35,7 @@ impl Window {
             return self.describe_all(partition, offsets);
         }
 
-        // The records are inherited, in flight again or in partition order.
+        // The records are inherited, in flight again or retried in place.
         let first = Position {
             partition,
             offset: 0,
@@ -221,7 +221,7 @@ impl Window {
             self.spans.set_state(Class::Pending, offset, state);
         }
 
-        // In partition order, the later records no longer wait for this one.
+        // In a group that retries in place, the later records no longer wait for this one.
         self.wake();
 
         Some(Exhausted {

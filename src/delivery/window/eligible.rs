@@ -84,7 +84,7 @@ impl Eligible {
         let mut reaches_end = true;
 
         for span in spans.of_class(Class::Pending) {
-            // Only partition order has such spans, and there no record may overtake a retry.
+            // Only a group that retries in place has such spans, and no record may overtake them.
             let waits_until = match span.state {
                 State::Halted => Some(Timestamp::MAX),
                 _ => span.retry_time(holds_postponed).filter(|&due| due > now),

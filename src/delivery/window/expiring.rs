@@ -78,10 +78,7 @@ impl Window {
             leases.unclaimed.insert(record.offset);
         }
 
-        // In the other orders, the other members can already acquire the records.
-        if self.config.is_partition_order() {
-            self.notifications.stalled = Some(member);
-        }
+        self.notifications.stalled = Some(member);
     }
 
     /// Keeps the leases of `ids`, which must be distinct, from expiring until the result is passed

@@ -1,29 +1,55 @@
-//! Halting at a failure instead of retrying, which only partition order allows.
+//! Halting at a failure instead of retrying.
 //!
 //! A Halted record is one that waits for a retry which only an operator can make due. No later
 //! record overtakes it, and the committed offset, which gates publishers and stages, cannot pass it.
 //! A checkpoint has its attempts and its error but no due time, so a restart delivers it again.
 //!
-//! # Invariant
+//! # Shared order
 //!
-//! At most one record is Halted, and the window's error is that of its failure.
+//! Other members can have records in flight when one fails, both below and above it.
+//!
+//! - The records below it are delivered and settled as usual. The group *reaches* the halt when
+//!   they are committed. If one of them fails, the halt moves down to that record.
+//! - The records above it stay in flight, because their calls may have begun. An ack makes such a
+//!   record Done. A failure makes it Pending, so it is delivered again when the group continues.
+//! - A member that has acquired several records above it is interrupted at its next settle, and
+//!   releases those for which it has not called its handler.
+//!
+//! # Invariants
+//!
+//! 1. At most one record is Halted, and the window's error is that of its failure.
+//! 2. No record above a Halted one is acquired, because that one is the lower Pending span.
+//! 3. `needs_checks` is set while a record is Halted. Every ack is therefore a full settle, which
+//!    interrupts its member, and stores the group's status if it reaches the halt.
 
 use std::sync::Arc;
 
 use super::Window;
 use super::failures::LastError;
-use super::spans::{Class, State};
+use super::spans::{Class, DeliveryId, State};
 
 impl Window {
-    /// Halts at a record that has just failed, and is Pending again.
+    /// Halts at a record that has just failed and is Pending again, unless an earlier one is Halted.
     pub(super) fn halt_at(&mut self, offset: u64) {
-        // A member can still fail records that it had received before the Halted one.
-        if let Some(later) = self.halted_offset() {
-            debug_assert!(later > offset, "a failure releases the later records");
-            self.spans.set_state(Class::Pending, later, State::Pending);
+        match self.halted_offset() {
+            Some(earlier) if earlier < offset => return,
+            Some(later) => self.spans.set_state(Class::Pending, later, State::Pending),
+            None => {}
         }
 
         self.spans.set_state(Class::Pending, offset, State::Halted);
+        self.needs_checks = true;
+    }
+
+    /// Returns `true` if all records that remain in flight with `id` are above a Halted one.
+    #[cold]
+    pub(super) fn is_behind_halt(&self, id: DeliveryId) -> bool {
+        let Some(halted) = self.halted_offset() else {
+            return false;
+        };
+
+        let first = self.records_of(id).next();
+        first.is_some_and(|offsets| offsets.start > halted)
     }
 
     #[cold]

@@ -67,7 +67,7 @@ impl Window {
             record.key = entry.key;
             record.key_name.clone_from(&entry.key_name);
             record.error.clone_from(&entry.error);
-        } else if span.attempts > 0 && self.config.is_partition_order() {
+        } else if self.has_error_in_window(&span) {
             let failures = self.failures.as_ref();
             record.error = failures.and_then(|failures| failures.error_in_window.clone());
         }
@@ -76,6 +76,15 @@ impl Window {
             record.due = due;
         }
         Some(record)
+    }
+
+    /// Returns `true` if the window's one error is that of a span outside the retry queue.
+    fn has_error_in_window(&self, span: &Span) -> bool {
+        // In shared order, the records behind a halt have failed in other calls, with errors that
+        // the window has not kept. Those records are Pending.
+        let is_waiting_for_retry = matches!(span.state, State::Halted | State::Retry(_));
+
+        span.attempts > 0 && (self.config.is_partition_order() || is_waiting_for_retry)
     }
 
     /// Returns `true` if [`take_unsaved`](Self::take_unsaved) would return any records.
@@ -189,7 +198,7 @@ impl Window {
             });
         }
 
-        if self.config.is_partition_order() {
+        if self.config.retries_in_place() {
             let failures = self.failures.get_or_insert_default();
             failures.error_in_window = record.error.clone();
             self.admit_span(State::Retry(record.due), &record);

@@ -67,7 +67,7 @@ pub(crate) struct Settled {
     /// Whether any record of the delivery is still in flight.
     pub(crate) has_remaining: bool,
     /// Whether the member should give back the records that it has not started, because the group
-    /// is paused or the partition is being handed over.
+    /// is paused, has halted at an earlier record, or is handing the partition over.
     pub(crate) interrupted: bool,
     pub(crate) exhausted: Vec<Exhausted>,
 }
@@ -105,7 +105,8 @@ pub(crate) struct Skipped {
 pub(crate) struct Notifications {
     /// A member that found nothing to acquire should try again.
     pub(crate) wake: bool,
-    /// This member let a lease expire, so its partitions should go to other members.
+    /// This member let a lease expire. That can halt its group, and in partition order its
+    /// partitions should go to other members.
     pub(crate) stalled: Option<MemberId>,
     pub(crate) expired: trace::List<ExpiredLease>,
 }

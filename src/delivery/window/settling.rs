@@ -88,9 +88,11 @@ impl Window {
         let has_remaining = self.update_delivery(id);
         self.commit();
 
+        let is_behind_halt = has_remaining && self.needs_checks && self.is_behind_halt(id);
+
         Settled {
             has_remaining,
-            interrupted: !self.may_deliver_to(member),
+            interrupted: is_behind_halt || !self.may_deliver_to(member),
             exhausted,
         }
     }
