@@ -120,10 +120,11 @@ impl Failure {
     /// This uses no attempt, does not lengthen the backoff, and does not
     /// [halt](crate::GroupConfig::halt_on_failure) the group, so a record can be postponed forever.
     /// Otherwise it waits as a retry does, together with the records that must follow it, and a
-    /// durable or remote topic stores its due time.
+    /// durable or remote topic stores its due time. In a group that halts, all later records of the
+    /// partition must follow it, even in shared order.
     ///
-    /// In shared and key order, a postponed batch returns as single records. Use partition order for
-    /// a service that takes records in bulk.
+    /// In shared and key order, a postponed batch returns as single records, unless the group halts.
+    /// Use partition order for a service that takes records in bulk.
     ///
     /// In memory, a close waits for a postponed record as it does for a retry. A record that is
     /// always postponed therefore delays a close until it gives up, and keeps its consumer alive

@@ -23,7 +23,8 @@ pub(crate) type DescribeKey = dyn Fn(&Reader, u64) -> Option<Arc<str>> + Send + 
 /// The settings of a group. `G` is the type of its upstream groups, which in turn contain settings.
 pub(crate) struct Settings<G> {
     pub(crate) start: StartAt,
-    /// Whether a new group is refused if a partition no longer has its first record.
+    /// Whether a new group is refused if a partition no longer has its first record. Only
+    /// `GroupConfig::stage` sets it.
     pub(crate) needs_first_record: bool,
     pub(crate) window: Arc<WindowConfig>,
     /// `None` for the default.

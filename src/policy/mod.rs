@@ -85,7 +85,8 @@ pub enum DeliveryOrder {
     /// A record that waits for a retry moves to the retry queue, where it delays no other record
     /// until [`max_waiting`](crate::GroupConfig::max_waiting) is reached. In memory, any other
     /// unsettled record holds its slot, so publishers wait once they are a full partition ahead of
-    /// it.
+    /// it. A group that [halts](crate::GroupConfig::halt_on_failure) has no retry queue, and stops
+    /// at a failure instead.
     #[doc(alias = "work_queue")]
     Shared,
     /// As [`Shared`](Self::Shared), but a record is delivered only when all earlier records of its

@@ -24,6 +24,11 @@ use crate::support::{
     each_driver, each_driver_on, invalid_field, millis, secs, wait_until,
 };
 
+mod pools;
+
+/// The orders in which a group can halt.
+const HALTING_ORDERS: [DeliveryOrder; 2] = [DeliveryOrder::Partition, DeliveryOrder::Shared];
+
 fn halting() -> GroupConfig<u64> {
     GroupConfig::earliest().halt_on_failure()
 }
@@ -76,13 +81,17 @@ fn simulator_on(disk: &SimulatedDisk) -> Simulator {
 
 /// Runs `test` with every driver and capacity, on a topic in memory and on a durable one.
 fn each_case(test: impl Fn(&Fixture, &Topic<u64>) -> TestResult) {
-    let orders = [DeliveryOrder::Partition];
-    each_driver_on(Simulator::new, &orders, &CAPACITIES, |fixture| {
+    each_case_in(&[DeliveryOrder::Partition], test);
+}
+
+/// Does what `each_case` does, in each of `orders`.
+fn each_case_in(orders: &[DeliveryOrder], test: impl Fn(&Fixture, &Topic<u64>) -> TestResult) {
+    each_driver_on(Simulator::new, orders, &CAPACITIES, |fixture| {
         test(fixture, &fixture.topic(TopicConfig::new()))
     });
 
     let durable = |seed| simulator_on(&SimulatedDisk::new(seed));
-    each_driver_on(durable, &orders, &CAPACITIES, |fixture| {
+    each_driver_on(durable, orders, &CAPACITIES, |fixture| {
         let topic = fixture.durable_topic(TopicConfig::new().durable());
         test(fixture, &topic)
     });
@@ -155,8 +164,8 @@ fn engine_that_panics_applies_no_later_order() -> TestResult {
 
 #[test]
 fn failure_stops_the_group_and_its_stage_at_that_record() {
-    each_case(|fixture, topic| {
-        let group = topic.group("g", halting())?;
+    each_case_in(&HALTING_ORDERS, |fixture, topic| {
+        let group = fixture.group(topic, "g", halting())?;
         let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
         let member = fixture.join_with(&group, "m", fail_at(2));
         let stage_member = fixture.join(&stage, "m");
@@ -166,7 +175,10 @@ fn failure_stops_the_group_and_its_stage_at_that_record() {
         fixture.simulator.advance(secs(3600));
         fixture.run();
 
-        assert_eq!(member.values(), [0, 1, 2]);
+        // In shared order, a member finishes the later records that it already has.
+        if fixture.order == DeliveryOrder::Partition {
+            assert_eq!(member.values(), [0, 1, 2]);
+        }
         assert_eq!(stage_member.values(), [0, 1]);
         assert_eq!(halts(&group), [damaged(2)]);
         assert_eq!(group.stats().counters.retried, 0);
@@ -218,8 +230,8 @@ fn close_lets_stages_catch_up_and_does_not_wait_for_a_halt() {
 
 /// Halts a group at offset 2, calls `resume`, and checks which values a stage then has.
 fn check_resuming(resume: fn(&Group<u64>) -> TestResult, is_skipped: bool) {
-    each_case(|fixture, topic| {
-        let group = topic.group("g", halting())?;
+    each_case_in(&HALTING_ORDERS, |fixture, topic| {
+        let group = fixture.group(topic, "g", halting())?;
         let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
         fixture.join_with(&group, "m", fail_once_at(2));
         let stage_member = fixture.join(&stage, "m");
@@ -661,7 +673,6 @@ fn settings_that_could_pass_a_failed_record_are_rejected() -> TestResult {
     let keyed = broker.create_topic("keyed", TopicConfig::<u64>::new().key_with(|value| *value))?;
 
     for config in [
-        halting().order(DeliveryOrder::Shared),
         halting().order(DeliveryOrder::Key),
         halting().retry(RetryPolicy::default()),
         halting().overflow(Overflow::DropOldest(1)),
@@ -691,6 +702,13 @@ fn settings_that_could_pass_a_failed_record_are_rejected() -> TestResult {
         );
     }
 
+    let pool = || halting().order(DeliveryOrder::Shared);
+    let refused = keyed.group("g", pool().retry(RetryPolicy::default()));
+    assert_eq!(invalid_field(refused), "halt_on_failure");
+    let refused = keyed.group("g", pool().max_waiting(1));
+    assert_eq!(invalid_field(refused), "max_waiting");
+
+    keyed.group("pool", pool())?;
     keyed.group("blocks", halting().overflow(Overflow::Block(1)))?;
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Running a handler on the thread of a consumer.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 use std::thread;
@@ -17,7 +18,8 @@ use ringlog::{
 use crate::support::fixtures::with_watchdog;
 use crate::support::local_backends::{BACKENDS, Backend};
 use crate::support::{
-    CAPACITIES, CloseResultExt, ORDERS, TestResult, WATCHDOG, at, millis, secs, wait_until,
+    CAPACITIES, CloseResultExt, ORDERS, TestResult, WATCHDOG, at, invalid_field, millis, secs,
+    wait_until,
 };
 
 fn halting() -> GroupConfig<u64> {
@@ -620,5 +622,114 @@ fn run_and_streams_wait_for_an_upstream_repair() -> TestResult {
     assert_eq!(*delivery.value(), 1);
     delivery.ack()?;
     futures::executor::block_on(run)?;
+    Ok(())
+}
+
+/// Returns a simulator, and a topic of `backend` whose `values` can all be delivered.
+fn stored_backlog(backend: Backend, values: Range<u64>) -> Result<(Simulator, Topic<u64>), Error> {
+    let simulator = backend.simulator();
+    let topic = simulator.broker().create_topic("t", backend.config())?;
+
+    topic.publish_batch(&mut values.collect())?;
+    simulator.run_until_idle();
+    Ok((simulator, topic))
+}
+
+#[test]
+fn batch_handler_gets_at_most_max_records_until_the_end() -> TestResult {
+    for backend in BACKENDS {
+        for order in ORDERS {
+            let (_simulator, topic) = stored_backlog(backend, 0..10)?;
+            let group = topic.group("g", GroupConfig::earliest().order(order))?;
+            topic.finish();
+
+            let mut batches = Vec::new();
+            group.consumer("m")?.for_each_batch(4, |batch| {
+                batches.push(batch.offsets());
+                Ok(())
+            })?;
+
+            assert_eq!(batches, [0..4, 4..8, 8..10]);
+            assert_eq!(group.lag()?, 0);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn batch_handler_returns_its_own_halt_while_the_feed_is_idle() -> TestResult {
+    for backend in BACKENDS {
+        for panics in [false, true] {
+            let (_simulator, topic) = stored_backlog(backend, 0..10)?;
+            let writer = topic.group("writer", GroupConfig::stage())?;
+
+            let result = writer.consumer("m")?.for_each_batch(4, |batch| {
+                if batch.offsets().start == 0 {
+                    return Ok(());
+                }
+
+                batch.settle(4, Ok(()))?;
+                assert!(!panics, "the disk is full");
+                Err("the disk is full".into())
+            });
+
+            let Err(Error::Halted(halt)) = result else {
+                panic!("expected a halt, found {result:?}");
+            };
+            assert_eq!(halt.position, at(0, 5));
+            assert!(halt.error.contains("the disk is full"), "{halt}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn batch_handler_returns_an_upstream_halt_while_the_feed_is_idle() -> TestResult {
+    for backend in BACKENDS {
+        let (_simulator, topic) = stored_backlog(backend, 0..10)?;
+        journal_that_fails_at(&topic, 6)?;
+        let writer = topic.group("writer", GroupConfig::stage().after(["journal"]))?;
+
+        let mut written = Vec::new();
+        let result = writer.consumer("m")?.for_each_batch(4, |batch| {
+            written.extend(batch.iter().map(|record| *record));
+            Ok(())
+        });
+
+        let Err(Error::Halted(halt)) = result else {
+            panic!("expected a halt, found {result:?}");
+        };
+        assert_eq!((&*halt.group, halt.position), ("journal", at(0, 6)));
+        assert_eq!(written, Vec::from_iter(0..6));
+    }
+    Ok(())
+}
+
+#[test]
+fn cancellation_ends_a_batch_handler_between_two_batches() -> TestResult {
+    for backend in BACKENDS {
+        let (_simulator, topic) = stored_backlog(backend, 0..10)?;
+        let group = topic.group("g", GroupConfig::stage())?;
+        let token = CancellationToken::new();
+        let consumer = group.consumer("m")?.with_cancellation(token.clone());
+
+        consumer.for_each_batch(4, |_| {
+            token.cancel();
+            Ok(())
+        })?;
+
+        assert_eq!(group.stats().counters.acked, 4);
+    }
+    Ok(())
+}
+
+#[test]
+fn batch_size_of_zero_is_rejected() -> TestResult {
+    let (_simulator, topic) = stored_backlog(Backend::Memory, 0..1)?;
+    let group = topic.group("g", GroupConfig::stage())?;
+
+    let result = group.consumer("m")?.for_each_batch(0, |_| Ok(()));
+    assert_eq!(invalid_field(result), "max");
+    assert_eq!(group.lag()?, 1);
     Ok(())
 }

@@ -1,16 +1,23 @@
 //! The remedies that the guides recommend. Where it is deterministic, a test also shows the mistake.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::thread;
 
 use futures::executor::block_on;
 use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::stats::Halt;
 use ringlog::testing::{SimulatedDisk, Simulator};
-use ringlog::{Broker, Error, Failure, Group, GroupConfig, Overflow, Topic, TopicConfig};
+use ringlog::{
+    Broker, CancellationToken, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Record,
+    Topic, TopicConfig,
+};
 
+use crate::support::fixtures::with_watchdog;
 use crate::support::local_backends::{BACKENDS, Backend};
-use crate::support::{TestResult, WATCHDOG, consume, secs, threaded_broker, wait_until};
+use crate::support::{
+    CloseResultExt, TestResult, WATCHDOG, at, consume, secs, threaded_broker, wait_until,
+};
 
 const PARTITIONS: u32 = 4;
 const ACCOUNTS: u64 = 20;
@@ -19,16 +26,19 @@ const BAD_ACCOUNT: u64 = u64::MAX;
 /// The number of records of each account.
 type Counts = BTreeMap<u64, u64>;
 
-/// Returns a topic whose records are account numbers, and a stage without members.
-fn ledger(backend: Backend) -> Result<(Broker, Topic<u64>, Group<u64>), Error> {
-    let broker = match backend {
-        Backend::Memory => threaded_broker(),
+fn broker_with_threads(backend: Backend) -> Result<Broker, Error> {
+    match backend {
+        Backend::Memory => Ok(threaded_broker()),
         Backend::Disk => {
             let config = BrokerConfig::new().close_idle_timeout(WATCHDOG);
-            Broker::open_with_config(SimulatedDisk::new(1).storage(), config)?
+            Broker::open_with_config(SimulatedDisk::new(1).storage(), config)
         }
-    };
+    }
+}
 
+/// Returns a topic whose records are account numbers, and a stage without members.
+fn ledger(backend: Backend) -> Result<(Broker, Topic<u64>, Group<u64>), Error> {
+    let broker = broker_with_threads(backend)?;
     let topic = broker.create_topic("t", backend.config().partitions(PARTITIONS))?;
     let group = topic.group("ledger", GroupConfig::stage())?;
     Ok((broker, topic, group))
@@ -133,6 +143,175 @@ fn member_of_all_partitions_reports_a_halt_when_a_watcher_ends_the_topic() -> Te
         assert!(broker.close().is_err());
     }
     Ok(())
+}
+
+/// Runs an engine after a pool of three parsers, which call `fail` for the value `bad` of 100. The
+/// topic does not end. Returns the engine's records and its halt.
+fn run_pool_until_halt(
+    backend: Backend,
+    bad: u64,
+    fail: fn() -> Result<(), Failure>,
+) -> Result<(Vec<u64>, Box<Halt>), Error> {
+    let broker = broker_with_threads(backend)?;
+    let topic = broker.create_topic("t", backend.config())?;
+
+    // A hook does not keep a failure from halting the pool.
+    let config = GroupConfig::stage().order(DeliveryOrder::Shared);
+    let parsers = topic.group("parsers", config.on_dead_letter(drop))?;
+    let engine = topic.group("engine", GroupConfig::stage().after(["parsers"]))?;
+
+    for index in 0..3 {
+        let parse = move |line: Record<'_, u64>| if *line == bad { fail() } else { Ok(()) };
+        parsers.subscribe(format!("parser-{index}"), parse)?;
+    }
+    topic.publish_batch(&mut (0..100).collect())?;
+
+    let mut handled = Vec::new();
+    let result = engine.consumer("worker")?.for_each(|line| {
+        handled.push(*line);
+        Ok(())
+    });
+    let Err(Error::Halted(halt)) = result else {
+        panic!("expected a halt, found {result:?}");
+    };
+
+    assert_eq!(broker.close().report().halts().count(), 1);
+    Ok((handled, halt))
+}
+
+#[test]
+fn panic_in_a_pool_reaches_the_engine_while_the_feed_is_idle() {
+    with_watchdog(WATCHDOG, || {
+        for backend in BACKENDS {
+            let (handled, halt) = run_pool_until_halt(backend, 20, || panic!("a parser's bug"))?;
+
+            assert_eq!(handled, Vec::from_iter(0..20));
+            assert_eq!((&*halt.group, halt.position), ("parsers", at(0, 20)));
+            assert!(halt.error.contains("a parser's bug"), "{halt}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn failure_of_the_last_record_in_a_pool_reaches_the_engine() {
+    with_watchdog(WATCHDOG, || {
+        for backend in BACKENDS {
+            let (handled, halt) = run_pool_until_halt(backend, 99, || Err("not a number".into()))?;
+
+            assert_eq!(handled, Vec::from_iter(0..99));
+            assert_eq!((halt.position, &*halt.error), (at(0, 99), "not a number"));
+        }
+        Ok(())
+    });
+}
+
+/// Counts the records of each partition on a scoped thread, as the guide's ledger does, until one
+/// fails. `check` runs before a record is counted.
+fn count_in_shards(
+    group: &Group<u64>,
+    shards: &mut [Counts],
+    stop: &CancellationToken,
+    check: impl Fn(u64) -> Result<(), Failure> + Sync,
+) -> Result<(), Error> {
+    thread::scope(|scope| {
+        let mut workers = Vec::new();
+
+        for (partition, counts) in (0..).zip(shards) {
+            let consumer = group.consumer(fixed_member(partition))?;
+            let consumer = consumer.with_cancellation(stop.clone());
+            let check = &check;
+
+            workers.push(scope.spawn(move || {
+                let result = consumer.for_each(|account| {
+                    check(*account)?;
+                    *counts.entry(*account).or_default() += 1;
+                    Ok(())
+                });
+                result.inspect_err(|_| stop.cancel())
+            }));
+        }
+
+        let mut results = workers.into_iter().map(|worker| worker.join().unwrap());
+        results.try_for_each(|result| result)
+    })
+}
+
+#[test]
+fn failure_of_a_shard_stops_the_others_between_two_records_with_their_states() {
+    with_watchdog(WATCHDOG, || {
+        for backend in BACKENDS {
+            let (broker, topic, group) = ledger(backend)?;
+            for account in 0..3 {
+                for _ in 0..10 {
+                    topic.publish_to(account as u32, account)?;
+                }
+            }
+            topic.publish_to(3, 3)?;
+            let position = topic.publish_to(3, BAD_ACCOUNT)?;
+
+            // The failure happens while each healthy shard is in its first call.
+            let stop = CancellationToken::new();
+            let in_calls = Barrier::new(PARTITIONS as usize);
+            let check = |account| {
+                if account == 3 {
+                    return Ok(());
+                }
+
+                in_calls.wait();
+                assert_ne!(account, BAD_ACCOUNT);
+                wait_until(|| stop.is_cancelled());
+                Ok(())
+            };
+
+            let mut shards = vec![Counts::new(); PARTITIONS as usize];
+            let result = count_in_shards(&group, &mut shards, &stop, check);
+            assert!(matches!(result, Err(Error::Halted(halt)) if halt.position == position));
+
+            for (account, counts) in (0..).zip(shards) {
+                assert_eq!(counts, Counts::from([(account, 1)]));
+                assert_eq!(group.stats().partitions[account as usize].committed, 1);
+            }
+            assert!(broker.close().is_err());
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn failure_in_a_pool_stops_the_shards_that_run_after_it() {
+    with_watchdog(WATCHDOG, || {
+        for backend in BACKENDS {
+            let broker = broker_with_threads(backend)?;
+            let topic = broker.create_topic("t", backend.config().partitions(PARTITIONS))?;
+            let config = GroupConfig::stage().order(DeliveryOrder::Shared);
+            let parsers = topic.group("parsers", config)?;
+            let ledger = topic.group("ledger", GroupConfig::stage().after(["parsers"]))?;
+
+            for index in 0..3 {
+                parsers.subscribe(format!("parser-{index}"), |account| match *account {
+                    BAD_ACCOUNT => Err("bad account".into()),
+                    _ => Ok(()),
+                })?;
+            }
+            publish_to_each_account(&topic);
+            let position = topic.publish(BAD_ACCOUNT)?;
+
+            let mut shards = vec![Counts::new(); PARTITIONS as usize];
+            let stop = CancellationToken::new();
+            let result = count_in_shards(&ledger, &mut shards, &stop, |_| Ok(()));
+
+            let Err(Error::Halted(halt)) = result else {
+                panic!("expected a halt, found {result:?}");
+            };
+            assert_eq!((&*halt.group, halt.position), ("parsers", position));
+
+            let counted = shards[position.partition as usize].len();
+            assert_eq!(counted as u64, position.offset);
+            assert!(broker.close().is_err());
+        }
+        Ok(())
+    });
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod forwarding;
 mod graphs;
 mod guides;
+mod late_start;
 mod lost_wakeups;
 mod outputs;
 mod retries;

@@ -1,0 +1,144 @@
+//! Stages that are created after their topic has removed records.
+
+use ringlog::config::{BrokerConfig, RetentionPolicy};
+use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::{Error, GroupConfig, StartAt, Topic, TopicConfig};
+
+use crate::support::local_backends::{BACKENDS, Backend};
+use crate::support::{CAPACITIES, TestResult, consume, invalid_field, secs};
+
+/// Returns a topic of this capacity to which the values below `end` have been published.
+fn topic_with(
+    simulator: &Simulator,
+    backend: Backend,
+    capacity: u64,
+    end: u64,
+) -> Result<Topic<u64>, Error> {
+    let config = backend.config().capacity(capacity as usize);
+    let topic = simulator.broker().create_topic("t", config)?;
+
+    for value in 0..end {
+        topic.publish(value)?;
+    }
+    simulator.run_until_idle();
+    Ok(topic)
+}
+
+#[test]
+fn stage_is_refused_once_the_ring_has_overwritten_a_record() -> TestResult {
+    for capacity in CAPACITIES {
+        let simulator = Simulator::new(1);
+        let topic = topic_with(&simulator, Backend::Memory, capacity, capacity + 7)?;
+
+        let error = topic.group("engine", GroupConfig::stage()).unwrap_err();
+        let message = error.to_string();
+        assert!(message.contains("removed 7 of them"), "{message}");
+        assert!(message.contains("`GroupConfig::start`"), "{message}");
+        assert_eq!(invalid_field(topic.consumer(GroupConfig::stage())), "start");
+
+        // No group is left to hold up the publishers or to fail the close.
+        assert_eq!(topic.group_names(), [""; 0]);
+        for value in 0..=capacity {
+            topic.try_publish(value)?;
+        }
+        simulator.broker().close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn stage_receives_every_record_of_a_ring_that_is_exactly_full() -> TestResult {
+    for backend in BACKENDS {
+        for capacity in CAPACITIES {
+            let simulator = backend.simulator();
+            let topic = topic_with(&simulator, backend, capacity, capacity)?;
+
+            let mut engine = topic.consumer(GroupConfig::stage())?;
+            assert_eq!(consume(&mut engine), Vec::from_iter(0..capacity));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn stage_with_a_start_joins_a_running_topic() -> TestResult {
+    let simulator = Simulator::new(1);
+    let topic = topic_with(&simulator, Backend::Memory, 3, 10)?;
+
+    let mut earliest = topic.consumer(GroupConfig::stage().start(StartAt::Earliest))?;
+    assert_eq!(consume(&mut earliest), [7, 8, 9]);
+
+    let latest = topic.group("latest", GroupConfig::stage().start(StartAt::Latest))?;
+    assert_eq!(latest.lag()?, 0);
+
+    // Declaring the existing group again creates nothing, so nothing is checked.
+    topic.group("latest", GroupConfig::stage())?;
+    Ok(())
+}
+
+#[test]
+fn refusal_counts_the_records_of_all_partitions_and_removes_none() -> TestResult {
+    let simulator = Simulator::new(1);
+    let config = TopicConfig::<u64>::new().partitions(3).capacity(1);
+    let topic = simulator.broker().create_topic("t", config)?;
+
+    for partition in [0, 1, 1, 2, 2, 2] {
+        topic.publish_to(partition, partition.into())?;
+    }
+
+    let error = topic.group("late", GroupConfig::stage()).unwrap_err();
+    assert!(error.to_string().contains("removed 3 of them"), "{error}");
+
+    let mut remaining = consume(&mut topic.consumer(GroupConfig::earliest())?);
+    remaining.sort_unstable();
+    assert_eq!(remaining, [0, 1, 2]);
+    Ok(())
+}
+
+#[test]
+fn late_stage_of_a_durable_topic_reads_the_overwritten_records_from_disk() -> TestResult {
+    let simulator = Backend::Disk.simulator();
+    let topic = topic_with(&simulator, Backend::Disk, 8, 100)?;
+
+    let engine = topic.group("engine", GroupConfig::stage())?;
+    assert_eq!(consume(&mut engine.consumer("m")?), Vec::from_iter(0..100));
+    Ok(())
+}
+
+#[test]
+fn after_retention_only_a_stored_stage_resumes() -> TestResult {
+    let open = |disk: &SimulatedDisk| {
+        let simulator = Simulator::open(1, disk.storage(), BrokerConfig::new())?;
+        let config = Backend::Disk.config().retention(RetentionPolicy::Unacked);
+        let topic = simulator.broker().create_topic("t", config)?;
+        Ok::<_, Error>((simulator, topic))
+    };
+
+    let disk = SimulatedDisk::new(1);
+    let (simulator, topic) = open(&disk)?;
+    let mut engine = topic.group("engine", GroupConfig::stage())?.consumer("m")?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+    simulator.run_until_idle();
+    consume(&mut engine);
+    drop(engine);
+
+    topic.publish(3)?;
+    simulator.advance(secs(60));
+    assert_eq!(topic.stats().partitions[0].start, 3);
+    assert_eq!(
+        invalid_field(topic.group("late", GroupConfig::stage())),
+        "start"
+    );
+    simulator.broker().close()?;
+
+    // If the refused group had been stored, it would now resume.
+    let (_simulator, topic) = open(&disk.restart())?;
+    assert_eq!(
+        invalid_field(topic.group("late", GroupConfig::stage())),
+        "start"
+    );
+
+    let engine = topic.group("engine", GroupConfig::stage())?;
+    assert_eq!(consume(&mut engine.consumer("m")?), [3]);
+    Ok(())
+}
