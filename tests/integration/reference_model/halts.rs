@@ -1,12 +1,30 @@
 //! The model's rules for groups that halt at a failure.
 //!
-//! A halted record is one that waits for a retry which only an operator can make due.
+//! A halted record is one that waits for a retry which only an operator can make due. In shared
+//! order, records above it can still be in flight. They are settled as usual, except that their
+//! failures do not move the halt.
 
+use super::super::scenario::Fault;
 use super::{Event, Group, Model, Progress, State};
 
 pub(super) const HALTED: State = State::Backoff { due: u64::MAX };
 
 impl Progress {
+    pub(super) fn halted_offset(&self) -> Option<u64> {
+        let halted = self.window.iter().find(|(_, entry)| entry.state == HALTED);
+
+        halted.map(|(&offset, _)| offset)
+    }
+
+    /// Returns the halted record, with its fault and the kind of its error.
+    pub(in super::super) fn halt(&self) -> Option<(u64, (Fault, &'static str))> {
+        self.halted_offset().zip(self.halt_cause)
+    }
+
+    pub(in super::super) fn is_above_halt(&self, offset: u64) -> bool {
+        self.halted_offset().is_some_and(|halted| halted < offset)
+    }
+
     /// Returns whether the oldest unsettled record has halted.
     pub(super) fn has_reached_halt(&self) -> bool {
         self.describe(self.committed()).state == HALTED
@@ -14,16 +32,22 @@ impl Progress {
 }
 
 impl Group {
-    /// Halts at a record that has just failed. That replaces a halt at a later record.
-    pub(super) fn halt_at(&mut self, partition: usize, offset: u64) {
+    /// Halts at a record that has just failed, unless an earlier one has halted. That replaces a
+    /// halt at a later record.
+    pub(super) fn halt_at(&mut self, partition: usize, offset: u64, cause: (Fault, &'static str)) {
         let progress = &mut self.partitions[partition];
 
-        for entry in progress.window.values_mut() {
-            if entry.state == HALTED {
-                entry.state = State::Ready;
-            }
+        if progress.is_above_halt(offset) {
+            self.events.insert(Event::FailedAboveHalt);
+            return;
         }
+        if let Some(later) = progress.halted_offset() {
+            progress.entry(later).state = State::Ready;
+            self.events.insert(Event::FailedBelowHalt);
+        }
+
         progress.entry(offset).state = HALTED;
+        progress.halt_cause = Some(cause);
         self.events.insert(Event::Halted);
     }
 }

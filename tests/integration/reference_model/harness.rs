@@ -341,12 +341,17 @@ fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
+/// Returns a message that differs between faults, so that a halt shows whose error it has kept.
+fn message(fault: Fault) -> String {
+    format!("failed with {fault:?}")
+}
+
 fn failure(fault: Fault) -> Failure {
     match fault {
-        Fault::Retry => "failed".into(),
-        Fault::RetryAfter(delay) => Failure::retry_after(ms(delay), "failed"),
+        Fault::Retry => message(fault).into(),
+        Fault::RetryAfter(delay) => Failure::retry_after(ms(delay), message(fault)),
         Fault::Postpone(delay) => Failure::postpone(ms(delay)),
-        Fault::Reject => Failure::reject("failed"),
+        Fault::Reject => Failure::reject(message(fault)),
     }
 }
 
@@ -479,6 +484,27 @@ fn assert_settled(actual: Result<(), SettleError>, expected: Result<(), Unsettle
         _ => Unsettled::NotInFlight,
     });
     assert_eq!(actual, expected);
+}
+
+/// Checks the record and the error of each halt.
+fn assert_halts(stats: &GroupStats, group: &model::Group) {
+    for (partition, progress) in (0..).zip(&group.partitions) {
+        let actual = stats
+            .halts
+            .iter()
+            .find(|halt| halt.position.partition == partition);
+        let expected = progress.halt();
+        assert_eq!(
+            actual.map(|halt| (halt.position.offset, &*halt.error_kind)),
+            expected.map(|(offset, (_, kind))| (offset, kind)),
+            "the halt of partition {partition}"
+        );
+
+        // The other kinds of error have the broker's own messages.
+        if let (Some(halt), Some((_, (fault, "Error")))) = (actual, expected) {
+            assert_eq!(halt.error, message(fault), "the error of {halt}");
+        }
+    }
 }
 
 /// Makes a call on the batch or the receipt in `$slot`. A call by value uses `$take` to get it.
@@ -1274,7 +1300,14 @@ impl Harness {
         };
         let is_accepted = self.model.settle(id, first, end - 1, settlement).is_ok();
         let has_more = is_accepted && !self.model.live(id).is_empty();
-        let may_continue = has_more && !self.model.is_too_old(partition, end);
+
+        let state = &mut self.model.groups[group];
+        let is_interrupted = has_more && state.partitions[partition].is_above_halt(end);
+        if is_interrupted {
+            state.events.insert(Event::InterruptedByHalt);
+        }
+
+        let may_continue = has_more && !is_interrupted && !self.model.is_too_old(partition, end);
         if may_continue && self.model.may_deliver(group, member, partition) {
             self.running.push((id, end));
         } else {
@@ -1377,6 +1410,7 @@ impl Harness {
             queued += progress.unacked() - actual.in_flight;
         }
         assert_eq!(stats.queued, queued);
+        assert_halts(&stats, group);
         for partition in 0..group.partitions.len() {
             let diagnosis = self.groups[index].diagnose(partition as u32).unwrap();
             let expected = self.model.status(index, partition);

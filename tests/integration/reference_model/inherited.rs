@@ -5,8 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use ringlog::DeliveryOrder;
-
+use super::super::scenario::GroupSpec;
 use super::halts::HALTED;
 use super::{Entry, Event, Model, Progress, State};
 
@@ -27,7 +26,7 @@ impl Progress {
     }
 
     /// Returns the records that the group inherits if the broker restarts now.
-    pub(super) fn records_to_inherit(&self, order: DeliveryOrder) -> BTreeMap<u64, Entry> {
+    pub(super) fn records_to_inherit(&self, spec: GroupSpec) -> BTreeMap<u64, Entry> {
         let mut inherited = self.inherited.clone();
 
         for (&offset, entry) in &self.window {
@@ -49,7 +48,7 @@ impl Progress {
                 state,
                 failures: entry.failures,
                 is_postponed,
-                is_in_retry_queue: order != DeliveryOrder::Partition,
+                is_in_retry_queue: !spec.retries_in_place(),
                 has_copy: false,
                 is_inherited: true,
             };

@@ -23,8 +23,8 @@
 //!   [model of its own](disk_limit). It does not crash with unsaved changes. In key order, or with
 //!   a lease and a limit on attempts, its groups do not both filter and drop. In key order, each of
 //!   its async members reads only one partition.
-//! - In partition order, a restart is omitted if a postponed record has been delivered again and is
-//!   not settled.
+//! - In partition order and in a group that halts, a restart is omitted if a postponed record has
+//!   been delivered again and is not settled.
 //! - In partition order with a lease, only push and async members wait for records.
 //! - A publish is omitted if it would reach both a limit that makes it filter records and another
 //!   limit, because the broker may check either one first.
@@ -71,6 +71,7 @@ const FEW_STEPS: usize = 60;
 /// Selects scenarios by their topic and their first groups.
 type Condition = fn(&Scenario) -> bool;
 
+const IN_MEMORY: Condition = |scenario| !scenario.topic.is_durable;
 const DURABLE: Condition = |scenario| scenario.topic.is_durable;
 const WAITS: Condition = |scenario| scenario.topic.max_wait.is_some();
 const DELAYS: Condition = |scenario| scenario.topic.delay_capacity.is_some();
@@ -774,9 +775,8 @@ fn ends_of_topics_match_model() {
     use Event::*;
 
     let mut runner = Runner::fixed();
-    let in_memory: Condition = |scenario| !scenario.topic.is_durable;
 
-    for storage in [in_memory, DURABLE] {
+    for storage in [IN_MEMORY, DURABLE] {
         for order in scenario::ORDERS {
             let all = combinations(|other| other.order == order);
             runner.reach(&all, &[FINISHES, storage], [FinishedWithBacklog]);
@@ -809,15 +809,20 @@ fn ends_of_topics_match_model() {
     runner.reach(&all, &[FINISHES, DURABLE], [RestartedAfterEnd]);
 }
 
-#[test]
-#[ignore = "slow; run by `.ci/run model`"]
-fn halts_match_model() {
+/// The three repairs of a halt.
+const REPAIRS: [Event; 3] = [
+    Event::HaltEndedByRetry,
+    Event::HaltEndedByDeadLetter,
+    Event::HaltEndedBySeek,
+];
+
+/// Reaches the events that halts have in both orders that allow them.
+fn check_halts(order: DeliveryOrder) {
     use Event::*;
 
     let mut runner = Runner::fixed();
     let can_halt = |other: &Combination| {
-        other.order == DeliveryOrder::Partition
-            && matches!(other.policy, None | Some(Policy::Block))
+        other.order == order && matches!(other.policy, None | Some(Policy::Block))
     };
 
     for driver in scenario::DRIVERS {
@@ -826,11 +831,13 @@ fn halts_match_model() {
     }
 
     let refusals = [RefusedBehindHalt, WokenByHalt];
-    let cases: [(&[Condition], &[Event]); 5] = [
-        (&[], &[RetriedNow, DeadLetteredNow, RedriveFailed]),
+    let cases: [(&[Condition], &[Event]); 7] = [
+        (&[], &[RedriveFailed]),
+        (&[IN_MEMORY], &REPAIRS),
+        (&[DURABLE], &REPAIRS),
         (&[WAITS], &refusals),
         (&[WAITS, STAGES], &refusals),
-        (&[DURABLE], &[DeliveredInherited]),
+        (&[DURABLE], &[RestartedDuringHalt, DeliveredInherited]),
         (&[FINISHES, STAGES], &[StageEndedAtHalt]),
     ];
     let all = combinations(can_halt);
@@ -841,12 +848,47 @@ fn halts_match_model() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/run model`"]
+fn halts_in_partition_order_match_model() {
+    check_halts(DeliveryOrder::Partition);
+}
+
+#[test]
+#[ignore = "slow; run by `.ci/run model`"]
+fn halts_in_shared_order_match_model() {
+    check_halts(DeliveryOrder::Shared);
+}
+
+/// Covers the records that the other members of a pool have in flight when one fails.
+#[test]
+#[ignore = "slow; run by `.ci/run model`"]
+fn settles_during_a_halt_match_model() {
+    use Event::*;
+
+    let mut runner = Runner::fixed();
+    let is_pool = |other: &Combination| {
+        other.order == DeliveryOrder::Shared && other.policy.is_none() && other.capacity.is_none()
+    };
+
+    for storage in [IN_MEMORY, DURABLE] {
+        for has_lease in [false, true] {
+            let all = combinations(|other| is_pool(other) && other.has_lease == has_lease);
+            let events = [FailedAboveHalt, FailedBelowHalt, AckedAboveHalt];
+            runner.reach(&all, &[HALTS, storage], events);
+        }
+
+        let all = combinations(|other| is_pool(other) && other.driver == Driver::PushRecords);
+        runner.reach(&all, &[HALTS, storage], [InterruptedByHalt]);
+    }
+}
+
+#[test]
 fn random_scenarios_match_model() {
     let mut runner = Runner::from_environment();
     let all = combinations(|_| true);
 
     // Without these conditions, few scenarios would combine the features.
-    let conditions: [&[Condition]; 17] = [
+    let conditions: [&[Condition]; 18] = [
         &[],
         &[],
         &[WAITS],
@@ -864,6 +906,7 @@ fn random_scenarios_match_model() {
         &[FINISHES, STAGES],
         &[HALTS, FINISHES],
         &[HALTS, WAITS],
+        &[HALTS, DURABLE],
     ];
     let cases = runner.runner.config().cases as usize;
     for conditions in conditions.iter().cycle().take(cases) {

@@ -146,7 +146,7 @@ pub(super) enum Event {
     RedrivenAfterRestart,
     /// A redriven record was delivered, although the retry queue had `max_waiting` records.
     RedrivenAtLimit,
-    /// In partition order, a redriven record was delivered while a later one waited for a retry.
+    /// A redriven record was delivered while a later one waited in place for a retry.
     RedrivenDuringBackoff,
     /// A group with a filter received a redriven record.
     RedrivenPastFilter,
@@ -201,6 +201,17 @@ pub(super) enum Event {
     /// The broker restarted after the topic had ended.
     RestartedAfterEnd,
     Halted,
+    /// A record above the halted one failed too, and the halt stayed.
+    FailedAboveHalt,
+    /// A record below the halted one failed too, and the halt moved down to it.
+    FailedBelowHalt,
+    AckedAboveHalt,
+    /// A push member released the rest of its records, because they were above a halt.
+    InterruptedByHalt,
+    HaltEndedByRetry,
+    HaltEndedByDeadLetter,
+    HaltEndedBySeek,
+    RestartedDuringHalt,
     /// A publisher that was allowed to wait failed at once, because of a halt.
     RefusedBehindHalt,
     /// The same happened to a publisher that was already waiting.
@@ -385,6 +396,8 @@ pub(super) struct Progress {
     exempt_end: u64,
     /// The records from before a restart that the filter sees again just before their delivery.
     to_recheck: BTreeSet<u64>,
+    /// The fault that has caused the latest halt, and the kind of its error.
+    halt_cause: Option<(Fault, &'static str)>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -585,8 +598,8 @@ impl GroupSpec {
     pub(super) fn problem(&self, topic: &TopicSpec) -> Option<&'static str> {
         Some(match self.policy {
             _ if self.order == DeliveryOrder::Key && !topic.has_keys => "key order without keys",
-            _ if self.order == DeliveryOrder::Partition && self.max_waiting.is_some() => {
-                "a retry queue in partition order"
+            _ if self.retries_in_place() && self.max_waiting.is_some() => {
+                "a retry queue in a group that retries in place"
             }
             Some(Policy::DropNewest) if self.after != 0 => "a drop-newest stage",
             Some(_) if self.after != 0 && self.has_filter() && topic.drop_oldest => {
@@ -1302,6 +1315,7 @@ impl Model {
         events.extend(skips_copy.then_some(Event::CopySkippedBySeek));
         events.extend((!kept.is_empty()).then_some(Event::CopyKeptBySeek));
         events.extend((!progress.redriven.is_empty()).then_some(Event::RedriveCancelledBySeek));
+        events.extend(progress.halted_offset().map(|_| Event::HaltEndedBySeek));
 
         progress.withheld.extend(skipped);
         progress.counters.skipped += progress.restart(target);
@@ -1721,7 +1735,7 @@ impl Model {
 
             let may_go = may_retry || !entry.is_in_retry_queue;
             let is_eligible = entry.is_due(self.now) && may_go && !is_key_busy;
-            let holds_back_later = spec.order == DeliveryOrder::Partition && entry.is_waiting();
+            let holds_back_later = spec.retries_in_place() && entry.is_waiting();
             if holds_back_later && !is_eligible {
                 break;
             }
@@ -1888,6 +1902,9 @@ impl Model {
                 Settlement::Ack => {
                     progress.window.remove(&offset);
                     progress.counters.acked += 1;
+
+                    let is_above_halt = progress.is_above_halt(offset);
+                    events.extend(is_above_halt.then_some(Event::AckedAboveHalt));
                 }
                 Settlement::Release => entry.release(),
                 Settlement::Extend(by) => return self.extend(id, self.now + by),
@@ -1906,7 +1923,11 @@ impl Model {
                     let is_last = spec.max_attempts.is_some_and(|max| entry.failures >= max);
                     if spec.halts && fault != Fault::Reject && !is_redriven {
                         entry.state = State::Ready;
-                        self.groups[group].halt_at(partition, offsets[0]);
+
+                        // Of the records that fail together, only the first can halt the group.
+                        if offset == offsets[0] {
+                            self.groups[group].halt_at(partition, offset, (fault, kind));
+                        }
                     } else if fault != Fault::Reject && !(is_last && offsets.len() == 1) {
                         let delay = match fault {
                             Fault::RetryAfter(delay) => delay,

@@ -3,9 +3,9 @@
 //! A redriven record is settled as far as the offsets and the counters are concerned, so it is in a
 //! table of its own. The rules here decide when it may be delivered, and how it shares its key.
 
-use ringlog::DeliveryOrder;
 use ringlog::stats::RedriveRefusal;
 
+use super::halts::HALTED;
 use super::{DeadLetter, Entry, Event, Group, Model, Progress, Refusal, State};
 
 #[derive(Clone, Copy)]
@@ -196,6 +196,7 @@ impl Model {
 
         let is_early = matches!(entry.state, State::Backoff { due } if due > self.now);
         events.extend(is_early.then_some(Event::RetriedNow));
+        events.extend((entry.state == HALTED).then_some(Event::HaltEndedByRetry));
         entry.state = State::Backoff { due: 0 };
         Ok(true)
     }
@@ -228,6 +229,9 @@ impl Model {
                 .then_some(Event::RedriveEndedNow),
         );
 
+        if progress.halted_offset() == Some(offset) {
+            events.insert(Event::HaltEndedByDeadLetter);
+        }
         if progress.inherited.contains_key(&offset) {
             progress.resumed_end = progress.resumed_end.max(offset + 1);
             events.insert(Event::InheritedDeadLetteredNow);
@@ -380,7 +384,7 @@ impl Model {
         let is_full = spec
             .max_waiting
             .is_some_and(|max| progress.retry_queue_len() >= max);
-        let is_stopped = spec.order == DeliveryOrder::Partition
+        let is_stopped = spec.retries_in_place()
             && (progress.window.values()).any(|e| e.is_waiting() && !e.is_due(self.now));
         let is_at_end = self.finished && !self.closed && progress.unacked() == 0;
 

@@ -114,7 +114,7 @@ impl Model {
 
     /// Moves a record that has failed to the retry queue, with the records that wait for its key.
     pub(super) fn move_to_retry_queue(&mut self, group: usize, partition: usize, failed: u64) {
-        if self.groups[group].spec.order == DeliveryOrder::Partition {
+        if self.groups[group].spec.retries_in_place() {
             return;
         }
 

@@ -184,14 +184,17 @@ pub(super) struct GroupSpec {
 }
 
 impl GroupSpec {
+    /// Returns whether a record that waits for a retry holds back the later ones, instead of moving
+    /// to the retry queue.
+    pub(super) fn retries_in_place(&self) -> bool {
+        self.order == DeliveryOrder::Partition || self.halts
+    }
+
     /// Returns whether the members clone the records of the retry queue.
     pub(super) fn clones_retries(&self, topic: &TopicSpec) -> bool {
         let is_lossless = !topic.drop_oldest && !self.drops();
 
-        self.order != DeliveryOrder::Partition
-            && is_lossless
-            && !topic.is_durable
-            && !self.custom_copy
+        !self.retries_in_place() && is_lossless && !topic.is_durable && !self.custom_copy
     }
 
     /// Returns whether a receive that returns nothing can change the effect of the next append, by
@@ -636,10 +639,11 @@ fn group(
     };
 
     let may_lose_records = spec.drops() || topic.drop_oldest || topic.max_age.is_some();
-    if topic.has_halts && order == DeliveryOrder::Partition && !may_lose_records {
+    if topic.has_halts && order != DeliveryOrder::Key && !may_lose_records {
         return Ok(GroupSpec {
             halts: true,
             max_attempts: Some(1),
+            max_waiting: None,
             ..spec
         });
     }

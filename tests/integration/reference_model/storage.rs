@@ -49,7 +49,7 @@ impl Group {
         let mut new = Progress {
             start: first,
             end,
-            inherited: old.records_to_inherit(self.spec.order),
+            inherited: old.records_to_inherit(self.spec),
             ..Progress::default()
         };
 
@@ -158,6 +158,9 @@ impl Model {
 
             if old.partitions[partition].retry_queue_len() > 0 {
                 group.events.insert(Event::RestartedWithRetries);
+            }
+            if old.partitions[partition].halted_offset().is_some() {
+                group.events.insert(Event::RestartedDuringHalt);
             }
             if !old.partitions[partition].redriven.is_empty() {
                 group.events.insert(Event::RedriveCancelledByRestart);
