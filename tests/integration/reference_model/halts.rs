@@ -38,6 +38,7 @@ impl Group {
         let progress = &mut self.partitions[partition];
 
         if progress.is_above_halt(offset) {
+            progress.has_other_error |= progress.halt_cause != Some(cause);
             self.events.insert(Event::FailedAboveHalt);
             return;
         }
@@ -48,7 +49,17 @@ impl Group {
 
         progress.entry(offset).state = HALTED;
         progress.halt_cause = Some(cause);
+        progress.has_other_error = false;
         self.events.insert(Event::Halted);
+    }
+
+    /// Notes that the group's halts have been compared with the broker's.
+    pub(in super::super) fn note_compared_halts(&mut self) {
+        for progress in &self.partitions {
+            if progress.has_other_error && progress.halted_offset().is_some() {
+                self.events.insert(Event::HaltKeptItsError);
+            }
+        }
     }
 }
 

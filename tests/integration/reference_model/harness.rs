@@ -1214,7 +1214,10 @@ impl Harness {
         self.follow_removals();
         self.check_waiters();
         if reads_stats {
-            (0..self.groups.len()).for_each(|group| self.check_group(group));
+            for group in 0..self.groups.len() {
+                self.check_group(group);
+                self.model.groups[group].note_compared_halts();
+            }
             self.check_wildcards();
 
             let stats = self.topic.stats();

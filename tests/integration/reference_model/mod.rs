@@ -877,6 +877,9 @@ fn settles_during_a_halt_match_model() {
             runner.reach(&all, &[HALTS, storage], events);
         }
 
+        let all = combinations(|other| is_pool(other) && other.driver == Driver::Pull);
+        runner.reach(&all, &[HALTS, FAILS, storage], [HaltKeptItsError]);
+
         let all = combinations(|other| is_pool(other) && other.driver == Driver::PushRecords);
         runner.reach(&all, &[HALTS, storage], [InterruptedByHalt]);
     }

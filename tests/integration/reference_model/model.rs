@@ -205,6 +205,8 @@ pub(super) enum Event {
     FailedAboveHalt,
     /// A record below the halted one failed too, and the halt moved down to it.
     FailedBelowHalt,
+    /// The stats were compared after a record above the halted one had failed with another error.
+    HaltKeptItsError,
     AckedAboveHalt,
     /// A push member released the rest of its records, because they were above a halt.
     InterruptedByHalt,
@@ -398,6 +400,8 @@ pub(super) struct Progress {
     to_recheck: BTreeSet<u64>,
     /// The fault that has caused the latest halt, and the kind of its error.
     halt_cause: Option<(Fault, &'static str)>,
+    /// Whether a record above the latest halt has failed with another error.
+    has_other_error: bool,
 }
 
 #[derive(Clone, Copy, Default)]
