@@ -106,7 +106,7 @@ impl Symptoms<'_> {
             return stall;
         }
 
-        // In partition order, a postponed record is not in the retry queue.
+        // In partition order, and in a group that halts, a postponed record is not in the retry queue.
         if self.has_only_postponements || (diagnosis.is_postponed && stats.waiting == 0) {
             return Assessment::new(Health::Postponed, "Its handler has postponed some records.");
         }

@@ -337,7 +337,7 @@ impl<'a> Survey<'a> {
         // The stats read the end first, so a busy group may have reached it and still be behind.
         let end = stats.end.max(view.log().ring().end());
 
-        // In partition order, no record is expected to move until a postponed one is due.
+        // In a group without a retry queue, no record is expected to move until a postponed one is due.
         let is_due = |at| at <= self.now;
         let is_postponed = diagnosis.is_postponed && !diagnosis.retry_at.is_some_and(is_due);
         let is_held = is_postponed && diagnosis.offset == stats.window_start;

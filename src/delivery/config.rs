@@ -34,10 +34,10 @@ impl WindowConfig {
         self.order == DeliveryOrder::Partition
     }
 
-    /// Returns `true` if a record that waits for a retry stays in the window, so that no later record
-    /// is acquired before it. Otherwise it moves to the retry queue.
-    pub(crate) fn retries_in_place(&self) -> bool {
-        self.is_partition_order() || self.halts_on_failure
+    /// Returns `true` if a record that waits for a retry moves to the retry queue. Otherwise it stays
+    /// in the window, so that no later record is acquired before it.
+    pub(crate) fn uses_retry_queue(&self) -> bool {
+        !self.is_partition_order() && !self.halts_on_failure
     }
 
     /// Returns `true` in partition order without an overflow policy or a filter. The committed

@@ -6,7 +6,7 @@
 //! - A [`Consumer`](consumer::Consumer) returns each batch to its caller. It waits by parking the
 //!   thread or with a task's waker.
 //! - A [`push`] job is a loop that an executor runs, and that passes each batch to a handler.
-//!   [`for_each`] runs the same per-record loop on a consumer's thread.
+//!   [`for_each`] runs the same loops on a consumer's thread.
 //! - A stream and `Consumer::run` are built on a consumer. They clone one record at a time, and
 //!   can settle it later through a [`Receipt`](receipt::Receipt).
 //!

@@ -114,8 +114,8 @@ pub enum PublishErrorKind {
     /// group has filled the partition. It does wait for the storage of a durable or remote topic.
     /// [`publish_after`](crate::Topic::publish_after) keeps a record aside until there is room.
     ///
-    /// A *handler* is a push handler, the closure of `Consumer::run` or
-    /// [`Consumer::for_each`](crate::Consumer::for_each), or a dead-letter hook. If they are
+    /// A *handler* is a push handler, a dead-letter hook, or the closure of
+    /// [`Consumer::for_each`](crate::Consumer::for_each), `for_each_batch` or `run`. If they are
     /// nested, only the innermost one counts. An async publish belongs to the handler that first
     /// polls it.
     ///

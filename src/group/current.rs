@@ -1,7 +1,8 @@
 //! The handler that this thread is running.
 //!
-//! A *handler* is a push handler, the closure of `Consumer::run` or `Consumer::for_each`, or a
-//! dead-letter hook. The library calls those itself, so it knows whose record they are processing.
+//! A *handler* is a push handler, a dead-letter hook, or the closure of `Consumer::for_each`,
+//! `for_each_batch` or `run`. The library calls those itself, so it knows whose record they are
+//! processing.
 //! It knows nothing about any other caller, which must use an [output](crate::Group::output).
 //!
 //! If handlers are nested, only the innermost one counts.
@@ -29,7 +30,7 @@ pub(crate) struct RunningHandler {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HandlerKind {
-    /// A push handler, or the closure of `Consumer::for_each`.
+    /// A push handler, or the closure of `Consumer::for_each` or `for_each_batch`.
     Blocking,
     /// The closure of `Consumer::run`, whose calls can wait independently of each other.
     #[cfg_attr(not(feature = "async"), allow(dead_code))]

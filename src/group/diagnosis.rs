@@ -85,7 +85,7 @@ impl GroupState {
     /// Returns why the group's own waiting records delay others, if they do.
     fn retry_blocking(&self, window: &Window, status: PartitionStatus) -> Option<RetryBlocking> {
         let config = &self.settings.window;
-        if config.retries_in_place() {
+        if !config.uses_retry_queue() {
             let is_waiting = status == PartitionStatus::RetryScheduled;
             return is_waiting.then_some(RetryBlocking::PartitionOrder);
         }

@@ -335,7 +335,7 @@ fn default_max_waiting(topic: &TopicLogs, log: &LogConfig) -> u64 {
 /// Returns `true` if a group's retry queue keeps clones of its records.
 fn copies_retries(topic: &TopicLogs, log: &LogConfig, settings: &GroupSettings) -> bool {
     let window = &settings.window;
-    if window.retries_in_place() || topic.has_storage() {
+    if !window.uses_retry_queue() || topic.has_storage() {
         return false;
     }
 

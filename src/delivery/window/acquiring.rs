@@ -128,12 +128,12 @@ impl Window {
         let Some(keys) = &mut self.keys else {
             return end;
         };
+        let retries = self.retries.as_deref();
 
         for offset in self.spans.next()..end {
             let Some(key) = key_hash(offset) else {
                 return offset;
             };
-            let retries = self.retries.as_deref();
             if retries.is_some_and(|retries| retries.active_record(key).is_some()) {
                 return offset;
             }

@@ -35,7 +35,7 @@ impl Window {
             return self.describe_all(partition, offsets);
         }
 
-        // The records are inherited, in flight again or retried in place.
+        // The records are inherited, are in flight again, or wait in the window.
         let first = Position {
             partition,
             offset: 0,
@@ -221,7 +221,7 @@ impl Window {
             self.spans.set_state(Class::Pending, offset, state);
         }
 
-        // In a group that retries in place, the later records no longer wait for this one.
+        // If the record has waited in the window, the later ones no longer wait for it.
         self.wake();
 
         Some(Exhausted {

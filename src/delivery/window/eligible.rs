@@ -84,7 +84,7 @@ impl Eligible {
         let mut reaches_end = true;
 
         for span in spans.of_class(Class::Pending) {
-            // Only a group that retries in place has such spans, and no record may overtake them.
+            // No record may overtake a halt, or a retry that waits in the window.
             let waits_until = match span.state {
                 State::Halted => Some(Timestamp::MAX),
                 _ => span.retry_time(holds_postponed).filter(|&due| due > now),

@@ -78,7 +78,7 @@ impl Window {
             leases.unclaimed.insert(record.offset);
         }
 
-        self.notifications.stalled = Some(member);
+        self.notifications.expired_member = Some(member);
     }
 
     /// Keeps the leases of `ids`, which must be distinct, from expiring until the result is passed

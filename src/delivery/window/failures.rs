@@ -46,7 +46,7 @@ impl LastError {
 pub(super) struct Failures {
     /// The number of times that records have been returned for a later retry, or rescheduled.
     pub(super) changes: u64,
-    /// In a group that retries in place, the error of the records that wait for their retry.
+    /// The error of the records that wait for their retry in the window, and not in the retry queue.
     pub(super) error_in_window: Option<Arc<LastError>>,
     /// The result of the last call of [`share`](Self::share).
     shared_error: Option<Arc<LastError>>,

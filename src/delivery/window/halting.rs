@@ -18,7 +18,8 @@
 //! # Invariants
 //!
 //! 1. At most one record is Halted, and the window's error is that of its failure.
-//! 2. No record above a Halted one is acquired, because that one is the lower Pending span.
+//! 2. No record above a Halted one is acquired, because an acquire takes the Pending spans in
+//!    order, and stops at a Halted one.
 //! 3. `needs_checks` is set while a record is Halted. Every ack is therefore a full settle, which
 //!    interrupts its member, and stores the group's status if it reaches the halt.
 

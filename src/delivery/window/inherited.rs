@@ -198,7 +198,7 @@ impl Window {
             });
         }
 
-        if self.config.retries_in_place() {
+        if !self.config.uses_retry_queue() {
             let failures = self.failures.get_or_insert_default();
             failures.error_in_window = record.error.clone();
             self.admit_span(State::Retry(record.due), &record);

@@ -107,7 +107,7 @@ pub(crate) struct Notifications {
     pub(crate) wake: bool,
     /// This member let a lease expire. That can halt its group, and in partition order its
     /// partitions should go to other members.
-    pub(crate) stalled: Option<MemberId>,
+    pub(crate) expired_member: Option<MemberId>,
     pub(crate) expired: trace::List<ExpiredLease>,
 }
 

@@ -176,6 +176,7 @@ fn failure_stops_the_group_and_its_stage_at_that_record() {
         fixture.run();
 
         // In shared order, a member finishes the later records that it already has.
+        assert!(member.values().starts_with(&[0, 1, 2]));
         if fixture.order == DeliveryOrder::Partition {
             assert_eq!(member.values(), [0, 1, 2]);
         }

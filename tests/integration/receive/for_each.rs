@@ -18,8 +18,8 @@ use ringlog::{
 use crate::support::fixtures::with_watchdog;
 use crate::support::local_backends::{BACKENDS, Backend};
 use crate::support::{
-    CAPACITIES, CloseResultExt, ORDERS, TestResult, WATCHDOG, at, invalid_field, millis, secs,
-    wait_until,
+    CAPACITIES, CloseResultExt, ORDERS, TestResult, WATCHDOG, at, consume, invalid_field, millis,
+    secs, wait_until,
 };
 
 fn halting() -> GroupConfig<u64> {
@@ -214,7 +214,7 @@ fn check_close_during_retry(
 }
 
 #[test]
-fn stored_backlog_is_no_error_after_a_close() -> TestResult {
+fn backlog_on_is_no_error_after_a_close() -> TestResult {
     check_close_during_retry(GroupConfig::earliest(), None, |broker, _, _| {
         broker.close()?;
         Ok(())
@@ -222,7 +222,7 @@ fn stored_backlog_is_no_error_after_a_close() -> TestResult {
 }
 
 #[test]
-fn stored_backlog_of_an_ended_topic_is_an_error() -> TestResult {
+fn backlog_on_of_an_ended_topic_is_an_error() -> TestResult {
     check_close_during_retry(GroupConfig::earliest(), Some(1), |broker, topic, _| {
         topic.finish();
         let _ = broker.close();
@@ -231,7 +231,7 @@ fn stored_backlog_of_an_ended_topic_is_an_error() -> TestResult {
 }
 
 #[test]
-fn stored_backlog_of_a_deleted_group_is_an_error() -> TestResult {
+fn backlog_on_of_a_deleted_group_is_an_error() -> TestResult {
     check_close_during_retry(GroupConfig::earliest(), Some(1), |broker, _, group| {
         group.delete()?;
         let _ = broker.close();
@@ -626,7 +626,7 @@ fn run_and_streams_wait_for_an_upstream_repair() -> TestResult {
 }
 
 /// Returns a simulator, and a topic of `backend` whose `values` can all be delivered.
-fn stored_backlog(backend: Backend, values: Range<u64>) -> Result<(Simulator, Topic<u64>), Error> {
+fn backlog_on(backend: Backend, values: Range<u64>) -> Result<(Simulator, Topic<u64>), Error> {
     let simulator = backend.simulator();
     let topic = simulator.broker().create_topic("t", backend.config())?;
 
@@ -639,7 +639,7 @@ fn stored_backlog(backend: Backend, values: Range<u64>) -> Result<(Simulator, To
 fn batch_handler_gets_at_most_max_records_until_the_end() -> TestResult {
     for backend in BACKENDS {
         for order in ORDERS {
-            let (_simulator, topic) = stored_backlog(backend, 0..10)?;
+            let (_simulator, topic) = backlog_on(backend, 0..10)?;
             let group = topic.group("g", GroupConfig::earliest().order(order))?;
             topic.finish();
 
@@ -660,7 +660,7 @@ fn batch_handler_gets_at_most_max_records_until_the_end() -> TestResult {
 fn batch_handler_returns_its_own_halt_while_the_feed_is_idle() -> TestResult {
     for backend in BACKENDS {
         for panics in [false, true] {
-            let (_simulator, topic) = stored_backlog(backend, 0..10)?;
+            let (_simulator, topic) = backlog_on(backend, 0..10)?;
             let writer = topic.group("writer", GroupConfig::stage())?;
 
             let result = writer.consumer("m")?.for_each_batch(4, |batch| {
@@ -686,7 +686,7 @@ fn batch_handler_returns_its_own_halt_while_the_feed_is_idle() -> TestResult {
 #[test]
 fn batch_handler_returns_an_upstream_halt_while_the_feed_is_idle() -> TestResult {
     for backend in BACKENDS {
-        let (_simulator, topic) = stored_backlog(backend, 0..10)?;
+        let (_simulator, topic) = backlog_on(backend, 0..10)?;
         journal_that_fails_at(&topic, 6)?;
         let writer = topic.group("writer", GroupConfig::stage().after(["journal"]))?;
 
@@ -708,7 +708,7 @@ fn batch_handler_returns_an_upstream_halt_while_the_feed_is_idle() -> TestResult
 #[test]
 fn cancellation_ends_a_batch_handler_between_two_batches() -> TestResult {
     for backend in BACKENDS {
-        let (_simulator, topic) = stored_backlog(backend, 0..10)?;
+        let (_simulator, topic) = backlog_on(backend, 0..10)?;
         let group = topic.group("g", GroupConfig::stage())?;
         let token = CancellationToken::new();
         let consumer = group.consumer("m")?.with_cancellation(token.clone());
@@ -725,11 +725,34 @@ fn cancellation_ends_a_batch_handler_between_two_batches() -> TestResult {
 
 #[test]
 fn batch_size_of_zero_is_rejected() -> TestResult {
-    let (_simulator, topic) = stored_backlog(Backend::Memory, 0..1)?;
+    let (_simulator, topic) = backlog_on(Backend::Memory, 0..1)?;
     let group = topic.group("g", GroupConfig::stage())?;
 
     let result = group.consumer("m")?.for_each_batch(0, |_| Ok(()));
     assert_eq!(invalid_field(result), "max");
     assert_eq!(group.lag()?, 1);
+    Ok(())
+}
+
+#[test]
+fn batch_that_is_published_after_a_cancellation_is_not_handled() -> TestResult {
+    let (simulator, topic) = topic_with(TopicConfig::new(), [])?;
+    let group = topic.group("g", GroupConfig::stage())?;
+    let token = CancellationToken::new();
+    let consumer = group.consumer("m")?.with_cancellation(token.clone());
+
+    // The simulator runs this handler only when the consumer is waiting for records.
+    let trigger = simulator
+        .broker()
+        .create_topic("trigger", TopicConfig::new())?;
+    trigger.subscribe(move |value| {
+        token.cancel();
+        topic.publish(*value)?;
+        Ok(())
+    })?;
+    trigger.publish(7)?;
+
+    consumer.for_each_batch(4, |_| panic!("the consumer is cancelled"))?;
+    assert_eq!(consume(&mut group.consumer("successor")?), [7]);
     Ok(())
 }

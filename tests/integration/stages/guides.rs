@@ -232,8 +232,9 @@ fn count_in_shards(
             }));
         }
 
-        let mut results = workers.into_iter().map(|worker| worker.join().unwrap());
-        results.try_for_each(|result| result)
+        workers
+            .into_iter()
+            .try_for_each(|worker| worker.join().unwrap())
     })
 }
 

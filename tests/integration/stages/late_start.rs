@@ -32,7 +32,7 @@ fn stage_is_refused_once_the_ring_has_overwritten_a_record() -> TestResult {
 
         let error = topic.group("engine", GroupConfig::stage()).unwrap_err();
         let message = error.to_string();
-        assert!(message.contains("removed 7 of them"), "{message}");
+        assert!(message.contains("would miss 7 records"), "{message}");
         assert!(message.contains("`GroupConfig::start`"), "{message}");
         assert_eq!(invalid_field(topic.consumer(GroupConfig::stage())), "start");
 
@@ -87,7 +87,10 @@ fn refusal_counts_the_records_of_all_partitions_and_removes_none() -> TestResult
     }
 
     let error = topic.group("late", GroupConfig::stage()).unwrap_err();
-    assert!(error.to_string().contains("removed 3 of them"), "{error}");
+    assert!(
+        error.to_string().contains("would miss 3 records"),
+        "{error}"
+    );
 
     let mut remaining = consume(&mut topic.consumer(GroupConfig::earliest())?);
     remaining.sort_unstable();

@@ -211,7 +211,7 @@ fn lease_ends_when_its_expiry_is_detected() {
         Err(SettleErrorKind::Fenced)
     );
     assert_eq!(
-        fixture.progress.window.take_notifications().stalled,
+        fixture.progress.window.take_notifications().expired_member,
         Some(A)
     );
 }

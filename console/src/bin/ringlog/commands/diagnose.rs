@@ -456,7 +456,7 @@ fn describe_failures(group: &GroupSummary, target: &Target) -> Result<Vec<(Retry
         return Ok(keys.iter().map(describe).collect());
     }
 
-    // In partition order, a record that has failed is not counted as waiting.
+    // In a group without a retry queue, a record that has failed is not counted as waiting.
     let retries = target.call(&GetRetries {
         topic: group.topic.clone(),
         group: group.name.clone(),
