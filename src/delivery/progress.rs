@@ -45,6 +45,11 @@ impl Progress {
         }
     }
 
+    /// Returns the offset at which the group was created, if it has not resumed from a checkpoint.
+    pub(crate) fn start(&self) -> u64 {
+        self.start
+    }
+
     /// Returns the first offset that the intake has neither accepted nor passed over. A queue of
     /// the group's own capacity from here covers every new record that the group could accept.
     pub(crate) fn accepted_end(&self) -> u64 {

@@ -33,6 +33,7 @@ impl GroupState {
         let view = self.partition(partition);
         let offset = view.reposition(target, |progress, offset, (_, end)| {
             view.require_upstream_history(offset)?;
+            require_reached_halt(&progress.window, offset)?;
 
             let requested = requested_offset(target, offset, end, &progress.window);
             progress.seek_and_keep(requested, offset, false);
@@ -204,6 +205,28 @@ impl PartitionView<'_> {
     pub(crate) fn hold_postponed(self) {
         self.update(|progress| progress.window.hold_postponed());
     }
+}
+
+/// Refuses a seek to `target` that would skip an unsettled record before a halt.
+///
+/// A seek to a halt is meant to repair it, and its caller cannot tell from the halt that other
+/// members are still handling earlier records. Their failures would be fenced, and go unnoticed.
+fn require_reached_halt(window: &Window, target: u64) -> Result<(), Error> {
+    let Some(halted) = window.halted_offset() else {
+        return Ok(());
+    };
+
+    let oldest = window.committed();
+    if oldest == halted || target <= oldest {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "the group has halted at offset {halted}, but the earlier record at offset {oldest} is not \
+         settled yet, and the seek would skip it. Continue with `retry_now` or `dead_letter_now`, \
+         or seek to offset {oldest} first"
+    );
+    Err(Error::invalid("seek", reason))
 }
 
 /// Returns the offset that a prepared `target` would have if the log still had every record that is

@@ -80,11 +80,20 @@ impl Window {
 
     /// Returns `true` if the window's one error is that of a span outside the retry queue.
     fn has_error_in_window(&self, span: &Span) -> bool {
-        // In shared order, the records behind a halt have failed in other calls, with errors that
-        // the window has not kept. Those records are Pending.
-        let is_waiting_for_retry = matches!(span.state, State::Halted | State::Retry(_));
+        if span.attempts == 0 {
+            return false;
+        }
+        if self.config.is_partition_order() {
+            return true;
+        }
 
-        span.attempts > 0 && (self.config.is_partition_order() || is_waiting_for_retry)
+        // In shared order, the records behind a halt have failed in other calls, with errors that
+        // the window has not kept.
+        match span.state {
+            State::Halted => true,
+            State::Retry(_) => self.halted_offset().is_none(),
+            _ => false,
+        }
     }
 
     /// Returns `true` if [`take_unsaved`](Self::take_unsaved) would return any records.

@@ -25,6 +25,15 @@ impl Progress {
         self.halted_offset().is_some_and(|halted| halted < offset)
     }
 
+    /// Returns whether a seek to `target` would skip an unsettled record below a halted one.
+    pub(super) fn would_skip_record_before_halt(&self, target: u64) -> bool {
+        let Some(halted) = self.halted_offset() else {
+            return false;
+        };
+
+        self.unsettled().any(|offset| offset < halted.min(target))
+    }
+
     /// Returns whether the oldest unsettled record has halted.
     pub(super) fn has_reached_halt(&self) -> bool {
         self.describe(self.committed()).state == HALTED

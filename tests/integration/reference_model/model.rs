@@ -1307,6 +1307,9 @@ impl Model {
     ) -> Result<u64, Refusal> {
         self.check_movable(group, partition)?;
         let target = self.resolve(partition, to);
+        if self.groups[group].partitions[partition].would_skip_record_before_halt(target) {
+            return Err(Refusal::Invalid);
+        }
         let kept = self.take_kept_retries(group, partition, to, target);
 
         let Group {

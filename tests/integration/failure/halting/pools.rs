@@ -14,7 +14,7 @@ use ringlog::{
 
 use super::{damaged, fail_at, halt_of, halts, simulator_on};
 use crate::support::local_backends::{BACKENDS, Backend};
-use crate::support::{CloseResultExt, TestResult, at, consume, secs};
+use crate::support::{CloseResultExt, TestResult, at, consume, invalid_field, secs};
 
 fn halting_pool() -> GroupConfig<u64> {
     GroupConfig::stage().order(DeliveryOrder::Shared)
@@ -73,6 +73,13 @@ impl Pipeline {
     }
 }
 
+/// Returns the error with which each of a group's failed records is listed.
+fn listed_errors(group: &Group<u64>) -> Result<Vec<Option<String>>, Error> {
+    let retries = group.retries(0, 0, 10)?;
+
+    Ok(retries.into_iter().map(|retry| retry.error).collect())
+}
+
 #[test]
 fn calls_in_flight_finish_and_no_later_record_is_handed_out() -> TestResult {
     for backend in BACKENDS {
@@ -117,9 +124,10 @@ fn lowest_of_two_failures_halts_and_the_other_is_repeated_after_the_repair() -> 
             pipeline.assert_hands_out_nothing();
 
             // The higher record is not listed with an error that is not its own.
-            let retries = pipeline.pool.retries(0, 0, 10)?;
-            let errors = retries.iter().map(|retry| retry.error.as_deref());
-            assert_eq!(Vec::from_iter(errors), [Some("damaged"), None]);
+            assert_eq!(
+                listed_errors(&pipeline.pool)?,
+                [Some("damaged".into()), None]
+            );
 
             assert!(pipeline.pool.dead_letter_now(at(0, 0))?);
             let batch = pipeline.members[0].try_recv(10)?;
@@ -157,6 +165,25 @@ fn seek_past_the_halt_repeats_the_later_records_that_have_succeeded() -> TestRes
 
         pipeline.pool.seek(0, StartAt::Offset(1))?;
         assert_eq!(consume(&mut pipeline.members[0]), Vec::from_iter(1..8));
+    }
+    Ok(())
+}
+
+#[test]
+fn seek_to_the_halt_is_refused_while_an_earlier_record_is_unsettled() -> TestResult {
+    for backend in BACKENDS {
+        let mut pipeline = Pipeline::new(backend, halting_pool())?;
+        let [earlier, failed, _later] = pipeline.take_one_each();
+        failed.nack("the disk is full")?;
+
+        for target in [StartAt::Offset(1), StartAt::Offset(2), StartAt::Latest] {
+            assert_eq!(invalid_field(pipeline.pool.seek(0, target)), "seek");
+        }
+
+        // The earlier record has not been fenced, so its failure is noticed.
+        earlier.nack("damaged")?;
+        assert_eq!(halts(&pipeline.pool), [damaged(0)]);
+        assert_eq!(pipeline.pool.seek(0, StartAt::Offset(1))?, 1);
     }
     Ok(())
 }
@@ -316,6 +343,15 @@ fn restart_delivers_both_failed_records_and_not_the_one_that_succeeded() -> Test
     let mut pipeline = Pipeline::open(simulator, Backend::Disk, halting_pool())?;
 
     assert_eq!(halts(&pipeline.pool), []);
+
+    // The restart has not kept the higher record's error, and must not give it another one.
+    pipeline.members[0].try_recv(1)?.nack("damaged")?;
+    assert_eq!(
+        listed_errors(&pipeline.pool)?,
+        [Some("damaged".into()), None]
+    );
+
+    assert!(pipeline.pool.retry_now(at(0, 0))?);
     assert_eq!(consume(&mut pipeline.members[0]), [0, 2, 3, 4]);
     assert_eq!(consume(&mut pipeline.engine), [0, 1, 2, 3, 4]);
     Ok(())
