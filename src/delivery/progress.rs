@@ -15,10 +15,13 @@ use std::sync::Arc;
 
 use super::config::WindowConfig;
 use super::intake::{FilterResult, Intake, SkipReason};
-use super::window::{DeliveryId, Exhausted, Moment, RedrivenRecord, Window};
+use super::window::{
+    AdvanceCache, DeliveryId, Exhausted, Moment, ReadAhead, RedrivenRecord, Window,
+};
 use super::withheld::Withheld;
 use crate::position::LogStart;
 use crate::stats::Counters;
+use crate::time::Timestamp;
 
 /// Everything that a cursor's lock covers. It has no atomics, clock, payloads or user code.
 #[derive(Clone, Debug)]
@@ -77,6 +80,22 @@ impl Progress {
         unsettled.chain(new).collect()
     }
 
+    /// Returns `true` if the group has accepted any of `offsets`, and has not settled it. Unlike
+    /// [`needed_records`](Self::needed_records), this does not visit the whole queue.
+    pub(crate) fn needs_any(&self, offsets: Range<u64>) -> bool {
+        if offsets.is_empty() {
+            return false;
+        }
+
+        let is_in_window = self
+            .window
+            .unsettled_records()
+            .take_while(|unsettled| unsettled.start < offsets.end)
+            .any(|unsettled| unsettled.end > offsets.start);
+
+        is_in_window || self.intake.has_queued(offsets)
+    }
+
     /// Applies the overflow policy to the new records below `end`, unless the group has a filter.
     pub(crate) fn drop_overflow(&mut self, end: u64) {
         self.intake.drop_overflow(&mut self.window, end);
@@ -99,25 +118,71 @@ impl Progress {
     }
 
     /// Applies the filter's results for consecutive records, which start at `first`.
-    pub(crate) fn apply_filter_results(
-        &mut self,
-        first: u64,
-        results: impl Iterator<Item = FilterResult>,
-    ) {
-        for (offset, result) in (first..).zip(results) {
-            // The filter runs without the lock, so another thread may have applied a result for
-            // this record, or moved the window.
-            if self.first_unfiltered() != Some(offset) {
-                continue;
-            }
+    pub(crate) fn apply_filter_results(&mut self, first: u64, results: &[FilterResult]) {
+        // The filter runs without the lock, so another thread may have applied some of the results,
+        // or moved the window.
+        let Some(new) = self.unfiltered(first + results.len() as u64) else {
+            return;
+        };
+        if new.start < first || new.is_empty() {
+            return;
+        }
+        let results = &results[(new.start - first) as usize..(new.end - first) as usize];
 
-            if matches!(result, FilterResult::Withheld) {
-                self.withhold(offset..offset + 1);
+        // Offering a run of equal results costs about as much as offering one.
+        let mut start = new.start;
+        for run in results.chunk_by(FilterResult::can_be_offered_with) {
+            let offsets = start..start + run.len() as u64;
+            start = offsets.end;
+
+            if matches!(run[0], FilterResult::Withheld) {
+                self.withhold(offsets.clone());
             }
-            self.intake.offer(&mut self.window, offset, result);
+            self.intake.offer(&mut self.window, offsets, &run[0]);
         }
 
         self.intake.pass_holes(&mut self.window);
+        self.debug_assert_invariants();
+    }
+
+    /// Does what [`Window::try_advance`] does if the intake allows that, and takes the next record
+    /// from the intake. `log_ends_by` returns `true` if the log has no record from an offset on.
+    #[inline]
+    pub(super) fn try_advance(
+        &mut self,
+        id: DeliveryId,
+        offset: u64,
+        read_ahead: ReadAhead<'_>,
+        now: Timestamp,
+        log_ends_by: impl Fn(u64) -> bool,
+    ) -> Option<u64> {
+        // A group without a filter or a policy can advance even while it has a retry queue.
+        if !self.window.config().admits_all() {
+            let limits = self.intake.advance_limits(&self.window);
+            if !limits.allow(self.window.next(), log_ends_by) {
+                return None;
+            }
+        }
+
+        let next = self.window.try_advance(id, offset, read_ahead, now)?;
+        self.intake.remove_admitted(&mut self.window, next + 1);
+        Some(next)
+    }
+
+    /// Opens `cache` after an advance, if further advances need only the cache and its limits.
+    #[inline]
+    pub(super) fn open_cache(&self, cache: &mut AdvanceCache) {
+        let limits = || self.intake.advance_limits(&self.window);
+
+        self.window.open_cache(cache, limits);
+    }
+
+    /// Applies the advances in an open `cache` to the window and the intake, and closes it.
+    pub(super) fn fold(&mut self, cache: &mut AdvanceCache) {
+        self.window.fold(cache);
+
+        let end = self.window.next();
+        self.intake.remove_admitted(&mut self.window, end);
         self.debug_assert_invariants();
     }
 
@@ -163,8 +228,24 @@ impl Progress {
         }
     }
 
-    /// Takes back a delivery that has reached no handler, because its first records, `expired`, are
-    /// too old, and [skips](Self::skip) those. `gap` is the gap that it would have reported.
+    /// Takes back a delivery that has reached no handler, together with the `gap` that it would have
+    /// reported before its `first` record. Returns `false` if the delivery is fenced.
+    pub(crate) fn take_back(
+        &mut self,
+        id: DeliveryId,
+        first: u64,
+        gap: u64,
+        moment: Moment,
+    ) -> bool {
+        let is_released = self.window.release(id, moment);
+        if is_released {
+            self.intake.restore_gap(gap, first);
+        }
+        is_released
+    }
+
+    /// [Takes back](Self::take_back) a delivery because its first records, `expired`, are too old,
+    /// and [skips](Self::skip) those.
     pub(crate) fn take_back_expired(
         &mut self,
         id: DeliveryId,
@@ -172,12 +253,11 @@ impl Progress {
         gap: u64,
         moment: Moment,
     ) {
-        if !self.window.release(id, moment) {
+        if !self.take_back(id, expired.start, gap, moment) {
             // The delivery is fenced, so the next one will check the records again.
             return;
         }
 
-        self.intake.restore_gap(gap, expired.start);
         self.skip(expired.clone(), SkipReason::Expired);
         self.withhold(expired);
     }

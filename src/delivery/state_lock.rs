@@ -7,7 +7,8 @@ use std::ops::{Deref, DerefMut};
 
 use crossbeam_utils::Backoff;
 
-use super::window::{AdvanceCache, Window};
+use super::progress::Progress;
+use super::window::AdvanceCache;
 use crate::sync::{Mutex, MutexGuard};
 
 /// A mutex around a state `S` that contains a window.
@@ -27,7 +28,7 @@ pub(super) struct CacheGuard<'a, S>(MutexGuard<'a, Locked<S>>);
 /// Access to the up-to-date state.
 pub(super) struct StateGuard<'a, S>(MutexGuard<'a, Locked<S>>);
 
-impl<S: AsMut<Window>> StateLock<S> {
+impl<S: AsMut<Progress>> StateLock<S> {
     pub(super) fn new(state: S) -> Self {
         let cache = AdvanceCache::default();
 
@@ -81,7 +82,7 @@ fn snooze(backoff: &Backoff) -> bool {
     true
 }
 
-impl<'a, S: AsMut<Window>> CacheGuard<'a, S> {
+impl<'a, S: AsMut<Progress>> CacheGuard<'a, S> {
     /// Returns the cache if it is open.
     #[inline]
     pub(super) fn cache(&mut self) -> Option<&mut AdvanceCache> {
@@ -102,9 +103,9 @@ impl<'a, S: AsMut<Window>> CacheGuard<'a, S> {
     }
 }
 
-impl<S: AsMut<Window>> StateGuard<'_, S> {
-    /// Calls [`Window::open_cache`], and unlocks.
-    #[inline]
+impl<S: AsMut<Progress>> StateGuard<'_, S> {
+    /// Calls [`Progress::open_cache`], and unlocks.
+    #[inline(always)]
     pub(super) fn open_cache(mut self) {
         let Locked { cache, state } = &mut *self.0;
 

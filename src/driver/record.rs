@@ -92,7 +92,7 @@ impl<'a, T> Record<'a, T> {
     /// [`overwrite_oldest`](crate::TopicConfig::overwrite_oldest), to
     /// [`max_age`](crate::TopicConfig::max_age), or to the size limit or a purge of a stored log. A
     /// gap is reported once, by the first delivery after it, and not again if that record is
-    /// retried. The [counters](crate::stats::Counters) also include a gap that no record has
+    /// released or retried. The [counters](crate::stats::Counters) also include a gap that no record has
     /// followed yet.
     ///
     /// # Examples

@@ -185,6 +185,10 @@ impl Task {
 
     /// Delivers at most one batch. This blocks only for as long as the handler does.
     ///
+    /// A per-record handler can be called for up to 1,024 waiting records in one poll, even if its
+    /// group has a filter or an overflow policy. To limit that, set the member's
+    /// [prefetch](crate::config::MemberConfig::prefetch).
+    ///
     /// If a `waker` is given and the result is [`Step::Idle`], the waker is woken when the task may
     /// have work. Polling without a waker is cheaper and suits executors that spin.
     pub fn poll(&mut self, waker: Option<&Waker>) -> Step {

@@ -148,7 +148,8 @@ pub enum Overflow {
     /// needs before overwriting them, so the payload must be `Clone`. A record is counted as
     /// dropped if there is no memory for the clone, or if its `clone` panics or keeps publishing
     /// records that need further clones. Cloning is one of the cases in which a publish
-    /// [can be held up](crate::Topic#progress).
+    /// [can be held up](crate::Topic#progress). The clones are not dropped as each is acknowledged,
+    /// but together, at the latest when the group has caught up.
     ///
     /// With [`max_age`](crate::TopicConfig::max_age), the choice of records is approximate: if
     /// queued records expire while the group is not in use, their places go to the next ones in
@@ -177,8 +178,15 @@ pub enum RetentionPolicy {
     /// groups, new records overwrite the oldest ones, which are counted as dropped.
     ///
     /// An acknowledged payload stays in memory until its slot is overwritten, which can be up to
-    /// 768 records after it has left the log. For large payloads, use [`Unacked`](Self::Unacked)
-    /// and a small [capacity](crate::TopicConfig::capacity).
+    /// 768 records after it has left the log, or 3,072 with a [`Producer`](crate::Producer). For
+    /// large payloads, use [`Unacked`](Self::Unacked) and a small
+    /// [capacity](crate::TopicConfig::capacity).
+    ///
+    /// Slots are allocated in blocks of up to 256, or 1,024 with a `Producer`. If publishers lap a
+    /// reader that holds a batch, or whose handler is running, the blocks of those records keep all
+    /// of their payloads. When the reader has let go, later publishes drop the payloads of one such
+    /// block for each block that they fill, until the topic keeps at most one block more than before.
+    /// A topic with a [factory](crate::TopicConfig::factory) keeps them all.
     #[default]
     Recent,
     /// Keeps records as [`Recent`](Self::Recent) does, but a topic without groups becomes full, so
@@ -194,7 +202,7 @@ pub enum RetentionPolicy {
     ///
     /// This makes each publish and each ack several times as expensive. In shared and key order, a
     /// per-record handler also fetches each record separately, unless it has a prefetch. A job of a
-    /// backlog in shared order then takes about 2,400 instructions, against 160 under `Recent`.
+    /// backlog in shared order then takes about 2,400 instructions, against 170 under `Recent`.
     ///
     /// On a durable topic it applies to the disk instead, and memory is used as for `Recent`. A
     /// record is removed when the acks of all groups are saved, including those of stored groups

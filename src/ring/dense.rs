@@ -102,14 +102,15 @@ impl DenseSlots {
         }
     }
 
-    /// Prepares for a lap that begins with the first slot. This may run destructors.
+    /// Prepares for a lap that begins with the first slot. If `drop_values` is set, this drops
+    /// every value on the page. It may also do so otherwise.
     ///
     /// # Safety
     ///
     /// The caller must be the producer, and must have exclusive access to all values.
-    pub(super) unsafe fn prepare_reuse(&self) {
+    pub(super) unsafe fn prepare_reuse(&self, drop_values: bool) {
         // One range could not describe both the new values and those of the first lap.
-        if self.state.first_value.get() > 0 {
+        if drop_values || self.state.first_value.get() > 0 {
             // SAFETY: Guaranteed by the caller.
             unsafe { self.drop_values() };
         }

@@ -19,6 +19,14 @@
 //! Like the window, the intake has no atomics, clock, payloads or user code. The caller runs the
 //! filter, and passes in the results.
 //!
+//! # Advances
+//!
+//! An acquire first offers all new records, and an advance offers none. That changes no result for
+//! as long as every waiting record would fit in the group's capacity, even if the filter accepted
+//! all new ones: the policy then drops nothing, and a later offer accepts the same records. Beyond
+//! that limit, and wherever an acquire would report a gap or check a record again, the advance is
+//! [refused](Intake::advance_limits), and the member acquires instead.
+//!
 //! # Invariants
 //!
 //! 1. Each new record is offered once, in offset order, unless a seek moves the window back.
@@ -34,13 +42,14 @@ mod ranges;
 mod unchecked;
 
 use std::mem;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
 
 use rangemap::RangeSet;
 
 use super::config::WindowConfig;
-use super::window::{DeliveryId, Skipped, Window};
+use super::window::{AdvanceLimits, DeliveryId, Skipped, Window};
 use gap::Gap;
 use queue::Queue;
 pub(crate) use unchecked::Check;
@@ -56,6 +65,18 @@ pub(crate) enum FilterResult {
     Withheld,
     /// The filter has panicked or could not be called, for this reason.
     Failed(Arc<str>),
+}
+
+impl FilterResult {
+    /// Returns `true` if two consecutive records with these results can be
+    /// [offered](Intake::offer) together.
+    #[inline]
+    pub(super) fn can_be_offered_with(&self, next: &Self) -> bool {
+        matches!(
+            (self, next),
+            (Self::Accept, Self::Accept) | (Self::Filtered, Self::Filtered)
+        )
+    }
 }
 
 /// The reason why records are settled without a delivery. Each has its own counter.
@@ -157,6 +178,12 @@ impl Intake {
             .map(move |offsets| offsets.start..offsets.end.min(end))
     }
 
+    /// Returns `true` if the queue has any of `offsets`, which must not be empty.
+    pub(super) fn has_queued(&self, offsets: Range<u64>) -> bool {
+        let queue = self.queue.as_ref();
+        queue.is_some_and(|queue| queue.count(offsets) > 0)
+    }
+
     /// Returns the first offset that has not been offered.
     pub(super) fn end(&self, window: &Window) -> u64 {
         match &self.queue {
@@ -219,29 +246,37 @@ impl Intake {
         self.pass_holes(window);
     }
 
-    /// Applies the filter's result for the next new record. The caller must end a series of offers
-    /// with [`pass_holes`](Self::pass_holes).
+    /// Applies the filter's result to the next new records, which all have that result. A failure
+    /// must be offered alone. The caller must end a series of offers with
+    /// [`pass_holes`](Self::pass_holes).
     #[inline]
-    pub(super) fn offer(&mut self, window: &mut Window, offset: u64, result: FilterResult) {
-        debug_assert_eq!(offset, self.end(window), "invariant 1");
+    pub(super) fn offer(&mut self, window: &mut Window, new: Range<u64>, result: &FilterResult) {
+        debug_assert_eq!(new.start, self.end(window), "invariant 1");
+        let count = new.end - new.start;
 
         match result {
-            FilterResult::Accept => self.accept(window, offset + 1),
+            FilterResult::Accept => self.accept(window, new.end),
             FilterResult::Filtered => {
-                self.queue_mut().pass();
-                window.forget_inherited(offset..offset + 1);
-                window.counters.filtered += 1;
+                self.pass_over(window, new);
+                window.counters.filtered += count;
             }
             FilterResult::Withheld => {
-                self.queue_mut().pass();
-                window.forget_inherited(offset..offset + 1);
-                window.counters.withheld += 1;
+                self.pass_over(window, new);
+                window.counters.withheld += count;
             }
             FilterResult::Failed(message) => {
-                self.add_unchecked(window, offset, Check::Fail(message));
-                self.accept(window, offset + 1);
+                debug_assert_eq!(count, 1);
+                self.add_unchecked(window, new.start, Check::Fail(message.clone()));
+                self.accept(window, new.end);
             }
         }
+    }
+
+    /// Leaves a hole in the queue for the next new records, which the caller counts.
+    #[inline]
+    fn pass_over(&mut self, window: &mut Window, new: Range<u64>) {
+        self.queue_mut().pass_to(new.end);
+        window.forget_inherited(new);
     }
 
     /// Accepts the new records below `end`, and drops what exceeds the group's capacity.
@@ -276,6 +311,7 @@ impl Intake {
     // Moving records to the window.
 
     /// Returns how many consecutive new records may enter the window, published or not.
+    #[inline]
     pub(super) fn admissible(&self, window: &Window) -> u64 {
         let end = match &self.queue {
             Some(queue) => queue.front().end.min(window.limit()),
@@ -283,6 +319,34 @@ impl Intake {
         };
 
         end.saturating_sub(window.next())
+    }
+
+    /// Returns how far [advances](self#advances) have the same result as acquires.
+    pub(super) fn advance_limits(&self, window: &Window) -> AdvanceLimits {
+        // An acquire would report the gap, or drop the overwritten records of the retry queue.
+        if self.has_gap() || window.has_retry_queue() {
+            return AdvanceLimits::NO_ADVANCE;
+        }
+
+        // An acquire would check an unchecked record again.
+        let next = window.next();
+        let admissible = next..next + self.admissible(window);
+        let first_unchecked = self.unchecked.first_in(admissible.clone());
+
+        AdvanceLimits {
+            end: first_unchecked.unwrap_or(admissible.end),
+            max_lead: self.max_lead(window),
+        }
+    }
+
+    /// Returns how far the end of the log can be ahead of the window without a record being dropped,
+    /// or `None` if the group drops none.
+    fn max_lead(&self, window: &Window) -> Option<NonZeroU64> {
+        let capacity = self.config.dropping_capacity()?;
+
+        // The holes in the queue use no capacity.
+        let holes = self.end(window) - window.next() - self.queued();
+        NonZeroU64::new(capacity + holes)
     }
 
     /// Removes the records below `end` from the queue, after they have entered the window.

@@ -21,12 +21,17 @@ impl WindowConfig {
         }
     }
 
+    /// Returns the most records that can wait before the group drops one, if it ever does.
+    pub(super) fn dropping_capacity(&self) -> Option<u64> {
+        match self.overflow? {
+            DropOldest(capacity) | DropNewest(capacity) => Some(capacity as u64),
+            Block(_) => None,
+        }
+    }
+
     /// Returns `true` if the group drops records instead of making publishers wait.
     pub(crate) fn drops_records(&self) -> bool {
-        match self.overflow {
-            Some(DropOldest(_) | DropNewest(_)) => true,
-            Some(Block(_)) | None => false,
-        }
+        self.dropping_capacity().is_some()
     }
 
     /// Returns `true` if publishers clone the group's records before they overwrite them.

@@ -1,10 +1,11 @@
 //! A set of offsets that mostly grows at its back and shrinks at its front.
 //!
-//! A `RangeSet` would remove and insert an entry of its B-tree for each such change. This set
-//! changes the first or the last range in place. A `VecDeque` could do that too, but would need
-//! linear time to remove a record from the middle, as a purge of stored retries does for each one.
+//! A `RangeSet` would remove and insert an entry of its B-tree for each such change, so this set
+//! keeps its ranges in a `VecDeque`. A `VecDeque` needs linear time to remove a record from the
+//! middle, as a purge of stored retries does for each one. Such a removal therefore first moves the
+//! ranges to a B-tree.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
 
@@ -13,28 +14,30 @@ use rangemap::RangeSet;
 /// Sorted ranges that are neither empty nor adjacent.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges {
-    /// Maps the end of each range but the last to its start, which can therefore change in place.
+    /// Maps the end of each range to its start, which can therefore change in place. It has the
+    /// ranges that were in the set at the last removal from the middle, so it is usually empty.
     earlier: BTreeMap<u64, u64>,
-    /// This is outside the map, because its end changes too. It is `None` only if the set is empty.
-    last: Option<Range<u64>>,
+    /// The ranges that have been added since.
+    later: VecDeque<Range<u64>>,
 }
 
 impl Ranges {
+    #[inline]
     pub(super) fn first(&self) -> Option<Range<u64>> {
-        match self.earlier.first_key_value() {
-            Some((&end, &start)) => Some(start..end),
-            None => self.last(),
+        if self.earlier.is_empty() {
+            return self.later.front().cloned();
         }
+        self.iter().next()
     }
 
     pub(super) fn last(&self) -> Option<Range<u64>> {
-        self.last.clone()
+        self.iter().next_back()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Range<u64>> {
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = Range<u64>> {
         let earlier = self.earlier.iter().map(|(&end, &start)| start..end);
 
-        earlier.chain(self.last())
+        earlier.chain(self.later.iter().cloned())
     }
 
     pub(super) fn contains(&self, offset: u64) -> bool {
@@ -54,9 +57,10 @@ impl Ranges {
     /// Returns the ranges that contain `offset` or a later one, in order.
     fn ending_after(&self, offset: u64) -> impl Iterator<Item = Range<u64>> {
         let earlier = self.earlier.range((Excluded(offset), Unbounded));
-        let last = self.last().filter(|last| last.end > offset);
+        let index = self.later.partition_point(|range| range.end <= offset);
+        let later = self.later.range(index..).cloned();
 
-        earlier.map(|(&end, &start)| start..end).chain(last)
+        earlier.map(|(&end, &start)| start..end).chain(later)
     }
 
     /// Adds `offsets`, which must come after all others.
@@ -65,14 +69,16 @@ impl Ranges {
             return;
         }
 
-        match &mut self.last {
+        debug_assert!(self.last().is_none_or(|last| last.end <= offsets.start));
+
+        match self.later.back_mut() {
             Some(last) if last.end == offsets.start => last.end = offsets.end,
-            Some(last) => {
-                debug_assert!(last.end < offsets.start);
-                self.earlier.insert(last.end, last.start);
-                *last = offsets;
+            Some(_) => self.later.push_back(offsets),
+            None => {
+                // The last range of the tree may be adjacent, and must then be joined to this one.
+                let start = self.earlier.remove(&offsets.start).unwrap_or(offsets.start);
+                self.later.push_back(start..offsets.end);
             }
-            None => self.last = Some(offsets),
         }
     }
 
@@ -89,12 +95,13 @@ impl Ranges {
             count += first_end - first_start;
         }
 
-        if let Some(last) = &mut self.last {
-            count += advance(&mut last.start, end.min(last.end));
-
-            if last.is_empty() {
-                self.last = None;
+        while let Some(first) = self.later.front_mut() {
+            if first.end > end {
+                return count + advance(&mut first.start, end);
             }
+
+            count += first.end - first.start;
+            self.later.pop_front();
         }
 
         count
@@ -103,6 +110,9 @@ impl Ranges {
     /// Removes `offsets`, which must not be empty, from anywhere in the set.
     pub(super) fn remove(&mut self, offsets: Range<u64>) {
         debug_assert!(!offsets.is_empty());
+
+        let later = self.later.drain(..).map(|range| (range.end, range.start));
+        self.earlier.extend(later);
 
         loop {
             let next = self.ending_after(offsets.start).next();
@@ -114,40 +124,22 @@ impl Ranges {
             if range.start < offsets.start {
                 self.earlier.insert(offsets.start, range.start);
             }
-            self.shorten(offsets.end..range.end);
 
-            if range.end >= offsets.end {
+            if range.end > offsets.end {
+                self.earlier.insert(range.end, offsets.end);
                 return;
             }
-        }
-    }
-
-    /// Replaces the range that has the same end as `rest`, or removes it if `rest` starts at or
-    /// after that end.
-    fn shorten(&mut self, rest: Range<u64>) {
-        let is_last = self.last().is_some_and(|last| last.end == rest.end);
-
-        if is_last && rest.is_empty() {
-            self.last = self.earlier.pop_last().map(|(end, start)| start..end);
-        } else if is_last {
-            self.last = Some(rest);
-        } else if rest.is_empty() {
-            self.earlier.remove(&rest.end);
-        } else {
-            self.earlier.insert(rest.end, rest.start);
+            self.earlier.remove(&range.end);
         }
     }
 }
 
 impl From<RangeSet<u64>> for Ranges {
     fn from(set: RangeSet<u64>) -> Self {
-        let mut ranges = set.into_iter();
-        let last = ranges.next_back();
-
-        // Collecting builds the map in bulk, which is much faster than a `push` for each range.
-        let earlier = ranges.map(|range| (range.end, range.start)).collect();
-
-        Self { earlier, last }
+        Self {
+            earlier: BTreeMap::new(),
+            later: set.into_iter().collect(),
+        }
     }
 }
 

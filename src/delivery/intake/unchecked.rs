@@ -36,18 +36,23 @@ impl Unchecked {
         self.0.retain(|&offset, _| keep(offset));
     }
 
+    /// Returns the first of `offsets` that is unchecked.
+    #[inline]
+    pub(super) fn first_in(&self, offsets: Range<u64>) -> Option<u64> {
+        if self.0.is_empty() {
+            return None;
+        }
+
+        self.0.range(offsets).next().map(|(&offset, _)| offset)
+    }
+
     /// Returns the end of the longest prefix of `offsets` that may be delivered together.
     #[inline]
     pub(super) fn end_of_delivery(&self, offsets: Range<u64>) -> u64 {
-        if self.0.is_empty() {
-            return offsets.end;
-        }
-
         // An unchecked record is delivered alone.
-        match self.0.range(offsets.clone()).next() {
+        match self.first_in(offsets.clone()) {
             None => offsets.end,
-            Some((&offset, _)) if offset == offsets.start => offset + 1,
-            Some((&offset, _)) => offset,
+            Some(offset) => offset.max(offsets.start + 1),
         }
     }
 

@@ -9,17 +9,35 @@
 //! 1. A publisher that reaches the limit of that sequence asks the cursor which records the group
 //!    still needs, and clones those that have no copy yet.
 //! 2. It adds the copies by compare-and-swap, unless another publisher was faster, and then
-//!    advances the sequence. No publisher waits for another one or for the window's lock.
+//!    advances the sequence. No publisher waits for another one. It waits for the window's lock only
+//!    if the group filters.
 //! 3. A member that finds a record overwritten looks for its copy.
 //!
 //! A group that keeps up advances the sequence as it commits, so nothing is cloned for it.
 //!
+//! # Steps
+//!
+//! Filtering or cloning a whole ring at once would make one publish very slow. In two cases, a
+//! publisher therefore advances the sequence only by a *step* of [`STEP`] records.
+//!
+//! **The group filters.** The publisher first filters up to twice as many records, so that the
+//! filter gets ahead of the sequence, and reaches the end of the log within a lap. By then a
+//! drop-oldest group has usually dropped the records of the step in favor of later ones, and the
+//! step clones nothing. If it has to clone, it includes some later records, so that the next steps
+//! need not rebuild the list of copies.
+//!
+//! **The group does not filter, and another thread holds the window's lock.** That thread may be
+//! accepting any of the new records, so the publisher clones all uncommitted records of the step.
+//! The next publisher that gets the lock discards the copies that are not needed.
+//!
 //! # Invariants
 //!
-//! 1. The sequence is at most the committed offset or the end of the copies, whichever is higher.
-//!    Every needed record is therefore in the ring or has a copy. The exceptions, such as a `clone`
-//!    that panics or a failed allocation, are counted as dropped.
+//! 1. Each needed record below the end of the copies has a copy, and the group needs no record from
+//!    there up to the sequence. Every needed record is therefore in the ring or has a copy. The
+//!    exceptions, such as a `clone` that panics or a failed allocation, are counted as dropped.
 //! 2. The copies are sorted and do not overlap.
+//! 3. The group cannot seek, so a record that it has filtered, dropped or settled is never needed
+//!    again. What a publisher has found out under the lock therefore stays true after it unlocks.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -27,20 +45,28 @@ use std::sync::{Arc, Weak};
 use super::fetched::Fetched;
 use super::nesting::limit_nesting;
 use crate::delivery::cursor::Cursor;
+use crate::delivery::progress::Progress;
 use crate::ring::{
     Advance, AdvanceSequence, CopiedRecords, GatingRole, GatingSequence, Reader, Ring, UNLIMITED,
 };
 use crate::sync::ArcCell;
 use crate::time::Timestamp;
 
+/// The most records in a [step](self#steps).
+const STEP: u64 = 128;
+
+/// The fewest ranges of records that a step clones, if it has to clone and the group needs that many.
+/// Each range takes an allocation.
+const MIN_COPIED_RANGES: usize = 32;
+
 /// Clones the records that a reader has borrowed.
 pub(crate) type CopyRecords = fn(&Reader) -> Option<CopiedRecords>;
 
 /// A group's filter, which a publisher must apply before it knows which records to copy.
 pub(crate) trait FilterAhead: Send + Sync {
-    /// Filters the records below `end`. Returns how far it got, and the records that the group
-    /// still needs.
-    fn needed_records(&self, end: u64) -> (u64, Vec<Range<u64>>);
+    /// Filters up to `max` of the new records below `end`. Returns the first offset that is left to
+    /// filter, or `end` if there is none.
+    fn filter_ahead(&self, end: u64, max: u64) -> u64;
 
     /// Returns why a publisher cannot continue after it has filtered the records below
     /// `first_unfiltered`, in a log that ends at `end`.
@@ -172,10 +198,18 @@ impl Copies {
         })
     }
 
-    /// Advances the sequence after a commit, and drops the copies once all of them are committed.
-    pub(super) fn after_commit(&self) {
+    /// Advances the sequence after a commit, and returns the committed offset. Unlike
+    /// [`after_commit`](Self::after_commit), this drops no copies.
+    #[inline]
+    pub(crate) fn follow_commit(&self) -> u64 {
         let committed = self.cursor.sequence().offset();
         self.sequence.advance_to(committed);
+        committed
+    }
+
+    /// Advances the sequence after a commit, and drops the copies once all of them are committed.
+    pub(super) fn after_commit(&self) {
+        let committed = self.follow_commit();
 
         // An update allocates, so check first whether there is anything to drop.
         if !self.saved.read(|saved| saved.is_below(committed)) {
@@ -229,38 +263,115 @@ impl Copies {
     }
 }
 
-impl AdvanceSequence for Copies {
-    fn advance(&self, end: u64) -> Advance {
-        let previous_end = self.saved.read(|saved| saved.end);
-        let (known_end, needed) = match &self.filter {
-            Some(filter) => filter.needed_records(end),
-            None => (end, self.cursor.needed_records(end)),
-        };
+/// What a publisher does when it has reached the limit of the sequence. `end` is the end of the log.
+impl Copies {
+    fn advance_without_filter(&self, end: u64) -> Advance {
+        let copied_end = self.copied_end();
 
-        let new = limit_nesting(|may_clone| {
-            let to_copy = if may_clone { &needed[..] } else { &[] };
-            self.copy_needed(to_copy, previous_end..known_end)
-        });
-
-        let saved_end = self.saved.update(|old| {
-            let was_overtaken = old.end != previous_end;
-            if was_overtaken || new.end <= previous_end {
-                return (old.clone(), old.end);
+        let saved_end = match self.cursor.try_needed_records(end) {
+            Some(needed) => self.save(&needed, copied_end..end),
+            None => {
+                let uncommitted = self.cursor.sequence().offset()..end;
+                let step_end = end.min(self.oldest_in_ring(end) + STEP);
+                self.save(&[uncommitted], copied_end..step_end)
             }
-            (old.followed_by(&new, &needed), new.end)
-        });
+        };
         self.sequence.advance_to(saved_end);
 
-        // A faster publisher may have saved fewer records than this one needs, so any progress is
-        // a reason to try again.
-        let has_room = saved_end + self.ring.capacity() > end;
-        if has_room || saved_end != previous_end {
+        if self.should_try_again(copied_end, saved_end, end) {
+            Advance::Done
+        } else {
+            Advance::InProgress
+        }
+    }
+
+    fn advance_with_filter(&self, filter: &dyn FilterAhead, end: u64) -> Advance {
+        let copied_end = self.copied_end();
+        let oldest = self.oldest_in_ring(end);
+
+        let filtered_end = filter.filter_ahead(end, 2 * STEP);
+        let step_end = filtered_end.min(oldest + STEP);
+
+        // By invariant 3, no record of the step can become needed after this check.
+        let needs_copies = |progress: &Progress| progress.needs_any(copied_end..step_end);
+        if step_end > oldest && !self.cursor.inspect(needs_copies) {
+            self.sequence.advance_to(step_end);
             return Advance::Done;
         }
 
-        match &self.filter {
-            Some(filter) if known_end < end => filter.why_blocked(known_end, end),
-            _ => Advance::InProgress,
+        let needed = self
+            .cursor
+            .inspect(|progress| progress.needed_records(progress.accepted_end()));
+        let copy_end = end_of_ranges_to_copy(&needed, copied_end).clamp(step_end, filtered_end);
+        let saved_end = self.save(&needed, copied_end..copy_end);
+
+        // Passing the later copies too would keep the filter from getting ahead of the sequence.
+        self.sequence.advance_to(saved_end.min(step_end));
+
+        if self.should_try_again(copied_end, saved_end, end) {
+            Advance::Done
+        } else if filtered_end < end {
+            filter.why_blocked(filtered_end, end)
+        } else {
+            Advance::InProgress
         }
     }
+
+    fn copied_end(&self) -> u64 {
+        self.saved.read(|saved| saved.end)
+    }
+
+    /// Returns the offset of the record that the claim of `end` would push out of the ring.
+    fn oldest_in_ring(&self, end: u64) -> u64 {
+        end.saturating_sub(self.ring.capacity())
+    }
+
+    /// Clones the `needed` records among `offsets`, which start at the end of the copies. Adds them
+    /// to the copies, unless another publisher has moved that end. Returns the new end.
+    fn save(&self, needed: &[Range<u64>], offsets: Range<u64>) -> u64 {
+        let new = limit_nesting(|may_clone| {
+            let to_copy = if may_clone { needed } else { &[] };
+            self.copy_needed(to_copy, offsets.clone())
+        });
+
+        self.saved.update(|old| {
+            let was_overtaken = old.end != offsets.start;
+            if was_overtaken || new.end <= offsets.start {
+                return (old.clone(), old.end);
+            }
+            (old.followed_by(&new, needed), new.end)
+        })
+    }
+
+    /// Returns `true` if a publisher should try to claim again, now that the end of the copies has
+    /// moved from `copied_end` to `saved_end`.
+    fn should_try_again(&self, copied_end: u64, saved_end: u64, end: u64) -> bool {
+        let has_room = saved_end + self.ring.capacity() > end;
+
+        // A faster publisher may have saved fewer records than this one needs, so any progress is
+        // a reason to try again.
+        has_room || saved_end != copied_end
+    }
+}
+
+impl AdvanceSequence for Copies {
+    fn advance(&self, end: u64) -> Advance {
+        match &self.filter {
+            Some(filter) => self.advance_with_filter(&**filter, end),
+            None => self.advance_without_filter(end),
+        }
+    }
+}
+
+/// Returns the offset up to which a step that has to clone should clone the `needed` records, of
+/// which those below `copied_end` have copies.
+fn end_of_ranges_to_copy(needed: &[Range<u64>], copied_end: u64) -> u64 {
+    let copied = needed.partition_point(|range| range.end <= copied_end);
+
+    // Rebuilding the list of copies visits every needed range. Cloning a fixed share of them each
+    // time keeps the mean cost of a publish from growing with the group's limit.
+    let count = MIN_COPIED_RANGES.max(needed.len() / 4);
+
+    let first_left = needed.get(copied + count);
+    first_left.map_or(UNLIMITED, |range| range.start)
 }

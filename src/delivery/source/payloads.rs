@@ -44,12 +44,17 @@ impl Source {
         }
     }
 
-    /// Returns the gating sequence that the source needs in its log, if any.
-    pub(crate) fn sequence(&self) -> Option<&Arc<GatingSequence>> {
+    #[inline]
+    pub(crate) fn copies(&self) -> Option<&Copies> {
         match self {
-            Self::Copies(copies) => Some(copies.sequence()),
+            Self::Copies(copies) => Some(copies),
             Self::Ring | Self::Storage(_) => None,
         }
+    }
+
+    /// Returns the gating sequence that the source needs in its log, if any.
+    pub(crate) fn sequence(&self) -> Option<&Arc<GatingSequence>> {
+        self.copies().map(Copies::sequence)
     }
 
     /// Gives `reader` a copy of a record that it has not found in the ring.

@@ -146,8 +146,8 @@ impl Window {
         true
     }
 
-    /// Acknowledges `offset`, the only record of a delivery in shared or key order, and continues
-    /// the delivery with the next new record, whose offset it returns.
+    /// Acknowledges `offset`, the only record of a delivery, and continues the delivery with the next
+    /// new record, whose offset it returns. The intake must allow that.
     ///
     /// The result is that of a settle and an acquire of one record, except that the delivery keeps
     /// its id. If those would do anything else, or the member does not have the next record in
@@ -162,8 +162,6 @@ impl Window {
         read_ahead: ReadAhead<'_>,
         now: Timestamp,
     ) -> Option<u64> {
-        debug_assert!(!self.config.is_partition_order());
-
         // A group can be sealed while its log is open, so the member may have read past the limit.
         let next = self.next();
         if next >= read_ahead.end || next >= self.limit() || self.awaiting_ack {
@@ -189,6 +187,11 @@ impl Window {
         // Invariant 2: a fenced delivery changes nothing.
         let delivery = self.deliveries.get_mut(id)?;
         debug_assert_eq!(delivery.offsets, offset..offset + 1);
+
+        // During a handover, the previous member may only settle what it has.
+        if self.config.is_partition_order() && self.assigned != Some(delivery.member) {
+            return None;
+        }
 
         if let Some(keys) = &mut self.keys {
             if !keys.try_replace(offset, next, read_ahead.key_hash(next)?, &mut self.spans) {

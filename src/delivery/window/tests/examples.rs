@@ -314,7 +314,7 @@ fn group_with_too_many_records_to_filter_again_repeats_the_settled_ones() {
 #[test]
 fn sealed_window_and_its_cache_advance_up_to_the_final_end() {
     let mut fixture = Fixture::new(config(DeliveryOrder::Shared), 0..5);
-    fixture.progress.seal(3);
+    fixture.progress.seal(4);
     let id = fixture.receive(A, 1, 0..1);
 
     let read_ahead = ReadAhead {
@@ -322,16 +322,16 @@ fn sealed_window_and_its_cache_advance_up_to_the_final_end() {
         key_hashes: &[],
     };
     let now = fixture.moment.now;
-    let window = &mut fixture.progress.window;
-    assert_eq!(window.try_advance(id, 0, read_ahead, now), Some(1));
+    let progress = &mut fixture.progress;
+    assert_eq!(progress.window.try_advance(id, 0, read_ahead, now), Some(1));
 
     let mut cache = AdvanceCache::default();
-    window.open_cache(&mut cache);
-    let mut advance = || Some(cache.try_advance(id, read_ahead)?.next);
-    assert_eq!([advance(), advance()], [Some(2), None]);
+    progress.open_cache(&mut cache);
+    let mut advance = || Some(cache.try_advance(id, read_ahead, |_| true)?.next);
+    assert_eq!([advance(), advance(), advance()], [Some(2), Some(3), None]);
 
-    window.fold(&mut cache);
-    assert_eq!(window.try_advance(id, 2, read_ahead, now), None);
+    progress.fold(&mut cache);
+    assert_eq!(progress.window.try_advance(id, 3, read_ahead, now), None);
 }
 
 #[test]
