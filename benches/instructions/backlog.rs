@@ -58,9 +58,13 @@ pub(crate) fn in_order(broker: &Broker, order: DeliveryOrder) -> Result<u64> {
     Backlog::new(broker, config)?.subscribe(None, handlers::empty())
 }
 
-/// The group has room for the whole backlog, so it drops nothing.
-pub(crate) fn drop_oldest(broker: &Broker, prefetch: Option<usize>) -> Result<u64> {
-    let config = GroupConfig::earliest().overflow(Overflow::DropOldest(RECORDS as usize));
+/// The group has room for the whole backlog, so it drops nothing and blocks no publisher.
+pub(crate) fn overflow(
+    broker: &Broker,
+    policy: fn(usize) -> Overflow,
+    prefetch: Option<usize>,
+) -> Result<u64> {
+    let config = GroupConfig::latest().overflow(policy(RECORDS as usize));
 
     Backlog::new(broker, config)?.subscribe(prefetch, handlers::empty())
 }
@@ -72,12 +76,16 @@ pub(crate) fn filter(
     period: u64,
     prefetch: Option<usize>,
 ) -> Result<u64> {
-    let accepts = move |id: u64| id % period < accepted;
-    let config = GroupConfig::earliest().filter(move |trade: &Trade| accepts(trade.id));
+    let backlog = Backlog::filtered(broker, GroupConfig::earliest(), accepted, period)?;
 
-    let mut backlog = Backlog::new(broker, config)?;
-    backlog.expected_acks = (0..RECORDS).filter(|&id| accepts(id)).count() as u64;
     backlog.subscribe(prefetch, handlers::empty())
+}
+
+/// The filter accepts 999 of 1,000 trades, and the group has room for all of them.
+pub(crate) fn filter_with_drop_oldest(broker: &Broker) -> Result<u64> {
+    let config = GroupConfig::earliest().overflow(Overflow::DropOldest(RECORDS as usize));
+
+    Backlog::filtered(broker, config, 999, 1000)?.subscribe(None, handlers::empty())
 }
 
 /// A group for which [`RECORDS`] trades are waiting. Each has a key of its own.
@@ -102,6 +110,21 @@ impl Backlog {
             group,
             expected_acks: RECORDS,
         })
+    }
+
+    /// Adds a filter to `group` that accepts the first `accepted` trades of every `period`.
+    fn filtered(
+        broker: &Broker,
+        group: GroupConfig<Trade>,
+        accepted: u64,
+        period: u64,
+    ) -> Result<Self> {
+        let accepts = move |id: u64| id % period < accepted;
+        let group = group.filter(move |trade: &Trade| accepts(trade.id));
+
+        let mut backlog = Self::new(broker, group)?;
+        backlog.expected_acks = (0..RECORDS).filter(|&id| accepts(id)).count() as u64;
+        Ok(backlog)
     }
 
     pub(crate) fn consumer(&self) -> Result<Consumer<Trade>> {

@@ -8,6 +8,7 @@
 //! `docs/benchmarks.md` and `docs/guides/latency.md` publish the results.
 
 use ringlog::DeliveryOrder::{Key, Partition, Shared};
+use ringlog::Overflow::{Block, DropNewest, DropOldest};
 use ringlog::config::RetentionPolicy::Unacked;
 
 #[cfg(feature = "async")]
@@ -39,7 +40,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("partition order, after finish", 147.0, |broker| {
         receive::for_each_after_finish(broker, Partition)
     }),
-    Scenario::new("shared order, after finish", 137.0, |broker| {
+    Scenario::new("shared order, after finish", 148.0, |broker| {
         receive::for_each_after_finish(broker, Shared)
     }),
     Scenario::new("shared order, Unacked, 64 available", 2481.0, |broker| {
@@ -48,13 +49,13 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("shared order, handler, 1 available", 1777.0, |broker| {
         receive::handler(broker, Shared, 1)
     }),
-    Scenario::new("shared order, handler, 64 available", 161.0, |broker| {
+    Scenario::new("shared order, handler, 64 available", 173.0, |broker| {
         receive::handler(broker, Shared, 64)
     }),
     Scenario::new("key order, handler, 1 available", 2285.0, |broker| {
         receive::handler(broker, Key, 1)
     }),
-    Scenario::new("key order, handler, 64 available", 251.0, |broker| {
+    Scenario::new("key order, handler, 64 available", 265.0, |broker| {
         receive::handler(broker, Key, 64)
     }),
     Scenario::new("handler with a lease", 305.0, receive::handler_with_lease),
@@ -97,31 +98,42 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     }),
     Scenario::new(
         "backlog, for_each with a token",
-        79.0,
+        82.0,
         backlog::for_each_with_token,
     ),
-    Scenario::new("backlog, shared order", 136.0, |broker| {
+    Scenario::new("backlog, shared order", 148.0, |broker| {
         backlog::in_order(broker, Shared)
     }),
-    Scenario::new("backlog, key order", 214.0, |broker| {
+    Scenario::new("backlog, key order", 226.0, |broker| {
         backlog::in_order(broker, Key)
     }),
-    Scenario::new("backlog, DropOldest", 2022.0, |broker| {
-        backlog::drop_oldest(broker, None)
+    Scenario::new("backlog, DropOldest", 176.0, |broker| {
+        backlog::overflow(broker, DropOldest, None)
     }),
     Scenario::new("backlog, DropOldest, prefetch of 64", 170.0, |broker| {
-        backlog::drop_oldest(broker, Some(64))
+        backlog::overflow(broker, DropOldest, Some(64))
     }),
-    Scenario::new("backlog, filter 99.9%", 2421.0, |broker| {
+    Scenario::new("backlog, Block", 160.0, |broker| {
+        backlog::overflow(broker, Block, None)
+    }),
+    Scenario::new("backlog, DropNewest", 199.0, |broker| {
+        backlog::overflow(broker, DropNewest, None)
+    }),
+    Scenario::new(
+        "backlog, filter 99.9%, DropOldest",
+        293.0,
+        backlog::filter_with_drop_oldest,
+    ),
+    Scenario::new("backlog, filter 99.9%", 245.0, |broker| {
         backlog::filter(broker, 999, 1000, None)
     }),
-    Scenario::new("backlog, filter 99.9%, prefetch of 64", 403.0, |broker| {
+    Scenario::new("backlog, filter 99.9%, prefetch of 64", 267.0, |broker| {
         backlog::filter(broker, 999, 1000, Some(64))
     }),
-    Scenario::new("backlog, filter 50%", 1810.0, |broker| {
+    Scenario::new("backlog, filter 50%", 595.0, |broker| {
         backlog::filter(broker, 1, 2, None)
     }),
-    Scenario::new("backlog, filter 1%", 180.0, |broker| {
+    Scenario::new("backlog, filter 1%", 114.0, |broker| {
         backlog::filter(broker, 1, 100, None)
     }),
     Scenario::growth("growth, sleeping workers", 1.25, growth::sleeping_workers),
