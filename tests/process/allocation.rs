@@ -518,3 +518,43 @@ fn allocator_that_publishes_during_page_allocation_gets_its_own_offsets() {
     values.sort_unstable();
     assert_eq!(values, Vec::from_iter(0..NEXT.load(SeqCst) as u64));
 }
+
+/// Returns the mean number of bytes that a publish allocates beside a stalled drop-oldest group,
+/// whose filter accepts one record in four. The group's records then span two laps of the ring.
+fn bytes_per_publish_beside_a_stalled_filter(limit: usize) -> usize {
+    thread_local! {
+        static BYTES: Cell<usize> = const { Cell::new(0) };
+    }
+
+    let capacity = 2 * limit;
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::new().capacity(capacity);
+    let topic = simulator.broker().create_topic("t", config).unwrap();
+
+    let config = GroupConfig::latest()
+        .overflow(ringlog::Overflow::DropOldest(limit))
+        .filter(|value: &usize| value % 4 == 0);
+    let group = topic.group("g", config).unwrap();
+
+    let records = 3 * capacity;
+    let publish = || (0..records).for_each(|value| _ = topic.try_publish(value).unwrap());
+    publish();
+
+    BYTES.set(0);
+    HOOK.set(Some(|layout| BYTES.set(BYTES.get() + layout.size())));
+    publish();
+    HOOK.set(None);
+
+    assert_eq!(group.lag().unwrap(), limit as u64);
+    BYTES.get() / records
+}
+
+/// Each rebuild of a group's list of copies allocates the whole list, so the bytes show that work.
+#[test]
+fn cost_of_cloning_for_a_stalled_filter_does_not_grow_with_its_limit() {
+    let [small, large] = [256, 4096].map(bytes_per_publish_beside_a_stalled_filter);
+
+    println!("{small} and {large} bytes for each publish");
+    assert!(small > 0, "publishers clone the records");
+    assert!(large <= 2 * small, "{small} bytes grew to {large}");
+}

@@ -16,6 +16,8 @@ use crate::support::*;
 
 mod copies;
 mod gaps;
+mod read_ahead;
+mod stalls;
 
 const ORDERS: [DeliveryOrder; 3] = [
     DeliveryOrder::Partition,

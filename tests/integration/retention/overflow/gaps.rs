@@ -1,5 +1,7 @@
 //! How a group reports the records that it has lost.
 
+use ringlog::CancellationToken;
+
 use super::*;
 
 // C-5, C-E1
@@ -52,6 +54,58 @@ fn batch_reports_the_gap_of_its_first_record_and_a_redelivery_reports_none() {
             batch.release()?;
         }
         Ok(())
+    });
+}
+
+/// Cancels a consumer while it waits in `run`, and then publishes three records more than its group
+/// keeps. Checks that the next consumer learns of that loss.
+fn assert_gap_outlasts_a_cancellation(run: fn(Consumer<u64>) -> TestResult) {
+    each_order(|order| {
+        let topic = || TopicConfig::<u64>::new().key_with(|value| *value);
+        let group = || GroupConfig::latest().order(order);
+
+        for (topic, group) in [
+            (topic(), group().overflow(DropOldest(2))),
+            (topic(), group().overflow(DropOldest(2)).filter(|_| true)),
+            (topic().capacity(2).overwrite_oldest(), group()),
+        ] {
+            let simulator = Simulator::new(0);
+            let broker = simulator.broker();
+            let topic = broker.create_topic("t", topic)?;
+            let group = topic.group("g", group)?;
+
+            let token = CancellationToken::new();
+            let consumer = group.consumer("m")?.with_cancellation(token.clone());
+
+            // The simulator runs this handler only when the consumer is waiting for records.
+            let trigger = broker.create_topic("trigger", TopicConfig::new())?;
+            trigger.subscribe(move |_| {
+                token.cancel();
+                (0..5).try_for_each(|value| topic.publish(value).map(drop))?;
+                Ok(())
+            })?;
+            trigger.publish(())?;
+            run(consumer)?;
+
+            let mut successor = group.consumer("successor")?;
+            let deliveries = [(); 2].map(|()| take_one(&mut successor));
+            assert_eq!(deliveries, [(3, 3), (4, 0)]);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn record_that_a_cancelled_handler_has_not_seen_keeps_its_gap() {
+    assert_gap_outlasts_a_cancellation(|consumer| {
+        consumer.for_each(|_| panic!("the consumer is cancelled"))
+    });
+}
+
+#[test]
+fn batch_that_a_cancelled_handler_has_not_seen_keeps_its_gap() {
+    assert_gap_outlasts_a_cancellation(|consumer| {
+        consumer.for_each_batch(4, |_| panic!("the consumer is cancelled"))
     });
 }
 
