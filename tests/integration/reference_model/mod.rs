@@ -52,10 +52,11 @@ use std::convert::identity;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner, contextualize_config};
+use ringlog::config::RetentionPolicy;
 use ringlog::{DeliveryOrder, StartAt};
 
-use crate::support::EXECUTORS;
 use crate::support::tasks::LOCAL_POOL;
+use crate::support::{EXECUTORS, shortened};
 use model::{Event, Refusal};
 use scenario::{
     Combination, Driver, GroupSpec, Operation, Policy, Scenario, Setup, Step, TopicSpec,
@@ -426,6 +427,41 @@ fn work_queues_match_model() {
     };
     for _ in 0..200 {
         runner.run(&queues, &[HEALTHY]);
+    }
+}
+
+#[test]
+fn operations_between_advances_with_a_filter_or_a_policy_match_model() {
+    const READS_AHEAD: Condition = |scenario| {
+        let topic = &scenario.topic;
+        let is_lossless = !topic.drop_oldest && topic.max_age.is_none();
+        let keeps_records = !topic.is_durable && topic.retention != RetentionPolicy::Unacked;
+        let takes_backlog = topic.partitions == 1 && topic.capacity >= 20;
+
+        is_lossless && keeps_records && takes_backlog && !topic.fails_often
+    };
+    const FIRST_ACCEPTS_ALL: Condition = |scenario| !FIRST_FILTERS(scenario);
+
+    let mut runner = Runner {
+        max_steps: 20,
+        adapt: work_queues::with_busy_handlers,
+        ..Runner::fixed()
+    };
+
+    for policy in scenario::POLICIES {
+        let all = combinations(|other| {
+            let is_per_record = other.driver == Driver::PushRecords && !other.has_lease;
+            let has_policy = other.policy == policy && other.capacity.is_none();
+
+            is_per_record && has_policy && other.order != DeliveryOrder::Key
+        });
+
+        for _ in 0..shortened(200) {
+            runner.run(&all, &[READS_AHEAD, FIRST_FILTERS]);
+            if policy.is_some() {
+                runner.run(&all, &[READS_AHEAD, FIRST_ACCEPTS_ALL]);
+            }
+        }
     }
 }
 

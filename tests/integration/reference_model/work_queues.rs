@@ -3,7 +3,7 @@
 //! Such advances change only the cursor's cache, which the next operation must fold into the
 //! window. A random scenario rarely has the backlog and the busy handlers that this needs.
 
-use ringlog::StartAt;
+use ringlog::{DeliveryOrder, StartAt};
 
 use super::scenario::{Driver, Fault, GroupSpec, MemberSpec, Operation, Scenario, Script, Step};
 
@@ -33,14 +33,27 @@ pub(super) fn with_busy_handlers(scenario: Scenario) -> Scenario {
         return scenario;
     };
 
-    let group = GroupSpec {
+    let mut group = GroupSpec {
         start: StartAt::Earliest,
         max_in_flight: 1024,
         ..group
     };
+    if group.policy.is_some() {
+        // The log is still empty, and a group that keeps copies must start at its end.
+        group.start = StartAt::Latest;
+
+        // Some of these limits are below the length of a backlog, and some are above it.
+        group.capacity = 8 + (scenario.seed % 11) as usize;
+    }
+
     let mut steps = vec![Step::new(Operation::CreateGroup(group)), join(Driver::Pull)];
     for _ in 0..=scenario.seed % 3 {
         steps.push(join(Driver::PushRecords));
+    }
+
+    // In partition order, the member that joins first gets the partition.
+    if group.order == DeliveryOrder::Partition {
+        steps.swap(1, 2);
     }
 
     for chunk in rest.chunks(STEPS_PER_BACKLOG) {
