@@ -4,8 +4,13 @@
 //! Unlike an overflow policy, these rules are visibly lazy. A record stays in the queue, and counts
 //! as unacknowledged, until a member asks for records or a publisher reaches the group's limit.
 
-use super::super::scenario::{GroupSpec, Policy};
+use ringlog::DeliveryOrder;
+
+use super::super::scenario::{Driver, GroupSpec, Policy};
 use super::{Event, Group, Model, Progress};
+
+/// A publisher checks the whole ring at once only if that has at most this many slots.
+const PUBLISHER_STEP: u64 = 128;
 
 impl GroupSpec {
     pub(in super::super) fn has_filter(&self) -> bool {
@@ -164,6 +169,28 @@ impl Model {
             && (0..self.groups.len()).any(has_ended)
     }
 
+    /// Returns whether a member may take its next record without checking the new ones, as a handler
+    /// that reads ahead does. The calls of the filter then show which records it has checked.
+    ///
+    /// That must change no result, so the group must have room for all of those records.
+    pub(super) fn may_put_off_checks(
+        &mut self,
+        group: usize,
+        member: usize,
+        partition: usize,
+    ) -> bool {
+        let group = &mut self.groups[group];
+        let driver = group.member(member).spec.driver;
+        let (spec, progress) = (group.spec, &group.partitions[partition]);
+
+        let is_per_record = matches!(driver, Driver::PushRecords | Driver::PushPerPartition);
+        let reads_ahead = is_per_record && spec.order != DeliveryOrder::Key && spec.after == 0;
+        let has_checked_record = progress.queued_below(progress.checked_end) > 0;
+        let could_drop = spec.drops() && progress.queue.len() > spec.capacity;
+
+        reads_ahead && !self.spec.is_durable && has_checked_record && !could_drop
+    }
+
     /// Checks the records below `end` that a member must check. Unlike a publisher, it sees
     /// only those that are stored.
     pub(super) fn check_records_as_member(&mut self, group: usize, partition: usize, end: u64) {
@@ -253,6 +280,8 @@ impl Model {
                 // A delayed record that does not fit can make copies without any sign of it. The
                 // calls of the filter then show which records a publisher has checked.
                 Some(_) if self.spec.delay_capacity.is_some() => false,
+                // Those calls also show how far each step of a publisher has gone.
+                Some(_) if self.spec.capacity > PUBLISHER_STEP => false,
                 Some(_) => without_copy >= self.spec.capacity,
                 None => false,
             }

@@ -1510,7 +1510,9 @@ impl Model {
         end: u64,
     ) -> Option<Vec<u64>> {
         if self.groups[group].reads(member, partition) {
-            self.check_records_as_member(group, partition, end);
+            if size.actual == 0 || !self.may_put_off_checks(group, member, partition) {
+                self.check_records_as_member(group, partition, end);
+            }
             self.clone_retries(group, partition);
         }
         let (spec, progress) = (
