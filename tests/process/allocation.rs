@@ -545,7 +545,7 @@ fn bytes_per_publish_beside_a_stalled_filter(limit: usize) -> usize {
     publish();
     HOOK.set(None);
 
-    assert_eq!(group.lag().unwrap(), limit as u64);
+    assert!(group.stats().counters.dropped > 0);
     BYTES.get() / records
 }
 

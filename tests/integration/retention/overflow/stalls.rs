@@ -131,7 +131,7 @@ fn assert_payloads_are_freed(
         let peak = topic.stall_and_leave(group, page);
         assert!(peak >= READERS * page, "only {peak} payloads were held");
 
-        // Each new page frees one old page, but the first search can be a lap away.
+        // Each new page frees the payloads of one old page.
         topic.publish((READERS + 12) * page);
         let live = topic.live_payloads();
         assert!(
@@ -196,13 +196,24 @@ fn consumer_that_stalls_between_batches_keeps_no_page() {
         let mut consumer = group.consumer("m").unwrap();
         topic.publish(LIMIT);
 
-        // No empty receive follows, because that could also release the page.
+        // No empty receive follows the last batch.
         let mut received = 0;
         while received < LIMIT {
             let batch = consumer.try_recv(LIMIT).unwrap();
             received += batch.len();
             batch.ack().unwrap();
         }
+        consumer
+    });
+}
+
+#[test]
+fn consumer_that_stalls_after_an_empty_receive_keeps_no_page() {
+    assert_idle_readers_keep_no_page(|topic, group| {
+        let mut consumer = group.consumer("m").unwrap();
+        topic.publish(LIMIT);
+
+        consume(&mut consumer);
         consumer
     });
 }
