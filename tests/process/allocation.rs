@@ -533,7 +533,7 @@ fn bytes_per_publish_beside_a_stalled_filter(limit: usize) -> usize {
 
     let config = GroupConfig::latest()
         .overflow(ringlog::Overflow::DropOldest(limit))
-        .filter(|value: &usize| value % 4 == 0);
+        .filter(|value: &usize| value.is_multiple_of(4));
     let group = topic.group("g", config).unwrap();
 
     let records = 3 * capacity;

@@ -16,22 +16,25 @@ const SMALL: usize = 64;
 /// The capacity of each reader's group.
 const LIMIT: usize = 2;
 
-/// A topic whose payloads share one reference count.
+/// All payloads of a topic share one reference count.
+type Payload = Arc<()>;
+
+/// A topic that counts its live payloads.
 struct CountedTopic {
-    log: Log<Arc<()>>,
-    payload: Arc<()>,
+    log: Log<Payload>,
+    payload: Payload,
     simulator: Simulator,
 }
 
 impl CountedTopic {
-    fn new(single_producer: bool, config: TopicConfig<Arc<()>>) -> Result<Self, Error> {
+    fn new(single_producer: bool, config: TopicConfig<Payload>) -> Result<Self, Error> {
         Self::with_payload(Arc::default(), single_producer, config)
     }
 
     fn with_payload(
-        payload: Arc<()>,
+        payload: Payload,
         single_producer: bool,
-        config: TopicConfig<Arc<()>>,
+        config: TopicConfig<Payload>,
     ) -> Result<Self, Error> {
         let simulator = Simulator::new(0);
 
@@ -53,7 +56,7 @@ impl CountedTopic {
     }
 
     /// Creates a group that is deleted when its member leaves.
-    fn group(&self, index: usize, config: &GroupConfig<Arc<()>>) -> Group<Arc<()>> {
+    fn group(&self, index: usize, config: &GroupConfig<Payload>) -> Group<Payload> {
         let config = config.clone().ephemeral();
 
         self.log.topic.group(&index.to_string(), config).unwrap()
@@ -61,7 +64,7 @@ impl CountedTopic {
 
     /// Makes each reader hold a batch on a page of its own until all are lapped, and then leave.
     /// Returns the number of payloads that were alive just before they left.
-    fn stall_and_leave(&self, config: &GroupConfig<Arc<()>>, page: usize) -> usize {
+    fn stall_and_leave(&self, config: &GroupConfig<Payload>, page: usize) -> usize {
         let join = |index| self.group(index, config).consumer("m").unwrap();
         let mut consumers = Vec::from_iter((0..READERS).map(join));
 
@@ -85,12 +88,12 @@ impl CountedTopic {
     }
 }
 
-fn small_topic() -> TopicConfig<Arc<()>> {
+fn small_topic() -> TopicConfig<Payload> {
     TopicConfig::new().capacity(SMALL)
 }
 
 /// Returns each kind of reader that publishers can lap, with the settings of its topic.
-fn lossy_readers() -> Vec<(TopicConfig<Arc<()>>, GroupConfig<Arc<()>>)> {
+fn lossy_readers() -> Vec<(TopicConfig<Payload>, GroupConfig<Payload>)> {
     let group = GroupConfig::latest;
 
     vec![
@@ -107,7 +110,7 @@ fn lossy_readers() -> Vec<(TopicConfig<Arc<()>>, GroupConfig<Arc<()>>)> {
 /// Returns the number of payloads that a topic keeps if it never has a reader.
 fn payloads_without_readers(
     single_producer: bool,
-    config: TopicConfig<Arc<()>>,
+    config: TopicConfig<Payload>,
     page: usize,
 ) -> Result<usize, Error> {
     let topic = CountedTopic::new(single_producer, config)?;
@@ -119,8 +122,8 @@ fn payloads_without_readers(
 /// Checks that readers which have stalled and left cost a topic at most one more page of payloads.
 fn assert_payloads_are_freed(
     single_producer: bool,
-    config: TopicConfig<Arc<()>>,
-    group: &GroupConfig<Arc<()>>,
+    config: TopicConfig<Payload>,
+    group: &GroupConfig<Payload>,
     page: usize,
 ) -> TestResult {
     let usual = payloads_without_readers(single_producer, config.clone(), page)?;
@@ -164,7 +167,7 @@ fn payloads_of_a_default_topic_are_freed_after_stalled_readers_have_left() -> Te
 
 /// Lets readers stall on different pages, after `start` has made each acknowledge its records.
 /// Checks that they keep no payloads other than their clones.
-fn assert_idle_readers_keep_no_page<R>(start: impl Fn(&CountedTopic, &Group<Arc<()>>) -> R) {
+fn assert_idle_readers_keep_no_page<R>(start: impl Fn(&CountedTopic, &Group<Payload>) -> R) {
     for single_producer in [false, true] {
         for (config, group) in lossy_readers() {
             println!("single producer: {single_producer}, {group:?}");
@@ -279,7 +282,7 @@ impl FilteringGroup {
         let calls = filter_calls.clone();
         let config = GroupConfig::latest().filter(move |value: &u64| {
             calls.fetch_add(1, SeqCst);
-            value % divisor == 0
+            value.is_multiple_of(divisor)
         });
 
         Ok(Self {
