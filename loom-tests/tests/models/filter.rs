@@ -1,8 +1,8 @@
 //! Publishers and a member that apply a group's filter at the same time.
 
-use ringlog::{GroupConfig, Overflow};
+use ringlog::{GroupConfig, Overflow, RetryPolicy};
 
-use crate::fixture::{Fixture, Payload, capacity, consume, consume_all};
+use crate::fixture::{Fixture, Handler, Payload, capacity, consume, consume_all};
 use crate::harness::{check, race};
 
 fn even(overflow: Overflow) -> GroupConfig<Payload> {
@@ -39,4 +39,64 @@ fn lapping_publisher_against_member() {
         ids.extend(consume_all(&mut consumer));
         (ids, group.stats().counters.filtered)
     });
+}
+
+/// Record 4 takes the last place in the queue, or pushes out record 0. The publisher of record 6
+/// filters it, unless the handler has committed. The outcome is the ids of one poll.
+#[test]
+fn advance_against_publisher_that_filters() {
+    check(2, [vec![0], vec![0, 2], vec![2], vec![4]], || {
+        let fixture = Fixture::new(capacity(4));
+        let mut handler = Handler::new(&fixture, even(Overflow::DropOldest(2)));
+        fixture.publish_batch([0, 2, 1, 3]);
+
+        let (polled, _) = race(|| handler.poll(), || [4, 6].map(|id| fixture.publish(id)));
+
+        let ids = [polled.clone(), handler.handle_all()].concat();
+        let counters = handler.group.stats().counters;
+        assert!(ids.is_sorted() && ids.ends_with(&[4, 6]), "{ids:?}");
+        assert_eq!(ids.len() as u64 + counters.dropped, 4);
+        assert_eq!(counters.filtered, 2);
+        polled
+    });
+}
+
+/// A step is one record here. The first passes a filtered record and clones nothing, and the second
+/// must clone record 2, whether that is queued or in flight.
+///
+/// The outcome is the offset of the first publisher, and whether it finds a clone afterwards.
+fn step_that_clones_nothing(acquires_first: bool) {
+    check(1, [(2, false), (2, true), (3, true)], move || {
+        let fixture = Fixture::new(capacity(2));
+        let config = even(Overflow::DropOldest(1)).retry(RetryPolicy::immediate(2));
+        let (group, mut consumer) = fixture.consumer_with("group", config);
+        fixture.publish_batch([1, 2]);
+
+        // One actor both acquires and publishes, which needs far fewer executions than two.
+        let acquire_and_publish = || {
+            let mut acquire = || consumer.try_recv(1).unwrap().detach();
+            let early = acquires_first.then(&mut acquire);
+            fixture.publish(5);
+            early.unwrap_or_else(acquire)
+        };
+        let publish = || (fixture.publish(3), fixture.is_cloned(2));
+        let (outcome, receipt) = race(publish, acquire_and_publish);
+
+        // The retry needs the clone, because these records replace the page of the original.
+        fixture.publish_batch([7, 9]);
+        receipt.nack("failed").unwrap();
+        assert_eq!(consume_all(&mut consumer), [2]);
+        assert_eq!(group.stats().counters.filtered, 5);
+        outcome
+    });
+}
+
+#[test]
+fn step_that_clones_nothing_against_acquire_and_then_publisher_that_clones() {
+    step_that_clones_nothing(true);
+}
+
+#[test]
+fn step_that_clones_nothing_against_publisher_that_clones_and_then_acquire() {
+    step_that_clones_nothing(false);
 }

@@ -15,7 +15,7 @@ use ringlog::executor::{Executor, Step, Task};
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
     Batch, Broker, CloseError, CloseReport, Consumer, Group, GroupConfig, Position, Producer,
-    PublishError, RetryPolicy, StartAt, Topic, TopicConfig, preemption_point,
+    PublishError, Record, RetryPolicy, StartAt, Topic, TopicConfig, preemption_point,
 };
 
 use crate::harness::Memory;
@@ -297,6 +297,11 @@ impl Fixture {
         self.live.0.lock().unwrap().clone()
     }
 
+    /// Returns `true` if a payload has a live clone. The original must still be alive.
+    pub(crate) fn is_cloned(&self, id: u64) -> bool {
+        self.live().iter().filter(|&&live| live == id).count() > 1
+    }
+
     pub(crate) fn publish_timeout(
         &self,
         id: u64,
@@ -406,6 +411,58 @@ impl Fixture {
     pub(crate) fn advance_clock(&self, by: Duration) {
         let mut now = self.clock.now.lock().unwrap();
         *now = now.saturating_add(by);
+    }
+}
+
+/// The only member of a group: a per-record handler that reads ahead.
+pub(crate) struct Handler {
+    pub(crate) group: Group<Payload>,
+    task: Task,
+    handled: mpsc::Receiver<u64>,
+}
+
+impl Handler {
+    pub(crate) fn new(fixture: &Fixture, config: GroupConfig<Payload>) -> Self {
+        Self::with_call(fixture, config, |_| ())
+    }
+
+    /// `call` runs in each call of the handler, with the id of the record.
+    pub(crate) fn with_call(
+        fixture: &Fixture,
+        config: GroupConfig<Payload>,
+        call: impl Fn(u64) + Send + 'static,
+    ) -> Self {
+        let (sender, handled) = mpsc::channel();
+        let handler = move |record: Record<'_, Payload>| {
+            preemption_point();
+            let id = record.value().id();
+            call(id);
+            Ok(sender.send(id)?)
+        };
+
+        let group = fixture.topic.group("group", config).unwrap();
+        group.subscribe("handler", handler).unwrap();
+        let mut task = fixture.take_task();
+        run_until_idle(&mut task);
+
+        Self {
+            group,
+            task,
+            handled,
+        }
+    }
+
+    /// Polls the task once, and returns the ids that it has handled. A poll acquires only once, so
+    /// each id after the first is the result of an advance.
+    pub(crate) fn poll(&mut self) -> Vec<u64> {
+        self.task.poll(None);
+        self.handled.try_iter().collect()
+    }
+
+    /// Polls the task until it has nothing to do, and returns the ids that it has handled.
+    pub(crate) fn handle_all(&mut self) -> Vec<u64> {
+        run_until_idle(&mut self.task);
+        self.handled.try_iter().collect()
     }
 }
 

@@ -157,3 +157,24 @@ impl Memory {
         self.0.with_mut(|_| ());
     }
 }
+
+/// Blocks one thread until another has set it.
+#[derive(Default)]
+pub(crate) struct Event {
+    is_set: loom::sync::Mutex<bool>,
+    changed: loom::sync::Condvar,
+}
+
+impl Event {
+    pub(crate) fn set(&self) {
+        *self.is_set.lock().unwrap() = true;
+        self.changed.notify_one();
+    }
+
+    pub(crate) fn wait(&self) {
+        let mut is_set = self.is_set.lock().unwrap();
+        while !*is_set {
+            is_set = self.changed.wait(is_set).unwrap();
+        }
+    }
+}

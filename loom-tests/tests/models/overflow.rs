@@ -1,13 +1,14 @@
 //! Groups with an overflow policy against publishers. Loom reports a lost wake-up as a deadlock.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringlog::Overflow::{self, Block, DropNewest, DropOldest};
-use ringlog::config::RetentionPolicy;
+use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::{Group, GroupConfig};
 
-use crate::fixture::{Fixture, Payload, Producers, capacity, consume, consume_all};
-use crate::harness::{check, race, race3, uninterrupted};
+use crate::fixture::{Fixture, Handler, Payload, Producers, capacity, consume, consume_all};
+use crate::harness::{Event, check, race, race3, uninterrupted};
 
 fn config(overflow: Overflow) -> GroupConfig<Payload> {
     GroupConfig::latest().overflow(overflow)
@@ -220,5 +221,178 @@ fn copy_against_group_deletion() {
             || group.delete().unwrap(),
         )
         .0
+    });
+}
+
+/// The handler acquires one record and advances through the others. The queue is full before its
+/// last advance, and the call after that lasts until the publisher has finished. Only that advance
+/// can therefore wake the publisher. The outcome is the ids of one poll.
+fn blocked_publisher_against_advance(producers: Producers, limit: u64) {
+    let last = limit - 1;
+    let blocked = last + limit;
+
+    check(2, [Vec::from_iter(0..=last)], move || {
+        let fixture = Arc::new(Fixture::with_producers(producers, capacity(8)));
+        let is_full = Arc::<Event>::default();
+        let is_published = Arc::<Event>::default();
+
+        let call = {
+            let fixture = Arc::downgrade(&fixture);
+            let (is_full, is_published) = (is_full.clone(), is_published.clone());
+
+            move |id| {
+                if id == last - 1 {
+                    fixture.upgrade().unwrap().publish_batch(limit..blocked);
+                    is_full.set();
+                } else if id == last {
+                    is_published.wait();
+                }
+            }
+        };
+        let mut handler = Handler::with_call(&fixture, config(Block(limit as usize)), call);
+        fixture.publish_batch(0..limit);
+
+        let publish = || {
+            is_full.wait();
+            fixture.publish(blocked);
+            is_published.set();
+        };
+        let (polled, ()) = race(|| handler.poll(), publish);
+
+        assert_eq!(fixture.try_publish(99), None, "the limit is exceeded");
+        assert_eq!(handler.handle_all(), Vec::from_iter(limit..=blocked));
+        polled
+    });
+}
+
+#[test]
+fn blocked_multi_producer_against_advance() {
+    blocked_publisher_against_advance(Producers::Multi, 2);
+}
+
+#[test]
+fn blocked_single_producer_against_advance() {
+    blocked_publisher_against_advance(Producers::Single, 2);
+}
+
+/// The first advance opens the cache, and the second one uses it.
+#[test]
+fn blocked_publisher_against_advance_in_the_cache() {
+    blocked_publisher_against_advance(Producers::Multi, 3);
+}
+
+/// The batch pushes out every record that still waits, so no advance may follow it. The first
+/// advance is in the window, and the others are in the cache. The outcome is the ids of one poll.
+#[test]
+fn advance_against_publisher_that_overflows_drop_oldest() {
+    let before_the_batch = (0..=4).map(|count| Vec::from_iter(0..count));
+
+    check(2, before_the_batch.chain([vec![4]]), || {
+        // After a lap, an advance loads the tail only once the page of the batch is installed.
+        let fixture = Fixture::new(capacity(8));
+        fixture.publish_batch(100..112);
+        let mut handler = Handler::new(&fixture, config(DropOldest(4)));
+        fixture.publish_batch(0..4);
+
+        let (polled, ()) = race(|| handler.poll(), || fixture.publish_batch(4..8));
+
+        let ids = [polled.clone(), handler.handle_all()].concat();
+        let (old, new) = ids.split_at(ids.len() - 4);
+        assert_eq!(new, [4, 5, 6, 7]);
+        assert!(polled.starts_with(old), "{ids:?}");
+        assert_eq!(dropped(&handler.group), 4 - old.len() as u64);
+        polled
+    });
+}
+
+/// The publisher of record 4 clones only what the group has room for, so an advance must not make
+/// room for a record that was published before it. The outcome is the ids of one poll, and the
+/// remaining ones.
+#[test]
+fn advance_against_publisher_that_clones() {
+    let expected = [
+        (vec![0], vec![1, 2]),
+        (vec![0, 1], vec![2, 3]),
+        (vec![0, 1], vec![4, 5]),
+        (vec![0, 1], vec![5, 6]),
+    ];
+
+    check(2, expected, || {
+        let fixture = Fixture::new(capacity(4));
+        let mut handler = Handler::new(&fixture, config(DropNewest(2)));
+        fixture.publish_batch(0..2);
+
+        let lap = || {
+            fixture.publish_batch(2..4);
+            fixture.publish(4);
+        };
+        let (polled, ()) = race(|| handler.poll(), lap);
+
+        // From here on, the records below 4 exist only as copies.
+        fixture.publish_batch(5..9);
+        let rest = handler.handle_all();
+        let delivered = (polled.len() + rest.len()) as u64;
+        assert_eq!(delivered + dropped(&handler.group), 9);
+        (polled, rest)
+    });
+}
+
+/// Once the partition has a new member, the handler finishes its call and acquires nothing more.
+/// The outcome is the number of its calls.
+#[test]
+fn advance_against_handover() {
+    check(2, 0..=4, || {
+        let fixture = Fixture::new(capacity(8));
+        let mut handler = Handler::new(&fixture, config(DropOldest(4)));
+        let group = handler.group.clone();
+        fixture.publish_batch(0..4);
+
+        let take_over = || {
+            let member = MemberConfig::new("second").partitions([0]);
+            let consumer = group.consumer(member).unwrap();
+            let stats = group.stats();
+            let acquired = stats.counters.acked + stats.partitions[0].in_flight;
+            (consumer, acquired)
+        };
+        let (mut ids, (mut consumer, acquired)) = race(|| handler.poll(), take_over);
+
+        ids.extend(handler.handle_all());
+        assert_eq!(ids.len() as u64, acquired, "advanced after the handover");
+
+        ids.extend(consume_all(&mut consumer));
+        assert_eq!(ids, [0, 1, 2, 3]);
+        acquired
+    });
+}
+
+/// The receive empties the queue, so the group has room for the next two records, even if their
+/// publisher finds the cursor locked. It then clones only one step, which does not reach record 1.
+///
+/// The outcome is the first of those two records, and whether the cursor was locked.
+#[test]
+fn drop_newest_keeps_what_it_has_room_for_during_an_acquire() {
+    let expected = [
+        (3, false),
+        (3, true),
+        (4, false),
+        (4, true),
+        (5, false),
+        (5, true),
+    ];
+
+    check(2, expected, || {
+        let fixture = Fixture::new(capacity(4));
+        let (_group, mut consumer) = fixture.consumer_with("group", config(DropNewest(2)));
+        fixture.publish_batch(0..3);
+
+        let receive = || consumer.try_recv(2).unwrap().detach();
+        let (receipt, _) = race(receive, || [3, 4].map(|id| fixture.publish(id)));
+        let was_locked = !fixture.is_cloned(1);
+
+        fixture.publish_batch(5..9);
+        receipt.ack().unwrap();
+        let ids = consume_all(&mut consumer);
+        assert_eq!(ids, [ids[0], ids[0] + 1], "a record is lost");
+        (ids[0], was_locked)
     });
 }

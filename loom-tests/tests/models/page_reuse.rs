@@ -5,8 +5,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use ringlog::config::RetentionPolicy;
+use ringlog::{Batch, Consumer, GroupConfig, Overflow, StartAt};
 
-use crate::fixture::{Fixture, Producers, capacity, consume, consume_all};
+use crate::fixture::{Fixture, Handler, Payload, Producers, capacity, consume, consume_all};
 use crate::harness::{check, explore_if, race, race3, uninterrupted};
 
 /// Asserts that a new group receives the record that was published last.
@@ -236,5 +237,160 @@ fn mark_against_page_reuse() {
         race(read, || fixture.publish(99));
 
         !fixture.live().contains(&0)
+    });
+}
+
+/// Returns the settings of a group that publishers can lap. Its readers unpin after each batch.
+fn lossy(limit: usize) -> GroupConfig<Payload> {
+    GroupConfig::latest().overflow(Overflow::DropOldest(limit))
+}
+
+/// A reader has read the first of four slots and unpinned the page. A publisher can be suspended
+/// before it publishes the second slot, while `read` pins the page again for the other two. It must
+/// not mark the page as complete then. The outcome is the offset of that publisher.
+fn second_pin_against_slow_publisher(fixture: &Fixture, mut read: impl FnMut() + Send) -> u64 {
+    // The offset 13 needs the second slot again, if the page is reused.
+    let overtake = || {
+        fixture.publish_batch([2, 3]);
+        read();
+        let next = fixture.publish(50) + 1;
+        fixture.publish_batch(next..16);
+    };
+    let (slow, ()) = race(|| fixture.publish(99), || uninterrupted(overtake));
+
+    let last = if slow == 1 {
+        [12, 13, 14, 15]
+    } else {
+        [13, 14, 15, 99]
+    };
+    let mut late = fixture.group("late").consumer("late").unwrap();
+    assert_eq!(consume_all(&mut late), last);
+    slow
+}
+
+#[test]
+fn consumer_that_pins_a_page_twice_against_its_reuse() {
+    check(1, [1, 16], || {
+        let fixture = Fixture::new(capacity(4));
+        let (_group, mut consumer) = fixture.consumer_with("group", lossy(2));
+        fixture.publish(0);
+        assert_eq!(consume_all(&mut consumer), [0]);
+
+        second_pin_against_slow_publisher(&fixture, || {
+            assert_eq!(consume_all(&mut consumer), [2, 3]);
+        })
+    });
+}
+
+/// The handler reads ahead from the last slot, which says nothing about the earlier ones.
+#[test]
+fn handler_that_pins_a_page_twice_against_its_reuse() {
+    check(1, [1, 16], || {
+        let fixture = Fixture::new(capacity(4));
+        let mut handler = Handler::new(&fixture, lossy(2));
+        fixture.publish(0);
+        assert_eq!(handler.handle_all(), [0]);
+
+        second_pin_against_slow_publisher(&fixture, || {
+            assert_eq!(handler.handle_all(), [2, 3]);
+        })
+    });
+}
+
+/// What the reader has seen of the next page says nothing about the page that it returns to.
+#[test]
+fn consumer_that_returns_to_a_page_against_its_reuse() {
+    check(1, [1, 16], || {
+        let fixture = Fixture::new(capacity(4));
+        let (group, mut consumer) = fixture.consumer_with("group", lossy(2));
+        fixture.publish(0);
+        assert_eq!(consume_all(&mut consumer), [0]);
+
+        second_pin_against_slow_publisher(&fixture, || {
+            assert_eq!(consume_all(&mut consumer), [2, 3]);
+            let offset = fixture.publish(4);
+            assert_eq!(consume_all(&mut consumer), [4]);
+
+            group.seek(0, StartAt::Offset(offset - 1)).unwrap();
+            assert_eq!(consume_all(&mut consumer), [3, 4]);
+        })
+    });
+}
+
+fn lossy_consumers(fixture: &Fixture) -> [Consumer<Payload>; 2] {
+    ["first", "second"].map(|name| fixture.consumer_with(name, lossy(1)).1)
+}
+
+/// Lets `consumers` borrow the records 0 and 2, and publishes up to `end`. With pages of two slots,
+/// the two pinned spares leave the ring with one filled page too many.
+fn stall<'a>(
+    fixture: &Fixture,
+    [first, second]: &'a mut [Consumer<Payload>; 2],
+    end: u64,
+) -> [Batch<'a, Payload>; 2] {
+    fixture.publish(0);
+    let first = first.try_recv(1).unwrap();
+
+    fixture.publish_batch([1, 2]);
+    let second = second.try_recv(1).unwrap();
+
+    (3..end).for_each(|id| _ = fixture.publish(id));
+    [first, second]
+}
+
+/// The publish reuses the page of record 0, and empties one more spare. That is the page of record
+/// 2 if its reader has unpinned it, and otherwise the page of record 6. The outcome is the payloads
+/// that remain on those two.
+fn emptying_against_unpin(producers: Producers) {
+    // This publish installs the page of offset 12. A single producer does that one record earlier.
+    let last = if producers == Producers::Multi {
+        12
+    } else {
+        11
+    };
+
+    check(2, [vec![2, 3], vec![6, 7]], move || {
+        let fixture = Fixture::with_producers(producers, capacity(2));
+        let mut consumers = lossy_consumers(&fixture);
+        let [first, second] = stall(&fixture, &mut consumers, last);
+        assert_eq!(consume(first), [0]);
+
+        let (ids, _) = race(|| consume(second), || fixture.publish(last));
+        assert_eq!(ids, [2]);
+
+        let mut live = fixture.live();
+        live.retain(|id| (2..8).contains(id));
+        live
+    });
+}
+
+#[test]
+fn multi_producer_empties_a_spare_against_unpin() {
+    emptying_against_unpin(Producers::Multi);
+}
+
+#[test]
+fn single_producer_empties_a_spare_against_unpin() {
+    emptying_against_unpin(Producers::Single);
+}
+
+/// A publisher can be suspended after it has claimed offset 12, until its page is a surplus spare.
+/// That page must keep its values for now, and a spare is emptied only after the publish. The
+/// outcome is the number of payloads when that publisher has finished, if it has had that offset.
+#[test]
+fn emptying_a_spare_against_slow_publisher() {
+    check(1, [None, Some(12)], || {
+        let fixture = Fixture::new(capacity(2));
+        let mut consumers = lossy_consumers(&fixture);
+        let _batches = stall(&fixture, &mut consumers, 12);
+
+        let overtake = || (13..21).for_each(|id| _ = fixture.publish(id));
+        let (slow, ()) = race(|| fixture.publish(99), || uninterrupted(overtake));
+        let payloads = fixture.live().len();
+
+        // Two filled pages are pinned, two are in the page table, and one is the next spare.
+        (21..30).for_each(|id| _ = fixture.publish(id));
+        assert_eq!(fixture.live().len(), 10);
+        (slow == 12).then_some(payloads)
     });
 }

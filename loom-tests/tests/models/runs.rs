@@ -13,7 +13,7 @@ use ringlog::{Consumer, Failure, Group, StartAt, Subscription};
 use crate::fixture::{
     Fixture, Payload, capacity, consume, consume_all, ids, report_of, run_until_idle, start_at,
 };
-use crate::harness::{Memory, check, race, race3};
+use crate::harness::{Event, Memory, check, race, race3};
 
 /// The smallest capacity with runs of two records.
 const CAPACITY: u64 = 8;
@@ -80,27 +80,6 @@ impl Handler {
 fn stage(fixture: &Fixture) -> Consumer<Payload> {
     let config = start_at(StartAt::Earliest).after(["handler"]);
     fixture.consumer_with("stage", config).1
-}
-
-/// Blocks one thread until another has set it.
-#[derive(Default)]
-struct Event {
-    is_set: loom::sync::Mutex<bool>,
-    changed: loom::sync::Condvar,
-}
-
-impl Event {
-    fn set(&self) {
-        *self.is_set.lock().unwrap() = true;
-        self.changed.notify_one();
-    }
-
-    fn wait(&self) {
-        let mut is_set = self.is_set.lock().unwrap();
-        while !*is_set {
-            is_set = self.changed.wait(is_set).unwrap();
-        }
-    }
 }
 
 /// Runs `wait`, which needs the first record to be finished, against a handler whose second call
