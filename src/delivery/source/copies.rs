@@ -52,8 +52,8 @@ use crate::ring::{
 use crate::sync::ArcCell;
 use crate::time::Timestamp;
 
-/// The most records in a [step](self#steps).
-const STEP: u64 = 128;
+/// The most records in a [step](self#steps). A model's ring must have room for several steps.
+const STEP: u64 = if cfg!(ringlog_loom) { 1 } else { 128 };
 
 /// The fewest ranges of records that a step clones, if it has to clone and the group needs that many.
 /// Each range takes an allocation.
