@@ -147,10 +147,13 @@ fn single_producer_copies_against_consumer() {
     copy_against_consumer(Producers::Single);
 }
 
-/// The consumer starts with a record that is in the ring, and may find it only as a copy.
+/// The consumer starts with a record that is in the ring, and may find it only as a copy. If it holds
+/// the cursor's lock, the publisher clones in steps, and so can claim record 4 without record 5.
 #[test]
 fn lapping_publisher_against_consumer() {
-    check(2, [(vec![0], 5), (vec![0, 2], 4), (vec![0, 4], 4)], || {
+    let with_second = [2, 4, 5].map(|id| (vec![0, id], 4));
+
+    check(2, with_second.into_iter().chain([(vec![0], 5)]), || {
         let (fixture, group) = about_to_overwrite(Producers::Multi);
         let mut consumer = group.consumer("member").unwrap();
         let lap = || [2..4, 4..6].map(|ids| fixture.publish_batch(ids));
