@@ -1,5 +1,8 @@
 //! Publishers and a member that apply a group's filter at the same time.
 
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
 use ringlog::{GroupConfig, Overflow, RetryPolicy};
 
 use crate::fixture::{Fixture, Handler, Payload, capacity, consume, consume_all};
@@ -72,14 +75,25 @@ fn step_that_clones_nothing(acquires_first: bool) {
         let (group, mut consumer) = fixture.consumer_with("group", config);
         fixture.publish_batch([1, 2]);
 
+        // Loom does not see this flag, so it orders nothing.
+        let is_alone = AtomicBool::new(true);
+
         // One actor both acquires and publishes, which needs far fewer executions than two.
         let acquire_and_publish = || {
+            is_alone.store(false, Relaxed);
             let mut acquire = || consumer.try_recv(1).unwrap().detach();
             let early = acquires_first.then(&mut acquire);
             fixture.publish(5);
             early.unwrap_or_else(acquire)
         };
-        let publish = || (fixture.publish(3), fixture.is_cloned(2));
+        let publish = || {
+            let offset = fixture.publish(3);
+            let is_cloned = fixture.is_cloned(2);
+            if is_alone.load(Relaxed) {
+                assert!(!is_cloned, "the first step has cloned a record");
+            }
+            (offset, is_cloned)
+        };
         let (outcome, receipt) = race(publish, acquire_and_publish);
 
         // The retry needs the clone, because these records replace the page of the original.
