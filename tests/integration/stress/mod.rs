@@ -25,6 +25,7 @@ use crate::support::{CloseResultExt, TestResult, WATCHDOG};
 
 mod endings;
 mod overflow;
+mod stalled_readers;
 
 const PARTITIONS: u32 = 2;
 /// The number of keys in shared and key order. It is small, so that records wait for their keys.
