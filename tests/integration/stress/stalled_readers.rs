@@ -11,6 +11,7 @@ use ringlog::{CancellationToken, Consumer, Error, Producer, Subscription};
 
 use super::*;
 use crate::support::tasks::yield_now;
+use crate::support::wait_until;
 
 /// The ring has at least eight pages of these payloads, and a publisher filters it in four steps.
 const CAPACITY: usize = 512;
@@ -349,7 +350,13 @@ impl Round {
             .executor(self.threads.clone())
     }
 
-    fn run(self, broker: Broker, config: TopicConfig<Payload>, producers: Producers) -> TestResult {
+    fn run(
+        self,
+        broker: Broker,
+        config: TopicConfig<Payload>,
+        producers: Producers,
+        is_durable: bool,
+    ) -> TestResult {
         let mut config = config.capacity(CAPACITY).block_when_full(Duration::MAX);
         if self.fault == Fault::Expiry {
             config = config.max_age(MAX_AGE);
@@ -369,6 +376,11 @@ impl Round {
         self.threads.join();
 
         drop((broker, topic));
+
+        // The storage thread of a durable topic can be the last to release the ring.
+        if is_durable {
+            wait_until(|| self.counts.unbalanced().is_empty());
+        }
         self.counts.assert_all_dropped_once();
         Ok(())
     }
@@ -486,12 +498,17 @@ impl Round {
 
     /// Checks that a group has received accepted records of the log, in order and at most once.
     fn check_order(&self, reader: Reader, history: &[Received], log: &[Option<usize>]) {
-        let mut next = 0;
+        let (mut next, mut reported) = (0, 0);
 
         for received in history {
             let Received { offset, id, gap } = *received;
-            assert!(next + gap as usize <= offset, "{received:?} after {next}");
+            assert!(next <= offset, "{received:?} after {next}");
             next = offset + 1;
+
+            // The deliveries and their gaps report only earlier records, and each of them once.
+            reported += gap as usize;
+            assert!(reported <= offset, "{received:?} after {reported} records");
+            reported += 1;
 
             // The witness misses the records that expire before it gets to them.
             assert!(log[offset].is_none_or(|seen| seen == id), "{received:?}");
@@ -561,7 +578,7 @@ fn every_payload_is_dropped_once_while_lossy_readers_stall_and_leave() {
     each_round(|round, producers| {
         let broker = Broker::with_config(round.broker_config());
 
-        round.run(broker, TopicConfig::new(), producers)
+        round.run(broker, TopicConfig::new(), producers, false)
     });
 }
 
@@ -604,8 +621,9 @@ mod durable {
                 counts: round.counts.clone(),
                 fault: round.fault,
             };
+            let config = TopicConfig::new().durable_with(codec);
 
-            round.run(broker, TopicConfig::new().durable_with(codec), producers)
+            round.run(broker, config, producers, true)
         });
     }
 }
