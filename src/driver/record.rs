@@ -93,7 +93,8 @@ impl<'a, T> Record<'a, T> {
     /// [`max_age`](crate::TopicConfig::max_age), or to the size limit or a purge of a stored log. A
     /// gap is reported once, by the first delivery after it, and not again if that record is
     /// released or retried. The [counters](crate::stats::Counters) also include a gap that no record has
-    /// followed yet.
+    /// followed yet. On a durable topic that has both `max_age` and an overflow policy, a later
+    /// delivery may report the gap instead.
     ///
     /// # Examples
     ///

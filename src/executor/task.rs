@@ -185,7 +185,7 @@ impl Task {
 
     /// Delivers at most one batch. This blocks only for as long as the handler does.
     ///
-    /// A per-record handler can be called for up to 1,024 waiting records in one poll, even if its
+    /// A per-record handler can be called for up to 1,024 waiting records in one poll, or 256 if its
     /// group has a filter or an overflow policy. To limit that, set the member's
     /// [prefetch](crate::config::MemberConfig::prefetch).
     ///

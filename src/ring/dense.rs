@@ -102,8 +102,8 @@ impl DenseSlots {
         }
     }
 
-    /// Prepares for a lap that begins with the first slot. If `drop_values` is set, this drops
-    /// every value on the page. It may also do so otherwise.
+    /// Prepares for a lap that begins with the first slot. This drops the page's values if
+    /// `drop_values` is set, or if they do not begin at the first slot.
     ///
     /// # Safety
     ///

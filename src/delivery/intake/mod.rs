@@ -215,7 +215,7 @@ impl Intake {
         end: u64,
     ) -> impl Iterator<Item = Range<u64>> {
         let first_new = self.end(window);
-        let new = match (&self.queue, self.config.max_queued()) {
+        let new = match (&self.queue, self.config.drop_newest_capacity()) {
             (Some(queue), Some(capacity)) => queue.acceptable(end.min(window.limit()), capacity),
             _ => first_new..end.max(first_new),
         };
@@ -282,7 +282,7 @@ impl Intake {
     /// Accepts the new records below `end`, and drops what exceeds the group's capacity.
     fn accept(&mut self, window: &mut Window, end: u64) {
         if let Some(queue) = &mut self.queue {
-            let capacity = self.config.max_queued().unwrap_or(u64::MAX);
+            let capacity = self.config.drop_newest_capacity().unwrap_or(u64::MAX);
             let dropped = queue.offer(end, capacity);
 
             window.forget_inherited(end - dropped..end);
@@ -474,7 +474,7 @@ impl Intake {
     /// Returns how far before `committed` a restarted group must resume to find the gap again.
     pub(super) fn gap_to_find_again(&self, committed: u64) -> u64 {
         // A drop-newest group would accept the records that it has dropped, instead of new ones.
-        let drops_newest = self.config.max_queued().is_some();
+        let drops_newest = self.config.drop_newest_capacity().is_some();
 
         if self.gap.end == committed && !drops_newest {
             self.gap.count

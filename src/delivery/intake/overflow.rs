@@ -61,7 +61,7 @@ impl WindowConfig {
     }
 
     /// Returns the number of waiting records at which new ones are dropped, if they ever are.
-    pub(crate) fn max_queued(&self) -> Option<u64> {
+    pub(super) fn drop_newest_capacity(&self) -> Option<u64> {
         match self.overflow? {
             DropNewest(capacity) => Some(capacity as u64),
             Block(_) | DropOldest(_) => None,
