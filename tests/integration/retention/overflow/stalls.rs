@@ -3,6 +3,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc;
+use std::time::Duration;
 
 use ringlog::executor::Step;
 
@@ -49,8 +50,10 @@ impl CountedTopic {
         Arc::strong_count(&self.payload) - 1
     }
 
+    /// Publishes a record every second.
     fn publish(&self, count: usize) {
         for _ in 0..count {
+            self.simulator.advance(Duration::from_secs(1));
             self.log.try_publish(self.payload.clone()).unwrap();
         }
     }
@@ -168,8 +171,12 @@ fn payloads_of_a_default_topic_are_freed_after_stalled_readers_have_left() -> Te
 /// Lets readers stall on different pages, after `start` has made each acknowledge its records.
 /// Checks that they keep no payloads other than their clones.
 fn assert_idle_readers_keep_no_page<R>(start: impl Fn(&CountedTopic, &Group<Payload>) -> R) {
+    let expiring = small_topic().max_age(Duration::from_secs(SMALL as u64 / 2));
+    let mut kinds = lossy_readers();
+    kinds.push((expiring, GroupConfig::latest()));
+
     for single_producer in [false, true] {
-        for (config, group) in lossy_readers() {
+        for (config, group) in kinds.clone() {
             println!("single producer: {single_producer}, {group:?}");
             let usual = payloads_without_readers(single_producer, config.clone(), SMALL).unwrap();
             let topic = CountedTopic::new(single_producer, config).unwrap();
