@@ -40,12 +40,6 @@ impl<S: AsMut<Progress>> StateLock<S> {
         CacheGuard(self.0.lock()).fold()
     }
 
-    pub(super) fn try_lock(&self) -> Option<StateGuard<'_, S>> {
-        let guard = self.0.try_lock()?;
-
-        Some(CacheGuard(guard).fold())
-    }
-
     /// Locks without folding, for an advance.
     // Inlined for the same reason as `Cursor::try_advance`.
     #[inline(always)]

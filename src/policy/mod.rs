@@ -109,7 +109,8 @@ pub enum DeliveryOrder {
 /// topic's capacity. The limit counts records that have never been delivered. In
 /// [key order](DeliveryOrder::Key), the records behind a busy or failing key do not count. Dropped
 /// records are counted in [`Counters::dropped`](crate::stats::Counters::dropped) and reported by
-/// [`Record::gap`](crate::Record::gap). They remain available to other groups.
+/// [`Record::gap`](crate::Record::gap). They remain available to other groups. The stats of a stalled
+/// group count a record as queued until its filter has seen it, so they can exceed the limit.
 ///
 /// # Examples
 ///
@@ -150,6 +151,9 @@ pub enum Overflow {
     /// records that need further clones. Cloning is one of the cases in which a publish
     /// [can be held up](crate::Topic#progress). The clones are not dropped as each is acknowledged,
     /// but together, at the latest when the group has caught up.
+    ///
+    /// One publish can clone the whole queue of every group that has stalled, and each group has its
+    /// own clones. Keep the limit small, and wrap a large payload in an `Arc`.
     ///
     /// With [`max_age`](crate::TopicConfig::max_age), the choice of records is approximate: if
     /// queued records expire while the group is not in use, their places go to the next ones in
@@ -197,8 +201,8 @@ pub enum RetentionPolicy {
     Backlog,
     /// Drops each payload as soon as all groups have acknowledged it and all earlier records, and no
     /// batch borrows it. A slow handler can thus keep a batch of acknowledged payloads alive while
-    /// the topic fills again. Nothing can be replayed. While the topic has no groups, records are
-    /// counted as dropped.
+    /// the topic fills again, and a stalled group with `DropOldest` can keep a whole partition of
+    /// them. Nothing can be replayed. While the topic has no groups, records are counted as dropped.
     ///
     /// This makes each publish and each ack several times as expensive. In shared and key order, a
     /// per-record handler also fetches each record separately, unless it has a prefetch. A job of a

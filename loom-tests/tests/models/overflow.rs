@@ -147,13 +147,10 @@ fn single_producer_copies_against_consumer() {
     copy_against_consumer(Producers::Single);
 }
 
-/// The consumer starts with a record that is in the ring, and may find it only as a copy. If it holds
-/// the cursor's lock, the publisher clones in steps, and so can claim record 4 without record 5.
+/// The consumer starts with a record that is in the ring, and may find it only as a copy.
 #[test]
 fn lapping_publisher_against_consumer() {
-    let with_second = [2, 4, 5].map(|id| (vec![0, id], 4));
-
-    check(2, with_second.into_iter().chain([(vec![0], 5)]), || {
+    check(2, [(vec![0], 5), (vec![0, 2], 4), (vec![0, 4], 4)], || {
         let (fixture, group) = about_to_overwrite(Producers::Multi);
         let mut consumer = group.consumer("member").unwrap();
         let lap = || [2..4, 4..6].map(|ids| fixture.publish_batch(ids));
@@ -369,33 +366,24 @@ fn advance_against_handover() {
 }
 
 /// The receive empties the queue, so the group has room for the next two records, even if their
-/// publisher finds the cursor locked. It then clones only one step, which does not reach record 1.
+/// publisher finds the cursor locked. That publisher must not clone a record that the group drops.
 ///
-/// The outcome is the first of those two records, and whether the cursor was locked.
+/// The outcome is the first of those two records.
 #[test]
 fn drop_newest_keeps_what_it_has_room_for_during_an_acquire() {
-    let expected = [
-        (3, false),
-        (3, true),
-        (4, false),
-        (4, true),
-        (5, false),
-        (5, true),
-    ];
-
-    check(2, expected, || {
+    check(2, 3..=7, || {
         let fixture = Fixture::new(capacity(4));
         let (_group, mut consumer) = fixture.consumer_with("group", config(DropNewest(2)));
         fixture.publish_batch(0..3);
 
         let receive = || consumer.try_recv(2).unwrap().detach();
-        let (receipt, _) = race(receive, || [3, 4].map(|id| fixture.publish(id)));
-        let was_locked = !fixture.is_cloned(1);
+        let (receipt, _) = race(receive, || [3, 4, 5, 6].map(|id| fixture.publish(id)));
+        assert!(!fixture.is_cloned(2), "a dropped record has been cloned");
 
-        fixture.publish_batch(5..9);
+        fixture.publish_batch(7..11);
         receipt.ack().unwrap();
         let ids = consume_all(&mut consumer);
         assert_eq!(ids, [ids[0], ids[0] + 1], "a record is lost");
-        (ids[0], was_locked)
+        ids[0]
     });
 }

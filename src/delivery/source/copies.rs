@@ -9,26 +9,20 @@
 //! 1. A publisher that reaches the limit of that sequence asks the cursor which records the group
 //!    still needs, and clones those that have no copy yet.
 //! 2. It adds the copies by compare-and-swap, unless another publisher was faster, and then
-//!    advances the sequence. No publisher waits for another one. It waits for the window's lock only
-//!    if the group filters.
+//!    advances the sequence. It holds the window's lock only to ask, and not while it clones.
 //! 3. A member that finds a record overwritten looks for its copy.
 //!
 //! A group that keeps up advances the sequence as it commits, so nothing is cloned for it.
 //!
 //! # Steps
 //!
-//! Filtering or cloning a whole ring at once would make one publish very slow. In two cases, a
-//! publisher therefore advances the sequence only by a *step* of [`STEP`] records.
+//! Filtering a whole ring at once would make one publish very slow. If the group filters, a publisher
+//! therefore advances the sequence only by a *step* of [`STEP`] records.
 //!
-//! **The group filters.** The publisher first filters up to twice as many records, so that the
-//! filter gets ahead of the sequence, and reaches the end of the log within a lap. By then a
-//! drop-oldest group has usually dropped the records of the step in favor of later ones, and the
-//! step clones nothing. If it has to clone, it includes some later records, so that the next steps
-//! need not rebuild the list of copies.
-//!
-//! **The group does not filter, and another thread holds the window's lock.** That thread may be
-//! accepting any of the new records, so the publisher clones all uncommitted records of the step.
-//! The next publisher that gets the lock discards the copies that are not needed.
+//! It first filters up to twice as many records, so that the filter gets ahead of the sequence, and
+//! reaches the end of the log within a lap. By then a drop-oldest group has usually dropped the
+//! records of the step in favor of later ones, and the step clones nothing. If it has to clone, it
+//! includes some later records, so that the next steps need not rebuild the list of copies.
 //!
 //! # Invariants
 //!
@@ -268,14 +262,9 @@ impl Copies {
     fn advance_without_filter(&self, end: u64) -> Advance {
         let copied_end = self.copied_end();
 
-        let saved_end = match self.cursor.try_needed_records(end) {
-            Some(needed) => self.save(&needed, copied_end..end),
-            None => {
-                let uncommitted = self.cursor.sequence().offset()..end;
-                let step_end = end.min(self.oldest_in_ring(end) + STEP);
-                self.save(&[uncommitted], copied_end..step_end)
-            }
-        };
+        // This waits for the lock, because its holder may be accepting any of the new records.
+        let needed = self.cursor.inspect(|progress| progress.needed_records(end));
+        let saved_end = self.save(&needed, copied_end..end);
         self.sequence.advance_to(saved_end);
 
         if self.should_try_again(copied_end, saved_end, end) {
@@ -287,7 +276,9 @@ impl Copies {
 
     fn advance_with_filter(&self, filter: &dyn FilterAhead, end: u64) -> Advance {
         let copied_end = self.copied_end();
-        let oldest = self.oldest_in_ring(end);
+
+        // The claim of `end` would push this record out of the ring.
+        let oldest = end.saturating_sub(self.ring.capacity());
 
         let filtered_end = filter.filter_ahead(end, 2 * STEP);
         let step_end = filtered_end.min(oldest + STEP);
@@ -319,11 +310,6 @@ impl Copies {
 
     fn copied_end(&self) -> u64 {
         self.saved.read(|saved| saved.end)
-    }
-
-    /// Returns the offset of the record that the claim of `end` would push out of the ring.
-    fn oldest_in_ring(&self, end: u64) -> u64 {
-        end.saturating_sub(self.ring.capacity())
     }
 
     /// Clones the `needed` records among `offsets`, which start at the end of the copies. Adds them
