@@ -31,6 +31,9 @@ impl SparePage {
 }
 
 /// The spare pages of a page table. Dropping this frees them.
+// Each install writes the first cell. The alignment keeps it off the cache line of the page table's
+// other fields, which a waiting reader keeps loading.
+#[repr(align(64))]
 pub(super) struct Spares {
     first: Cell,
 }

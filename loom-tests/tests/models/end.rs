@@ -71,6 +71,32 @@ fn reserving_producer_against_finish() {
     publish_against_finish(Producers::Reserving);
 }
 
+/// The publisher that fills the first page then installs the second one, in which the other
+/// publisher may already be claiming a slot. The outcome is the ids that the topic has accepted.
+#[test]
+fn preparing_the_next_page_against_a_claim_in_it_and_finish() {
+    let outcomes = [vec![], vec![1], vec![2], vec![1, 2], vec![2, 1]];
+
+    check(1, outcomes, || {
+        let fixture = Fixture::new(capacity(2));
+        let (_group, mut consumer) = fixture.consumer("group");
+
+        // This leaves one slot on the first page, and room for two more records.
+        fixture.publish(0);
+        consume_all(&mut consumer);
+
+        let (first, second, ()) = race3(
+            || publish_unless_ended(&fixture, 1),
+            || publish_unless_ended(&fixture, 2),
+            || fixture.topic.finish(),
+        );
+
+        let ids = consume_to_end(&mut consumer);
+        assert_eq!((ids.contains(&1), ids.contains(&2)), (first, second));
+        ids
+    });
+}
+
 /// The outcome is whether the publisher has slept.
 #[test]
 fn blocked_publisher_against_finish() {

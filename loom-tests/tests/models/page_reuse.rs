@@ -342,12 +342,8 @@ fn stall<'a>(
 /// 2 if its reader has unpinned it, and otherwise the page of record 6. The outcome is the payloads
 /// that remain on those two.
 fn emptying_against_unpin(producers: Producers) {
-    // This publish installs the page of offset 12. A single producer does that one record earlier.
-    let last = if producers == Producers::Multi {
-        12
-    } else {
-        11
-    };
+    // The publish of this record installs the page of offset 12.
+    let last = 11;
 
     check(2, [vec![2, 3], vec![6, 7]], move || {
         let fixture = Fixture::with_producers(producers, capacity(2));

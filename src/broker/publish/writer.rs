@@ -68,6 +68,11 @@ impl<T: 'static> Writer<T> for MultiWriter {
 
         let offset = log.ring().push(value, 1, None)?;
         log.wake_consumers();
+
+        // No record waits for this work now, whereas the next one would.
+        if log.ring().needs_preparation(offset + 1) {
+            log.prepare_push();
+        }
         Some(offset)
     }
 }

@@ -6,6 +6,7 @@ mod confirmed;
 mod delay;
 mod free_slots;
 mod message_ids;
+mod next_page;
 mod prepared;
 mod routing;
 mod single_producer;
