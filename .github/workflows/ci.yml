@@ -48,7 +48,7 @@ jobs:
       fail-fast: false
       matrix:
         steps:
-          - format scripts dependencies clippy features docs public_api
+          - format scripts dependencies clippy features docs public_api benches
           - msrv unsupported aarch64
           - loom miri
           - asan tsan fuzz

@@ -35,6 +35,9 @@ const ROUNDS: usize = 15;
 const MAX_ROUNDS_WITHOUT_PEERS: usize = 5;
 /// A round is slow if its median latency exceeds this many nanoseconds.
 const SLOW_MEDIAN: u64 = 10_000;
+/// A round trip is slow if it takes more than this many nanoseconds. Between two spinning threads,
+/// that usually means that the machine has interrupted one of them.
+const SLOW_TRIP: u64 = 5_000;
 
 fn main() -> Result<()> {
     let (flags, filters): (Vec<_>, Vec<_>) = env::args().skip(1).partition(|a| a.starts_with('-'));
@@ -68,6 +71,7 @@ fn main() -> Result<()> {
     let progress = progress_bar(runs as u64);
     let mut results = Results::default();
     let mut slow_rounds = String::new();
+    let mut slow_trips = String::new();
     let mut throughputs = String::new();
     // Dropping a scenario stops its servers, which would otherwise disturb the later ones.
     for scenario in scenarios {
@@ -84,6 +88,7 @@ fn main() -> Result<()> {
             );
             results.charts.extend(chart(&scenario, &samples));
             slow_rounds.extend(slow_round_lines(&scenario, &samples));
+            slow_trips.extend(slow_trip_lines(&scenario, &samples));
         }
     }
     progress.finish_and_clear();
@@ -92,6 +97,10 @@ fn main() -> Result<()> {
     if !slow_rounds.is_empty() {
         println!("Rounds with a median above {} µs:\n", SLOW_MEDIAN / 1000);
         println!("| Scenario | Peer | ringlog | Peer |\n|---|---|--:|--:|\n{slow_rounds}");
+    }
+    if !slow_trips.is_empty() {
+        println!("Round trips that took over {} µs:\n", SLOW_TRIP / 1000);
+        println!("| Scenario | Queue | Share |\n|---|---|--:|\n{slow_trips}");
     }
     if !throughputs.is_empty() {
         println!("| Scenario | Load | Records/s | Range |\n|---|---|--:|--:|\n{throughputs}");
@@ -214,6 +223,21 @@ fn slow_round_lines(scenario: &Scenario, samples: &[Vec<Sample>]) -> Vec<String>
     let comparisons = scenario.comparisons.iter();
     let means = comparisons.filter(|comparison| matches!(comparison.metric, Metric::Mean));
     means.map(line).collect()
+}
+
+/// Returns a line of a Markdown table for each queue, with the median share of its round trips that
+/// were slow. A percentile near that share measures the machine more than the queue.
+fn slow_trip_lines(scenario: &Scenario, samples: &[Vec<Sample>]) -> Vec<String> {
+    if !matches!(scenario.setup.traffic, Traffic::RoundTrip) {
+        return Vec::new();
+    }
+
+    let percentage = |sample: &Sample| 100.0 * (1.0 - sample.latencies.quantile_below(SLOW_TRIP));
+    let line = |(queue, samples): (&Queue, &Vec<Sample>)| {
+        let share = Summary::of(samples.iter().map(percentage)).median;
+        format!("| {} | {} | {share:.3}% |\n", scenario.name, queue.name)
+    };
+    scenario.queues.iter().zip(samples).map(line).collect()
 }
 
 /// Returns a line of a Markdown table for each queue, with its records per second.

@@ -170,6 +170,7 @@ fn round_trip() -> Scenario {
         [
             compare(P50, DISRUPTOR),
             compare(Percentile(99.0), DISRUPTOR),
+            compare(Percentile(99.8), DISRUPTOR),
             compare(Percentile(99.9), DISRUPTOR),
             compare(Percentile(99.99), DISRUPTOR),
             compare(P50, &["rtrb", "photon-ring"]),
@@ -194,6 +195,7 @@ fn round_trip_through_topic() -> Scenario {
         [
             compare(P50, DISRUPTOR),
             compare(Percentile(99.0), DISRUPTOR),
+            compare(Percentile(99.8), DISRUPTOR),
             compare(Percentile(99.9), DISRUPTOR),
         ],
     )
