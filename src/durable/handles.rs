@@ -107,6 +107,8 @@ impl Broker {
     }
 }
 
+/// # Waiting for the disk
+///
 /// These methods need the `durable` feature and a [durable](crate::durable) topic.
 impl<T: Send + Sync + 'static> Topic<T> {
     /// Blocks until the record at `position`, and so every earlier record of its partition, is on

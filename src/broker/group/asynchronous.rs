@@ -8,6 +8,8 @@ use crate::executor::mode::Mode;
 use crate::policy::StartAt;
 use crate::stats::{GroupStats, RedriveReport};
 
+/// # Control and inspection in async code
+///
 /// These methods need the `async` feature. They suspend the task while they wait for a server or a
 /// disk. A call that uses an offset store, or reads or searches a durable topic, starts a thread
 /// for that, and returns [`Error::Spawn`] if it cannot.

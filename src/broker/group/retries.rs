@@ -6,6 +6,7 @@ use crate::executor::mode::{Mode, complete};
 use crate::position::Position;
 use crate::stats::Retry;
 
+/// # Retries
 impl<T: Send + Sync + 'static> Group<T> {
     /// Returns up to `limit` of the records in one partition that have failed and are not settled,
     /// or that wait behind such a record of their key. They are in offset order, from `from` on.
@@ -121,6 +122,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 }
 
+/// # Retries in async code
 #[cfg(feature = "async")]
 impl<T: Send + Sync + 'static> Group<T> {
     /// Does what [`retries`](Self::retries) does without blocking the thread.

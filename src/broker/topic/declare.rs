@@ -20,6 +20,7 @@ use crate::policy::{DeliveryOrder, RetryPolicy, WhenFull};
 /// The default `max_waiting` on a topic whose waiting records are read again from its storage.
 const DEFAULT_STORED_MAX_WAITING: u64 = 65_536;
 
+/// # Groups
 impl<T: Send + Sync + 'static> Topic<T> {
     /// Returns the group with this name, creating it if there is none.
     ///

@@ -23,6 +23,18 @@ use crate::wait::CancellationToken;
 ///
 /// Any number of threads can publish through clones of a topic or through a shared reference.
 ///
+/// # Method overview
+///
+/// | Purpose | Methods |
+/// |---|---|
+/// | [Publishing](#publishing) | Publish a record or a batch, and end the topic |
+/// | [Delayed publishing](#delayed-publishing) | Publish a record at a later time |
+/// | [Groups](#groups) | Create or find a group, or subscribe without naming one |
+/// | [Inspection](#inspection) | Read the free capacity and the counters |
+///
+/// The `async` feature adds publishes that do not block the thread, and the `durable` feature adds
+/// methods that wait until records are on disk.
+///
 /// # Progress
 ///
 /// [`try_publish`](Self::try_publish) takes no lock and waits for no other thread, not even for a
@@ -102,48 +114,10 @@ impl<T: Send + Sync + 'static> Topic<T> {
     pub(crate) fn router(&self) -> &Router<T> {
         &self.router
     }
+}
 
-    /// Returns the topic's name.
-    pub fn name(&self) -> &str {
-        &self.state().topic.name
-    }
-
-    /// Returns the number of partitions.
-    pub fn partitions(&self) -> u32 {
-        self.router.partitions
-    }
-
-    /// Returns the epoch of the record at `position`. No other record has the same epoch and
-    /// position, so the two can be a unique key in your database.
-    ///
-    /// A position alone is used again if a topic is created again, or if a crash or restoring a
-    /// backup has shortened a durable one. An epoch is a random number. A topic in memory has one.
-    /// A durable topic begins a new one in each broker that opens it, and its stored records keep
-    /// theirs.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use ringlog::*;
-    /// # let broker = Broker::new();
-    /// # let payments = broker.create_topic("payments", TopicConfig::<u64>::new())?;
-    /// let position = payments.publish(250)?;
-    /// let idempotency_key = format!("{:x}/{position}", payments.epoch(position));
-    /// # Ok::<(), Error>(())
-    /// ```
-    pub fn epoch(&self, position: Position) -> u64 {
-        self.state().topic.epoch(position)
-    }
-
-    /// Returns a handle whose publishes fail with [`Cancelled`](PublishErrorKind::Cancelled)
-    /// instead of waiting, once `token` is cancelled.
-    #[must_use]
-    pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
-        token.reserve();
-        self.publisher.token = Some(token);
-        self
-    }
-
+/// # Publishing
+impl<T: Send + Sync + 'static> Topic<T> {
     /// Publishes a record and returns its position.
     ///
     /// If the partition is full, this waits for as long as [`TopicConfig::block_when_full`] allows.
@@ -231,44 +205,6 @@ impl<T: Send + Sync + 'static> Topic<T> {
             .publish(&mut MultiWriter, partition, value, timeout)
     }
 
-    /// Does what [`publish`](Self::publish) does, and also returns the old value that was in the
-    /// record's slot, so that the next record can reuse its allocations.
-    ///
-    /// That is an earlier record, or a value from the topic's
-    /// [factory](crate::TopicConfig::factory). Without a factory, it is `None` at first. It is
-    /// always `None` if `T` has no destructor, because such a value owns nothing to reuse.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use ringlog::*;
-    /// # let broker = Broker::new();
-    /// let new_buffer = || Vec::<u8>::with_capacity(1500);
-    /// let packets = broker.create_topic("packets", TopicConfig::new().factory(new_buffer))?;
-    ///
-    /// let mut buffer = new_buffer();
-    /// for message in ["none of these", "publishes allocates"] {
-    ///     buffer.clear();
-    ///     buffer.extend_from_slice(message.as_bytes());
-    ///
-    ///     let (_, old) = packets.publish_swap(buffer)?;
-    ///     buffer = old.unwrap_or_else(new_buffer);
-    /// }
-    /// # Ok::<(), Error>(())
-    /// ```
-    #[inline]
-    pub fn publish_swap(&self, value: T) -> Result<(Position, Option<T>), PublishError<T>> {
-        let (partition, value) = self.router.route_owned(value);
-        self.publisher.swap(partition, value, Duration::MAX)
-    }
-
-    /// Does what [`publish_swap`](Self::publish_swap) does, without waiting.
-    #[inline]
-    pub fn try_publish_swap(&self, value: T) -> Result<(Position, Option<T>), PublishError<T>> {
-        let (partition, value) = self.router.route_owned(value);
-        self.publisher.swap(partition, value, Duration::ZERO)
-    }
-
     /// Publishes a record to the given partition, whatever its key; see [`publish`](Self::publish).
     ///
     /// # Errors
@@ -320,6 +256,122 @@ impl<T: Send + Sync + 'static> Topic<T> {
             .publish_batch(&mut MultiWriter, &self.router, values)
     }
 
+    /// Does what [`publish`](Self::publish) does, and also returns the old value that was in the
+    /// record's slot, so that the next record can reuse its allocations.
+    ///
+    /// That is an earlier record, or a value from the topic's
+    /// [factory](crate::TopicConfig::factory). Without a factory, it is `None` at first. It is
+    /// always `None` if `T` has no destructor, because such a value owns nothing to reuse.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let new_buffer = || Vec::<u8>::with_capacity(1500);
+    /// let packets = broker.create_topic("packets", TopicConfig::new().factory(new_buffer))?;
+    ///
+    /// let mut buffer = new_buffer();
+    /// for message in ["none of these", "publishes allocates"] {
+    ///     buffer.clear();
+    ///     buffer.extend_from_slice(message.as_bytes());
+    ///
+    ///     let (_, old) = packets.publish_swap(buffer)?;
+    ///     buffer = old.unwrap_or_else(new_buffer);
+    /// }
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[inline]
+    pub fn publish_swap(&self, value: T) -> Result<(Position, Option<T>), PublishError<T>> {
+        let (partition, value) = self.router.route_owned(value);
+        self.publisher.swap(partition, value, Duration::MAX)
+    }
+
+    /// Does what [`publish_swap`](Self::publish_swap) does, without waiting.
+    #[inline]
+    pub fn try_publish_swap(&self, value: T) -> Result<(Position, Option<T>), PublishError<T>> {
+        let (partition, value) = self.router.route_owned(value);
+        self.publisher.swap(partition, value, Duration::ZERO)
+    }
+
+    /// Returns a handle whose publishes fail with [`Cancelled`](PublishErrorKind::Cancelled)
+    /// instead of waiting, once `token` is cancelled.
+    #[must_use]
+    pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
+        token.reserve();
+        self.publisher.token = Some(token);
+        self
+    }
+
+    /// Ends the topic, as dropping all senders ends a channel. Every later publish fails with
+    /// [`Closed`](PublishErrorKind::Closed). Dropping a `Topic` ends nothing, but dropping a
+    /// [`Producer`](crate::Producer) does the same as this call.
+    ///
+    /// Each group still receives its whole backlog, with retries. Then receives return
+    /// [`Closed`](crate::RecvError::Closed), streams end, `run` and
+    /// [`for_each`](crate::Consumer::for_each) return, and push members stop. No member waits for a
+    /// [halted](crate::GroupConfig::halt_on_failure) partition to be repaired. Delivering the
+    /// backlog may take locks.
+    ///
+    /// Groups and members can still join, so a worker that starts late gets its backlog, and a
+    /// stage still waits for an upstream group that has no members. An
+    /// [ephemeral](crate::GroupConfig::ephemeral) group still leaves with its last member.
+    /// A member that has reached the end gets no further partitions. From then on, a member that
+    /// stalls keeps its partitions. A standby member, which has no partition, ends at once, and so
+    /// do the members of a halted group and of the groups that run after it. If you need them
+    /// later, for example after a repair, start replacements then.
+    ///
+    /// This does not block. Unlike a [close](crate::Broker::close_timeout), it therefore **does not
+    /// wait for the handlers that publish to this topic**. Their later publishes are refused, even
+    /// through an output, which fails their records. Finish a topic only after they have ended.
+    ///
+    /// The end has no timeout. In shared and key order, a record that always fails keeps the
+    /// workers alive for [about an hour](crate::GroupConfig::retry) by default, so close the broker
+    /// with a timeout before you join them. Check its report first, because a close does not
+    /// interrupt a call that hangs.
+    ///
+    /// [Delayed](Self::publish_after) records that are not in a partition yet are never published,
+    /// and a close reports them. Dead letters can no longer be [redriven](crate::Group::redrive),
+    /// but members settle those that were redriven before the end.
+    ///
+    /// The end is not stored: after a restart, a durable topic accepts records again, and publishes
+    /// its delayed ones.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, DeliveryOrder, TopicConfig};
+    /// use std::thread;
+    /// use std::time::Duration;
+    ///
+    /// let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let pool = jobs.group("pool", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
+    ///
+    /// let mut workers = Vec::new();
+    /// for name in ["first", "second"] {
+    ///     let consumer = pool.consumer(name)?;
+    ///     workers.push(thread::spawn(move || consumer.for_each(|job| Ok(println!("{job}")))));
+    /// }
+    ///
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// jobs.finish();
+    ///
+    /// // The report comes first, because it has the cause of any error that the workers return.
+    /// broker.close_timeout(Duration::from_secs(60))?;
+    /// for worker in workers {
+    ///     worker.join().unwrap()?;
+    /// }
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[doc(alias = "close", alias = "disconnect")]
+    pub fn finish(&self) {
+        self.state().finish();
+    }
+}
+
+/// # Delayed publishing
+impl<T: Send + Sync + 'static> Topic<T> {
     /// Publishes a record once `delay` has passed on the broker's clock. This never waits for
     /// capacity.
     ///
@@ -415,6 +467,19 @@ impl<T: Send + Sync + 'static> Topic<T> {
         };
         Ok(queue.take(state.context.runtime.wait(Duration::MAX)))
     }
+}
+
+/// # Inspection
+impl<T: Send + Sync + 'static> Topic<T> {
+    /// Returns the topic's name.
+    pub fn name(&self) -> &str {
+        &self.state().topic.name
+    }
+
+    /// Returns the number of partitions.
+    pub fn partitions(&self) -> u32 {
+        self.router.partitions
+    }
 
     /// Returns the partition that [`publish`](Self::publish) would choose, or `None` if the topic
     /// has several and the value is not routed by a key or a priority level.
@@ -433,75 +498,26 @@ impl<T: Send + Sync + 'static> Topic<T> {
         self.router.by_key(value)
     }
 
-    /// Returns the stats of the topic's partitions and groups.
-    pub fn stats(&self) -> TopicStats {
-        self.state().stats()
-    }
-
-    /// Ends the topic, as dropping all senders ends a channel. Every later publish fails with
-    /// [`Closed`](PublishErrorKind::Closed). Dropping a `Topic` ends nothing, but dropping a
-    /// [`Producer`](crate::Producer) does the same as this call.
+    /// Returns the epoch of the record at `position`. No other record has the same epoch and
+    /// position, so the two can be a unique key in your database.
     ///
-    /// Each group still receives its whole backlog, with retries. Then receives return
-    /// [`Closed`](crate::RecvError::Closed), streams end, `run` and
-    /// [`for_each`](crate::Consumer::for_each) return, and push members stop. No member waits for a
-    /// [halted](crate::GroupConfig::halt_on_failure) partition to be repaired. Delivering the
-    /// backlog may take locks.
-    ///
-    /// Groups and members can still join, so a worker that starts late gets its backlog, and a
-    /// stage still waits for an upstream group that has no members. An
-    /// [ephemeral](crate::GroupConfig::ephemeral) group still leaves with its last member.
-    /// A member that has reached the end gets no further partitions. From then on, a member that
-    /// stalls keeps its partitions. A standby member, which has no partition, ends at once, and so
-    /// do the members of a halted group and of the groups that run after it. If you need them
-    /// later, for example after a repair, start replacements then.
-    ///
-    /// This does not block. Unlike a [close](crate::Broker::close_timeout), it therefore **does not
-    /// wait for the handlers that publish to this topic**. Their later publishes are refused, even
-    /// through an output, which fails their records. Finish a topic only after they have ended.
-    ///
-    /// The end has no timeout. In shared and key order, a record that always fails keeps the
-    /// workers alive for [about an hour](crate::GroupConfig::retry) by default, so close the broker
-    /// with a timeout before you join them. Check its report first, because a close does not
-    /// interrupt a call that hangs.
-    ///
-    /// [Delayed](Self::publish_after) records that are not in a partition yet are never published,
-    /// and a close reports them. Dead letters can no longer be [redriven](crate::Group::redrive),
-    /// but members settle those that were redriven before the end.
-    ///
-    /// The end is not stored: after a restart, a durable topic accepts records again, and publishes
-    /// its delayed ones.
+    /// A position alone is used again if a topic is created again, or if a crash or restoring a
+    /// backup has shortened a durable one. An epoch is a random number. A topic in memory has one.
+    /// A durable topic begins a new one in each broker that opens it, and its stored records keep
+    /// theirs.
     ///
     /// # Examples
     ///
     /// ```
-    /// use ringlog::{Broker, GroupConfig, DeliveryOrder, TopicConfig};
-    /// use std::thread;
-    /// use std::time::Duration;
-    ///
-    /// let broker = Broker::new();
-    /// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
-    /// let pool = jobs.group("pool", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
-    ///
-    /// let mut workers = Vec::new();
-    /// for name in ["first", "second"] {
-    ///     let consumer = pool.consumer(name)?;
-    ///     workers.push(thread::spawn(move || consumer.for_each(|job| Ok(println!("{job}")))));
-    /// }
-    ///
-    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
-    /// jobs.finish();
-    ///
-    /// // The report comes first, because it has the cause of any error that the workers return.
-    /// broker.close_timeout(Duration::from_secs(60))?;
-    /// for worker in workers {
-    ///     worker.join().unwrap()?;
-    /// }
-    /// # Ok::<(), ringlog::Error>(())
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let payments = broker.create_topic("payments", TopicConfig::<u64>::new())?;
+    /// let position = payments.publish(250)?;
+    /// let idempotency_key = format!("{:x}/{position}", payments.epoch(position));
+    /// # Ok::<(), Error>(())
     /// ```
-    #[doc(alias = "close", alias = "disconnect")]
-    pub fn finish(&self) {
-        self.state().finish();
+    pub fn epoch(&self, position: Position) -> u64 {
+        self.state().topic.epoch(position)
     }
 
     /// Returns the number of free slots in a partition, from 0 to its capacity. This takes no lock
@@ -534,6 +550,11 @@ impl<T: Send + Sync + 'static> Topic<T> {
         Ok(log.remaining_capacity() as usize)
     }
 
+    /// Returns the stats of the topic's partitions and groups.
+    pub fn stats(&self) -> TopicStats {
+        self.state().stats()
+    }
+
     /// Describes a partition in one line: the first and last retained offsets (both inclusive), the
     /// backlog, and each group's progress.
     ///
@@ -558,6 +579,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 }
 
+/// # Publishing in async code
+///
 /// These methods need the `async` feature. They do not block the thread to wait for capacity.
 #[cfg(feature = "async")]
 impl<T: Send + Sync + 'static> Topic<T> {
@@ -648,6 +671,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 }
 
+/// # Messages
 impl<P: Send + Sync + 'static> Topic<Message<P>> {
     /// Creates a message for this topic, with the broker's next id and the current time. If the
     /// topic has a propagator, the headers have the context of the current span.
