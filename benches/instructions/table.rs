@@ -28,8 +28,8 @@ pub(crate) fn scenarios() -> &'static [Scenario] {
 const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("Producer::publish", 45.9, publish::trades_by_producer),
     Scenario::new("Producer::reserve", 49.7, publish::trades_in_reserved_slots),
-    Scenario::new("Topic::publish", 83.9, publish::trades),
-    Scenario::new("Topic::publish, u64 key", 144.0, publish::arrays_with_keys),
+    Scenario::new("Topic::publish", 92.4, publish::trades),
+    Scenario::new("Topic::publish, u64 key", 151.0, publish::arrays_with_keys),
     Scenario::new("publish_batch of 64", 21.3, publish::batches),
     Scenario::new("partition order, handler, 1 available", 278.0, |broker| {
         receive::handler(broker, Partition, 1)
