@@ -69,8 +69,9 @@ impl<T: 'static> Writer<T> for MultiWriter {
         let offset = log.ring().push(value, 1, None)?;
         log.wake_consumers();
 
-        // No record waits for this work now, whereas the next one would.
-        if log.ring().needs_preparation(offset + 1) {
+        // Install the next page or raise the claim limit now, so that the next record does not have
+        // to wait for that.
+        if log.ring().may_need_page_or_limit(offset + 1) {
             log.prepare_push();
         }
         Some(offset)

@@ -22,6 +22,8 @@ use crate::wait::CancellationToken;
 /// A named log of records of type `T`, divided into partitions.
 ///
 /// Any number of threads can publish through clones of a topic or through a shared reference.
+/// Unlike the senders of a channel, the handles do not end the topic when they are dropped. Call
+/// [`finish`](Self::finish) for that.
 ///
 /// # Method overview
 ///
