@@ -79,11 +79,14 @@ fn preparing_the_next_page_against_a_claim_in_it_and_finish() {
 
     check(1, outcomes, || {
         let fixture = Fixture::new(capacity(2));
-        let (_group, mut consumer) = fixture.consumer("group");
+        let (group, mut consumer) = fixture.consumer("group");
 
         // This leaves one slot on the first page, and room for two more records.
         fixture.publish(0);
         consume_all(&mut consumer);
+
+        // This consumer's pin would hide it if the first page were replaced too early.
+        drop(consumer);
 
         let (first, second, ()) = race3(
             || publish_unless_ended(&fixture, 1),
@@ -91,7 +94,7 @@ fn preparing_the_next_page_against_a_claim_in_it_and_finish() {
             || fixture.topic.finish(),
         );
 
-        let ids = consume_to_end(&mut consumer);
+        let ids = consume_to_end(&mut group.consumer("second").unwrap());
         assert_eq!((ids.contains(&1), ids.contains(&2)), (first, second));
         ids
     });
