@@ -1,8 +1,9 @@
 //! The copies that keep a group's records alive after the ring has moved past them.
 //!
-//! A drop-newest group keeps its oldest records and never makes publishers wait. It reads the ring
-//! like any other group, and has a gating sequence that publishers can advance themselves. So does
-//! a drop-oldest group that filters, so that filtered records evict none of its own.
+//! A drop-newest group keeps its oldest records, and publishers never wait for it to receive them.
+//! It reads the ring like any other group, and has a gating sequence that publishers can advance
+//! themselves. So does a drop-oldest group that filters, so that filtered records evict none of its
+//! own.
 //!
 //! # Protocol
 //!
