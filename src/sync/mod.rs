@@ -25,7 +25,7 @@ pub(crate) use futex::Futex;
 #[cfg(ringlog_loom)]
 pub use futex::PortableFutex;
 pub(crate) use hint::cold_path;
-pub(crate) use loom_hooks::{RaceDetector, preemption_point};
+pub(crate) use loom_hooks::{RaceDetector, SpinBound, preemption_point};
 #[cfg(test)]
 pub(crate) use primitives::LOCKS_TAKEN;
 pub(crate) use primitives::{Condvar, Mutex, MutexGuard, atomic, spin_loop, yield_now};
