@@ -1,4 +1,5 @@
-//! Waiting until the groups of some topics have caught up, for a drain or a close.
+//! Waiting until the groups of some topics have caught up, for a drain, a close or
+//! `wait_until_done`.
 
 use std::sync::Arc;
 
