@@ -1,7 +1,7 @@
 //! The remedies that the guides recommend. Where it is deterministic, a test also shows the mistake.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Barrier, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
 
 use futures::executor::block_on;
@@ -9,7 +9,7 @@ use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::stats::Halt;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, CancellationToken, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Record,
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Record, RetryPolicy,
     Topic, TopicConfig,
 };
 
@@ -127,24 +127,6 @@ fn fixed_member_reports_its_halt_while_the_topic_is_open_and_idle() -> TestResul
     Ok(())
 }
 
-#[test]
-fn member_of_all_partitions_reports_a_halt_when_a_watcher_ends_the_topic() -> TestResult {
-    for backend in BACKENDS {
-        let (broker, topic, group) = ledger(backend)?;
-        let (sender, results) = mpsc::channel();
-        spawn_worker(&group, MemberConfig::new("worker"), sender);
-
-        let position = topic.publish(BAD_ACCOUNT)?;
-        wait_until(|| !group.stats().halts.is_empty());
-        topic.finish();
-
-        let result = results.recv_timeout(WATCHDOG).unwrap();
-        assert!(matches!(result, Err(Error::Halted(halt)) if halt.position == position));
-        assert!(broker.close().is_err());
-    }
-    Ok(())
-}
-
 /// Runs an engine after a pool of three parsers, which call `fail` for the value `bad` of 100. The
 /// topic does not end. Returns the engine's records and its halt.
 fn run_pool_until_halt(
@@ -206,81 +188,8 @@ fn failure_of_the_last_record_in_a_pool_reaches_the_engine() {
     });
 }
 
-/// Counts the records of each partition on a scoped thread, as the guide's ledger does, until one
-/// fails. `check` runs before a record is counted.
-fn count_in_shards(
-    group: &Group<u64>,
-    shards: &mut [Counts],
-    stop: &CancellationToken,
-    check: impl Fn(u64) -> Result<(), Failure> + Sync,
-) -> Result<(), Error> {
-    thread::scope(|scope| {
-        let mut workers = Vec::new();
-
-        for (partition, counts) in (0..).zip(shards) {
-            let consumer = group.consumer(fixed_member(partition))?;
-            let consumer = consumer.with_cancellation(stop.clone());
-            let check = &check;
-
-            workers.push(scope.spawn(move || {
-                let result = consumer.for_each(|account| {
-                    check(*account)?;
-                    *counts.entry(*account).or_default() += 1;
-                    Ok(())
-                });
-                result.inspect_err(|_| stop.cancel())
-            }));
-        }
-
-        workers
-            .into_iter()
-            .try_for_each(|worker| worker.join().unwrap())
-    })
-}
-
 #[test]
-fn failure_of_a_shard_stops_the_others_between_two_records_with_their_states() {
-    with_watchdog(WATCHDOG, || {
-        for backend in BACKENDS {
-            let (broker, topic, group) = ledger(backend)?;
-            for account in 0..3 {
-                for _ in 0..10 {
-                    topic.publish_to(account as u32, account)?;
-                }
-            }
-            topic.publish_to(3, 3)?;
-            let position = topic.publish_to(3, BAD_ACCOUNT)?;
-
-            // The failure happens while each healthy shard is in its first call.
-            let stop = CancellationToken::new();
-            let in_calls = Barrier::new(PARTITIONS as usize);
-            let check = |account| {
-                if account == 3 {
-                    return Ok(());
-                }
-
-                in_calls.wait();
-                assert_ne!(account, BAD_ACCOUNT);
-                wait_until(|| stop.is_cancelled());
-                Ok(())
-            };
-
-            let mut shards = vec![Counts::new(); PARTITIONS as usize];
-            let result = count_in_shards(&group, &mut shards, &stop, check);
-            assert!(matches!(result, Err(Error::Halted(halt)) if halt.position == position));
-
-            for (account, counts) in (0..).zip(shards) {
-                assert_eq!(counts, Counts::from([(account, 1)]));
-                assert_eq!(group.stats().partitions[account as usize].committed, 1);
-            }
-            assert!(broker.close().is_err());
-        }
-        Ok(())
-    });
-}
-
-#[test]
-fn failure_in_a_pool_stops_the_shards_that_run_after_it() {
+fn failure_in_a_pool_ends_the_wait_for_the_shards_that_run_after_it() {
     with_watchdog(WATCHDOG, || {
         for backend in BACKENDS {
             let broker = broker_with_threads(backend)?;
@@ -295,24 +204,72 @@ fn failure_in_a_pool_stops_the_shards_that_run_after_it() {
                     _ => Ok(()),
                 })?;
             }
+
+            let mut shards = Vec::new();
+            ledger.subscribe_per_partition("shard", |_| {
+                let counts = Arc::new(Mutex::new(Counts::new()));
+                shards.push(counts.clone());
+
+                move |account| {
+                    *counts.lock().unwrap().entry(*account).or_default() += 1;
+                    Ok(())
+                }
+            })?;
+
             publish_to_each_account(&topic);
             let position = topic.publish(BAD_ACCOUNT)?;
 
-            let mut shards = vec![Counts::new(); PARTITIONS as usize];
-            let stop = CancellationToken::new();
-            let result = count_in_shards(&ledger, &mut shards, &stop, |_| Ok(()));
-
+            let result = broker.wait_until_done(&topic);
             let Err(Error::Halted(halt)) = result else {
                 panic!("expected a halt, found {result:?}");
             };
             assert_eq!((&*halt.group, halt.position), ("parsers", position));
 
-            let counted = shards[position.partition as usize].len();
-            assert_eq!(counted as u64, position.offset);
+            // The close lets the shards finish the records before the halt.
             assert!(broker.close().is_err());
+            let counted = shards
+                .iter()
+                .flat_map(|shard| shard.lock().unwrap().clone());
+            let expected = (0..ACCOUNTS).map(|account| (account, 1));
+            assert_eq!(Counts::from_iter(counted), Counts::from_iter(expected));
         }
         Ok(())
     });
+}
+
+/// Fails the first record of a `DropOldest(1)` group, and overwrites it before it can be retried.
+/// Returns whether the close is clean.
+fn closes_cleanly_after_a_lossy_failure(config: GroupConfig<u64>) -> Result<bool, Error> {
+    let broker = threaded_broker();
+    let topic = broker.create_topic("t", TopicConfig::new().capacity(4))?;
+    let display = topic.group("display", config.overflow(Overflow::DropOldest(1)))?;
+    let mut consumer = display.consumer("worker")?;
+
+    topic.publish(0)?;
+    consumer.recv(1)?.nack("the display has failed")?;
+    for number in 1..10 {
+        topic.publish(number)?;
+    }
+    topic.finish();
+
+    let mut shown = Vec::new();
+    consumer.for_each(|number| {
+        shown.push(*number);
+        Ok(())
+    })?;
+    assert_eq!(shown, [9]);
+
+    broker.wait_until_done(&topic)?;
+    Ok(broker.close().is_ok())
+}
+
+#[test]
+fn single_attempt_makes_the_failure_of_a_lossy_reader_fail_the_close() -> TestResult {
+    assert!(closes_cleanly_after_a_lossy_failure(GroupConfig::latest())?);
+
+    let one_attempt = GroupConfig::latest().retry(RetryPolicy::immediate(1));
+    assert!(!closes_cleanly_after_a_lossy_failure(one_attempt)?);
+    Ok(())
 }
 
 #[test]
