@@ -313,7 +313,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// [`Closed`](crate::RecvError::Closed), streams end, `run` and
     /// [`for_each`](crate::Consumer::for_each) return, and push members stop. No member waits for a
     /// [halted](crate::GroupConfig::halt_on_failure) partition to be repaired. Delivering the
-    /// backlog may take locks.
+    /// backlog may take locks. To wait until it is handled, call
+    /// [`Broker::wait_until_done`](crate::Broker::wait_until_done).
     ///
     /// Groups and members can still join, so a worker that starts late gets its backlog, and a
     /// stage still waits for an upstream group that has no members. An

@@ -26,7 +26,8 @@ use crate::wait::CancellationToken;
 ///
 /// A failure travels back to the feed only if every stage on the way
 /// [halts](crate::GroupConfig::halt_on_failure). The earlier ones then fail because their topics
-/// are full, and their errors include the cause.
+/// are full, and their errors include the cause. To learn of a halt at once, call
+/// [`Broker::wait_until_done`](crate::Broker::wait_until_done) on another thread.
 ///
 /// # Examples
 ///
