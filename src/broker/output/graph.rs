@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 
 use crate::group::GroupState;
+use crate::group::Member;
 use crate::group::current::RunningHandler;
 use crate::sync::Mutex;
 use crate::wait::CancellationToken;
@@ -34,7 +35,7 @@ pub(crate) fn shutdown_tokens<'a>(
     };
     let member = handler.and_then(RunningHandler::member);
 
-    [ended, member.map(|member| &member.stopping)]
+    [ended, member.and_then(Member::publish_cancellation)]
 }
 
 /// The edges whose outputs are in use. An edge ends when its last handle is dropped.
