@@ -10,3 +10,4 @@ mod end_of_topic;
 mod graceful_close;
 mod idle_timeout;
 mod unfinished_work;
+mod wait_until_done;
