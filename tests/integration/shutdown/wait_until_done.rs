@@ -9,18 +9,18 @@ mod storage;
 mod support;
 mod wake_ups;
 
-use std::sync::mpsc;
+use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
 
 use futures::FutureExt;
 use futures::executor::block_on;
-use ringlog::{Error, GroupConfig, Overflow, RetryPolicy, Topic};
+use ringlog::{Error, GroupConfig, Overflow, RetryPolicy, Topic, TopicConfig};
 
 use crate::support::local_backends::Backend;
 use crate::support::{TestResult, consume, invalid_field, secs, wait_until};
 use support::{
-    Form, Gate, Handled, async_form_on_each_backend, each_form, each_form_and_backend, publish,
-    shard, sum_until_dropped, unacked,
+    Call, Form, Gate, Handled, async_form_on_each_backend, each_form, each_form_and_backend,
+    publish, shard, sum_until_dropped, unacked,
 };
 
 #[test]
@@ -210,6 +210,60 @@ fn wait_includes_a_record_that_the_destructor_of_a_handler_publishes() {
         wait.result()?;
         assert_eq!(written.sorted(), [6]);
         Ok(())
+    });
+}
+
+#[test]
+fn destructor_of_a_shard_waits_for_room_after_another_shard_has_left() {
+    each_form_and_backend(|case| {
+        let config = case.config().partitions(2);
+        let lines = case.broker.create_topic("lines", config)?;
+
+        let config = TopicConfig::new().capacity(1);
+        let chunks = case.broker.create_topic("chunks", config)?;
+        let mut sink = chunks.consumer(GroupConfig::earliest())?;
+        publish(&chunks, [0]);
+
+        let open_gate = Gate::default();
+        open_gate.open();
+        let first_to_leave = Arc::new(OnceLock::new());
+        let second_gate = Gate::default();
+        let (has_to_wait, first_attempt) = mpsc::channel();
+
+        // One shard leaves at once. The other publishes only after that, to the full topic.
+        let flush = {
+            let second_gate = second_gate.clone();
+
+            move |_| {
+                if first_to_leave.set(()).is_ok() {
+                    return;
+                }
+                second_gate.pass();
+
+                let chunks = chunks.clone();
+                let mut call = Call::future(async move { chunks.publish_async(7).await });
+                has_to_wait.send(call.is_waiting()).unwrap();
+                call.result().unwrap();
+            }
+        };
+        let shards = lines.group("shards", GroupConfig::stage())?;
+        shards
+            .subscribe_per_partition("shard", |_| sum_until_dropped(&open_gate, flush.clone()))?;
+
+        lines.finish();
+        wait_until(|| shards.stats().members[0].partitions.is_empty());
+        second_gate.open();
+        assert!(first_attempt.recv().unwrap(), "the publish was refused");
+
+        let mut wait = case.wait(&lines);
+        assert!(wait.is_waiting());
+
+        for expected in [0, 7] {
+            let batch = sink.recv(1)?;
+            assert_eq!(batch.iter().next().map(|chunk| *chunk), Some(expected));
+            batch.ack()?;
+        }
+        wait.result()
     });
 }
 

@@ -4,11 +4,11 @@ use std::io::ErrorKind;
 
 use ringlog::codec::{Codec, CodecError, MessagePack};
 use ringlog::error::StorageErrorKind::{self, Decode, DiskFull};
-use ringlog::{Consumer, Error, GroupConfig, Topic, TopicConfig};
+use ringlog::{Consumer, DeliveryOrder, Error, GroupConfig, RetryPolicy, Topic, TopicConfig};
 
 use super::support::{Case, each_form, publish};
 use crate::support::local_backends::Backend;
-use crate::support::{TestResult, consume};
+use crate::support::{TestResult, consume, secs};
 
 #[track_caller]
 fn storage_kind(result: TestResult) -> StorageErrorKind {
@@ -141,15 +141,29 @@ impl Codec<u64> for CannotDecodeThree {
 
 #[test]
 fn record_that_a_group_cannot_read_ends_the_wait() {
-    read_undecodable_record(GroupConfig::earliest);
+    read_undecodable_record(GroupConfig::earliest, None);
 }
 
 #[test]
 fn record_that_a_filtered_group_cannot_read_ends_the_wait() {
-    read_undecodable_record(|| GroupConfig::earliest().filter(|value| value % 2 == 0));
+    let config = || GroupConfig::earliest().filter(|value| value % 2 == 0);
+
+    read_undecodable_record(config, None);
 }
 
-fn read_undecodable_record(group_config: fn() -> GroupConfig<u64>) {
+#[test]
+fn unreadable_record_ends_the_wait_while_an_earlier_one_waits_for_its_retry() {
+    let config = || {
+        GroupConfig::earliest()
+            .order(DeliveryOrder::Shared)
+            .retry(RetryPolicy::fixed(2, secs(3600)))
+    };
+
+    read_undecodable_record(config, Some(0));
+}
+
+/// Lets a group reach an undecodable record. Its handler fails for the value `failing`.
+fn read_undecodable_record(group_config: fn() -> GroupConfig<u64>, failing: Option<u64>) {
     each_form(Backend::Disk, move |case| {
         // With this capacity, the group must read the record from the disk.
         let config = TopicConfig::new()
@@ -162,7 +176,12 @@ fn read_undecodable_record(group_config: fn() -> GroupConfig<u64>) {
         assert!(wait.is_waiting());
 
         let readers = topic.group("readers", group_config())?;
-        readers.subscribe("reader", |_| Ok(()))?;
+        readers.subscribe("reader", move |record| {
+            if Some(*record) == failing {
+                return Err("unavailable".into());
+            }
+            Ok(())
+        })?;
         assert_eq!(storage_kind(wait.result()), Decode);
         Ok(())
     });
