@@ -9,5 +9,6 @@ mod collected_records;
 mod end_of_topic;
 mod graceful_close;
 mod idle_timeout;
+mod support;
 mod unfinished_work;
 mod wait_until_done;

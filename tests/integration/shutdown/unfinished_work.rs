@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use ringlog::codec::{Codec, CodecError, MessagePack};
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::error::StorageErrorKind;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
@@ -14,6 +13,7 @@ use ringlog::{
     Broker, DeliveryOrder, Error, Group, GroupConfig, StartAt, Subscription, Topic, TopicConfig,
 };
 
+use super::support::{CannotDecode, storage_kind, unacked};
 use crate::support::{
     CloseResultExt, Driver, ORDERS, TestResult, consume, each_driver_on, each_order, keyed_topic,
     secs,
@@ -30,23 +30,6 @@ const INTERRUPTIONS: [(&str, Interruption); 3] = [
         _ = broker.close_timeout(Duration::ZERO)
     }),
 ];
-
-/// Returns the number of records that a call has reported as left over.
-#[track_caller]
-fn unacked(result: Result<(), Error>) -> u64 {
-    match result {
-        Err(Error::Incomplete { unacked, .. }) => unacked,
-        other => panic!("expected `Incomplete`, found {other:?}"),
-    }
-}
-
-#[track_caller]
-fn storage_kind(result: Result<(), Error>) -> StorageErrorKind {
-    match result {
-        Err(Error::Storage(error)) => error.kind(),
-        other => panic!("expected a storage error, found {other:?}"),
-    }
-}
 
 /// Makes the simulator run `event` as soon as a call blocks.
 fn during_next_wait(simulator: &Simulator, event: impl FnOnce() + Send + 'static) -> TestResult {
@@ -360,26 +343,6 @@ fn run_reports_the_backlog_of_a_deleted_group() -> TestResult {
 
 const UNDECODABLE: u64 = 1000;
 
-/// MessagePack, except that it cannot decode [`UNDECODABLE`].
-struct PartialCodec;
-
-impl Codec<u64> for PartialCodec {
-    fn name(&self) -> &str {
-        "msgpack"
-    }
-
-    fn encode(&self, value: &u64, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        MessagePack.encode(value, buffer)
-    }
-
-    fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
-        match MessagePack.decode(bytes)? {
-            UNDECODABLE => Err("unknown field".into()),
-            value => Ok(value),
-        }
-    }
-}
-
 fn durable_simulator(seed: u64) -> Simulator {
     Simulator::open(
         seed,
@@ -391,7 +354,7 @@ fn durable_simulator(seed: u64) -> Simulator {
 
 fn damaged_config(partitions: u32) -> TopicConfig<u64> {
     TopicConfig::new()
-        .durable_with(PartialCodec)
+        .durable_with(CannotDecode(UNDECODABLE))
         .partitions(partitions)
         .capacity(1)
 }

@@ -16,11 +16,12 @@ use futures::FutureExt;
 use futures::executor::block_on;
 use ringlog::{Error, GroupConfig, Overflow, RetryPolicy, Topic, TopicConfig};
 
+use crate::shutdown::support::unacked;
 use crate::support::local_backends::Backend;
 use crate::support::{TestResult, consume, invalid_field, secs, wait_until};
 use support::{
     Call, Form, Gate, Handled, async_form_on_each_backend, each_form, each_form_and_backend,
-    publish, shard, sum_until_dropped, unacked,
+    publish, shard, sum_until_dropped,
 };
 
 #[test]

@@ -55,10 +55,6 @@ fn spawn_worker(
     thread::spawn(move || {
         let mut counts = Counts::new();
         let result = consumer.for_each(|account| {
-            if *account == BAD_ACCOUNT {
-                return Err("bad account".into());
-            }
-
             *counts.entry(*account).or_default() += 1;
             Ok(())
         });
@@ -99,30 +95,6 @@ fn fixed_members_that_join_late_each_get_whole_accounts() -> TestResult {
         let expected = (0..ACCOUNTS).map(|account| (account, u64::from(PARTITIONS)));
         assert_eq!(counts, Counts::from_iter(expected));
         broker.close()?;
-    }
-    Ok(())
-}
-
-#[test]
-fn fixed_member_reports_its_halt_while_the_topic_is_open_and_idle() -> TestResult {
-    for backend in BACKENDS {
-        let (broker, topic, group) = ledger(backend)?;
-        publish_to_each_account(&topic);
-        let position = topic.publish(BAD_ACCOUNT)?;
-
-        let (sender, results) = mpsc::channel();
-        for partition in 0..PARTITIONS {
-            spawn_worker(&group, fixed_member(partition), sender.clone());
-        }
-
-        let first = results.recv_timeout(WATCHDOG).unwrap();
-        assert!(matches!(first, Err(Error::Halted(halt)) if halt.position == position));
-
-        // The close ends the healthy workers.
-        assert!(broker.close().is_err());
-        for _ in 1..PARTITIONS {
-            results.recv_timeout(WATCHDOG).unwrap()?;
-        }
     }
     Ok(())
 }

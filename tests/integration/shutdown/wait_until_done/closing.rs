@@ -3,8 +3,9 @@
 use ringlog::GroupConfig;
 
 use super::support::{
-    Call, Case, Gate, Handled, each_form_and_backend, publish, sum_until_dropped, unacked,
+    Call, Case, Gate, Handled, each_form_and_backend, publish, sum_until_dropped,
 };
+use crate::shutdown::support::unacked;
 use crate::support::{CloseResult, CloseResultExt, TestResult, secs};
 
 /// Closes the broker with a timeout. The wait reacts to each step of the close before the next one

@@ -3,7 +3,7 @@
 use std::{panic, thread};
 
 use futures::executor::block_on;
-use ringlog::{DeliveryOrder, Failure, GroupConfig, StartAt};
+use ringlog::{DeliveryOrder, Failure, GroupConfig, StartAt, TopicConfig};
 
 use super::support::{
     Gate, Handled, async_form_on_each_backend, each_form_and_backend, fail_at, halt, publish, shard,
@@ -71,6 +71,36 @@ fn fail_one_stage(failing_stage: &'static str, fault: Fault) {
         assert!(halt.error.contains("bad record"), "{halt:?}");
         Ok(())
     });
+}
+
+#[test]
+fn wait_returns_the_first_halt_and_not_one_that_it_has_caused() {
+    // The broker lists its topics by name, so the cause is once before and once after its effect.
+    for name in ["counts", "updates"] {
+        each_form_and_backend(move |case| {
+            let lines = case.topic("lines");
+            let full = case
+                .broker
+                .create_topic(name, TopicConfig::new().capacity(1))?;
+            let sink = full.group("sink", GroupConfig::stage())?;
+            sink.subscribe("writer", fail_at(0))?;
+
+            let forwarder = lines.group("forwarder", GroupConfig::stage())?;
+            forwarder.subscribe("worker", move |line| {
+                full.publish(*line)?;
+                Ok(())
+            })?;
+
+            publish(&lines, 0..2);
+            wait_until(|| forwarder.stats().halts.len() == 1);
+            assert_eq!(halt(case.wait(&lines).result()).group, "sink");
+
+            // The first halt does not hide the other one once it has been repaired.
+            sink.seek(0, StartAt::Latest)?;
+            assert_eq!(halt(case.wait(&lines).result()).group, "forwarder");
+            Ok(())
+        });
+    }
 }
 
 #[test]

@@ -8,8 +8,9 @@ use ringlog::{Broker, Error, Failure, GroupConfig, Record, StartAt, Topic};
 
 use super::support::{
     Call, Case, Gate, Handled, each_form, each_form_and_backend, fail_at, flush_if_durable, halt,
-    publish, shard, unacked,
+    publish, shard,
 };
+use crate::shutdown::support::unacked;
 use crate::support::local_backends::Backend;
 use crate::support::{CloseResultExt, consume, problems, secs, wait_until};
 
@@ -365,36 +366,52 @@ fn close_with_a_zero_timeout_after_an_error_abandons_a_healthy_stage() {
     });
 }
 
-/// Returns a handler that adds each value to `total`, and panics under the lock if the value is zero.
-fn add_to(total: Arc<Mutex<u64>>) -> impl FnMut(Record<'_, u64>) -> Result<(), Failure> {
+/// Returns a handler that adds each value to `total`. If the value is zero, it panics under the lock,
+/// and passes `unwinding` after it has released that lock.
+fn add_to(
+    total: Arc<Mutex<u64>>,
+    unwinding: Gate,
+) -> impl FnMut(Record<'_, u64>) -> Result<(), Failure> {
     move |record| {
-        let mut total = total.lock().map_err(|_| "poisoned")?;
-        if *record == 0 {
-            panic::resume_unwind(Box::new("bad record"));
-        }
+        let value = *record;
+        let add = || {
+            let mut total = total.lock().map_err(|_| "poisoned")?;
+            if value == 0 {
+                panic::resume_unwind(Box::new("bad record"));
+            }
 
-        *total += *record;
-        Ok(())
+            *total += value;
+            Ok(())
+        };
+
+        panic::catch_unwind(add).unwrap_or_else(|payload| {
+            unwinding.pass();
+            panic::resume_unwind(payload)
+        })
     }
 }
 
-/// Makes the second of two shards panic, and then lets the first one handle a valid record.
+/// Makes one of two shards panic, and lets the other handle a valid record during the unwinding.
 fn panic_in_one_shard(case: &Case, totals: [Arc<Mutex<u64>>; 2]) -> Result<Topic<u64>, Error> {
     let config = case.config().partitions(2);
     let topic = case.broker.create_topic("lines", config)?;
     let shards = topic.group("shards", GroupConfig::stage())?;
+
+    let unwinding = Gate::default();
     for (partition, total) in (0..).zip(totals) {
-        shards.subscribe(shard(partition), add_to(total))?;
+        shards.subscribe(shard(partition), add_to(total, unwinding.clone()))?;
     }
 
     topic.publish_to(1, 0)?;
-    wait_until(|| shards.stats().halts.len() == 1);
+    unwinding.wait_until_reached();
 
     topic.publish_to(0, 7)?;
     wait_until(|| {
         let stats = shards.stats();
-        stats.halts.len() == 2 || stats.counters.acked == 1
+        stats.halts.len() == 1 || stats.counters.acked == 1
     });
+
+    unwinding.open();
     Ok(topic)
 }
 

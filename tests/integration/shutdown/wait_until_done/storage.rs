@@ -2,21 +2,13 @@
 
 use std::io::ErrorKind;
 
-use ringlog::codec::{Codec, CodecError, MessagePack};
-use ringlog::error::StorageErrorKind::{self, Decode, DiskFull};
+use ringlog::error::StorageErrorKind::{Decode, DiskFull};
 use ringlog::{Consumer, DeliveryOrder, Error, GroupConfig, RetryPolicy, Topic, TopicConfig};
 
 use super::support::{Case, each_form, publish};
+use crate::shutdown::support::{CannotDecode, storage_kind};
 use crate::support::local_backends::Backend;
-use crate::support::{TestResult, consume, secs};
-
-#[track_caller]
-fn storage_kind(result: TestResult) -> StorageErrorKind {
-    match result {
-        Err(Error::Storage(error)) => error.kind(),
-        other => panic!("expected a storage error, found {other:?}"),
-    }
-}
+use crate::support::{consume, secs};
 
 /// Makes the disk full, and waits until that has made `topic` fail.
 fn fill_disk(case: &Case, topic: &Topic<u64>) {
@@ -119,26 +111,6 @@ fn disk_failure_ends_a_drain_that_waits_for_another_topic() {
     });
 }
 
-/// MessagePack, except that it cannot decode the value 3.
-struct CannotDecodeThree;
-
-impl Codec<u64> for CannotDecodeThree {
-    fn name(&self) -> &str {
-        "msgpack"
-    }
-
-    fn encode(&self, value: &u64, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        MessagePack.encode(value, buffer)
-    }
-
-    fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
-        match MessagePack.decode(bytes)? {
-            3 => Err("unknown field".into()),
-            value => Ok(value),
-        }
-    }
-}
-
 #[test]
 fn record_that_a_group_cannot_read_ends_the_wait() {
     read_undecodable_record(GroupConfig::earliest, None);
@@ -166,9 +138,7 @@ fn unreadable_record_ends_the_wait_while_an_earlier_one_waits_for_its_retry() {
 fn read_undecodable_record(group_config: fn() -> GroupConfig<u64>, failing: Option<u64>) {
     each_form(Backend::Disk, move |case| {
         // With this capacity, the group must read the record from the disk.
-        let config = TopicConfig::new()
-            .durable_with(CannotDecodeThree)
-            .capacity(1);
+        let config = TopicConfig::new().durable_with(CannotDecode(3)).capacity(1);
         let topic = case.broker.create_topic("events", config)?;
         publish(&topic, 0..9);
 

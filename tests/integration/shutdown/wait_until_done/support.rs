@@ -538,12 +538,3 @@ pub(super) fn halt(result: TestResult) -> Halt {
         other => panic!("expected a halt, found {other:?}"),
     }
 }
-
-/// Returns the number of records that a call has given up on.
-#[track_caller]
-pub(super) fn unacked(result: TestResult) -> u64 {
-    match result {
-        Err(Error::Incomplete { unacked, .. }) => unacked,
-        other => panic!("expected unsettled records, found {other:?}"),
-    }
-}
