@@ -90,11 +90,11 @@ impl<'a, T> Record<'a, T> {
     ///
     /// Records are lost only to an [overflow policy](crate::Overflow), to
     /// [`overwrite_oldest`](crate::TopicConfig::overwrite_oldest), to
-    /// [`max_age`](crate::TopicConfig::max_age), or to the size limit or a purge of a stored log. A
-    /// gap is reported once, by the first delivery after it, and not again if that record is
-    /// released or retried. The [counters](crate::stats::Counters) also include a gap that no record has
-    /// followed yet. On a durable topic that has both `max_age` and an overflow policy, a later
-    /// delivery may report the gap instead.
+    /// [`max_age`](crate::TopicConfig::max_age), or to the size limit or a purge of a stored log.
+    ///
+    /// A gap is normally reported by the first delivery after it. It is never lost, but it can come with
+    /// a later delivery. It is reported once, and not again if that record is released or retried. If no
+    /// record follows a gap, only the [counters](crate::stats::Counters) show it.
     ///
     /// # Examples
     ///

@@ -19,7 +19,8 @@ pub struct Halt {
     pub position: Position,
     /// The [kind](crate::DeadLetter::kind) of the error.
     pub error_kind: String,
-    /// The first 512 bytes of the messages of the error and its causes.
+    /// The first 512 bytes of the messages of the error and its causes. The error's value is not kept,
+    /// so you cannot downcast it. If the caller needs that value, let the handler store it.
     pub error: String,
 }
 

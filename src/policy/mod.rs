@@ -108,9 +108,10 @@ pub enum DeliveryOrder {
 /// [prefetch](crate::config::MemberConfig::prefetch), which is normally 1, must not exceed the
 /// topic's capacity. The limit counts records that have never been delivered. In
 /// [key order](DeliveryOrder::Key), the records behind a busy or failing key do not count. Dropped
-/// records are counted in [`Counters::dropped`](crate::stats::Counters::dropped) and reported by
-/// [`Record::gap`](crate::Record::gap). They remain available to other groups. The stats of a stalled
-/// group count a record as queued until its filter has seen it, so they can exceed the limit.
+/// records are counted in [`Counters::dropped`](crate::stats::Counters::dropped) and reported as the
+/// [gap](crate::Record::gap) of the group's next record, if there is one. They remain available to other
+/// groups. The stats of a stalled group count a record as queued until its filter has seen it, so they
+/// can exceed the limit.
 ///
 /// # Examples
 ///
@@ -140,10 +141,18 @@ pub enum Overflow {
     /// records. A record that waits for a retry or for its key is also dropped if the topic
     /// overwrites it.
     ///
+    /// The group cannot halt, so a failure of its handler can go unnoticed. If the failed record is
+    /// dropped before its retry, `for_each` and the close return `Ok`, and only the counters show the
+    /// failure. The pipeline guide has [two remedies](crate::guides::pipeline#when-a-lossy-reader-fails).
+    ///
     /// If the group filters, publishers instead clone its records, as they do for
     /// [`DropNewest`](Self::DropNewest). Such a group cannot seek.
     DropOldest(usize),
     /// The new record is dropped, so publishers do not wait for this group to receive records.
+    ///
+    /// The group cannot halt, so a failure of its handler can go unnoticed. A close that gives up on the
+    /// retry of a failed record still returns `Ok`, and only the counters show the failure. The pipeline
+    /// guide has [two remedies](crate::guides::pipeline#when-a-lossy-reader-fails).
     ///
     /// If the group falls a whole partition behind, a publisher clones the records that it still
     /// needs before overwriting them, so the payload must be `Clone`. A record is counted as

@@ -14,7 +14,9 @@ use ringlog::{
 
 use super::{damaged, fail_at, halt_of, halts, simulator_on};
 use crate::support::local_backends::{BACKENDS, Backend};
-use crate::support::{CloseResultExt, TestResult, at, consume, invalid_field, secs};
+use crate::support::{
+    CloseResultExt, TestResult, at, consume, dead_letter_ids, invalid_field, secs,
+};
 
 fn halting_pool() -> GroupConfig<u64> {
     GroupConfig::stage().order(DeliveryOrder::Shared)
@@ -184,6 +186,47 @@ fn seek_to_the_halt_is_refused_while_an_earlier_record_is_unsettled() -> TestRes
         earlier.nack("damaged")?;
         assert_eq!(halts(&pipeline.pool), [damaged(0)]);
         assert_eq!(pipeline.pool.seek(0, StartAt::Offset(1))?, 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn seek_past_a_halt_that_has_moved_down_skips_both_failures() -> TestResult {
+    for backend in BACKENDS {
+        let mut pipeline = Pipeline::new(backend, halting_pool())?;
+        let [earlier, failed, later] = pipeline.take_one_each();
+        failed.nack("damaged")?;
+        later.release()?;
+        assert_eq!(halts(&pipeline.pool), [damaged(1)]);
+
+        earlier.nack("another error")?;
+        assert_eq!(pipeline.pool.seek(0, StartAt::Offset(2))?, 2);
+
+        assert_eq!(halts(&pipeline.pool), []);
+        assert_eq!(pipeline.pool.stats().counters.skipped, 2);
+    }
+    Ok(())
+}
+
+#[test]
+fn redriven_record_waits_for_the_repair_only_if_it_is_above_the_halt() -> TestResult {
+    for backend in BACKENDS {
+        // A redrive needs the payload, which the dead letter of a `stage()` does not keep.
+        let config = GroupConfig::earliest().halt_on_failure();
+        let mut pipeline = Pipeline::new(backend, config.order(DeliveryOrder::Shared))?;
+
+        let [below, failed, above] = pipeline.take_one_each();
+        below.nack(Failure::reject("rejected"))?;
+        above.nack(Failure::reject("rejected"))?;
+        failed.nack("damaged")?;
+        pipeline.simulator.run_until_idle();
+
+        let redrive = pipeline.pool.redrive(dead_letter_ids(&pipeline.pool))?;
+        assert_eq!(redrive.accepted, 2);
+        assert_eq!(consume(&mut pipeline.members[0]), [0]);
+
+        assert!(pipeline.pool.retry_now(at(0, 1))?);
+        assert!(consume(&mut pipeline.members[0]).contains(&2));
     }
     Ok(())
 }
