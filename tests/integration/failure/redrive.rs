@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
 
 use ringlog::config::MemberConfig;
 use ringlog::stats::PartitionStatus;
@@ -13,6 +14,7 @@ use ringlog::{
 };
 use ringlog::{Receipt, RecvError, RetryPolicy, StartAt, Topic, TopicConfig};
 
+use crate::support::local_backends::{BACKENDS, Backend};
 use crate::support::*;
 
 /// Returns the payload and the error of each dead letter.
@@ -764,6 +766,90 @@ fn random_redrives_keep_the_order_the_offsets_and_the_dead_letters() -> TestResu
             run.step()?;
         }
         run.finish()?;
+    }
+    Ok(())
+}
+
+/// The second example of `Group::redrive`.
+fn redrive_all(broker: &Broker, group: &Group<u64>) -> Result<(), Error> {
+    let mut ids = Vec::new();
+    loop {
+        let page = group.dead_letters(ids.last().copied(), 100)?;
+        ids.extend(page.iter().flat_map(DeadLetter::id));
+
+        if page.len() < 100 {
+            break;
+        }
+    }
+
+    for chunk in ids.chunks(100) {
+        let report = group.redrive(chunk.iter().copied())?;
+        for (id, reason) in report.refused {
+            eprintln!("dead letter {id} was not redriven: {reason}");
+        }
+
+        broker.drain(Duration::from_secs(3600))?;
+    }
+    Ok(())
+}
+
+/// The mistake that the example avoids. This gives up after ten pages.
+fn redrive_page_by_page(broker: &Broker, group: &Group<u64>) -> Result<(), Error> {
+    let mut after = None;
+
+    for _ in 0..10 {
+        let page = group.dead_letters(after, 100)?;
+        let report = group.redrive(page.iter().flat_map(DeadLetter::id))?;
+        assert_eq!(report.accepted, page.len());
+        broker.drain(WATCHDOG)?;
+
+        if page.len() < 100 {
+            break;
+        }
+        after = page[99].id();
+    }
+    Ok(())
+}
+
+/// Redrives 300 dead letters, of which the first `still_bad` fail again. Returns the jobs that run.
+fn jobs_run_by(
+    redrive: fn(&Broker, &Group<u64>) -> Result<(), Error>,
+    backend: Backend,
+    still_bad: u64,
+) -> Result<Vec<u64>, Error> {
+    let simulator = backend.simulator();
+    let topic = simulator.broker().create_topic("t", backend.config())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+
+    let broken = group.subscribe("broken", |_| Err(Failure::reject("a bug")))?;
+    topic.publish_batch(&mut Vec::from_iter(0..300))?;
+    broken.unsubscribe(WATCHDOG)?;
+
+    let (sender, calls) = mpsc::channel();
+    group.subscribe("repaired", move |job| {
+        sender.send(*job)?;
+
+        if *job < still_bad {
+            return Err(Failure::reject("a bad job"));
+        }
+        Ok(())
+    })?;
+
+    redrive(simulator.broker(), &group)?;
+    Ok(calls.try_iter().collect())
+}
+
+#[test]
+fn redrive_of_ids_that_were_collected_first_runs_each_job_once() -> TestResult {
+    for backend in BACKENDS {
+        for still_bad in [0, 1, 100, 300] {
+            let jobs = jobs_run_by(redrive_all, backend, still_bad)?;
+            assert_eq!(jobs, Vec::from_iter(0..300));
+        }
+
+        // One bad job runs twice, and a whole page of them runs until the loop gives up.
+        assert_eq!(jobs_run_by(redrive_page_by_page, backend, 1)?.len(), 301);
+        assert_eq!(jobs_run_by(redrive_page_by_page, backend, 100)?.len(), 1000);
     }
     Ok(())
 }
