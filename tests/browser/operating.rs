@@ -9,7 +9,7 @@ use ringlog::admin::Admin;
 use ringlog::codec::Postcard;
 use ringlog::config::BrokerConfig;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Broker, GroupConfig, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, GroupConfig, TopicConfig};
 use ringlog_console::Console;
 use serde_json::json;
 
@@ -154,6 +154,39 @@ async fn an_operator_pauses_dead_letters_a_retry_and_seeks() {
     browser.click("button", "Resume").await;
     browser.confirm("Resumed deliveries").await;
     assert!(!webhooks.is_paused());
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn seek_past_a_halt_counts_the_settled_records_that_it_repeats() {
+    let broker = Broker::new();
+    let jobs = broker
+        .create_topic("jobs", TopicConfig::<u32>::new())
+        .unwrap();
+    let config = GroupConfig::stage().order(DeliveryOrder::Shared);
+    let mut consumer = jobs.group("pool", config).unwrap().consumer("m").unwrap();
+    jobs.publish_batch(&mut (0..10).collect()).unwrap();
+
+    let first = consumer.recv(1).unwrap().detach();
+    consumer.recv(9).unwrap().ack().unwrap();
+    first.nack("a bad job").unwrap();
+
+    let site = Site::new(&broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser
+        .go_to(&site.route("group?topic=jobs&group=pool"))
+        .await;
+
+    browser.click("button", "Seek").await;
+    browser.wait_for(".effect", "repeats about 9 records").await;
+    browser.press(&Key::Down).await;
+    browser.wait_for(".effect", "skips about 1 record").await;
+    browser.press(&Key::Down).await;
+    browser.click("[name=offset]", "").await;
+    browser.press("1").await;
+    browser
+        .wait_for(".effect", "repeats up to 9 settled records")
+        .await;
     browser.assert_no_errors().await;
 }
 

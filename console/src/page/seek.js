@@ -150,7 +150,7 @@ class SeekForm {
     }
   }
 
-  #offsetEffect({ start, committed, end }) {
+  #offsetEffect({ start, committed, end, unacked }) {
     if (this.#values.partition === "") {
       return "An offset belongs to one partition.";
     }
@@ -162,8 +162,15 @@ class SeekForm {
       return `${current} Choose an offset from ${start} to ${end}.`;
     }
     if (offset > committed) {
-      const skipped = format.count(offset - committed, "record");
-      return `${current} This skips up to ${skipped} that it has not processed.`;
+      const skipped = format.count(Math.min(offset - committed, unacked), "record");
+      const skips = `${current} This skips up to ${skipped} that it has not processed.`;
+
+      // A group can settle records out of order, so some may lie above the new offset.
+      const settled = Math.min(end - committed - unacked, end - offset);
+      if (settled <= 0) {
+        return skips;
+      }
+      return `${skips} It repeats up to ${format.count(settled, "settled record")}.`;
     }
     const repeated = format.count(committed - offset, "record");
     return `${current} This repeats ${repeated} before that, and any settled ones after it.`;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use ringlog::admin::GroupDescription;
+use ringlog::{DeliveryOrder, GroupConfig};
 use serde_json::json;
 
 use super::support::*;
@@ -164,4 +165,61 @@ fn redrive_of_all_delivers_each_once_even_if_it_fails_again() {
 
     program.broker.drain(Duration::from_secs(60)).unwrap();
     assert_eq!(calls.load(Ordering::Relaxed), LEN);
+}
+
+/// Has a durable pool that has halted at 20 of 100 records. Only 20 and 23 are unsettled.
+fn halted_pool() -> Program {
+    let program = Program::durable();
+    let topic = program.topic("t", config().durable());
+    let config = GroupConfig::stage().order(DeliveryOrder::Shared);
+    let mut consumer = topic.group("g", config).unwrap().consumer("m").unwrap();
+
+    publish(&topic, 0..100);
+    topic.flush().unwrap();
+
+    let receipts = Vec::from_iter((0..100).map(|_| consumer.recv(1).unwrap().detach()));
+    for (offset, receipt) in receipts.into_iter().enumerate().rev() {
+        match offset {
+            20 => receipt.nack("a bad record").unwrap(),
+            23 => receipt.release().unwrap(),
+            _ => receipt.ack().unwrap(),
+        }
+    }
+    program
+}
+
+#[test]
+fn seek_counts_the_settled_records_above_its_target_as_repeated() {
+    halted_pool().running_and_stopped(|pool| {
+        let plan = |to| pool.command("seek t g --to").arg(to).exits(DECLINED);
+
+        pool.command("retries t g").succeeds().prints("0@20");
+        plan("21")
+            .notes("skips about 1 unsettled record.")
+            .notes("receives about 78 settled records again");
+        plan("20").notes("receives about 78 settled records again");
+        plan("earliest").notes("receives about 98 settled records again");
+
+        // The counts do not say on which side of these targets the other unsettled record is.
+        plan("22").notes("receives up to 78 settled records again");
+        plan("90").notes("receives up to 10 settled records again");
+
+        assert!(!plan("latest").stderr.contains("again"));
+    });
+}
+
+#[test]
+fn seek_forward_repeats_nothing_if_no_later_record_is_settled() {
+    let program = Program::durable();
+    let topic = program.topic("t", config().durable());
+    topic.group("g", GroupConfig::earliest()).unwrap();
+    publish(&topic, 0..100);
+    topic.flush().unwrap();
+
+    program.running_and_stopped(|program| {
+        let plan = program.command("seek t g --to 21").exits(DECLINED);
+
+        plan.notes("skips about 21 unsettled records");
+        assert!(!plan.stderr.contains("again"), "{plan:?}");
+    });
 }

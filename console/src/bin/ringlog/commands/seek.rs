@@ -141,7 +141,7 @@ fn plan(
 
     let mut lines = vec![format!("This moves group {name} in {scope}.")];
     let mut skipped = 0;
-    let mut repeated = 0;
+    let mut repeated = Repeated::default();
 
     for partition in partitions {
         let index = partition.partition;
@@ -150,7 +150,7 @@ fn plan(
         let old = partition.committed;
 
         skipped += new.saturating_sub(old).min(partition.unacked);
-        repeated += old.saturating_sub(new);
+        repeated.add(partition, new);
 
         if partitions.len() <= MAX_LISTED {
             lines.push(format!("  Partition {index}: from offset {old} to {new}"));
@@ -161,11 +161,40 @@ fn plan(
         let records = count(skipped, "unsettled record");
         lines.push(format!("The group skips about {records}."));
     }
-    if repeated > 0 {
-        let records = count(repeated, "settled record");
-        lines.push(format!("The group receives about {records} again."));
+    if repeated.most > 0 {
+        let is_known = repeated.least == repeated.most;
+        let qualifier = if is_known { "about" } else { "up to" };
+        let records = count(repeated.most, "settled record");
+        lines.push(format!("The group receives {qualifier} {records} again."));
     }
     Ok(lines)
+}
+
+/// The bounds of the number of settled records that a seek delivers again.
+#[derive(Default)]
+struct Repeated {
+    least: u64,
+    most: u64,
+}
+
+impl Repeated {
+    /// Adds the settled records of a partition from the offset `target` on.
+    fn add(&mut self, partition: &PartitionDescription, target: u64) {
+        let below_committed = partition.committed.saturating_sub(target);
+
+        // A group can settle records out of order. The description implies how many of those lie
+        // above the committed offset, but not where they are.
+        let lag = partition.end.saturating_sub(partition.committed);
+        let above_committed = lag.saturating_sub(partition.unacked);
+
+        // The record at the committed offset is unsettled. Any other that the seek passes may be
+        // one of the settled ones.
+        let passed = target.saturating_sub(partition.committed + 1);
+        let remaining = partition.end.saturating_sub(target);
+
+        self.least += below_committed + above_committed.saturating_sub(passed);
+        self.most += below_committed + above_committed.min(remaining);
+    }
 }
 
 /// Returns the offset that a destination other than a time has in a partition.
