@@ -11,7 +11,7 @@ use ringlog::stats::Halt;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
     Broker, Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Receipt, Record,
-    RecvError, RetryPolicy, Topic, TopicConfig,
+    RecvError, RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use crate::support::fixtures::with_watchdog;
@@ -506,4 +506,61 @@ fn collector_fills_each_chunk_while_the_writers_are_busy() {
         }
         Ok(())
     });
+}
+
+/// Halts a durable pool at 20 of 100 records, of which 23 is also unsettled, and restarts it.
+/// Returns the records that it receives after `repair`, which runs before it has a member.
+fn calls_after_a_repair_at_startup(
+    repair: fn(&Group<u64>) -> TestResult,
+) -> Result<Vec<u64>, Error> {
+    let open = |disk: &SimulatedDisk| {
+        let simulator = Simulator::open(1, disk.storage(), BrokerConfig::new())?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", Backend::Disk.config())?;
+        let pool = topic.group("pool", GroupConfig::stage().order(DeliveryOrder::Shared))?;
+        Ok::<_, Error>((simulator, topic, pool))
+    };
+
+    let disk = SimulatedDisk::new(1);
+    let (simulator, topic, pool) = open(&disk)?;
+    topic.publish_batch(&mut Vec::from_iter(0..100))?;
+    simulator.run_until_idle();
+
+    let mut consumer = pool.consumer("m")?;
+    let batch = consumer.try_recv(100)?;
+    for offset in (0..100).filter(|offset| ![20, 23].contains(offset)) {
+        batch.settle(offset, Ok(()))?;
+    }
+    batch.settle(20, Err("a bad record".into()))?;
+    batch.release()?;
+    drop(consumer);
+    assert_eq!(simulator.broker().close().report().halts().count(), 1);
+
+    let (simulator, topic, pool) = open(&disk.restart())?;
+    repair(&pool).unwrap();
+
+    let (sender, calls) = mpsc::channel();
+    pool.subscribe("m", move |record| Ok(sender.send(*record)?))?;
+    topic.finish();
+    simulator.broker().wait_until_done(&topic)?;
+    simulator.broker().close()?;
+    Ok(calls.try_iter().collect())
+}
+
+#[test]
+fn dead_letter_now_at_startup_repeats_no_settled_record_of_a_pool() -> TestResult {
+    let calls = calls_after_a_repair_at_startup(|pool| {
+        assert!(pool.dead_letter_now(at(0, 20))?);
+        assert!(!pool.dead_letter_now(at(0, 20))?);
+        Ok(())
+    })?;
+    assert_eq!(calls, [23]);
+
+    let calls = calls_after_a_repair_at_startup(|pool| {
+        pool.seek(0, StartAt::Offset(21))?;
+        Ok(())
+    })?;
+    assert_eq!(calls, Vec::from_iter(21..100));
+    Ok(())
 }
