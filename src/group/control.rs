@@ -224,7 +224,7 @@ fn require_reached_halt(window: &Window, target: u64) -> Result<(), Error> {
     let reason = format!(
         "the group has halted at offset {halted}, but the earlier record at offset {oldest} is not \
          settled yet, and the seek would skip it. Continue with `retry_now` or `dead_letter_now`, \
-         or seek to offset {oldest} first"
+         or seek to offset {oldest} first, which repeats the later records that have succeeded"
     );
     Err(Error::invalid("seek", reason))
 }

@@ -564,3 +564,25 @@ fn dead_letter_now_at_startup_repeats_no_settled_record_of_a_pool() -> TestResul
     assert_eq!(calls, Vec::from_iter(21..100));
     Ok(())
 }
+
+#[test]
+fn refused_seek_warns_that_a_seek_to_the_oldest_record_repeats_settled_ones() -> TestResult {
+    let simulator = Simulator::new(1);
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new())?;
+    let pool = topic.group("pool", GroupConfig::stage().order(DeliveryOrder::Shared))?;
+    let mut consumer = pool.consumer("m")?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+
+    let _running = consumer.try_recv(1)?.detach();
+    let failing = consumer.try_recv(1)?.detach();
+    consumer.try_recv(1)?.ack()?;
+    failing.nack("a bad record")?;
+
+    let message = pool.seek(0, StartAt::Offset(2)).unwrap_err().to_string();
+    pool.seek(0, StartAt::Offset(0))?;
+    assert_eq!(consume(&mut consumer), [0, 1, 2]);
+    assert!(message.contains("repeats the later records"), "{message}");
+    Ok(())
+}
