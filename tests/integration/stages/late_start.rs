@@ -2,7 +2,7 @@
 
 use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::{SimulatedDisk, Simulator};
-use ringlog::{Error, GroupConfig, StartAt, Topic, TopicConfig};
+use ringlog::{Consumer, Error, GroupConfig, StartAt, Topic, TopicConfig};
 
 use crate::support::local_backends::{BACKENDS, Backend};
 use crate::support::{CAPACITIES, TestResult, consume, invalid_field, secs};
@@ -110,15 +110,8 @@ fn late_stage_of_a_durable_topic_reads_the_overwritten_records_from_disk() -> Te
 
 #[test]
 fn after_retention_only_a_stored_stage_resumes() -> TestResult {
-    let open = |disk: &SimulatedDisk| {
-        let simulator = Simulator::open(1, disk.storage(), BrokerConfig::new())?;
-        let config = Backend::Disk.config().retention(RetentionPolicy::Unacked);
-        let topic = simulator.broker().create_topic("t", config)?;
-        Ok::<_, Error>((simulator, topic))
-    };
-
     let disk = SimulatedDisk::new(1);
-    let (simulator, topic) = open(&disk)?;
+    let (simulator, topic) = open_with_retention(&disk)?;
     let mut engine = topic.group("engine", GroupConfig::stage())?.consumer("m")?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
     simulator.run_until_idle();
@@ -135,7 +128,7 @@ fn after_retention_only_a_stored_stage_resumes() -> TestResult {
     simulator.broker().close()?;
 
     // If the refused group had been stored, it would now resume.
-    let (_simulator, topic) = open(&disk.restart())?;
+    let (_simulator, topic) = open_with_retention(&disk.restart())?;
     assert_eq!(
         invalid_field(topic.group("late", GroupConfig::stage())),
         "start"
@@ -143,5 +136,69 @@ fn after_retention_only_a_stored_stage_resumes() -> TestResult {
 
     let engine = topic.group("engine", GroupConfig::stage())?;
     assert_eq!(consume(&mut engine.consumer("m")?), [3]);
+    Ok(())
+}
+
+/// Opens a durable topic that removes the records that no group needs.
+fn open_with_retention(disk: &SimulatedDisk) -> Result<(Simulator, Topic<u64>), Error> {
+    let simulator = Simulator::open(1, disk.storage(), BrokerConfig::new())?;
+    let config = Backend::Disk.config().retention(RetentionPolicy::Unacked);
+    let topic = simulator.broker().create_topic("t", config)?;
+    Ok((simulator, topic))
+}
+
+/// Lets a stage read 100 of 400 records and a stored group read all, and restarts the broker.
+fn restart_with_unread_records(
+    join: fn(&Topic<u64>) -> Result<Consumer<u64>, Error>,
+) -> Result<(Simulator, Topic<u64>), Error> {
+    let disk = SimulatedDisk::new(1);
+    let (simulator, topic) = open_with_retention(&disk)?;
+    let mut stage = join(&topic)?;
+    let journal = topic.group("journal", GroupConfig::stage())?;
+    journal.subscribe("m", |_| Ok(()))?;
+
+    topic.publish_batch(&mut Vec::from_iter(0..100))?;
+    simulator.run_until_idle();
+    assert_eq!(consume(&mut stage).len(), 100);
+
+    topic.publish_batch(&mut Vec::from_iter(100..400))?;
+    drop(stage);
+    simulator.advance(secs(60));
+    simulator.broker().close()?;
+
+    open_with_retention(&disk.restart())
+}
+
+#[test]
+fn refusal_of_a_stage_that_a_durable_topic_does_not_store_advises_a_named_group() -> TestResult {
+    let (_simulator, topic) = restart_with_unread_records(|t| t.consumer(GroupConfig::stage()))?;
+
+    let unnamed = topic.consumer(GroupConfig::stage()).unwrap_err();
+    let ephemeral = topic.group("engine", GroupConfig::stage().ephemeral());
+    for error in [unnamed, ephemeral.unwrap_err()] {
+        assert!(error.to_string().contains("`Topic::group`"), "{error}");
+    }
+
+    // A named group is stored, so it needs only a start.
+    let named = topic.group("engine", GroupConfig::stage()).unwrap_err();
+    assert!(!named.to_string().contains("`Topic::group`"), "{named}");
+
+    // A start alone would hide that retention has removed the unread records.
+    let mut with_start = topic.consumer(GroupConfig::stage().start(StartAt::Earliest))?;
+    assert!(consume(&mut with_start).is_empty());
+    Ok(())
+}
+
+#[test]
+fn named_stage_with_a_start_receives_its_unread_records_after_a_restart() -> TestResult {
+    let join = |topic: &Topic<u64>| {
+        let config = GroupConfig::stage().start(StartAt::Earliest);
+        topic.group("engine", config)?.consumer("m")
+    };
+    let (simulator, topic) = restart_with_unread_records(join)?;
+
+    let mut stage = join(&topic)?;
+    simulator.run_until_idle();
+    assert_eq!(consume(&mut stage), Vec::from_iter(100..400));
     Ok(())
 }
