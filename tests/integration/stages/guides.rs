@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use futures::executor::block_on;
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::stats::Halt;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Record, RetryPolicy,
-    Topic, TopicConfig,
+    Broker, Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Receipt, Record,
+    RecvError, RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use crate::support::fixtures::with_watchdog;
@@ -448,5 +449,194 @@ fn long_close_timeout_finishes_a_backlog_with_adjacent_bad_jobs() -> TestResult 
     let simulator = backlog_with_adjacent_bad_jobs()?;
     let report = simulator.broker().close_timeout(secs(3600))?;
     assert_eq!(report.groups[0].counters.acked, 98);
+    Ok(())
+}
+
+const CHUNK_SIZE: usize = 100;
+
+/// Longer than in the recipe for several writers, so that no chunk is cut short.
+const MAX_WAIT: Duration = WATCHDOG;
+
+/// The rows of one write, and the receipts that settle them.
+#[derive(Default)]
+struct Chunk {
+    rows: Vec<u64>,
+    receipts: Vec<Receipt>,
+}
+
+/// Waits for a row, and then collects more until the chunk is full or `MAX_WAIT` has passed.
+fn collect(consumer: &mut Consumer<u64>) -> Result<Chunk, RecvError> {
+    let mut chunk = Chunk::default();
+    let mut batch = consumer.recv(CHUNK_SIZE)?;
+    let start = Instant::now();
+
+    loop {
+        chunk.rows.extend(batch.iter().map(|row| *row));
+        chunk.receipts.push(batch.detach());
+
+        let missing = CHUNK_SIZE - chunk.rows.len();
+        if missing == 0 {
+            return Ok(chunk);
+        }
+
+        batch = match consumer.recv_timeout(missing, MAX_WAIT.saturating_sub(start.elapsed())) {
+            Ok(batch) => batch,
+            Err(RecvError::TimedOut | RecvError::Closed) => return Ok(chunk),
+            Err(error) => return Err(error),
+        };
+    }
+}
+
+/// Returns a topic, and the group of the recipe for three writers.
+fn rows_for_three_writers(
+    broker: &Broker,
+    backend: Backend,
+) -> Result<(Topic<u64>, Group<u64>), Error> {
+    let topic = broker.create_topic("t", backend.config())?;
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Shared)
+        .max_in_flight(4 * CHUNK_SIZE)
+        .retry(RetryPolicy::immediate(1).unlimited_attempts());
+    let group = topic.group("database", config)?;
+    Ok((topic, group))
+}
+
+#[test]
+fn lag_reaches_the_batch_size_early_while_another_member_writes() -> TestResult {
+    let simulator = Simulator::new(1);
+    let (topic, group) = rows_for_three_writers(simulator.broker(), Backend::Memory)?;
+    let mut busy = group.consumer("busy")?;
+    let mut pausing = group.consumer("pausing")?;
+
+    topic.publish_batch(&mut Vec::from_iter(0..100))?;
+    let _being_written = busy.try_recv(CHUNK_SIZE)?;
+    topic.publish(100)?;
+
+    assert!(group.lag()? >= CHUNK_SIZE as u64);
+    assert_eq!(pausing.try_recv(CHUNK_SIZE)?.len(), 1);
+    Ok(())
+}
+
+#[test]
+fn collector_fills_each_chunk_while_the_writers_are_busy() {
+    with_watchdog(WATCHDOG, || {
+        for backend in BACKENDS {
+            let broker = broker_with_threads(backend)?;
+            let (topic, group) = rows_for_three_writers(&broker, backend)?;
+            let mut consumer = group.consumer("collector")?;
+
+            // Rows arrive ten at a time, and only after the collector has taken the previous ones.
+            let feed = thread::spawn(move || {
+                for end in (10..=400).step_by(10) {
+                    topic
+                        .publish_batch(&mut Vec::from_iter(end - 10..end))
+                        .unwrap();
+                    wait_until(|| group.stats().partitions[0].in_flight == end);
+                }
+                topic.finish();
+            });
+
+            let mut chunks = Vec::new();
+            for start in [0, 100, 200, 300] {
+                let chunk = collect(&mut consumer)?;
+                assert_eq!(chunk.rows, Vec::from_iter(start..start + 100));
+                chunks.push(chunk);
+            }
+            feed.join().unwrap();
+
+            // One write fails after the topic has ended. Only its rows are collected again.
+            for receipt in chunks.remove(1).receipts {
+                receipt.nack("the database is down")?;
+            }
+            let retried = collect(&mut consumer)?;
+            assert_eq!(retried.rows, Vec::from_iter(100..200));
+            chunks.push(retried);
+
+            for receipt in chunks.into_iter().flat_map(|chunk| chunk.receipts) {
+                receipt.ack()?;
+            }
+            assert_eq!(collect(&mut consumer).err(), Some(RecvError::Closed));
+            broker.close()?;
+        }
+        Ok(())
+    });
+}
+
+/// Halts a durable pool at 20 of 100 records, of which 23 is also unsettled, and restarts it.
+/// Returns the records that it receives after `repair`, which runs before it has a member.
+fn calls_after_a_repair_at_startup(
+    repair: fn(&Group<u64>) -> TestResult,
+) -> Result<Vec<u64>, Error> {
+    let open = |disk: &SimulatedDisk| {
+        let simulator = Simulator::open(1, disk.storage(), BrokerConfig::new())?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", Backend::Disk.config())?;
+        let pool = topic.group("pool", GroupConfig::stage().order(DeliveryOrder::Shared))?;
+        Ok::<_, Error>((simulator, topic, pool))
+    };
+
+    let disk = SimulatedDisk::new(1);
+    let (simulator, topic, pool) = open(&disk)?;
+    topic.publish_batch(&mut Vec::from_iter(0..100))?;
+    simulator.run_until_idle();
+
+    let mut consumer = pool.consumer("m")?;
+    let batch = consumer.try_recv(100)?;
+    for offset in (0..100).filter(|offset| ![20, 23].contains(offset)) {
+        batch.settle(offset, Ok(()))?;
+    }
+    batch.settle(20, Err("a bad record".into()))?;
+    batch.release()?;
+    drop(consumer);
+    assert_eq!(simulator.broker().close().report().halts().count(), 1);
+
+    let (simulator, topic, pool) = open(&disk.restart())?;
+    repair(&pool).unwrap();
+
+    let (sender, calls) = mpsc::channel();
+    pool.subscribe("m", move |record| Ok(sender.send(*record)?))?;
+    topic.finish();
+    simulator.broker().wait_until_done(&topic)?;
+    simulator.broker().close()?;
+    Ok(calls.try_iter().collect())
+}
+
+#[test]
+fn dead_letter_now_at_startup_repeats_no_settled_record_of_a_pool() -> TestResult {
+    let calls = calls_after_a_repair_at_startup(|pool| {
+        assert!(pool.dead_letter_now(at(0, 20))?);
+        assert!(!pool.dead_letter_now(at(0, 20))?);
+        Ok(())
+    })?;
+    assert_eq!(calls, [23]);
+
+    let calls = calls_after_a_repair_at_startup(|pool| {
+        pool.seek(0, StartAt::Offset(21))?;
+        Ok(())
+    })?;
+    assert_eq!(calls, Vec::from_iter(21..100));
+    Ok(())
+}
+
+#[test]
+fn refused_seek_warns_that_a_seek_to_the_oldest_record_repeats_settled_ones() -> TestResult {
+    let simulator = Simulator::new(1);
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new())?;
+    let pool = topic.group("pool", GroupConfig::stage().order(DeliveryOrder::Shared))?;
+    let mut consumer = pool.consumer("m")?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+
+    let _running = consumer.try_recv(1)?.detach();
+    let failing = consumer.try_recv(1)?.detach();
+    consumer.try_recv(1)?.ack()?;
+    failing.nack("a bad record")?;
+
+    let message = pool.seek(0, StartAt::Offset(2)).unwrap_err().to_string();
+    pool.seek(0, StartAt::Offset(0))?;
+    assert_eq!(consume(&mut consumer), [0, 1, 2]);
+    assert!(message.contains("repeats the later records"), "{message}");
     Ok(())
 }
