@@ -152,7 +152,7 @@ const ASYNC_FEATURE: &[Scenario] = &[
     Scenario::new("run(1), 64 available", 185.0, |broker| {
         asynchronous::run(broker, 64)
     }),
-    Scenario::new("stream", 625.0, asynchronous::stream),
+    Scenario::new("stream", 623.0, asynchronous::stream),
     Scenario::new(
         "backlog, run(1), empty",
         164.0,
@@ -163,7 +163,7 @@ const ASYNC_FEATURE: &[Scenario] = &[
         177.0,
         asynchronous::run_prices_on_backlog,
     ),
-    Scenario::new("backlog, stream", 527.0, asynchronous::stream_on_backlog),
+    Scenario::new("backlog, stream", 525.0, asynchronous::stream_on_backlog),
     Scenario::growth(
         "growth, publishers, 64 slots freed",
         11.94,
