@@ -199,9 +199,11 @@ pub(crate) async fn stream(consumer: Consumer<Payload>) -> Verifier {
     verifier
 }
 
-pub(crate) async fn run(consumer: Consumer<Payload>, concurrency: usize) -> Verifier {
+/// `run(1)` with a handler that never waits. Calls that never wait cannot overlap, so a higher
+/// concurrency needs [`BusyCalls`].
+pub(crate) async fn run(consumer: Consumer<Payload>) -> Verifier {
     let mut verifier = Verifier::new(1);
-    let handler = consumer.run(concurrency, |record| {
+    let handler = consumer.run(1, |record| {
         verifier.check(&record);
         ready(Ok(()))
     });
@@ -293,20 +295,6 @@ pub(crate) async fn recv(mut receiver: mpsc::Receiver<Payload>) -> Verifier {
     while let Some(value) = receiver.recv().await {
         verifier.check(&value);
     }
-    verifier
-}
-
-pub(crate) async fn for_each_concurrent(
-    mut receiver: mpsc::Receiver<Payload>,
-    concurrency: usize,
-) -> Verifier {
-    let mut verifier = Verifier::new(1);
-    futures_util::stream::poll_fn(|cx| receiver.poll_recv(cx))
-        .for_each_concurrent(concurrency, |value| {
-            verifier.check(&value);
-            ready(())
-        })
-        .await;
     verifier
 }
 

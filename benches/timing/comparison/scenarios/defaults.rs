@@ -15,7 +15,7 @@ use crate::runner::queues::ringlog::Options;
 use crate::scenario::Metric::{Cpu, Mean, Percentile, Time};
 use crate::scenario::{Comparison, Queue, Scenario, compare, scenario};
 use crate::subscriptions;
-use crate::tasks::{self, Scheduler};
+use crate::tasks::{self, BusyCalls, Scheduler};
 
 pub(super) fn all() -> Vec<Scenario> {
     let mut all = vec![one_handler(), one_handler_with_vec(), round_trip()];
@@ -255,7 +255,7 @@ fn run(scheduler: Scheduler) -> Scenario {
         format!("Async run(1), {scheduler}"),
         BY_RECORD,
         against(mpsc_recv(scheduler), move |setup| {
-            tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, 1))
+            tasks::ringlog(setup, scheduler, tasks::run)
         }),
         [compare(Time, TOKIO)],
     )
@@ -269,15 +269,14 @@ fn run_in_8_groups(scheduler: Scheduler) -> Scenario {
             ..EIGHT_GROUPS
         },
         against(broadcast(scheduler), move |setup| {
-            tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, 1))
+            tasks::ringlog(setup, scheduler, tasks::run)
         }),
         [compare(Time, TOKIO)],
     )
 }
 
 fn run_in_shared_order(scheduler: Scheduler) -> Scenario {
-    const CALLS: usize = 16;
-
+    let calls = |setup: &Setup| BusyCalls::new(16, setup.records);
     let peers = both_budgets(
         [
             "tokio mpsc, concurrent",
@@ -285,7 +284,7 @@ fn run_in_shared_order(scheduler: Scheduler) -> Scenario {
         ],
         move |setup, budget| {
             tasks::mpsc(setup, scheduler, budget, |receiver| {
-                tasks::for_each_concurrent(receiver, CALLS)
+                calls(setup).for_each_concurrent(receiver)
             })
         },
     );
@@ -298,7 +297,7 @@ fn run_in_shared_order(scheduler: Scheduler) -> Scenario {
             ..UNPINNED
         },
         against(peers, move |setup| {
-            tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, CALLS))
+            tasks::ringlog(setup, scheduler, |consumer| calls(setup).run(consumer))
         }),
         [compare(Time, TOKIO)],
     )
