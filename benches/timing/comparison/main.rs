@@ -8,6 +8,7 @@
 //! of a scenario, in alternating order, and ratios are taken within a round.
 
 mod durable;
+mod fan_out;
 #[cfg(feature = "jetstream")]
 mod jetstream;
 mod latest_values;

@@ -39,7 +39,12 @@ pub(super) fn all() -> Vec<Scenario> {
         all.extend([recv_async(scheduler), recv_async_in_8_groups(scheduler)]);
     }
 
-    all.extend([wake_up(), cpu_time(), many_subscriptions()]);
+    all.extend([
+        streams_on_two_workers(),
+        wake_up(),
+        cpu_time(),
+        many_subscriptions(),
+    ]);
     all
 }
 
@@ -311,6 +316,31 @@ fn stream(scheduler: Scheduler) -> Scenario {
             tasks::ringlog(setup, scheduler, tasks::stream)
         }),
         [compare(Time, TOKIO)],
+    )
+}
+
+/// The groups of a topic must not share anything that they write for each record, because a second
+/// worker would then slow them down.
+fn streams_on_two_workers() -> Scenario {
+    const ONE_THREAD: &str = "the same on one thread";
+
+    let streams = |name, scheduler| {
+        Queue::new(name, move |setup| {
+            tasks::ringlog(setup, scheduler, tasks::stream)
+        })
+    };
+
+    scenario(
+        "Async streams in 8 groups, two workers",
+        EIGHT_GROUPS,
+        [
+            streams("ringlog", Scheduler::MultiThread),
+            streams(ONE_THREAD, Scheduler::CurrentThread),
+        ],
+        [Comparison {
+            limit: Some(1.0),
+            ..compare(Time, &[ONE_THREAD])
+        }],
     )
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::common::{CROSSBEAM, TOKIO, TOPIC, UNPINNED, against, both_budgets, crossbeam, ringlog};
+use crate::fan_out::{self, Limit};
 use crate::runner::harness::{Receivers, Setup, Traffic};
 use crate::scenario::Metric::{Cpu, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
@@ -14,7 +15,9 @@ pub(super) fn all() -> Vec<Scenario> {
     vec![
         publisher_tasks("1,000 publisher tasks, a receiver with work", 1_000),
         publisher_tasks("5,000 publisher tasks, a receiver with work", 5_000),
-        blocked_tasks(),
+        blocked_tasks("1,000 blocked tasks, one slot freed at a time", 1_000),
+        blocked_tasks("5,000 blocked tasks, one slot freed at a time", 5_000),
+        streams_that_keep_up(),
         sleeping_workers(),
         idle_members(),
         busy_calls(),
@@ -54,16 +57,16 @@ fn publisher_tasks(name: &str, senders: usize) -> Scenario {
     )
 }
 
-fn blocked_tasks() -> Scenario {
+fn blocked_tasks(name: &str, senders: usize) -> Scenario {
     let peers = both_budgets(["tokio mpsc", "tokio mpsc, no budget"], |setup, budget| {
         waiters::mpsc(setup, budget).blocked_senders(setup)
     });
 
     // With a single slot, the receiver cannot free a second one before a task has filled the first.
     scenario(
-        "5,000 blocked tasks, one slot freed at a time",
+        name,
         Setup {
-            senders: 5_000,
+            senders,
             capacity: 1,
             records: 500,
             ..UNPINNED
@@ -72,6 +75,36 @@ fn blocked_tasks() -> Scenario {
             waiters::ringlog(setup).blocked_senders(setup)
         }),
         [compare(Time, TOKIO)],
+    )
+}
+
+fn streams_that_keep_up() -> Scenario {
+    const DROP_OLDEST: &str = "ringlog, DropOldest(256)";
+    const OVERWRITE_OLDEST: &str = "ringlog, overwrite_oldest";
+
+    let ours = |name, limit| Queue::new(name, move |setup| fan_out::ringlog(setup, limit));
+    let mut queues = vec![
+        ours(DROP_OLDEST, Limit::DropOldest),
+        ours(OVERWRITE_OLDEST, Limit::OverwriteOldest),
+    ];
+    queues.extend(both_budgets(
+        ["tokio broadcast", "tokio broadcast, no budget"],
+        fan_out::broadcast,
+    ));
+
+    scenario(
+        "1,000 streams that keep up",
+        Setup {
+            receivers: Receivers::FanOut(1_000),
+            capacity: 256,
+            records: 1_000,
+            ..UNPINNED
+        },
+        queues,
+        [
+            compare(Time, TOKIO).of(DROP_OLDEST),
+            compare(Time, TOKIO).of(OVERWRITE_OLDEST),
+        ],
     )
 }
 
