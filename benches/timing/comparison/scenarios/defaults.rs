@@ -15,7 +15,7 @@ use crate::runner::queues::ringlog::Options;
 use crate::scenario::Metric::{Cpu, Mean, Percentile, Time};
 use crate::scenario::{Comparison, Queue, Scenario, compare, scenario};
 use crate::subscriptions;
-use crate::tasks::{self, Scheduler};
+use crate::tasks::{self, BusyCalls, Scheduler};
 
 pub(super) fn all() -> Vec<Scenario> {
     let mut all = vec![one_handler(), one_handler_with_vec(), round_trip()];
@@ -39,7 +39,12 @@ pub(super) fn all() -> Vec<Scenario> {
         all.extend([recv_async(scheduler), recv_async_in_8_groups(scheduler)]);
     }
 
-    all.extend([wake_up(), cpu_time(), many_subscriptions()]);
+    all.extend([
+        streams_on_two_workers(),
+        wake_up(),
+        cpu_time(),
+        many_subscriptions(),
+    ]);
     all
 }
 
@@ -255,7 +260,7 @@ fn run(scheduler: Scheduler) -> Scenario {
         format!("Async run(1), {scheduler}"),
         BY_RECORD,
         against(mpsc_recv(scheduler), move |setup| {
-            tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, 1))
+            tasks::ringlog(setup, scheduler, tasks::run)
         }),
         [compare(Time, TOKIO)],
     )
@@ -269,15 +274,14 @@ fn run_in_8_groups(scheduler: Scheduler) -> Scenario {
             ..EIGHT_GROUPS
         },
         against(broadcast(scheduler), move |setup| {
-            tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, 1))
+            tasks::ringlog(setup, scheduler, tasks::run)
         }),
         [compare(Time, TOKIO)],
     )
 }
 
 fn run_in_shared_order(scheduler: Scheduler) -> Scenario {
-    const CALLS: usize = 16;
-
+    let calls = |setup: &Setup| BusyCalls::new(16, setup.records);
     let peers = both_budgets(
         [
             "tokio mpsc, concurrent",
@@ -285,7 +289,7 @@ fn run_in_shared_order(scheduler: Scheduler) -> Scenario {
         ],
         move |setup, budget| {
             tasks::mpsc(setup, scheduler, budget, |receiver| {
-                tasks::for_each_concurrent(receiver, CALLS)
+                calls(setup).for_each_concurrent(receiver)
             })
         },
     );
@@ -298,7 +302,7 @@ fn run_in_shared_order(scheduler: Scheduler) -> Scenario {
             ..UNPINNED
         },
         against(peers, move |setup| {
-            tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, CALLS))
+            tasks::ringlog(setup, scheduler, |consumer| calls(setup).run(consumer))
         }),
         [compare(Time, TOKIO)],
     )
@@ -312,6 +316,31 @@ fn stream(scheduler: Scheduler) -> Scenario {
             tasks::ringlog(setup, scheduler, tasks::stream)
         }),
         [compare(Time, TOKIO)],
+    )
+}
+
+/// The groups of a topic must not share anything that they write for each record, because a second
+/// worker would then slow them down.
+fn streams_on_two_workers() -> Scenario {
+    const ONE_THREAD: &str = "the same on one thread";
+
+    let streams = |name, scheduler| {
+        Queue::new(name, move |setup| {
+            tasks::ringlog(setup, scheduler, tasks::stream)
+        })
+    };
+
+    scenario(
+        "Async streams in 8 groups, two workers",
+        EIGHT_GROUPS,
+        [
+            streams("ringlog", Scheduler::MultiThread),
+            streams(ONE_THREAD, Scheduler::CurrentThread),
+        ],
+        [Comparison {
+            limit: Some(1.0),
+            ..compare(Time, &[ONE_THREAD])
+        }],
     )
 }
 
