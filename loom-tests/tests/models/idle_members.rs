@@ -81,6 +81,24 @@ fn new_waiter_against_publish_and_cancellation() {
     });
 }
 
+/// A member receives a record and begins to wait before the publisher has looked for waiters. That
+/// publisher disarms the shared entry, so it must also see the member's own entry.
+#[test]
+fn new_waiter_against_the_publish_of_its_previous_record() {
+    check(2, [true], || {
+        let (fixture, _group, [mut first, _second]) = work_queue();
+        let mut member = AsyncTask::new(async {
+            receive(&mut first).await;
+            receive(&mut first).await;
+        });
+
+        race(|| member.run(), || fixture.publish(0));
+
+        fixture.publish(1);
+        member.run()
+    });
+}
+
 /// The watchdog goes to sleep while a publish wakes a suspended member. The outcome is whether it
 /// has noticed that by itself.
 #[test]
