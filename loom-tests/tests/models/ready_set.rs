@@ -2,14 +2,15 @@
 //!
 //! Under loom, any consumer of two partitions has a ready set.
 
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 
 use loom::sync::atomic::AtomicBool;
 use loom::sync::atomic::Ordering::{Acquire, Release};
-use ringlog::Consumer;
+use ringlog::{Consumer, Failure, GroupConfig};
 
-use crate::fixture::{Fixture, Payload, capacity, consume_all};
+use crate::fixture::{Fixture, Payload, capacity, consume, consume_all};
 use crate::harness::{check, race};
 
 #[derive(Default)]
@@ -99,5 +100,46 @@ fn new_waker_against_a_release_in_an_idle_partition() {
         assert_eq!(consume_all(&mut consumer), [0]);
 
         outcome(is_found, &woken)
+    });
+}
+
+/// Polls a receive once. The waker stays the same, because a new one would add a fence.
+fn poll_receive(consumer: &mut Consumer<Payload>) -> Poll<Vec<u64>> {
+    let receive = pin!(consumer.recv_async(1));
+    let polled = receive.poll(&mut Context::from_waker(Waker::noop()));
+
+    polled.map(|batch| consume(batch.unwrap()))
+}
+
+/// A consumer on the fast path takes no lock, and registers only for the next record. If it took the
+/// partition out of the set without seeing the redrive, that partition would become idle again. The
+/// outcome is whether the consumer has received the record before the race ended.
+#[test]
+fn receive_against_a_redrive_in_an_idle_partition() {
+    check(2, [false, true], || {
+        let fixture = Fixture::new(capacity(1).partitions(2));
+        let group = fixture.topic.group("group", GroupConfig::earliest());
+        let group = group.unwrap();
+        let mut consumer = group.consumer("first").unwrap();
+
+        publish(&fixture, 0);
+        let batch = consumer.try_recv(1).unwrap();
+        batch.nack(Failure::reject("invalid")).unwrap();
+        let id = group.dead_letters(None, 1).unwrap()[0].id();
+
+        // The consumer returns to the fast path in its second fetch.
+        assert!(consume_all(&mut consumer).is_empty());
+        assert!(poll_receive(&mut consumer).is_pending());
+
+        let (first, _) = race(
+            || poll_receive(&mut consumer),
+            || group.redrive(id).unwrap(),
+        );
+
+        if first.is_pending() {
+            let second = poll_receive(&mut consumer);
+            assert_eq!(second, Poll::Ready(vec![0]), "the redrive was missed");
+        }
+        first.is_ready()
     });
 }
