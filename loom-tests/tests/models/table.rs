@@ -9,7 +9,7 @@ use ringlog::table::{Changes, Table, TableConfig};
 use ringlog::{Error, RecvError};
 
 use crate::fixture::{Fixture, Payload, capacity, run_until_idle};
-use crate::harness::{check, race};
+use crate::harness::{check, race, uninterrupted};
 
 /// The key of every record.
 const KEY: u8 = 0;
@@ -109,6 +109,29 @@ fn wait_against_catching_up_and_stop() {
         let (found, _) = race(read, move || handler.poll(None));
 
         (found, fixture.sleeps() > 0)
+    });
+}
+
+/// A task can move between threads, and the fence after its last batch then does not make the stop
+/// a release.
+#[test]
+fn wait_against_catching_up_and_stop_on_another_thread() {
+    check(2, [false, true], || {
+        let fixture = Fixture::new(capacity(1));
+        fixture.publish(0);
+        let (table, _changes, mut handler) = start(&fixture);
+
+        let catch_up_and_stop = move || {
+            let first_thread = loom::thread::spawn(move || {
+                uninterrupted(|| handler.poll(None));
+                handler
+            });
+            drop(first_thread.join().unwrap());
+        };
+        let wait = || table.wait_until_loaded(Duration::MAX).unwrap();
+        race(wait, catch_up_and_stop);
+
+        fixture.sleeps() > 0
     });
 }
 
