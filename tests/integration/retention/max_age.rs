@@ -1,5 +1,7 @@
 //! A record that is older than the topic's `max_age` reaches no handler.
 
+use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::mpsc;
 use std::task::{Context, Waker};
@@ -7,7 +9,7 @@ use std::task::{Context, Waker};
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::executor::Step;
 use ringlog::testing::{SimulatedDisk, Simulator};
-use ringlog::time::ManualClock;
+use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{Broker, DeliveryOrder, Failure, GroupConfig, Overflow, TopicConfig};
 
 use crate::support::*;
@@ -154,5 +156,60 @@ fn waiting_record_expires_after_its_slot_is_overwritten() -> TestResult {
 
     let stats = group.stats();
     assert_eq!((stats.counters.expired, stats.unacked), (1, 1));
+    Ok(())
+}
+
+thread_local! {
+    /// How many more times this thread reads a `JumpingClock` before it jumps, if it ever does.
+    static READS_BEFORE_JUMP: Cell<Option<u32>> = const { Cell::new(None) };
+}
+
+/// A clock that advances by two seconds between two reads of the test's thread.
+struct JumpingClock(ManualClock);
+
+impl Clock for JumpingClock {
+    fn now(&self) -> Timestamp {
+        let remaining = READS_BEFORE_JUMP.get();
+        READS_BEFORE_JUMP.set(remaining.and_then(|reads| reads.checked_sub(1)));
+
+        if remaining == Some(0) {
+            self.0.advance(secs(2));
+        }
+        self.0.now()
+    }
+}
+
+#[test]
+fn gap_is_reported_whenever_the_record_after_it_expires() -> TestResult {
+    let mut outcomes = BTreeSet::new();
+
+    for reads in 0..32 {
+        let clock = ManualClock::new();
+        let broker = Broker::with_config(BrokerConfig::new().clock(JumpingClock(clock.clone())));
+        let topic = broker.create_topic("t", TopicConfig::<u64>::new().max_age(secs(1)))?;
+        let group = topic.group("g", GroupConfig::latest())?;
+
+        let (executor, tasks) = mpsc::channel();
+        let (sender, received) = mpsc::channel();
+        group.subscribe(MemberConfig::new("m").executor(executor), move |record| {
+            Ok(sender.send((*record, record.gap()))?)
+        })?;
+        let mut task = tasks.recv().unwrap();
+
+        topic.publish_batch(&mut vec![0, 1, 2])?;
+        clock.advance(secs(2));
+        topic.publish(3)?;
+
+        READS_BEFORE_JUMP.set(Some(reads));
+        while matches!(task.poll(None), Step::Progress) {}
+        READS_BEFORE_JUMP.set(None);
+
+        topic.publish(4)?;
+        while matches!(task.poll(None), Step::Progress) {}
+        outcomes.insert(Vec::from_iter(received.try_iter()));
+    }
+
+    let expected = [vec![(3, 3), (4, 0)], vec![(4, 4)]];
+    assert_eq!(outcomes, BTreeSet::from(expected));
     Ok(())
 }
