@@ -110,6 +110,35 @@ fn batch_that_a_cancelled_handler_has_not_seen_keeps_its_gap() {
 }
 
 #[test]
+fn record_that_a_cancelled_async_handler_has_not_seen_keeps_its_gap() -> TestResult {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+
+    // The filter runs after `run` has checked the token, and before it calls the handler.
+    let token = CancellationToken::new();
+    let in_filter = token.clone();
+    let config = GroupConfig::latest().overflow(DropOldest(2));
+    let config = config.filter(move |_| {
+        in_filter.cancel();
+        true
+    });
+    let group = topic.group("g", config)?;
+
+    topic.publish_batch(&mut (0..5).collect())?;
+    assert!(!token.is_cancelled());
+
+    let consumer = group.consumer("m")?.with_cancellation(token);
+    let run = consumer.run(1, |_| async { panic!("the consumer is cancelled") });
+    futures::executor::block_on(run)?;
+
+    let mut successor = group.consumer("successor")?;
+    let deliveries = [(); 2].map(|()| take_one(&mut successor));
+    assert_eq!(deliveries, [(3, 3), (4, 0)]);
+    Ok(())
+}
+
+#[test]
 fn seek_clears_the_gap_and_reports_nothing_that_it_passes() {
     each_case(|c| {
         let (group, end) = (c.group(DropOldest)?, c.n + 3);
