@@ -3,7 +3,7 @@
 //! Each reader is a thread that visits a group again and again. In a visit it joins the group with
 //! one of the drivers, handles some records, sometimes stalls while it borrows them, and leaves.
 
-use std::panic;
+use std::{mem, panic};
 
 use ringlog::Overflow::{self, DropNewest, DropOldest};
 use ringlog::stats::Counters;
@@ -20,6 +20,9 @@ const PAYLOAD_BYTES: usize = 768;
 /// The clock advances by one tick for each record, so a record expires after one and a half laps.
 const TICK: Duration = Duration::from_millis(1);
 const MAX_AGE: Duration = Duration::from_millis(CAPACITY as u64 * 3 / 2);
+
+/// The most records that a reader receives at once, in the rounds that have batches.
+const MAX_BATCH: usize = 200;
 
 /// The groups that last for a whole round.
 const READERS: [Reader; 8] = [
@@ -170,6 +173,7 @@ struct Visit {
     rng: fastrand::Rng,
     /// The member leaves after this many more records.
     remaining: usize,
+    max_batch: usize,
     history: mpsc::Sender<Received>,
 }
 
@@ -191,15 +195,16 @@ impl Visit {
     /// Runs the visit with a random driver, and returns the records that it has acknowledged.
     fn run(
         group: &Group<Payload>,
-        progress: &Arc<Progress>,
+        round: &Round,
         rng: &mut fastrand::Rng,
         records: usize,
     ) -> Result<Vec<Received>, Error> {
         let (history, received) = mpsc::channel();
         let visit = Self {
-            progress: progress.clone(),
+            progress: round.progress.clone(),
             rng: rng.fork(),
             remaining: records,
+            max_batch: round.max_batch,
             history,
         };
 
@@ -263,7 +268,7 @@ impl Visit {
 
     fn hold_batches(mut self, mut consumer: Consumer<Payload>) -> TestResult {
         while self.remaining > 0 {
-            let batch = match consumer.recv(self.rng.usize(1..200)) {
+            let batch = match consumer.recv(self.rng.usize(1..=self.max_batch)) {
                 Ok(batch) => batch,
                 Err(RecvError::Closed) => break,
                 Err(error) => panic!("{error}"),
@@ -283,11 +288,8 @@ impl Visit {
 }
 
 /// Visits one group until it has settled every record.
-fn keep_visiting(
-    group: &Group<Payload>,
-    progress: &Arc<Progress>,
-    seed: u64,
-) -> Result<Vec<Received>, Error> {
+fn keep_visiting(group: &Group<Payload>, round: &Round, seed: u64) -> Result<Vec<Received>, Error> {
+    let progress = &round.progress;
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut history = Vec::new();
 
@@ -296,15 +298,16 @@ fn keep_visiting(
             progress.stall(rng.usize(..2 * CAPACITY));
         }
         let records = rng.usize(1..64);
-        history.extend(Visit::run(group, progress, &mut rng, records)?);
+        history.extend(Visit::run(group, round, &mut rng, records)?);
     }
 
-    history.extend(Visit::run(group, progress, &mut rng, usize::MAX)?);
+    history.extend(Visit::run(group, round, &mut rng, usize::MAX)?);
     Ok(history)
 }
 
 /// Creates groups, and deletes each while publishers keep clones for it.
-fn abandon_groups(topic: &Topic<Payload>, progress: &Arc<Progress>, seed: u64) -> TestResult {
+fn abandon_groups(topic: &Topic<Payload>, round: &Round, seed: u64) -> TestResult {
+    let progress = &round.progress;
     let mut rng = fastrand::Rng::with_seed(seed);
 
     while !progress.is_finished.load(Relaxed) {
@@ -313,7 +316,7 @@ fn abandon_groups(topic: &Topic<Payload>, progress: &Arc<Progress>, seed: u64) -
 
         progress.stall(rng.usize(..2 * CAPACITY));
         let records = rng.usize(1..8);
-        Visit::run(&group, progress, &mut rng, records)?;
+        Visit::run(&group, round, &mut rng, records)?;
         group.delete()?;
     }
     Ok(())
@@ -321,6 +324,8 @@ fn abandon_groups(topic: &Topic<Payload>, progress: &Arc<Progress>, seed: u64) -
 
 struct Round {
     fault: Fault,
+    /// The most records that a reader receives at once.
+    max_batch: usize,
     /// The ids of the records are the numbers below this one.
     total: usize,
     counts: LiveCounts,
@@ -330,11 +335,12 @@ struct Round {
 }
 
 impl Round {
-    fn new(fault: Fault) -> Self {
+    fn new(fault: Fault, max_batch: usize) -> Self {
         let total = 16 * records_per_producer();
 
         Self {
             fault,
+            max_batch,
             total,
             counts: LiveCounts::new(total),
             clock: ManualClock::new(),
@@ -400,7 +406,7 @@ impl Round {
         }
 
         // The schedule differs in each run, so a fixed seed would not make a failure repeatable.
-        let (progress, mut rng) = (&self.progress, fastrand::Rng::new());
+        let mut rng = fastrand::Rng::new();
 
         let histories = thread::scope(|scope| {
             let witness = scope.spawn(|| {
@@ -411,13 +417,13 @@ impl Round {
             });
             let readers = Vec::from_iter(groups.iter().map(|group| {
                 let seed = rng.u64(..);
-                scope.spawn(move || keep_visiting(group, progress, seed))
+                scope.spawn(move || keep_visiting(group, self, seed))
             }));
             let seed = rng.u64(..);
-            let abandoning = scope.spawn(move || abandon_groups(topic, progress, seed));
+            let abandoning = scope.spawn(move || abandon_groups(topic, self, seed));
 
             self.publish_all(topic, producer);
-            progress.is_finished.store(true, Relaxed);
+            self.progress.is_finished.store(true, Relaxed);
 
             witness.join().unwrap()?;
             abandoning.join().unwrap()?;
@@ -430,6 +436,7 @@ impl Round {
             println!("{reader:?}: {counters:?}");
 
             self.check_order(reader, &history, &log);
+            self.check_gaps(reader, &history, &log);
             self.check_counters(reader, &history, counters);
 
             if self.fault == Fault::None {
@@ -498,23 +505,45 @@ impl Round {
 
     /// Checks that a group has received accepted records of the log, in order and at most once.
     fn check_order(&self, reader: Reader, history: &[Received], log: &[Option<usize>]) {
-        let (mut next, mut reported) = (0, 0);
+        let mut next = 0;
 
         for received in history {
-            let Received { offset, id, gap } = *received;
+            let Received { offset, id, .. } = *received;
             assert!(next <= offset, "{received:?} after {next}");
             next = offset + 1;
-
-            // The deliveries and their gaps report only earlier records, and each of them once.
-            reported += gap as usize;
-            assert!(reported <= offset, "{received:?} after {reported} records");
-            reported += 1;
 
             // The witness misses the records that expire before it gets to them.
             assert!(log[offset].is_none_or(|seen| seen == id), "{received:?}");
 
             let has_failed = reader.filter.is_some() && self.fault.panics_in_filter(id);
             assert!(reader.accepts(id) && !has_failed, "{received:?}");
+        }
+    }
+
+    /// Checks that each delivery reports the records that the group has lost since the previous one.
+    fn check_gaps(&self, reader: Reader, history: &[Received], log: &[Option<usize>]) {
+        // If a batch has expired records, the group takes it back. The gap before the rest of that
+        // batch can then merge with one behind it, and the delivery after both reports their sum.
+        let may_be_late = self.fault == Fault::Expiry && self.max_batch > 1;
+
+        let mut next = 0;
+        let mut unreported = Unreported::default();
+
+        for received in history {
+            for &id in &log[next..received.offset] {
+                unreported.add_missed(reader, self.fault, id);
+            }
+            next = received.offset + 1;
+
+            if may_be_late && received.gap == 0 {
+                continue;
+            }
+
+            let Unreported { min, max } = mem::take(&mut unreported);
+            assert!(
+                (min..=max).contains(&received.gap),
+                "{received:?} must have a gap of {min} to {max}"
+            );
         }
     }
 
@@ -538,20 +567,46 @@ impl Round {
     }
 }
 
+/// The bounds of the next gap. They differ only if the test cannot tell why a group missed a record.
+#[derive(Default)]
+struct Unreported {
+    min: u64,
+    max: u64,
+}
+
+impl Unreported {
+    /// Adds a record that `reader` has not received. `id` is `None` if the witness has missed it too.
+    fn add_missed(&mut self, reader: Reader, fault: Fault, id: Option<usize>) {
+        let has_filter = reader.filter.is_some();
+
+        match id {
+            // The record is a dead letter, unless it was dropped first.
+            Some(id) if has_filter && fault.panics_in_filter(id) => self.max += 1,
+
+            // The record is filtered, unless it expired first.
+            Some(id) if !reader.accepts(id) => self.max += u64::from(fault == Fault::Expiry),
+            None if has_filter => self.max += 1,
+
+            // If `run` has failed to clone the record, that delivery has taken the gap so far.
+            Some(id) if fault.panics_in_clone(id) => {
+                self.min = 0;
+                self.max += 1;
+            }
+
+            _ => {
+                self.min += 1;
+                self.max += 1;
+            }
+        }
+    }
+}
+
 /// Checks the drops of a group that has lost records only to its overflow policy.
 fn check_drops(reader: Reader, history: &[Received], log: &[usize]) {
     let accepted = Vec::from_iter((0..log.len()).filter(|&offset| reader.accepts(log[offset])));
 
-    // Each gap is the number of accepted records since the previous delivery.
-    let mut index = 0;
-    for received in history {
-        index += received.gap as usize;
-        assert_eq!(accepted.get(index), Some(&received.offset), "{received:?}");
-        index += 1;
-    }
-
-    // A record that a publisher has failed to clone would be counted as dropped, and pass the checks
-    // above. But whatever the schedule is, a policy never drops the records at one end of the log.
+    // A record that a publisher has failed to clone would be counted as dropped, and pass the other
+    // checks. But whatever the schedule is, a policy never drops the records at one end of the log.
     let kept = match reader.overflow {
         DropOldest(limit) => &accepted[accepted.len().saturating_sub(limit)..],
         DropNewest(limit) => &accepted[..limit.min(accepted.len())],
@@ -565,10 +620,18 @@ fn check_drops(reader: Reader, history: &[Received], log: &[usize]) {
 
 /// Runs a round with each fault, beside several publishers and beside a single producer.
 fn each_round(run: fn(Round, Producers) -> TestResult) {
-    for fault in [Fault::None, Fault::Panics, Fault::Expiry] {
+    let rounds = [
+        (Fault::None, MAX_BATCH),
+        (Fault::Panics, MAX_BATCH),
+        (Fault::Expiry, MAX_BATCH),
+        // Without batches, even the gaps of expired records are never late.
+        (Fault::Expiry, 1),
+    ];
+
+    for (fault, max_batch) in rounds {
         for producers in [Producers::Multi, Producers::Single] {
-            println!("{fault:?}, {producers:?}");
-            stress(move || run(Round::new(fault), producers));
+            println!("{fault:?}, batches of up to {max_batch}, {producers:?}");
+            stress(move || run(Round::new(fault, max_batch), producers));
         }
     }
 }
