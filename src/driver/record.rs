@@ -92,9 +92,10 @@ impl<'a, T> Record<'a, T> {
     /// [`overwrite_oldest`](crate::TopicConfig::overwrite_oldest), to
     /// [`max_age`](crate::TopicConfig::max_age), or to the size limit or a purge of a stored log.
     ///
-    /// A gap is normally reported by the first delivery after it. It is never lost, but it can come with
-    /// a later delivery. It is reported once, and not again if that record is released or retried. If no
-    /// record follows a gap, only the [counters](crate::stats::Counters) show it.
+    /// While the group keeps receiving records, a gap is never lost, but it can be late: it normally
+    /// comes with the first delivery after it, and sometimes with a later one. It is reported once, and
+    /// not again if that delivery fails or is released. A gap may go unreported if no record follows it,
+    /// or if a seek or a restart comes first. The [counters](crate::stats::Counters) count every loss.
     ///
     /// # Examples
     ///
