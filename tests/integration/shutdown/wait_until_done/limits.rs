@@ -391,8 +391,12 @@ fn add_to(
     }
 }
 
-/// Makes one of two shards panic, and lets the other handle a valid record during the unwinding.
-fn panic_in_one_shard(case: &Case, totals: [Arc<Mutex<u64>>; 2]) -> Result<Topic<u64>, Error> {
+/// Makes one of two shards panic, and gives the other a valid record. The panic reaches the group only
+/// when the returned gate is opened.
+fn panic_in_one_shard(
+    case: &Case,
+    totals: [Arc<Mutex<u64>>; 2],
+) -> Result<(Topic<u64>, Gate), Error> {
     let config = case.config().partitions(2);
     let topic = case.broker.create_topic("lines", config)?;
     let shards = topic.group("shards", GroupConfig::stage())?;
@@ -406,22 +410,17 @@ fn panic_in_one_shard(case: &Case, totals: [Arc<Mutex<u64>>; 2]) -> Result<Topic
     unwinding.wait_until_reached();
 
     topic.publish_to(0, 7)?;
-    wait_until(|| {
-        let stats = shards.stats();
-        stats.halts.len() == 1 || stats.counters.acked == 1
-    });
-
-    unwinding.open();
-    Ok(topic)
+    Ok((topic, unwinding))
 }
 
 #[test]
 fn wait_can_return_the_halt_of_a_shard_whose_shared_mutex_is_poisoned() {
     each_form_and_backend(|case| {
         let total = Arc::new(Mutex::new(0));
-        let topic = panic_in_one_shard(case, [total.clone(), total])?;
+        let (topic, unwinding) = panic_in_one_shard(case, [total.clone(), total])?;
 
         assert_eq!(halt(case.wait(&topic).result()).error, "poisoned");
+        unwinding.open();
         Ok(())
     });
 }
@@ -429,7 +428,11 @@ fn wait_can_return_the_halt_of_a_shard_whose_shared_mutex_is_poisoned() {
 #[test]
 fn wait_returns_the_panic_if_each_shard_has_its_own_mutex() {
     each_form_and_backend(|case| {
-        let topic = panic_in_one_shard(case, [Arc::default(), Arc::default()])?;
+        let (topic, unwinding) = panic_in_one_shard(case, [Arc::default(), Arc::default()])?;
+
+        let shards = topic.find_group("shards")?;
+        wait_until(|| shards.stats().counters.acked == 1);
+        unwinding.open();
 
         let halt = halt(case.wait(&topic).result());
         assert!(halt.error.contains("bad record"), "{halt:?}");
