@@ -92,10 +92,9 @@ impl<'a, T> Record<'a, T> {
     /// [`overwrite_oldest`](crate::TopicConfig::overwrite_oldest), to
     /// [`max_age`](crate::TopicConfig::max_age), or to the size limit or a purge of a stored log.
     ///
-    /// While the group keeps receiving records, a gap is never lost, but it can be late: it normally
-    /// comes with the first delivery after it, and sometimes with a later one. It is reported once, and
-    /// not again if that delivery fails or is released. A gap may go unreported if no record follows it,
-    /// or if a seek or a restart comes first. The [counters](crate::stats::Counters) count every loss.
+    /// A gap normally comes with the first delivery after it, but it can be late. It is reported once, and
+    /// not again if that delivery fails or is released. If no record follows a gap, or if a seek or a
+    /// restart comes first, then only the [counters](crate::stats::Counters) may show it.
     ///
     /// # Examples
     ///

@@ -73,8 +73,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Makes a dead letter of a record that waits for a retry, waits behind one for its key, or has
-    /// halted its partition. Returns `false` for any other record, or if a concurrent seek takes it
-    /// back.
+    /// halted its partition, even in an earlier run that has stored the failure. Returns `false` for any
+    /// other record, or if a concurrent seek takes it back.
     ///
     /// The dead letter has the kind `Requested`, and its message includes the record's last error.
     /// This call runs the group's [hook](crate::GroupConfig::on_dead_letter), and on a durable topic
