@@ -55,7 +55,7 @@ impl Schedule {
     /// Schedules a wake-up within [`Sleep::RECHECK_INTERVAL`] of real time.
     pub(super) fn insert_recheck(&mut self, key: Key, waker: Waker) {
         let rechecks = self.rechecks.get_or_insert_with(|| Rechecks {
-            due: Instant::now() + Sleep::RECHECK_INTERVAL,
+            due: Sleep::next_recheck(),
             wakers: BTreeMap::new(),
         });
         rechecks.wakers.insert(key, waker);

@@ -1,6 +1,6 @@
 //! How long a waiter may sleep.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::time::Timestamp;
 
@@ -32,6 +32,16 @@ impl Sleep {
             until,
             recheck: false,
         }
+    }
+
+    /// Returns the real time of a recheck that is requested now.
+    pub(crate) fn next_recheck() -> Instant {
+        // A model must repeat exactly, so there a recheck is due at once.
+        if cfg!(ringlog_loom) {
+            return Instant::now();
+        }
+
+        Instant::now() + Self::RECHECK_INTERVAL
     }
 
     /// Returns the sleep that ends as soon as either of the two does.

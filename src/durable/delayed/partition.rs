@@ -53,11 +53,9 @@ impl NextAttempt {
     };
 
     fn after(sleep: Sleep) -> Self {
-        let recheck_at = || Instant::now() + Sleep::RECHECK_INTERVAL;
-
         Self {
             until: sleep.until,
-            recheck_at: sleep.recheck.then(recheck_at),
+            recheck_at: sleep.recheck.then(Sleep::next_recheck),
         }
     }
 
