@@ -1,0 +1,190 @@
+//! What a group must have received, reported and stored by the end of an execution.
+
+use ringlog::Position;
+use ringlog::stats::GroupPartitionStats;
+
+use super::evidence::Group;
+use crate::history::{END, Seen, Span, Time};
+use crate::payload::RecordId;
+use crate::scenario::{Driver, GroupOp, Op, Outcome};
+use crate::world::Stored;
+
+pub(super) fn check(group: &Group<'_>, groups: &[Group<'_>], stored: Option<&Stored>) {
+    if let Some(offset) = stored.and_then(|stored| stored.offsets[group.index]) {
+        require!(
+            offset == group.stats.partitions[0].committed,
+            "a close has stored the wrong offset",
+            offset,
+            group.stats
+        );
+    }
+    if group.may_be_stopped(END) {
+        return;
+    }
+
+    require!(
+        group.stats.unacked == 0,
+        "a group cannot be drained",
+        group.stats
+    );
+    check_dead_letters(group);
+
+    for (partition, stats) in (0..).zip(&group.stats.partitions) {
+        check_gaps(group, partition, stats);
+        check_replay_order(group, groups, partition);
+
+        if !group.is_lossy() {
+            check_all_delivered(group, groups, partition, stats);
+        }
+    }
+}
+
+/// Each record after the group's last seek was delivered, unless something has excluded it.
+fn check_all_delivered(
+    group: &Group<'_>,
+    groups: &[Group<'_>],
+    partition: u32,
+    stats: &GroupPartitionStats,
+) {
+    let since = last_seeks(group, partition)
+        .map(|(span, _)| span.start)
+        .min();
+    let since = since.unwrap_or(0);
+    let first = last_seeks(group, partition).map(|(_, target)| target).max();
+
+    // A record can become a dead letter while it waits behind another, or in a handler's prefetch.
+    let prefetches = group.settings.drivers.iter().any(|&it| it != Driver::Pull);
+    if group.may_have_op(0, END, GroupOp::DeadLetterNow)
+        || (prefetches && group.may_expire_lease(0, END))
+    {
+        return;
+    }
+
+    for offset in first.unwrap_or(stats.start)..stats.end {
+        let position = Position { partition, offset };
+        let id = group.history.id_at(position);
+
+        let mut deliveries = group.all_deliveries();
+        let is_delivered = deliveries.any(|it| it.position == position && it.span.end > since);
+        let may_be_filtered = id.map_or(group.settings.filters, |id| group.is_filtered(id));
+        let mut upstream = group.settings.after.iter().map(|&index| &groups[index]);
+
+        require!(
+            is_delivered
+                || may_be_filtered
+                || upstream.any(|upstream| may_withhold(upstream, position, id, since)),
+            "a record was never delivered",
+            group.index,
+            position
+        );
+    }
+}
+
+/// Returns the seeks in a partition that can be the last one, because several can overlap.
+fn last_seeks(group: &Group<'_>, partition: u32) -> impl Iterator<Item = (Span, u64)> {
+    let last_start = group.seeks(partition).map(|(span, _)| span.start).max();
+
+    let seeks = group.seeks(partition);
+    seeks.filter(move |(span, _)| Some(span.end) > last_start)
+}
+
+/// Returns `true` if `upstream` may have withheld a record from its stages after `since`.
+fn may_withhold(
+    upstream: &Group<'_>,
+    position: Position,
+    id: Option<RecordId>,
+    since: Time,
+) -> bool {
+    let partition = position.partition;
+    let last_seek = upstream.seeks(partition).map(|(span, _)| span.end).max();
+
+    let may_skip = last_seeks(upstream, partition).any(|(_, target)| target > position.offset);
+    let is_before_start = position.offset < upstream.stats.partitions[partition as usize].start;
+    if last_seek > Some(since) || may_skip || is_before_start {
+        return true;
+    }
+
+    // A stage withholds what is withheld from it, even if its filter would exclude that.
+    let is_filtered =
+        id.is_some_and(|id| upstream.is_filtered(id)) && upstream.settings.after.is_empty();
+    let is_acked = upstream.deliveries_of(position).any(|delivery| {
+        Some(delivery.span.start) > last_seek
+            && upstream.settled_with(delivery, Outcome::Ack).is_some()
+    });
+    !is_filtered && !is_acked
+}
+
+/// If a stage seeks after its upstream group has, it replays a record only after that group has.
+fn check_replay_order(group: &Group<'_>, groups: &[Group<'_>], partition: u32) {
+    let Some(since) = last_seeks(group, partition).map(|(it, _)| it.start).min() else {
+        return;
+    };
+    let until = last_seeks(group, partition).map(|(span, _)| span.end).max();
+
+    for upstream in group.settings.after.iter().map(|&index| &groups[index]) {
+        if upstream.may_have_seek(partition, since, END) {
+            continue;
+        }
+
+        let deliveries = group.deliveries.iter();
+        for delivery in deliveries.filter(|it| Some(it.span.start) > until) {
+            let next = Position {
+                partition,
+                offset: delivery.position.offset + 1,
+            };
+            let unsettled = upstream.unsettled_before(next, delivery.span).next();
+
+            // The seek can keep the records in the stage's retry queue.
+            let may_be_kept = delivery.position.partition != partition
+                || last_seeks(group, partition).any(|(_, it)| it > delivery.position.offset);
+            require!(
+                may_be_kept || unsettled.is_none(),
+                "a stage replayed a record before its upstream group",
+                delivery,
+                unsettled
+            );
+        }
+    }
+}
+
+/// The gaps of the deliveries add up to the records that the group has lost.
+fn check_gaps(group: &Group<'_>, partition: u32, stats: &GroupPartitionStats) {
+    let deliveries = || {
+        let all = group.all_deliveries();
+        all.filter(move |delivery| delivery.position.partition == partition)
+    };
+
+    let reported: u64 = deliveries().map(|delivery| delivery.gap).sum();
+    let lost = stats.counters.skipped + stats.counters.dropped + stats.counters.expired;
+    require!(
+        reported <= lost,
+        "a gap reports records that were not lost",
+        reported,
+        stats
+    );
+
+    // Only the record that the ending publishes on its own is sure to report all earlier losses.
+    let last = group.history.publishes.len().checked_sub(1);
+    let is_finished = group.may_have_call(0, END, |call| call.op == Op::Finish);
+    let is_exact = !is_finished
+        && deliveries().any(|delivery| Some(delivery.id) == last)
+        && !group.may_have_seek(partition, 0, END)
+        && !group.may_expire_lease(0, END);
+    require!(
+        !is_exact || reported == lost,
+        "a lost record is in no gap",
+        reported,
+        stats
+    );
+}
+
+/// A record that counts as a dead letter is listed as one, unless it has been redriven.
+fn check_dead_letters(group: &Group<'_>) {
+    let may_redrive = group.may_have_call(0, END, |call| matches!(call.result, Seen::Redriven(_)));
+
+    require!(
+        may_redrive || group.stats.dead_letters == group.stats.counters.dead_lettered,
+        "the list of dead letters differs from their count",
+        group.stats
+    );
+}

@@ -1,0 +1,119 @@
+//! What a call that reads a group, or waits for it, may return.
+
+use std::collections::BTreeSet;
+
+use ringlog::Position;
+
+use super::evidence::Group;
+use crate::history::{Call, Delivery, END, Seen, Span, Time};
+use crate::scenario::{GroupOp, MemberOp, Op, Wait};
+
+pub(super) fn check(group: &Group<'_>) {
+    for &call in &group.calls {
+        match &call.result {
+            Seen::Lag(lag) => require!(
+                *lag >= backlog(group, call.span).len() as u64,
+                "the lag omits a record",
+                call
+            ),
+            Seen::Unacked(listed) => require!(
+                group.is_lossy()
+                    || backlog(group, call.span)
+                        .iter()
+                        .all(|it| listed.contains(it)),
+                "for_each_unacked omits a record",
+                call
+            ),
+            Seen::Closed(closed) if closed.drained.contains(&group.index) => {
+                check_close(group, call);
+            }
+            &Seen::CaughtUp(start) => check_caught_up(group, call, start),
+            Seen::Ended => check_end_of_member(group, call),
+            _ => {}
+        }
+    }
+}
+
+/// Returns the records that were in the log before `span`, and unsettled throughout it.
+fn backlog(group: &Group<'_>, span: Span) -> BTreeSet<Position> {
+    let is_appended = |it: &&Delivery| group.history.publishes[it.id].appended_by < span.start;
+
+    let unsettled = group.unsettled(span).filter(is_appended);
+    unsettled.map(|delivery| delivery.position).collect()
+}
+
+/// A close has reported that the group has settled every record.
+fn check_close(group: &Group<'_>, call: &Call) {
+    // A later close returns the report of the first.
+    let closes = group.calls.iter().filter(|call| call.op.is_close());
+    let start = closes.map(|call| call.span.start).min().unwrap_or(0);
+
+    let mut unsettled = group.unsettled(call.span);
+    let overlooked = unsettled.find(|it| !group.may_have_seek(it.position.partition, start, END));
+    require!(
+        overlooked.is_none(),
+        "a close overlooked a record",
+        call,
+        overlooked
+    );
+}
+
+/// A drain covers the records that were published before `start`, and `wait_until_done` all that a
+/// group may not drop.
+fn check_caught_up(group: &Group<'_>, call: &Call, start: Time) {
+    // A group that is being deleted can still deliver after it has left its topic.
+    if group.settings.is_late || group.may_have_op(0, call.span.end, GroupOp::Delete) {
+        return;
+    }
+
+    let is_until_done = call.op == Op::Poll(Wait::UntilDone);
+    let may_have_ended = group.may_have_call(0, call.span.end, |call| {
+        call.op == Op::Finish || call.op.is_close()
+    });
+    require!(
+        !is_until_done || may_have_ended,
+        "a pipeline was done before its topic had ended",
+        call
+    );
+
+    if is_until_done && group.settings.drops() {
+        return;
+    }
+
+    let is_covered = |delivery: &&Delivery| {
+        is_until_done || group.history.publishes[delivery.id].span.end < start
+    };
+    let overlooked = group
+        .unsettled(Span { start, ..call.span })
+        .find(is_covered);
+    require!(
+        overlooked.is_none(),
+        "a drain overlooked a record",
+        call,
+        overlooked
+    );
+}
+
+/// A member ends only after its topic has, and the only member of a group only after its last record.
+fn check_end_of_member(group: &Group<'_>, call: &Call) {
+    if group.may_be_stopped(call.span.end) {
+        return;
+    }
+
+    let is_finished = group.may_have_call(0, call.span.end, |call| call.op == Op::Finish);
+    require!(is_finished, "a member ended before its topic", call);
+
+    let joins = group.calls.iter().filter(|other| {
+        matches!(other.op, Op::Member(_, MemberOp::Join)) && other.span.start < call.span.end
+    });
+    let is_alone = joins.count() == 1;
+    let may_be_stuck = group.topic.groups.iter().any(|group| group.halts);
+
+    let unsettled = group.unsettled(call.span).next();
+    require!(
+        !is_alone || may_be_stuck || unsettled.is_none(),
+        "a member ended before its last record",
+        call,
+        unsettled
+    );
+}

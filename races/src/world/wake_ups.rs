@@ -1,0 +1,93 @@
+//! Checking that no wake-up was lost in the race.
+//!
+//! The world first does what executors would: it runs whatever has been woken, until nothing has.
+//! Whatever still sleeps then must have nothing to do.
+
+use ringlog::RecvError;
+
+use super::World;
+use super::waiter::Status;
+use crate::scenario::{Driver, Job, MemberOp, Op, TableOp, Wait};
+
+/// The watchdog wakes a waiter only after it has found it overdue in several inspections.
+const QUIET_ROUNDS: u32 = 3;
+const MAX_ROUNDS: u32 = 200;
+
+impl World {
+    /// Runs the tasks, futures, members and threads that have been woken, until there are none.
+    pub(crate) fn run_woken(&self) {
+        let mut quiet_rounds = 0;
+
+        for _ in 0..MAX_ROUNDS {
+            // This lets the threads run that were blocked in a receive.
+            loom::thread::yield_now();
+
+            let due = self.waiters_with(Status::Due);
+            for &op in &due {
+                self.serve(op);
+            }
+
+            // The watchdog is due for as long as anything waits in one of its lists.
+            let is_quiet = due.iter().all(|&op| op == Op::Background(Job::Other));
+            quiet_rounds = if is_quiet { quiet_rounds + 1 } else { 0 };
+            if quiet_rounds == QUIET_ROUNDS {
+                return;
+            }
+        }
+
+        let due = self.waiters_with(Status::Due);
+        require!(false, "the broker never comes to rest", due);
+    }
+
+    /// Ends the blocking receives. Each of them looks for records once more before it returns.
+    pub(crate) fn release_sleeping_threads(&self) {
+        self.is_released.set(true);
+        self.release.cancel();
+    }
+
+    /// Checks the result of a blocking receive, which is `None` if it has found records.
+    pub(super) fn require_woken_in_time(&self, error: Option<&RecvError>) {
+        let has_overslept = self.is_released.get() && error != Some(&RecvError::Cancelled);
+
+        require!(!has_overslept, "a blocked thread was not woken", error);
+    }
+
+    /// Polls everything that sleeps. The broker's own tasks come first, so one that has overslept
+    /// shows in the waiters that it has kept waiting.
+    pub(crate) fn require_no_lost_wake_up(&self) {
+        for op in self.waiters_with(Status::Asleep) {
+            let has_progressed = self.run(op);
+
+            require!(
+                !has_progressed || matches!(op, Op::Background(_)),
+                "a wake-up was lost",
+                op
+            );
+        }
+    }
+
+    fn serve(&self, op: Op) {
+        let is_ready = self.run(op);
+
+        if let Op::Member(id, _) = op {
+            if is_ready && self.settings.driver(id) == Driver::Pull {
+                self.run(Op::ack(id));
+            }
+        }
+    }
+
+    /// Returns the operation that polls each waiter with this status.
+    fn waiters_with(&self, status: Status) -> Vec<Op> {
+        let jobs = Job::ALL.map(|job| (Op::Background(job), self.status_of_job(job)));
+        let waits = Wait::ALL.map(|wait| (Op::Poll(wait), self.status_of_wait(wait)));
+        let members = self
+            .member_ids()
+            .map(|id| (Op::Member(id, MemberOp::Wait), self.status_of_member(id)));
+
+        let table = [TableOp::Update, TableOp::NextChange].map(Op::Table);
+        let table = table.into_iter().zip(self.status_of_table());
+
+        let all = jobs.into_iter().chain(waits).chain(members).chain(table);
+        Vec::from_iter(all.filter(|&(_, it)| it == status).map(|(op, _)| op))
+    }
+}
