@@ -48,9 +48,9 @@ jobs:
       fail-fast: false
       matrix:
         steps:
-          - format scripts dependencies clippy features docs public_api benches
+          - format scripts dependencies clippy features docs public_api
           - msrv unsupported aarch64
-          - loom miri
+          - loom races miri
           - asan tsan fuzz
     runs-on: ubuntu-24.04
     timeout-minutes: 60
@@ -94,7 +94,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        steps: [slow_loom, orderings, fuzz]
+        steps: [slow_loom, orderings, races, fuzz]
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     env:

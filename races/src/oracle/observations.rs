@@ -36,7 +36,11 @@ pub(super) fn check(group: &Group<'_>) {
 
 /// Returns the records that were in the log before `span`, and unsettled throughout it.
 fn backlog(group: &Group<'_>, span: Span) -> BTreeSet<Position> {
-    let is_appended = |it: &&Delivery| group.history.publishes[it.id].appended_by < span.start;
+    // A member can receive a record before its publish has moved the end of the log.
+    let is_appended = |delivery: &&Delivery| {
+        let publish = &group.history.publishes[delivery.id];
+        publish.appended_by < span.start && publish.span.precedes(span)
+    };
 
     let unsettled = group.unsettled(span).filter(is_appended);
     unsettled.map(|delivery| delivery.position).collect()
