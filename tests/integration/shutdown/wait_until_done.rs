@@ -14,11 +14,11 @@ use std::thread;
 
 use futures::FutureExt;
 use futures::executor::block_on;
-use ringlog::{Error, GroupConfig, Overflow, RetryPolicy, Topic, TopicConfig};
+use ringlog::{Error, Failure, GroupConfig, Overflow, RetryPolicy, Topic, TopicConfig};
 
 use crate::shutdown::support::unacked;
 use crate::support::local_backends::Backend;
-use crate::support::{TestResult, consume, invalid_field, secs, wait_until};
+use crate::support::{TestResult, consume, dead_letter_ids, invalid_field, secs, wait_until};
 use support::{
     Call, Form, Gate, Handled, async_form_on_each_backend, each_form, each_form_and_backend,
     publish, shard, sum_until_dropped,
@@ -265,6 +265,94 @@ fn destructor_of_a_shard_waits_for_room_after_another_shard_has_left() {
             batch.ack()?;
         }
         wait.result()
+    });
+}
+
+#[test]
+fn wait_includes_the_destructors_of_a_topic_that_a_consumer_ends_during_the_wait() {
+    each_form_and_backend(|case| {
+        let [lines, counts, totals] = ["lines", "counts", "totals"].map(|name| case.topic(name));
+
+        let written = Handled::default();
+        let sink = totals.group("sink", GroupConfig::stage())?;
+        sink.subscribe("writer", written.handler())?;
+
+        let gate = Gate::default();
+        let flush = move |sum| publish(&totals, [sum]);
+        let summer = counts.group("summer", GroupConfig::stage())?;
+        summer.subscribe("worker", sum_until_dropped(&gate, flush))?;
+
+        let mut parser = lines.group("parser", GroupConfig::stage())?.consumer("m")?;
+        publish(&counts, [3, 4]);
+        publish(&lines, [0]);
+        lines.finish();
+        wait_until(|| summer.stats().unacked == 0);
+
+        // Nothing is published from here on, so only the end of `counts` tells the call to go on.
+        let mut wait = case.wait(&lines);
+        assert!(wait.is_waiting());
+
+        counts.finish();
+        parser.recv(1)?.ack()?;
+        assert!(wait.is_waiting());
+
+        gate.open();
+        wait.result()?;
+        assert_eq!(written.sorted(), [7]);
+        Ok(())
+    });
+}
+
+#[test]
+fn wait_includes_a_redriven_record_of_a_stage_whose_upstream_member_has_left() {
+    each_form_and_backend(|case| {
+        let orders = case.topic("orders");
+        let billing = orders.group("billing", GroupConfig::stage())?;
+        let shipping = orders.group("shipping", GroupConfig::earliest().after(["billing"]))?;
+        let mut shipper = shipping.consumer("m")?;
+
+        publish(&orders, [1]);
+        billing.consumer("m")?.recv(1)?.ack()?;
+        let rejection = Err(Failure::reject("no address"));
+        shipper.recv(1)?.settle(0, rejection)?;
+
+        assert_eq!(shipping.redrive(dead_letter_ids(&shipping))?.accepted, 1);
+        orders.finish();
+
+        let mut wait = case.wait(&orders);
+        assert!(wait.is_waiting());
+
+        shipper.recv(1)?.ack()?;
+        wait.result()
+    });
+}
+
+/// This is the pipeline guide's recipe for a reader that stops its publishers.
+#[test]
+fn wait_succeeds_if_an_ephemeral_reader_leaves_and_then_finishes_its_topic() {
+    each_form_and_backend(|case| {
+        for does_feed_end_first in [false, true] {
+            let topic = case.topic(&format!("events-{does_feed_end_first}"));
+            let group = topic.group("reader", GroupConfig::latest().ephemeral())?;
+            let reader = group.consumer("m")?;
+            publish(&topic, 0..3);
+
+            if does_feed_end_first {
+                topic.finish();
+            }
+            let mut wait = case.wait(&topic);
+            assert!(wait.is_waiting());
+
+            drop(reader);
+            assert_eq!(wait.is_waiting(), !does_feed_end_first);
+
+            topic.finish();
+            wait.result()?;
+            assert!(topic.publish(3).is_err());
+        }
+
+        case.broker.close()?;
+        Ok(())
     });
 }
 

@@ -8,7 +8,8 @@ use ringlog::{DeliveryOrder, Failure, GroupConfig, StartAt, TopicConfig};
 use super::support::{
     Gate, Handled, async_form_on_each_backend, each_form_and_backend, fail_at, halt, publish, shard,
 };
-use crate::support::{at, wait_until};
+use crate::support::fixtures::with_watchdog;
+use crate::support::{WATCHDOG, at, threaded_broker, wait_until};
 
 /// The ways in which a handler can fail.
 #[derive(Clone, Copy)]
@@ -120,6 +121,39 @@ fn halt_ends_the_wait_for_the_backlog_of_another_topic() {
 
         publish(&other, [7]);
         assert_eq!(halt(wait.result()).topic, "other");
+        Ok(())
+    });
+}
+
+/// With this many topics, a record is published during nearly every pass over them.
+#[test]
+fn halt_ends_the_wait_while_a_publisher_never_pauses() {
+    with_watchdog(WATCHDOG, || {
+        let broker = threaded_broker();
+        let topic = |name: &str| broker.create_topic(name, TopicConfig::<u64>::new().capacity(1));
+        for index in 0..3000 {
+            topic(&format!("idle-{index}"))?;
+        }
+
+        let (lines, busy, other) = (topic("lines")?, topic("busy")?, topic("other")?);
+        let stage = other.group("stage", GroupConfig::stage())?;
+        stage.subscribe("worker", fail_at(7))?;
+        lines.finish();
+
+        thread::scope(|scope| {
+            scope.spawn(|| while busy.publish(0).is_ok() {});
+            let wait = scope.spawn(|| broker.wait_until_done(&lines));
+
+            wait_until(|| busy.stats().partitions[0].end > 10_000);
+            publish(&other, [7]);
+
+            // The call may already have succeeded, if the publisher was suspended for a whole pass.
+            let result = wait.join().unwrap();
+            busy.finish();
+            if result.is_err() {
+                assert_eq!(halt(result).topic, "other");
+            }
+        });
         Ok(())
     });
 }
