@@ -63,11 +63,9 @@ fn declare(broker: &Broker) -> Result<(Topic<Job>, Group<Job>)> {
 async fn publish(topic: Topic<Job>, jobs: Vec<Job>, batch_size: usize) -> Result<()> {
     for batch in jobs.chunks(batch_size) {
         if let [job] = *batch {
-            let position = topic.publish_async(job).await?;
-            topic.confirm_async(position).await?;
+            topic.publish_async(job).await?;
         } else {
             topic.publish_batch_async(&mut batch.to_vec()).await?;
-            topic.flush_async().await?;
         }
     }
 

@@ -83,7 +83,8 @@ async fn connect(
     let config = TopicConfig::<Departure>::new()
         .partitions(PARTITIONS)
         .capacity(1024)
-        .durable();
+        .durable()
+        .manual_confirm();
     let config = config
         .block_when_full(TIMEOUT)
         .key(|departure| &departure.key);
@@ -155,7 +156,8 @@ async fn run_publisher(url: &str, departures: &[Departure]) -> Result<()> {
 
 async fn publish(topic: &RemoteTopic<Departure>, departures: &[Departure]) -> Result<()> {
     for departure in departures {
-        // This waits only for capacity. `drain_async` later waits for all of the confirmations.
+        // With `manual_confirm`, this waits only for capacity. `drain_async` later waits for all of
+        // the confirmations.
         drop(topic.publish_async(departure.clone()).await?);
     }
     Ok(())

@@ -86,11 +86,13 @@ pub(crate) fn open(args: &Args) -> Result<(Broker, Topic<Departure>)> {
     let (broker, config) = match &args.data_dir {
         None => (Broker::new(), config.key(|departure| &departure.key)),
         // A row must go to the same partition in every run, so rows without a key share one.
+        // The next run repeats the rows that a crash loses, so no publish has to wait for the disk.
         #[cfg(feature = "durable")]
         Some(directory) => (
             Broker::open(directory)?,
             config
                 .durable()
+                .manual_confirm()
                 .key(|departure| departure.key.as_deref().unwrap_or("")),
         ),
         #[cfg(not(feature = "durable"))]

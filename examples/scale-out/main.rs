@@ -61,10 +61,12 @@ fn connect(server: &str) -> Result<(Broker, RemoteTopic<Trade>)> {
     let broker = Broker::new();
     broker.connect(server, JetStreamConfig::new())?;
 
+    // The publisher flushes once at its end, instead of waiting for the server after each line.
     let config = TopicConfig::<Trade>::new()
         .partitions(4)
         .key(|trade| &trade.account)
-        .durable();
+        .durable()
+        .manual_confirm();
     let trades = broker.remote_topic("trades", config)?;
     Ok((broker, trades))
 }

@@ -41,6 +41,9 @@ pub(crate) trait AnyCodec: Send + Sync {
 
     fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String>;
 
+    /// Decodes a value into `target`, which is an empty `Option` of the payload type.
+    fn decode_into(&self, bytes: &[u8], target: &mut dyn Any) -> Result<(), String>;
+
     /// Decodes a value that is about to be pushed into `ring`.
     fn decode_for_ring(&self, bytes: &[u8], ring: &Arc<Ring>) -> Result<Box<dyn Pending>, String>;
 

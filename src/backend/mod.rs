@@ -1,9 +1,10 @@
 //! Where topics keep their records and the state of their groups.
 //!
 //! The broker uses every backend through two traits, [`Backend`] and [`TopicBackend`]. Both are for
-//! cold paths. A publish writes to the ring, or to the outbox of a remote topic, and a member reads
-//! from the ring or from the partition's [external log](crate::log::ExternalLog), without calling
-//! them.
+//! cold paths, except that a publish to a durable topic calls them to encode its value and to wait
+//! for the disk. Any other publish writes to the ring, or to the outbox of a remote topic, and a
+//! member reads from the ring or from the partition's [external log](crate::log::ExternalLog),
+//! without calling them.
 //!
 //! | Backend | Records | Offsets and dead letters |
 //! |---|---|---|

@@ -146,9 +146,16 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         false
     }
 
-    /// Fails if the backend could not store a value of the payload type. This runs the codec.
-    fn check_value(&self, _value: &dyn Any) -> Result<(), StorageError> {
-        Ok(())
+    /// Returns the bytes that a durable topic would store for a value of the payload type. Fails if
+    /// it could not store them or read them back. This runs the codec.
+    fn encode_value(&self, _value: &dyn Any) -> Result<Vec<u8>, StorageError> {
+        Ok(Vec::new())
+    }
+
+    /// Decodes the result of [`encode_value`](Self::encode_value) into `target`, which is an empty
+    /// `Option` of the payload type. This runs the codec, and returns the message of its error.
+    fn decode_value(&self, _bytes: &[u8], _target: &mut dyn Any) -> Result<(), String> {
+        Err("the topic has no codec".into())
     }
 
     /// Returns the topic's delayed records, unless the broker must keep those in memory.

@@ -107,9 +107,10 @@ impl Broker {
     }
 }
 
-/// # Waiting for the disk
+/// # Confirming records
 ///
-/// These methods need the `durable` feature and a [durable](crate::durable) topic.
+/// These methods need the `durable` feature and a [durable](crate::durable) topic. They are for the
+/// records whose publish [has not waited for the disk](Self#waiting-for-the-disk).
 impl<T: Send + Sync + 'static> Topic<T> {
     /// Blocks until the record at `position`, and so every earlier record of its partition, is on
     /// disk.
@@ -132,7 +133,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # let directory = tempfile::tempdir().unwrap();
     /// # let broker = Broker::open(&directory)?;
     /// let payments = broker.create_topic("payments", TopicConfig::<u64>::new().durable())?;
-    /// payments.confirm(payments.publish(250)?)?;
+    /// payments.confirm(payments.try_publish(250)?)?;
     /// # Ok::<(), Error>(())
     /// ```
     pub fn confirm(&self, position: Position) -> Result<(), Error> {
@@ -164,7 +165,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # let directory = tempfile::tempdir().unwrap();
     /// # let broker = Broker::open(&directory)?;
     /// # let payments = broker.create_topic("payments", TopicConfig::<u64>::new().durable())?;
-    /// payments.publish_batch(&mut vec![250, 100, 75])?;
+    /// for cents in [250, 100, 75] {
+    ///     payments.try_publish(cents)?;
+    /// }
     /// payments.flush()?;
     /// # Ok::<(), Error>(())
     /// ```
@@ -193,7 +196,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # let directory = tempfile::tempdir().unwrap();
     /// # let broker = Broker::open(&directory)?;
     /// # let payments = broker.create_topic("payments", TopicConfig::<u64>::new().durable())?;
-    /// let position = payments.publish_async(250).await?;
+    /// let position = payments.try_publish(250)?;
     /// payments.confirm_async(position).await?;
     /// # Ok(())
     /// # }

@@ -3,7 +3,7 @@
 use std::{error, fmt};
 
 use super::control::Error;
-use super::publish::PublishError;
+use super::publish::{PublishError, PublishErrorKind, UnconfirmedReason};
 
 /// An error from [`AnyTopic::publish_confirmed`](crate::AnyTopic::publish_confirmed).
 ///
@@ -19,7 +19,8 @@ pub enum ConfirmError<T> {
     /// The topic has refused the record. The error contains the value, which can be published again
     /// without creating a duplicate.
     NotPublished(PublishError<T>),
-    /// The topic has accepted the record, but it may or may not have been stored.
+    /// The topic has accepted the record, but it may or may not have been stored. A `PublishError` of
+    /// the kind [`Unconfirmed`](PublishErrorKind::Unconfirmed) converts into this.
     Unconfirmed(Error),
 }
 
@@ -35,7 +36,27 @@ impl<T> ConfirmError<T> {
 
 impl<T> From<PublishError<T>> for ConfirmError<T> {
     fn from(error: PublishError<T>) -> Self {
-        Self::NotPublished(error)
+        let PublishErrorKind::Unconfirmed { reason, .. } = &error.kind else {
+            return Self::NotPublished(error);
+        };
+
+        Self::Unconfirmed(match reason {
+            UnconfirmedReason::TimedOut => Error::TimedOut,
+            UnconfirmedReason::Cancelled => error.into(),
+            UnconfirmedReason::Closed => Error::Closed,
+            UnconfirmedReason::Storage(failure) => failure.clone().into(),
+        })
+    }
+}
+
+impl UnconfirmedReason {
+    /// Returns the reason for the `error` with which a wait for the storage has ended.
+    pub(crate) fn of_wait(error: Error) -> Self {
+        match error {
+            Error::Storage(error) => Self::Storage(error),
+            Error::Closed => Self::Closed,
+            _ => Self::TimedOut,
+        }
     }
 }
 

@@ -32,5 +32,6 @@ pub use confirm::ConfirmError;
 pub use control::{CloseProblems, SettleError};
 pub(crate) use control::{Error, RecvError};
 pub(crate) use failure::Failure;
+pub use publish::UnconfirmedReason;
 pub(crate) use publish::{PublishError, PublishErrorKind};
 pub use storage::{StorageError, StorageErrorKind};

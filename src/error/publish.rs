@@ -8,9 +8,13 @@ use std::time::Duration;
 use super::halt::Halt;
 use super::refusal::{self, Backpressure};
 use super::status::PartitionStatus;
-use super::storage::StorageError;
+use super::storage::{StorageError, StorageErrorKind};
+use crate::position::Position;
 
-/// An error from publishing: the value that was not published, and the reason.
+/// An error from publishing: the value, and the reason.
+///
+/// Publishing the value again creates no duplicate, unless the kind is
+/// [`Unconfirmed`](PublishErrorKind::Unconfirmed). Only a durable or remote topic returns that.
 ///
 /// Calls that publish from a vector or reserve a slot have `()` as the value. The former may
 /// already have published earlier values, and leave the others in the vector.
@@ -32,14 +36,14 @@ use super::storage::StorageError;
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct PublishError<T> {
-    /// The value that was not published.
+    /// The value that the call was to publish.
     pub value: T,
     /// The reason.
     pub kind: PublishErrorKind,
 }
 
 impl<T> PublishError<T> {
-    /// Returns the value that was not published.
+    /// Returns the value that the call was to publish.
     pub fn into_value(self) -> T {
         self.value
     }
@@ -139,7 +143,8 @@ pub enum PublishErrorKind {
         #[doc(hidden)]
         source: refusal::Closed,
     },
-    /// The partition is full and the handle's token has been cancelled.
+    /// The handle's token has been cancelled, and the call would have had to wait for capacity or
+    /// for the disk.
     #[non_exhaustive]
     Cancelled {
         #[doc(hidden)]
@@ -178,13 +183,66 @@ pub enum PublishErrorKind {
     /// The topic has several partitions, so the call must [name one](crate::Producer::reserve_to).
     PartitionRequired,
     /// The storage of a durable topic has failed and accepts no more records, the topic's codec
-    /// cannot [encode](crate::error::StorageErrorKind::Encode) this value, or the stream of a
-    /// remote topic cannot store it.
+    /// cannot [encode](crate::error::StorageErrorKind::Encode) this value or decode it again, or
+    /// the stream of a remote topic cannot store it.
     #[non_exhaustive]
     Storage {
         /// The reason. If the storage has failed, this is its first failure.
         error: StorageError,
     },
+    /// A durable or remote topic has accepted the record, but the wait for its storage has failed
+    /// or ended early. **The record may be stored**, so publishing the value again can create a
+    /// duplicate. After a timeout or a cancellation, the broker goes on storing it.
+    ///
+    /// A durable topic returns a decoded copy of the value. For a batch, the error applies to the
+    /// values that have left the vector, and those do not return.
+    #[non_exhaustive]
+    Unconfirmed {
+        /// The position of a single, immediate record of a durable topic. Pass it to
+        /// `Topic::confirm` to go on waiting. In the other cases, call `flush`.
+        position: Option<Position>,
+        /// What has ended the wait.
+        reason: UnconfirmedReason,
+    },
+    /// The call would wait for the disk or the server on the very thread that stores the record.
+    /// That thread runs some of your code, such as codecs and wakers, which can use `try_publish`.
+    StorageThread,
+}
+
+/// The reason why a publish is [unconfirmed](PublishErrorKind::Unconfirmed).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UnconfirmedReason {
+    /// The call's timeout, or the limit of
+    /// [`block_when_full`](crate::TopicConfig::block_when_full), has passed.
+    TimedOut,
+    /// The handle's token has been cancelled.
+    Cancelled,
+    /// The broker has closed its connection to the server.
+    Closed,
+    /// The storage has failed, has refused the record, or has been closed or deleted.
+    Storage(StorageError),
+}
+
+impl fmt::Display for UnconfirmedReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TimedOut => f.write_str("the wait for the storage timed out"),
+            Self::Cancelled => f.write_str("the wait for the storage was cancelled"),
+            Self::Closed => f.write_str("the broker has closed"),
+            Self::Storage(error) => error.fmt(f),
+        }
+    }
+}
+
+impl UnconfirmedReason {
+    fn is_close_or_deletion(&self) -> bool {
+        match self {
+            Self::Closed => true,
+            Self::Storage(error) => error.kind() == StorageErrorKind::Closed,
+            Self::TimedOut | Self::Cancelled => false,
+        }
+    }
 }
 
 impl PublishErrorKind {
@@ -289,7 +347,7 @@ impl fmt::Display for PublishErrorKind {
                  can also end before the close, by dropping each `Producer` or calling \
                  `Topic::finish`)",
             ),
-            Self::Cancelled { .. } => f.write_str("publish was cancelled: the partition is full"),
+            Self::Cancelled { .. } => f.write_str("publish was cancelled instead of waiting"),
             Self::PartitionNotFound { partition } => {
                 write!(f, "publish failed: unknown partition {partition}")
             }
@@ -303,6 +361,13 @@ impl fmt::Display for PublishErrorKind {
                 f.write_str("publish failed: the topic has several partitions; use `reserve_to`")
             }
             Self::Storage { error } => write!(f, "publish failed: {error}"),
+            Self::Unconfirmed { reason, .. } => {
+                write!(f, "the record may or may not be stored: {reason}")
+            }
+            Self::StorageThread => f.write_str(
+                "publish would deadlock: this thread stores the record, so it cannot wait for \
+                 that; use `try_publish`, or `TopicConfig::manual_confirm` for a delayed record",
+            ),
         }
     }
 }
@@ -323,6 +388,9 @@ impl Error for PublishErrorKind {
             | Self::DelayQueueFull { source, .. }
             | Self::Cancelled { source } => Some(source),
             Self::Closed { source } => Some(source),
+            Self::Unconfirmed { reason, .. } if reason.is_close_or_deletion() => {
+                Some(&refusal::Ended)
+            }
             _ => None,
         }
     }
@@ -331,7 +399,6 @@ impl Error for PublishErrorKind {
 #[cfg(all(test, target_pointer_width = "64"))]
 mod tests {
     use super::*;
-    use crate::position::Position;
 
     #[test]
     fn result_adds_88_bytes_to_the_value() {

@@ -45,6 +45,8 @@ const MAX_IN_FLIGHT_BYTES: usize = 2 << 20;
 
 /// The server's confirmation of a published record: a future that returns the record's position.
 ///
+/// It is already complete if the publish has waited for the server, as it does by default.
+///
 /// Dropping it has no effect on the record. The future returns [`Error::Closed`] if the broker
 /// closes first, in which case the server may or may not have stored the record. It returns
 /// [`Error::Storage`] if the record's stream
@@ -54,6 +56,16 @@ const MAX_IN_FLIGHT_BYTES: usize = 2 << 20;
 /// [`publish_confirmed`](crate::AnyTopic::publish_confirmed).
 #[derive(Debug)]
 pub struct Confirmation(oneshot::Receiver<Result<Position, StorageError>>);
+
+impl Confirmation {
+    /// Returns the confirmation of a record that the server has already stored.
+    pub(super) fn complete(position: Position) -> Self {
+        let (sender, receiver) = oneshot::channel();
+        sender.send(Ok(position)).expect("the receiver exists");
+
+        Self(receiver)
+    }
+}
 
 impl Future for Confirmation {
     type Output = Result<Position, Error>;

@@ -30,12 +30,12 @@ const SECTOR_LEN: usize = 512;
 /// let config = TopicConfig::<u64>::new().durable();
 /// let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new())?;
 /// let payments = broker.create_topic("payments", config.clone())?;
-/// payments.confirm(payments.publish(250)?)?;
+/// payments.publish(250)?;
 ///
 /// disk.cut_power();
-/// assert!(payments.confirm(payments.publish(100)?).is_err());
+/// assert!(payments.publish(100).is_err());
 ///
-/// // Only the confirmed record has survived.
+/// // Only the first record has survived.
 /// let broker = Broker::open_with_config(disk.restart().storage(), BrokerConfig::new())?;
 /// let payments = broker.create_topic("payments", config)?;
 /// assert_eq!(payments.stats().partitions[0].end, 1);
@@ -193,7 +193,7 @@ impl SimulatedDisk {
     /// payments.flush()?;
     ///
     /// disk.fail_sync_after(0);
-    /// assert!(payments.confirm(payments.publish(250)?).is_err());
+    /// assert!(payments.publish(250).is_err());
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn fail_sync_after(&self, syncs: u64) {

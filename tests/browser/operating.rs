@@ -271,8 +271,7 @@ async fn a_full_disk_is_announced_in_the_overview() {
     jobs.flush().unwrap();
 
     disk.fail_with(io::ErrorKind::StorageFull);
-    jobs.publish(7).unwrap();
-    jobs.flush().unwrap_err();
+    jobs.publish(7).unwrap_err();
 
     let site = Site::new(&broker).await;
     let browser = site.open_as(OPERATOR).await;

@@ -228,6 +228,7 @@ impl Process {
         let config = config
             .block_when_full(WATCHDOG)
             .durable()
+            .manual_confirm()
             .key(|departure| &departure.tail_number);
         let topic = wait_for("the topic", || {
             broker.remote_topic("departures", config.clone())

@@ -28,7 +28,7 @@ use crate::support::take_dead_letters;
 use crate::support::{
     self, CloseResultExt, Event, TestResult, WATCHDOG, assert_clean, assert_once_in_key_order,
 };
-use crate::support::{at, consume, event, events, keyed, millis, receive, wait_until};
+use crate::support::{at, consume, event, events, keyed_and_waiting, millis, receive, wait_until};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Backend {
@@ -113,7 +113,7 @@ impl Fixture {
 
     /// Creates the topic `t` with one partition and the events `0..count`, and its group `g`.
     async fn filled(&self, count: u64, config: Config) -> TestResult<(Events, Group<Event>)> {
-        let topic = self.topic("t", keyed(1)).await?;
+        let topic = self.topic("t", keyed_and_waiting(1)).await?;
         publish_all(&*topic, 0..count).await?;
 
         let group = topic.declare_group_async("g", config).await?;
@@ -289,8 +289,8 @@ fn keys_select_partitions() {
     on_each_backend(async |fixture| {
         let reference = Broker::new();
         for (name, config) in [
-            ("default", keyed(5)),
-            ("crc32", keyed(5).partitioner(Crc32::new())),
+            ("default", keyed_and_waiting(5)),
+            ("crc32", keyed_and_waiting(5).partitioner(Crc32::new())),
         ] {
             let expected = reference.create_topic(name, config.clone())?;
             let topic = fixture.topic(name, config).await?;
@@ -375,7 +375,9 @@ async fn delivers(fixture: &Fixture, join: Join) -> TestResult {
         .flat_map(|order| [1, 2, 3, 1000].map(|size| (order, size)));
     let cases = try_join_all(cases.map(async |(order, capacity)| {
         let name = format!("{order:?}-{capacity}");
-        let topic = fixture.topic(&name, keyed(2).capacity(capacity)).await?;
+        let topic = fixture
+            .topic(&name, keyed_and_waiting(2).capacity(capacity))
+            .await?;
         let config = Config::earliest()
             .order(order)
             .retry(RetryPolicy::immediate(2));
@@ -589,7 +591,9 @@ fn start_positions() {
 #[test]
 fn start_and_seek_by_time() {
     on_each_backend(async |fixture| {
-        let topic = fixture.topic("t", keyed(1).timestamps()).await?;
+        let topic = fixture
+            .topic("t", keyed_and_waiting(1).timestamps())
+            .await?;
         let group = topic.declare_group_async("g", Config::earliest()).await?;
         let (mut consumer, mut times) = (group.consumer("m")?, Vec::new());
         // Timestamps are coarse, so publish until three records have different ones.
@@ -1004,7 +1008,7 @@ fn seek_clamps_and_fences() {
 #[test]
 fn replay_redelivers_all_partitions() {
     on_each_backend(async |fixture| {
-        let topic = fixture.topic("t", keyed(3)).await?;
+        let topic = fixture.topic("t", keyed_and_waiting(3)).await?;
         let (group, inbox) = (
             topic.declare_group_async("g", Config::earliest()).await?,
             RecordingHandler::new(),
@@ -1077,7 +1081,7 @@ fn drain_waits_for_acks() {
 #[test]
 fn close_delivers_accepted_records() {
     on_each_backend(async |fixture| {
-        let topic = fixture.topic("t", keyed(4)).await?;
+        let topic = fixture.topic("t", keyed_and_waiting(4)).await?;
         let inbox = RecordingHandler::new();
         topic
             .declare_group_async("g", Config::earliest())
@@ -1107,7 +1111,7 @@ fn close_drains_pipeline() {
     on_each_backend(async |fixture| {
         let (_topic, stage) = fixture.filled(50, Config::earliest()).await?;
         let (results, inbox) = (
-            fixture.topic("r", keyed(2).capacity(2)).await?,
+            fixture.topic("r", keyed_and_waiting(2).capacity(2)).await?,
             RecordingHandler::new(),
         );
         results
@@ -1168,7 +1172,7 @@ fn publish_errors_return_value() {
     }
 
     on_each_local_backend(async |fixture| {
-        let topic = fixture.local_topic("t", keyed(2))?;
+        let topic = fixture.local_topic("t", keyed_and_waiting(2))?;
         let missing_partition = topic.publish_to(2, event(1)).unwrap_err();
 
         assert_clean(fixture.broker.close_async().await);
@@ -1183,7 +1187,7 @@ fn publish_errors_return_value() {
         Ok(())
     });
     Fixture::run(Backend::JetStream, async |fixture| {
-        let topic = fixture.remote_topic("t", keyed(2)).await?;
+        let topic = fixture.remote_topic("t", keyed_and_waiting(2)).await?;
         let missing_partition = topic.publish_to(2, event(1)).unwrap_err();
 
         assert_clean(fixture.broker.close_async().await);
@@ -1205,11 +1209,11 @@ fn invalid_calls_fail() {
     on_each_backend(async |fixture| {
         let (topic, group) = fixture.filled(1, Config::earliest()).await?;
         assert!(matches!(
-            fixture.topic("t", keyed(1)).await,
+            fixture.topic("t", keyed_and_waiting(1)).await,
             Err(Error::TopicExists(_))
         ));
         assert!(matches!(
-            fixture.topic("u", keyed(0)).await,
+            fixture.topic("u", keyed_and_waiting(0)).await,
             Err(Error::InvalidConfig { .. })
         ));
         assert!(matches!(
@@ -1239,7 +1243,7 @@ fn invalid_calls_fail() {
             Err(Error::Closed)
         ));
         assert!(matches!(
-            fixture.topic("late", keyed(1)).await,
+            fixture.topic("late", keyed_and_waiting(1)).await,
             Err(Error::Closed)
         ));
         Ok(())
@@ -1250,7 +1254,7 @@ fn invalid_calls_fail() {
 #[test]
 fn slow_group_blocks_only_memory_topic() {
     on_each_backend(async |fixture| {
-        let topic = fixture.topic("t", keyed(1).capacity(2)).await?;
+        let topic = fixture.topic("t", keyed_and_waiting(1).capacity(2)).await?;
         let mut consumer = topic
             .declare_group_async("g", Config::earliest())
             .await?
@@ -1280,7 +1284,7 @@ fn slow_group_blocks_only_memory_topic() {
 fn output_publishes_from_another_thread_during_a_close() {
     on_each_backend(async |fixture| {
         let (_input, stage) = fixture.filled(1, Config::earliest()).await?;
-        let target = fixture.topic("u", keyed(1)).await?;
+        let target = fixture.topic("u", keyed_and_waiting(1)).await?;
         let output = stage.output(&*target)?;
 
         let mut consumer = stage.consumer("m")?;

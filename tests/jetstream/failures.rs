@@ -422,7 +422,12 @@ fn unsupported_settings_are_rejected() {
                 "topic name",
             );
         }
-        assert_invalid(broker.remote_topic_async("t", keyed(1)).await, "durable");
+        assert_invalid(
+            broker
+                .remote_topic_async("t", TopicConfig::<Event>::new())
+                .await,
+            "durable",
+        );
         let priorities = TopicConfig::new().priorities([2, 1], |_| 0);
         assert_invalid(open(&broker, priorities).await, "priorities");
         let delayed = keyed(1).delay_capacity(8192);

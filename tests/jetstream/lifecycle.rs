@@ -21,7 +21,7 @@ fn local_topic_cannot_take_the_name_of_a_remote_one() {
         broker.connect_async(server.url(), settings("a")).await?;
         open(&broker, keyed(1)).await?;
         assert!(matches!(
-            broker.create_topic("t", keyed(1)),
+            broker.create_topic("t", keyed_and_waiting(1)),
             Err(Error::TopicExists(_))
         ));
         let error = broker.topic::<Event>("t").unwrap_err().to_string();

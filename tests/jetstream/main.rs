@@ -31,3 +31,4 @@ mod runtime;
 mod stalls;
 mod stored_settings;
 mod support;
+mod waiting_publish;

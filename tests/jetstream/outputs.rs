@@ -119,7 +119,9 @@ fn commit_waits_for_a_publish_that_may_be_its_output() {
         publish(&fixture.input, [0]).await?;
 
         // A local group's handler publishes the result of a remote group's record.
-        let local = fixture.broker.create_topic("local", keyed(1))?;
+        let local = fixture
+            .broker
+            .create_topic("local", TopicConfig::<Event>::new())?;
         let results = fixture.results.clone();
         let stage = local.subscribe(move |event| Ok(results.publish(*event).map(drop)?))?;
 

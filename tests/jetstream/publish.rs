@@ -187,7 +187,7 @@ fn cut_connections_keep_key_order() {
 #[test]
 fn cut_connections_keep_partition_order_without_keys() {
     run(async {
-        let fixture = Fixture::new(TopicConfig::new()).await?;
+        let fixture = Fixture::new(TopicConfig::new().manual_confirm()).await?;
         assert_eq!(publish_across_cuts(&fixture).await?, events(0..300));
         Ok(())
     });
@@ -315,7 +315,9 @@ fn close_confirms_records_across_server_restart() {
 fn output_waits_without_the_time_limit_until_its_group_is_deleted() {
     run(async {
         let fixture = Fixture::new(keyed(1).capacity(1).block_when_full(millis(0))).await?;
-        let input = fixture.broker.create_topic("input", keyed(1))?;
+        let input = fixture
+            .broker
+            .create_topic("input", TopicConfig::<Event>::new())?;
         let stage = input.group("stage", ringlog::GroupConfig::earliest())?;
         let output = stage.output(&fixture.topic)?;
 
@@ -339,7 +341,9 @@ fn output_waits_without_the_time_limit_until_its_group_is_deleted() {
 fn output_of_a_deleted_group_does_not_interrupt_the_handler_of_another() {
     run(async {
         let fixture = Fixture::new(keyed(1).capacity(1)).await?;
-        let input = fixture.broker.create_topic("input", keyed(1))?;
+        let input = fixture
+            .broker
+            .create_topic("input", TopicConfig::<Event>::new())?;
         let deleted = input.group("deleted", ringlog::GroupConfig::earliest())?;
         let other = input.group("other", ringlog::GroupConfig::earliest())?;
         let output = deleted.output(&fixture.topic)?;

@@ -81,8 +81,14 @@ impl Codec<Event> for Json {
     }
 }
 
-/// Returns the settings of a keyed topic, without a codec.
+/// Returns the settings of a keyed topic, without a codec. Its publishes do not wait for the server,
+/// so that a test can make them during an outage.
 pub(crate) fn keyed(partitions: u32) -> TopicConfig<Event> {
+    keyed_and_waiting(partitions).manual_confirm()
+}
+
+/// Returns the settings of a keyed topic whose publishes wait for the server, without a codec.
+pub(crate) fn keyed_and_waiting(partitions: u32) -> TopicConfig<Event> {
     TopicConfig::<Event>::new()
         .partitions(partitions)
         .key(|event| &event.key)

@@ -75,6 +75,7 @@ fn open(directory: &Path) -> (Broker, Topic<Vec<u8>>) {
     let broker = Broker::open(directory).unwrap();
     let config = TopicConfig::new()
         .durable_with(RawBytes)
+        .manual_confirm()
         .block_when_full(WATCHDOG);
     let topic = broker.create_topic("topic", config).unwrap();
     (broker, topic)
@@ -129,6 +130,7 @@ pub(crate) fn flights(setup: &Setup, codec: impl Codec<Departure> + Copy) -> Sam
         let broker = Broker::open(directory.path()).unwrap();
         let config = TopicConfig::new()
             .durable_with(codec)
+            .manual_confirm()
             .block_when_full(WATCHDOG);
         let topic = broker.create_topic("flights", config).unwrap();
         (broker, topic)
@@ -168,7 +170,9 @@ pub(crate) enum Neighbors {
 pub(crate) fn confirm_beside(setup: &Setup, neighbors: Neighbors) -> Sample {
     let directory = directory();
     let (broker, topic) = open(directory.path());
-    let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+    let config = TopicConfig::<Vec<u8>>::new()
+        .durable_with(RawBytes)
+        .manual_confirm();
 
     if neighbors == Neighbors::Idle {
         for index in 0..100 {

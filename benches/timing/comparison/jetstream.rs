@@ -142,6 +142,7 @@ impl Load {
         let config = TopicConfig::new()
             .partitions(self.partitions)
             .durable()
+            .manual_confirm()
             .block_when_full(WATCHDOG);
         let config = config.key_with(move |value: &Payload| value.sequence % self.keys);
         let topic = broker.remote_topic_async(name, config).await.unwrap();

@@ -8,8 +8,8 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use metrics_exporter_prometheus::PrometheusHandle;
+use ringlog::Broker;
 use ringlog::metrics::Reporter;
-use ringlog::{AnyTopic, Broker};
 use serde_json::{Value, json};
 
 use crate::client::is_local;
@@ -60,8 +60,8 @@ async fn accept_event(
         return Err(ApiError(StatusCode::UNPROCESSABLE_ENTITY, message.into()));
     }
 
-    let confirmed = app.webhooks.events.publish_confirmed_async(event).await;
-    let position = confirmed.map_err(ApiError::unavailable)?;
+    let published = app.webhooks.events.publish_async(event).await;
+    let position = published.map_err(ApiError::unavailable)?;
 
     Ok((StatusCode::ACCEPTED, Json(json!({ "id": position.offset }))))
 }

@@ -10,8 +10,8 @@ use ringlog::durable::MemoryStore;
 use ringlog::executor::{Step, Task};
 use ringlog::time::Timestamp;
 use ringlog::{
-    Consumer, DeliveryOrder, Failure, GroupConfig, Overflow, Position, StartAt, TopicConfig,
-    preemption_point,
+    Consumer, DeliveryOrder, Failure, GroupConfig, Overflow, Position, PublishErrorKind, StartAt,
+    TopicConfig, preemption_point,
 };
 
 use crate::fixture::{
@@ -90,6 +90,54 @@ fn multi_producer_confirm_against_writer() {
 #[test]
 fn single_producer_confirm_against_writer() {
     confirm_against_writer(Producers::Single);
+}
+
+/// The outcome is whether the publisher has slept.
+fn waiting_publish_against_writer(producers: Producers) {
+    check(2, [false, true], move || {
+        let store = MemoryStore::default();
+        let (fixture, mut writer) = Fixture::open_waiting(&store, producers, capacity(2));
+
+        let publish = || {
+            fixture.publish(0);
+            assert_eq!(stored_end(&store), 1, "the publish has returned too early");
+        };
+        race(
+            || write_until(&mut writer, || store.end("topic") == 1),
+            publish,
+        );
+
+        drop(writer);
+        fixture.sleeps() > 0
+    });
+}
+
+#[test]
+fn multi_producer_waiting_publish_against_writer() {
+    waiting_publish_against_writer(Producers::Multi);
+}
+
+#[test]
+fn single_producer_waiting_publish_against_writer() {
+    waiting_publish_against_writer(Producers::Single);
+}
+
+/// The writer stops without storing anything. The outcome is whether the record was appended first.
+#[test]
+fn waiting_publish_against_failure_of_writer() {
+    check(2, [false, true], || {
+        let store = MemoryStore::default();
+        let (fixture, writer) = Fixture::open_waiting(&store, Producers::Multi, capacity(2));
+
+        let publish = || fixture.publish_timeout(7, Duration::MAX).unwrap_err();
+        let (error, ()) = race(publish, || drop(writer));
+        assert_eq!(error.value.id(), 7);
+
+        let is_appended = fixture.topic.stats().partitions[0].end == 1;
+        let is_unconfirmed = matches!(error.kind, PublishErrorKind::Unconfirmed { .. });
+        assert_eq!(is_unconfirmed, is_appended);
+        is_appended
+    });
 }
 
 #[test]

@@ -98,6 +98,11 @@ impl Codec<Payload> for PayloadCodec {
         Ok(())
     }
 
+    // The models look at the records that readers decode, so a publish must not add to those.
+    fn verify(&self, _: &[u8]) -> Result<(), CodecError> {
+        Ok(())
+    }
+
     fn decode(&self, bytes: &[u8]) -> Result<Payload, CodecError> {
         let id = u64::from_le_bytes(bytes.try_into()?);
         self.decoded.lock().unwrap().push(id);
@@ -210,6 +215,8 @@ impl Fixture {
 
     /// Returns a fixture whose topic is durable, its store, and its writer, which is idle. Drop the
     /// writer first, because the broker waits for it when it closes.
+    ///
+    /// A publish does not wait for the disk, so that a model can run the writer later.
     pub(crate) fn durable(
         producers: Producers,
         config: TopicConfig<Payload>,
@@ -221,6 +228,15 @@ impl Fixture {
 
     /// Does what [`durable`](Self::durable) does, with a store that may already have contents.
     pub(crate) fn open(
+        store: &MemoryStore,
+        producers: Producers,
+        config: TopicConfig<Payload>,
+    ) -> (Self, Task) {
+        Self::open_waiting(store, producers, config.manual_confirm())
+    }
+
+    /// Does what [`open`](Self::open) does, for a topic whose publishes wait for the disk.
+    pub(crate) fn open_waiting(
         store: &MemoryStore,
         producers: Producers,
         config: TopicConfig<Payload>,

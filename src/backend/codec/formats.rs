@@ -17,6 +17,9 @@ use super::serializer::{Checked, Limits};
 ///
 /// A value can be nested up to 60 levels deep. Each struct, collection, variant and `Some` is a
 /// level. As in most serde formats, `Some(None)` and `Some(())` decode as `None`.
+///
+/// Publishing a value [fails](Codec::verify) if it could not be decoded again, as with a `u128` in
+/// an internally tagged enum, or a `RawValue` of `serde_json`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessagePack;
 
@@ -49,7 +52,8 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for MessagePack {
 /// A [`Codec`] that uses serde with JSON, which programs in other languages can read.
 ///
 /// Types evolve and nest as with [`MessagePack`]. JSON cannot represent an infinite float or NaN,
-/// nor a map whose keys are neither strings nor numbers, so publishing those fails.
+/// nor a map whose keys are neither strings nor numbers, so publishing those fails. It also fails
+/// for a map with numeric keys under `#[serde(tag)]` or `flatten`, which serde cannot decode.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Json;
 
@@ -81,8 +85,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 /// nested as with [`MessagePack`].
 ///
 /// postcard can encode some types that it cannot decode, such as those with `#[serde(untagged)]`,
-/// `tag` or `skip_serializing_if`. A publish therefore decodes its value again, and fails for such
-/// a value.
+/// `tag` or `skip_serializing_if`. Publishing such a value [fails](Codec::verify).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Postcard;
 
@@ -94,14 +97,6 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
         let value = Checked(value, Limits::ANY_FLOAT);
         *buffer = postcard::to_extend(&value, std::mem::take(buffer))?;
-        Ok(())
-    }
-
-    fn verify(&self, bytes: &[u8]) -> Result<(), CodecError> {
-        if let Err(error) = Codec::<T>::decode(self, bytes) {
-            let advice = "the type needs another codec, because postcard cannot decode it";
-            return Err(format!("{advice}: {error}").into());
-        }
         Ok(())
     }
 
@@ -125,6 +120,11 @@ impl<T: AsRef<[u8]> + From<Vec<u8>>> Codec<T> for RawBytes {
 
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
         buffer.extend_from_slice(value.as_ref());
+        Ok(())
+    }
+
+    fn verify(&self, _: &[u8]) -> Result<(), CodecError> {
+        // Decoding cannot fail, and would only copy the bytes.
         Ok(())
     }
 

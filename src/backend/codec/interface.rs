@@ -7,14 +7,15 @@ pub type CodecError = Box<dyn Error + Send + Sync>;
 
 /// Converts the payloads of a topic to bytes and back.
 ///
-/// Each value is encoded in its publish call, so that a value which cannot be stored fails only
-/// that call. A durable topic encodes it again on the storage thread, where a slow `encode` delays
-/// every durable topic. A remote topic converts dead letters on the thread of its connection, where
-/// a slow call delays the heartbeats. Records are decoded on the thread of the member that reads
-/// them, or on a thread of the broker for an async member. A panic counts as an error.
+/// Each value is encoded and [verified](Self::verify) in its publish call, so that a value which
+/// cannot be stored or read back fails only that call. A durable topic encodes it again on the
+/// storage thread, where a slow `encode` delays every durable topic. A remote topic converts dead
+/// letters on the thread of its connection, where a slow call delays the heartbeats. Records are
+/// decoded on the thread of the member that reads them, or on a thread of the broker for an async
+/// member. A panic counts as an error.
 ///
 /// On the storage thread, `encode` cannot wait for the storage. If it publishes to a durable topic
-/// that is full, that publish fails at once.
+/// and would have to wait, that publish fails at once.
 ///
 /// # Examples
 ///
@@ -55,14 +56,23 @@ pub trait Codec<T>: Send + Sync + 'static {
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError>;
 
     /// Checks the bytes that `encode` has written for a new value. It is called once, in the
-    /// publish call. The default implementation accepts all bytes.
+    /// publish call.
+    ///
+    /// The default implementation decodes the bytes and drops the result, because a format can
+    /// often write values that it cannot read back. Override it if you have a cheaper way to know
+    /// that `decode` accepts them.
     ///
     /// # Errors
     ///
     /// An error fails the publish, which returns the value.
     fn verify(&self, bytes: &[u8]) -> Result<(), CodecError> {
-        let _ = bytes;
-        Ok(())
+        let Err(error) = self.decode(bytes) else {
+            return Ok(());
+        };
+
+        let problem = format!("the codec `{}` cannot decode it again", self.name());
+        let advice = "change the type, or choose another codec with `TopicConfig::durable_with`";
+        Err(format!("{problem} ({error}); {advice}").into())
     }
 
     /// Rebuilds a value from the bytes that `encode` wrote, possibly in an earlier version of the
@@ -72,5 +82,9 @@ pub trait Codec<T>: Send + Sync + 'static {
     ///
     /// An error stops the group at that record, unless the group
     /// [dead-letters such records](crate::GroupConfig::dead_letter_undecodable).
+    ///
+    /// An [unconfirmed](crate::PublishErrorKind::Unconfirmed) publish to a durable topic also calls
+    /// this, to rebuild the value that it returns. That publish panics if `decode` refuses the bytes
+    /// that `verify` has just accepted.
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError>;
 }

@@ -17,6 +17,7 @@ pub(in crate::broker) enum ErrorCode {
     SingleProducer,
     DelayQueueFull,
     Spawn,
+    StorageThread,
 }
 
 impl From<AppendError> for ErrorCode {

@@ -9,9 +9,11 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
+use super::durable::Appended;
 use super::publisher::Publisher;
 use super::writer::{PartitionWriter, PartitionWriters};
 use crate::error::{PublishError, PublishErrorKind};
+use crate::executor::mode::{Mode, complete};
 use crate::log::Pending;
 use crate::position::Position;
 use crate::ring::{NextSlot, SingleWriter};
@@ -33,13 +35,15 @@ pub struct ReservedSlot<'a, T> {
 }
 
 impl<T: 'static> ReservedSlot<'_, T> {
-    /// Publishes the slot's value, and returns its position.
+    /// Publishes the slot's value, and returns its position. On a durable topic, this
+    /// [waits for the disk](crate::Topic#waiting-for-the-disk), even if the slot is from
+    /// `try_reserve`.
     ///
     /// # Errors
     ///
-    /// Returns an error of [`Topic::publish`](crate::Topic::publish). That is rare, because the
-    /// slot was free: the call waits or fails only if the topic has since got a new group, has had
-    /// a seek or has stopped accepting records, or if a durable topic cannot encode the value.
+    /// Returns an error of [`Topic::publish`](crate::Topic::publish). In memory that is rare,
+    /// because the slot was free: the call waits or fails only if the topic has since got a new
+    /// group, has had a seek or has stopped accepting records.
     // Inlined for the reason that the module's documentation gives.
     #[inline(always)]
     pub fn publish(self) -> Result<Position, PublishError<()>> {
@@ -154,18 +158,29 @@ impl Publisher {
         timeout: Duration,
     ) -> Result<u64, PublishError<()>> {
         let mut slot = writer.reserved_slot();
-        self.check_value(slot.value())
-            .map_err(|kind| kind.with_value(()))?;
+        let to_error = |kind: PublishErrorKind| kind.with_value(());
+
+        let mut must_confirm = false;
+        if self.is_durable {
+            self.encode(slot.value()).map_err(to_error)?;
+            must_confirm = self.must_confirm().map_err(to_error)?;
+        }
 
         let log = &self.logs[partition as usize];
         let timestamp = log.before_append();
         let offset = self
             .push_or_wait(partition, timeout, timestamp, &mut Some(slot))
-            .map_err(|code| self.error(code, partition, timeout).with_value(()))?;
+            .map_err(|code| to_error(self.error(code, partition, timeout)))?;
 
         log.wake_consumers();
         if log.has_fast_append() {
             writer.prepare(|| log.refresh_limit());
+        }
+
+        if must_confirm {
+            let record = Appended::Record(Position { partition, offset });
+            let waits = self.state.context.waits(Mode::Block);
+            complete(self.confirm(record, waits)).map_err(to_error)?;
         }
         Ok(offset)
     }

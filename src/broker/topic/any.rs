@@ -68,16 +68,21 @@ pub trait AnyTopic<T>: Sealed + Send + Sync {
     /// | Durable | the record is on disk |
     /// | Remote | the server has confirmed the record |
     ///
-    /// This waits for capacity as the topic's `publish` does. It then waits for the disk or the
-    /// server without a time limit. Concurrent callers share syncs and round trips.
+    /// The topic's own `publish` normally does the same. This method also waits where that does not:
+    /// on a topic with `manual_confirm`, and in a handler whose commit is stored after the record.
+    /// In those two cases it waits for the disk or the server without a time limit. Concurrent
+    /// callers share syncs and round trips.
     ///
     /// # Errors
     ///
     /// Returns [`ConfirmError::NotPublished`], with the value, if the topic has refused the record.
-    /// Returns [`ConfirmError::Unconfirmed`] if the storage fails or the broker closes before the
-    /// record is safe. That is also the result on a thread that would have to store the record
-    /// itself: with [`Error::WouldDeadlock`] on the thread of a connection to NATS, and with
-    /// [`Error::TimedOut`] in a durable topic's codec.
+    /// Returns [`ConfirmError::Unconfirmed`] if the storage fails, the broker closes or the wait
+    /// ends before the record is safe.
+    ///
+    /// A thread that would have to store the record itself gets
+    /// [`StorageThread`](crate::PublishErrorKind::StorageThread). With `manual_confirm` it gets
+    /// `Unconfirmed` instead: with [`Error::WouldDeadlock`] on the thread of a connection to NATS,
+    /// and with [`Error::TimedOut`] in a durable topic's codec.
     ///
     /// # Panics
     ///

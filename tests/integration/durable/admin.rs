@@ -679,7 +679,7 @@ fn appearances(config: TopicConfig<Message<Vec<u32>>>) -> Result<(Value, Vec<Pay
 
 #[test]
 fn value_looks_the_same_wherever_it_is() -> TestResult {
-    let config = TopicConfig::<Message<Vec<u32>>>::new;
+    let config = || TopicConfig::<Message<Vec<u32>>>::new().manual_confirm();
 
     for config in [config().durable(), config().durable_with(Json)] {
         let (whole, all) = appearances(config)?;
@@ -714,6 +714,11 @@ impl Codec<u64> for Watched {
 
     fn encode(&self, value: &u64, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
         Json.encode(value, buffer)
+    }
+
+    // Only the calls of the admin API are watched.
+    fn verify(&self, _: &[u8]) -> Result<(), CodecError> {
+        Ok(())
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {

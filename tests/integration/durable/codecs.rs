@@ -6,17 +6,18 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 
+use futures::executor::block_on;
 use ringlog::codec::{Codec, Json, MessagePack, Postcard};
 use ringlog::error::StorageErrorKind;
 use ringlog::message::Message;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{GroupConfig, RecvError, TopicConfig};
+use ringlog::{GroupConfig, PublishErrorKind, RecvError, TopicConfig};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::simulator_on;
-use crate::support::{TestResult, consume};
+use crate::support::{TestResult, consume, secs};
 
 trait Payload:
     Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static
@@ -203,6 +204,63 @@ fn bytes_after_a_value_are_refused() {
         assert!(codec.decode(b"1 2").is_err(), "{}", codec.name());
         assert!(codec.decode(b"").is_err(), "{}", codec.name());
     }
+}
+
+/// Asserts that each way of publishing `value` fails, returns it, and stores nothing.
+fn assert_refused<T: Payload>(codec: impl Codec<T>, value: T) {
+    let simulator = simulator_on(&SimulatedDisk::new(1));
+    let config = TopicConfig::new().durable_with(codec);
+    let topic = simulator.broker().create_topic("t", config).unwrap();
+
+    let errors = [
+        topic.publish(value.clone()).unwrap_err(),
+        topic.try_publish(value.clone()).unwrap_err(),
+        block_on(topic.publish_async(value.clone())).unwrap_err(),
+        topic.publish_after(value.clone(), secs(1)).unwrap_err(),
+    ];
+    for error in errors {
+        let PublishErrorKind::Storage { error: cause, .. } = error.kind else {
+            panic!("{error}");
+        };
+
+        assert_eq!(error.value, value);
+        assert_eq!(cause.kind(), StorageErrorKind::Encode);
+        assert!(cause.to_string().contains("`TopicConfig::durable_with`"));
+    }
+
+    let mut batch = vec![value];
+    assert!(topic.publish_batch(&mut batch).is_err());
+    assert_eq!(batch.len(), 1);
+
+    let stats = topic.stats();
+    assert_eq!((stats.partitions[0].end, stats.delayed), (0, 0));
+}
+
+#[test]
+fn value_that_its_codec_cannot_read_back_fails_its_publish() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Tagged<T> {
+        Only { field: T },
+    }
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Flattened {
+        #[serde(flatten)]
+        fields: BTreeMap<u32, u8>,
+    }
+
+    let field = BTreeMap::from([(1_u32, 2_u8)]);
+
+    assert_refused(MessagePack, Tagged::Only { field: u128::MAX });
+    assert_refused(Postcard, Tagged::Only { field: 1_u8 });
+    assert_refused(
+        Json,
+        Flattened {
+            fields: field.clone(),
+        },
+    );
+    assert_refused(Json, Tagged::Only { field });
 }
 
 /// A decoded value needs stack, which only the threads that handle values are known to have.

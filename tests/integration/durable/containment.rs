@@ -342,6 +342,7 @@ fn chunk_that_is_damaged_while_open_stops_only_its_readers() -> TestResult {
     let simulator = Simulator::open(1, storage, BrokerConfig::new())?;
     let config = TopicConfig::new()
         .durable_with(RawBytes)
+        .manual_confirm()
         .capacity(1)
         .max_age(secs(10));
     let topic = simulator.broker().create_topic("t", config)?;
@@ -517,7 +518,7 @@ fn cancelled_async_receive_returns_the_records_on_disk() -> TestResult {
 fn quiet_topic_is_confirmed_before_the_backlog_of_a_busy_one() -> TestResult {
     let simulator = simulator(1);
     let broker = simulator.broker();
-    let config = TopicConfig::new().durable_with(RawBytes);
+    let config = TopicConfig::new().durable_with(RawBytes).manual_confirm();
     let busy = broker.create_topic("busy", config.clone().partitions(2))?;
     let quiet = broker.create_topic("quiet", config)?;
 
@@ -538,7 +539,7 @@ fn quiet_topic_is_confirmed_before_the_backlog_of_a_busy_one() -> TestResult {
 fn backlog_under_a_small_size_limit_does_not_reduce_the_share_of_another() -> TestResult {
     let simulator = simulator(1);
     let broker = simulator.broker();
-    let config = TopicConfig::new().durable_with(RawBytes);
+    let config = TopicConfig::new().durable_with(RawBytes).manual_confirm();
     let limited = broker.create_topic("limited", config.clone().max_disk_bytes(1 << 20))?;
     let unlimited = broker.create_topic("unlimited", config)?;
 
@@ -555,7 +556,9 @@ fn backlog_under_a_small_size_limit_does_not_reduce_the_share_of_another() -> Te
 
 #[test]
 fn ack_is_not_stored_before_its_output_in_a_saturated_topic() -> TestResult {
-    let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+    let config = TopicConfig::<Vec<u8>>::new()
+        .durable_with(RawBytes)
+        .manual_confirm();
     let mut outcomes = Vec::new();
 
     for stored_outputs in (0..40).step_by(8) {
@@ -602,7 +605,9 @@ fn removal_of_a_restored_dead_letter_is_not_stored_before_earlier_output() -> Te
     let disk = disk.restart();
     let simulator = simulator_on(&disk);
     let input = simulator.broker().create_topic("input", config())?;
-    let large = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+    let large = TopicConfig::<Vec<u8>>::new()
+        .durable_with(RawBytes)
+        .manual_confirm();
     let output = simulator.broker().create_topic("output", large)?;
 
     let group = input.group("g", GroupConfig::earliest())?;
@@ -620,7 +625,9 @@ fn removal_of_a_restored_dead_letter_is_not_stored_before_earlier_output() -> Te
 
 #[test]
 fn failed_reads_of_retention_and_deletion_do_not_stop_the_writer() -> TestResult {
-    let large = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+    let large = TopicConfig::<Vec<u8>>::new()
+        .durable_with(RawBytes)
+        .manual_confirm();
 
     // Each read is attempted three times. With more failures, the next commit would fail too.
     for failures in 1..=8 {
@@ -654,7 +661,9 @@ fn failed_reads_of_retention_and_deletion_do_not_stop_the_writer() -> TestResult
 fn large_topic_is_deleted_in_small_transactions_also_across_a_restart() -> TestResult {
     let disk = SimulatedDisk::new(1);
     let simulator = simulator_on(&disk);
-    let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+    let config = TopicConfig::<Vec<u8>>::new()
+        .durable_with(RawBytes)
+        .manual_confirm();
     let topic = simulator.broker().create_topic("t", config.clone())?;
     for seed in 0..64 {
         topic.publish(noise(seed, 60_000))?;
@@ -688,7 +697,9 @@ fn large_topic_is_deleted_in_small_transactions_also_across_a_restart() -> TestR
 #[test]
 fn flush_does_not_wait_for_the_retention_of_another_topic() -> TestResult {
     let disk = SimulatedDisk::new(1);
-    let large = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+    let large = TopicConfig::<Vec<u8>>::new()
+        .durable_with(RawBytes)
+        .manual_confirm();
     let large = large.max_age(secs(10));
     let start_of = |topic: &Topic<Vec<u8>>| topic.stats().partitions[0].start;
 

@@ -122,7 +122,10 @@ type Report = Arc<dyn Fn(Event) + Send + Sync>;
 
 /// Declares the topics of the inputs and of the outputs.
 fn declare_topics(broker: &Broker, capacity: usize) -> Result<[Topic<Value>; 2], Error> {
-    let config = TopicConfig::new().durable().partitions(PARTITIONS as u32);
+    let config = TopicConfig::new()
+        .durable()
+        .manual_confirm()
+        .partitions(PARTITIONS as u32);
     let config = config.capacity(capacity).block_when_full(WATCHDOG);
     Ok([
         broker.create_topic("inputs", config.clone())?,
@@ -139,7 +142,7 @@ struct Delayer {
 
 impl Delayer {
     fn declare(broker: &Broker, capacity: usize, run: u32) -> Result<Self, Error> {
-        let config = TopicConfig::new().durable().partitions(2);
+        let config = TopicConfig::new().durable().manual_confirm().partitions(2);
 
         Ok(Self {
             topic: broker.create_topic("delayed", config.capacity(capacity))?,

@@ -119,7 +119,7 @@ fn flush_and_close_confirm_a_record() -> TestResult {
 
     for confirm in confirmations {
         let disk = SimulatedDisk::new(1);
-        let config = || TopicConfig::new().durable_with(RawBytes);
+        let config = || TopicConfig::new().durable_with(RawBytes).manual_confirm();
         let broker = open(&disk);
         let topic = broker.create_topic("t", config())?;
 
@@ -140,7 +140,7 @@ fn flush_and_close_confirm_a_record() -> TestResult {
 
 #[test]
 fn stored_ack_implies_stored_delayed_output() -> TestResult {
-    let large = || TopicConfig::new().durable_with(RawBytes);
+    let large = || TopicConfig::new().durable_with(RawBytes).manual_confirm();
     let simulator = simulator(1);
     let inputs = simulator.broker().create_topic("inputs", config())?;
     let outputs = simulator.broker().create_topic("outputs", large())?;
@@ -170,7 +170,7 @@ fn stored_ack_implies_stored_delayed_output() -> TestResult {
 fn power_failure_at_any_write_publishes_each_record_once() -> TestResult {
     // The size limit makes a transaction store only some of the records that are in the ring.
     let config = || {
-        let config = TopicConfig::new().durable_with(RawBytes);
+        let config = TopicConfig::new().durable_with(RawBytes).manual_confirm();
         config.capacity(4).max_disk_bytes(1 << 20)
     };
     let values = Vec::from_iter((0..6).map(|index| vec![index; 40_000]));
@@ -208,6 +208,7 @@ fn earlier_record_does_not_repeat_those_that_are_in_the_ring() -> TestResult {
     let simulator = simulator(1);
     let config = TopicConfig::new()
         .durable_with(RawBytes)
+        .manual_confirm()
         .max_disk_bytes(1 << 20);
     let topic = simulator.broker().create_topic("t", config)?;
     simulator.advance(secs(1));
@@ -348,7 +349,7 @@ fn refused_publish_returns_its_value() -> TestResult {
 fn records_that_wait_for_the_disk_are_limited_and_reported_if_it_fails() -> TestResult {
     let disk = SimulatedDisk::new(1);
     let simulator = simulator_on(&disk);
-    let config = TopicConfig::new().durable_with(RawBytes);
+    let config = TopicConfig::new().durable_with(RawBytes).manual_confirm();
     let topic = simulator.broker().create_topic("t", config)?;
     topic.publish_after(vec![1], secs(DAY))?;
     topic.flush()?;
@@ -501,7 +502,7 @@ fn row_that_is_damaged_while_open_affects_only_itself() -> TestResult {
     let directory = tempfile::tempdir().unwrap();
     let storage = StorageConfig::new(&directory).cache_bytes(0);
     let simulator = Simulator::open(1, storage, BrokerConfig::new())?;
-    let config = TopicConfig::new().durable_with(RawBytes);
+    let config = TopicConfig::new().durable_with(RawBytes).manual_confirm();
     let topic = simulator.broker().create_topic("t", config)?;
     for seed in 0..3 {
         topic.publish_after(noise(seed, 5000), secs(1))?;
@@ -597,7 +598,7 @@ fn deleted_topic_takes_its_records_with_it() -> TestResult {
     let directory = tempfile::tempdir().unwrap();
     let simulator = Simulator::open(1, StorageConfig::new(&directory), BrokerConfig::new())?;
     let broker = simulator.broker();
-    let config = || TopicConfig::new().durable_with(RawBytes);
+    let config = || TopicConfig::new().durable_with(RawBytes).manual_confirm();
     let fill = || {
         let topic = broker.create_topic("t", config())?;
         assert_eq!(topic.stats().delayed, 0);

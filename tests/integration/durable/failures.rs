@@ -42,6 +42,11 @@ where
         MessagePack.encode(value, buffer)
     }
 
+    /// This stands for the codec of an earlier version, which could decode all of its values.
+    fn verify(&self, _: &[u8]) -> Result<(), CodecError> {
+        Ok(())
+    }
+
     fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
         let value = MessagePack.decode(bytes)?;
         self.1(value).map(|()| value)

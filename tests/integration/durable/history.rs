@@ -368,7 +368,9 @@ fn acknowledgement_is_saved_only_with_all_output_of_a_split_round() -> TestResul
         let disk = SimulatedDisk::new(operations);
         let declare = |simulator: &ringlog::testing::Simulator| -> Result<_, ringlog::Error> {
             let input = simulator.broker().create_topic("input", config())?;
-            let output = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+            let output = TopicConfig::<Vec<u8>>::new()
+                .durable_with(RawBytes)
+                .manual_confirm();
             let output = simulator
                 .broker()
                 .create_topic("output", output.max_disk_bytes(1 << 20))?;

@@ -25,5 +25,6 @@ mod retries;
 mod settings;
 mod support;
 mod tools;
+mod waiting_publish;
 
 use support::*;

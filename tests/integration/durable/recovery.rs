@@ -90,6 +90,7 @@ fn saved_offset_never_passes_the_stored_end() -> TestResult {
     // With this limit, each of the large records needs a transaction of its own.
     let config = TopicConfig::<Vec<u8>>::new()
         .durable_with(RawBytes)
+        .manual_confirm()
         .max_disk_bytes(1 << 20);
     let mut partial = 0;
     for operations in (0..100).step_by(5) {

@@ -24,7 +24,10 @@ const RECORD_LEN: usize = 1000;
 type Bytes = Vec<u8>;
 
 fn limited() -> TopicConfig<Bytes> {
-    let config = TopicConfig::new().durable_with(RawBytes).capacity(16);
+    let config = TopicConfig::new()
+        .durable_with(RawBytes)
+        .manual_confirm()
+        .capacity(16);
 
     config.max_disk_bytes(LIMIT)
 }
@@ -500,6 +503,7 @@ fn power_failure_at_any_write_removes_no_record_that_a_group_or_a_stage_needs() 
 fn full_disk_can_be_opened_and_drained() -> TestResult {
     let config = TopicConfig::<Bytes>::new()
         .durable_with(RawBytes)
+        .manual_confirm()
         .retention(Unacked);
 
     for seed in 0..3 {

@@ -40,8 +40,12 @@ pub(super) fn stored_topics(broker: &Broker) -> Result<Vec<StoredTopicInfo>, Err
     Admin::new(broker).stored_topics()
 }
 
+/// Returns the settings of a topic for a test that decides for itself when records are stored.
 pub(super) fn config() -> TopicConfig<u64> {
-    TopicConfig::new().durable().block_when_full(WATCHDOG)
+    TopicConfig::new()
+        .durable()
+        .manual_confirm()
+        .block_when_full(WATCHDOG)
 }
 
 /// Publishes the values and waits until they are on disk.

@@ -174,7 +174,10 @@ fn close_does_not_wait_for_a_handler_that_publishes_behind_a_stored_postponed_re
         let simulator = Simulator::open(0, storage, BrokerConfig::new())?;
         let broker = simulator.broker();
         let input = broker.create_topic("input", TopicConfig::<u64>::new())?;
-        let config = TopicConfig::<u64>::new().durable().key_with(|_| 0);
+        let config = TopicConfig::<u64>::new()
+            .durable()
+            .manual_confirm()
+            .key_with(|_| 0);
         let output = broker.create_topic("output", config.block_when_full(Duration::MAX))?;
 
         let config = GroupConfig::earliest().overflow(Overflow::Block(2));

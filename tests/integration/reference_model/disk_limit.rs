@@ -100,6 +100,7 @@ impl Process {
         let simulator = Simulator::open(1, disk.storage(), BrokerConfig::new()).unwrap();
         let config = TopicConfig::new()
             .durable_with(RawBytes)
+            .manual_confirm()
             .capacity(4)
             .retention(policy)
             .max_disk_bytes(LIMIT);

@@ -74,6 +74,11 @@ impl Codec<Payload> for PayloadCodec {
         Ok(())
     }
 
+    // Decoding would create a payload that the model does not expect.
+    fn verify(&self, _: &[u8]) -> Result<(), CodecError> {
+        Ok(())
+    }
+
     fn decode(&self, bytes: &[u8]) -> Result<Payload, CodecError> {
         let id = usize::from_le_bytes(bytes.try_into()?);
         let script = self.scripts.lock().unwrap()[&id];

@@ -109,6 +109,7 @@ fn old_records_of_a_stored_chunk_expire() {
                 Simulator::open(0, SimulatedDisk::new(0).storage(), BrokerConfig::new())?;
             let config = TopicConfig::<u64>::new().durable().key_with(|value| *value);
             let config = config
+                .manual_confirm()
                 .capacity(capacity)
                 .max_age(secs(10))
                 .block_when_full(secs(60));

@@ -33,6 +33,11 @@ impl Codec<u64> for CannotDecode {
         MessagePack.encode(value, buffer)
     }
 
+    /// This stands for the codec of an earlier version, which could decode all of its values.
+    fn verify(&self, _: &[u8]) -> Result<(), CodecError> {
+        Ok(())
+    }
+
     fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
         let value = MessagePack.decode(bytes)?;
         if value == self.0 {

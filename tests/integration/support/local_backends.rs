@@ -22,13 +22,14 @@ impl Backend {
         }
     }
 
-    /// Returns the settings of a topic in which each value is its own key.
+    /// Returns the settings of a topic in which each value is its own key. On both backends, a
+    /// publish runs no task of the simulator.
     pub(crate) fn config(self) -> TopicConfig<u64> {
         let config = TopicConfig::<u64>::new().key_with(|value| *value);
 
         match self {
             Self::Memory => config,
-            Self::Disk => config.durable(),
+            Self::Disk => config.durable().manual_confirm(),
         }
     }
 }
@@ -53,7 +54,7 @@ pub(crate) fn each_backend_and_driver(
     });
 
     each_driver_on(simulator_with_disk, orders, capacities, |fixture| {
-        let topic = fixture.durable_topic(config().durable());
+        let topic = fixture.durable_topic(config().durable().manual_confirm());
         test(fixture, &topic, Backend::Disk)
     });
 }

@@ -39,6 +39,11 @@ impl Codec<u8> for Broken {
         Ok(())
     }
 
+    // The record must be stored, so that a reader meets the error.
+    fn verify(&self, _: &[u8]) -> Result<(), CodecError> {
+        Ok(())
+    }
+
     fn decode(&self, _: &[u8]) -> Result<u8, CodecError> {
         self.read()
     }

@@ -1,0 +1,32 @@
+//! Whether a group's commit is stored after a record that is published for that group.
+//!
+//! Such a publish need not wait for its storage: if a crash loses the record, it also loses the
+//! commit, so the group publishes the record again. The writer of durable topics and the owner of a
+//! remote partition each have an invariant for that.
+
+use super::graph::OutputEdge;
+use crate::group::GroupState;
+use crate::group::current::{HandlerKind, RunningHandler};
+
+/// Returns `true` if the caller publishes for one group only, and that group's commit is stored
+/// after the record. `shares_storage` tells whether a group commits to the record's storage.
+pub(crate) fn commit_follows_record(
+    output: Option<&OutputEdge>,
+    handler: Option<&RunningHandler>,
+    shares_storage: fn(&GroupState) -> bool,
+) -> bool {
+    // No commit waits for a hook or for a handler's destructor.
+    if handler.is_some_and(|h| h.kind == HandlerKind::DeadLetterHook || h.is_being_dropped()) {
+        return false;
+    }
+
+    let Some(output) = output else {
+        return handler.is_some_and(|handler| shares_storage(&handler.group));
+    };
+    let Some(group) = output.group.upgrade() else {
+        return false;
+    };
+
+    let is_for_one_group = handler.is_none_or(|handler| handler.belongs_to(&group));
+    is_for_one_group && !output.group_deleted.is_cancelled() && shares_storage(&group)
+}
