@@ -440,9 +440,9 @@ fn drain_in_a_handler_does_not_wait_for_that_handler() -> TestResult {
 
 // X28
 #[test]
-fn dropping_the_broker_does_not_wait_for_a_consumer() {
+fn consumer_continues_after_the_drop_of_the_broker_has_given_up_on_it() {
     with_watchdog(WATCHDOG, || {
-        let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(Duration::MAX));
+        let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(millis(1)));
         let topic = broker.create_topic("t", TopicConfig::new())?;
         let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
         topic.publish_batch(&mut vec![0, 1])?;
@@ -529,7 +529,8 @@ fn close_that_times_out_reports_a_member_whose_filter_blocks() -> TestResult {
 #[test]
 fn consumer_still_waits_for_its_retries_after_the_broker_is_dropped() -> TestResult {
     let clock = ManualClock::new();
-    let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+    let config = BrokerConfig::new().close_idle_timeout(millis(1));
+    let broker = Broker::with_config(config.clock(clock.clone()));
     let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
     let mut consumer = topic.consumer(GroupConfig::earliest())?;
     topic.publish_batch(&mut vec![0, 1])?;

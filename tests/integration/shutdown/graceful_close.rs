@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
+use ringlog::config::BrokerConfig;
 use ringlog::future::Deliveries;
 use ringlog::stats::BrokerState;
 use ringlog::testing::Simulator;
@@ -106,7 +107,7 @@ fn batch_that_is_always_dropped_during_a_close_ends_no_worker() {
 /// Publishes 100 jobs, drops the broker, and then runs a worker that passes its first batch to
 /// `mishandle`. Returns the number of jobs that the worker has acknowledged when it ends.
 fn work_after_a_drop(order: DeliveryOrder, mishandle: fn(Batch<'_, u64>)) -> u64 {
-    let broker = Broker::new();
+    let broker = Broker::with_config(BrokerConfig::new().close_idle_timeout(millis(1)));
     let jobs = broker
         .create_topic("jobs", Backend::Memory.config())
         .unwrap();

@@ -355,7 +355,8 @@ fn stage_ends_when_its_own_receipt_reaches_a_halt() {
 #[test]
 fn stage_ends_when_the_last_upstream_member_leaves_a_dropped_broker() {
     each_order(|order| {
-        let broker = Broker::new();
+        let config = BrokerConfig::new().close_idle_timeout(millis(1));
+        let broker = Broker::with_config(config);
         let topic = keyed_topic(&broker);
         let first = halting(&topic, "first")?;
         let mut stage = Stage::new(&topic, "stage", after(["first"]).order(order))?;
