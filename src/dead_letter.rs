@@ -113,6 +113,8 @@ pub(crate) struct Details {
     pub(crate) bytes: Option<Arc<[u8]>>,
     /// The dead letter whose redrive has failed. It is not stored.
     pub(crate) replaces: Option<DeadLetterId>,
+    /// Whether the group's hook has been called with it, and has returned. It is not stored.
+    pub(crate) is_handled: bool,
 }
 
 /// A stored record that the topic's codec cannot decode. It is also the error of its dead letter.

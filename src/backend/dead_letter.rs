@@ -119,6 +119,7 @@ pub(crate) fn decode_dead_letter(
         failed_at: Timestamp::from_nanos(row.failed_at),
         bytes: row.payload.map(Arc::from),
         replaces: None,
+        is_handled: false,
     };
 
     AnyDeadLetter {

@@ -42,7 +42,7 @@ pub(crate) enum PayloadCopy {
 pub(crate) type CopyPayload = dyn Fn(&Reader, u64) -> Option<PayloadCopy> + Send + Sync;
 /// Copies the payload of a dead letter to a record at its offset.
 pub(crate) type CopyToRecord = dyn Fn(&AnyDeadLetter) -> Option<CopiedRecords> + Send + Sync;
-/// Receives each dead letter. It does not panic.
+/// Receives each dead letter.
 pub(crate) type Hook = dyn Fn(AnyDeadLetter) + Send + Sync;
 
 #[derive(Clone)]
@@ -94,9 +94,10 @@ impl DeadLetterConfig {
         })
     }
 
-    fn call_hook(&self, dead_letter: AnyDeadLetter) -> AnyDeadLetter {
+    fn call_hook(&self, mut dead_letter: AnyDeadLetter) -> AnyDeadLetter {
         if let Some(hook) = &self.hook {
-            unwind::contain(|| hook(dead_letter.clone()));
+            let returned = unwind::contain(|| hook(dead_letter.clone()));
+            dead_letter.details.is_handled = returned.is_some();
         }
         dead_letter
     }
@@ -155,6 +156,8 @@ struct State {
     evictable: RangeSet<u64>,
     evictable_len: u64,
     evicted: u64,
+    /// The number of evicted dead letters that the hook had handled.
+    evicted_handled: u64,
     /// If the queue has a store, the removed ids that it has not been told about.
     removed: Option<RangeSet<u64>>,
     /// Whether removals are refused, because a restart would undo them.
@@ -200,7 +203,10 @@ impl State {
         }
 
         self.evicted += 1;
-        self.remove(self.evictable.first()?.start)
+        let oldest = self.remove(self.evictable.first()?.start)?;
+
+        self.evicted_handled += u64::from(oldest.details.is_handled);
+        Some(oldest)
     }
 
     fn since(&self, first_id: u64) -> Vec<(u64, AnyDeadLetter)> {
@@ -380,6 +386,15 @@ impl DeadLetterQueue {
     pub(crate) fn counts(&self) -> (u64, u64) {
         let state = self.state.lock();
         (state.len, state.evicted)
+    }
+
+    /// Returns the number of dead letters, in the queue or evicted, that no hook has handled.
+    pub(super) fn unhandled(&self) -> u64 {
+        let state = self.state.lock();
+        let in_memory = state.in_memory.values();
+        let handled = in_memory.filter(|dead_letter| dead_letter.details.is_handled);
+
+        (state.len - handled.count() as u64) + (state.evicted - state.evicted_handled)
     }
 }
 

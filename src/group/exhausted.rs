@@ -185,6 +185,7 @@ impl GroupState {
             failed_at: cause.failed_at,
             bytes: undecodable.and_then(|record| record.bytes.as_deref().map(Arc::from)),
             replaces: None,
+            is_handled: false,
         }
     }
 }

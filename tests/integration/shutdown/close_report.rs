@@ -15,6 +15,7 @@ use ringlog::{
     TopicConfig,
 };
 
+use crate::support::local_backends::BACKENDS;
 use crate::support::local_backends::{Backend, each_backend_and_driver};
 use crate::support::{
     CloseResultExt, ORDERS, TestResult, at, dead_letter_ids, millis, problems, secs,
@@ -455,5 +456,31 @@ fn unread_display_is_no_error_and_leaves_another_handler_the_time_to_flush() -> 
     assert_eq!(result.report().unacked(), 1);
     assert_eq!(flushed.try_recv(), Ok(()));
     result?;
+    Ok(())
+}
+
+#[test]
+fn dead_letter_whose_hook_has_panicked_fails_the_close_even_after_its_eviction() -> TestResult {
+    for backend in BACKENDS {
+        for dead_letter_capacity in [1, 10] {
+            let simulator = backend.simulator();
+            let topic = simulator.broker().create_topic("t", backend.config())?;
+
+            // A durable topic does not store the dead letters of an ephemeral group.
+            let config = GroupConfig::<u64>::latest()
+                .ephemeral()
+                .dead_letter_capacity(dead_letter_capacity)
+                .on_dead_letter(|dead_letter| assert_ne!(dead_letter.payload(), Some(&1)));
+            let group = topic.group("g", config)?;
+            group.subscribe("m", |_| Err(Failure::reject("bad")))?;
+            topic.publish_batch(&mut vec![0, 1, 2])?;
+
+            assert_eq!(
+                problems(simulator.broker().close()),
+                "t/g has 1 dead letter for which its hook has not returned, \
+                 and last failed at offset 2 of partition 0: \"bad\""
+            );
+        }
+    }
     Ok(())
 }
