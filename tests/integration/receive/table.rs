@@ -16,9 +16,11 @@ use ringlog::table::{Changes, Table, TableConfig};
 use ringlog::testing::Simulator;
 use ringlog::{Error, Failure, GroupConfig, RecvError, StartAt, Topic, TopicConfig};
 
+#[cfg(feature = "local")]
+use crate::support::local_backends::Backend;
 use crate::support::{
-    CAPACITIES, CloseResultExt, CountingWaker, TestResult, invalid_field, secs, threaded_broker,
-    wait_until,
+    CAPACITIES, CloseResultExt, CountingWaker, TestResult, invalid_field, problems, secs,
+    threaded_broker, wait_until,
 };
 
 /// A key and its value.
@@ -133,6 +135,52 @@ fn full_table_skips_and_counts_the_records_of_other_keys() -> TestResult {
         assert_eq!(table.skipped(), 3);
     }
     Ok(())
+}
+
+/// Returns a topic of plain numbers on each backend that these tests are built with.
+fn on_each_backend(config: fn() -> TopicConfig<u64>) -> Vec<(Simulator, Topic<u64>)> {
+    let with_topic = |simulator: Simulator, config| {
+        let topic = simulator.broker().create_topic("t", config).unwrap();
+        (simulator, topic)
+    };
+
+    vec![
+        with_topic(Simulator::new(1), config()),
+        #[cfg(feature = "local")]
+        with_topic(Backend::Disk.simulator(), config().durable()),
+    ]
+}
+
+#[test]
+fn record_that_a_full_table_has_rejected_fails_the_close() -> TestResult {
+    for is_dropped_first in [false, true] {
+        for (simulator, topic) in on_each_backend(TopicConfig::new) {
+            let (table, _) = Table::new(&topic, "table", TableConfig::new(2, |n: &u64| *n))?;
+            topic.publish_batch(&mut vec![1, 2, 3, 1])?;
+            simulator.broker().drain(secs(1))?;
+
+            if is_dropped_first {
+                drop(table);
+            }
+            assert_eq!(
+                problems(simulator.broker().close()),
+                "t/table has 1 dead letter, and last failed at offset 2 of partition 0: \
+                 \"the table is full; pass a `max_keys` above 2 to `TableConfig::new`\""
+            );
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn table_is_refused_on_a_topic_with_several_partitions_and_no_key() {
+    for (_simulator, topic) in on_each_backend(|| TopicConfig::new().partitions(2)) {
+        let refused = Table::new(&topic, "table", TableConfig::new(2, |n: &u64| *n));
+
+        let message = refused.unwrap_err().to_string();
+        assert!(message.contains("`TopicConfig::key`"), "{message}");
+        assert!(topic.group_names().is_empty());
+    }
 }
 
 #[test]
