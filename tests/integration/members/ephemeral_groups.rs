@@ -7,6 +7,7 @@ use ringlog::{
     CancellationToken, Error, Failure, GroupConfig, Overflow, PublishErrorKind, Topic, TopicConfig,
 };
 
+use crate::support::local_backends::BACKENDS;
 use crate::support::{CloseResultExt, TestResult, at, consume, each_driver_and_order, problems};
 
 /// Creates the topic `t`, whose capacity is taken by the records 0, 1 and 2.
@@ -187,5 +188,39 @@ fn topic_describes_only_the_first_groups_that_have_failed() -> TestResult {
     let result = simulator.broker().close();
     assert_eq!(result.report().groups.len(), 4);
     assert!(problems(result).ends_with("; 96 more groups left t after a failure"));
+    Ok(())
+}
+
+#[test]
+fn records_of_a_stage_whose_unnamed_consumer_has_left_are_reported() -> TestResult {
+    for backend in BACKENDS {
+        let simulator = backend.simulator();
+        let broker = simulator.broker();
+        let rows = broker.create_topic("rows", backend.config())?;
+
+        // The thread of the stage has failed at its start.
+        drop(rows.consumer(GroupConfig::stage())?);
+        rows.publish_batch(&mut vec![1, 2, 3])?;
+        rows.finish();
+
+        let waited = broker.wait_until_done(&rows);
+        assert!(matches!(waited, Err(Error::Incomplete { unacked: 3, .. })));
+        assert_eq!(
+            problems(broker.close()),
+            "rows/s1 has 3 unacknowledged records"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn stage_that_says_that_it_is_ephemeral_leaves_with_its_consumer() -> TestResult {
+    for backend in BACKENDS {
+        let simulator = backend.simulator();
+        let rows = simulator.broker().create_topic("rows", backend.config())?;
+
+        drop(rows.consumer(GroupConfig::stage().ephemeral())?);
+        assert!(rows.group_names().is_empty());
+    }
     Ok(())
 }

@@ -171,7 +171,8 @@ fn restart_with_unread_records(
 
 #[test]
 fn refusal_of_a_stage_that_a_durable_topic_does_not_store_advises_a_named_group() -> TestResult {
-    let (_simulator, topic) = restart_with_unread_records(|t| t.consumer(GroupConfig::stage()))?;
+    let join = |topic: &Topic<u64>| topic.consumer(GroupConfig::stage().ephemeral());
+    let (_simulator, topic) = restart_with_unread_records(join)?;
 
     let unnamed = topic.consumer(GroupConfig::stage()).unwrap_err();
     let ephemeral = topic.group("engine", GroupConfig::stage().ephemeral());
