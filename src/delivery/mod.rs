@@ -22,6 +22,7 @@ pub(crate) mod acquire;
 pub(crate) mod checkpoint;
 pub(crate) mod config;
 pub(crate) mod cursor;
+mod gap;
 pub(crate) mod intake;
 pub(crate) mod progress;
 pub(crate) mod source;

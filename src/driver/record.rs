@@ -86,15 +86,19 @@ impl<'a, T> Record<'a, T> {
     }
 
     /// Returns the number of earlier records of this partition that the group has lost since it
-    /// last reported a gap.
+    /// last acknowledged a record with a gap.
     ///
     /// Records are lost only to an [overflow policy](crate::Overflow), to
     /// [`overwrite_oldest`](crate::TopicConfig::overwrite_oldest), to
     /// [`max_age`](crate::TopicConfig::max_age), or to the size limit or a purge of a stored log.
     ///
-    /// A gap normally comes with the first delivery after it, but it can be late. It is reported once, and
-    /// not again if that delivery fails or is released. If no record follows a gap, or if a seek or a
-    /// restart comes first, then only the [counters](crate::stats::Counters) may show it.
+    /// A gap normally comes with the first delivery after it, but it can be late. It is reported
+    /// until a record that has it is acknowledged. If this record fails or is released, the next
+    /// delivery after the gap has it again, whether that is the retry or a later record. A handler can
+    /// therefore reload its state after a gap, and return the error if that fails.
+    ///
+    /// If no record follows a gap, or if a seek or a restart comes first, then only the
+    /// [counters](crate::stats::Counters) may show it. Use those to count the lost records.
     ///
     /// # Examples
     ///

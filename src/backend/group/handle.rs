@@ -80,7 +80,7 @@ impl<'a> PartitionHandle<'a> {
             return true;
         }
 
-        // Reporting a gap moves the offset to resume at, although it commits nothing.
+        // A gap can pass to a later record, which moves the offset to resume at and commits nothing.
         saved.unreported > 0 && self.checkpoint().unreported != saved.unreported
     }
 

@@ -417,22 +417,25 @@ fn filtered_group_finds_a_free_key_behind_many_busy_ones() -> TestResult {
 }
 
 #[test]
-fn gap_that_was_reported_before_a_flush_is_not_reported_after_a_restart() -> TestResult {
+fn gap_is_reported_after_a_restart_until_its_record_is_acknowledged() -> TestResult {
     let mut disk = SimulatedDisk::new(1);
 
-    for (values, gap) in [(0..3, 2), (3..3, 0)] {
+    for (values, gap, is_acked) in [(0..3, 2, false), (3..3, 2, true), (3..4, 0, true)] {
         let simulator = simulator_on(&disk);
         let topic = simulator.broker().create_topic("t", config())?;
         let lossy = GroupConfig::earliest().overflow(Overflow::DropOldest(1));
         let group = topic.group("g", lossy)?;
         store(&topic, values);
 
-        // The drops are saved first. The delivery then changes only what is left to report.
-        assert_eq!(group.stats().partitions[0].committed, 2);
+        // The drops are saved before the delivery.
+        assert_eq!(group.stats().counters.dropped, gap);
         simulator.advance(secs(10));
         let mut consumer = group.consumer("m")?;
         let batch = consumer.try_recv(1)?;
         assert_eq!(batch.gap(), gap);
+        if is_acked {
+            batch.ack()?;
+        }
 
         topic.flush()?;
         disk = disk.restart();

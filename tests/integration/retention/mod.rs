@@ -1,5 +1,6 @@
 //! Which records a topic or a group keeps, and reading them again.
 
+mod failed_readers;
 mod lapping;
 mod loss_prevention;
 mod lost_records;

@@ -587,11 +587,8 @@ impl Unreported {
             Some(id) if !reader.accepts(id) => self.max += u64::from(fault == Fault::Expiry),
             None if has_filter => self.max += 1,
 
-            // If `run` has failed to clone the record, that delivery has taken the gap so far.
-            Some(id) if fault.panics_in_clone(id) => {
-                self.min = 0;
-                self.max += 1;
-            }
+            // If `run` has failed to clone the record, it is a dead letter.
+            Some(id) if fault.panics_in_clone(id) => self.max += 1,
 
             _ => {
                 self.min += 1;

@@ -20,6 +20,7 @@ pub(super) const LEASE: Duration = Duration::from_millis(20);
 struct Delivery {
     trace: Arc<Trace>,
     position: Position,
+    gap: u64,
 }
 
 /// The behavior that all members of a group share.
@@ -35,6 +36,7 @@ impl Worker {
         Delivery {
             trace: record.0.clone(),
             position: record.position(),
+            gap: record.gap(),
         }
     }
 
@@ -42,7 +44,11 @@ impl Worker {
     /// broker's response, or `None` if the member cannot know it.
     fn process(
         &self,
-        Delivery { trace, position }: &Delivery,
+        Delivery {
+            trace,
+            position,
+            gap,
+        }: &Delivery,
         settle: impl FnOnce(Result<(), Failure>) -> Option<Result<(), SettleError>>,
     ) {
         let Checker {
@@ -94,6 +100,7 @@ impl Worker {
                 );
                 if is_ack {
                     self.checker.set_flag(trace, ACKED);
+                    totals.gaps.fetch_add(*gap, Relaxed);
                     latest.fetch_max(trace.sequence, Relaxed);
                 }
             }
@@ -101,7 +108,6 @@ impl Worker {
     }
 
     fn handle_record(&self, record: Record<'_, Event>) -> Result<(), Failure> {
-        self.checker.totals.gaps.fetch_add(record.gap(), Relaxed);
         let mut returned = Ok(());
         self.process(&self.receive(record), |result| {
             returned = result;
@@ -111,7 +117,6 @@ impl Worker {
     }
 
     fn handle_batch(&self, batch: &Batch<'_, Event>) {
-        self.checker.totals.gaps.fetch_add(batch.gap(), Relaxed);
         for record in batch {
             self.process(&self.receive(record), |r| {
                 Some(batch.settle(record.offset(), r))
@@ -120,7 +125,6 @@ impl Worker {
     }
 
     fn handle_detached(&self, batch: Batch<'_, Event>) {
-        self.checker.totals.gaps.fetch_add(batch.gap(), Relaxed);
         let deliveries: Vec<_> = batch.iter().map(|record| self.receive(record)).collect();
         let receipt = batch.detach();
 

@@ -1,8 +1,8 @@
-//! The lost records that a group has yet to report.
+//! Lost records that a group must report to its members.
 
 use std::mem;
 
-/// Lost records that no delivery has reported yet. They need not be consecutive.
+/// Lost records, which need not be consecutive.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Gap {
     pub(super) count: u64,
@@ -21,13 +21,13 @@ impl Gap {
         self.end = self.end.max(other.end);
     }
 
-    /// Empties the gap and returns its count, if all of its records are below `offset`.
-    pub(super) fn take_before(&mut self, offset: u64) -> u64 {
+    /// Empties the gap and returns what it had, if all of its records are below `offset`.
+    pub(super) fn take_before(&mut self, offset: u64) -> Self {
         // The retry of an older record leaves the gap to a delivery that follows it.
         if offset < self.end {
-            return 0;
+            return Self::default();
         }
 
-        mem::take(self).count
+        mem::take(self)
     }
 }
