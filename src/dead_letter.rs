@@ -13,7 +13,8 @@ use crate::position::Position;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
 
-/// A record that was rejected or that used all of its attempts, with the last error.
+/// A record that was rejected, used all of its attempts or was overwritten before its retry, with the
+/// last error.
 ///
 /// It displays as `topic/partition@offset failed in group after 3 attempts: Kind: message`,
 /// followed by the error's causes. Cloning a dead letter does not clone its payload.
@@ -223,7 +224,8 @@ impl<T: ?Sized> DeadLetter<T> {
     /// Returns the short type name of the error, or `Error` for a string or a boxed error. Failures
     /// that the broker detects have the kinds `Panic`, `LeaseExpired`, `Undecodable` and
     /// `Unsettled`, the last for a dropped batch or receipt. The kind is `Requested` after
-    /// [`dead_letter_now`](crate::Group::dead_letter_now).
+    /// [`dead_letter_now`](crate::Group::dead_letter_now), and `Lost` if the topic has overwritten the
+    /// record before its retry. The error then has the message of the last failure.
     pub fn kind(&self) -> &'static str {
         self.details.kind
     }

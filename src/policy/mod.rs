@@ -138,21 +138,18 @@ pub enum Overflow {
     /// group with this policy must not have a filter if it runs after another group.
     Block(usize),
     /// The oldest waiting record is dropped, so publishers do not wait for this group to receive
-    /// records. A record that waits for a retry or for its key is also dropped if the topic
-    /// overwrites it.
+    /// records. A record that waits for its key is also dropped if the topic overwrites it.
     ///
-    /// The group cannot halt, so a failure of its handler can go unnoticed. If the failed record is
-    /// dropped before its retry, `for_each` and the close return `Ok`, and only the counters show the
-    /// failure. The pipeline guide has [two remedies](crate::guides::pipeline#when-a-lossy-reader-fails).
+    /// The group cannot halt. If the topic overwrites a failed record before its retry, that becomes a
+    /// [dead letter](crate::DeadLetter) without a payload, which the group's hook or the close reports.
     ///
     /// If the group filters, publishers instead clone its records, as they do for
     /// [`DropNewest`](Self::DropNewest). Such a group cannot seek.
     DropOldest(usize),
     /// The new record is dropped, so publishers do not wait for this group to receive records.
     ///
-    /// The group cannot halt, so a failure of its handler can go unnoticed. A close that gives up on the
-    /// retry of a failed record still returns `Ok`, and only the counters show the failure. The pipeline
-    /// guide has [two remedies](crate::guides::pipeline#when-a-lossy-reader-fails).
+    /// The group cannot halt. A record that still waits for a retry when the broker closes is part of
+    /// the backlog that the group may drop.
     ///
     /// If the group falls a whole partition behind, a publisher clones the records that it still
     /// needs before overwriting them, so the payload must be `Clone`. A record is counted as

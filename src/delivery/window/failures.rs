@@ -1,5 +1,6 @@
 //! What a window remembers of its failures.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use crate::error::Failure;
@@ -42,8 +43,35 @@ impl LastError {
     }
 }
 
+/// Why a record needs a dead letter although no member has just failed it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Exhaustion {
+    /// The lease of its last attempt has expired.
+    LeaseExpired,
+    /// The log has lost it before its retry. It had failed with this error, if that is known.
+    Lost(Option<Arc<LastError>>),
+}
+
+impl Exhaustion {
+    /// Returns the error of the dead letter.
+    pub(crate) fn to_failure(&self) -> Failure {
+        const LOST: &str = "the record was lost before its retry";
+
+        match self {
+            Self::LeaseExpired => Failure::lease_expired(),
+            Self::Lost(None) => Failure::internal("Lost", LOST),
+            Self::Lost(Some(error)) => {
+                Failure::internal("Lost", &format!("{LOST}: {}", error.message))
+            }
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Failures {
+    /// The exhausted records that no member has claimed yet. The thread that has exhausted them may
+    /// not run user code, so the next acquire builds their dead letters.
+    pub(super) unclaimed: BTreeMap<u64, Exhaustion>,
     /// The number of times that records have been returned for a later retry, or rescheduled.
     pub(super) changes: u64,
     /// The error of the records that wait for their retry in the window, and not in the retry queue.

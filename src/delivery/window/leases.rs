@@ -3,7 +3,7 @@
 //! A caller that waits for capacity in a topic suspends the leases of the records that it is
 //! processing, because that wait is not its fault.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::deliveries::{DeliveryInfo, DeliveryMap};
@@ -41,8 +41,6 @@ pub(super) struct Leases {
     /// In partition order, the latest deadline since the window last had nothing in flight. It
     /// applies to all deliveries, because one expiry releases the later records anyway.
     common_deadline: Option<Timestamp>,
-    /// The records that an expiry has exhausted, and that no member has claimed yet.
-    pub(super) unclaimed: BTreeSet<u64>,
 }
 
 impl Leases {
@@ -52,7 +50,6 @@ impl Leases {
             running: SortedMap::new(),
             suspended: BTreeMap::new(),
             common_deadline: is_partition_order.then_some(Timestamp::ZERO),
-            unclaimed: BTreeSet::new(),
         }
     }
 
@@ -105,10 +102,9 @@ impl Leases {
         self.running.remove((delivery.deadline, id));
     }
 
-    /// Forgets all deliveries and records. The suspensions stay until their callers end them.
+    /// Forgets all deliveries. The suspensions stay until their callers end them.
     pub(super) fn end_all(&mut self) {
         self.running.clear();
-        self.unclaimed.clear();
     }
 
     /// Moves the deadline of a delivery to `deadline`, unless it is later already.

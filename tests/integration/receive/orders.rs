@@ -591,7 +591,7 @@ fn overwriting_a_failed_record_frees_its_key() {
         f.publish(&topic, [30]);
         f.run();
         assert_eq!(
-            (member.values(), group.stats().counters.skipped),
+            (member.values(), group.stats().counters.dead_lettered),
             (vec![0, 10, 20, 30], 1)
         );
         Ok(())

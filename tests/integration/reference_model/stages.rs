@@ -133,11 +133,15 @@ impl Harness {
     }
 
     /// The model drops a record at once, and the broker does when it next uses the group. A stage
-    /// can tell the difference, so this reads the stats to make the broker catch up.
+    /// can tell the difference, so this reads the stats to make the broker catch up. So can the start
+    /// of a window, which stops at a failed record once the group has noticed its loss.
     pub(super) fn apply_losses_for_stages(&mut self) {
+        let mut partitions = self.model.groups.iter().flat_map(|group| &group.partitions);
+        let has_lost_failure = partitions.any(|progress| progress.has_lost_failure());
+
         let is_lossy = self.model.spec.drop_oldest || self.model.spec.max_age.is_some();
         let mut specs = self.model.groups.iter().map(|group| group.spec);
-        if specs.any(|spec| spec.after != 0 && (is_lossy || spec.drops())) {
+        if has_lost_failure || specs.any(|spec| spec.after != 0 && (is_lossy || spec.drops())) {
             self.groups.iter().for_each(|group| _ = group.stats());
             self.simulator.run_until_idle();
             self.run_tasks();

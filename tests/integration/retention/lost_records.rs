@@ -107,7 +107,7 @@ fn overwritten_record_of_a_drop_newest_group_expires_at_its_own_age() -> TestRes
 }
 
 #[test]
-fn overwritten_record_is_skipped_when_a_member_finds_its_lease_expired() -> TestResult {
+fn overwritten_record_is_a_dead_letter_when_a_member_finds_its_lease_expired() -> TestResult {
     // The seed decides whether the timer or the member, whose retry is due, finds the expiry.
     for seed in 0..16 {
         let simulator = Simulator::new(seed);
@@ -128,7 +128,13 @@ fn overwritten_record_is_skipped_when_a_member_finds_its_lease_expired() -> Test
             [0, 1, 2, 0],
             "seed {seed}"
         );
-        assert_eq!(group.stats().counters.skipped, 1);
+
+        let dead_letters = group.dead_letters(None, 10)?;
+        assert_eq!(
+            (dead_letters[0].position(), dead_letters[0].kind()),
+            (at(0, 0), "Lost")
+        );
+        assert_eq!(group.stats().counters.skipped, 0);
     }
     Ok(())
 }

@@ -545,12 +545,12 @@ fn failed_record_survives_the_ring_only_under_drop_newest() {
                 .unwrap()
                 .into_iter()
                 .map(|d| d.payload().copied());
-            let (expected, dropped) = match policy(0) {
-                DropOldest(_) => (vec![], end - c.n),
-                _ => (vec![Some(0)], end - c.n - 1),
+            let expected = match policy(0) {
+                DropOldest(_) => None,
+                _ => Some(0),
             };
-            assert_eq!(Vec::from_iter(payloads), expected);
-            assert_eq!(depth_and_drops(&group), (0, dropped));
+            assert_eq!(Vec::from_iter(payloads), [expected]);
+            assert_eq!(depth_and_drops(&group), (0, end - c.n - 1));
             assert_eq!(group.stats().counters.acked, c.n);
             Ok(())
         });

@@ -210,41 +210,6 @@ fn failure_in_a_pool_ends_the_wait_for_the_shards_that_run_after_it() {
     });
 }
 
-/// Fails the first record of a `DropOldest(1)` group, and overwrites it before it can be retried.
-/// Returns whether the close is clean.
-fn closes_cleanly_after_a_lossy_failure(config: GroupConfig<u64>) -> Result<bool, Error> {
-    let broker = threaded_broker();
-    let topic = broker.create_topic("t", TopicConfig::new().capacity(4))?;
-    let display = topic.group("display", config.overflow(Overflow::DropOldest(1)))?;
-    let mut consumer = display.consumer("worker")?;
-
-    topic.publish(0)?;
-    consumer.recv(1)?.nack("the display has failed")?;
-    for number in 1..10 {
-        topic.publish(number)?;
-    }
-    topic.finish();
-
-    let mut shown = Vec::new();
-    consumer.for_each(|number| {
-        shown.push(*number);
-        Ok(())
-    })?;
-    assert_eq!(shown, [9]);
-
-    broker.wait_until_done(&topic)?;
-    Ok(broker.close().is_ok())
-}
-
-#[test]
-fn single_attempt_makes_the_failure_of_a_lossy_reader_fail_the_close() -> TestResult {
-    assert!(closes_cleanly_after_a_lossy_failure(GroupConfig::latest())?);
-
-    let one_attempt = GroupConfig::latest().retry(RetryPolicy::immediate(1));
-    assert!(!closes_cleanly_after_a_lossy_failure(one_attempt)?);
-    Ok(())
-}
-
 /// Returns whether the close is clean, if a `DropNewest` reader has failed just before it.
 fn closes_cleanly_before_a_retry(retry: RetryPolicy) -> Result<bool, Error> {
     let simulator = Simulator::new(1);

@@ -535,7 +535,23 @@ fn check_group(
         assert!(stats.counters.dead_lettered <= count(Outcome::Reject));
         return;
     }
-    assert_eq!(stats.counters.dead_lettered, count(Outcome::Reject));
+
+    // A record that is overwritten between a nack and its retry becomes a dead letter too.
+    let lost = Vec::from_iter(dead_letters.iter().filter(|dead| dead.kind() == "Lost"));
+    for dead_letter in &lost {
+        let mut deliveries = history
+            .iter()
+            .filter(|d| d.position == dead_letter.position());
+        assert!(disruption == Disruption::DropOldest, "{dead_letter}");
+        assert!(
+            deliveries.all(|d| d.outcome == Outcome::Nack),
+            "{dead_letter}"
+        );
+    }
+    assert_eq!(
+        stats.counters.dead_lettered,
+        count(Outcome::Reject) + lost.len() as u64
+    );
     assert!(
         is_lossy || stats.counters.skipped + stats.counters.expired == 0,
         "{stats:?}"

@@ -28,14 +28,19 @@ pub(super) fn check_indexes(fixture: &Fixture) {
 
     if let Some(leases) = &window.leases {
         leases.assert_matches(&window.deliveries);
-
-        // A read-only window keeps its exhausted records, but no member may claim them.
-        let unclaimed = spans
-            .iter()
-            .filter(|span| span.state == State::Exhausted(None) && !window.is_read_only());
-        let unclaimed = BTreeSet::from_iter(unclaimed.flat_map(|span| span.offsets.clone()));
-        assert_eq!(leases.unclaimed, unclaimed);
     }
+
+    let exhausted = spans
+        .iter()
+        .filter(|span| span.state == State::Exhausted(None));
+    let unclaimed = window
+        .failures
+        .iter()
+        .flat_map(|failures| failures.unclaimed.keys());
+    assert_eq!(
+        BTreeSet::from_iter(unclaimed.copied()),
+        BTreeSet::from_iter(exhausted.flat_map(|span| span.offsets.clone()))
+    );
 
     if let Some(keys) = window.keys.as_ref().filter(|_| !window.is_read_only()) {
         let offsets = spans.iter().flat_map(|span| span.offsets.clone());

@@ -46,7 +46,7 @@ fn drain(fixture: &mut Fixture) -> Vec<u64> {
                 fixture.settle(id, Outcome::Ack).unwrap();
                 settled.extend(offsets);
             }
-            Acquired::Exhausted(record) => {
+            Acquired::Exhausted(record, _) => {
                 assert!(fixture.progress.dead_letter(record));
                 settled.push(record.offset);
             }
