@@ -184,6 +184,25 @@ fn table_is_refused_on_a_topic_with_several_partitions_and_no_key() {
 }
 
 #[test]
+fn update_of_a_key_from_a_second_partition_is_rejected_and_fails_the_close() -> TestResult {
+    let config = || TopicConfig::new().partitions(2).key_with(|n: &u64| *n);
+
+    for (simulator, topic) in on_each_backend(config) {
+        let (table, _) = Table::new(&topic, "table", TableConfig::new(2, |n: &u64| n % 10))?;
+
+        for (partition, value) in [(0, 7), (1, 17)] {
+            topic.publish_to(partition, value)?;
+            simulator.broker().drain(secs(1))?;
+        }
+        assert_eq!((table.get(&7), table.skipped()), (Some(7), 1));
+
+        let problems = problems(simulator.broker().close());
+        assert!(problems.contains("also in partition 0"), "{problems}");
+    }
+    Ok(())
+}
+
+#[test]
 fn bad_settings_are_rejected_and_leave_no_group() -> TestResult {
     let (_simulator, topic) = simulated();
     let rejected = |name, config| invalid_field(Table::new(&topic, name, config));
