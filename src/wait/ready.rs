@@ -35,6 +35,8 @@ impl ReadySet {
     }
 
     /// Empties the set, and calls `visit` for each partition that it had.
+    // Whether the compiler inlines this otherwise changes with unrelated code, at 32 instructions.
+    #[inline]
     pub(crate) fn take_each(&self, mut visit: impl FnMut(u32)) {
         for (index, word) in (0..).zip(&self.words) {
             // Relaxed: an insertion that this misses is followed by a wake-up.
