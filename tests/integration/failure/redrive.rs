@@ -47,7 +47,18 @@ impl Pull {
     }
 
     fn with(topic: TopicConfig<u64>, config: GroupConfig<u64>) -> Result<Self, Error> {
-        let simulator = Simulator::new(0);
+        Self::in_simulator(Simulator::new(0), topic, config)
+    }
+
+    fn with_backend(backend: Backend, config: GroupConfig<u64>) -> Result<Self, Error> {
+        Self::in_simulator(backend.simulator(), backend.config(), config)
+    }
+
+    fn in_simulator(
+        simulator: Simulator,
+        topic: TopicConfig<u64>,
+        config: GroupConfig<u64>,
+    ) -> Result<Self, Error> {
         let topic = topic.key_with(|value| value % 10);
         let topic = simulator.broker().create_topic("t", topic)?;
         let group = topic.group("g", config)?;
@@ -78,6 +89,7 @@ impl Pull {
     #[track_caller]
     fn publish_and_receive(&mut self, value: u64) -> Receipt {
         self.topic.publish(value).unwrap();
+        self.simulator.run_until_idle();
         self.receive(value)
     }
 
@@ -95,14 +107,52 @@ impl Pull {
 }
 
 #[test]
+fn redrive_is_refused_while_another_group_runs_after_the_group() -> TestResult {
+    for backend in BACKENDS {
+        let mut billing = Pull::with_backend(backend, GroupConfig::earliest())?;
+        let config = GroupConfig::earliest().after(["g"]);
+        let shipping = billing.topic.group("shipping", config)?;
+        billing.reject(7);
+
+        let ids = dead_letter_ids(&billing.group);
+        let error = billing.group.redrive(ids.clone()).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "invalid redrive: group `shipping` runs after `g`, and would never receive the \
+             records. Publish their payloads again instead, and then delete the dead letters"
+        );
+        assert!(billing.is_empty());
+        assert_eq!(dead_letter_ids(&billing.group), ids);
+
+        shipping.delete()?;
+        billing.redrive_all();
+        billing.receive(7).ack()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn last_stage_redrives_its_own_dead_letters() -> TestResult {
+    for backend in BACKENDS {
+        let mut billing = Pull::with_backend(backend, GroupConfig::earliest())?;
+        let config = GroupConfig::earliest().after(["g"]);
+        let shipping = billing.topic.group("shipping", config)?;
+        let mut consumer = shipping.consumer("m")?;
+
+        billing.publish_and_receive(7).ack()?;
+        consumer.try_recv(1)?.nack(Failure::reject("no"))?;
+
+        assert_eq!(shipping.redrive(dead_letter_ids(&shipping))?.accepted, 1);
+        assert_eq!(consume(&mut consumer), [7]);
+    }
+    Ok(())
+}
+
+#[test]
 fn redrive_of_one_customer_leaves_the_other_dead_letters_unchanged() {
     each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new());
         let group = f.group(&topic, "g", retrying())?;
-        let stage = f.join(
-            &topic.group("stage", GroupConfig::earliest().after(["g"]))?,
-            "m",
-        );
         let is_down = Arc::new(AtomicBool::new(true));
         let member = f.join_with(&group, "m", {
             let is_down = is_down.clone();
@@ -151,6 +201,9 @@ fn redrive_of_one_customer_leaves_the_other_dead_letters_unchanged() {
             (0, 0, 6)
         );
 
+        // A stage that is added later skips the records that were dead letters.
+        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
+        let stage = f.join(&stage, "m");
         f.publish(&topic, [3]);
         f.run();
         assert_eq!(stage.values(), [3]);

@@ -61,7 +61,9 @@ impl Harness {
         calls.retain(|call| !matches!(call, Call::Filter { .. }));
         drop(calls);
 
-        let expected = self.model.check_open(group).map(|()| {
+        let checked = self.model.check_last_stage(group);
+        let checked = checked.and_then(|()| self.model.check_open(group));
+        let expected = checked.map(|()| {
             let mut refused = Vec::new();
             for selected in &selected {
                 let result = self

@@ -152,6 +152,21 @@ impl Model {
         Ok(())
     }
 
+    /// Refuses a redrive whose records a later stage would never receive.
+    pub(in super::super) fn check_last_stage(&mut self, group: usize) -> Result<(), Refusal> {
+        let is_after = |other: &Group| other.spec.upstream().any(|upstream| upstream == group);
+        let has_stage = self
+            .groups
+            .iter()
+            .any(|other| !other.deleted && is_after(other));
+
+        if has_stage {
+            self.groups[group].events.insert(Event::RedriveBeforeStage);
+            return Err(Refusal::Invalid);
+        }
+        Ok(())
+    }
+
     /// Deletes the dead letters with these numbers, and returns how many there were.
     pub(in super::super) fn delete_dead_letters(&mut self, group: usize, numbers: &[u64]) -> usize {
         let group = &mut self.groups[group];

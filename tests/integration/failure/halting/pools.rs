@@ -215,6 +215,9 @@ fn redriven_record_waits_for_the_repair_only_if_it_is_above_the_halt() -> TestRe
         let config = GroupConfig::earliest().halt_on_failure();
         let mut pipeline = Pipeline::new(backend, config.order(DeliveryOrder::Shared))?;
 
+        // Only a group that no other runs after can redrive.
+        pipeline.topic.find_group("engine")?.delete()?;
+
         let [below, failed, above] = pipeline.take_one_each();
         below.nack(Failure::reject("rejected"))?;
         above.nack(Failure::reject("rejected"))?;
