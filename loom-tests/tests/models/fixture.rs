@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{io, iter};
 
 use ringlog::codec::{Codec, CodecError};
-use ringlog::config::{BrokerConfig, WaitStrategy};
+use ringlog::config::{BrokerConfig, RetentionPolicy, WaitStrategy};
 use ringlog::durable::MemoryStore;
 use ringlog::executor::{Executor, Step, Task};
 use ringlog::time::{Clock, Timestamp};
@@ -150,11 +150,13 @@ pub(crate) enum Producers {
     Reserving,
 }
 
-/// Returns the settings of a topic whose publishers wait without a timeout.
+/// Returns the settings of a topic whose publishers wait without a timeout, and which a group may
+/// join after it has overwritten records.
 pub(crate) fn capacity(capacity: usize) -> TopicConfig<Payload> {
     TopicConfig::new()
         .capacity(capacity)
         .block_when_full(Duration::MAX)
+        .retention(RetentionPolicy::Recent)
 }
 
 /// Returns the settings of a group that retries at once, and reads the payload of a dead letter.

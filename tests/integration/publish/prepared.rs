@@ -154,6 +154,7 @@ fn try_reserve_fails_after_the_end() -> TestResult {
 fn try_reserve_fails_when_a_new_group_has_made_the_topic_full() -> TestResult {
     let broker = Broker::new();
     let config = TopicConfig::new().capacity(8).factory(|| 0_u64);
+    let config = config.retention(RetentionPolicy::Recent);
     let (topic, mut producer) = broker.create_single_producer("t", config)?;
     for value in 0..9 {
         publish_slot(producer.try_reserve()?, value)?;

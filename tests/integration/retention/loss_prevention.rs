@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use ringlog::config::BrokerConfig;
+use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{RecordingHandler, Simulator};
 use ringlog::{
@@ -99,9 +99,8 @@ fn dropping_the_broker_delivers_accepted_records() -> TestResult {
 #[test]
 fn topic_without_groups_keeps_its_capacity_and_counts_the_rest() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::<u32>::new())?;
+    let config = TopicConfig::<u32>::new().retention(RetentionPolicy::Recent);
+    let topic = simulator.broker().create_topic("t", config)?;
     (0..10_000).try_for_each(|value| topic.publish(value).map(drop))?;
     assert_eq!(topic.stats().partitions[0].dropped, 1_808);
 

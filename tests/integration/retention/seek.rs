@@ -1,6 +1,6 @@
 //! Start positions, seeks, conditional commits and offset stores.
 
-use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::error::SettleError;
 use ringlog::executor::Threads;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
@@ -189,7 +189,8 @@ fn commit_is_a_compare_and_set_within_the_log() {
             "t",
             TopicConfig::<u64>::new()
                 .key_with(|value| *value)
-                .capacity(3),
+                .capacity(3)
+                .retention(RetentionPolicy::Recent),
         )?;
         topic.publish_batch(&mut vec![0, 1, 2, 3, 4])?;
         let group = topic.group("g", GroupConfig::earliest().order(order))?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use ringlog::PublishErrorKind::Closed;
 use ringlog::config::presets::handbook;
-use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::stats::BrokerState;
 use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler, Simulator};
 use ringlog::time::ManualClock;
@@ -318,9 +318,8 @@ fn close_in_a_dead_letter_hook_does_not_wait_for_a_close_that_waits_for_the_hook
 #[test]
 fn close_report_names_every_loss() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::<u64>::new().capacity(2))?;
+    let config = TopicConfig::<u64>::new().retention(RetentionPolicy::Recent);
+    let topic = simulator.broker().create_topic("t", config.capacity(2))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
     let group = topic.group("g", GroupConfig::earliest().dead_letter_capacity(0))?;
     group

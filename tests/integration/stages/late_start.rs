@@ -1,6 +1,7 @@
-//! Stages that are created after their topic has removed records.
+//! Stages and first groups that are created after their topic has removed records.
 
 use ringlog::config::{BrokerConfig, RetentionPolicy};
+use ringlog::table::{Table, TableConfig};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{Consumer, Error, GroupConfig, StartAt, Topic, TopicConfig};
 
@@ -92,7 +93,8 @@ fn refusal_counts_the_records_of_all_partitions_and_removes_none() -> TestResult
         "{error}"
     );
 
-    let mut remaining = consume(&mut topic.consumer(GroupConfig::earliest())?);
+    let from_oldest = GroupConfig::stage().start(StartAt::Earliest);
+    let mut remaining = consume(&mut topic.consumer(from_oldest)?);
     remaining.sort_unstable();
     assert_eq!(remaining, [0, 1, 2]);
     Ok(())
@@ -201,5 +203,77 @@ fn named_stage_with_a_start_receives_its_unread_records_after_a_restart() -> Tes
     let mut stage = join(&topic)?;
     simulator.run_until_idle();
     assert_eq!(consume(&mut stage), Vec::from_iter(100..400));
+    Ok(())
+}
+
+#[test]
+fn first_group_is_refused_once_the_ring_has_overwritten_a_record() -> TestResult {
+    for capacity in CAPACITIES {
+        let simulator = Simulator::new(1);
+        let topic = topic_with(&simulator, Backend::Memory, capacity, capacity + 7)?;
+
+        let error = topic.group("billing", GroupConfig::earliest()).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "invalid start: group `billing` would miss 7 records that topic `t` has already \
+             removed. Create the topic's first group before the first publish. If the topic may \
+             overwrite records that no group has read, call `TopicConfig::retention` with \
+             `RetentionPolicy::Recent`"
+        );
+
+        // A refused group does not count as the first.
+        let without_clone = GroupConfig::without_clone(StartAt::Earliest);
+        assert_eq!(invalid_field(topic.consumer(without_clone)), "start");
+
+        let table = Table::new(&topic, "table", TableConfig::new(8, |n: &u64| n % 8));
+        assert_eq!(invalid_field(table), "start");
+
+        // Publishing to no subscriber is not an error.
+        assert_eq!(topic.group_names(), [""; 0]);
+        simulator.broker().close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn first_group_receives_every_record_that_the_ring_or_the_disk_has() -> TestResult {
+    for (backend, end) in [(Backend::Memory, 8), (Backend::Disk, 100)] {
+        let simulator = backend.simulator();
+        let topic = topic_with(&simulator, backend, 8, end)?;
+
+        let mut first = topic.consumer(GroupConfig::earliest())?;
+        assert_eq!(consume(&mut first), Vec::from_iter(0..end));
+    }
+    Ok(())
+}
+
+#[test]
+fn late_first_group_is_accepted_if_a_setting_allows_the_loss() -> TestResult {
+    let (default, earliest) = (TopicConfig::<u64>::new, GroupConfig::earliest);
+
+    for (topic, group) in [
+        (default().retention(RetentionPolicy::Recent), earliest()),
+        (default().overwrite_oldest(), earliest()),
+        (default().max_age(secs(60)), earliest()),
+        (default(), earliest().start(StartAt::Earliest)),
+        (default(), GroupConfig::new(StartAt::LastN(3))),
+    ] {
+        let simulator = Simulator::new(1);
+        let topic = simulator.broker().create_topic("t", topic.capacity(3))?;
+        topic.publish_batch(&mut Vec::from_iter(0..10))?;
+
+        assert_eq!(consume(&mut topic.consumer(group)?), [7, 8, 9]);
+    }
+    Ok(())
+}
+
+#[test]
+fn later_group_starts_at_the_oldest_record_that_remains() -> TestResult {
+    let simulator = Simulator::new(1);
+    let topic = topic_with(&simulator, Backend::Memory, 3, 10)?;
+    drop(topic.consumer(GroupConfig::latest())?);
+
+    let mut later = topic.consumer(GroupConfig::earliest())?;
+    assert_eq!(consume(&mut later), [7, 8, 9]);
     Ok(())
 }
