@@ -115,21 +115,21 @@ fn wait_against_catching_up_and_stop() {
 /// A task can move between threads, and the fence after its last batch then does not make the stop
 /// a release.
 #[test]
-fn wait_against_catching_up_and_stop_on_another_thread() {
+fn receive_against_last_change_and_stop_on_another_thread() {
     check(2, [false, true], || {
         let fixture = Fixture::new(capacity(1));
         fixture.publish(0);
-        let (table, _changes, mut handler) = start(&fixture);
+        let (_table, mut changes, mut handler) = start(&fixture);
 
-        let catch_up_and_stop = move || {
+        let update_and_stop = move || {
             let first_thread = loom::thread::spawn(move || {
                 uninterrupted(|| handler.poll(None));
                 handler
             });
             drop(first_thread.join().unwrap());
         };
-        let wait = || table.wait_until_loaded(Duration::MAX).unwrap();
-        race(wait, catch_up_and_stop);
+        let receive = || assert_eq!(changes.recv().map(id), Ok(0));
+        race(receive, update_and_stop);
 
         fixture.sleeps() > 0
     });

@@ -308,10 +308,37 @@ fn table_takes_only_what_its_upstream_group_has_processed() -> TestResult {
     simulator.run_until_idle();
     assert_eq!(contents(&table), [(0, 1)]);
 
-    // The last record was withheld, so only the next one shows that the table has passed it.
-    topic.publish((1, 3))?;
-    risk.recv(1)?.ack()?;
-    table.wait_until_loaded(secs(1))
+    // The handler never sees the last record, which is withheld.
+    table.wait_until_loaded(Duration::ZERO)
+}
+
+#[test]
+fn table_is_loaded_when_its_last_record_expires_before_it_is_read() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = keyed(100, 1).max_age(secs(1));
+    let topic = simulator.broker().create_topic("t", config)?;
+    topic.publish((0, 0))?;
+
+    let (table, _) = Table::new(&topic, "table", by_key(10))?;
+    topic.find_group("table")?.pause();
+
+    table.wait_until_loaded(secs(60))?;
+    assert!(table.is_empty());
+    Ok(())
+}
+
+#[test]
+fn wait_returns_the_halt_of_an_upstream_group() -> TestResult {
+    let (_simulator, topic) = simulated();
+    let risk = topic.group("risk", GroupConfig::stage())?;
+    topic.publish((0, 1))?;
+
+    let (table, _) = Table::new(&topic, "table", by_key(10).after(["risk"]))?;
+    risk.subscribe("m", |_| Err("no limits are known".into()))?;
+
+    let result = table.wait_until_loaded(secs(60));
+    assert!(matches!(result, Err(Error::Halted(_))), "{result:?}");
+    Ok(())
 }
 
 #[cfg(feature = "local")]
