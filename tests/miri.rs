@@ -302,7 +302,10 @@ fn stage_reads_the_records_that_a_handler_has_finished() -> TestResult {
             4 => Err(Failure::reject("failed")),
             _ => Ok(()),
         })?;
-        let stage = topic.group("stage", GroupConfig::earliest().after(["first"]))?;
+        let stage = topic.group(
+            "stage",
+            GroupConfig::earliest().after(["first"]).order_only(),
+        )?;
         let mut stage = stage.consumer("m")?;
 
         for values in [0..3, 3..6, 6..10, 10..14] {

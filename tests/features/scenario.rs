@@ -115,7 +115,7 @@ impl Backend<'_> {
         let mut config = settings.group.clone();
         if has(Step::Upstream) {
             topic.declare_group("upstream", GroupConfig::latest())?;
-            config = config.after(["upstream"]);
+            config = config.after(["upstream"]).order_only();
         }
 
         let group = if has(Step::Wildcard) {

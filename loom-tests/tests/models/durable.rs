@@ -306,7 +306,7 @@ fn new_stage_against_upstream_group_that_forgets() {
         reject_odd_records(&fixture, &mut writer, &mut upstream, 0);
 
         let create = || {
-            let config = start_at(StartAt::Earliest).after(["first"]);
+            let config = start_at(StartAt::Earliest).after(["first"]).order_only();
             fixture.topic.group("stage", config)
         };
         if let Ok(stage) = race(|| writer.poll(None), create).1 {
@@ -330,7 +330,7 @@ fn new_stage_against_group_with_the_same_name() {
         let (_group, mut upstream) = fixture.consumer("first");
 
         let plain = || start_at(StartAt::Earliest);
-        let stage = || plain().after(["first"]);
+        let stage = || plain().after(["first"]).order_only();
         let (as_plain, as_stage) = race(
             || fixture.topic.group("second", plain()),
             || fixture.topic.group("second", stage()),
@@ -347,7 +347,7 @@ fn new_stage_against_group_with_the_same_name() {
 }
 
 fn stage_at_latest() -> GroupConfig<Payload> {
-    start_at(StartAt::Latest).after(["first"])
+    start_at(StartAt::Latest).after(["first"]).order_only()
 }
 
 /// Opens `store` as after a crash, lets the upstream group forget if it may, and then declares the
@@ -453,7 +453,7 @@ fn seek_and_new_stage_against_last_transaction_before_a_crash() {
         fixture.publish(6);
         let seek_and_create = || {
             upstream.seek(0, StartAt::Earliest).unwrap();
-            let config = start_at(StartAt::Earliest).after(["first"]);
+            let config = start_at(StartAt::Earliest).after(["first"]).order_only();
             fixture.topic.group("stage", config).unwrap()
         };
         let _stage = race(|| writer.poll(None), seek_and_create).1;

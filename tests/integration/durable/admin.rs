@@ -133,7 +133,7 @@ impl Sample {
             groups.push(topic.group(name, GroupConfig::earliest().order(order).retry(retry))?);
         }
         for (name, _) in GROUPS {
-            let stage = GroupConfig::earliest().after([name]);
+            let stage = GroupConfig::earliest().after([name]).order_only();
             groups.push(topic.group(&format!("after-{name}"), stage)?);
         }
         groups.push(topic.group("other", GroupConfig::earliest())?);

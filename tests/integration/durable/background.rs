@@ -117,7 +117,7 @@ fn stage_of_an_ended_topic_waits_for_the_last_dead_letter_of_its_upstream_group(
         let disk = SimulatedDisk::new(1);
         let (broker, topic) = open(&disk)?;
         let mut consumer = topic.group("g", shared())?.consumer("m")?;
-        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
+        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]).order_only())?;
         let mut stage = stage.consumer("m")?;
         let receipts = hold_first(&topic, &mut consumer, 1);
 
@@ -176,7 +176,7 @@ fn hook_that_waits_for_a_dead_letter_behind_its_own_is_told_of_the_deadlock() {
         let mut receipts = hold_first(&topic, &mut consumer, 2);
 
         // This stage keeps the topic full until the group commits record 0.
-        let stage = GroupConfig::earliest().after(["g"]);
+        let stage = GroupConfig::earliest().after(["g"]).order_only();
         topic.group("stage", stage.overflow(Overflow::Block(4)))?;
 
         receipts.reverse();

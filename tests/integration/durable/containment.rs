@@ -176,7 +176,11 @@ fn undecodable_record_becomes_a_dead_letter_with_its_bytes() {
             }
             let group = fixture.group(&topic, "g", config)?;
             let member = fixture.join(&group, "m");
-            let stage = fixture.group(&topic, "stage", GroupConfig::earliest().after(["g"]))?;
+            let stage = fixture.group(
+                &topic,
+                "stage",
+                GroupConfig::earliest().after(["g"]).order_only(),
+            )?;
             let stage_member = fixture.join(&stage, "m");
             fixture.run();
 

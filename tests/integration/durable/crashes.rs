@@ -96,7 +96,7 @@ impl GroupId {
         let config = match self {
             Self::Ordered => GroupConfig::earliest(),
             Self::Shared => GroupConfig::earliest().order(DeliveryOrder::Shared),
-            Self::Stage => GroupConfig::earliest().after(["Ordered"]),
+            Self::Stage => GroupConfig::earliest().after(["Ordered"]).order_only(),
             Self::Late => GroupConfig::latest(),
         };
         inputs.group(&format!("{self:?}"), config.dead_letter_capacity(1 << 20))

@@ -684,7 +684,7 @@ fn further_dead_letter_of_a_group_with_a_stage_costs_as_much_as_an_early_one() -
         let simulator = Simulator::open(1, storage, BrokerConfig::new())?;
         let topic = simulator.broker().create_topic("t", config())?;
         let group = topic.group("g", GroupConfig::earliest())?;
-        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
+        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]).order_only())?;
 
         Ok((simulator, topic, group, stage))
     };

@@ -156,7 +156,7 @@ fn fixture_is_readable() -> TestResult {
     assert_eq!(dead_letter.error().to_string(), "declined");
 
     // The dead letter is withheld from a stage.
-    let mut stage = topic.consumer(GroupConfig::earliest().after(["billing"]))?;
+    let mut stage = topic.consumer(GroupConfig::earliest().after(["billing"]).order_only())?;
     assert_eq!(consume(&mut stage), Vec::from_iter((1..=100).map(payment)));
     Ok(())
 }

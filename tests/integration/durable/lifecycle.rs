@@ -372,14 +372,14 @@ fn failed_wildcard_subscription_leaves_only_the_stages_that_were_stored_before()
     let latest = GroupConfig::<u64>::latest;
 
     let wildcard = broker.group_matching("*", "old", latest(), |_| Ok(()))?;
-    topic.group("old-stage", latest().after(["old"]))?;
+    topic.group("old-stage", latest().after(["old"]).order_only())?;
     wildcard.stop()?;
 
     for upstream in ["old", "new"] {
         let topic = topic.clone();
         let failed = broker.group_matching("*", upstream, latest(), move |_| {
-            topic.group("new-stage", latest().after([upstream]))?;
-            topic.group("old-stage", latest().after(["new-stage"]))?;
+            topic.group("new-stage", latest().after([upstream]).order_only())?;
+            topic.group("old-stage", latest().after(["new-stage"]).order_only())?;
             Err(Error::TimedOut)
         });
 
@@ -398,7 +398,7 @@ impl Wake for ReplaceGroup {
             return;
         };
 
-        let stage = GroupConfig::latest().after(["g"]);
+        let stage = GroupConfig::latest().after(["g"]).order_only();
         topic.find_group("g").unwrap().delete().unwrap();
         topic.group("g", GroupConfig::latest()).unwrap();
         topic.group("stage", stage).unwrap();
@@ -620,7 +620,7 @@ fn deletion_spares_the_state_that_a_later_stage_has_saved_meanwhile() -> TestRes
     let topic = broker.create_topic("t", config())?;
     store(&topic, [0]);
     let earlier = topic.group("stage", GroupConfig::latest())?;
-    let stage = || GroupConfig::earliest().after(["g"]);
+    let stage = || GroupConfig::earliest().after(["g"]).order_only();
 
     let (same_broker, same_topic) = (broker.clone(), topic.clone());
     let _receive = call_when_woken(&earlier, move || {
@@ -646,7 +646,7 @@ fn second_deletion_erases_the_stages_of_a_group_that_has_been_replaced() -> Test
     let topic = broker.create_topic("t", config())?;
     store(&topic, [0]);
     let earlier = topic.group("g", GroupConfig::latest())?;
-    topic.group("stage", GroupConfig::latest().after(["g"]))?;
+    topic.group("stage", GroupConfig::latest().after(["g"]).order_only())?;
     topic.flush()?;
 
     let (sender, results) = mpsc::channel();
@@ -668,7 +668,7 @@ fn group_that_is_being_saved_and_deleted_gets_no_new_stage() -> TestResult {
     let broker = open(&SimulatedDisk::new(1));
     let topic = broker.create_topic("t", config())?;
     let wildcard = broker.group_matching("t", "g", GroupConfig::<u64>::latest(), |_| Ok(()))?;
-    let stage = || GroupConfig::latest().after(["g"]);
+    let stage = || GroupConfig::latest().after(["g"]).order_only();
     let first = topic.group("first", stage())?;
 
     // The stop has already chosen the groups to save when it wakes the first of them.
@@ -693,7 +693,13 @@ fn deletion_of_an_ephemeral_group_spares_the_state_stored_under_its_name() -> Te
 
     // This also deletes the stage. The storage does not run, so the erasing has not finished.
     let upstream = topic.group("upstream", GroupConfig::latest())?;
-    let _stage = topic.group("g", GroupConfig::latest().after(["upstream"]).ephemeral())?;
+    let _stage = topic.group(
+        "g",
+        GroupConfig::latest()
+            .after(["upstream"])
+            .order_only()
+            .ephemeral(),
+    )?;
     assert!(upstream.delete_async().now_or_never().is_none());
 
     let group = topic.group("g", GroupConfig::earliest())?;
@@ -820,7 +826,7 @@ fn cancelled_deletion_lets_successors_that_are_stages_resume() -> TestResult {
     for expected_lag in [3, 0] {
         let config = GroupConfig::<u64>::earliest();
         let wildcard = broker.group_matching("*", "g", config, |_| Ok(()))?;
-        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
+        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]).order_only())?;
         assert_eq!(stage.lag()?, expected_lag);
 
         consume(&mut topic.find_group("g")?.consumer("m")?);

@@ -20,6 +20,7 @@ mod lifecycle;
 mod long_queue;
 mod outage;
 mod recovery;
+mod refusals;
 mod retention;
 mod retries;
 mod settings;

@@ -243,7 +243,10 @@ fn stage_skips_upstream_dead_letters_after_a_restart() -> TestResult {
     let declare = |broker: &Broker| -> Result<_, Error> {
         let topic = broker.create_topic("t", config().capacity(2))?;
         let risk = topic.group("risk", GroupConfig::earliest())?;
-        let stage = topic.group("stage", GroupConfig::earliest().after(["risk"]))?;
+        let stage = topic.group(
+            "stage",
+            GroupConfig::earliest().after(["risk"]).order_only(),
+        )?;
         Ok((topic, risk, stage))
     };
     let broker = open(&disk);
@@ -318,7 +321,7 @@ fn stage_cannot_start_or_seek_where_its_upstream_group_has_forgotten_the_dead_le
             topic.group("risk", GroupConfig::earliest())?;
         }
 
-        let stage = GroupConfig::earliest().after(["risk"]);
+        let stage = GroupConfig::earliest().after(["risk"]).order_only();
         let first = first_known_offset(&topic.group("stage", stage.clone()).unwrap_err());
         assert!(topic.find_group("stage").is_err());
 
@@ -341,7 +344,7 @@ fn late_stage_can_start_at_latest_and_seek_back_as_the_error_advises() -> TestRe
     let topic = broker.create_topic("t", config())?;
     reject_odd_records(&topic, &topic.group("risk", GroupConfig::earliest())?)?;
 
-    let stage = GroupConfig::earliest().after(["risk"]);
+    let stage = GroupConfig::earliest().after(["risk"]).order_only();
     let error = topic.group("stage", stage.clone()).unwrap_err();
     assert!(error.to_string().contains("at `Latest`"), "{error}");
 
@@ -365,8 +368,14 @@ fn crash_while_a_failed_declaration_is_undone_leaves_no_stage_without_its_upstre
 
         let failing_disk = disk.clone();
         let add_stages_and_fail = move |_: Group<u64>| {
-            topic.group("second", GroupConfig::earliest().after(["first"]))?;
-            topic.group("third", GroupConfig::earliest().after(["second"]))?;
+            topic.group(
+                "second",
+                GroupConfig::earliest().after(["first"]).order_only(),
+            )?;
+            topic.group(
+                "third",
+                GroupConfig::earliest().after(["second"]).order_only(),
+            )?;
             store(&topic, [0]);
 
             failing_disk.fail_sync_after(syncs);
@@ -406,13 +415,15 @@ fn refused_stage_does_not_stop_its_other_upstream_groups_from_forgetting() -> Te
 
     // Only `risk` has forgotten anything.
     let audit = topic.group("audit", GroupConfig::earliest().start(StartAt::Latest))?;
-    let stage = GroupConfig::earliest().after(["audit", "risk"]);
+    let stage = GroupConfig::earliest()
+        .after(["audit", "risk"])
+        .order_only();
     let error = topic.group("stage", stage).unwrap_err();
     assert!(error.to_string().contains("group `risk`"), "{error}");
 
     reject_odd_records(&topic, &audit)?;
 
-    let stage = GroupConfig::earliest().after(["audit"]);
+    let stage = GroupConfig::earliest().after(["audit"]).order_only();
     let error = topic.group("stage", stage).unwrap_err();
     assert!(first_known_offset(&error) > LONG_HISTORY);
     Ok(())
@@ -421,7 +432,7 @@ fn refused_stage_does_not_stop_its_other_upstream_groups_from_forgetting() -> Te
 #[test]
 fn group_that_has_had_a_stage_forgets_no_dead_letter() -> TestResult {
     let mut disk = SimulatedDisk::new(1);
-    let stage = GroupConfig::earliest().after(["risk"]);
+    let stage = GroupConfig::earliest().after(["risk"]).order_only();
 
     let broker = open(&disk);
     let topic = broker.create_topic("t", config())?;
@@ -442,7 +453,10 @@ fn group_that_has_had_a_stage_forgets_no_dead_letter() -> TestResult {
 #[test]
 fn group_that_has_had_an_ephemeral_stage_forgets_no_dead_letter() -> TestResult {
     let disk = SimulatedDisk::new(1);
-    let stage = GroupConfig::earliest().after(["risk"]).ephemeral();
+    let stage = GroupConfig::earliest()
+        .after(["risk"])
+        .order_only()
+        .ephemeral();
 
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config())?;
@@ -485,7 +499,10 @@ fn flush_stores_a_replay_that_has_ended_at_the_stored_offset() -> TestResult {
     let broker = open(&disk.restart());
     let topic = broker.create_topic("t", config())?;
     topic.group("risk", GroupConfig::earliest())?;
-    let stage = topic.group("stage", GroupConfig::earliest().after(["risk"]))?;
+    let stage = topic.group(
+        "stage",
+        GroupConfig::earliest().after(["risk"]).order_only(),
+    )?;
     assert_eq!(consume(&mut stage.consumer("m")?), [0, 1, 2]);
     Ok(())
 }
@@ -494,7 +511,7 @@ fn flush_stores_a_replay_that_has_ended_at_the_stored_offset() -> TestResult {
 fn stored_stage_resumes_after_the_seek_that_the_error_advises() -> TestResult {
     let directory = tempfile::tempdir().unwrap();
     let data_file = directory.path().join(DATA_FILE);
-    let stage = GroupConfig::earliest().after(["risk"]);
+    let stage = GroupConfig::earliest().after(["risk"]).order_only();
     let declare = |path: &Path| -> Result<_, Error> {
         let broker = Broker::open(path)?;
         let topic = broker.create_topic("t", config())?;

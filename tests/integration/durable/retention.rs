@@ -254,7 +254,10 @@ fn halted_group_fills_the_topic_and_is_named_instead_of_its_stage() -> TestResul
     let simulator = simulator(1);
     let topic = simulator.broker().create_topic("t", limited())?;
     let group = topic.group("ledger", GroupConfig::earliest().halt_on_failure())?;
-    topic.group("audit", GroupConfig::earliest().after(["ledger"]))?;
+    topic.group(
+        "audit",
+        GroupConfig::earliest().after(["ledger"]).order_only(),
+    )?;
     group.subscribe("m", |_| Err("broken".into()))?;
 
     let refusal = fill(&simulator, &topic);
@@ -431,7 +434,10 @@ impl Pipeline {
 
         Ok(Self {
             forward: input.group("forward", GroupConfig::earliest())?,
-            stage: input.group("stage", GroupConfig::earliest().after(["forward"]))?,
+            stage: input.group(
+                "stage",
+                GroupConfig::earliest().after(["forward"]).order_only(),
+            )?,
             input,
             output,
         })

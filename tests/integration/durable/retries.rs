@@ -166,7 +166,7 @@ fn restart_leaves_only_the_waiting_record() -> TestResult {
         // The dead letter above the waiting record is still withheld from a stage.
         let mut stage = process
             .topic
-            .consumer(GroupConfig::earliest().after(["g"]))?;
+            .consumer(GroupConfig::earliest().after(["g"]).order_only())?;
         assert_eq!(consume(&mut stage)[..3], [0, 2, 3]);
 
         let process = process.restart(stop, hourly(DeliveryOrder::Shared))?;

@@ -389,7 +389,7 @@ fn flip_inside_a_chunk_loses_only_that_chunk_which_groups_see_as_a_gap() -> Test
         );
 
         let group = topic.group("new", GroupConfig::earliest())?;
-        let stage = topic.group("stage", GroupConfig::earliest().after(["new"]))?;
+        let stage = topic.group("stage", GroupConfig::earliest().after(["new"]).order_only())?;
         let filtering = topic.group("filtering", GroupConfig::earliest().filter(|_| true))?;
         for group in [group, stage, filtering] {
             let mut consumer = group.consumer("m")?;
@@ -519,7 +519,7 @@ fn salvage_keeps_no_ack_of_a_transaction_that_may_be_incomplete() -> TestResult 
 fn salvaged_group_that_has_lost_its_row_keeps_its_history_for_a_stage() -> TestResult {
     // A group without stages remembers only about a thousand separate rejected records.
     const PAIRS: usize = 1_500;
-    let stage = || GroupConfig::earliest().after(["first"]);
+    let stage = || GroupConfig::earliest().after(["first"]).order_only();
 
     let directory = new_directory();
     let simulator = open(&directory)?;

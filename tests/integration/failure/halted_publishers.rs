@@ -225,9 +225,12 @@ fn stage_with_its_own_capacity_passes_on_the_halt_that_it_waits_for() -> TestRes
         let simulator = backend.simulator();
         let topic = simulator.broker().create_topic("t", backend.config())?;
         let engine = topic.group("engine", halting())?;
-        topic.group("middle", GroupConfig::earliest().after(["engine"]))?;
+        topic.group(
+            "middle",
+            GroupConfig::earliest().after(["engine"]).order_only(),
+        )?;
 
-        let stage = GroupConfig::earliest().after(["middle"]);
+        let stage = GroupConfig::earliest().after(["middle"]).order_only();
         topic.group("stage", stage.overflow(Overflow::Block(2)))?;
         topic.publish_batch(&mut vec![0, 1])?;
         halt(&engine)?;

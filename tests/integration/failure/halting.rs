@@ -133,7 +133,7 @@ fn engine_that_panics_applies_no_later_order() -> TestResult {
         let broker = Broker::with_config(config);
         let orders = broker.create_topic("orders", TopicConfig::new())?;
         let journal = orders.group("journal", halting())?;
-        let engine = orders.group("engine", halting().after(["journal"]))?;
+        let engine = orders.group("engine", halting().after(["journal"]).order_only())?;
 
         let applied = Arc::new(Mutex::new(Vec::new()));
         let book = applied.clone();
@@ -166,7 +166,7 @@ fn engine_that_panics_applies_no_later_order() -> TestResult {
 fn failure_stops_the_group_and_its_stage_at_that_record() {
     each_case_in(&HALTING_ORDERS, |fixture, topic| {
         let group = fixture.group(topic, "g", halting())?;
-        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
+        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]).order_only())?;
         let member = fixture.join_with(&group, "m", fail_at(2));
         let stage_member = fixture.join(&stage, "m");
 
@@ -208,8 +208,11 @@ fn failure_stops_the_group_and_its_stage_at_that_record() {
 fn close_lets_stages_catch_up_and_does_not_wait_for_a_halt() {
     each_case(|fixture, topic| {
         let group = topic.group("g", halting())?;
-        let second = topic.group("second", GroupConfig::earliest().after(["g"]))?;
-        let third = topic.group("third", GroupConfig::earliest().after(["second"]))?;
+        let second = topic.group("second", GroupConfig::earliest().after(["g"]).order_only())?;
+        let third = topic.group(
+            "third",
+            GroupConfig::earliest().after(["second"]).order_only(),
+        )?;
         fixture.join_with(&group, "m", fail_at(2));
         fixture.join(&second, "m");
         let last = fixture.join(&third, "m");
@@ -233,7 +236,7 @@ fn close_lets_stages_catch_up_and_does_not_wait_for_a_halt() {
 fn check_resuming(resume: fn(&Group<u64>) -> TestResult, is_skipped: bool) {
     each_case_in(&HALTING_ORDERS, |fixture, topic| {
         let group = fixture.group(topic, "g", halting())?;
-        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
+        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]).order_only())?;
         fixture.join_with(&group, "m", fail_once_at(2));
         let stage_member = fixture.join(&stage, "m");
 
@@ -596,7 +599,7 @@ fn close_ends_the_stream_of_a_stage_behind_a_halt() -> TestResult {
     let broker = Broker::new();
     let topic = broker.create_topic("t", TopicConfig::new())?;
     topic.group("g", halting())?.subscribe("m", fail_at(2))?;
-    let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
+    let stage = topic.group("stage", GroupConfig::earliest().after(["g"]).order_only())?;
     topic.publish_batch(&mut (0..5).collect())?;
 
     let chunks = stage.consumer("m")?.into_stream().ready_chunks(100);
@@ -633,7 +636,7 @@ fn run_returns_the_halt_after_a_close() -> TestResult {
 #[test]
 fn unsubscribe_returns_the_halt_of_its_group_or_an_upstream_one() -> TestResult {
     let (simulator, topic, group) = simulated(halting())?;
-    let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
+    let stage = topic.group("stage", GroupConfig::earliest().after(["g"]).order_only())?;
     let own = group.subscribe("m", fail_at(2))?;
     let downstream = stage.subscribe("m", |_| Ok(()))?;
 

@@ -110,7 +110,7 @@ impl Pull {
 fn redrive_is_refused_while_another_group_runs_after_the_group() -> TestResult {
     for backend in BACKENDS {
         let mut billing = Pull::with_backend(backend, GroupConfig::earliest())?;
-        let config = GroupConfig::earliest().after(["g"]);
+        let config = GroupConfig::earliest().after(["g"]).order_only();
         let shipping = billing.topic.group("shipping", config)?;
         billing.reject(7);
 
@@ -135,7 +135,7 @@ fn redrive_is_refused_while_another_group_runs_after_the_group() -> TestResult {
 fn last_stage_redrives_its_own_dead_letters() -> TestResult {
     for backend in BACKENDS {
         let mut billing = Pull::with_backend(backend, GroupConfig::earliest())?;
-        let config = GroupConfig::earliest().after(["g"]);
+        let config = GroupConfig::earliest().after(["g"]).order_only();
         let shipping = billing.topic.group("shipping", config)?;
         let mut consumer = shipping.consumer("m")?;
 

@@ -480,12 +480,17 @@ fn check_upstream_halt(
     let mut previous = String::from("journal");
     for level in 1..depth {
         let name = format!("stage{level}");
-        let stage = topic.group(&name, GroupConfig::earliest().after([&*previous]))?;
+        let stage = topic.group(
+            &name,
+            GroupConfig::earliest().after([&*previous]).order_only(),
+        )?;
         stage.subscribe("m", |_| Ok(()))?;
         previous = name;
     }
 
-    let config = GroupConfig::earliest().after(["pricer", &*previous]);
+    let config = GroupConfig::earliest()
+        .after(["pricer", &*previous])
+        .order_only();
     let consumer = topic.group("engine", config.order(order))?.consumer("m")?;
     topic.publish_batch(&mut (0..=bad).collect())?;
 
@@ -501,7 +506,7 @@ fn upstream_halt_ends_it_only_when_all_partitions_have_one() -> TestResult {
     for partitions in [2, 100] {
         let (_simulator, topic) = topic_with(TopicConfig::new().partitions(partitions), [0])?;
         journal_that_fails_at(&topic, 0)?;
-        let engine = topic.group("engine", halting().after(["journal"]))?;
+        let engine = topic.group("engine", halting().after(["journal"]).order_only())?;
 
         let fixed = engine.consumer(MemberConfig::new("fixed").partitions([0]))?;
         assert_eq!(run_to_journal_halt(fixed), (vec![], at(0, 0)));
@@ -530,7 +535,10 @@ fn upstream_halt_lets_it_finish_earlier_retries() -> TestResult {
         let (_simulator, topic) = topic_with(Backend::Memory.config(), 0..3)?;
         journal_that_fails_at(&topic, 2)?;
 
-        let config = GroupConfig::earliest().after(["journal"]).order(order);
+        let config = GroupConfig::earliest()
+            .after(["journal"])
+            .order_only()
+            .order(order);
         let engine = topic.group("engine", config.retry(RetryPolicy::fixed(2, secs(1))))?;
         let mut consumer = engine.consumer("m")?;
         consumer.recv(1)?.nack("unavailable")?;
@@ -548,7 +556,7 @@ fn upstream_halt_can_be_repaired_for_a_new_consumer() -> TestResult {
         let simulator = backend.simulator();
         let topic = simulator.broker().create_topic("t", backend.config())?;
         let journal = journal_that_fails_at(&topic, 9)?;
-        let engine = topic.group("engine", halting().after(["journal"]))?;
+        let engine = topic.group("engine", halting().after(["journal"]).order_only())?;
         topic.publish_batch(&mut vec![0, 9, 2, 9])?;
 
         assert_eq!(
@@ -582,7 +590,10 @@ fn upstream_halt_ends_every_call_in_a_group() {
             journal_that_fails_at(&topic, 0)?;
 
             // In partition order, two of the members have no partition.
-            let config = GroupConfig::earliest().after(["journal"]).order(order);
+            let config = GroupConfig::earliest()
+                .after(["journal"])
+                .order_only()
+                .order(order);
             let engine = topic.group("engine", config)?;
             let workers = ["a", "b", "c", "d"].map(|name| {
                 let consumer = engine.consumer(name).unwrap();
@@ -606,7 +617,7 @@ fn upstream_halt_ends_every_call_in_a_group() {
 fn run_and_streams_wait_for_an_upstream_repair() -> TestResult {
     let (simulator, topic) = topic_with(TopicConfig::new(), 0..2)?;
     let journal = journal_that_fails_at(&topic, 0)?;
-    let stage = || topic.consumer(halting().after(["journal"]));
+    let stage = || topic.consumer(halting().after(["journal"]).order_only());
     let mut run = pin!(stage()?.run(1, async |_| Ok(())));
     let mut stream = stage()?.into_stream();
 
@@ -688,7 +699,10 @@ fn batch_handler_returns_an_upstream_halt_while_the_feed_is_idle() -> TestResult
     for backend in BACKENDS {
         let (_simulator, topic) = backlog_on(backend, 0..10)?;
         journal_that_fails_at(&topic, 6)?;
-        let writer = topic.group("writer", GroupConfig::stage().after(["journal"]))?;
+        let writer = topic.group(
+            "writer",
+            GroupConfig::stage().after(["journal"]).order_only(),
+        )?;
 
         let mut written = Vec::new();
         let result = writer.consumer("m")?.for_each_batch(4, |batch| {

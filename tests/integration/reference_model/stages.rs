@@ -53,7 +53,9 @@ impl Harness {
         spec: GroupSpec,
         config: GroupConfig<Payload>,
     ) -> GroupConfig<Payload> {
-        let mut config = config.after(spec.upstream().map(|group| format!("g{group}")));
+        let mut config = config
+            .after(spec.upstream().map(|group| format!("g{group}")))
+            .order_only();
         if spec.filter.is_some() {
             let (group, calls) = (self.groups.len(), self.calls.clone());
             config = config.filter(move |payload| {

@@ -187,7 +187,7 @@ fn member_with_a_task_for_each_partition_finishes_its_slowest_partition() {
 fn stage_waits_for_an_upstream_group_whose_member_starts_late() {
     each_backend_and_driver(&ORDERS, &[1, 1000], |fixture, topic, _| {
         let first = fixture.group(topic, "first", retrying())?;
-        let second = fixture.group(topic, "second", retrying().after(["first"]))?;
+        let second = fixture.group(topic, "second", retrying().after(["first"]).order_only())?;
         fixture.join(&second, "m");
 
         let count = fill(fixture, topic);
@@ -243,7 +243,10 @@ fn no_member_waits_for_a_halt_before_or_after_the_end() {
             &[3, 1000],
             |fixture, topic, _| {
                 let engine = topic.group("engine", GroupConfig::earliest().halt_on_failure())?;
-                let stage = topic.group("stage", GroupConfig::earliest().after(["engine"]))?;
+                let stage = topic.group(
+                    "stage",
+                    GroupConfig::earliest().after(["engine"]).order_only(),
+                )?;
                 fixture.join_with(&engine, "m", fail_at_one);
                 let downstream = fixture.join(&stage, "m");
                 let count = fill(fixture, topic);

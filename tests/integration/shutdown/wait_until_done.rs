@@ -308,7 +308,10 @@ fn wait_includes_a_redriven_record_of_a_stage_whose_upstream_member_has_left() {
     each_form_and_backend(|case| {
         let orders = case.topic("orders");
         let billing = orders.group("billing", GroupConfig::stage())?;
-        let shipping = orders.group("shipping", GroupConfig::earliest().after(["billing"]))?;
+        let shipping = orders.group(
+            "shipping",
+            GroupConfig::earliest().after(["billing"]).order_only(),
+        )?;
         let mut shipper = shipping.consumer("m")?;
 
         publish(&orders, [1]);
@@ -460,7 +463,10 @@ fn wait_is_incomplete_for_the_stages_after_one_that_has_no_member() {
     each_form_and_backend(|case| {
         let topic = case.topic("lines");
         topic.group("forgotten", GroupConfig::stage())?;
-        let last = topic.group("last", GroupConfig::stage().after(["forgotten"]))?;
+        let last = topic.group(
+            "last",
+            GroupConfig::stage().after(["forgotten"]).order_only(),
+        )?;
         last.subscribe("worker", |_| Ok(()))?;
         publish(&topic, 0..3);
         topic.finish();

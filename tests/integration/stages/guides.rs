@@ -113,7 +113,10 @@ fn run_pool_until_halt(
     // A hook does not keep a failure from halting the pool.
     let config = GroupConfig::stage().order(DeliveryOrder::Shared);
     let parsers = topic.group("parsers", config.on_dead_letter(drop))?;
-    let engine = topic.group("engine", GroupConfig::stage().after(["parsers"]))?;
+    let engine = topic.group(
+        "engine",
+        GroupConfig::stage().after(["parsers"]).order_only(),
+    )?;
 
     for index in 0..3 {
         let parse = move |line: Record<'_, u64>| if *line == bad { fail() } else { Ok(()) };
@@ -169,7 +172,10 @@ fn failure_in_a_pool_ends_the_wait_for_the_shards_that_run_after_it() {
             let topic = broker.create_topic("t", backend.config().partitions(PARTITIONS))?;
             let config = GroupConfig::stage().order(DeliveryOrder::Shared);
             let parsers = topic.group("parsers", config)?;
-            let ledger = topic.group("ledger", GroupConfig::stage().after(["parsers"]))?;
+            let ledger = topic.group(
+                "ledger",
+                GroupConfig::stage().after(["parsers"]).order_only(),
+            )?;
 
             for index in 0..3 {
                 parsers.subscribe(format!("parser-{index}"), |account| match *account {

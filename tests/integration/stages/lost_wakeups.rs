@@ -276,7 +276,7 @@ impl Graph {
         let upstream: Vec<_> = (0..index).filter(|_| self.rng.u8(..3) > 0).collect();
 
         let names = upstream.iter().map(usize::to_string);
-        let mut config = random_group_config(&mut self.rng).after(names);
+        let mut config = random_group_config(&mut self.rng).after(names).order_only();
 
         // Only an ephemeral stage keeps running when the disk has stopped its upstream groups.
         if self.disk.is_some() && !upstream.is_empty() && self.rng.bool() {

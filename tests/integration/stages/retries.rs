@@ -48,7 +48,10 @@ fn stage_passes_a_bad_record_once_the_pool_has_a_retry_policy() -> TestResult {
         _ => Ok(()),
     })?;
 
-    let stage = topic.group("stage", GroupConfig::earliest().after(["pool"]))?;
+    let stage = topic.group(
+        "stage",
+        GroupConfig::earliest().after(["pool"]).order_only(),
+    )?;
     stage.subscribe("m", |_| Ok(()))?;
     topic.publish_batch(&mut (0..100).collect())?;
 
@@ -65,6 +68,9 @@ fn stage_of_a_durable_topic_can_run_after_a_pool_with_the_default_retries() -> T
         .create_topic("t", Backend::Disk.config())?;
 
     topic.group("pool", GroupConfig::earliest().order(DeliveryOrder::Shared))?;
-    topic.group("stage", GroupConfig::earliest().after(["pool"]))?;
+    topic.group(
+        "stage",
+        GroupConfig::earliest().after(["pool"]).order_only(),
+    )?;
     Ok(())
 }

@@ -74,7 +74,7 @@ fn earliest() -> GroupConfig<u64> {
 }
 
 fn after<const N: usize>(upstream: [&str; N]) -> GroupConfig<u64> {
-    earliest().after(upstream)
+    earliest().after(upstream).order_only()
 }
 
 /// Creates a group that halts on failure, and returns its only member.

@@ -49,7 +49,7 @@ impl Pipeline {
         let topic_config = backend.config().capacity(8);
         let topic = simulator.broker().create_topic("t", topic_config)?;
         let pool = topic.group("pool", config)?;
-        let engine = topic.group("engine", GroupConfig::stage().after(["pool"]))?;
+        let engine = topic.group("engine", GroupConfig::stage().after(["pool"]).order_only())?;
 
         Ok(Self {
             members: ["a", "b", "c"].map(|name| pool.consumer(name).unwrap()),

@@ -305,7 +305,10 @@ impl GroupPlan {
 
     pub(super) fn config(&self) -> GroupConfig<Id> {
         let upstream = self.upstream.iter().copied().map(group_name);
-        let mut config = GroupConfig::latest().order(self.order).after(upstream);
+        let mut config = GroupConfig::latest()
+            .order(self.order)
+            .after(upstream)
+            .order_only();
 
         if let Some(overflow) = self.overflow {
             config = config.overflow(overflow);
