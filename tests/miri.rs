@@ -252,7 +252,7 @@ fn single_producer_starts_within_a_page() -> TestResult {
         let simulator = Simulator::open(0, storage.clone(), BrokerConfig::new())?;
         let broker = simulator.broker();
         let (topic, mut producer) = broker.create_single_producer("t", config(2).durable())?;
-        let mut consumer = topic.consumer(GroupConfig::latest())?;
+        let mut consumer = topic.consumer(GroupConfig::latest().ephemeral())?;
 
         for value in values {
             producer.publish(Box::new(value))?;

@@ -110,7 +110,9 @@ impl Broker {
     ///
     /// # Errors
     ///
-    /// See [`group_matching`](Self::group_matching) and [`Group::subscribe`].
+    /// If a durable topic matches, this call or the one that creates the topic returns
+    /// [`Error::InvalidConfig`], because such a topic stores only the progress of a named group. See
+    /// [`group_matching`](Self::group_matching) and [`Group::subscribe`] for the other errors.
     ///
     /// # Examples
     ///

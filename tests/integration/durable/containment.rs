@@ -715,7 +715,7 @@ fn flush_does_not_wait_for_the_retention_of_another_topic() -> TestResult {
 
     // This wait ends when the records expire, before the writer has run.
     let until_expiry = secs(10) + Duration::from_nanos(1);
-    let mut consumer = other.consumer(GroupConfig::latest())?;
+    let mut consumer = other.consumer(GroupConfig::latest().ephemeral())?;
     assert!(consumer.recv_timeout(1, until_expiry).is_err());
 
     store(&other, [0]);

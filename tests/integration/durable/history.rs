@@ -110,8 +110,16 @@ fn consumer_moves_between_the_disk_and_the_ring() -> TestResult {
 fn overflow_policies_apply_to_history() -> TestResult {
     let simulator = simulator(1);
     let topic = simulator.broker().create_topic("t", config().capacity(4))?;
-    let mut oldest = topic.consumer(GroupConfig::latest().overflow(Overflow::DropOldest(2)))?;
-    let mut newest = topic.consumer(GroupConfig::latest().overflow(Overflow::DropNewest(2)))?;
+    let mut oldest = topic.consumer(
+        GroupConfig::latest()
+            .ephemeral()
+            .overflow(Overflow::DropOldest(2)),
+    )?;
+    let mut newest = topic.consumer(
+        GroupConfig::latest()
+            .ephemeral()
+            .overflow(Overflow::DropNewest(2)),
+    )?;
     store(&topic, 0..20);
     assert_eq!(
         (consume(&mut oldest), consume(&mut newest)),

@@ -154,15 +154,18 @@ fn failed_declaration_keeps_the_stored_records() -> TestResult {
 }
 
 #[test]
-fn wildcard_group_with_a_generated_name_is_not_restored() -> TestResult {
+fn ephemeral_wildcard_group_is_not_restored() -> TestResult {
     let disk = SimulatedDisk::new(1);
     for run in 0..2 {
         let simulator = simulator_on(&disk);
         let topic = simulator.broker().create_topic("t", config())?;
         store(&topic, [0]);
-        let subscription = simulator
-            .broker()
-            .subscribe_matching::<u64>("t", |_| Ok(()))?;
+        let subscription = simulator.broker().group_matching(
+            "t",
+            "g",
+            GroupConfig::<u64>::latest().ephemeral(),
+            |group| group.subscribe("m", |_| Ok(())).map(drop),
+        )?;
         assert_eq!(subscription.stats()[0].partitions[0].start, run + 1);
         simulator.broker().close()?;
     }

@@ -57,3 +57,43 @@ fn topic_in_memory_accepts_a_stage_that_needs_only_the_order() -> TestResult {
     )?;
     Ok(())
 }
+
+#[test]
+fn group_without_a_name_is_refused_if_a_restart_would_lose_its_backlog() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config())?;
+    let latest = GroupConfig::latest;
+
+    let remedy = "`Topic::group`";
+    assert_refused(topic.subscribe(|_| Ok(())), remedy);
+    assert_refused(topic.subscribe_with_config(latest(), |_| Ok(())), remedy);
+    assert_refused(topic.consumer(latest()), remedy);
+    assert!(topic.group_names().is_empty());
+
+    // The first one accepts the loss, and the second one reads the stored records in every run.
+    let mut live = topic.consumer(latest().ephemeral())?;
+    let mut replay = topic.consumer(GroupConfig::earliest())?;
+    store(&topic, 0..3);
+
+    assert_eq!(consume(&mut live), [0, 1, 2]);
+    assert_eq!(consume(&mut replay), [0, 1, 2]);
+    Ok(())
+}
+
+#[test]
+fn wildcard_without_a_name_cannot_follow_a_durable_topic() -> TestResult {
+    let simulator = simulator(1);
+    let broker = simulator.broker();
+    let subscribe = |pattern| broker.subscribe_matching::<u64>(pattern, |_| Ok(()));
+    let remedy = "`Broker::group_matching`";
+
+    broker.create_topic("old.t", config())?;
+    assert_refused(subscribe("old.*"), remedy);
+
+    subscribe("new.*")?;
+    assert_refused(broker.create_topic("new.t", config()), remedy);
+
+    let ephemeral = GroupConfig::<u64>::latest().ephemeral();
+    broker.group_matching("old.*", "g", ephemeral, |_| Ok(()))?;
+    Ok(())
+}

@@ -96,7 +96,7 @@ fn finishes_its_backlog_and_can_publish_during_a_close() -> TestResult {
             let broker = simulator.broker();
             let source = broker.create_topic("source", backend.config())?;
             let sink = broker.create_topic("sink", backend.config())?;
-            let sunk = sink.subscribe(|_| Ok(()))?;
+            let sunk = sink.subscribe_with_config(GroupConfig::latest().ephemeral(), |_| Ok(()))?;
 
             let group = source.group("g", GroupConfig::earliest().order(order))?;
             let consumer = group.consumer("m")?;

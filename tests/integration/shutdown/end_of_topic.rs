@@ -218,7 +218,7 @@ fn member_is_woken_by_a_record_that_is_stored_after_the_end() {
                 .broker()
                 .create_topic("t", Backend::Disk.config())?;
             let config = GroupConfig::latest().order(order).overflow(overflow);
-            let mut consumer = topic.consumer(config)?;
+            let mut consumer = topic.consumer(config.ephemeral())?;
             topic.publish(7)?;
             topic.finish();
 

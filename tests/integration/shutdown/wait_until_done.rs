@@ -418,7 +418,7 @@ fn wait_ignores_a_stalled_group_that_drops_records() {
     for overflow in [Overflow::DropOldest(2), Overflow::DropNewest(2)] {
         each_form_and_backend(move |case| {
             let topic = case.topic("events");
-            let lossy = || GroupConfig::latest().overflow(overflow);
+            let lossy = || GroupConfig::latest().ephemeral().overflow(overflow);
             let _unread = topic.consumer(lossy())?;
 
             let gate = Gate::default();
@@ -496,7 +496,7 @@ fn wait_in_a_handler_would_deadlock() {
         };
 
         let in_subscribe = wait.clone();
-        topic.subscribe(move |_| in_subscribe())?;
+        topic.subscribe_with_config(GroupConfig::latest().ephemeral(), move |_| in_subscribe())?;
         let for_each_consumer = topic.consumer(GroupConfig::earliest())?;
         let run_consumer = topic.consumer(GroupConfig::earliest())?;
         publish(&topic, [1]);
@@ -552,7 +552,7 @@ fn successful_wait_leaves_other_topics_and_their_members_running() {
         let ended = case.topic("ended");
         let other = case.topic("other");
         let handled = Handled::default();
-        other.subscribe(handled.handler())?;
+        other.subscribe_with_config(GroupConfig::latest().ephemeral(), handled.handler())?;
 
         ended.finish();
         case.wait(&ended).result()?;

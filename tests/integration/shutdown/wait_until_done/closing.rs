@@ -23,7 +23,7 @@ fn clean_close_ends_the_wait_for_a_topic_that_was_never_finished() {
     each_form_and_backend(|case| {
         let topic = case.topic("events");
         let handled = Handled::default();
-        topic.subscribe(handled.handler())?;
+        topic.subscribe_with_config(GroupConfig::latest().ephemeral(), handled.handler())?;
         publish(&topic, 0..3);
 
         let mut wait = case.wait(&topic);

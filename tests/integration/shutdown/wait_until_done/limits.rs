@@ -24,7 +24,7 @@ fn delayed_record_of_an_unrelated_topic_keeps_the_call_waiting() {
 
         let timers = case.topic("timers");
         let fired = Handled::default();
-        timers.subscribe(fired.handler())?;
+        timers.subscribe_with_config(GroupConfig::latest().ephemeral(), fired.handler())?;
         timers.publish_after(7, WEEK)?;
         flush_if_durable(&timers);
 
@@ -111,7 +111,7 @@ fn second_feed_is_awaited_only_through_its_own_topic() {
             .broker
             .create_single_producer("second", case.config())?;
         let handled = Handled::default();
-        second.subscribe(handled.handler())?;
+        second.subscribe_with_config(GroupConfig::latest().ephemeral(), handled.handler())?;
 
         first.finish();
         case.wait(&first).result()?;
@@ -133,7 +133,7 @@ fn thread_between_two_topics_is_awaited_only_through_its_output_topic() {
         let input = case.topic("input");
         let output = case.topic("output");
         let handled = Handled::default();
-        output.subscribe(handled.handler())?;
+        output.subscribe_with_config(GroupConfig::latest().ephemeral(), handled.handler())?;
 
         let mut consumer = input.consumer(GroupConfig::earliest())?;
         publish(&input, 0..3);
@@ -161,7 +161,10 @@ fn wait_succeeds_after_the_backlog_of_a_feed_that_fails_or_panics() {
             let (lines, mut feed) = case.broker.create_single_producer("lines", case.config())?;
             let gate = Gate::default();
             let handled = Handled::default();
-            lines.subscribe(handled.handler_behind(&gate))?;
+            lines.subscribe_with_config(
+                GroupConfig::latest().ephemeral(),
+                handled.handler_behind(&gate),
+            )?;
 
             let mut wait = case.wait(&lines);
             let feeder = thread::spawn(move || {
