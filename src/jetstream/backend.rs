@@ -58,9 +58,20 @@ impl Backend for Arc<Connection> {
         if topic.log.retention == RetentionPolicy::Unacked {
             return ready(Err(unsupported("retention")));
         }
-        if topic.log.when_full == WhenFull::OverwriteOldest {
-            return ready(Err(unsupported("overwrite_oldest")));
+
+        let overwrites = topic.log.when_full == WhenFull::OverwriteOldest;
+        if topic.max_disk_bytes.is_some() && !overwrites {
+            let reason = "at this limit, the server deletes the oldest records even if a group has \
+                          not read them. To accept that, call `TopicConfig::overwrite_oldest`";
+            return ready(Err(Error::invalid("max_disk_bytes", reason)));
         }
+
+        // The server overwrites only what it has stored, so a publish still waits for it.
+        let when_full = if overwrites {
+            WhenFull::DEFAULT
+        } else {
+            topic.log.when_full
+        };
 
         let server = self.server.clone();
         let name = topic.name.to_owned();
@@ -82,6 +93,7 @@ impl Backend for Arc<Connection> {
                 // The server removes the old records.
                 log: LogConfig {
                     max_age: None,
+                    when_full,
                     ..topic.log
                 },
                 layout: topic.layout,

@@ -230,6 +230,12 @@ pub(crate) enum WhenFull {
     OverwriteOldest,
 }
 
+impl WhenFull {
+    /// This must far exceed the stalls that the other defaults allow: 1.5 seconds of retries in
+    /// partition order, and a session timeout of 10 seconds on a remote topic.
+    pub(crate) const DEFAULT: Self = Self::Block(Duration::from_secs(30));
+}
+
 /// How a group divides partitions among the members that have no fixed partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]

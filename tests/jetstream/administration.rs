@@ -254,6 +254,32 @@ fn deleting_a_topic_removes_only_its_streams() {
 }
 
 #[test]
+fn size_limit_needs_overwrite_oldest_unless_it_is_already_stored() {
+    run(async {
+        let server = Server::start();
+        let limited = keyed(1).max_disk_bytes(1 << 20);
+
+        let error = declare(&server, limited.clone()).await.unwrap_err();
+        assert!(matches!(error, Error::InvalidConfig { .. }));
+        assert!(
+            error
+                .to_string()
+                .contains("`TopicConfig::overwrite_oldest`")
+        );
+        assert!(stream_names(&server).await?.is_empty());
+
+        // Another program has created the topic with that limit.
+        declare(&server, limited.overwrite_oldest()).await?;
+        use_topic(connect(&server.url(), settings("a")).await?, keyed(1)).await?;
+
+        let admin = Admin::connect(&server).await?;
+        let stream = admin.context.get_stream("ringlog_t_0").await?;
+        assert_eq!(stream.cached_info().config.max_bytes, 1 << 20);
+        Ok(())
+    });
+}
+
+#[test]
 fn account_may_require_a_limit_for_each_stream() {
     let account = "A: { jetstream: { max_bytes_required: true }, users: [{user: u, password: p}] }";
     let config = format!("accounts {{ {account} }}\nno_auth_user: u");
@@ -265,7 +291,7 @@ fn account_may_require_a_limit_for_each_stream() {
             Kind::Rejected
         );
 
-        let limited = keyed(1).max_disk_bytes(1 << 20);
+        let limited = keyed(1).max_disk_bytes(1 << 20).overwrite_oldest();
         use_topic(
             connect(&server.url(), settings("a")).await?,
             limited.clone(),

@@ -150,7 +150,10 @@ fn different_topic_settings_are_rejected() {
             (keyed(1), Kind::PartitionCount),
             (keyed(3), Kind::PartitionCount),
             (keyed(2).max_age(100 * WATCHDOG), Kind::SettingsMismatch),
-            (keyed(2).max_disk_bytes(1 << 20), Kind::SettingsMismatch),
+            (
+                keyed(2).max_disk_bytes(1 << 20).overwrite_oldest(),
+                Kind::SettingsMismatch,
+            ),
         ] {
             assert_eq!(storage_kind(open(&second, config).await), expected);
         }
@@ -264,7 +267,7 @@ fn record_above_max_disk_bytes_is_returned() {
         // The stream also counts the subject, which has the topic's name.
         let name = "t".repeat(128);
         let stream = format!("ringlog_{name}_0");
-        let config = config.max_disk_bytes(64 << 10);
+        let config = config.max_disk_bytes(64 << 10).overwrite_oldest();
         let topic = broker.remote_topic_async(&name, config).await?;
 
         let refused = topic.publish(vec![7; 100_000]).map(drop).unwrap_err();

@@ -542,7 +542,10 @@ fn retention_gaps_are_reported() {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
         let (topic, group) = (
-            keyed(1).capacity(64).max_disk_bytes(1 << 16),
+            keyed(1)
+                .capacity(64)
+                .max_disk_bytes(1 << 16)
+                .overwrite_oldest(),
             GroupConfig::earliest(),
         );
         let process = Process::with(&server.url(), settings("a"), topic, group).await?;
