@@ -25,11 +25,8 @@ pub(crate) trait AnyCodec: Send + Sync {
     /// Fails if the codec does not accept the bytes that it has written for a new value.
     fn verify(&self, bytes: &[u8]) -> Result<(), String>;
 
-    /// Encodes and verifies a value that is being published.
-    fn encode_new(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String> {
-        self.encode(value, buffer)?;
-        self.verify(buffer)
-    }
+    /// Encodes a value that is being published. Fails unless it could be read back.
+    fn encode_new(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String>;
 
     /// Encodes the record that `reader` has borrowed at `offset`.
     fn encode_record(

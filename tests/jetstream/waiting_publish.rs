@@ -214,6 +214,20 @@ fn value_that_its_codec_cannot_read_back_fails_its_publish() -> TestResult {
     Ok(())
 }
 
+#[test]
+fn null_that_would_lose_its_some_fails_its_publish() -> TestResult {
+    let server = Server::start();
+    let broker = block_on(connect(&server.url(), settings("a")))?;
+    let topic = broker.remote_topic("t", TopicConfig::<Option<Option<u8>>>::new().durable())?;
+
+    let error = topic.publish(Some(None)).unwrap_err();
+    assert_eq!(error.value, Some(None));
+    assert!(matches!(error.kind, Storage { .. }));
+
+    topic.publish(Some(Some(1)))?;
+    Ok(())
+}
+
 const CHILD_VARIABLE: &str = "RINGLOG_PUBLISHING_CHILD";
 
 /// Separates the reports from the output of the test harness.

@@ -16,10 +16,11 @@ use super::serializer::{Checked, Limits};
 /// A value that does not fit the new type fails to decode.
 ///
 /// A value can be nested up to 60 levels deep. Each struct, collection, variant and `Some` is a
-/// level. As in most serde formats, `Some(None)` and `Some(())` decode as `None`.
+/// level.
 ///
 /// Publishing a value [fails](Codec::verify) if it could not be decoded again, as with a `u128` in
-/// an internally tagged enum, or a `RawValue` of `serde_json`.
+/// an internally tagged enum, or a `RawValue` of `serde_json`. It also fails for a `Some(None)` or a
+/// `Some(())` that would decode as `None`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessagePack;
 

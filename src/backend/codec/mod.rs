@@ -8,6 +8,7 @@ mod deserializer;
 mod erased;
 mod formats;
 mod interface;
+mod nested_nulls;
 mod serializer;
 
 pub(crate) use erased::erase;

@@ -2,6 +2,8 @@
 
 use serde::ser::{self, Error, Serialize, Serializer};
 
+use super::nested_nulls;
+
 /// The most levels in a value that is encoded. A level can count twice when it is decoded, and
 /// serde_json decodes at most 127.
 pub(super) const MAX_DEPTH: usize = 60;
@@ -11,12 +13,15 @@ pub(super) const MAX_DEPTH: usize = 60;
 pub(super) struct Limits {
     depth: usize,
     needs_finite_floats: bool,
+    /// Whether the value is all that a `Some` contains.
+    is_in_some: bool,
 }
 
 impl Limits {
     pub(super) const ANY_FLOAT: Self = Self {
         depth: MAX_DEPTH,
         needs_finite_floats: false,
+        is_in_some: false,
     };
 
     /// For a format that would write other floats as null.
@@ -28,7 +33,11 @@ impl Limits {
     /// Returns the limits of the next level.
     fn descend<E: Error>(self) -> Result<Self, E> {
         match self.depth.checked_sub(1) {
-            Some(depth) => Ok(Self { depth, ..self }),
+            Some(depth) => Ok(Self {
+                depth,
+                is_in_some: false,
+                ..self
+            }),
             None => Err(E::custom(format_args!(
                 "the value has more than {MAX_DEPTH} levels"
             ))),
@@ -62,14 +71,14 @@ macro_rules! forward_scalars {
     )*};
 }
 
-/// Forwards methods that write one value on the next level.
-macro_rules! forward_wrappers {
+/// Forwards methods whose value a format may write as null.
+macro_rules! forward_nulls {
     ($($method:ident($($argument:ident: $type:ty),*);)*) => {$(
-        fn $method<T>(self, $($argument: $type,)* value: &T) -> Result<S::Ok, S::Error>
-        where
-            T: Serialize + ?Sized,
-        {
-            self.0.$method($($argument,)* &Checked(value, self.1.descend()?))
+        fn $method(self, $($argument: $type),*) -> Result<S::Ok, S::Error> {
+            if self.1.is_in_some {
+                nested_nulls::note();
+            }
+            self.0.$method($($argument),*)
         }
     )*};
 }
@@ -107,16 +116,13 @@ impl<S: Serializer> Serializer for Checked<S> {
         serialize_char(value: char);
         serialize_str(value: &str);
         serialize_bytes(value: &[u8]);
-        serialize_none();
-        serialize_unit();
-        serialize_unit_struct(name: Name);
         serialize_unit_variant(name: Name, index: u32, variant: Name);
     }
 
-    forward_wrappers! {
-        serialize_some();
-        serialize_newtype_struct(name: Name);
-        serialize_newtype_variant(name: Name, index: u32, variant: Name);
+    forward_nulls! {
+        serialize_none();
+        serialize_unit();
+        serialize_unit_struct(name: Name);
     }
 
     forward_compounds! {
@@ -129,6 +135,41 @@ impl<S: Serializer> Serializer for Checked<S> {
         serialize_struct(name: Name, len: usize) -> SerializeStruct;
         serialize_struct_variant(name: Name, index: u32, variant: Name, len: usize)
             -> SerializeStructVariant;
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
+        let mut limits = self.1.descend()?;
+        limits.is_in_some = true;
+
+        self.0.serialize_some(&Checked(value, limits))
+    }
+
+    fn serialize_newtype_struct<T>(self, name: Name, value: &T) -> Result<S::Ok, S::Error>
+    where
+        T: Serialize + ?Sized,
+    {
+        // The formats write nothing for a newtype, so it does not separate a null from its `Some`.
+        let mut limits = self.1.descend()?;
+        limits.is_in_some = self.1.is_in_some;
+
+        self.0
+            .serialize_newtype_struct(name, &Checked(value, limits))
+    }
+
+    fn serialize_newtype_variant<T>(
+        self,
+        name: Name,
+        index: u32,
+        variant: Name,
+        value: &T,
+    ) -> Result<S::Ok, S::Error>
+    where
+        T: Serialize + ?Sized,
+    {
+        let value = Checked(value, self.1.descend()?);
+
+        self.0
+            .serialize_newtype_variant(name, index, variant, &value)
     }
 
     fn serialize_f32(self, value: f32) -> Result<S::Ok, S::Error> {

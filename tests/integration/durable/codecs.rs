@@ -13,7 +13,7 @@ use ringlog::message::Message;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{GroupConfig, PublishErrorKind, RecvError, TopicConfig};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
 use super::simulator_on;
@@ -261,6 +261,48 @@ fn value_that_its_codec_cannot_read_back_fails_its_publish() {
         },
     );
     assert_refused(Json, Tagged::Only { field });
+}
+
+#[test]
+fn null_that_would_lose_its_some_fails_its_publish() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Nickname(Option<String>);
+
+    assert_refused(MessagePack, Some(None::<u8>));
+    assert_refused(MessagePack, vec![Some(Value::Null)]);
+    assert_refused(Json, Some(()));
+    assert_refused(Json, Some(Nickname(None)));
+}
+
+#[test]
+fn null_that_keeps_its_some_is_accepted() -> TestResult {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Patch {
+        #[serde(
+            default,
+            skip_serializing_if = "Option::is_none",
+            deserialize_with = "some"
+        )]
+        nickname: Option<Option<String>>,
+    }
+
+    fn some<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Option<String>>, D::Error> {
+        Deserialize::deserialize(field).map(Some)
+    }
+
+    let patch = Patch {
+        nickname: Some(None),
+    };
+    assert_eq!(read_as(patch.clone()), Ok(patch));
+    assert_eq!(read_as(Some(vec![None::<u8>])), Ok(Some(vec![None::<u8>])));
+
+    let simulator = simulator_on(&SimulatedDisk::new(1));
+    let config = TopicConfig::new().durable_with(Postcard);
+    simulator
+        .broker()
+        .create_topic("t", config)?
+        .publish(Some(None::<u8>))?;
+    Ok(())
 }
 
 /// A decoded value needs stack, which only the threads that handle values are known to have.
