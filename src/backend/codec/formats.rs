@@ -1,11 +1,16 @@
 //! The codecs that ringlog provides.
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use std::fmt;
+
+use serde::de::{DeserializeOwned, Visitor};
+use serde::{Deserializer, Serialize};
 
 use super::deserializer::deserialize;
 use super::interface::{Codec, CodecError};
 use super::serializer::{Checked, Limits};
+
+/// Bytes that follow a value show that they were not written for its type.
+const BYTES_LEFT: &str = "bytes are left after the value";
 
 /// The default [`Codec`]: serde with [MessagePack](https://msgpack.org), including the names of
 /// fields and variants.
@@ -39,14 +44,27 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for MessagePack {
         Ok(Checked(value, Limits::ANY_FLOAT).serialize(&mut serializer)?)
     }
 
-    fn decode(&self, mut bytes: &[u8]) -> Result<T, CodecError> {
-        let value = {
-            let mut deserializer = rmp_serde::Deserializer::new(&mut bytes).with_human_readable();
-            deserialize(&mut deserializer)?
-        };
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
+        // Unlike the one for a `Read`, this deserializer does not copy each name and string.
+        let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+        let value = deserialize(&mut deserializer)?;
 
-        check_end(bytes)?;
-        Ok(value)
+        // It does not tell its position, but only at the end can it fail to read a marker.
+        match deserializer.deserialize_any(NoValue) {
+            Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(value),
+            _ => Err(BYTES_LEFT.into()),
+        }
+    }
+}
+
+/// A visitor that refuses any value, without reading its contents.
+struct NoValue;
+
+impl Visitor<'_> for NoValue {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the end of the bytes")
     }
 }
 
@@ -105,7 +123,9 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
         let mut deserializer = postcard::Deserializer::from_bytes(bytes);
         let value = deserialize(&mut deserializer)?;
 
-        check_end(deserializer.finalize()?)?;
+        if !deserializer.finalize()?.is_empty() {
+            return Err(BYTES_LEFT.into());
+        }
         Ok(value)
     }
 }
@@ -132,13 +152,4 @@ impl<T: AsRef<[u8]> + From<Vec<u8>>> Codec<T> for RawBytes {
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
         Ok(bytes.to_vec().into())
     }
-}
-
-/// Fails if bytes follow a value, which shows that they were not written for its type.
-fn check_end(rest: &[u8]) -> Result<(), CodecError> {
-    if rest.is_empty() {
-        return Ok(());
-    }
-
-    Err(format!("{} bytes are left after the value", rest.len()).into())
 }

@@ -197,6 +197,14 @@ fn json_keeps_floats_exactly_or_refuses_them() {
 }
 
 #[test]
+fn any_byte_after_a_message_pack_value_is_refused() {
+    for byte in 0..=u8::MAX {
+        let decoded = Codec::<u32>::decode(&MessagePack, &[1, byte]);
+        assert!(decoded.is_err(), "{byte:#x}");
+    }
+}
+
+#[test]
 fn bytes_after_a_value_are_refused() {
     let codecs: [&dyn Codec<u32>; 3] = [&MessagePack, &Json, &Postcard];
 
