@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::{iter, thread};
 
 use flights::{Departure, FlightReader};
+use futures_util::StreamExt;
 use kafko::{LogConfig, Partition};
 use ringlog::codec::{Codec, RawBytes};
 use ringlog::{Broker, CloseError, GroupConfig, Topic, TopicConfig};
@@ -219,6 +220,25 @@ pub(crate) fn confirm_beside(setup: &Setup, neighbors: Neighbors) -> Sample {
         is_done.store(true, Relaxed);
         sample
     })
+}
+
+/// Lets this many tasks publish one record at a time, with the default wait for the disk.
+pub(crate) fn waiting_publishers(setup: &Setup, publishers: usize) -> Sample {
+    let directory = directory();
+    let broker = Broker::open(directory.path()).unwrap();
+    let config = TopicConfig::new().durable_with(RawBytes);
+    let topic = broker.create_topic("topic", config).unwrap();
+    topic.flush().unwrap();
+
+    let records = futures_util::stream::iter(batches(setup.records, 1).concat());
+    let stopwatch = Stopwatch::start();
+    block_on(records.for_each_concurrent(publishers, async |record| {
+        topic.publish_async(record).await.unwrap();
+    }));
+    let sample = stopwatch.stop(setup.records);
+
+    assert_eq!(topic.stats().partitions[0].end, setup.records);
+    sample
 }
 
 /// kafko's writer is a task. On this scheduler, a call to it does not wake another thread.

@@ -12,6 +12,7 @@ use async_nats::jetstream::consumer::{AckPolicy, pull, push};
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::{self, Context, Message};
 use async_nats::{Client, Subject};
+use futures_util::future::join_all;
 use futures_util::{Stream, StreamExt};
 use ringlog::codec::{Codec, MessagePack};
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
@@ -130,21 +131,32 @@ impl Load {
         KeyVerifiers(vec![Verifier::new(1); self.keys as usize])
     }
 
-    /// Opens a topic that has the default settings apart from its partitions and its key. The
-    /// broker connects to the same server as `client`.
+    /// Returns the default settings, apart from the partitions and the key.
+    fn config(self) -> TopicConfig<Payload> {
+        TopicConfig::new()
+            .partitions(self.partitions)
+            .durable()
+            .block_when_full(WATCHDOG)
+            .key_with(move |value: &Payload| value.sequence % self.keys)
+    }
+
+    /// Opens a topic whose publishes do not wait for the server.
     async fn open(self, client: Client, name: &str) -> (Broker, RemoteTopic<Payload>) {
+        Self::open_with(client, name, self.config().manual_confirm()).await
+    }
+
+    /// Opens a topic with a broker that connects to the same server as `client`.
+    async fn open_with(
+        client: Client,
+        name: &str,
+        config: TopicConfig<Payload>,
+    ) -> (Broker, RemoteTopic<Payload>) {
         let broker = Broker::new();
         let port = client.server_info().port;
         broker
             .connect_async(format!("127.0.0.1:{port}"), JetStreamConfig::new())
             .await
             .unwrap();
-        let config = TopicConfig::new()
-            .partitions(self.partitions)
-            .durable()
-            .manual_confirm()
-            .block_when_full(WATCHDOG);
-        let config = config.key_with(move |value: &Payload| value.sequence % self.keys);
         let topic = broker.remote_topic_async(name, config).await.unwrap();
         (broker, topic)
     }
@@ -228,6 +240,25 @@ async fn read(context: &Context, stream: &str, consumer: Consumer, verifiers: &m
 pub(crate) fn ringlog_publish(servers: &Servers, load: Load, runtime: Runtime) -> Sample {
     servers.with_new_topic(runtime, load, async |client, name| {
         load.publish(client, name).await
+    })
+}
+
+/// Lets one task for each key publish one record at a time, with the default wait for the server.
+pub(crate) fn waiting_publishers(servers: &Servers, load: Load) -> Sample {
+    servers.with_new_topic(Runtime::CurrentThread, load, async |client, name| {
+        let (broker, topic) = Load::open_with(client, name, load.config()).await;
+        let publish_key = async |key| {
+            for n in (key..load.records).step_by(load.keys as usize) {
+                topic.publish_async(payload(n)).await.unwrap();
+            }
+        };
+
+        let stopwatch = Stopwatch::start();
+        join_all((0..load.keys).map(&publish_key)).await;
+        let sample = stopwatch.stop(load.records);
+
+        close(broker).await;
+        sample
     })
 }
 

@@ -7,13 +7,45 @@ use crate::jetstream::Consumer::{Ordered, Pull};
 use crate::jetstream::Runtime::{CurrentThread, MultiThread};
 use crate::jetstream::{
     Load, Servers, direct_consume, direct_publish, ringlog_consume, ringlog_publish,
+    waiting_publishers,
 };
 use crate::runner::harness::{Sample, Setup};
 use crate::scenario::Metric::Time;
 use crate::scenario::{Queue, Scenario, compare, scenario};
 
 pub(super) fn all() -> Vec<Scenario> {
-    against_async_nats().into_iter().chain(capacity()).collect()
+    let mut all = Vec::from(against_async_nats());
+    all.push(against_one_publisher());
+    all.extend(capacity());
+    all
+}
+
+fn against_one_publisher() -> Scenario {
+    const ONE: &[&str] = &["the same with one publisher"];
+
+    let server = Rc::new(Servers::new(1));
+    let queues = [("ringlog", 50), (ONE[0], 1)].map(|(name, keys)| {
+        let server = server.clone();
+
+        Queue::new(name, move |setup| {
+            let load = Load {
+                records: setup.records,
+                keys,
+                partitions: 1,
+            };
+            waiting_publishers(&server, load)
+        })
+    });
+
+    scenario(
+        "JetStream publish, 50 waiting publishers",
+        Setup {
+            records: 4000,
+            ..THROUGHPUT
+        },
+        queues,
+        [compare(Time, ONE)],
+    )
 }
 
 fn against_async_nats() -> [Scenario; 2] {

@@ -64,6 +64,7 @@ pub(super) fn all() -> Vec<Scenario> {
             ],
             [against_kafko()],
         ),
+        waiting_publishers(),
         default_codec(),
         scenario(
             "Durable confirm beside a saturated topic",
@@ -84,6 +85,23 @@ pub(super) fn all() -> Vec<Scenario> {
             [compare(Cpu, ALONE)],
         ),
     ]
+}
+
+fn waiting_publishers() -> Scenario {
+    const ONE: &[&str] = &["the same with one publisher"];
+
+    scenario(
+        "Durable publish, 50 waiting publishers",
+        Setup {
+            records: 2000,
+            ..THROUGHPUT
+        },
+        [
+            Queue::new("ringlog", |setup| durable::waiting_publishers(setup, 50)),
+            Queue::new(ONE[0], |setup| durable::waiting_publishers(setup, 1)),
+        ],
+        [compare(Time, ONE)],
+    )
 }
 
 fn default_codec() -> Scenario {
