@@ -123,7 +123,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// Returns [`Error::Storage`] if the storage has failed or the topic was deleted first. The
     /// record may or may not be there after a restart. Returns [`Error::InvalidConfig`] if the
     /// topic is not durable, and [`Error::PartitionNotFound`] or [`Error::OffsetOutOfRange`] if
-    /// nothing has been published at `position`. Called from a codec's `encode`, it returns
+    /// nothing has been published at `position`. On the storage thread, it returns
     /// [`Error::TimedOut`] instead of blocking.
     ///
     /// # Examples

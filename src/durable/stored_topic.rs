@@ -142,16 +142,9 @@ impl StoredTopic {
         let mut partitions = Vec::new();
         for (partition, log) in (0..).zip(topic.logs.iter()) {
             let row = read_partition(&*self.storage.store, self.row.log_id, partition)?;
-            let codec = self.codec.clone();
             let chunks = self.chunks(partition);
 
-            partitions.push(PartitionWriter::new(
-                &self.row,
-                codec,
-                chunks,
-                log.clone(),
-                row,
-            ));
+            partitions.push(PartitionWriter::new(&self.row, chunks, log.clone(), row));
         }
 
         let delayed = self.open_delayed(topic)?;

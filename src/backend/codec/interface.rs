@@ -7,15 +7,15 @@ pub type CodecError = Box<dyn Error + Send + Sync>;
 
 /// Converts the payloads of a topic to bytes and back.
 ///
-/// Each value is encoded and [verified](Self::verify) in its publish call, so that a value which
-/// cannot be stored or read back fails only that call. A durable topic encodes it again on the
-/// storage thread, where a slow `encode` delays every durable topic. A remote topic converts dead
-/// letters on the thread of its connection, where a slow call delays the heartbeats. Records are
+/// Each value is encoded and [verified](Self::verify) in its publish call, and those bytes are
+/// stored. A value which cannot be stored or read back therefore fails only that call. Records are
 /// decoded on the thread of the member that reads them, or on a thread of the broker for an async
 /// member. A panic counts as an error.
 ///
-/// On the storage thread, `encode` cannot wait for the storage. If it publishes to a durable topic
-/// and would have to wait, that publish fails at once.
+/// The storage thread converts dead letters and decodes the delayed records that are due, and a slow
+/// call there delays every durable topic. A remote topic converts dead letters on the thread of its
+/// connection, where a slow call delays the heartbeats. On those threads, a publish that would have to
+/// wait for that storage fails at once.
 ///
 /// # Examples
 ///

@@ -14,7 +14,7 @@ use super::publisher::Publisher;
 use super::writer::{PartitionWriter, PartitionWriters};
 use crate::error::{PublishError, PublishErrorKind};
 use crate::executor::mode::{Mode, complete};
-use crate::log::Pending;
+use crate::log::{AfterPush, Pending};
 use crate::position::Position;
 use crate::ring::{NextSlot, SingleWriter};
 use crate::time::Timestamp;
@@ -160,16 +160,23 @@ impl Publisher {
         let mut slot = writer.reserved_slot();
         let to_error = |kind: PublishErrorKind| kind.with_value(());
 
+        let mut bytes = None;
         let mut must_confirm = false;
         if self.is_durable {
-            self.encode(slot.value()).map_err(to_error)?;
+            bytes = Some(self.encode(slot.value()).map_err(to_error)?);
             must_confirm = self.must_confirm().map_err(to_error)?;
         }
 
         let log = &self.logs[partition as usize];
+        let mut pending = AfterPush(Some(slot), |offset| {
+            if let Some(bytes) = &bytes {
+                log.hand_over(offset, bytes);
+            }
+        });
+
         let timestamp = log.before_append();
         let offset = self
-            .push_or_wait(partition, timeout, timestamp, &mut Some(slot))
+            .push_or_wait(partition, timeout, timestamp, &mut pending)
             .map_err(|code| to_error(self.error(code, partition, timeout)))?;
 
         log.wake_consumers();

@@ -6,8 +6,8 @@
 //! record   the change of the timestamp, a `RecordHeader` and the payload, in postcard's format
 //! ```
 //!
-//! The fixed-size numbers are little-endian. A record has no payload if the writer could not encode
-//! it. A lost chunk stands for records that a salvage has not found.
+//! The fixed-size numbers are little-endian. A record has no payload if the writer of an earlier
+//! version could not encode it. A lost chunk stands for records that a salvage has not found.
 
 use std::borrow::Cow;
 use std::mem;
@@ -221,12 +221,8 @@ impl ChunkBuilder {
         self.finished_len + self.records.len()
     }
 
-    pub(crate) fn push(&mut self, timestamp: Timestamp, payload: Option<&[u8]>) {
-        let header = match payload {
-            Some(bytes) => RecordHeader::Published { len: bytes.len() },
-            None => RecordHeader::WithoutPayload,
-        };
-        let bytes = payload.unwrap_or_default();
+    pub(crate) fn push(&mut self, timestamp: Timestamp, bytes: &[u8]) {
+        let header = RecordHeader::Published { len: bytes.len() };
 
         self.make_room(MAX_RECORD_HEADER_LEN + bytes.len());
         self.push_record(timestamp, header, bytes);
@@ -304,5 +300,24 @@ impl ChunkBuilder {
         row.end = self.offsets.end;
         row.max_time = self.max_time;
         self.finished
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_without_a_payload_is_parsed_beside_the_others() {
+        let mut row = PartitionRow::default();
+        let mut builder = ChunkBuilder::new(&row, 4096);
+        builder.push_record(Timestamp::ZERO, RecordHeader::WithoutPayload, &[]);
+        builder.push(Timestamp::ZERO, b"next");
+
+        let chunks = builder.finish(&mut row);
+        let records = Chunk::parse(&chunks[0].1).unwrap().records().unwrap();
+
+        let payloads = records.parse().unwrap().into_iter().map(|r| r.payload);
+        assert_eq!(Vec::from_iter(payloads), [None, Some(&b"next"[..])]);
     }
 }

@@ -6,7 +6,6 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::{Arc, Barrier, Mutex, mpsc};
-use std::thread::{self, ThreadId};
 use std::time::{Duration, SystemTime};
 
 use ringlog::admin::{Admin, BackendKind, Health, Payload};
@@ -26,6 +25,7 @@ use ringlog::{
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::failures::{Checked, accept};
 use super::{DATA_FILE, config, find_all, noise, simulator_on, storage_kind, store};
 use crate::support::*;
 
@@ -812,27 +812,6 @@ fn pages_span_the_chunks_and_the_ring() -> TestResult {
     Ok(())
 }
 
-/// JSON that waits twice at a barrier when another thread than its creator's encodes a zero.
-struct Pausing(Arc<Barrier>, ThreadId);
-
-impl Codec<u64> for Pausing {
-    fn name(&self) -> &str {
-        "json"
-    }
-
-    fn encode(&self, value: &u64, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        if *value == 0 && thread::current().id() != self.1 {
-            self.0.wait();
-            self.0.wait();
-        }
-        Json.encode(value, buffer)
-    }
-
-    fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
-        Json.decode(bytes)
-    }
-}
-
 #[test]
 fn page_leaves_out_the_expired_records_of_a_chunk() -> TestResult {
     let now = Timestamp::from(SystemTime::now());
@@ -844,11 +823,20 @@ fn page_leaves_out_the_expired_records_of_a_chunk() -> TestResult {
     let broker = Broker::open_with_config(StorageConfig::new(&directory), broker_config)?;
 
     let barrier = Arc::new(Barrier::new(2));
-    let codec = Pausing(barrier.clone(), thread::current().id());
-    let topic = broker.create_topic("t", config().durable_with(codec).max_age(HOUR * 24))?;
+    let pause = {
+        let barrier = barrier.clone();
+        move |_| {
+            barrier.wait();
+            barrier.wait();
+            Ok(())
+        }
+    };
+    let delayed = broker.create_topic("delayed", config().durable_with(Checked(accept, pause)))?;
+    let topic = broker.create_topic("t", config().durable_with(Json).max_age(HOUR * 24))?;
+    store(&topic, [0]);
 
-    // The writer is busy with the first record, so the other two share a chunk.
-    topic.publish(0)?;
+    // The writer is busy decoding a due record, so the other two records share a chunk.
+    delayed.publish_after(0, Duration::ZERO)?;
     clock.advance(secs(1));
     barrier.wait();
     topic.publish(1)?;

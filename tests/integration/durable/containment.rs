@@ -113,7 +113,7 @@ fn input_whose_output_cannot_be_encoded_becomes_a_dead_letter() -> TestResult {
 }
 
 #[test]
-fn value_that_only_the_writer_fails_to_encode_reads_as_undecodable() -> TestResult {
+fn value_is_stored_although_its_codec_could_not_encode_it_again() -> TestResult {
     let calls = AtomicUsize::new(0);
     let encode = move |value| match value {
         3 if calls.fetch_add(1, SeqCst) > 0 => Err("changed".into()),
@@ -125,13 +125,8 @@ fn value_that_only_the_writer_fails_to_encode_reads_as_undecodable() -> TestResu
     let topic = simulator.broker().create_topic("t", config)?;
     store(&topic, 0..9);
 
-    let group = topic.group("g", GroupConfig::earliest().dead_letter_undecodable())?;
-    assert_eq!(consume(&mut group.consumer("m")?), [0, 1, 2, 4, 5, 6, 7, 8]);
-    let dead_letter = &group.dead_letters(None, usize::MAX)?[0];
-    assert_eq!(
-        (dead_letter.position(), dead_letter.bytes()),
-        (at(0, 3), None)
-    );
+    let mut consumer = topic.consumer(GroupConfig::earliest())?;
+    assert_eq!(consume(&mut consumer), Vec::from_iter(0..9));
     Ok(())
 }
 
@@ -729,7 +724,7 @@ fn flush_does_not_wait_for_the_retention_of_another_topic() -> TestResult {
     Ok(())
 }
 
-/// Counts the calls that a publish and the writer make.
+/// Counts the calls of `encode`.
 struct Counting(Arc<AtomicUsize>);
 
 impl Codec<u64> for Counting {

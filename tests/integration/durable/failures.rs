@@ -331,17 +331,19 @@ fn codec_that_waits_for_the_storage_gets_an_error() -> TestResult {
     );
     let weak = Arc::downgrade(&handle);
     let (sender, results) = std::sync::mpsc::channel();
-    let encode = move |_| {
+    let flush = move |_| {
         let flushed = weak.upgrade().unwrap().get().unwrap().flush();
         Ok(sender.send(flushed)?)
     };
-    let topic = broker.create_topic("t", config().durable_with(Checked(encode, accept)))?;
+    let topic = broker.create_topic("t", config().durable_with(Checked(flush.clone(), flush)))?;
     handle.get_or_init(|| topic.clone());
-    topic.confirm_timeout(topic.publish(1)?, WATCHDOG)?;
+
+    // The storage thread decodes a delayed record when it is due.
+    topic.publish_after(1, secs(0))?;
 
     // The publisher may wait, and the storage thread may not.
-    let results = Vec::from_iter(results.try_iter());
-    assert!(matches!(results[..], [Ok(()), Err(Error::TimedOut)]));
+    let results = [(); 2].map(|()| results.recv_timeout(WATCHDOG).unwrap());
+    assert!(matches!(results, [Ok(()), Err(Error::TimedOut)]));
     Ok(())
 }
 
@@ -535,19 +537,16 @@ fn codec_that_publishes_to_a_full_durable_topic_does_not_wait() -> TestResult {
         .broker()
         .create_topic("audit", config().capacity(1))?;
     let (sender, results) = std::sync::mpsc::channel();
-    let calls = AtomicU32::new(0);
-    let encode = move |value| {
-        // The first call is that of the publish, which may wait.
-        if calls.fetch_add(1, Relaxed) == 0 {
-            return Ok(());
-        }
-
+    let decode = move |value| {
         let published = audit.publish(value).and_then(|_| audit.publish(value));
         Ok(sender.send(published.map_err(|error| error.kind))?)
     };
-    let config = config().capacity(1).durable_with(Checked(encode, accept));
+    let config = config().capacity(1).durable_with(Checked(accept, decode));
     let topic = simulator.broker().create_topic("t", config)?;
-    topic.confirm(topic.publish(1)?)?;
+
+    // The storage thread decodes a delayed record when it is due.
+    topic.publish_after(1, secs(0))?;
+    simulator.run_until_idle();
     assert!(matches!(results.try_recv(), Ok(Err(Full { .. }))));
     assert_eq!(simulator.now(), Timestamp::ZERO);
     Ok(())

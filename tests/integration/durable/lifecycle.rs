@@ -1,8 +1,8 @@
 //! Creating, deleting and closing, also concurrently.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -18,7 +18,9 @@ use ringlog::{
 
 use super::failures::{Checked, accept};
 use super::{config, crash, open, simulator, simulator_on, store, stored_topics};
-use crate::support::{CloseResultExt, TestResult, at, consume, each_order, invalid_field, secs};
+use crate::support::{
+    CloseResultExt, TestResult, WATCHDOG, at, consume, each_order, invalid_field, secs,
+};
 
 /// A payload or a codec whose destructor calls a function.
 struct OnDrop(Mutex<Option<Box<dyn FnOnce() + Send>>>);
@@ -732,21 +734,18 @@ fn call_on_the_storage_thread(
     let (sender, results) = mpsc::channel();
     let action = CallOnce::new(move || sender.send(action()).unwrap());
 
-    // The publisher encodes the record first, and the storage thread encodes it again.
-    let calls = AtomicU32::new(0);
-    let encode = move |_| {
-        if calls.fetch_add(1, Ordering::Relaxed) == 1 {
-            action.call();
-        }
+    // The storage thread decodes a delayed record when it is due.
+    let decode = move |_| {
+        action.call();
         Ok(())
     };
 
-    let config = config().durable_with(Checked(encode, accept));
+    let config = config().durable_with(Checked(accept, decode));
     let topic = broker.create_topic(name, config).unwrap();
     topic.flush().unwrap();
-    store(&topic, [0]);
+    topic.publish_after(0, Duration::ZERO).unwrap();
 
-    results.try_recv().unwrap()
+    results.recv_timeout(WATCHDOG).unwrap()
 }
 
 #[test]
@@ -878,7 +877,7 @@ fn for_each_unacked_async_suspends_while_it_reads_the_disk() -> TestResult {
 
 #[test]
 fn ack_during_the_last_save_of_a_wildcard_is_fenced() -> TestResult {
-    // The writer encodes records after it has read the offsets, so this ack is too late for them.
+    // The writer decodes a due record after it has read the offsets, so this ack is too late for them.
     let held = Arc::new(Mutex::new(None::<Receipt>));
     let (sender, results) = mpsc::channel();
     let ack_held_receipt = {
@@ -896,14 +895,16 @@ fn ack_during_the_last_save_of_a_wildcard_is_fenced() -> TestResult {
     let broker = simulator.broker();
     let topic = broker.create_topic(
         "t",
-        config().durable_with(Checked(ack_held_receipt, accept)),
+        config().durable_with(Checked(accept, ack_held_receipt)),
     )?;
     let wildcard = broker.group_matching("*", "g", GroupConfig::<u64>::earliest(), |_| Ok(()))?;
     let mut consumer = topic.find_group("g")?.consumer("m")?;
     store(&topic, [0]);
     let receipt = consumer.try_recv(1)?.detach();
 
-    topic.publish(1)?;
+    // A delayed record can be due only in the round after the one that has stored it.
+    topic.publish_after(1, Duration::ZERO)?;
+    topic.flush()?;
     *held.lock().unwrap() = Some(receipt);
     wildcard.stop()?;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::executor::block_on;
 use ringlog::PublishErrorKind::{Cancelled, Full, Storage, StorageThread, Unconfirmed};
-use ringlog::codec::CodecError;
+use ringlog::codec::{CodecError, RawBytes};
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::error::{ConfirmError, StorageErrorKind, UnconfirmedReason};
 use ringlog::executor::Pool;
@@ -21,7 +21,7 @@ use ringlog::{
 };
 
 use super::failures::{Checked, accept, refuse_3};
-use super::{open, simulator_on};
+use super::{noise, open, simulator_on};
 use crate::support::{TestResult, WATCHDOG, at, consume, invalid_field, millis, secs, wait_until};
 
 type Outcome = Result<(), PublishErrorKind>;
@@ -155,6 +155,57 @@ fn record_survives_a_power_failure_right_after_its_publish() {
         }
         assert_eq!(after_power_failure(&disk), [0, 1, 2]);
     }
+}
+
+#[test]
+fn each_value_is_encoded_once() {
+    for form in all_forms() {
+        let disk = SimulatedDisk::new(1);
+        let broker = open(&disk);
+
+        let (sender, encoded) = mpsc::channel();
+        let config = durable().durable_with(Checked(move |value| Ok(sender.send(value)?), accept));
+        let mut publish = form.declare(&broker, "t", config, CancellationToken::new());
+
+        for value in 0..3 {
+            publish(value).unwrap();
+        }
+        broker.close().unwrap();
+
+        assert_eq!(Vec::from_iter(encoded.try_iter()), [0, 1, 2]);
+        assert_eq!(after_power_failure(&disk), [0, 1, 2]);
+    }
+}
+
+#[test]
+fn values_of_any_length_from_several_threads_are_stored_at_their_own_offsets() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let config = TopicConfig::new().durable_with(RawBytes).manual_confirm();
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config.clone())?;
+
+    let publish_all = |seed| {
+        let values = (0..300).map(|len| noise(seed, len));
+        Vec::from_iter(values.map(|value| (topic.publish(value.clone()).unwrap(), value)))
+    };
+    let mut published = thread::scope(|scope| {
+        let publishers = [1, 2, 3, 4].map(|seed| scope.spawn(move || publish_all(seed)));
+        publishers
+            .map(|publisher| publisher.join().unwrap())
+            .concat()
+    });
+    topic.flush()?;
+
+    let restarted = simulator_on(&disk.restart());
+    let topic = restarted.broker().create_topic("t", config)?;
+    let stored = consume(&mut topic.consumer(GroupConfig::earliest())?);
+
+    published.sort_by_key(|(position, _)| position.offset);
+    assert_eq!(
+        stored,
+        Vec::from_iter(published.into_iter().map(|(_, value)| value))
+    );
+    Ok(())
 }
 
 #[test]

@@ -125,9 +125,10 @@ impl Harness {
             .append(partition, record)
             .expect("the log must refuse the record");
 
-        // The writer stores the record in the same step, without calling the codec again.
+        // The writer stores the record in the same step.
         if self.model.spec.is_durable {
-            self.model.store(payload);
+            let end = self.model.logs[partition].end();
+            self.model.store(partition, end);
         }
         self.model.note(if has_waited {
             Event::DueWhileFull

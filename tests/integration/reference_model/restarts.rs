@@ -1,20 +1,22 @@
 //! Durable topics, and restarts of their broker.
 //!
-//! The simulator decides when the writer runs among the members. The codec therefore reports each
-//! record that it encodes, and the model lets groups receive only those. Once all tasks are idle,
-//! every record must be stored.
+//! The simulator decides when the writer runs among the members. Before each call of a member, the
+//! harness therefore asks which records are confirmed, and the model lets groups receive only those.
+//! Once all tasks are idle, every record must be confirmed.
 
 use std::collections::HashMap;
 use std::mem;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use ringlog::codec::{Codec, CodecError};
 use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::{Position, Topic};
 
 use super::super::model::{Event, Model};
 use super::super::scenario::Script;
-use super::{Call, Calls, Drops, Harness, Payload, create_topic, ms};
+use super::{Drops, Harness, Payload, create_topic, ms};
 
 /// What outlives a broker.
 pub(super) struct Storage {
@@ -24,9 +26,8 @@ pub(super) struct Storage {
 }
 
 impl Storage {
-    pub(super) fn new(seed: u64, calls: &Calls, drops: &Drops) -> Self {
+    pub(super) fn new(seed: u64, drops: &Drops) -> Self {
         let codec = PayloadCodec {
-            calls: calls.clone(),
             drops: drops.clone(),
             scripts: Arc::default(),
         };
@@ -51,7 +52,6 @@ impl Storage {
 /// Stores only the id of a payload, and remembers its script.
 #[derive(Clone)]
 pub(super) struct PayloadCodec {
-    calls: Calls,
     drops: Drops,
     scripts: Arc<Mutex<HashMap<usize, Script>>>,
 }
@@ -62,13 +62,7 @@ impl Codec<Payload> for PayloadCodec {
     }
 
     fn encode(&self, value: &Payload, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        // The first call for a value is the publisher's check, and the second one is the writer's.
-        let earlier = self.scripts.lock().unwrap().insert(value.id, value.script);
-        if earlier.is_some() {
-            self.calls.push(Call::Encode {
-                payload: value.id(),
-            });
-        }
+        self.scripts.lock().unwrap().insert(value.id, value.script);
 
         buffer.extend(value.id.to_le_bytes());
         Ok(())
@@ -86,6 +80,42 @@ impl Codec<Payload> for PayloadCodec {
         let mut copy = Payload::new(&self.drops, script);
         copy.id = id;
         Ok(copy)
+    }
+}
+
+/// Follows the end of the confirmed records in each partition of a durable topic.
+pub(super) struct Confirmed {
+    topic: Weak<Topic<Payload>>,
+    ends: Mutex<Vec<u64>>,
+}
+
+impl Confirmed {
+    pub(super) fn of(topic: &Arc<Topic<Payload>>) -> Arc<Self> {
+        Arc::new(Self {
+            topic: Arc::downgrade(topic),
+            ends: Mutex::new(vec![0; topic.partitions() as usize]),
+        })
+    }
+
+    /// Returns the ends, if the writer has raised one since the last call. Unlike reading the stats,
+    /// this does not make any group catch up.
+    pub(super) fn new_ends(&self) -> Option<Vec<u64>> {
+        let topic = self.topic.upgrade()?;
+        let is_confirmed = |partition, offset| {
+            let position = Position { partition, offset };
+            topic.confirm_timeout(position, Duration::ZERO).is_ok()
+        };
+
+        let mut ends = self.ends.lock().unwrap();
+        let mut has_changed = false;
+        for (partition, end) in (0..).zip(ends.iter_mut()) {
+            while is_confirmed(partition, *end) {
+                *end += 1;
+                has_changed = true;
+            }
+        }
+
+        has_changed.then(|| ends.clone())
     }
 }
 
@@ -174,6 +204,7 @@ impl Harness {
         simulator.advance(ms(old.now));
         (self.topic, self.producer) = create_topic(simulator.broker(), old.spec, Some(storage));
         self.simulator = simulator;
+        self.calls.confirmed = Some(Confirmed::of(&self.topic));
         if old.spec.delay_capacity.is_some() {
             self.calls.delaying = Arc::downgrade(&self.topic);
         }
