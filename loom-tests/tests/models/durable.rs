@@ -238,7 +238,10 @@ fn ack_against_sleeping_writer() {
 fn output_and_ack_against_transaction() {
     check(2, [(0, 0), (0, 1), (1, 1)], || {
         let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(2));
-        let config = TopicConfig::<u64>::new().capacity(1).durable();
+        let config = TopicConfig::<u64>::new()
+            .capacity(1)
+            .durable()
+            .manual_confirm();
         let output = fixture.broker.create_topic("output", config).unwrap();
         let (_group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
