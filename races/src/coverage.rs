@@ -55,6 +55,9 @@ const FEATURES: &[(&str, Uses)] = &[
         }
         _ => false,
     }),
+    ("publish that waits for the disk", |s, call| {
+        s.confirms && call.op == Op::Poll(Wait::Publish)
+    }),
     ("close of a durable topic", |s, call| {
         s.kind == TopicKind::Durable && call.op == Op::Poll(Wait::Close)
     }),

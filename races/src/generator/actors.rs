@@ -1,7 +1,12 @@
 //! Draws the operations of the threads that race.
 
+use std::ops::RangeInclusive;
+
 use super::menu::{Menu, Phase};
 use crate::scenario::{GroupOp, MemberId, Op, TableOp, Wait};
+
+/// The lengths of an actor that races with a single call.
+const LONG_ACTOR: RangeInclusive<usize> = 4..=7;
 
 /// An actor stops drawing if it finds this often that other actors own what an operation needs.
 const MAX_CONFLICTS: u32 = 50;
@@ -13,6 +18,7 @@ enum Resource {
     Producer,
     Future(Wait),
     Member(MemberId),
+    Receipt(usize),
     NewGroup,
     Table(TableOp),
 }
@@ -29,8 +35,9 @@ pub(super) fn draw(menu: &mut Menu<'_>) -> Vec<Vec<Op>> {
         owned.extend(ops.iter().flat_map(|&op| resources_of(menu, op)));
 
         // Most races are between operations on the same group.
-        if actors.is_empty() && menu.random.percent(60) {
-            menu.focus = ops.iter().find_map(|&op| menu.group_of(op));
+        if actors.is_empty() && menu.random.percent(75) {
+            let group = ops.iter().find_map(|&op| menu.group_of(op));
+            menu.focus = group.or(menu.focus);
         }
         actors.push(ops);
     }
@@ -44,8 +51,8 @@ fn draw_lengths(menu: &mut Menu<'_>) -> Vec<usize> {
     match random.among(1..=10) {
         1..=5 => vec![random.among(1..=3), random.among(1..=3)],
         6..=7 => vec![random.among(1..=2), random.among(1..=2), 1],
-        // While one call is suspended, a state can change and then return to what that call has seen.
-        _ => vec![1, random.among(4..=7)],
+        // While one call is suspended, a state can change several times.
+        _ => vec![1, random.among(LONG_ACTOR)],
     }
 }
 
@@ -54,8 +61,15 @@ fn draw_actor(menu: &mut Menu<'_>, length: usize, owned: &[Resource]) -> Vec<Op>
     let mut ops = Vec::new();
     let mut conflicts = 0;
 
+    // Few operations other than a seek can bring back a state that a suspended call has seen.
+    let rewinds = LONG_ACTOR.contains(&length) && menu.random.percent(50);
+    let rewound = menu.focus.filter(|&it| rewinds && menu.world.has_group(it));
+
     while ops.len() < length && conflicts < MAX_CONFLICTS {
-        let next = menu.draw();
+        let next = match rewound {
+            Some(group) if ops.is_empty() || menu.random.percent(20) => menu.draw_rewind(group),
+            _ => menu.draw(),
+        };
         let mut needed = next.iter().flat_map(|&op| resources_of(menu, op));
 
         // The operations after one that sleeps could run at any time of the ending.
@@ -76,6 +90,7 @@ fn resources_of(menu: &Menu<'_>, op: Op) -> Vec<Resource> {
         Op::Publish(_) if menu.world.settings.is_single_producer => vec![Resource::Producer],
         Op::Poll(wait) | Op::Cancel(wait) => vec![Resource::Future(wait)],
         Op::Member(id, _) => vec![Resource::Member(id)],
+        Op::Receipt(index, _) => vec![Resource::Receipt(index)],
         Op::Select { members, .. } => members.map(Resource::Member).to_vec(),
         Op::Group(_, GroupOp::Create) => vec![Resource::NewGroup],
         Op::Table(TableOp::Get) => Vec::new(),

@@ -34,6 +34,7 @@ enum Rare {
     Commit,
     Pause,
     Redrive,
+    Observe,
     Unacked,
     Delete,
 }
@@ -67,11 +68,11 @@ impl<'a> Menu<'a> {
         }
     }
 
-    /// Draws one operation. An operator often does the same to each group of a pipeline, so the
-    /// result can also have one for each of them.
+    /// Draws one operation, which an operator may [repeat](Self::for_pipeline) for other groups.
     pub(super) fn draw(&mut self) -> Vec<Op> {
         let mut choices = Choices::new();
         self.add_publishes(&mut choices);
+        self.add_jobs(&mut choices);
         self.add_broker_ops(&mut choices);
         self.add_table_ops(&mut choices);
         self.add_receipts(&mut choices);
@@ -80,7 +81,27 @@ impl<'a> Menu<'a> {
             self.add_group(group, &mut choices);
         }
 
-        match self.random.pick(&choices) {
+        let op = self.random.pick(&choices);
+        self.for_pipeline(op)
+    }
+
+    /// Draws a seek of a group to the offset at which it stands before the race.
+    pub(super) fn draw_rewind(&mut self, group: usize) -> Vec<Op> {
+        let partition = self.draw_partition();
+        let own = StartAt::Offset(self.world.committed(group, partition));
+
+        self.for_pipeline(Op::Group(group, GroupOp::Seek(partition, own)))
+    }
+
+    fn draw_partition(&mut self) -> u32 {
+        let partitions = self.world.settings.partitions as usize;
+
+        self.random.among(0..=partitions - 1) as u32
+    }
+
+    /// An operator often does the same to each group of a pipeline.
+    fn for_pipeline(&mut self, op: Op) -> Vec<Op> {
+        match op {
             Op::Group(_, op @ (GroupOp::Seek(..) | GroupOp::Pause | GroupOp::Resume))
                 if self.random.percent(50) =>
             {
@@ -103,11 +124,21 @@ impl<'a> Menu<'a> {
         }
     }
 
-    pub(super) fn draw_settlement(&mut self) -> Settlement {
+    pub(super) fn draw_then(&mut self) -> Then {
+        let settlement = self.draw_settlement();
+
+        self.random.pick(&[
+            (8, Then::Settle(settlement)),
+            (3, Then::Hold),
+            (3 + self.rare(Rare::Detach, 4), Then::Detach),
+        ])
+    }
+
+    fn draw_settlement(&mut self) -> Settlement {
         let outcome = self.random.pick(&[
             (8, Outcome::Ack),
             (1 + self.rare(Rare::Nack, 6), Outcome::Nack),
-            (1 + self.rare(Rare::Reject, 5), Outcome::Reject),
+            (1 + self.rare(Rare::Reject, 8), Outcome::Reject),
             (self.rare(Rare::Release, 4), Outcome::Release),
             (self.rare(Rare::Release, 1), Outcome::Postpone),
         ]);
@@ -127,8 +158,11 @@ impl<'a> Menu<'a> {
     fn add_publishes(&mut self, choices: &mut Choices) {
         let settings = &self.world.settings;
         let is_shared = !settings.is_single_producer;
-        let waiting = when(is_shared, self.rare(Rare::WaitingPublish, 8));
-        let delayed = when(is_shared, self.rare(Rare::Delay, 4));
+        let waiting = self.rare(Rare::WaitingPublish, 8) + when(settings.confirms, 16);
+        let waiting = when(is_shared, waiting);
+
+        // The publish of a delayed record would wait for a writer that no thread runs.
+        let delayed = when(is_shared && !settings.confirms, self.rare(Rare::Delay, 8));
 
         choices.extend([
             (14, Op::Publish(1)),
@@ -139,29 +173,49 @@ impl<'a> Menu<'a> {
         ]);
 
         if settings.kind != TopicKind::Durable {
-            choices.push((delayed / 2, Op::TakeDelayed));
-            choices.push((3 * delayed, Op::Background(Job::Delay)));
+            choices.push((delayed / 4, Op::TakeDelayed));
         }
     }
 
-    fn add_broker_ops(&mut self, choices: &mut Choices) {
+    /// A task of the broker that is due is more likely than one that sleeps.
+    fn add_jobs(&mut self, choices: &mut Choices) {
+        let is_durable = self.world.settings.kind == TopicKind::Durable;
+
+        for job in Job::ALL {
+            let (when_due, when_asleep) = match job {
+                Job::Writer => (when(is_durable, 24), when(is_durable, 12)),
+                Job::Delay => (self.by_phase(8, 30), self.rare(Rare::Delay, 4)),
+                Job::Timer => (10, when(self.has_timers(), 4)),
+                Job::Other => (1 + when(is_durable, 3), 1),
+            };
+            let weight = if self.world.is_job_due(job) {
+                when_due
+            } else {
+                when_asleep
+            };
+
+            let forms = [(1, Op::Background(job)), (1, Op::Step(job))];
+            choices.push((weight, self.random.pick(&forms)));
+        }
+    }
+
+    fn has_timers(&self) -> bool {
         let settings = &self.world.settings;
-        let is_durable = settings.kind == TopicKind::Durable;
-
         let mut groups = settings.groups.iter();
-        let has_timers = groups.any(|group| group.has_lease || group.has_backoff);
-        let ticks = when(has_timers || settings.kind == TopicKind::MaxAge, 6);
 
+        settings.kind == TopicKind::MaxAge || groups.any(|it| it.has_lease || it.has_backoff)
+    }
+
+    fn add_broker_ops(&mut self, choices: &mut Choices) {
+        let is_durable = self.world.settings.kind == TopicKind::Durable;
+        let ticks = when(self.has_timers(), 6);
         let finish = self.rare(Rare::Finish, self.by_phase(1, 6));
         let close = self.rare(Rare::Close, self.by_phase(2, 4));
 
         choices.extend([
-            (self.by_phase(0, 2), Op::TopicStats),
+            (self.observation(3), Op::TopicStats),
             (ticks.max(self.rare(Rare::Delay, 4)), Op::Tick),
-            (ticks, Op::Background(Job::Timer)),
-            (1 + when(is_durable, 3), Op::Background(Job::Other)),
-            (when(is_durable, 20), Op::Background(Job::Writer)),
-            (when(is_durable, 3), Op::Poll(Wait::Flush)),
+            (when(is_durable, 10), Op::Poll(Wait::Flush)),
             (self.rare(Rare::Drain, 8), Op::Poll(Wait::Drain)),
             (finish, Op::Finish),
             (self.rare(Rare::Finish, 3), Op::Poll(Wait::UntilDone)),
@@ -192,7 +246,7 @@ impl<'a> Menu<'a> {
 
     fn add_receipts(&mut self, choices: &mut Choices) {
         for (index, group) in self.world.open_receipts() {
-            let weight = self.focused(group, self.by_phase(3, 20));
+            let weight = self.focused(group, self.by_phase(3, 40));
             choices.push((weight, Op::Receipt(index, self.draw_settlement())));
         }
 
@@ -236,12 +290,7 @@ impl<'a> Menu<'a> {
     }
 
     fn member_ops(&mut self, id: MemberId) -> Vec<(u32, MemberOp)> {
-        let settlement = self.draw_settlement();
-        let then = self.random.pick(&[
-            (self.by_phase(4, 10), Then::Settle(settlement)),
-            (2, Then::Hold),
-            (2 + self.rare(Rare::Detach, 4), Then::Detach),
-        ]);
+        let then = self.draw_then();
         let work = MemberOp::Work(self.random.pick(&[(3, 1), (1, 2), (2, 8)]), then);
 
         if !self.world.has_member(id) {
@@ -255,21 +304,29 @@ impl<'a> Menu<'a> {
         let blocking = self.rare(Rare::Block, self.by_phase(0, 6));
 
         vec![
-            (20, work),
+            (self.by_phase(20, 30), work),
             (3 + self.rare(Rare::Wait, 8), MemberOp::Wait),
             (when(is_pull, blocking), MemberOp::Recv),
-            (when(is_pull && has_receipt, 4), MemberOp::AckThrough),
+            (
+                when(is_pull && has_receipt, self.by_phase(2, 8)),
+                MemberOp::AckThrough,
+            ),
             (self.rare(Rare::Leave, 5), MemberOp::Leave),
         ]
     }
 
     fn group_ops(&mut self, group: usize) -> Vec<(u32, GroupOp)> {
         let settings = &self.world.settings;
-        let partition = self.random.among(0..=settings.partitions as usize - 1) as u32;
+        let partition = self.draw_partition();
         let last = StartAt::LastN(self.random.among(1..=3) as u64);
-        let target = self
-            .random
-            .pick(&[(2, StartAt::Earliest), (1, StartAt::Latest), (2, last)]);
+        let own = StartAt::Offset(self.world.committed(group, partition));
+        let targets = [
+            (2, StartAt::Earliest),
+            (1, StartAt::Latest),
+            (2, last),
+            (2, own),
+        ];
+        let target = self.random.pick(&targets);
 
         let can_commit = settings.groups[group].after.is_empty();
         let has_failed = has_failed(group);
@@ -291,8 +348,8 @@ impl<'a> Menu<'a> {
             ),
             (when(has_failed, 3), GroupOp::RetryNow),
             (when(has_failed, 3), GroupOp::DeadLetterNow),
-            (self.by_phase(0, 3), GroupOp::Stats),
-            (self.by_phase(0, 2), GroupOp::Lag),
+            (self.observation(2), GroupOp::Stats),
+            (self.observation(1), GroupOp::Lag),
             (
                 self.rare(Rare::Unacked, self.by_phase(0, 3)),
                 GroupOp::Unacked,
@@ -308,6 +365,11 @@ impl<'a> Menu<'a> {
         when(self.enabled >> kind as u32 & 1 == 1, weight)
     }
 
+    /// A call that only reads would be wasted in the prefix.
+    fn observation(&self, weight: u32) -> u32 {
+        self.by_phase(0, weight + self.rare(Rare::Observe, 4 * weight))
+    }
+
     fn by_phase(&self, in_prefix: u32, in_race: u32) -> u32 {
         match self.phase {
             Phase::Prefix => in_prefix,
@@ -317,7 +379,7 @@ impl<'a> Menu<'a> {
 
     fn focused(&self, group: usize, weight: u32) -> u32 {
         if self.focus == Some(group) {
-            3 * weight
+            4 * weight
         } else {
             weight
         }

@@ -1,7 +1,9 @@
 //! Draws the operations that precede the race, and runs each at once.
 
 use super::menu::Menu;
-use crate::scenario::{Job, MemberId, MemberOp, Op, TableOp, Then, TopicKind};
+use crate::scenario::{
+    GroupSettings, Job, MemberId, MemberOp, Op, Outcome, Settlement, TableOp, Then, TopicKind,
+};
 
 pub(super) fn draw_and_run(menu: &mut Menu<'_>) -> Vec<Op> {
     let mut prefix = Prefix {
@@ -24,7 +26,9 @@ pub(super) fn draw_and_run(menu: &mut Menu<'_>) -> Vec<Op> {
         }
     }
 
-    if prefix.menu.random.percent(65) {
+    if prefix.can_lap() && prefix.menu.random.percent(40) {
+        prefix.lap();
+    } else if prefix.menu.random.percent(70) {
         prefix.pass_records_along();
     }
     if prefix.menu.random.percent(25) {
@@ -58,6 +62,30 @@ impl Prefix<'_, '_> {
         self.publish(count);
     }
 
+    fn can_lap(&self) -> bool {
+        let settings = &self.menu.world.settings;
+
+        settings.is_lossy() || settings.groups.iter().any(GroupSettings::drops)
+    }
+
+    /// Publishes a few rings of records. The groups that publishers do not wait for fall behind.
+    fn lap(&mut self) {
+        let settings = &self.menu.world.settings;
+
+        for _ in 0..self.menu.random.among(2..=3) {
+            self.publish(settings.capacity);
+
+            for id in self.members() {
+                if settings.is_lossy() || settings.groups[id.group].drops() {
+                    let steps = self.menu.random.among(0..=1);
+                    self.take_steps(id, steps);
+                } else {
+                    self.consume(id);
+                }
+            }
+        }
+    }
+
     fn publish(&mut self, count: usize) {
         self.run(Op::Publish(count));
 
@@ -66,37 +94,65 @@ impl Prefix<'_, '_> {
         }
     }
 
+    fn consume(&mut self, id: MemberId) {
+        while self.run(Op::ack(id)) && !self.menu.world.has_member_ended(id) {}
+    }
+
     fn consume_all(&mut self) {
         for id in self.members() {
-            while self.run(Op::ack(id)) {}
+            self.consume(id);
         }
         while self.menu.world.has_table() && self.run(Op::Table(TableOp::Update)) {}
     }
 
-    /// Random operations seldom get a record as far as a later stage, and leave it there. This lets
-    /// each of the first few groups take a step or two.
+    /// Random operations seldom get a record as far as a later stage, and leave it there. This
+    /// brings some records to one group, on which the race then focuses.
     fn pass_records_along(&mut self) {
         let count = self.menu.random.among(1..=3);
         self.publish(count);
 
-        let groups = self.menu.world.settings.groups.len();
-        let reached = self.menu.random.pick(&[(2, groups), (1, groups - 1)]);
+        let last = self.menu.world.settings.groups.len() - 1;
+        let any = self.menu.random.among(0..=last);
+        let target = self.menu.random.pick(&[(1, last), (1, any)]);
 
-        for id in self.members().into_iter().filter(|id| id.group < reached) {
-            let steps = if id.index == 0 { 1..=2 } else { 0..=1 };
-
-            for _ in 0..self.menu.random.among(steps) {
-                let settle = Then::Settle(self.menu.draw_settlement());
-                let random = &mut self.menu.random;
-                let then = random.pick(&[(4, settle), (1, Then::Hold), (2, Then::Detach)]);
-                let max = random.among(1..=2);
-
-                self.run(Op::Member(id, MemberOp::Work(max, then)));
+        for id in self.members().into_iter().filter(|id| id.group <= target) {
+            if id.group == target {
+                let steps = self.menu.random.pick(&[(2, 0), (4, 1), (1, 2)]);
+                self.take_steps(id, steps);
+            } else {
+                self.settle_some(id);
             }
         }
 
-        if self.menu.random.percent(50) {
+        if self.menu.random.percent(60) {
             self.run(Op::Publish(1));
+        }
+        self.menu.focus = Some(target);
+    }
+
+    /// Lets a member settle a few records, mostly in a way that moves its group forward.
+    fn settle_some(&mut self, id: MemberId) {
+        let reject = Then::Settle(Settlement::Rest(Outcome::Reject));
+
+        for _ in 0..self.menu.random.among(1..=2) {
+            let other = self.menu.draw_then();
+            let random = &mut self.menu.random;
+            let then = random.pick(&[(4, Then::ACK), (2, reject), (1, other)]);
+            let max = random.among(1..=2);
+
+            self.run(Op::Member(id, MemberOp::Work(max, then)));
+        }
+    }
+
+    /// Lets a member receive a few times. It often leaves the records for the race to settle.
+    fn take_steps(&mut self, id: MemberId, steps: usize) {
+        for _ in 0..steps {
+            let other = self.menu.draw_then();
+            let random = &mut self.menu.random;
+            let then = random.pick(&[(3, Then::Detach), (1, Then::Hold), (3, other)]);
+            let max = random.among(1..=2);
+
+            self.run(Op::Member(id, MemberOp::Work(max, then)));
         }
     }
 

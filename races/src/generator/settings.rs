@@ -24,10 +24,21 @@ pub(super) fn draw(random: &mut Random) -> Settings {
 
     let count = random.pick(&[(4, 1), (5, 2), (1, 3)]);
     let groups = (0..count).map(|index| draw_group(random, index, count, capacity));
-    let groups = Vec::from_iter(groups);
+    let mut groups = Vec::from_iter(groups);
+
+    // Most of these settings switch off the lock-free paths, which have the most room for races.
+    if random.percent(30) {
+        for group in &mut groups {
+            group.order = DeliveryOrder::Partition;
+            group.overflow = None;
+            group.filters = false;
+            group.max_in_flight = None;
+        }
+    }
 
     Settings {
         kind,
+        confirms: kind == TopicKind::Durable && random.percent(60),
         is_single_producer: random.percent(30),
         capacity,
         partitions: if has_partitions { 2 } else { 1 },

@@ -57,6 +57,8 @@ pub(crate) enum Seen {
     Moved(Position),
     Redriven(Vec<Position>),
     Stats(Vec<GroupPartitionStats>),
+    /// The number of records that the topic has appended, or keeps until they are due.
+    Length(u64),
     Lag(u64),
     Unacked(Vec<Position>),
     /// A drain that began at this time has succeeded.

@@ -1,18 +1,24 @@
 //! What a group must have received, reported and stored by the end of an execution.
 
-use ringlog::Position;
 use ringlog::stats::GroupPartitionStats;
+use ringlog::{Position, StartAt};
 
-use super::evidence::Group;
+use super::evidence::{Group, may_be_settled};
 use crate::history::{END, Seen, Span, Time};
 use crate::payload::RecordId;
-use crate::scenario::{Driver, GroupOp, Op, Outcome};
+use crate::scenario::{Driver, GroupOp, Op, Outcome, TopicKind};
 use crate::world::Stored;
 
 pub(super) fn check(group: &Group<'_>, groups: &[Group<'_>], stored: Option<&Stored>) {
     if let Some(offset) = stored.and_then(|stored| stored.offsets[group.index]) {
+        // A checkpoint stays before the records of a gap, so that a restart reports that again.
+        let GroupPartitionStats {
+            committed,
+            counters,
+            ..
+        } = &group.stats.partitions[0];
         require!(
-            offset == group.stats.partitions[0].committed,
+            offset <= *committed && committed - offset <= counters.dropped,
             "a close has stored the wrong offset",
             offset,
             group.stats
@@ -28,8 +34,11 @@ pub(super) fn check(group: &Group<'_>, groups: &[Group<'_>], stored: Option<&Sto
         group.stats
     );
     check_dead_letters(group);
+    check_no_redrive_upstream(group, groups);
 
     for (partition, stats) in (0..).zip(&group.stats.partitions) {
+        check_first_group(group, stats);
+        check_failures_reported(group, partition, stats);
         check_gaps(group, partition, stats);
         check_replay_order(group, groups, partition);
 
@@ -147,14 +156,15 @@ fn check_replay_order(group: &Group<'_>, groups: &[Group<'_>], partition: u32) {
     }
 }
 
-/// The gaps of the deliveries add up to the records that the group has lost.
+/// The gaps of the acknowledged deliveries add up to the records that the group has lost.
 fn check_gaps(group: &Group<'_>, partition: u32, stats: &GroupPartitionStats) {
     let deliveries = || {
         let all = group.all_deliveries();
         all.filter(move |delivery| delivery.position.partition == partition)
     };
 
-    let reported: u64 = deliveries().map(|delivery| delivery.gap).sum();
+    let acked = deliveries().filter(|it| group.settled_with(it, Outcome::Ack).is_some());
+    let reported: u64 = acked.map(|delivery| delivery.gap).sum();
     let lost = stats.counters.skipped + stats.counters.dropped + stats.counters.expired;
     require!(
         reported <= lost,
@@ -170,10 +180,13 @@ fn check_gaps(group: &Group<'_>, partition: u32, stats: &GroupPartitionStats) {
         && deliveries().any(|delivery| Some(delivery.id) == last)
         && !group.may_have_seek(partition, 0, END)
         && !group.may_expire_lease(0, END);
+
+    let may_be_acked = deliveries().filter(|it| may_be_settled(it, Outcome::Ack, END));
+    let may_be_reported: u64 = may_be_acked.map(|delivery| delivery.gap).sum();
     require!(
-        !is_exact || reported == lost,
-        "a lost record is in no gap",
-        reported,
+        !is_exact || may_be_reported >= lost,
+        "a lost record is in no acknowledged gap",
+        may_be_reported,
         stats
     );
 }
@@ -186,5 +199,53 @@ fn check_dead_letters(group: &Group<'_>) {
         may_redrive || group.stats.dead_letters == group.stats.counters.dead_lettered,
         "the list of dead letters differs from their count",
         group.stats
+    );
+}
+
+/// A failed record is retried or becomes a dead letter, even in a group that may lose records.
+fn check_failures_reported(group: &Group<'_>, partition: u32, stats: &GroupPartitionStats) {
+    let may_be_forgotten = group.topic.kind == TopicKind::MaxAge
+        || group.may_have_seek(partition, 0, END)
+        || !group.redriven.is_empty();
+
+    let abandoned = group.deliveries.iter().filter(|delivery| {
+        let last = group.deliveries_of(delivery.position).last();
+
+        delivery.position.partition == partition
+            && last.is_some_and(|last| last.span == delivery.span)
+            && group.settled_with(delivery, Outcome::Nack).is_some()
+    });
+    require!(
+        may_be_forgotten || stats.counters.dead_lettered >= abandoned.count() as u64,
+        "a failed record has neither a retry nor a dead letter",
+        stats
+    );
+}
+
+/// A stage would never receive a record that its upstream group redrives, so that call is refused.
+fn check_no_redrive_upstream(stage: &Group<'_>, groups: &[Group<'_>]) {
+    if stage.settings.is_late {
+        return;
+    }
+
+    for upstream in stage.settings.after.iter().map(|&index| &groups[index]) {
+        require!(
+            !upstream.may_have_call(0, END, |call| matches!(call.result, Seen::Redriven(_))),
+            "a group with a stage has redriven a record",
+            upstream.index
+        );
+    }
+}
+
+/// With the default retention, a first group that asks for the earliest record gets the first one.
+fn check_first_group(group: &Group<'_>, stats: &GroupPartitionStats) {
+    let topic = group.topic;
+    let is_first = topic.groups.len() == 1 && topic.table.is_none();
+    let asks_for_all = group.settings.start == StartAt::Earliest && !group.is_lossy();
+
+    require!(
+        !(is_first && asks_for_all && topic.kind == TopicKind::Plain) || stats.start == 0,
+        "the first group has missed the first records",
+        stats
     );
 }

@@ -13,6 +13,7 @@
 //! | [`observations`] | What a call that reads or waits may return |
 //! | [`stats`] | A group's offsets and counters |
 //! | [`completeness`] | What a group must have received and stored in the end |
+//! | [`overflow`] | Which records a group may drop |
 //! | [`table`] | The values and the changes of a table |
 //!
 //! [`evidence`] answers the questions about the history that these rules have in common.
@@ -21,6 +22,7 @@ mod completeness;
 mod deliveries;
 mod evidence;
 mod observations;
+mod overflow;
 mod publishes;
 mod settles;
 mod stats;
@@ -48,6 +50,7 @@ pub(crate) fn check(settings: &Settings, history: &History, ending: &Ending) {
         settles::check(group);
         observations::check(group);
         stats::check(group);
+        overflow::check(group);
         completeness::check(group, &groups, ending.stored.as_ref());
     }
     table::check(settings, history, &groups);

@@ -40,6 +40,7 @@ pub(super) fn check(history: &History, ending: &Ending) {
         }
     }
 
+    check_observed_lengths(history);
     check_length(history, ending);
 }
 
@@ -56,6 +57,24 @@ fn must_precede(earlier: &Publish, later: &Publish) -> bool {
     match (earlier.due, later.due) {
         (Some(first), Some(second)) if first <= second => earlier.span.precedes(later.span),
         _ => earlier.appended_by < later.span.start,
+    }
+}
+
+/// The stats of the topic count each record that was accepted before they were read.
+fn check_observed_lengths(history: &History) {
+    for call in &history.calls {
+        let Seen::Length(length) = call.result else {
+            continue;
+        };
+
+        let publishes = history.publishes.iter();
+        let accepted =
+            publishes.filter(|it| it.is_accepted && !it.is_taken && it.span.precedes(call.span));
+        require!(
+            length >= accepted.count() as u64,
+            "the stats of the topic omit a record",
+            call
+        );
     }
 }
 

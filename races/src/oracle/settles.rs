@@ -8,6 +8,14 @@ use crate::scenario::{GroupOp, Op};
 
 pub(super) fn check(group: &Group<'_>) {
     for &delivery in &group.deliveries {
+        let settles = delivery.settles.iter();
+        let accepted = settles.filter(|settle| settle.is_accepted == Some(true));
+        require!(
+            accepted.count() <= 1,
+            "a delivery was settled twice",
+            delivery
+        );
+
         for settle in &delivery.settles {
             match settle.is_accepted {
                 Some(true) => check_accepted(group, delivery, settle),

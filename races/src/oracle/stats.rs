@@ -115,17 +115,25 @@ fn check_dead_letters(group: &Group<'_>, reading: Reading<'_>) {
 
     let may_give_up =
         group.may_expire_lease(0, time) || group.may_have_op(0, time, GroupOp::DeadLetterNow);
+
+    // A record that is overwritten before its retry becomes a dead letter too.
+    let last_attempt = if group.is_lossy() { 1 } else { ATTEMPTS };
     let exhausted = count_possible(group, reading, Outcome::Reject, 1)
-        + count_possible(group, reading, Outcome::Nack, ATTEMPTS);
+        + count_possible(group, reading, Outcome::Nack, last_attempt);
     require!(
         may_give_up || dead_lettered <= exhausted,
         "a dead letter has no cause",
         reading
     );
 
+    // If its payload is only on disk, a record stays unsettled until a job has read that.
+    let unfinished = match group.topic.kind {
+        TopicKind::Durable => reading.stats.unacked,
+        _ => 0,
+    };
     let may_cancel = group.may_have_seek(reading.partition, 0, time) || group.may_be_stopped(time);
     require!(
-        may_cancel || dead_lettered >= count_certain(group, reading, Outcome::Reject),
+        may_cancel || dead_lettered + unfinished >= count_certain(group, reading, Outcome::Reject),
         "a rejection made no dead letter",
         reading
     );

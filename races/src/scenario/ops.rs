@@ -29,6 +29,8 @@ pub(crate) enum Op {
     Tick,
     /// Runs the broker's own tasks of one kind until they are idle.
     Background(Job),
+    /// Polls each of those tasks once, so that others can run before its next step.
+    Step(Job),
     Finish,
     /// Closes the broker with a timeout of zero.
     Close,

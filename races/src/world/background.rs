@@ -82,6 +82,16 @@ impl Drop for Background {
 impl World {
     /// Polls the tasks of a job until they are idle.
     pub(super) fn run_background(&self, job: Job) -> Seen {
+        let seen = self.poll_job(job);
+
+        if seen == Seen::Done {
+            while self.poll_job(job) == Seen::Done {}
+        }
+        seen
+    }
+
+    /// Polls each task of a job once.
+    pub(super) fn poll_job(&self, job: Job) -> Seen {
         self.background.accept_spawned();
 
         let tasks = &self.background.tasks;
@@ -89,15 +99,19 @@ impl World {
         let mut has_progressed = false;
 
         for mut running in own {
-            loop {
-                match running.waiter.poll_task(&mut running.task) {
-                    Step::Progress => has_progressed = true,
-                    Step::Idle(_) => break tasks.borrow_mut().push(running),
-                    Step::Done => break has_progressed = true,
-                }
+            let step = running.waiter.poll_task(&mut running.task);
+
+            has_progressed |= !matches!(step, Step::Idle(_));
+            if !matches!(step, Step::Done) {
+                tasks.borrow_mut().push(running);
             }
         }
         Seen::done_if(has_progressed)
+    }
+
+    /// Returns `true` if an executor would now poll a task of the job.
+    pub(crate) fn is_job_due(&self, job: Job) -> bool {
+        self.status_of_job(job) == Status::Due
     }
 
     /// Returns the status of a job, which is due if any of its tasks is.

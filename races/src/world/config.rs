@@ -40,7 +40,8 @@ pub(super) fn topic(settings: &Settings) -> TopicConfig<Payload> {
         TopicKind::Overwrite => config.overwrite_oldest(),
         TopicKind::Unacked => config.retention(RetentionPolicy::Unacked),
         TopicKind::MaxAge => config.max_age(PERIOD),
-        TopicKind::Durable => config.durable_with(PayloadCodec),
+        TopicKind::Durable if settings.confirms => config.durable_with(PayloadCodec),
+        TopicKind::Durable => config.durable_with(PayloadCodec).manual_confirm(),
         TopicKind::Prepared => config.factory(|| Payload::new(BLANK)).spares(1),
     }
 }
@@ -48,7 +49,8 @@ pub(super) fn topic(settings: &Settings) -> TopicConfig<Payload> {
 pub(super) fn group(settings: &GroupSettings, records: Records) -> GroupConfig<Payload> {
     let mut config = GroupConfig::new(settings.start)
         .order(settings.order)
-        .after(names_of(&settings.after));
+        .after(names_of(&settings.after))
+        .order_only();
 
     config = if settings.halts {
         config.halt_on_failure()

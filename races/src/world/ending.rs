@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use ringlog::stats::GroupStats;
 
 use super::config::GROUP_NAMES;
-use super::waiter::Status;
 use super::{TOPIC, World};
 use crate::history::{self, Seen};
 use crate::scenario::{
@@ -55,10 +54,14 @@ impl World {
         let is_drained = self.catch_up();
         self.complete_close();
 
-        let has_ended =
-            history::read(|it| it.has_call(|call| call.op == Op::Finish || call.op.is_close()));
-        if is_drained && !has_ended {
-            self.publish_last_record();
+        let is_closed = history::read(|it| it.has_call(|call| call.op.is_close()));
+        let is_finished = history::read(|it| it.has_call(|call| call.op == Op::Finish));
+        if is_drained && !is_closed {
+            if is_finished {
+                self.require_members_end();
+            } else {
+                self.publish_last_record();
+            }
         }
 
         if self.has_table() {
@@ -68,11 +71,20 @@ impl World {
         self.read_ending()
     }
 
+    /// Checks that the members end, now that their groups have drained a topic that has ended.
+    fn require_members_end(&self) {
+        self.consume_all();
+
+        for id in self.member_ids().filter(|&id| self.has_member(id)) {
+            require!(self.has_member_ended(id), "a member outlives its topic", id);
+        }
+    }
+
     fn publish_last_record(&self) {
         let is_accepted = self.run(Op::Publish(1));
 
         // A topic that keeps its unacknowledged records also keeps those that no group has read.
-        let has_group = self.topic.stats().groups.len() > 0;
+        let has_group = !self.topic.stats().groups.is_empty();
         require!(is_accepted || !has_group, "a drained topic is full");
 
         self.catch_up();
@@ -109,7 +121,7 @@ impl World {
         let before = received();
 
         for job in Job::ALL {
-            if self.status_of_job(job) == Status::Due {
+            if self.is_job_due(job) {
                 self.run(Op::Background(job));
             }
         }

@@ -21,6 +21,13 @@ impl World {
         self.groups[index].borrow().is_some()
     }
 
+    /// Returns the committed offset of a group that exists.
+    pub(crate) fn committed(&self, index: usize, partition: u32) -> u64 {
+        let group = self.group(index).expect("the group exists");
+
+        group.stats().partitions[partition as usize].committed
+    }
+
     pub(super) fn group(&self, index: usize) -> Option<Group<Payload>> {
         self.groups[index].borrow().clone()
     }
@@ -88,6 +95,9 @@ fn redrive_all(group: &Group<Payload>) -> Seen {
 
     // A call that fails may have redriven some of them.
     let result = group.redrive(dead_letters.iter().filter_map(|it| it.id()));
+    if matches!(result, Err(Error::InvalidConfig { .. })) {
+        return Seen::Nothing;
+    }
     let refused = result.map(|report| report.refused).unwrap_or_default();
 
     let mut positions = Vec::new();

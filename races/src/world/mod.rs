@@ -201,6 +201,7 @@ impl World {
                 Seen::Done
             }
             Op::Background(job) => self.run_background(job),
+            Op::Step(job) => self.poll_job(job),
             Op::Finish => {
                 self.topic.finish();
                 Seen::Done

@@ -1,10 +1,10 @@
-//! The publishes that do not wait.
+//! Publishing records, and recording whether the topic has accepted them.
 
 use std::time::Duration;
 
 use ringlog::stats::GroupStats;
 use ringlog::time::{Clock, Timestamp};
-use ringlog::{CancellationToken, Position, Producer};
+use ringlog::{CancellationToken, Position, Producer, PublishErrorKind, Topic, future};
 
 use super::World;
 use super::clock::PERIOD;
@@ -33,6 +33,12 @@ impl World {
     }
 
     pub(super) fn publish_batch(&self, count: usize) -> Seen {
+        // A batch would wait for a writer that no thread runs.
+        if self.settings.confirms {
+            let accepted = (0..count).take_while(|_| self.publish_one() == Seen::Done);
+            return Seen::done_if(accepted.count() > 0);
+        }
+
         let ids = Vec::from_iter((0..count).map(|_| begin_publish(None)));
         let mut payloads = Vec::from_iter(ids.iter().map(|&id| Payload::new(id)));
 
@@ -90,7 +96,44 @@ impl World {
 
         let is_consistent = stats.groups.iter().all(GroupStats::is_consistent);
         require!(is_consistent, "the counters do not add up", stats.groups);
-        Seen::Done
+
+        let appended: u64 = stats.partitions.iter().map(|log| log.end).sum();
+        Seen::Length(stats.delayed + appended)
+    }
+}
+
+/// Publishes a record. Returns its position, unless the call fails.
+pub(super) async fn publish_async(topic: &Topic<Payload>) -> Option<Position> {
+    let id = begin_publish(None);
+    let mut pending = PendingPublish {
+        id,
+        future: Some(topic.publish_async(Payload::new(id))),
+    };
+
+    let result = pending.future.as_mut()?.await;
+    pending.future = None;
+
+    let is_accepted = match &result {
+        Ok(_) => true,
+        Err(error) => matches!(error.kind, PublishErrorKind::Unconfirmed { .. }),
+    };
+    end_publish(id, is_accepted);
+
+    result.ok().inspect(|&at| history::locate(id, at))
+}
+
+/// Records the end of a publish that is cancelled. Its record may already be in the topic.
+struct PendingPublish<'a> {
+    id: RecordId,
+    /// `None` once the publish has finished.
+    future: Option<future::Publish<'a, Payload>>,
+}
+
+impl Drop for PendingPublish<'_> {
+    fn drop(&mut self) {
+        if let Some(future) = self.future.take() {
+            end_publish(self.id, future.into_value().is_none());
+        }
     }
 }
 
@@ -110,7 +153,7 @@ fn fill_in_place(producer: &mut Producer<Payload>, payload: Payload) -> Option<P
 }
 
 /// Records the start of a publish, and returns the id of its record.
-pub(super) fn begin_publish(due: Option<Timestamp>) -> RecordId {
+fn begin_publish(due: Option<Timestamp>) -> RecordId {
     let publish = Publish {
         span: history::begin(),
         is_accepted: false,
@@ -126,7 +169,7 @@ pub(super) fn begin_publish(due: Option<Timestamp>) -> RecordId {
     })
 }
 
-pub(super) fn end_publish(id: RecordId, is_accepted: bool) {
+fn end_publish(id: RecordId, is_accepted: bool) {
     let end = history::now();
 
     history::write(|history| {

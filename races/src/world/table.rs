@@ -47,6 +47,7 @@ impl World {
         let spawned = Spawned::default();
         let config = TableConfig::new(KEYS.into(), key)
             .after(names_of(&settings.after))
+            .order_only()
             .executor(spawned.clone());
         let (table, changes) = Table::new(&self.topic, "table", config)?;
 

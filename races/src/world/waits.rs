@@ -9,11 +9,10 @@ use ringlog::{CloseError, CloseReport};
 
 use super::clock::PERIOD;
 use super::config::GROUP_NAMES;
-use super::publishing::{begin_publish, end_publish};
+use super::publishing::publish_async;
 use super::waiter::{Status, Waiter};
 use super::{TOPIC, World};
 use crate::history::{self, Closed, Seen};
-use crate::payload::Payload;
 use crate::scenario::Wait;
 
 type Call = Pin<Box<dyn Future<Output = Seen>>>;
@@ -75,18 +74,22 @@ impl World {
         }
     }
 
-    /// If the future is dropped, its record stays in the history as one that was not accepted.
     fn begin_waiting_publish(&self) -> Call {
         let topic = self.topic.clone();
+        let store = self.environment.store.clone();
+        let store = store.filter(|_| self.settings.confirms);
 
         Box::pin(async move {
-            let id = begin_publish(None);
-            let result = topic.publish_async(Payload::new(id)).await;
+            let Some(position) = publish_async(&topic).await else {
+                return Seen::Done;
+            };
 
-            end_publish(id, result.is_ok());
-            if let Ok(position) = result {
-                history::locate(id, position);
-            }
+            let is_stored = store.is_none_or(|store| store.end(TOPIC) > position.offset);
+            require!(
+                is_stored,
+                "a publish has left its record unstored",
+                position
+            );
             Seen::Done
         })
     }

@@ -22,8 +22,9 @@ impl World {
             // This lets the threads run that were blocked in a receive.
             loom::thread::yield_now();
 
+            // The broker's own tasks come last, so that the others see what the race has left.
             let due = self.waiters_with(Status::Due);
-            for &op in &due {
+            for &op in due.iter().rev() {
                 self.serve(op);
             }
 

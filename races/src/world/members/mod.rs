@@ -50,7 +50,7 @@ impl World {
         (0..self.members.len()).flat_map(of_group)
     }
 
-    pub(super) fn has_member_ended(&self, id: MemberId) -> bool {
+    pub(crate) fn has_member_ended(&self, id: MemberId) -> bool {
         let member = self.member(id).borrow();
 
         member.as_ref().is_some_and(|member| member.has_ended)
