@@ -50,9 +50,7 @@ pub trait Codec<T>: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// An error fails the publish, which returns the value. If the call on the storage thread
-    /// fails for a value that the publish has accepted, the record is stored without its payload,
-    /// and counts as one that cannot be decoded.
+    /// An error fails the publish, which returns the value.
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError>;
 
     /// Checks the bytes that `encode` has written for a new value. It is called once, in the
