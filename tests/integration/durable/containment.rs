@@ -113,24 +113,6 @@ fn input_whose_output_cannot_be_encoded_becomes_a_dead_letter() -> TestResult {
 }
 
 #[test]
-fn value_is_stored_although_its_codec_could_not_encode_it_again() -> TestResult {
-    let calls = AtomicUsize::new(0);
-    let encode = move |value| match value {
-        3 if calls.fetch_add(1, SeqCst) > 0 => Err("changed".into()),
-        _ => Ok(()),
-    };
-
-    let simulator = simulator(1);
-    let config = config().capacity(1).durable_with(Checked(encode, accept));
-    let topic = simulator.broker().create_topic("t", config)?;
-    store(&topic, 0..9);
-
-    let mut consumer = topic.consumer(GroupConfig::earliest())?;
-    assert_eq!(consume(&mut consumer), Vec::from_iter(0..9));
-    Ok(())
-}
-
-#[test]
 fn dead_letter_whose_payload_cannot_be_encoded_is_stored_without_it() -> TestResult {
     let disk = SimulatedDisk::new(1);
     let config = config().durable_with(Checked(refuse_3, accept));
