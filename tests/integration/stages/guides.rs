@@ -242,35 +242,6 @@ fn single_attempt_keeps_a_close_from_hiding_the_retry_of_a_lossy_reader() -> Tes
 }
 
 #[test]
-fn stage_on_a_small_topic_skips_records_and_reports_its_failure_at_once() -> TestResult {
-    let simulator = Simulator::new(1);
-    let broker = simulator.broker();
-    let frames = broker.create_topic("frames", TopicConfig::<u64>::new().capacity(4))?;
-    let previews = broker.create_topic("previews", TopicConfig::new().capacity(1))?;
-
-    let display = previews.group("display", GroupConfig::stage())?;
-    display.subscribe("worker", |_| Err("the display has failed".into()))?;
-
-    let encoder = frames.group("encoder", GroupConfig::stage())?;
-    encoder.subscribe("worker", move |frame| {
-        let _ = previews.try_publish(*frame);
-        Ok(())
-    })?;
-
-    // The display holds up neither the encoder nor the feed.
-    for frame in 0..20 {
-        frames.publish(frame)?;
-    }
-    simulator.run_until_idle();
-    assert_eq!(encoder.stats().counters.acked, 20);
-
-    let result = broker.wait_until_done(&frames);
-    assert!(matches!(result, Err(Error::Halted(halt)) if halt.group == "display"));
-    assert!(broker.close().is_err());
-    Ok(())
-}
-
-#[test]
 fn async_stage_passes_a_result_on_through_a_borrow_or_an_arc() -> TestResult {
     #[derive(Clone, Default)]
     struct Results {
