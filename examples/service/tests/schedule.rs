@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ringlog::config::BrokerConfig;
 use ringlog::durable::StorageConfig;
-use ringlog::{AnyTopic, Broker, CloseError};
+use ringlog::{Broker, CloseError};
 use service::webhooks::{Event, RETRY, Webhooks};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -53,10 +53,7 @@ async fn twelve_hours_of_retries_continue_across_a_restart() -> anyhow::Result<(
 
     let (broker, webhooks) = start(directory.path(), &calls)?;
     for customer in ["ada", "ada", "bob"] {
-        webhooks
-            .events
-            .publish_confirmed_async(event(customer))
-            .await?;
+        webhooks.events.publish_async(event(customer)).await?;
     }
 
     // The service is stopped for ten minutes, which count towards the current delay.
