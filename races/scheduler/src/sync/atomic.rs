@@ -90,13 +90,13 @@ macro_rules! atomic {
 macro_rules! integer {
     ($name:ident, $type:ty) => {
         atomic!(
-            $name, $type, fetch_add, fetch_sub, fetch_and, fetch_or, fetch_xor, fetch_min,
+            $name, $type, fetch_add, fetch_sub, fetch_and, fetch_or, fetch_min,
             fetch_max
         );
     };
 }
 
-atomic!(AtomicBool, bool, fetch_and, fetch_or, fetch_xor);
+atomic!(AtomicBool, bool, fetch_and, fetch_or);
 atomic!(AtomicPtr<T>, *mut T);
 integer!(AtomicU8, u8);
 integer!(AtomicU32, u32);
