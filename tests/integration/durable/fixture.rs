@@ -1,12 +1,13 @@
 //! A directory that is committed to the repository, so that a change of the format is deliberate.
 //!
-//! After a change, raise the format's version, and write a new fixture with
-//! `cargo test --test integration -- --ignored write_fixture`.
+//! After a change, raise the format's version, give the fixture a new name, and write it with
+//! `cargo test --test integration -- --ignored write_fixture`. The fixture of a released format stays.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ringlog::codec::Json;
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, StorageConfig};
 use ringlog::testing::Simulator;
@@ -31,9 +32,13 @@ fn payment(cents: u64) -> Payment {
 }
 
 fn fixture() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("fixtures/format-5")
-        .join(DATA_FILE)
+    data_file("format-5")
+}
+
+fn data_file(name: &str) -> PathBuf {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures");
+
+    fixtures.join(name).join(DATA_FILE)
 }
 
 fn open(
@@ -48,8 +53,10 @@ fn open(
 }
 
 #[test]
-#[ignore = "replaces the fixture"]
+#[ignore = "writes the fixture"]
 fn write_fixture() -> TestResult {
+    assert!(!fixture().exists(), "this format already has a fixture");
+
     let directory = tempfile::tempdir().unwrap();
     let config = TopicConfig::new()
         .schema("payment", 4)
@@ -158,5 +165,26 @@ fn fixture_is_readable() -> TestResult {
     // The dead letter is withheld from a stage.
     let mut stage = topic.consumer(GroupConfig::earliest().after(["billing"]).order_only())?;
     assert_eq!(consume(&mut stage), Vec::from_iter((1..=100).map(payment)));
+    Ok(())
+}
+
+/// Version 0.6 stored a record without its payload if the storage thread could not encode it. It wrote
+/// this directory with the values from 0 to 5, and a codec that failed there for 3.
+#[test]
+fn record_without_a_payload_reads_as_undecodable() -> TestResult {
+    let directory = tempfile::tempdir().unwrap();
+    let source = data_file("format-5-no-payload");
+    fs::copy(source, directory.path().join(DATA_FILE)).unwrap();
+
+    let simulator = Simulator::open(1, StorageConfig::new(&directory), BrokerConfig::new())?;
+    let config = TopicConfig::<u64>::new().durable_with(Json).must_exist();
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::earliest().dead_letter_undecodable())?;
+
+    assert_eq!(consume(&mut group.consumer("m")?), [0, 1, 2, 4, 5]);
+
+    let dead_letter = group.dead_letters(None, 1)?.remove(0);
+    assert_eq!(dead_letter.position(), at(0, 3));
+    assert_eq!(dead_letter.bytes(), None);
     Ok(())
 }
