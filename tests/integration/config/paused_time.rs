@@ -74,11 +74,10 @@ fn time_skips_to_a_stored_delayed_record() {
 
         let start = Instant::now();
         let year = 365 * 24 * HOUR;
-        topic.publish_after(7, year)?;
-        topic.flush_async().await?;
+        topic.publish_after_async(7, year).await?;
         consumer.recv_async(1).await?.ack()?;
 
-        topic.publish_after(8, year)?;
+        topic.publish_after_async(8, year).await?;
         assert!(broker.close_async().await.report().is_drained());
         assert_eq!(start.elapsed(), year);
         Ok(())

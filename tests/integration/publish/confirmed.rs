@@ -64,7 +64,7 @@ fn last_thread_of_a_pool_waits_for_the_sync() -> TestResult {
         .wait_strategy(WaitStrategy::Park);
     let broker = Broker::open_with_config(SimulatedDisk::new(1).storage(), config)?;
     let input = broker.create_topic("input", TopicConfig::<u64>::new())?;
-    let output = broker.create_topic("output", TopicConfig::new().durable())?;
+    let output = broker.create_topic("output", TopicConfig::new().durable().manual_confirm())?;
 
     let config = GroupConfig::earliest().retry(RetryPolicy::immediate(1));
     let group = input.group("g", config)?;

@@ -522,8 +522,9 @@ impl Round {
 
     /// Checks that each delivery reports the records that the group has lost since the previous one.
     fn check_gaps(&self, reader: Reader, history: &[Received], log: &[Option<usize>]) {
-        // If a batch has expired records, the group takes it back. The gap before the rest of that
-        // batch can then merge with one behind it, and the delivery after both reports their sum.
+        // If a batch has expired records, the group takes it back. The rest of that batch reports the
+        // gap that the batch had. The expired records can merge with a gap behind it, and the delivery
+        // after both reports their sum.
         let may_be_late = self.fault == Fault::Expiry && self.max_batch > 1;
 
         let mut next = 0;
@@ -535,7 +536,9 @@ impl Round {
             }
             next = received.offset + 1;
 
-            if may_be_late && received.gap == 0 {
+            if may_be_late && (received.gap == 0 || received.gap < unreported.min) {
+                unreported.min -= received.gap;
+                unreported.max -= received.gap;
                 continue;
             }
 
