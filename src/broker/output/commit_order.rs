@@ -27,6 +27,19 @@ pub(crate) fn commit_follows_record(
         return false;
     };
 
-    let is_for_one_group = handler.is_none_or(|handler| handler.belongs_to(&group));
-    is_for_one_group && !output.group_deleted.is_cancelled() && shares_storage(&group)
+    if output.group_deleted.is_cancelled() || !shares_storage(&group) {
+        return false;
+    }
+
+    match handler {
+        Some(handler) => handler.belongs_to(&group),
+        // A result that comes after the last ack, such as a total, precedes no commit.
+        None => has_records_in_progress(&group),
+    }
+}
+
+fn has_records_in_progress(group: &GroupState) -> bool {
+    let mut partitions = group.views();
+
+    partitions.any(|view| view.cursor().inspect(|progress| !progress.window.is_idle()))
 }

@@ -552,7 +552,14 @@ fn only_a_publish_that_precedes_a_stored_commit_skips_the_wait() -> TestResult {
         let group = input.group("g", config.on_dead_letter(hook))?;
         let output = group.output(&topic)?;
         let foreign = other.group("g", stored())?.output(&topic)?;
+
+        // A commit follows only while the group has a record.
+        let mut consumer = group.consumer("consumer")?;
+        input.publish(0)?;
+        let batch = consumer.recv(1)?;
         publish("output", &output);
+        batch.ack()?;
+        publish("output after the ack", &output);
 
         let destructor = {
             let (publish, topic) = (publish.clone(), topic.clone());
@@ -565,6 +572,7 @@ fn only_a_publish_that_precedes_a_stored_commit_skips_the_wait() -> TestResult {
             publish("handler with another output", &foreign);
             Err(Failure::reject("this calls the hook"))
         })?;
+        drop(consumer);
 
         input.publish(1)?;
         input.finish();
@@ -572,6 +580,7 @@ fn only_a_publish_that_precedes_a_stored_commit_skips_the_wait() -> TestResult {
 
         let expected = [
             ("output", waits),
+            ("output after the ack", true),
             ("handler", waits),
             ("handler with its output", waits),
             ("handler with another output", true),
