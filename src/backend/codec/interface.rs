@@ -58,7 +58,8 @@ pub trait Codec<T>: Send + Sync + 'static {
     ///
     /// The default implementation decodes the bytes and drops the result, because a format can
     /// often write values that it cannot read back. Override it if you have a cheaper way to know
-    /// that `decode` accepts them.
+    /// that `decode` accepts them. The result is not compared with the value, so a type whose
+    /// `Deserialize` does not undo its `Serialize`, such as an ambiguous untagged enum, passes.
     ///
     /// # Errors
     ///

@@ -14,8 +14,7 @@ thread_local! {
 
 /// The error for a value whose decoded copy has fewer nested nulls.
 pub(super) const LOST: &str = "the value has a `Some(None)` or another null in a `Some`, which would \
-                               be read back as `None`; use an enum instead, or choose `Postcard` with \
-                               `TopicConfig::durable_with`";
+                               be read back as `None`; publish `None` instead, or use an enum";
 
 pub(super) fn note() {
     ENCODED.set(ENCODED.get() + 1);

@@ -214,8 +214,9 @@ fn bytes_after_a_value_are_refused() {
     }
 }
 
-/// Asserts that each way of publishing `value` fails, returns it, and stores nothing.
-fn assert_refused<T: Payload>(codec: impl Codec<T>, value: T) {
+/// Asserts that each way of publishing `value` fails with this `remedy`, returns the value, and stores
+/// nothing.
+fn assert_refused<T: Payload>(codec: impl Codec<T>, value: T, remedy: &str) {
     let simulator = simulator_on(&SimulatedDisk::new(1));
     let config = TopicConfig::new().durable_with(codec);
     let topic = simulator.broker().create_topic("t", config).unwrap();
@@ -233,7 +234,7 @@ fn assert_refused<T: Payload>(codec: impl Codec<T>, value: T) {
 
         assert_eq!(error.value, value);
         assert_eq!(cause.kind(), StorageErrorKind::Encode);
-        assert!(cause.to_string().contains("`TopicConfig::durable_with`"));
+        assert!(cause.to_string().contains(remedy), "{cause}");
     }
 
     let mut batch = vec![value];
@@ -259,16 +260,13 @@ fn value_that_its_codec_cannot_read_back_fails_its_publish() {
     }
 
     let field = BTreeMap::from([(1_u32, 2_u8)]);
+    let fields = field.clone();
+    let remedy = "`TopicConfig::durable_with`";
 
-    assert_refused(MessagePack, Tagged::Only { field: u128::MAX });
-    assert_refused(Postcard, Tagged::Only { field: 1_u8 });
-    assert_refused(
-        Json,
-        Flattened {
-            fields: field.clone(),
-        },
-    );
-    assert_refused(Json, Tagged::Only { field });
+    assert_refused(MessagePack, Tagged::Only { field: u128::MAX }, remedy);
+    assert_refused(Postcard, Tagged::Only { field: 1_u8 }, remedy);
+    assert_refused(Json, Flattened { fields }, remedy);
+    assert_refused(Json, Tagged::Only { field }, remedy);
 }
 
 #[test]
@@ -276,10 +274,12 @@ fn null_that_would_lose_its_some_fails_its_publish() {
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     struct Nickname(Option<String>);
 
-    assert_refused(MessagePack, Some(None::<u8>));
-    assert_refused(MessagePack, vec![Some(Value::Null)]);
-    assert_refused(Json, Some(()));
-    assert_refused(Json, Some(Nickname(None)));
+    let remedy = "publish `None` instead";
+
+    assert_refused(MessagePack, Some(None::<u8>), remedy);
+    assert_refused(MessagePack, vec![Some(Value::Null)], remedy);
+    assert_refused(Json, Some(()), remedy);
+    assert_refused(Json, Some(Nickname(None)), remedy);
 }
 
 #[test]
