@@ -146,6 +146,11 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         false
     }
 
+    /// Returns `true` if the storage removes a record as soon as all groups have finished it.
+    fn keeps_only_backlog(&self) -> bool {
+        false
+    }
+
     /// Returns the bytes that a durable topic would store for a value of the payload type. Fails if
     /// it could not store them or read them back. This runs the codec.
     fn encode_value(&self, _value: &dyn Any) -> Result<Vec<u8>, StorageError> {
@@ -217,6 +222,12 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         _name: &str,
     ) -> Result<Option<(StoredSettings, u64)>, StorageError> {
         Ok(None)
+    }
+
+    /// Returns the names of the stored groups that may run after `group`. The list of a stage's
+    /// upstream groups is not stored, so these are all of them if `group` has ever had a stage.
+    fn possible_stages<'a>(&'a self, _: &GroupState, _: Waits<'a>) -> Operation<'a, Vec<String>> {
+        ready(Ok(Vec::new()))
     }
 
     /// Creates a group with its stored state, if there is any. The caller holds no lock.

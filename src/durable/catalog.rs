@@ -154,6 +154,25 @@ pub(super) fn group_names(store: &dyn Store, log_id: u64) -> Result<Vec<String>,
     Ok(names)
 }
 
+/// Returns the names of a topic's groups if the one called `upstream` has ever had a stage.
+pub(super) fn possible_stages(
+    store: &dyn Store,
+    log_id: u64,
+    upstream: &str,
+) -> Result<Vec<String>, StorageError> {
+    let row_of = |name: &str| read_group(store, &Key::group(log_id, name));
+    let mut names = Vec::new();
+
+    if row_of(upstream)?.is_some_and(|row| row.has_stages) {
+        for name in group_names(store, log_id)? {
+            if row_of(&name)?.is_some() {
+                names.push(name);
+            }
+        }
+    }
+    Ok(names)
+}
+
 fn describe_group(
     store: &dyn Store,
     log_id: u64,

@@ -1,15 +1,19 @@
 //! A durable topic refuses the groups that would silently miss records or results.
 
-use ringlog::table::{Table, TableConfig};
-use ringlog::{Error, GroupConfig, TopicConfig};
+use std::time::SystemTime;
 
-use super::{config, simulator, store};
-use crate::support::{TestResult, consume};
+use ringlog::config::RetentionPolicy;
+use ringlog::table::{Table, TableConfig};
+use ringlog::testing::SimulatedDisk;
+use ringlog::{Error, Failure, GroupConfig, StartAt, TopicConfig};
+
+use super::{config, open, simulator, store};
+use crate::support::{TestResult, consume, dead_letter_ids, secs};
 
 #[track_caller]
 fn assert_refused<T>(result: Result<T, Error>, remedy: &str) {
     let Err(error @ Error::InvalidConfig { .. }) = result else {
-        panic!("the declaration was not refused");
+        panic!("the call was not refused");
     };
 
     assert!(error.to_string().contains(remedy), "{error}");
@@ -95,5 +99,95 @@ fn wildcard_without_a_name_cannot_follow_a_durable_topic() -> TestResult {
 
     let ephemeral = GroupConfig::<u64>::latest().ephemeral();
     broker.group_matching("old.*", "g", ephemeral, |_| Ok(()))?;
+    Ok(())
+}
+
+#[test]
+fn redrive_waits_for_the_declaration_of_a_stored_stage() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let shipping = || GroupConfig::earliest().after(["billing"]).order_only();
+
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config())?;
+    let billing = topic.group("billing", GroupConfig::earliest())?;
+    topic.group("shipping", shipping())?;
+    let audit = topic.group("audit", GroupConfig::earliest())?;
+    store(&topic, [7]);
+
+    for group in [billing, audit] {
+        group.consumer("m")?.recv(1)?.nack(Failure::reject("no"))?;
+    }
+    broker.close()?;
+
+    // The directory does not say which of its groups is the stage.
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config())?;
+    let audit = topic.group("audit", GroupConfig::earliest())?;
+    let billing = topic.group("billing", GroupConfig::earliest())?;
+    let ids = dead_letter_ids(&billing);
+
+    assert_refused(billing.redrive(ids.clone()), "Declare `shipping` first");
+    assert_eq!(audit.redrive(dead_letter_ids(&audit))?.accepted, 1);
+
+    topic.group("shipping", shipping())?.delete()?;
+    assert_eq!(billing.redrive(ids)?.accepted, 1);
+    Ok(())
+}
+
+#[test]
+fn payload_of_a_stage_can_be_published_again_in_place_of_a_redrive() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config())?;
+    let billing = topic.group("billing", GroupConfig::stage())?;
+    store(&topic, [7]);
+
+    let mut consumer = billing.consumer("m")?;
+    consumer.try_recv(1)?.nack(Failure::reject("no"))?;
+
+    assert_eq!(billing.dead_letters(None, 1)?[0].payload(), Some(&7));
+    Ok(())
+}
+
+#[test]
+fn table_is_refused_if_a_restart_would_lose_its_keys() -> TestResult {
+    let table = || TableConfig::new(8, |value: &u64| *value);
+    let limited = || config().max_disk_bytes(1 << 20);
+
+    for config in [config().retention(RetentionPolicy::Unacked), limited()] {
+        let simulator = simulator(1);
+        let topic = simulator.broker().create_topic("t", config)?;
+
+        assert_refused(Table::new(&topic, "table", table()), "`TableConfig::start`");
+        Table::new(&topic, "table", table().start(StartAt::Earliest))?;
+    }
+
+    // These topics allow every group to lose records.
+    for config in [config().max_age(secs(60)), limited().overwrite_oldest()] {
+        let simulator = simulator(1);
+        let topic = simulator.broker().create_topic("t", config)?;
+
+        Table::new(&topic, "table", table())?;
+    }
+    Ok(())
+}
+
+#[test]
+fn group_without_a_name_is_refused_if_its_start_or_its_records_can_move_on() -> TestResult {
+    let simulator = simulator(1);
+    let broker = simulator.broker();
+    let log = broker.create_topic("log", config())?;
+    let queue = broker.create_topic("queue", config().retention(RetentionPolicy::Unacked))?;
+
+    for (topic, start) in [
+        (&log, StartAt::LastN(1)),
+        (&log, StartAt::Time(SystemTime::UNIX_EPOCH.into())),
+        (&queue, StartAt::Earliest),
+        (&queue, StartAt::Offset(0)),
+    ] {
+        let config = || GroupConfig::new(start);
+
+        assert_refused(topic.consumer(config()), "`GroupConfig::ephemeral`");
+        topic.consumer(config().ephemeral())?;
+    }
     Ok(())
 }

@@ -110,7 +110,7 @@ fn unacked_removes_a_record_when_every_group_has_finished_it() -> TestResult {
     assert_eq!(retained(&topic), 3..9);
 
     // So does one that is not stored.
-    let mut ephemeral = topic.consumer(GroupConfig::earliest())?;
+    let mut ephemeral = topic.consumer(GroupConfig::earliest().ephemeral())?;
     let mut slow = topic
         .group("slow", GroupConfig::earliest())?
         .consumer("m")?;
@@ -357,7 +357,7 @@ fn checkpoint_of_a_seek_keeps_its_records_although_the_group_has_passed_them() -
         .create_topic("t", config().retention(Unacked))?;
     let group = topic.group("g", GroupConfig::earliest())?;
     let mut consumer = group.consumer("m")?;
-    let ephemeral = topic.consumer(GroupConfig::earliest())?;
+    let ephemeral = topic.consumer(GroupConfig::earliest().ephemeral())?;
     store(&topic, 0..3);
     take(&mut consumer, 3);
     topic.flush()?;

@@ -187,7 +187,8 @@ fn refusal_of_a_stage_that_a_durable_topic_does_not_store_advises_a_named_group(
     assert!(!named.to_string().contains("`Topic::group`"), "{named}");
 
     // A start alone would hide that retention has removed the unread records.
-    let mut with_start = topic.consumer(GroupConfig::stage().start(StartAt::Earliest))?;
+    let with_start = GroupConfig::stage().ephemeral().start(StartAt::Earliest);
+    let mut with_start = topic.consumer(with_start)?;
     assert!(consume(&mut with_start).is_empty());
     Ok(())
 }
