@@ -90,8 +90,7 @@ macro_rules! atomic {
 macro_rules! integer {
     ($name:ident, $type:ty) => {
         atomic!(
-            $name, $type, fetch_add, fetch_sub, fetch_and, fetch_or, fetch_min,
-            fetch_max
+            $name, $type, fetch_add, fetch_sub, fetch_and, fetch_or, fetch_min, fetch_max
         );
     };
 }
