@@ -45,12 +45,14 @@ impl Run {
     ) -> Self {
         let calls = Rc::new(Calls::default());
 
-        let (shared, recorder) = (calls.clone(), recorder.clone());
+        let shared = calls.clone();
+        let recorder = recorder.clone();
         let handler = move |record: OwnedRecord<Payload>| {
             let in_flight = recorder.received(record.as_record());
             let call = shared.begin(recorder.behavior(record.as_record()));
 
-            let (calls, recorder) = (shared.clone(), recorder.clone());
+            let calls = shared.clone();
+            let recorder = recorder.clone();
             async move {
                 let outcome = call.outcome().await;
                 calls.count_event();
