@@ -207,7 +207,8 @@ fn records_of_a_stage_whose_unnamed_consumer_has_left_are_reported() -> TestResu
         assert!(matches!(waited, Err(Error::Incomplete { unacked: 3, .. })));
         assert_eq!(
             problems(broker.close()),
-            "rows/s1 has 3 unacknowledged records"
+            "rows/s1 has 3 unacknowledged records and no consumer (call `GroupConfig::ephemeral` if \
+             that may leave early)"
         );
     }
     Ok(())
