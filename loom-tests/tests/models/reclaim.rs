@@ -2,7 +2,7 @@
 //! committed it and no reader borrows it.
 
 use ringlog::config::RetentionPolicy;
-use ringlog::{DeliveryOrder, StartAt, TopicConfig};
+use ringlog::{DeliveryOrder, Overflow, StartAt, TopicConfig};
 
 use crate::fixture::{
     Fixture, LEASE, Payload, Producers, capacity, consume, consume_all, ids, start_at,
@@ -251,6 +251,40 @@ fn backward_seek_against_ack() {
         );
         (offset, consume_all(&mut group.consumer("first").unwrap()))
     });
+}
+
+/// A lossy group has kept record 0. A publisher that has not noticed the seek pushes that record out of
+/// the ring, but must not remove it. The outcome is the seek's offset, and the records after it.
+fn backward_seek_against_a_publish_that_laps(producers: Producers) {
+    check(
+        1,
+        [(0, vec![0, 1]), (0, vec![0, 1, 2]), (1, vec![1, 2])],
+        move || {
+            let fixture = Fixture::with_producers(producers, eager(2));
+            let lossy = start_at(StartAt::Earliest).overflow(Overflow::DropOldest(1));
+            fixture.topic.group("lossy", lossy).unwrap();
+
+            let (group, mut consumer) = fixture.consumer("group");
+            fixture.publish(0);
+            consume_all(&mut consumer);
+            fixture.publish(1);
+            consume_all(&mut consumer);
+
+            let seek = || uninterrupted(|| group.seek(0, StartAt::Earliest).unwrap());
+            let (_, offset) = race(|| fixture.try_publish(2), seek);
+            (offset, consume_all(&mut consumer))
+        },
+    );
+}
+
+#[test]
+fn backward_seek_against_a_multi_producer_that_laps() {
+    backward_seek_against_a_publish_that_laps(Producers::Multi);
+}
+
+#[test]
+fn backward_seek_against_a_single_producer_that_laps() {
+    backward_seek_against_a_publish_that_laps(Producers::Single);
 }
 
 /// The batch of the records 1 and 2 spans two pages, and the publisher drops both payloads unless
