@@ -215,8 +215,16 @@ fn check_failures_reported(group: &Group<'_>, partition: u32, stats: &GroupParti
             && last.is_some_and(|last| last.span == delivery.span)
             && group.settled_with(delivery, Outcome::Nack).is_some()
     });
+
+    // An upstream group that has gone back can withhold a record for which a stage has a retry.
+    let mut calls = group.history.calls.iter();
+    let mut reported = stats.counters.dead_lettered;
+    if calls.any(|call| matches!(call.result, Seen::Moved(_))) {
+        reported += stats.counters.withheld;
+    }
+
     require!(
-        may_be_forgotten || stats.counters.dead_lettered >= abandoned.count() as u64,
+        may_be_forgotten || reported >= abandoned.count() as u64,
         "a failed record has neither a retry nor a dead letter",
         stats
     );
