@@ -219,12 +219,16 @@ fn check_halt(group: &Group<'_>, delivery: &Delivery) {
     }
 }
 
-/// `dead_letter_now` ends a halt before it has built its dead letter. If a seek then discards that,
-/// the call reports that it has done nothing.
+/// `dead_letter_now` ends a halt before it has built its dead letter. If a seek or a deletion then
+/// discards that, the call reports that it has done nothing.
 fn may_have_discarded_repair(group: &Group<'_>, partition: u32, start: Time, end: Time) -> bool {
     group.history.calls.iter().any(|call| {
-        call.op == Op::Group(group.index, GroupOp::DeadLetterNow)
-            && call.span.overlaps(start, end)
-            && group.may_have_seek(partition, call.span.start, call.span.end)
+        let is_repair = call.op == Op::Group(group.index, GroupOp::DeadLetterNow);
+        let may_be_discarded = || {
+            group.may_have_seek(partition, call.span.start, call.span.end)
+                || group.may_be_stopped(call.span.end)
+        };
+
+        is_repair && call.span.overlaps(start, end) && may_be_discarded()
     })
 }

@@ -73,6 +73,11 @@ impl World {
 
     /// Checks that the members end, now that their groups have drained a topic that has ended.
     fn require_members_end(&self) {
+        // A redriven record can still wait for its retry, because it does not count as unacknowledged.
+        if history::read(|it| it.has_call(|call| matches!(call.result, Seen::Redriven(_)))) {
+            self.repair_all();
+            self.run(Op::Tick);
+        }
         self.consume_all();
 
         for id in self.member_ids().filter(|&id| self.has_member(id)) {
@@ -103,16 +108,20 @@ impl World {
                 return true;
             }
 
-            for stats in &stats.groups {
-                if let Some(group) = GROUP_NAMES.iter().position(|&name| name == stats.name) {
-                    self.repair(group, stats);
-                }
-            }
+            self.repair_all();
             if idle_rounds == ROUNDS_BEFORE_TICK {
                 self.run(Op::Tick);
             }
         }
         false
+    }
+
+    fn repair_all(&self) {
+        for stats in &self.topic.stats().groups {
+            if let Some(group) = GROUP_NAMES.iter().position(|&name| name == stats.name) {
+                self.repair(group, stats);
+            }
+        }
     }
 
     /// Lets each member acknowledge all that it can get. Returns `false` if none got anything.
