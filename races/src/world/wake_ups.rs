@@ -70,10 +70,11 @@ impl World {
     fn serve(&self, op: Op) {
         let is_ready = self.run(op);
 
-        if let Op::Member(id, _) = op {
-            if is_ready && self.settings.driver(id) == Driver::Pull {
-                self.run(Op::ack(id));
-            }
+        if let Op::Member(id, _) = op
+            && is_ready
+            && self.settings.driver(id) == Driver::Pull
+        {
+            self.run(Op::ack(id));
         }
     }
 

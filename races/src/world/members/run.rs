@@ -17,9 +17,11 @@ use crate::scenario::{Behavior, Outcome, Settlement};
 use crate::world::settling::{choose, outcome_of};
 use crate::world::waiter::Waiter;
 
+type RunFuture = Pin<Box<dyn Future<Output = Result<(), Error>>>>;
+
 pub(super) struct Run {
     /// `None` once it has completed.
-    future: Option<Pin<Box<dyn Future<Output = Result<(), Error>>>>>,
+    future: Option<RunFuture>,
     calls: Rc<Calls>,
 }
 
