@@ -7,7 +7,7 @@ use ringlog::stats::GroupStats;
 use ringlog::{DeliveryOrder, Error};
 
 use super::ledger::{Close, GroupLedger, Ledger, Outcome};
-use super::plan::{Feed, Id, Plan, group_name, key_of};
+use super::plan::{Fault, Feed, Id, Plan, group_name, key_of};
 use crate::support::CloseResultExt;
 
 /// Checks a round whose threads have all ended.
@@ -44,7 +44,8 @@ pub(super) fn check_round(plan: &Plan, ledger: &Ledger, close: &Close, stats: &[
     }
 
     let may_lose_dead_letter = GroupCheck::all(plan, ledger)
-        .any(|group| group.own.rejected.is_some() && !plan.is_stored(group.index));
+        .filter(|group| group.own.rejected.is_some() || group.may_lose_retry())
+        .any(|group| !plan.is_stored(group.index));
     if is_healthy && !has_panicked && !may_lose_dead_letter {
         result.expect("a healthy round must close cleanly");
     }
@@ -134,13 +135,24 @@ impl<'a> GroupCheck<'a> {
         }
     }
 
+    /// A failed record becomes a dead letter if it is overwritten before its retry.
+    fn may_lose_retry(&self) -> bool {
+        let fault = &self.plan.groups[self.index].fault;
+
+        self.plan.is_lossy(self.index) && matches!(fault, Some(Fault::Transient))
+    }
+
     fn counters_match_ledger(&self, stats: &GroupStats) {
         let counters = &stats.counters;
-        let rejections = u64::from(self.own.rejected.is_some());
+        let max_dead_letters = if self.may_lose_retry() {
+            counters.retried
+        } else {
+            u64::from(self.own.rejected.is_some())
+        };
 
         assert!(stats.is_consistent(), "{stats:?}");
         assert!(counters.acked <= self.own.handled.len() as u64, "{stats:?}");
-        assert!(counters.dead_lettered <= rejections, "{stats:?}");
+        assert!(counters.dead_lettered <= max_dead_letters, "{stats:?}");
 
         if !self.plan.is_lossy(self.index) {
             assert_eq!(dropped(stats), 0, "{stats:?}");
@@ -216,10 +228,13 @@ impl<'a> GroupCheck<'a> {
         );
     }
 
-    /// Asserts that the first `calls` have handled every record that is not counted as dropped.
+    /// Asserts that the first `calls` have handled every record that is not counted as lost.
     fn assert_complete(&self, calls: usize, stats: &GroupStats, event: &str) {
         let missing = self.missing_after(calls);
-        let dropped = dropped(stats);
+        let mut dropped = dropped(stats);
+        if self.may_lose_retry() {
+            dropped += stats.counters.dead_lettered;
+        }
 
         assert!(
             missing.len() as u64 <= dropped,
