@@ -89,7 +89,7 @@ impl<'a> PartitionHandle<'a> {
     pub(crate) fn skip_lost(self, offsets: Range<u64>, is_current: impl FnOnce() -> bool) {
         self.view.update(|progress| {
             if is_current() {
-                progress.skip(offsets, SkipReason::Overwritten);
+                progress.skip(offsets, SkipReason::RemovedByServer);
             }
         });
     }
