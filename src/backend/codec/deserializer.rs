@@ -7,6 +7,7 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
+use super::buffering;
 use super::serializer::MAX_DEPTH;
 
 /// Decodes a value. Everything that the serializer accepts is within the limit: a variant is one
@@ -45,7 +46,6 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<D> {
     type Error = D::Error;
 
     forward_requests! {
-        deserialize_any();
         deserialize_bool();
         deserialize_i8();
         deserialize_i16();
@@ -76,6 +76,11 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<D> {
         deserialize_enum(name: Name, variants: &'static [Name]);
         deserialize_identifier();
         deserialize_ignored_any();
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        buffering::note();
+        self.0.deserialize_any(Limited(visitor, self.1))
     }
 
     fn is_human_readable(&self) -> bool {

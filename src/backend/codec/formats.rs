@@ -7,6 +7,7 @@ use serde::{Deserializer, Serialize};
 
 use super::deserializer::deserialize;
 use super::interface::{Codec, CodecError};
+use super::outline;
 use super::serializer::{Checked, Limits};
 
 /// Bytes that follow a value show that they were not written for its type.
@@ -23,9 +24,29 @@ const BYTES_LEFT: &str = "bytes are left after the value";
 /// A value can be nested up to 60 levels deep. Each struct, collection, variant and `Some` is a
 /// level.
 ///
+/// # Values that are refused
+///
 /// Publishing a value [fails](Codec::verify) if it could not be decoded again, as with a `u128` in
-/// an internally tagged enum, or a `RawValue` of `serde_json`. It also fails for a `Some(None)` or a
-/// `Some(())` that would decode as `None`.
+/// an internally tagged enum, or a `RawValue` of `serde_json`. It also fails if the decoded value
+/// would have other fields or types, or would lose a `Some` around a null:
+///
+/// | Value | It would be read back as | Remedy |
+/// |---|---|---|
+/// | A variant of an untagged enum that an earlier variant accepts | The earlier variant | Give the enum a tag |
+/// | A flattened `Some` that serde cannot decode, such as one with a `u128` | `None` | Remove `flatten` |
+/// | A flattened `None` of a struct whose fields are all optional | `Some` | Remove `flatten` or the `Option` |
+/// | `Some(None)` or `Some(())` | `None` | Publish `None`, or use an enum |
+///
+/// To find these, the publish decodes the value a second time and compares the two. It does so only
+/// for a value with a null in a `Some`, with `untagged`, `tag` or `flatten`, or with a type that
+/// accepts any input, such as `serde_json::Value`.
+///
+/// No check of the bytes can tell apart two untagged variants that have the same encoding, such as
+/// `Celsius(f64)` and `Fahrenheit(f64)`. Both are accepted, and are read back as the first. The
+/// comparison also ignores numbers, text and lengths, so that a type may change those on purpose, as
+/// with `skip_deserializing`. Such a field is refused only if its default is written with other
+/// fields or types than its value, as with a `serde_json::Value`, or with `skip_serializing_if` beside
+/// a flattened field. Use `skip` for it instead.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessagePack;
 
@@ -41,7 +62,8 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for MessagePack {
             .with_struct_map()
             .with_human_readable();
 
-        Ok(Checked(value, Limits::ANY_FLOAT).serialize(&mut serializer)?)
+        Checked(value, Limits::ANY_FLOAT).serialize(&mut serializer)?;
+        Ok(outline::trace(value)?)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
@@ -72,7 +94,9 @@ impl Visitor<'_> for NoValue {
 ///
 /// Types evolve and nest as with [`MessagePack`]. JSON cannot represent an infinite float or NaN,
 /// nor a map whose keys are neither strings nor numbers, so publishing those fails. It also fails
-/// for a map with numeric keys under `#[serde(tag)]` or `flatten`, which serde cannot decode.
+/// for a map with numeric keys under `#[serde(tag)]` or `flatten`, which serde cannot decode, and
+/// for a value that would be [read back as another one](MessagePack#values-that-are-refused), such as
+/// a `Some` of the `RawValue` `null`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Json;
 
@@ -82,9 +106,8 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     }
 
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        let value = Checked(value, Limits::FINITE_FLOATS);
-
-        Ok(serde_json::to_writer(buffer, &value)?)
+        serde_json::to_writer(buffer, &Checked(value, Limits::FINITE_FLOATS))?;
+        Ok(outline::trace(value)?)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {

@@ -58,8 +58,11 @@ pub trait Codec<T>: Send + Sync + 'static {
     ///
     /// The default implementation decodes the bytes and drops the result, because a format can
     /// often write values that it cannot read back. Override it if you have a cheaper way to know
-    /// that `decode` accepts them. The result is not compared with the value, so a type whose
-    /// `Deserialize` does not undo its `Serialize`, such as an ambiguous untagged enum, passes.
+    /// that `decode` accepts them.
+    ///
+    /// This method does not see the value, so it cannot notice that the bytes decode as another one.
+    /// For [`MessagePack`](super::MessagePack#values-that-are-refused) and [`Json`](super::Json), and
+    /// for a codec that calls them, the publish checks that separately, with another decoded copy.
     ///
     /// # Errors
     ///

@@ -20,10 +20,10 @@ pub(super) fn note() {
     ENCODED.set(ENCODED.get() + 1);
 }
 
-/// Calls `encode`, and returns the number of nested nulls that it has written.
-pub(super) fn count<E>(encode: impl FnOnce() -> Result<(), E>) -> Result<u64, E> {
+/// Calls `encode`, and returns its result with the number of nested nulls that it has written.
+pub(super) fn count<R, E>(encode: impl FnOnce() -> Result<R, E>) -> Result<(R, u64), E> {
     let before = ENCODED.get();
-    encode()?;
+    let result = encode()?;
 
-    Ok(ENCODED.get() - before)
+    Ok((result, ENCODED.get() - before))
 }

@@ -2,11 +2,14 @@
 
 use serde::ser::{self, Error, Serialize, Serializer};
 
-use super::nested_nulls;
+use super::{buffering, nested_nulls};
 
 /// The most levels in a value that is encoded. A level can count twice when it is decoded, and
 /// serde_json decodes at most 127.
 pub(super) const MAX_DEPTH: usize = 60;
+
+/// The name of the struct as which a `RawValue` of `serde_json` serializes.
+const RAW_JSON: &str = "$serde_json::private::RawValue";
 
 /// What the rest of a value may contain.
 #[derive(Clone, Copy)]
@@ -15,6 +18,8 @@ pub(super) struct Limits {
     needs_finite_floats: bool,
     /// Whether the value is all that a `Some` contains.
     is_in_some: bool,
+    /// Whether the value is the text of a `RawValue` that is all that a `Some` contains.
+    is_raw_json_in_some: bool,
 }
 
 impl Limits {
@@ -22,6 +27,7 @@ impl Limits {
         depth: MAX_DEPTH,
         needs_finite_floats: false,
         is_in_some: false,
+        is_raw_json_in_some: false,
     };
 
     /// For a format that would write other floats as null.
@@ -100,6 +106,8 @@ type Name = &'static str;
 impl<S: Serializer> Serializer for Checked<S> {
     type Ok = S::Ok;
     type Error = S::Error;
+    type SerializeMap = Checked<S::SerializeMap>;
+    type SerializeStruct = Checked<S::SerializeStruct>;
 
     forward_scalars! {
         serialize_bool(value: bool);
@@ -114,7 +122,6 @@ impl<S: Serializer> Serializer for Checked<S> {
         serialize_u64(value: u64);
         serialize_u128(value: u128);
         serialize_char(value: char);
-        serialize_str(value: &str);
         serialize_bytes(value: &[u8]);
         serialize_unit_variant(name: Name, index: u32, variant: Name);
     }
@@ -131,10 +138,26 @@ impl<S: Serializer> Serializer for Checked<S> {
         serialize_tuple_struct(name: Name, len: usize) -> SerializeTupleStruct;
         serialize_tuple_variant(name: Name, index: u32, variant: Name, len: usize)
             -> SerializeTupleVariant;
-        serialize_map(len: Option<usize>) -> SerializeMap;
-        serialize_struct(name: Name, len: usize) -> SerializeStruct;
         serialize_struct_variant(name: Name, index: u32, variant: Name, len: usize)
             -> SerializeStructVariant;
+    }
+
+    fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
+        // This is how serde writes a struct with a flattened field. If that field is `None`, the
+        // deserializer has nothing to buffer, but the field can still come back as `Some`.
+        if len.is_none() {
+            buffering::note();
+        }
+
+        let limits = self.1.descend()?;
+        Ok(Checked(self.0.serialize_map(len)?, limits))
+    }
+
+    fn serialize_struct(self, name: Name, len: usize) -> Result<Self::SerializeStruct, S::Error> {
+        let mut limits = self.1.descend()?;
+        limits.is_raw_json_in_some = self.1.is_in_some && name == RAW_JSON;
+
+        Ok(Checked(self.0.serialize_struct(name, len)?, limits))
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
@@ -170,6 +193,13 @@ impl<S: Serializer> Serializer for Checked<S> {
 
         self.0
             .serialize_newtype_variant(name, index, variant, &value)
+    }
+
+    fn serialize_str(self, value: &str) -> Result<S::Ok, S::Error> {
+        if self.1.is_raw_json_in_some && value == "null" {
+            nested_nulls::note();
+        }
+        self.0.serialize_str(value)
     }
 
     fn serialize_f32(self, value: f32) -> Result<S::Ok, S::Error> {

@@ -1,6 +1,6 @@
 //! Stored bytes are read as they were written, or refused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Debug;
 use std::net::Ipv4Addr;
 use std::sync::atomic::AtomicUsize;
@@ -14,6 +14,7 @@ use ringlog::testing::SimulatedDisk;
 use ringlog::{GroupConfig, PublishErrorKind, RecvError, TopicConfig};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::simulator_on;
@@ -311,6 +312,209 @@ fn null_that_keeps_its_some_is_accepted() -> TestResult {
         .create_topic("t", config)?
         .publish(Some(None::<u8>))?;
     Ok(())
+}
+
+/// JSON text that is stored as it is.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Raw(Box<RawValue>);
+
+impl Raw {
+    fn new(text: &str) -> Self {
+        Self(RawValue::from_string(text.into()).unwrap())
+    }
+}
+
+impl PartialEq for Raw {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.get() == other.0.get()
+    }
+}
+
+#[test]
+fn raw_null_that_would_lose_its_some_fails_its_publish() {
+    assert_refused(Json, Some(Raw::new("null")), "publish `None` instead");
+
+    assert_accepted(Json, Some(Raw::new("[null]")));
+    assert_accepted(Json, Raw::new("null"));
+}
+
+#[track_caller]
+fn assert_accepted<T: Payload>(codec: impl Codec<T>, value: T) {
+    let simulator = simulator_on(&SimulatedDisk::new(1));
+    let config = TopicConfig::new().durable_with(codec);
+    let topic = simulator.broker().create_topic("t", config).unwrap();
+
+    if let Err(error) = topic.publish(value) {
+        panic!("{error}");
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Order<T> {
+    id: u32,
+    #[serde(flatten)]
+    fee: Option<T>,
+}
+
+impl<T> Order<T> {
+    fn new(fee: Option<T>) -> Self {
+        Self { id: 1, fee }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Fee<T> {
+    wei: T,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Either<A, B> {
+    Earlier(A),
+    Later(B),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Contact {
+    Name { name: String },
+    Address { name: String, email: String },
+}
+
+fn address() -> Contact {
+    Contact::Address {
+        name: "Ada".into(),
+        email: "ada@example.com".into(),
+    }
+}
+
+#[test]
+fn flattened_option_that_would_become_none_fails_its_publish() {
+    let large = Order::new(Some(Fee { wei: 5_u128 }));
+    assert_refused(MessagePack, large.clone(), "lose the field `wei`");
+    assert_refused(Json, large, "remove `flatten`");
+
+    let map = BTreeMap::from([(7_u32, 2_u8)]);
+    let with_map = Order::new(Some(Fee { wei: map.clone() }));
+    assert_refused(Json, with_map, "lose the field `wei`");
+    assert_refused(Json, Order::new(Some(map)), "lose the field `7`");
+}
+
+#[test]
+fn flattened_option_that_would_become_some_fails_its_publish() {
+    let order = Order::<Fee<Option<u8>>>::new(None);
+
+    assert_refused(MessagePack, order, "gain the field `wei`");
+}
+
+#[test]
+fn untagged_variant_that_would_become_an_earlier_one_fails_its_publish() {
+    assert_refused(MessagePack, address(), "lose the field `email`");
+    assert_refused(Json, address(), "give the enum a tag");
+
+    let wei = Either::<f64, u64>::Later(u64::MAX);
+    assert_refused(MessagePack, Fee { wei }, "another type in the field `wei`");
+    assert_refused(MessagePack, Either::<f32, f64>::Later(0.1), "another type");
+}
+
+#[test]
+fn one_changed_value_in_a_collection_fails_its_publish() {
+    let name = Contact::Name { name: "Bo".into() };
+    let wei = HashMap::from([(1_u8, vec![Some(name), None]), (2, vec![Some(address())])]);
+
+    assert_refused(MessagePack, Fee { wei }, "lose the field `wei.email`");
+}
+
+/// A type whose decoded copy is encoded differently, although serde loses nothing by accident.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+enum Ordinary {
+    Hashed {
+        map: HashMap<String, Value>,
+        set: HashSet<(u32, Option<String>)>,
+    },
+    Skipping {
+        #[serde(skip)]
+        never: u32,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        unless_empty: Vec<u32>,
+        #[serde(skip_deserializing)]
+        number: u32,
+        #[serde(skip_deserializing)]
+        list: Vec<Fee<u8>>,
+        #[serde(skip_deserializing)]
+        map: BTreeMap<String, u8>,
+        #[serde(skip_deserializing)]
+        payment: Option<Payment>,
+        #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+        note: Option<String>,
+    },
+}
+
+#[test]
+fn buffered_types_that_lose_nothing_by_accident_are_accepted() {
+    fn assert_both_accept(value: impl Payload) {
+        assert_accepted(MessagePack, value.clone());
+        assert_accepted(Json, value);
+    }
+
+    let value = |n: u32| json!([n, -1, 1.0, null, {"a": n.to_string()}]);
+    let map: HashMap<_, _> = (0..50).map(|n| (n.to_string(), value(n))).collect();
+    assert_both_accept(Order::new(Some(map.clone())));
+    assert_both_accept(Ordinary::Hashed {
+        map,
+        set: (0..50).map(|n| (n, (n < 9).then(String::new))).collect(),
+    });
+
+    assert_both_accept(Ordinary::Skipping {
+        never: 1,
+        unless_empty: Vec::new(),
+        number: 2,
+        list: vec![Fee { wei: 3 }],
+        map: BTreeMap::from([("a".into(), 4)]),
+        payment: Some(Payment::Refund(5)),
+        note: Some("six".into()),
+    });
+
+    assert_both_accept(Order::new(Some(Fee { wei: 5_u64 })));
+    assert_both_accept(Order::<Fee<u64>>::new(None));
+    assert_both_accept(Either::<u64, Fee<u8>>::Later(Fee { wei: 5 }));
+    assert_both_accept(Either::<u64, i64>::Later(5));
+    assert_both_accept(Order::new(Some(Fee {
+        wei: (-0.0, 0.1_f32),
+    })));
+    assert_accepted(MessagePack, Order::new(Some(Fee { wei: f64::NAN })));
+}
+
+#[test]
+fn plain_struct_is_encoded_once_and_decoded_once_in_its_publish() {
+    static CONVERSIONS: AtomicUsize = AtomicUsize::new(0);
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(from = "u8", into = "u8")]
+    struct Counted(u8);
+
+    impl From<u8> for Counted {
+        fn from(number: u8) -> Self {
+            CONVERSIONS.fetch_add(1, SeqCst);
+            Self(number)
+        }
+    }
+
+    impl From<Counted> for u8 {
+        fn from(counted: Counted) -> Self {
+            CONVERSIONS.fetch_add(1, SeqCst);
+            counted.0
+        }
+    }
+
+    let wei = HashMap::from([(1_u8, Some(Fee { wei: Counted(1) }))]);
+
+    assert_accepted(MessagePack, Fee { wei: wei.clone() });
+    assert_eq!(CONVERSIONS.swap(0, SeqCst), 2);
+
+    assert_accepted(Json, Fee { wei });
+    assert_eq!(CONVERSIONS.load(SeqCst), 2);
 }
 
 /// A decoded value needs stack, which only the threads that handle values are known to have.
