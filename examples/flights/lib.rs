@@ -2,19 +2,24 @@
 //!
 //! Each line is parsed separately, so a quoted field cannot contain a line break. In exchange, a
 //! stray quote invalidates one row instead of consuming the rest of the file.
+//!
+//! The header decides the separator, which is a comma, a semicolon, a tab or a vertical bar. The
+//! reader ignores a title above the header, the letter case of column names, spaces around fields,
+//! and empty rows. A whole number may be written as `517.0` or `5.17e2`.
 
+mod header;
 pub mod input;
+mod lines;
 
-use std::io::{self, BufRead, BufReader, Cursor, Read, SeekFrom};
-use std::ops::RangeInclusive;
+use std::io::{Chain, Cursor, Read};
 use std::time::Instant;
 
-use anyhow::{Context, Error, Result, anyhow, ensure};
+use anyhow::{Context, Error, Result, ensure};
 use arrayvec::ArrayString;
-use csv::{ByteRecord, Position, ReaderBuilder, StringRecord, Terminator};
+use csv::StringRecord;
 
-/// The maximum length of a line in bytes. A longer line is skipped without being stored.
-const MAX_LINE_LEN: usize = 64 * 1024;
+use crate::header::{Columns, Header};
+use crate::lines::{LINE_LIMIT, Lines, trim};
 
 /// The code of a carrier or an airport.
 pub type Code = ArrayString<12>;
@@ -63,30 +68,35 @@ pub struct InputStats {
 /// Reads the departures of a CSV file.
 #[derive(Debug)]
 pub struct FlightReader<R> {
-    lines: Lines<R>,
+    /// The bytes that were searched for the header, and then the rest of the input.
+    lines: Lines<Chain<Cursor<Vec<u8>>, R>>,
     columns: Columns,
     stats: InputStats,
 }
 
 impl<R: Read> FlightReader<R> {
     /// Reads the header and finds the required columns, which may be in any order.
-    pub fn new(reader: R, key_column: &str) -> Result<Self> {
-        let mut lines = Lines::new(reader);
-        ensure!(lines.advance()?, "the file is empty");
+    pub fn new(mut reader: R, key_column: &str) -> Result<Self> {
+        let mut start = Vec::new();
+        reader.by_ref().take(LINE_LIMIT).read_to_end(&mut start)?;
+        let header = Header::find(&start, key_column)?;
 
-        // The whole of such a file would pass for a header, and its rows would go unnoticed.
-        ensure!(
-            !lines.current().contains(&b'\r'),
-            "lines must end with LF or CRLF, not CR"
-        );
-
-        let header = lines.parse().context("invalid header")?;
-        let columns = Columns::find(header, key_column)?;
-        Ok(Self {
-            lines,
-            columns,
+        let mut flights = Self {
+            lines: Lines::new(Cursor::new(start).chain(reader), header.dialect),
+            columns: header.columns,
             stats: InputStats::default(),
-        })
+        };
+
+        // Sorting a file can move its header down, and the rows above it must not pass for a title.
+        while flights.lines.advance()? && flights.lines.number() < header.line {
+            ensure!(
+                flights.parse_row().is_err(),
+                "line {} is a flight, but the header is below it, on line {}",
+                flights.lines.number(),
+                header.line
+            );
+        }
+        Ok(flights)
     }
 
     /// Returns the next departure, or `None` at the end of the input.
@@ -99,9 +109,10 @@ impl<R: Read> FlightReader<R> {
         while self.lines.advance()? {
             match self.parse_row() {
                 Ok(departure) => return Ok(Some(departure)),
+                Err(_) if self.lines.is_blank() => {}
                 Err(error) => {
                     self.stats.malformed += 1;
-                    on_malformed(error.context(format!("skipped line {}", self.lines.number)));
+                    on_malformed(error.context(format!("skipped line {}", self.lines.number())));
                 }
             }
         }
@@ -114,9 +125,9 @@ impl<R: Read> FlightReader<R> {
     }
 
     fn parse_row(&mut self) -> Result<Departure> {
-        let (columns, line) = (&self.columns, self.lines.number);
+        let (columns, line) = (&self.columns, self.lines.number());
         let row = Row {
-            header: &columns.header,
+            header: &columns.names,
             fields: self.lines.parse()?,
         };
         let (expected, found) = (row.header.len(), row.fields.len());
@@ -130,9 +141,9 @@ impl<R: Read> FlightReader<R> {
             row: self.stats.rows + 1,
             line,
             key: row.get(columns.key).map(str::to_owned),
-            carrier: row.parse(columns.carrier, "a carrier code", |text| text.parse().ok())?,
-            origin: row.parse(columns.origin, "an airport code", |text| text.parse().ok())?,
-            destination: row.parse(columns.dest, "an airport code", |text| text.parse().ok())?,
+            carrier: row.code(columns.carrier, "a carrier code")?,
+            origin: row.code(columns.origin, "an airport code")?,
+            destination: row.code(columns.dest, "an airport code")?,
             delay: row.delay(columns)?,
             due: None,
         };
@@ -148,43 +159,6 @@ impl<R: Read> FlightReader<R> {
     }
 }
 
-/// The header and the indices of the columns in use.
-#[derive(Debug)]
-struct Columns {
-    header: StringRecord,
-    dep_time: usize,
-    dep_delay: usize,
-    carrier: usize,
-    tailnum: usize,
-    origin: usize,
-    dest: usize,
-    key: usize,
-    date: Option<[usize; 3]>,
-}
-
-impl Columns {
-    fn find(header: &StringRecord, key: &str) -> Result<Self> {
-        let find = |name: &str| {
-            let index = header.iter().position(|column| column == name);
-            index.with_context(|| format!("the header has no column `{name}`"))
-        };
-        Ok(Self {
-            header: header.clone(),
-            dep_time: find("dep_time")?,
-            dep_delay: find("dep_delay")?,
-            carrier: find("carrier")?,
-            tailnum: find("tailnum")?,
-            origin: find("origin")?,
-            dest: find("dest")?,
-            key: find(key)?,
-            date: match ["year", "month", "day"].map(find) {
-                [Ok(year), Ok(month), Ok(day)] => Some([year, month, day]),
-                _ => None,
-            },
-        })
-    }
-}
-
 /// A row with the same number of fields as the header.
 struct Row<'a> {
     header: &'a StringRecord,
@@ -194,32 +168,52 @@ struct Row<'a> {
 impl Row<'_> {
     /// Returns a field unless its value is missing.
     fn get(&self, index: usize) -> Option<&str> {
-        Some(&self.fields[index]).filter(|text| !matches!(*text, "" | "NA"))
+        Some(trim(&self.fields[index])).filter(|text| !matches!(*text, "" | "NA"))
     }
 
-    /// Parses a required field. `expected` describes a valid value in the error message.
-    fn parse<T>(
+    /// Describes an invalid field. `expected` describes a valid one.
+    fn mismatch(&self, index: usize, expected: &str) -> String {
+        let (column, found) = (&self.header[index], &self.fields[index]);
+        format!("expected {expected} in column `{column}`, found `{found:.40}`")
+    }
+
+    fn code(&self, index: usize, expected: &str) -> Result<Code> {
+        let code = self.get(index).and_then(|text| text.parse().ok());
+        code.with_context(|| self.mismatch(index, expected))
+    }
+
+    /// Parses a required whole number.
+    fn number<T: TryFrom<i32>>(
         &self,
         index: usize,
         expected: &str,
-        parse: impl Fn(&str) -> Option<T>,
+        is_valid: impl Fn(&T) -> bool,
     ) -> Result<T> {
-        self.get(index).and_then(parse).with_context(|| {
-            let (column, found) = (&self.header[index], &self.fields[index]);
-            format!("expected {expected} in column `{column}`, found `{found:.40}`")
-        })
+        let text = trim(&self.fields[index]);
+        let number = match text.parse::<i32>() {
+            Ok(number) => Some(number),
+            Err(_) => {
+                ensure!(
+                    !may_have_thousands_separator(text),
+                    "`{text}` in column `{}` is ambiguous: it may have decimals or a thousands \
+                     separator; write it with digits only",
+                    &self.header[index]
+                );
+                parse_whole_decimal(text)
+            }
+        };
+
+        number
+            .and_then(|number| T::try_from(number).ok())
+            .filter(is_valid)
+            .with_context(|| self.mismatch(index, expected))
     }
 
     fn date(&self, [year, month, day]: [usize; 3]) -> Result<Date> {
-        let number = |index, expected, range: RangeInclusive<u16>| {
-            self.parse(index, expected, |text| {
-                text.parse().ok().filter(|n| range.contains(n))
-            })
-        };
         Ok([
-            number(year, "a year", 1..=9999)?,
-            number(month, "a month", 1..=12)?,
-            number(day, "a day of the month", 1..=31)?,
+            self.number(year, "a year", |n| (1..=9999).contains(n))?,
+            self.number(month, "a month", |n| (1..=12).contains(n))?,
+            self.number(day, "a day of the month", |n| (1..=31).contains(n))?,
         ])
     }
 
@@ -228,102 +222,40 @@ impl Row<'_> {
         if self.get(columns.dep_time).is_none() {
             return Ok(None);
         }
-        self.parse(columns.dep_time, "a time of day (HHMM)", |text| {
-            text.parse::<u16>()
-                .ok()
-                .filter(|time| *time <= 2400 && time % 100 < 60)
-        })?;
-        self.parse(columns.dep_delay, "a number of minutes", |text| {
-            text.parse().ok()
-        })
-        .map(Some)
+
+        let is_time = |time: &u16| *time <= 2400 && time % 100 < 60;
+        self.number(columns.dep_time, "a time of day (HHMM)", is_time)?;
+
+        self.number(columns.dep_delay, "a number of minutes", |_| true)
+            .map(Some)
     }
 }
 
-/// Reads lines of bounded length and passes them to the CSV parser one at a time.
-#[derive(Debug)]
-struct Lines<R> {
-    reader: BufReader<R>,
-    /// The parser's input is the current line, without its terminator.
-    parser: csv::Reader<Cursor<Vec<u8>>>,
-    fields: StringRecord,
-    /// The number of the current line.
-    number: u64,
+/// Returns `true` for a number such as `1.000`, which is one in some countries and a thousand in
+/// others. `517.000` is not ambiguous, because no time, date or delay reaches 10,000.
+fn may_have_thousands_separator(text: &str) -> bool {
+    match text.trim_start_matches(['-', '+']).as_bytes() {
+        [b'1'..=b'9', b'.' | b',', rest @ ..] => {
+            rest.len() == 3 && rest.iter().all(u8::is_ascii_digit)
+        }
+        _ => false,
+    }
 }
 
-impl<R: Read> Lines<R> {
-    fn new(reader: R) -> Self {
-        let mut parser = ReaderBuilder::new()
-            .flexible(true)
-            .terminator(Terminator::Any(b'\n'))
-            .from_reader(Cursor::default());
-        // Set a placeholder header, so that the parser returns the first line like any other.
-        parser.set_byte_headers(ByteRecord::new());
-        Self {
-            reader: BufReader::new(reader),
-            parser,
-            fields: StringRecord::new(),
-            number: 0,
-        }
-    }
+/// Parses a whole number that has a decimal point, a decimal comma or an exponent.
+fn parse_whole_decimal(text: &str) -> Option<i32> {
+    let number: f64 = text.replace(',', ".").parse().ok()?;
+    let whole = number as i32;
 
-    /// Advances to the next line that is not empty. Returns `false` at the end of the input.
-    fn advance(&mut self) -> io::Result<bool> {
-        let line = self.parser.get_mut().get_mut();
-        line.clear();
-        while line.is_empty() {
-            let limit = MAX_LINE_LEN + "\r\n".len();
-            if self
-                .reader
-                .by_ref()
-                .take(limit as u64)
-                .read_until(b'\n', line)?
-                == 0
-            {
-                return Ok(false);
-            }
-            self.number += 1;
-            if line.ends_with(b"\n") {
-                line.truncate(line.len() - if line.ends_with(b"\r\n") { 2 } else { 1 });
-            } else if line.len() == limit && self.number > 1 {
-                // An overlong header is fatal, so it is not skipped: the line may never end.
-                self.reader.skip_until(b'\n')?;
-            }
-        }
-        Ok(true)
-    }
-
-    fn current(&self) -> &[u8] {
-        self.parser.get_ref().get_ref()
-    }
-
-    /// Splits the current line into fields.
-    fn parse(&mut self) -> Result<&StringRecord> {
-        let line = self.current();
-        ensure!(
-            line.len() <= MAX_LINE_LEN,
-            "the line is longer than {MAX_LINE_LEN} bytes"
-        );
-        let quotes = line.iter().filter(|&&byte| byte == b'"').count();
-        ensure!(quotes % 2 == 0, "the line has an unmatched quote");
-
-        // Seeking resets the state of the parser, which is much cheaper than building a new one.
-        self.parser.seek_raw(SeekFrom::Start(0), Position::new())?;
-        self.parser
-            .read_record(&mut self.fields)
-            .map_err(|error| match error.kind() {
-                csv::ErrorKind::Utf8 { err, .. } => {
-                    anyhow!("field {} is not UTF-8", err.field() + 1)
-                }
-                _ => error.into(),
-            })?;
-        Ok(&self.fields)
-    }
+    (f64::from(whole) == number).then_some(whole)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use super::*;
+    use crate::lines::MAX_LINE_LEN;
 
     const HEADER: &str = "dep_time,dep_delay,carrier,tailnum,origin,dest\n";
     const ROW: &str = "517,2,UA,N14228,EWR,IAH\n";
@@ -417,6 +349,127 @@ mod tests {
             ["skipped line 3: expected a month in column `month`, found `13`"]
         );
         assert_eq!(stats.dates, Some(([2013, 2, 9], [2013, 10, 1])));
+    }
+
+    const CLEAN: &str = "year,month,day,dep_time,dep_delay,carrier,tailnum,origin,dest\n\
+                         2013,1,2,517,-2,UA,N14228,EWR,IAH\n\
+                         2013,1,3,NA,NA,AA,NA,JFK,MIA\n";
+
+    /// Returns what the reader makes of `input`, apart from the line numbers.
+    fn figures(input: &str) -> String {
+        let (mut departures, errors, stats) = read(input.as_bytes());
+        for departure in &mut departures {
+            departure.line = 0;
+        }
+
+        format!("{departures:?} {errors:?} {stats:?}")
+    }
+
+    #[track_caller]
+    fn assert_same_figures(input: &str) {
+        assert_eq!(figures(input), figures(CLEAN), "{input:?}");
+    }
+
+    fn header_error(input: &str) -> String {
+        let error = FlightReader::new(input.as_bytes(), "tailnum").unwrap_err();
+        format!("{error:#}")
+    }
+
+    #[test]
+    fn other_separators_give_the_same_figures() {
+        for separator in [";", "\t", "|"] {
+            assert_same_figures(&CLEAN.replace(',', separator));
+        }
+    }
+
+    #[test]
+    fn lines_that_end_with_cr_give_the_same_figures() {
+        assert_same_figures(&CLEAN.replace('\n', "\r"));
+    }
+
+    #[test]
+    fn rows_with_lf_below_a_header_with_cr_are_reported() {
+        let (departures, errors, _) = read(CLEAN.replacen('\n', "\r", 1).as_bytes());
+
+        assert_eq!(departures, []);
+        assert_eq!(errors, ["skipped line 2: expected 9 fields, found 17"]);
+    }
+
+    #[test]
+    fn letter_case_of_the_header_is_ignored() {
+        let (header, rows) = CLEAN.split_once('\n').unwrap();
+
+        assert_same_figures(&format!("{}\n{rows}", header.to_uppercase()));
+    }
+
+    #[test]
+    fn spaces_around_fields_are_ignored() {
+        assert_same_figures(&CLEAN.replace(',', " , "));
+        assert_same_figures(&CLEAN.replace(",UA", ", \"UA\""));
+    }
+
+    #[test]
+    fn whole_numbers_may_have_a_point_or_an_exponent() {
+        assert_same_figures(&CLEAN.replace("2013,1,2,517,-2", "2013.0,1e0,2.00,5.17E+02,-2.0"));
+        assert_same_figures(&CLEAN.replace(',', ";").replace("517", "517,0"));
+    }
+
+    #[test]
+    fn fractional_huge_and_ambiguous_numbers_are_reported() {
+        for (delay, message) in [
+            ("2.5", "expected a number of minutes"),
+            ("1e10", "expected a number of minutes"),
+            ("NaN", "expected a number of minutes"),
+            ("inf", "expected a number of minutes"),
+            ("1.000", "`1.000` in column `dep_delay` is ambiguous"),
+            ("\"-1,000\"", "`-1,000` in column `dep_delay` is ambiguous"),
+        ] {
+            let (departures, errors, _) = read(CLEAN.replace("-2", delay).as_bytes());
+
+            assert_eq!((departures.len(), errors.len()), (1, 1), "{delay}");
+            assert!(errors[0].contains(message), "{errors:?}");
+        }
+    }
+
+    #[test]
+    fn empty_rows_are_ignored() {
+        assert_same_figures(&CLEAN.replace('\n', "\n,,,,,,,,\n  \n\"\", ,\n"));
+    }
+
+    #[test]
+    fn lines_above_the_header_are_ignored_but_keep_their_numbers() {
+        for title in ["Departures,,,\n,,,", "sep=,\n", "5\" of snow\norigin,EWR"] {
+            let input = format!("{title}\n{CLEAN}");
+
+            assert_same_figures(&input);
+            assert_eq!(read(input.as_bytes()).0[0].line, 4);
+        }
+    }
+
+    #[test]
+    fn flight_above_the_header_is_an_error() {
+        assert_eq!(
+            header_error(&format!("{ROW}{HEADER}{ROW}")),
+            "line 1 is a flight, but the header is below it, on line 2"
+        );
+    }
+
+    #[test]
+    fn missing_column_is_reported_with_the_most_likely_header() {
+        assert_eq!(
+            header_error("Departures\ndep_time;delay;carrier\n517;2;UA\n"),
+            "the header has no column `dep_delay`; line 2 is `dep_time;delay;carrier`"
+        );
+    }
+
+    #[test]
+    fn repeated_column_is_reported_with_the_header() {
+        let header = format!("DEST,{}", HEADER.trim());
+
+        assert_eq!(
+            header_error(&header),
+            format!("the header has more than one column `dest`; line 1 is `{header}`")
+        );
     }
 
     #[test]

@@ -106,11 +106,17 @@ pub(crate) fn one_line(stats: InputStats, summary: &Summary) -> String {
         count(summary.groups.iter().map(|group| group.retried).sum()),
         count(summary.groups.iter().map(|group| group.dead_lettered).sum()),
         if summary.checks_passed() {
-            "all checks passed"
+            skipped_rows(stats).unwrap_or_else(|| "all checks passed".to_owned())
         } else {
-            "A CHECK FAILED"
+            "A CHECK FAILED".to_owned()
         },
     )
+}
+
+/// Returns a warning if rows were skipped. The checks cover only the rows that were published.
+fn skipped_rows(stats: InputStats) -> Option<String> {
+    let rows = count_of(stats.malformed, "malformed row");
+    (stats.malformed > 0).then(|| format!("INCOMPLETE: skipped {rows}"))
 }
 
 /// Returns the lines of the full report. Only the latencies come from `replayed`.
@@ -120,7 +126,7 @@ pub(crate) fn full(
     summary: &Summary,
     replayed: &Summary,
 ) -> Vec<String> {
-    let sections = [
+    let mut sections = vec![
         overview(args, stats, summary),
         groups(summary),
         latencies(replayed),
@@ -129,6 +135,8 @@ pub(crate) fn full(
         backpressure(summary),
         checks(summary),
     ];
+    sections.extend(skipped_rows(stats).map(|warning| vec![warning]));
+
     sections.join(&String::new())
 }
 

@@ -263,6 +263,24 @@ fn malformed_rows_are_reported_with_line_numbers() {
 }
 
 #[test]
+fn report_ends_with_the_skipped_rows() {
+    let file = temp_file(format!("{HEADER}{ROW}Total,2,,,,\n"));
+
+    let (status, line, _) = run_with(&["--quiet", path(&file)]);
+    assert_eq!(status, Status::MalformedRows);
+    assert!(
+        line.ends_with("; INCOMPLETE: skipped 1 malformed row\n"),
+        "{line}"
+    );
+
+    let (_, report, _) = run_with(&[path(&file)]);
+    assert!(
+        report.ends_with("\nINCOMPLETE: skipped 1 malformed row\n"),
+        "{report}"
+    );
+}
+
+#[test]
 fn archive_with_one_csv_file_is_read() {
     let file = temp_file(archive(&["README", "__MACOSX/._a.csv", "a.CSV"]));
     let (status, stdout, _) = run_with(&[path(&file)]);
@@ -290,10 +308,6 @@ fn unusable_input_fails_with_one_message() {
     for (content, expected) in [
         (Vec::new(), "the file is empty"),
         (HEADER.into(), "the file has no rows"),
-        (
-            format!("{},x\r{ROW}", HEADER.trim()).into(),
-            "lines must end with LF or CRLF, not CR",
-        ),
         (
             b"a,b\n1,2\n".to_vec(),
             "the header has no column `dep_time`",
