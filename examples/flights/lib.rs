@@ -4,8 +4,8 @@
 //! stray quote invalidates one row instead of consuming the rest of the file.
 //!
 //! The header decides the separator, which is a comma, a semicolon, a tab or a vertical bar. The
-//! reader ignores a title above the header, the letter case of column names, spaces around fields,
-//! and empty rows. A whole number may be written as `517.0` or `5.17e2`.
+//! reader ignores a title above the header, the letter case of column names and codes, spaces around
+//! fields, and empty rows. A whole number may be written as `517.0` or `5.17e2`.
 
 mod header;
 pub mod input;
@@ -21,7 +21,7 @@ use csv::StringRecord;
 use crate::header::{Columns, Header};
 use crate::lines::{LINE_LIMIT, Lines, trim};
 
-/// The code of a carrier or an airport.
+/// The code of a carrier or an airport, in ASCII capitals and digits.
 pub type Code = ArrayString<12>;
 
 /// A year, a month and a day.
@@ -178,7 +178,7 @@ impl Row<'_> {
     }
 
     fn code(&self, index: usize, expected: &str) -> Result<Code> {
-        let code = self.get(index).and_then(|text| text.parse().ok());
+        let code = self.get(index).and_then(parse_code);
         code.with_context(|| self.mismatch(index, expected))
     }
 
@@ -228,6 +228,19 @@ impl Row<'_> {
 
         self.number(columns.dep_delay, "a number of minutes", |_| true)
             .map(Some)
+    }
+}
+
+/// Parses a code, so that another spelling cannot count as another carrier or airport.
+fn parse_code(text: &str) -> Option<Code> {
+    let is_normal = |byte: u8| byte.is_ascii_uppercase() || byte.is_ascii_digit();
+
+    if text.bytes().all(is_normal) {
+        Code::from(text).ok()
+    } else if text.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        Code::from(&text.to_ascii_uppercase()).ok()
+    } else {
+        None
     }
 }
 
@@ -400,6 +413,21 @@ mod tests {
         let (header, rows) = CLEAN.split_once('\n').unwrap();
 
         assert_same_figures(&format!("{}\n{rows}", header.to_uppercase()));
+    }
+
+    #[test]
+    fn letter_case_of_a_code_is_ignored() {
+        assert_same_figures(&CLEAN.replace("UA", "ua").replace("EWR", "Ewr"));
+    }
+
+    #[test]
+    fn code_with_other_characters_than_letters_and_digits_is_reported() {
+        for code in ["EWR.", "ＥＷＲ", "E WR"] {
+            let (_, errors, _) = read(CLEAN.replace("EWR", code).as_bytes());
+
+            let message = format!("expected an airport code in column `origin`, found `{code}`");
+            assert_eq!(errors, [format!("skipped line 2: {message}")]);
+        }
     }
 
     #[test]

@@ -102,8 +102,10 @@ impl<R: Read> Lines<R> {
             line.len() <= MAX_LINE_LEN,
             "the line is longer than {MAX_LINE_LEN} bytes"
         );
-        let quotes = line.iter().filter(|&&byte| byte == b'"').count();
-        ensure!(quotes % 2 == 0, "the line has an unmatched quote");
+
+        // This is faster than counting the quotes.
+        let is_in_quotes = line.iter().fold(false, |open, &byte| open ^ (byte == b'"'));
+        ensure!(!is_in_quotes, "the line has an unmatched quote");
 
         // Seeking resets the state of the parser, which is much cheaper than building a new one.
         self.parser.seek_raw(SeekFrom::Start(0), Position::new())?;

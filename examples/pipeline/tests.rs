@@ -394,12 +394,12 @@ fn closed_pipe_fails_with_one_message() {
 
 #[test]
 fn terminal_escape_sequences_are_escaped() {
+    let key = "\x1b[2J \u{9b}31m \u{202e}A\rB";
     let file = temp_file(format!(
-        "{HEADER}517,90,\x1b[2J,N1,\u{9b}31m,\u{202e}A\rB\n517,\x1b]0;title\x07,UA,N1,EWR,IAH\n"
+        "Title\n{key},{HEADER}k,{ROW}k,517,\x1b]0;title\x07,UA,N1,EWR,IAH\n"
     ));
-    let (_, report, diagnostic) = run_with(&[path(&file)]);
-    assert_contains(&report, r"\u{1b}[2J");
-    assert_contains(&report, r"\u{9b}31m → \u{202e}A\rB");
+    let (_, report, diagnostic) = run_with(&["--key", key, path(&file)]);
+    assert_contains(&report, r"\u{1b}[2J \u{9b}31m \u{202e}A\rB");
     assert_contains(&diagnostic, r"found `\u{1b}]0;title\u{7}`");
 
     let (status, _, open_error) = run_with(&["missing\x1b[2J\n.csv"]);
