@@ -14,7 +14,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 use std::{future, iter, mem, thread};
 
-use ringlog::config::BrokerConfig;
+use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{
@@ -160,7 +160,10 @@ fn poll<F: Future>(future: std::pin::Pin<&mut F>) -> Poll<F::Output> {
 #[test]
 fn dead_letter_is_reported_once_it_is_stored() -> TestResult {
     let (capture, simulator) = (Capture::new("ringlog::dead_letter"), Simulator::new(1));
-    let topic = topic(simulator.broker(), TopicConfig::new());
+    let topic = topic(
+        simulator.broker(),
+        TopicConfig::new().retention(RetentionPolicy::Recent),
+    );
     let config = GroupConfig::earliest().retry(RetryPolicy::immediate(2));
     let group = topic.group("g", config)?;
     group.subscribe("m", |r| {
@@ -418,7 +421,10 @@ fn blocked_subscriber_does_not_delay_the_timer() -> TestResult {
 #[test]
 fn partition_moves_are_reported() -> TestResult {
     let (capture, simulator) = (Capture::new("ringlog::rebalance"), Simulator::new(1));
-    let topic = topic(simulator.broker(), TopicConfig::new());
+    let topic = topic(
+        simulator.broker(),
+        TopicConfig::new().retention(RetentionPolicy::Recent),
+    );
     let group = topic.group("g", GroupConfig::earliest().lease(LEASE))?;
     let (mut first, mut second) = (group.consumer("a")?, group.consumer("b")?);
     capture.expect(&["DEBUG partition reassigned: @ to=a"]);

@@ -18,6 +18,7 @@
 mod asynchronous;
 mod backlog;
 mod callgrind;
+mod dropping;
 mod executor;
 mod growth;
 mod handlers;

@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use ringlog::config::{MemberConfig, RetentionPolicy};
+use ringlog::config::MemberConfig;
 use ringlog::executor::Step;
 use ringlog::{Broker, DeliveryOrder, GroupConfig, Topic, TopicConfig};
 
@@ -58,17 +58,7 @@ pub(crate) fn handler_with_lease(broker: &Broker) -> Result<u64> {
 /// This counts the polls that deliver them. A worker then repeats empty polls for as long as it
 /// spins, however few records there were, so those are not part of a record's cost.
 pub(crate) fn handler(broker: &Broker, order: DeliveryOrder, available: u64) -> Result<u64> {
-    handler_with_retention(broker, order, available, RetentionPolicy::default())
-}
-
-/// Measures a [`handler`] of a topic that has this `retention`.
-pub(crate) fn handler_with_retention(
-    broker: &Broker,
-    order: DeliveryOrder,
-    available: u64,
-    retention: RetentionPolicy,
-) -> Result<u64> {
-    let mut config = TopicConfig::new().retention(retention);
+    let mut config = TopicConfig::new();
     if order == DeliveryOrder::Key {
         config = config.key(|trade: &Trade| &trade.id);
     }

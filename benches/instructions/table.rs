@@ -9,12 +9,11 @@
 
 use ringlog::DeliveryOrder::{Key, Partition, Shared};
 use ringlog::Overflow::{Block, DropNewest, DropOldest};
-use ringlog::config::RetentionPolicy::Unacked;
 
 #[cfg(feature = "async")]
 use crate::asynchronous;
 use crate::scenario::Scenario;
-use crate::{backlog, growth, handlers, publish, receive};
+use crate::{backlog, dropping, growth, handlers, publish, receive};
 
 /// Returns the scenarios that this build measures.
 pub(crate) fn scenarios() -> &'static [Scenario] {
@@ -42,9 +41,6 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     }),
     Scenario::new("shared order, after finish", 148.0, |broker| {
         receive::for_each_after_finish(broker, Shared)
-    }),
-    Scenario::new("shared order, Unacked, 64 available", 2481.0, |broker| {
-        receive::handler_with_retention(broker, Shared, 64, Unacked)
     }),
     Scenario::new("shared order, handler, 1 available", 1777.0, |broker| {
         receive::handler(broker, Shared, 1)
@@ -136,6 +132,23 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("backlog, filter 1%", 114.0, |broker| {
         backlog::filter(broker, 1, 100, None)
     }),
+    Scenario::new("dropping, handler, 1 available", 9999.0, |broker| {
+        dropping::handler(broker, Partition, 1)
+    }),
+    Scenario::new("dropping, handler, 64 available", 9999.0, |broker| {
+        dropping::handler(broker, Partition, 64)
+    }),
+    Scenario::new("dropping, shared order, 1 available", 9999.0, |broker| {
+        dropping::handler(broker, Shared, 1)
+    }),
+    Scenario::new("dropping, shared order, 64 available", 9999.0, |broker| {
+        dropping::handler(broker, Shared, 64)
+    }),
+    Scenario::growth(
+        "growth, dropping beside idle groups",
+        9.0,
+        dropping::beside_idle_groups,
+    ),
     Scenario::growth("growth, sleeping workers", 1.25, growth::sleeping_workers),
     Scenario::growth("growth, leased keys", 2.11, growth::leased_keys),
     Scenario::growth("growth, idle partitions", 2.15, growth::idle_partitions),

@@ -17,6 +17,8 @@ pub(crate) const BLANK: RecordId = usize::MAX;
 thread_local! {
     /// Whether each payload and each clone is alive, by its serial number.
     static IS_ALIVE: RefCell<Vec<bool>> = RefCell::default();
+    /// The serial numbers of the clones.
+    static CLONES: RefCell<Vec<usize>> = RefCell::default();
 }
 
 #[derive(Debug)]
@@ -71,7 +73,10 @@ impl Payload {
 
 impl Clone for Payload {
     fn clone(&self) -> Self {
-        Self::new(self.id_slowly())
+        let clone = Self::new(self.id_slowly());
+        CLONES.with_borrow_mut(|clones| clones.push(clone.serial));
+
+        clone
     }
 }
 
@@ -84,9 +89,22 @@ impl Drop for Payload {
     }
 }
 
+/// Returns the number of payloads that are alive and are not clones.
+pub(crate) fn live_originals() -> usize {
+    let is_clone = |serial| CLONES.with_borrow(|clones| clones.contains(&serial));
+
+    IS_ALIVE.with_borrow(|is_alive| {
+        let serials = 0..is_alive.len();
+        serials
+            .filter(|&serial| is_alive[serial] && !is_clone(serial))
+            .count()
+    })
+}
+
 /// Checks that no payload is alive, and starts the serial numbers again.
 pub(crate) fn require_all_dropped() {
     let is_alive = IS_ALIVE.take();
+    CLONES.take();
 
     require!(!is_alive.contains(&true), "a payload was leaked", is_alive);
 }

@@ -32,6 +32,7 @@ pub(super) fn retained_offsets(topic: &Entry) -> Vec<Range<u64>> {
 }
 
 fn retained(log: &Log) -> Range<u64> {
+    log.update_start();
     let (start, end) = log.bounds();
 
     start.offset..end

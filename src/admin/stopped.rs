@@ -293,6 +293,7 @@ fn describe_topic(topic: StoredTopicInfo) -> TopicDescription {
     TopicDescription {
         summary,
         partitions,
+        replay_refusal: None,
     }
 }
 

@@ -121,6 +121,7 @@ impl<'a> Survey<'a> {
         Ok(TopicDescription {
             summary,
             partitions,
+            replay_refusal: topic.topic.replay_refusal(),
         })
     }
 

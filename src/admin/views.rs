@@ -76,6 +76,9 @@ pub struct TopicDescription {
     pub summary: TopicSummary,
     /// The offsets of each partition's retained records.
     pub partitions: Vec<Range<u64>>,
+    /// Present if the topic [drops its finished records](crate::TopicConfig::retention) and refuses
+    /// to replay. It is the library's explanation, which says how to change that.
+    pub replay_refusal: Option<String>,
 }
 
 /// How a group is doing. The states that need attention sort first.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::format::{Chunk, Key, TopicRow, corrupt};
 use super::store::{Row, Store};
+use super::writer_thread::is_writer_thread;
 use crate::backend::AnyCodec;
 use crate::backend::decode::{decode_records, undecodable};
 #[cfg(feature = "admin")]
@@ -239,6 +240,10 @@ pub(super) struct DecodedChunks {
 }
 
 impl ReadStored for DecodedChunks {
+    fn is_storage_thread(&self) -> bool {
+        is_writer_thread()
+    }
+
     fn read(&self, offset: u64, max: usize) -> Result<Read, StorageError> {
         let Chunks {
             topic, partition, ..

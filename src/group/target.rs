@@ -15,6 +15,8 @@ use crate::store::OffsetStore;
 pub(super) fn check_start(start: StartAt, log: &Log) -> Result<(), Error> {
     match start {
         StartAt::Offset(offset) if offset > log.ring().end() => {
+            log.update_start();
+
             let (start, end) = log.bounds();
             let valid = start.offset..=end;
             Err(Error::OffsetOutOfRange { offset, valid })
@@ -73,4 +75,20 @@ pub(super) fn resolve_target(target: StartAt, log: &Log, start: u64, end: u64) -
     };
 
     offset.clamp(start, end)
+}
+
+/// Returns `true` if the log refuses to replay, and a prepared `target` asks for a record before
+/// `position`. That does not depend on which records the log, which ends at `end`, still has.
+pub(super) fn is_refused_replay(target: StartAt, position: u64, log: &Log, end: u64) -> bool {
+    if !log.refuses_replay() {
+        return false;
+    }
+
+    // A record keeps its timestamp until its slot is overwritten.
+    let first = match target {
+        StartAt::Time(_) => log.ring().first_in_slots(end),
+        _ => 0,
+    };
+
+    resolve_target(target, log, first, end) < position
 }

@@ -48,6 +48,31 @@ impl TopicLogs {
         epoch.unwrap_or(self.log_id)
     }
 
+    /// Makes a topic without a retention policy drop its finished records from now on. This can run
+    /// the destructors of payloads.
+    pub(crate) fn end_replay(&self) {
+        for log in self.logs.iter() {
+            log.end_replay();
+        }
+    }
+
+    /// Returns the part of a refusal that says why the topic cannot replay, and how to change that.
+    pub(super) fn explain_no_replay(&self) -> String {
+        format!(
+            "topic `{}` drops each record once every group has finished with it. To keep records \
+             for replay, create the topic with `retention(RetentionPolicy::Recent)`",
+            self.name
+        )
+    }
+
+    /// Returns that explanation if the topic refuses to replay.
+    #[cfg(feature = "admin")]
+    pub(crate) fn replay_refusal(&self) -> Option<String> {
+        let refuses_replay = self.logs.iter().any(|log| log.refuses_replay());
+
+        refuses_replay.then(|| self.explain_no_replay())
+    }
+
     /// Wakes the commit waiters of every partition. Those do not include a stage that waits for one
     /// upstream group.
     pub(crate) fn wake_commit_waiters(&self) {

@@ -180,6 +180,9 @@ impl Overflow {
 }
 
 /// Which records a topic keeps besides those that a group has yet to acknowledge.
+///
+/// [`TopicConfig::retention`](crate::TopicConfig::retention) says what a topic does without a policy.
+/// That differs from the `Default` of this type, which is [`Recent`](Self::Recent).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -188,9 +191,9 @@ pub enum RetentionPolicy {
     /// groups, new records overwrite the oldest ones, which are counted as dropped.
     ///
     /// An acknowledged payload stays in memory until its slot is overwritten, which can be up to
-    /// 768 records after it has left the log, or 3,072 with a [`Producer`](crate::Producer). For
-    /// large payloads, use [`Unacked`](Self::Unacked) and a small
-    /// [capacity](crate::TopicConfig::capacity).
+    /// 768 records after it has left the log, or 3,072 with a [`Producer`](crate::Producer).
+    /// Choose a small [capacity](crate::TopicConfig::capacity) for large payloads, and put nothing in a
+    /// payload that another thread waits for, such as a permit.
     ///
     /// Slots are allocated in blocks of up to 256, or 1,024 with a `Producer`. If publishers lap a
     /// reader that holds a batch, or whose handler is running, the blocks of those records keep all
@@ -205,17 +208,13 @@ pub enum RetentionPolicy {
     /// A durable or remote topic keeps those records in storage. A durable one becomes full only at
     /// its `max_disk_bytes`.
     Backlog,
-    /// Drops each payload as soon as all groups have acknowledged it and all earlier records, and no
-    /// batch borrows it. A slow handler can thus keep a batch of acknowledged payloads alive while
-    /// the topic fills again, and a stalled group with `DropOldest` can keep a whole partition of
-    /// them. Nothing can be replayed. While the topic has no groups, records are counted as dropped.
+    /// Drops each payload when a topic [without a policy](crate::TopicConfig::retention) would, and
+    /// also when a publish overwrites it. It keeps nothing for a first group either: while the topic has
+    /// no groups, records are counted as dropped. A start or a seek in the past is not refused, but
+    /// begins at the oldest record that some group still needs.
     ///
-    /// This makes each publish and each ack several times as expensive. In shared and key order, a
-    /// per-record handler also fetches each record separately, unless it has a prefetch. A job of a
-    /// backlog in shared order then takes about 2,400 instructions, against 170 under `Recent`.
-    ///
-    /// On a durable topic it applies to the disk instead, and memory is used as for `Recent`. A
-    /// record is removed when the acks of all groups are saved, including those of stored groups
+    /// On a durable topic it also applies to the disk. A
+    /// record is removed from there when the acks of all groups are saved, including those of stored groups
     /// that are not declared. Records leave in order and in blocks of up to 64 KiB, and none does
     /// while the topic has no stored group. A remote topic rejects it.
     Unacked,

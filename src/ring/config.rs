@@ -15,7 +15,8 @@ pub(crate) struct RingConfig {
     /// starts at zero.
     pub(crate) first_offset: u64,
     pub(crate) timestamps: bool,
-    /// Whether records below the retention start are dropped without waiting to be overwritten.
+    /// Whether records below the retention start are dropped without waiting to be overwritten. Only
+    /// payloads with destructors need that.
     pub(crate) eager_drop: bool,
     /// The barrier of a single-producer ring, or `None` for multiple producers.
     pub(crate) single_producer: Option<AsymmetricBarrier>,

@@ -36,7 +36,7 @@ impl<'a> PinnedPage<'a> {
     /// Pins a page that is in no page table, and so is never reused.
     pub(super) fn detached(page: &'a Page) -> Self {
         // No thread reads this count. It only balances the decrement when the guard is dropped.
-        page.pins.fetch_add(1, Relaxed);
+        page.users.pins.fetch_add(1, Relaxed);
         Self::from_pinned(page)
     }
 
@@ -74,6 +74,6 @@ impl Drop for PinnedPage<'_> {
     fn drop(&mut self) {
         // Release: this thread has finished with the values, and may have removed the page from its
         // entry. Pairs with `PageTable::is_reusable` and `PageTable::pin_entry`.
-        self.pins.fetch_sub(1, Release);
+        self.users.pins.fetch_sub(1, Release);
     }
 }

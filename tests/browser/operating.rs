@@ -7,7 +7,7 @@ use axum::http::Method;
 use fantoccini::key::Key;
 use ringlog::admin::Admin;
 use ringlog::codec::Postcard;
-use ringlog::config::BrokerConfig;
+use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::SimulatedDisk;
 use ringlog::{Broker, DeliveryOrder, GroupConfig, TopicConfig};
 use ringlog_console::Console;
@@ -161,7 +161,10 @@ async fn an_operator_pauses_dead_letters_a_retry_and_seeks() {
 async fn seek_past_a_halt_counts_the_settled_records_that_it_repeats() {
     let broker = Broker::new();
     let jobs = broker
-        .create_topic("jobs", TopicConfig::<u32>::new())
+        .create_topic(
+            "jobs",
+            TopicConfig::<u32>::new().retention(RetentionPolicy::Recent),
+        )
         .unwrap();
     let config = GroupConfig::stage().order(DeliveryOrder::Shared);
     let mut consumer = jobs.group("pool", config).unwrap().consumer("m").unwrap();
@@ -187,6 +190,30 @@ async fn seek_past_a_halt_counts_the_settled_records_that_it_repeats() {
     browser
         .wait_for(".effect", "repeats up to 9 settled records")
         .await;
+    browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn topic_that_drops_its_records_says_how_to_keep_them() {
+    const ADVICE: &str = "retention(RetentionPolicy::Recent)";
+
+    let broker = Broker::new();
+    let jobs = broker.create_topic("jobs", TopicConfig::new()).unwrap();
+    let group = jobs.group("pool", GroupConfig::earliest()).unwrap();
+    let mut consumer = group.consumer("m").unwrap();
+    jobs.publish_batch(&mut vec![1_u32, 2, 3]).unwrap();
+    consumer.recv(1).unwrap().ack().unwrap();
+
+    let site = Site::new(&broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.go_to(&site.route("topic?topic=jobs")).await;
+    browser.wait_for(".card-note", ADVICE).await;
+
+    let route = site.route("group?topic=jobs&group=pool");
+    browser.go_to(&route).await;
+    browser.click("button", "Seek").await;
+    browser.wait_for(".no-replay", ADVICE).await;
+    browser.wait_for(".effect", "skips about 2 records").await;
     browser.assert_no_errors().await;
 }
 

@@ -292,6 +292,7 @@ fn filter(backend: &Backend<'_>, settings: Settings) -> Result<()> {
 }
 
 fn replay(backend: &Backend<'_>, settings: Settings) -> Result<()> {
+    let settings = settings.topic(|config| config.retention(RetentionPolicy::Recent));
     let mut scenario = filled(backend, settings, [1])?;
     scenario.consume(1)?;
 

@@ -1,5 +1,6 @@
 //! Which operations allocate.
 
+use ringlog::config::RetentionPolicy;
 use std::sync::Mutex;
 
 use super::*;
@@ -81,7 +82,9 @@ fn pending_futures_use_no_more_memory_when_polled_again_or_recreated() {
     isolated(|| {
         let (simulator, token) = (Simulator::new(0), CancellationToken::new());
         let broker = simulator.broker();
-        let topic = broker.create_topic("t", config().capacity(1)).unwrap();
+        let topic = broker
+            .create_topic("t", config().capacity(1).retention(RetentionPolicy::Recent))
+            .unwrap();
         let topic = topic.with_cancellation(token.clone());
         topic.publish(1).unwrap();
         // Each consumer waits for a retry, so that it needs the timer as well as its token.

@@ -1,6 +1,7 @@
 //! An idle broker does no work.
 
 use super::*;
+use ringlog::config::RetentionPolicy;
 
 /// A clock and an offset store that count the calls that they receive.
 #[derive(Clone, Default)]
@@ -66,7 +67,9 @@ fn idle_groups_with_leases_and_a_store_read_no_clock_and_wake_no_thread() {
         let (counting, lease) = (Counting::default(), Duration::from_secs(1));
         let config = BrokerConfig::new().clock(counting.clone());
         let broker = Broker::with_config(config.wait_strategy(WaitStrategy::Park));
-        let topic = broker.create_topic("t", TopicConfig::new()).unwrap();
+        let topic = broker
+            .create_topic("t", TopicConfig::new().retention(RetentionPolicy::Recent))
+            .unwrap();
         topic.publish(1).unwrap();
         let config = GroupConfig::new(StartAt::Committed)
             .lease(lease)

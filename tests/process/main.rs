@@ -163,12 +163,12 @@ fn idle_subscription_takes_at_most_4000_bytes() -> Result<(), ringlog::Error> {
 
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    topic.publish(0_u64)?;
 
     let before = LIVE_BYTES.get();
     for _ in 0..SUBSCRIPTIONS {
         topic.subscribe_with_config(GroupConfig::earliest(), |_| Ok(()))?;
     }
+    topic.publish(0_u64)?;
     simulator.run_until_idle();
     let bytes = (LIVE_BYTES.get() - before) / SUBSCRIPTIONS;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt};
 use opentelemetry::trace::{SpanId, SpanKind, Status};
 use opentelemetry_sdk::trace::SpanData;
-use ringlog::config::{BrokerConfig, Propagator};
+use ringlog::config::{BrokerConfig, Propagator, RetentionPolicy};
 use ringlog::durable::StorageConfig;
 use ringlog::message::Message;
 use ringlog::testing::Simulator;
@@ -267,7 +267,9 @@ fn batch_is_linked_to_its_first_128_requests() -> TestResult {
     for count in [1, 3, 130] {
         let exporter = Exporter::install();
         let simulator = Simulator::new(1);
-        let topic = simulator.broker().create_topic("t", traced())?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", traced().retention(RetentionPolicy::Recent))?;
         for payload in 0..count {
             topic.publish(request(&topic, payload))?;
         }

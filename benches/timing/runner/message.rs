@@ -1,5 +1,7 @@
 //! The types in which a queue carries a payload.
 
+use std::sync::OnceLock;
+
 use ringlog_benches::Payload;
 
 /// The type in which a queue carries a payload.
@@ -39,5 +41,27 @@ impl Message for Vec<u8> {
     fn read<R>(&self, reader: impl FnOnce(&Payload) -> R) -> R {
         assert_eq!(self[size_of::<Payload>()..], PADDING);
         reader(&Payload::from_bytes(self))
+    }
+}
+
+/// Like the README's `Trade`, this has a destructor but owns no memory.
+#[derive(Clone)]
+pub(crate) struct Trade {
+    payload: Payload,
+    _cost: OnceLock<u64>,
+}
+
+impl Message for Trade {
+    #[inline(always)]
+    fn new(payload: Payload) -> Self {
+        Self {
+            payload,
+            _cost: OnceLock::new(),
+        }
+    }
+
+    #[inline(always)]
+    fn read<R>(&self, reader: impl FnOnce(&Payload) -> R) -> R {
+        reader(&self.payload)
     }
 }

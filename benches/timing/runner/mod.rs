@@ -8,6 +8,6 @@ pub(crate) mod chain;
 mod delays;
 pub(crate) mod handlers;
 pub(crate) mod harness;
-mod message;
+pub(crate) mod message;
 pub(crate) mod queues;
 pub(crate) mod slow_journal;

@@ -76,7 +76,7 @@ pub(crate) mod ringlog {
         pub(crate) driver: Receive,
         pub(crate) wait: WaitStrategy,
         pub(crate) drop_oldest: bool,
-        pub(crate) retention: RetentionPolicy,
+        pub(crate) retention: Option<RetentionPolicy>,
     }
 
     impl Options {
@@ -86,7 +86,7 @@ pub(crate) mod ringlog {
             driver: Receive::Handler,
             wait: WaitStrategy::Adaptive,
             drop_oldest: false,
-            retention: RetentionPolicy::Recent,
+            retention: None,
         };
         pub(crate) const PRODUCER: Self = Self {
             publish: Publish::Producer,
@@ -109,18 +109,9 @@ pub(crate) mod ringlog {
     pub(crate) fn run(setup: &Setup, options: Options) -> Sample {
         match options.publish {
             Publish::Topic => through_topic::<Payload>(setup, options),
-            Publish::Producer => through_producer(setup, options, |producer| producer),
+            Publish::Producer => by_producer::<Payload>(setup, options),
             Publish::InPlace => through_producer(setup, options, InPlace),
         }
-    }
-
-    /// Runs with a `Vec` for each record, and otherwise as [`Options::TOPIC`].
-    pub(crate) fn run_with_vec(setup: &Setup, retention: RetentionPolicy) -> Sample {
-        let options = Options {
-            retention,
-            ..Options::TOPIC
-        };
-        through_topic::<Vec<u8>>(setup, options)
     }
 
     /// Runs [`Options::PRODUCER`] with the [`Prices`](crate::runner::handlers::Prices) handler.
@@ -218,7 +209,7 @@ pub(crate) mod ringlog {
         })
     }
 
-    fn through_topic<M: Message>(setup: &Setup, options: Options) -> Sample {
+    pub(crate) fn through_topic<M: Message>(setup: &Setup, options: Options) -> Sample {
         setup.run(|| {
             let (broker, config) = broker::<M>(setup, options);
             let topic = broker.0.create_topic("topic", config).unwrap();
@@ -228,18 +219,22 @@ pub(crate) mod ringlog {
         })
     }
 
-    fn through_producer<P>(
+    pub(crate) fn by_producer<M: Message>(setup: &Setup, options: Options) -> Sample {
+        through_producer(setup, options, |producer: Producer<M>| producer)
+    }
+
+    fn through_producer<M: Message, P>(
         setup: &Setup,
         options: Options,
-        handle: fn(Producer<Payload>) -> P,
+        handle: fn(Producer<M>) -> P,
     ) -> Sample
     where
-        Publisher<P, Payload>: Sender,
+        Publisher<P, M>: Sender,
     {
         setup.run(|| {
-            let (broker, config) = broker::<Payload>(setup, options);
+            let (broker, config) = broker::<M>(setup, options);
             let config = match options.publish {
-                Publish::InPlace => config.factory(Payload::default),
+                Publish::InPlace => config.factory(|| M::new(Payload::default())),
                 Publish::Topic | Publish::Producer => config,
             };
 
@@ -257,8 +252,10 @@ pub(crate) mod ringlog {
         let capacity = setup.capacity / setup.partitions as usize;
         let mut topic = TopicConfig::new()
             .capacity(capacity)
-            .block_when_full(WATCHDOG)
-            .retention(options.retention);
+            .block_when_full(WATCHDOG);
+        if let Some(retention) = options.retention {
+            topic = topic.retention(retention);
+        }
         if setup.partitions > 1 {
             topic = topic
                 .partitions(setup.partitions)

@@ -51,7 +51,8 @@ export class RecordReader {
     }
   }
 
-  render(now) {
+  /** `replayRefusal` is the library's explanation if the topic drops its finished records. */
+  render(now, replayRefusal) {
     if (!can("read_data")) {
       return ui.card("Records", null, ui.emptyState("Records are hidden", whyNot("read_data")));
     }
@@ -62,7 +63,12 @@ export class RecordReader {
     const { partition, page, failure } = this.#loaded;
     const content = failure
       ? ui.emptyState("The records cannot be read", ui.prose(format.sentence(failure.message)))
-      : [this.#removedNote(), recordTable(page.records, now), this.#pager()];
+      : [
+          replayRefusal && h("p", { class: "card-note" }, ui.prose(format.sentence(replayRefusal))),
+          this.#removedNote(),
+          recordTable(page.records, now),
+          this.#pager(),
+        ];
 
     return ui.card(`Records of partition ${partition}`, this.#controls(), content);
   }

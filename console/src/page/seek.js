@@ -52,20 +52,27 @@ async function loadForm(names) {
     .map((progress) => ({ ...progress, start: topic.partitions[progress.partition].start }))
     .sort((a, b) => a.partition - b.partition);
 
-  return new SeekForm(partitions, page.total_partitions);
+  return new SeekForm(partitions, page.total_partitions, topic.replay_refusal);
 }
 
 class SeekForm {
   #partitions;
   #total;
 
+  /** The library's explanation if the topic refuses to move a group backward. */
+  #replayRefusal;
+
   /** The text of each control. An empty partition stands for all of them. */
   #values = { target: "earliest", partition: "", offset: "", time: "" };
 
-  constructor(partitions, total) {
+  constructor(partitions, total, replayRefusal) {
     this.#partitions = partitions;
     this.#total = total;
+    this.#replayRefusal = replayRefusal;
 
+    if (replayRefusal) {
+      this.#values.target = "latest";
+    }
     if (total === 1) {
       this.#values.partition = "0";
     }
@@ -97,7 +104,7 @@ class SeekForm {
     const time = { type: "datetime-local", required: true, step: 1 };
 
     return [
-      ui.field("Continue at", this.#control("select", "target", {}, TARGETS.map(option))),
+      ui.field("Continue at", this.#control("select", "target", {}, this.#targets().map(option))),
       ui.field(
         "In",
         this.#control("select", "partition", { required: isOffset }, partitions.map(option)),
@@ -106,8 +113,17 @@ class SeekForm {
       target === "time" &&
         ui.field("Time, in your time zone", this.#control("input", "time", time)),
       h("p", { class: "effect", "aria-live": "polite" }, this.#effect()),
+      this.#replayRefusal && h("p", { class: "no-replay" }, ui.prose(this.#forwardOnly())),
       h("p", { class: "muted" }, "Running handlers finish, but their results no longer count."),
     ];
+  }
+
+  #targets() {
+    return TARGETS.filter(([target]) => !this.#replayRefusal || target !== "earliest");
+  }
+
+  #forwardOnly() {
+    return format.sentence(`the group can only move forward, because ${this.#replayRefusal}`);
   }
 
   #control(tag, name, props, children) {

@@ -28,7 +28,8 @@ export class TopicView {
     const skip = numberParameter("skip") ?? 0;
     const limit = ui.PAGE_SIZE;
 
-    const { summary, partitions } = await get("topic", { topic, skip, limit }, signal);
+    const description = await get("topic", { topic, skip, limit }, signal);
+    const { summary, partitions, replay_refusal: replayRefusal } = description;
     const { overview } = await get("overview", { search: `${topic}/`, limit }, signal);
 
     // The search also finds the topics whose names end with this one.
@@ -39,11 +40,11 @@ export class TopicView {
     addSamples({ time: overview.time, topics: [counted], groups });
 
     await this.#reader.load(signal);
-    this.#loaded = { summary, partitions, skip, groups, time: overview.time };
+    this.#loaded = { summary, partitions, replayRefusal, skip, groups, time: overview.time };
   }
 
   render() {
-    const { summary, time } = this.#loaded;
+    const { summary, replayRefusal, time } = this.#loaded;
 
     return [
       h(
@@ -71,7 +72,7 @@ export class TopicView {
         ["Groups", format.number(summary.groups)],
       ]),
       this.#groups(),
-      h("div", { class: "reader" }, this.#partitions(), this.#reader.render(time)),
+      h("div", { class: "reader" }, this.#partitions(), this.#reader.render(time, replayRefusal)),
     ];
   }
 

@@ -38,6 +38,7 @@ pub(super) fn draw(random: &mut Random) -> Settings {
 
     Settings {
         kind,
+        is_recent: kind != TopicKind::Unacked && random.percent(50),
         confirms: kind == TopicKind::Durable && random.percent(60),
         is_single_producer: random.percent(30),
         capacity,

@@ -250,9 +250,10 @@ fn check_first_group(group: &Group<'_>, stats: &GroupPartitionStats) {
     let topic = group.topic;
     let is_first = topic.groups.len() == 1 && topic.table.is_none();
     let asks_for_all = group.settings.start == StartAt::Earliest && !group.is_lossy();
+    let has_defaults = topic.kind == TopicKind::Plain && !topic.is_recent;
 
     require!(
-        !(is_first && asks_for_all && topic.kind == TopicKind::Plain) || stats.start == 0,
+        !(is_first && asks_for_all && has_defaults) || stats.start == 0,
         "the first group has missed the first records",
         stats
     );

@@ -19,6 +19,8 @@ pub(crate) type Key = u8;
 #[derive(Clone)]
 pub(crate) struct Settings {
     pub(crate) kind: TopicKind,
+    /// Whether the topic has `Recent` retention. Otherwise it has none, unless it is `Unacked`.
+    pub(crate) is_recent: bool,
     /// Whether a publish waits until its record is stored. Only a durable topic has this.
     pub(crate) confirms: bool,
     pub(crate) is_single_producer: bool,
@@ -107,6 +109,7 @@ impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Topic")
             .field("kind", &self.kind)
+            .field("is_recent", &self.is_recent)
             .field("confirms", &self.confirms)
             .field("is_single_producer", &self.is_single_producer)
             .field("capacity", &self.capacity)

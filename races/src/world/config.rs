@@ -34,6 +34,9 @@ pub(super) fn topic(settings: &Settings) -> TopicConfig<Payload> {
     if settings.kind != TopicKind::Overwrite {
         config = config.block_when_full(Duration::MAX);
     }
+    if settings.is_recent {
+        config = config.retention(RetentionPolicy::Recent);
+    }
 
     match settings.kind {
         TopicKind::Plain => config,

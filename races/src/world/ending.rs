@@ -10,8 +10,10 @@ use ringlog::stats::GroupStats;
 use super::config::GROUP_NAMES;
 use super::{TOPIC, World};
 use crate::history::{self, Seen};
+use crate::payload::live_originals;
 use crate::scenario::{
-    GroupOp, Job, MEMBERS, MemberId, MemberOp, Op, Outcome, Settlement, TableOp, Wait,
+    GroupOp, Job, MEMBERS, MemberId, MemberOp, Op, Outcome, Settings, Settlement, TableOp,
+    TopicKind, Wait,
 };
 
 /// The rounds without progress after which the clock moves, and after which the world gives up.
@@ -57,6 +59,8 @@ impl World {
         let is_closed = history::read(|it| it.has_call(|call| call.op.is_close()));
         let is_finished = history::read(|it| it.has_call(|call| call.op == Op::Finish));
         if is_drained && !is_closed {
+            self.require_finished_payloads_dropped();
+
             if is_finished {
                 self.require_members_end();
             } else {
@@ -69,6 +73,24 @@ impl World {
             self.run(Op::Table(TableOp::Get));
         }
         self.read_ending()
+    }
+
+    /// Checks that a drained topic has dropped the payloads of the records that it has removed. No
+    /// later event would drop one that a race has left behind.
+    fn require_finished_payloads_dropped(&self) {
+        let Settings {
+            kind, is_recent, ..
+        } = self.settings;
+        if is_recent || matches!(kind, TopicKind::Durable | TopicKind::Prepared) {
+            return;
+        }
+
+        // Until its first member joins, a topic keeps its records.
+        let stats = self.topic.stats();
+        if stats.partitions.iter().all(|log| log.start == log.end) {
+            let alive = live_originals();
+            require!(alive == 0, "a finished payload is alive", alive);
+        }
     }
 
     /// Checks that the members end, now that their groups have drained a topic that has ended.

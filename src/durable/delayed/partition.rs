@@ -279,7 +279,6 @@ impl DelayedPartition {
         match appended? {
             Ok(offset) => {
                 log.wake_consumers();
-                log.reclaim();
                 Ok(offset)
             }
             // Nothing reports that memory has become available.

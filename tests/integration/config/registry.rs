@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ringlog::PublishErrorKind::Closed;
 use ringlog::config::presets::{handbook, lease};
-use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::error::SettleError;
 use ringlog::message::IdGenerator;
 use ringlog::stats::BrokerState;
@@ -236,7 +236,12 @@ fn global_broker_is_shared_until_it_is_reset() -> TestResult {
 #[test]
 fn handles_of_a_deleted_group_do_not_affect_its_successor() -> TestResult {
     let broker = Broker::new();
-    let topic = broker.create_topic("t", TopicConfig::new().capacity(2))?;
+    let topic = broker.create_topic(
+        "t",
+        TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(2),
+    )?;
     let old = topic.group(
         "g",
         GroupConfig::earliest().retry(RetryPolicy::immediate(1)),

@@ -9,6 +9,7 @@ mod corruption;
 mod crashes;
 mod dead_letters;
 mod delayed;
+mod dropping;
 mod failed_syncs;
 mod failures;
 mod fixture;

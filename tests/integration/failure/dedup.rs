@@ -8,6 +8,7 @@ use std::sync::{Barrier, mpsc};
 use std::thread;
 
 use futures::FutureExt;
+use ringlog::config::RetentionPolicy;
 use ringlog::dedup::Deduplicator;
 use ringlog::testing::Simulator;
 use ringlog::{Error, Failure, Group, GroupConfig, RetryPolicy, StartAt, TopicConfig};
@@ -23,7 +24,11 @@ fn runs<K: Hash + Eq>(deduplicator: &Deduplicator<K>, key: K) -> bool {
 #[test]
 fn retry_and_replay_to_another_member_repeat_no_effect() {
     each_driver(|fixture| {
-        let topic = fixture.topic(TopicConfig::new().partitions(2));
+        let topic = fixture.topic(
+            TopicConfig::new()
+                .retention(RetentionPolicy::Recent)
+                .partitions(2),
+        );
         let retry = RetryPolicy::fixed(3, millis(1));
         let group = topic.group("ledger", GroupConfig::earliest().retry(retry))?;
         let (deduplicator, (ledger, entries)) = (Deduplicator::new(100), mpsc::channel());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use futures::FutureExt;
+use ringlog::config::RetentionPolicy;
 use ringlog::stats::{Halt, PartitionStatus};
 use ringlog::testing::Simulator;
 use ringlog::{
@@ -31,7 +32,9 @@ struct Case {
 impl Case {
     fn new(capacity: u64) -> Result<Self, Error> {
         let simulator = Simulator::new(1);
-        let config = TopicConfig::new().capacity(capacity as usize);
+        let config = TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(capacity as usize);
         let topic = simulator.broker().create_topic("t", config)?;
         let engine = topic.group("engine", halting())?;
         topic.publish_batch(&mut (0..capacity).collect())?;

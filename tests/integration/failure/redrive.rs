@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use ringlog::config::MemberConfig;
+use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::stats::PartitionStatus;
 use ringlog::stats::RedriveRefusal::{Filtered, NoPayload, NotFound, NotSettled};
 use ringlog::testing::Simulator;
@@ -43,7 +43,10 @@ struct Pull {
 
 impl Pull {
     fn new(config: GroupConfig<u64>) -> Result<Self, Error> {
-        Self::with(TopicConfig::new(), config)
+        Self::with(
+            TopicConfig::new().retention(RetentionPolicy::Recent),
+            config,
+        )
     }
 
     fn with(topic: TopicConfig<u64>, config: GroupConfig<u64>) -> Result<Self, Error> {
@@ -151,7 +154,7 @@ fn last_stage_redrives_its_own_dead_letters() -> TestResult {
 #[test]
 fn redrive_of_one_customer_leaves_the_other_dead_letters_unchanged() {
     each_driver_order_and_capacity(|f| {
-        let topic = f.topic(TopicConfig::new());
+        let topic = f.topic(TopicConfig::new().retention(RetentionPolicy::Recent));
         let group = f.group(&topic, "g", retrying())?;
         let is_down = Arc::new(AtomicBool::new(true));
         let member = f.join_with(&group, "m", {
@@ -487,7 +490,10 @@ fn redrive_after_a_close_fails_for_any_ids() -> TestResult {
 #[test]
 fn redrive_accepts_a_record_that_the_log_has_lost_since_a_seek() -> TestResult {
     let mut p = Pull::with(
-        TopicConfig::new().capacity(1).overwrite_oldest(),
+        TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(1)
+            .overwrite_oldest(),
         retrying(),
     )?;
     p.reject(1);
@@ -519,7 +525,9 @@ fn redriven_record_goes_first_although_an_earlier_redrive_had_the_last_turn() ->
 #[test]
 fn ack_of_a_replayed_batch_does_not_settle_its_redriven_record() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().retention(RetentionPolicy::Recent))?;
     let group = topic.group("g", retrying().order(DeliveryOrder::Shared))?;
     topic.publish_batch(&mut vec![0, 1])?;
     group
@@ -651,7 +659,12 @@ impl RandomRun {
             .max_in_flight(rng.usize(1..6));
 
         Ok(Self {
-            p: Pull::with(TopicConfig::new().capacity(capacity), config)?,
+            p: Pull::with(
+                TopicConfig::new()
+                    .capacity(capacity)
+                    .retention(RetentionPolicy::Recent),
+                config,
+            )?,
             rng,
             order,
             values: Vec::new(),

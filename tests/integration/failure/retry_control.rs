@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::{fmt, io};
 
+use ringlog::config::RetentionPolicy;
 use ringlog::stats::{Limit, PartitionStatus, RetryBlocking};
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
@@ -312,7 +313,10 @@ fn last_error_includes_its_causes() -> TestResult {
 #[test]
 fn seek_during_dead_letter_now_leaves_the_record_in_the_order_of_its_key() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::new().capacity(1).key_with(|value| value % 10);
+    let config = TopicConfig::new()
+        .retention(RetentionPolicy::Recent)
+        .capacity(1)
+        .key_with(|value| value % 10);
     let topic = simulator.broker().create_topic("t", config)?;
 
     let this = Arc::new(Mutex::new(None::<Group<u64>>));

@@ -331,7 +331,12 @@ fn seek_keeps_the_only_copy_of_a_record_at_or_above_its_target() -> TestResult {
 
     for (target, kept, skipped) in cases {
         let simulator = Simulator::new(0);
-        let topic = topic_with(&simulator, TopicConfig::new().capacity(2));
+        let topic = topic_with(
+            &simulator,
+            TopicConfig::new()
+                .retention(RetentionPolicy::Recent)
+                .capacity(2),
+        );
         let group = topic.group("g", hourly())?;
         let mut consumer = group.consumer("m")?;
         deliver(&topic, &mut consumer, 0..10, |value| {
@@ -435,7 +440,12 @@ fn handler_of_a_waiting_record_may_wait_for_its_own_topic() -> TestResult {
 #[test]
 fn record_whose_filter_has_failed_is_filtered_again_after_a_seek() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = topic_with(&simulator, TopicConfig::new().capacity(1));
+    let topic = topic_with(
+        &simulator,
+        TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(1),
+    );
 
     let has_failed = AtomicBool::new(false);
     let config = hourly().filter(move |&value| {

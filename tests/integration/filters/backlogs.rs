@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Waker};
 
 use futures::StreamExt;
-use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::select::Select;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::ManualClock;
@@ -34,7 +34,9 @@ impl Backlog {
         let simulator = Simulator::open(1, SimulatedDisk::new(1).storage(), BrokerConfig::new())?;
         let config = match is_durable {
             true => TopicConfig::new().durable().capacity(512),
-            false => TopicConfig::new().capacity(5 * BACKLOG as usize),
+            false => TopicConfig::new()
+                .retention(RetentionPolicy::Recent)
+                .capacity(5 * BACKLOG as usize),
         };
         let topic = simulator.broker().create_topic("t", config)?;
 

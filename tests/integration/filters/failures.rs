@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
+use ringlog::config::RetentionPolicy;
 use ringlog::testing::Simulator;
 use ringlog::{
     DeliveryOrder, Group, GroupConfig, Overflow, RecvError, RetryPolicy, StartAt, TopicConfig,
@@ -175,7 +176,9 @@ fn deeply_nested_filters_deliver_no_rejected_record() -> TestResult {
 #[test]
 fn record_whose_key_function_panics_in_key_order_is_dead_lettered() {
     each_driver_with(&[DeliveryOrder::Key], &CAPACITIES, |f| {
-        let config = TopicConfig::new().capacity(f.capacity as usize);
+        let config = TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(f.capacity as usize);
         let topic = f
             .simulator
             .broker()

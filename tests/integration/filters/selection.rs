@@ -25,6 +25,7 @@ fn multiples_of(divisor: u64) -> GroupConfig<u64> {
 /// Creates a topic in which the key of a value is its last decimal digit.
 fn by_digit(simulator: &Simulator, capacity: usize) -> Result<Topic<u64>, Error> {
     let config = TopicConfig::<u64>::new()
+        .retention(RetentionPolicy::Recent)
         .capacity(capacity)
         .key_with(|value| value % 10);
     simulator.broker().create_topic("t", config)
@@ -330,7 +331,10 @@ fn record_that_is_lost_before_it_is_filtered_is_not_delivered() -> TestResult {
     let broker = clock.broker();
     let topic = broker.create_topic(
         "t",
-        TopicConfig::<u64>::new().capacity(1024).overwrite_oldest(),
+        TopicConfig::<u64>::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(1024)
+            .overwrite_oldest(),
     )?;
     let on_filter = OneShotClock::default();
     let interrupt = on_filter.clone();

@@ -2,6 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use ringlog::config::RetentionPolicy;
 use ringlog::testing::Simulator;
 use ringlog::{
     CancellationToken, Error, Failure, GroupConfig, Overflow, PublishErrorKind, Topic, TopicConfig,
@@ -13,7 +14,9 @@ use crate::support::{CloseResultExt, TestResult, at, consume, each_driver_and_or
 /// Creates the topic `t`, whose capacity is taken by the records 0, 1 and 2.
 fn full_topic() -> Result<(Simulator, Topic<u64>), Error> {
     let simulator = Simulator::new(1);
-    let config = TopicConfig::new().capacity(3);
+    let config = TopicConfig::new()
+        .retention(RetentionPolicy::Recent)
+        .capacity(3);
     let topic = simulator.broker().create_topic("t", config)?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
 

@@ -10,7 +10,7 @@ use std::{io, panic, thread};
 
 use ringlog::PublishErrorKind::{Full, WouldDeadlock};
 use ringlog::config::presets::mailbox;
-use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::executor::Pool;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::ManualClock;
@@ -48,6 +48,7 @@ fn topic(broker: &Broker, name: &str, capacity: usize) -> Topic<u64> {
         .create_topic(
             name,
             TopicConfig::new()
+                .retention(RetentionPolicy::Recent)
                 .capacity(capacity)
                 .block_when_full(WATCHDOG),
         )
@@ -925,6 +926,7 @@ fn joins_leaves_pauses_and_seeks_lose_no_record() {
         const RECORDS: u64 = 2_000;
         let broker = pooled_broker(3);
         let config = TopicConfig::<u64>::new()
+            .retention(RetentionPolicy::Recent)
             .partitions(4)
             .capacity(8)
             .block_when_full(WATCHDOG);

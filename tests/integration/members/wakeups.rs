@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use ringlog::PublishErrorKind::{Cancelled, Closed};
-use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::time::ManualClock;
 use ringlog::{
     Broker, CancellationToken, Consumer, Error, Failure, Group, GroupConfig, PublishError,
@@ -161,7 +161,7 @@ fn every_control_operation_wakes_a_consumer() -> TestResult {
         (ack, |t| _ = t.broker.close(), Err(RecvError::Closed)),
     ];
     for (case, (prepare, event, expected)) in cases.into_iter().enumerate() {
-        let mut full = FullTopic::new(TopicConfig::new())?;
+        let mut full = FullTopic::new(TopicConfig::new().retention(RetentionPolicy::Recent))?;
         prepare(&mut full);
         let mut second = full
             .group

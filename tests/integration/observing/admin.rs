@@ -202,7 +202,7 @@ fn lease_and_custom_threshold_delay_a_stall() -> TestResult {
 
 #[test]
 fn pause_and_replay_restart_the_time_without_progress() -> TestResult {
-    let (simulator, admin, topic) = setup(config(8));
+    let (simulator, admin, topic) = setup(config(8).retention(RetentionPolicy::Recent));
     let group = topic.group("g", GroupConfig::earliest())?;
     let mut consumer = group.consumer("worker")?;
     publish(&topic, [10]);

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use metrics::atomics::AtomicU64;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use ringlog::PublishErrorKind::Closed;
+use ringlog::config::RetentionPolicy;
 use ringlog::metrics::Reporter;
 use ringlog::testing::Simulator;
 use ringlog::{
@@ -239,8 +240,13 @@ fn dropped_records_name_their_rule() -> TestResult {
 fn age_is_exact_with_timestamps_and_counts_from_first_report_without() {
     each_order(|order| {
         for (config, unseen) in [
-            (TopicConfig::new().timestamps(), 2.0),
-            (TopicConfig::new(), 0.0),
+            (
+                TopicConfig::new()
+                    .retention(RetentionPolicy::Recent)
+                    .timestamps(),
+                2.0,
+            ),
+            (TopicConfig::new().retention(RetentionPolicy::Recent), 0.0),
         ] {
             let (simulator, reporter, registry) = setup();
             let topic = simulator

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use ringlog::config::RetentionPolicy;
 use ringlog::stats::{BrokerStats, DeliveryState, Diagnosis};
 use ringlog::testing::Simulator;
 use ringlog::{Error, Failure, GroupConfig, Position, TopicConfig};
@@ -12,9 +13,12 @@ use crate::support::{CloseResultExt, TestResult, at, keyed_topic, secs};
 #[test]
 fn stats_round_trip() -> TestResult {
     let simulator = Simulator::new(1);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::new().capacity(8))?;
+    let topic = simulator.broker().create_topic(
+        "t",
+        TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(8),
+    )?;
     let mut consumer = topic
         .group("g", GroupConfig::earliest().lease(secs(9)))?
         .consumer("m")?;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
+use ringlog::config::RetentionPolicy;
 use ringlog::{Broker, Error, GroupConfig, StartAt, Topic, TopicConfig};
 
 use crate::support::TestResult;
@@ -33,6 +34,7 @@ impl Drop for Payload {
 /// page then runs the destructors of another page.
 fn topic_with_surplus_spares(broker: &Broker) -> Result<Topic<Payload>, Error> {
     let config = TopicConfig::new()
+        .retention(RetentionPolicy::Recent)
         .capacity(PAGE as usize)
         .overwrite_oldest();
     let topic = broker.create_topic("topic", config)?;
@@ -148,7 +150,9 @@ fn topic_retains_its_capacity_after_the_next_page_is_installed() -> TestResult {
         // that installs nothing in advance.
         for end in (2..=5).flat_map(|pages| pages * page - 1..=pages * page + 1) {
             let broker = Broker::new();
-            let config = TopicConfig::new().capacity(capacity as usize);
+            let config = TopicConfig::new()
+                .retention(RetentionPolicy::Recent)
+                .capacity(capacity as usize);
             let topic = broker.create_topic("topic", config.overwrite_oldest())?;
             let earlier = topic.group("earlier", GroupConfig::earliest())?;
             for id in 0..end {

@@ -79,7 +79,12 @@ fn swap_returns_each_value_once_and_no_consumer_sees_a_blank() -> TestResult {
 #[test]
 fn swap_without_a_factory_returns_nothing_until_slots_are_reused() -> TestResult {
     let broker = Broker::new();
-    let topic = broker.create_topic("t", TopicConfig::<String>::new().capacity(1))?;
+    let topic = broker.create_topic(
+        "t",
+        TopicConfig::<String>::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(1),
+    )?;
 
     let mut returned = Vec::new();
     for text in ["a", "b", "c", "d", "e"] {

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use ringlog::config::RetentionPolicy;
 use ringlog::message::Message;
 use ringlog::stats::DeliveryState;
 use ringlog::testing::{RecordingHandler, Simulator};
@@ -53,7 +54,7 @@ fn each_group_gets_each_record_once_in_key_order() {
 #[test]
 fn order_holds_while_the_ring_wraps() {
     each_driver_order_and_capacity(|f| {
-        let topic = f.topic(TopicConfig::new());
+        let topic = f.topic(TopicConfig::new().retention(RetentionPolicy::Recent));
         let group = f.group(&topic, "g", GroupConfig::earliest())?;
         let member = f.join_with(&group, "m", |record| match record.offset() == *record {
             true => Ok(()),
@@ -76,7 +77,9 @@ fn groups_share_one_stored_value() -> TestResult {
     struct NotClone(u64);
 
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().retention(RetentionPolicy::Recent))?;
     topic.publish(NotClone(7))?;
     let read = |name| -> Result<_, Error> {
         let config = GroupConfig::<NotClone>::without_clone(StartAt::Earliest);

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::thread;
 
 use futures::{FutureExt, StreamExt};
-use ringlog::config::MemberConfig;
+use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::Simulator;
 use ringlog::{
@@ -504,7 +504,12 @@ fn check_upstream_halt(
 fn upstream_halt_ends_it_only_when_all_partitions_have_one() -> TestResult {
     // A consumer with many partitions does not visit the idle ones.
     for partitions in [2, 100] {
-        let (_simulator, topic) = topic_with(TopicConfig::new().partitions(partitions), [0])?;
+        let (_simulator, topic) = topic_with(
+            TopicConfig::new()
+                .retention(RetentionPolicy::Recent)
+                .partitions(partitions),
+            [0],
+        )?;
         journal_that_fails_at(&topic, 0)?;
         let engine = topic.group("engine", halting().after(["journal"]).order_only())?;
 
@@ -532,7 +537,10 @@ fn upstream_halt_ends_it_only_when_all_partitions_have_one() -> TestResult {
 #[test]
 fn upstream_halt_lets_it_finish_earlier_retries() -> TestResult {
     for order in ORDERS {
-        let (_simulator, topic) = topic_with(Backend::Memory.config(), 0..3)?;
+        let (_simulator, topic) = topic_with(
+            Backend::Memory.config().retention(RetentionPolicy::Recent),
+            0..3,
+        )?;
         journal_that_fails_at(&topic, 2)?;
 
         let config = GroupConfig::earliest()
@@ -615,7 +623,8 @@ fn upstream_halt_ends_every_call_in_a_group() {
 
 #[test]
 fn run_and_streams_wait_for_an_upstream_repair() -> TestResult {
-    let (simulator, topic) = topic_with(TopicConfig::new(), 0..2)?;
+    let (simulator, topic) =
+        topic_with(TopicConfig::new().retention(RetentionPolicy::Recent), 0..2)?;
     let journal = journal_that_fails_at(&topic, 0)?;
     let stage = || topic.consumer(halting().after(["journal"]).order_only());
     let mut run = pin!(stage()?.run(1, async |_| Ok(())));
@@ -639,7 +648,9 @@ fn run_and_streams_wait_for_an_upstream_repair() -> TestResult {
 /// Returns a simulator, and a topic of `backend` whose `values` can all be delivered.
 fn backlog_on(backend: Backend, values: Range<u64>) -> Result<(Simulator, Topic<u64>), Error> {
     let simulator = backend.simulator();
-    let topic = simulator.broker().create_topic("t", backend.config())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", backend.config().retention(RetentionPolicy::Recent))?;
 
     topic.publish_batch(&mut values.collect())?;
     simulator.run_until_idle();

@@ -17,6 +17,7 @@ const COUNT: u64 = if cfg!(miri) { 70 } else { 4000 };
 
 fn topic_config() -> TopicConfig<Event> {
     TopicConfig::new()
+        .retention(RetentionPolicy::Recent)
         .capacity(4096)
         .key(|event: &Event| &event[0])
 }

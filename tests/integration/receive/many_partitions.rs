@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 
 use futures::FutureExt;
-use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
@@ -35,7 +35,7 @@ fn let_partitions_become_idle(fixture: &Fixture) {
 #[test]
 fn every_event_in_an_idle_partition_reaches_the_member() {
     each_driver_and_order(|fixture| {
-        let topic = fixture.topic(config());
+        let topic = fixture.topic(config().retention(RetentionPolicy::Recent));
         let group = fixture.group(&topic, "g", GroupConfig::earliest())?;
         let member = fixture.join_with(&group, "member", |record| match record.attempt() {
             1 if *record == 2 => Err("the first attempt fails".into()),

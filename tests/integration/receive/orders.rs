@@ -557,7 +557,7 @@ fn seek_frees_every_key_and_resets_attempts() {
     let cases: [(u64, &[u64]); 3] = [(0, &[0, 10, 1, 20, 30]), (1, &[10, 1, 20, 30]), (4, &[30])];
     for (offset, expected) in cases {
         each_driver_with(&[DeliveryOrder::Key], &[1000], |f| {
-            let topic = f.topic(TopicConfig::new());
+            let topic = f.topic(TopicConfig::new().retention(RetentionPolicy::Recent));
             let group = f.group(&topic, "g", retrying())?;
             let failing = f.join_with(&group, "failing", zero_fails_once);
             f.publish(&topic, [0, 10, 1, 20]);

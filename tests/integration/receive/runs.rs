@@ -9,7 +9,7 @@ use std::thread;
 
 use futures::FutureExt;
 use futures::executor::block_on;
-use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::{Broker, Failure, Group, GroupConfig, RetryPolicy, StartAt, Topic, TopicConfig};
 
@@ -41,6 +41,7 @@ impl Stepper {
         let config = BrokerConfig::new().wait_strategy(WaitStrategy::Park);
         let broker = Broker::with_config(config.close_idle_timeout(WATCHDOG));
         let config = TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
             .capacity(CAPACITY as usize)
             .block_when_full(WATCHDOG);
         let topic = broker.create_topic("t", config).unwrap();

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use ringlog::config::WaitStrategy;
+use ringlog::config::{RetentionPolicy, WaitStrategy};
 use ringlog::executor::Pool;
 use ringlog::table::{Changes, Table, TableConfig};
 use ringlog::testing::Simulator;
@@ -38,7 +38,10 @@ fn keyed(capacity: u64, partitions: u32) -> TopicConfig<Pair> {
 /// Returns a simulator and a topic with one partition.
 fn simulated() -> (Simulator, Topic<Pair>) {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", keyed(100, 1)).unwrap();
+    let topic = simulator
+        .broker()
+        .create_topic("t", keyed(100, 1).retention(RetentionPolicy::Recent))
+        .unwrap();
 
     (simulator, topic)
 }

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use futures::executor::block_on;
-use ringlog::config::BrokerConfig;
+use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::store::{MemoryOffsetStore, OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::time::ManualClock;
 use ringlog::{AnyTopic, Broker, Error, Group, GroupConfig, StartAt, Topic, TopicConfig};
@@ -215,7 +215,12 @@ fn slow_save_does_not_replace_a_later_one() {
 #[test]
 fn records_lost_since_the_stored_offset_are_counted_and_reported() -> TestResult {
     let (broker, store) = (Broker::new(), FaultyStore::default());
-    let topic = broker.create_topic("t", TopicConfig::new().capacity(2))?;
+    let topic = broker.create_topic(
+        "t",
+        TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(2),
+    )?;
     topic.publish(0)?;
     let first = store.group(&topic, "g")?;
     consume(&mut first.consumer("m")?);

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use ringlog::Overflow::{self, Block, DropNewest, DropOldest};
 use ringlog::PublishErrorKind::Full;
-use ringlog::config::MemberConfig;
 use ringlog::config::RetentionPolicy::{Backlog, Recent, Unacked};
+use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::stats::DeliveryState;
 use ringlog::testing::Simulator;
 use ringlog::{Broker, Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig, Producer};
@@ -312,7 +312,13 @@ fn seek_and_deletion_move_the_limit_of_a_blocking_group() {
 #[test]
 fn replay_counts_towards_the_capacity_of_a_blocking_group() -> TestResult {
     let simulator = Simulator::new(0);
-    let log = Log::new(simulator.broker(), false, TopicConfig::new().capacity(16))?;
+    let log = Log::new(
+        simulator.broker(),
+        false,
+        TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(16),
+    )?;
     let group = log
         .topic
         .group("g", GroupConfig::latest().overflow(Block(3)))?;
@@ -618,7 +624,13 @@ fn expired_records_free_the_capacity_and_are_reported_as_a_gap() {
 #[test]
 fn drop_oldest_applies_to_a_start_in_the_past_and_to_a_replay() -> TestResult {
     let simulator = Simulator::new(0);
-    let log = Log::new(simulator.broker(), false, TopicConfig::new().capacity(16))?;
+    let log = Log::new(
+        simulator.broker(),
+        false,
+        TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(16),
+    )?;
     log.publish(0..10);
     let group = log
         .topic

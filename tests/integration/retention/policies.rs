@@ -10,7 +10,7 @@ use ringlog::PublishErrorKind::{Closed, Full};
 use ringlog::config::presets::{handbook, lease};
 use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::Simulator;
-use ringlog::time::{Clock, Timestamp};
+use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{
     Broker, DeliveryOrder, Failure, GroupConfig, Overflow, PublishError, RetryPolicy, StartAt,
     Topic, TopicConfig,
@@ -202,6 +202,7 @@ fn publish_trims_expired_records_before_it_checks_for_capacity() -> TestResult {
 fn age_includes_the_time_that_the_publish_was_blocked() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::<u64>::new()
+        .retention(RetentionPolicy::Recent)
         .capacity(1)
         .max_age(secs(10))
         .block_when_full(secs(5));
@@ -263,15 +264,16 @@ fn payloads_that_leave_the_log_during_a_borrow_are_dropped_after_it() {
 
 // B-10
 #[test]
-fn handler_in_shared_or_key_order_keeps_no_acknowledged_payload_alive() -> TestResult {
+fn slow_handler_in_shared_or_key_order_keeps_no_acknowledged_payload_alive() -> TestResult {
     const JOBS: usize = 256;
 
     for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
-        let simulator = Simulator::new(0);
+        let clock = ManualClock::new();
+        let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
         let config = TopicConfig::<(usize, Arc<()>)>::new()
             .key_with(|job| job.0 as u64)
             .retention(RetentionPolicy::Unacked);
-        let topic = simulator.broker().create_topic("t", config)?;
+        let topic = broker.create_topic("t", config)?;
         let consumer = topic.consumer(GroupConfig::earliest().order(order))?;
 
         let payload = Arc::new(());
@@ -282,6 +284,8 @@ fn handler_in_shared_or_key_order_keeps_no_acknowledged_payload_alive() -> TestR
         let mut alive = Vec::new();
         consumer.for_each(|_| {
             alive.push(Arc::strong_count(&payload) - 1);
+            clock.advance(millis(1));
+
             if alive.len() == JOBS {
                 topic.finish();
             }
@@ -440,7 +444,12 @@ fn clock_that_steps_back_restores_no_record_and_expires_nothing_early() -> TestR
     let clock = SettableClock::default();
     let set = |time| *clock.0.lock().unwrap() = Timestamp::ZERO.saturating_add(secs(time));
     let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
-    let topic = broker.create_topic("t", TopicConfig::new().max_age(secs(10)))?;
+    let topic = broker.create_topic(
+        "t",
+        TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
+            .max_age(secs(10)),
+    )?;
     let group = topic.group("g", GroupConfig::earliest().lease(secs(3600)))?;
     let mut consumer = group.consumer("m")?;
     topic.publish(0)?;
@@ -588,7 +597,10 @@ fn try_publish_replaces_the_settled_records_behind_an_expired_one_of_an_idle_gro
 #[test]
 fn seek_back_protects_the_settled_records_behind_an_expired_one_again() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::<u64>::new().capacity(2).max_age(secs(10));
+    let config = TopicConfig::<u64>::new()
+        .retention(RetentionPolicy::Recent)
+        .capacity(2)
+        .max_age(secs(10));
     let topic = simulator.broker().create_topic("t", config)?;
     let group = topic.group("g", GroupConfig::latest().order(DeliveryOrder::Shared))?;
     let mut consumer = group.consumer("m")?;

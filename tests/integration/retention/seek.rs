@@ -14,9 +14,13 @@ use crate::support::*;
 #[test]
 fn start_and_seek_targets_are_clamped_to_the_log() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::new().capacity(4).timestamps())?;
+    let topic = simulator.broker().create_topic(
+        "t",
+        TopicConfig::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(4)
+            .timestamps(),
+    )?;
     for value in 0..6 {
         topic.publish(value)?;
         simulator.advance(secs(1));
@@ -62,7 +66,12 @@ fn start_and_seek_targets_are_clamped_to_the_log() -> TestResult {
 #[test]
 fn replay_redelivers_every_partition_to_a_running_member() {
     each_driver_order_and_capacity(|f| {
-        let topic = f.topic(TopicConfig::new().partitions(2).key_with(|value| *value));
+        let topic = f.topic(
+            TopicConfig::new()
+                .retention(RetentionPolicy::Recent)
+                .partitions(2)
+                .key_with(|value| *value),
+        );
         let group = f.group(&topic, "g", GroupConfig::earliest())?;
         let member = f.join(&group, "m");
         f.publish(&topic, 0..20);
@@ -89,7 +98,7 @@ fn replay_redelivers_every_partition_to_a_running_member() {
 #[test]
 fn publishers_cannot_overwrite_records_that_are_being_replayed() {
     each_driver_order_and_capacity(|f| {
-        let topic = f.topic(TopicConfig::new());
+        let topic = f.topic(TopicConfig::new().retention(RetentionPolicy::Recent));
         let group = f.group(&topic, "g", GroupConfig::earliest())?;
         let member = f.join(&group, "m");
         f.publish(&topic, 0..f.capacity);
@@ -250,7 +259,7 @@ fn group_resumes_from_its_stored_offset() -> TestResult {
     let (simulator, store) = (Simulator::new(0), MemoryOffsetStore::new());
     let (broker, key) = (simulator.broker(), OffsetKey::new("g", "t", 0));
     let config = GroupConfig::new(StartAt::Committed).offset_store(store.clone());
-    let topic = broker.create_topic("t", TopicConfig::new())?;
+    let topic = broker.create_topic("t", TopicConfig::new().retention(RetentionPolicy::Recent))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
 
     let group = topic.group("g", config.clone())?;
@@ -266,7 +275,7 @@ fn group_resumes_from_its_stored_offset() -> TestResult {
 
     // The stored offset refers to the deleted topic's records, so a new topic ignores it.
     broker.delete_topic("t")?;
-    let topic = broker.create_topic("t", TopicConfig::new())?;
+    let topic = broker.create_topic("t", TopicConfig::new().retention(RetentionPolicy::Recent))?;
     topic.publish_batch(&mut vec![5, 6, 7, 8])?;
     assert_eq!(
         consume(&mut topic.group("g", config)?.consumer("m")?),

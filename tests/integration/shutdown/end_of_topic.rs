@@ -4,7 +4,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 
 use futures::{FutureExt, StreamExt};
-use ringlog::config::BrokerConfig;
+use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
     Broker, Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow,
@@ -323,7 +323,9 @@ const LOOPS: [(&str, Loop); 4] = [
 /// Returns a simulator, and a finished topic with the values 0 to 2.
 fn finished_topic() -> Result<(Simulator, Topic<u64>), Error> {
     let simulator = Simulator::new(1);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().retention(RetentionPolicy::Recent))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
     topic.finish();
 

@@ -153,7 +153,7 @@ fn stage_borrows_the_same_slot() -> TestResult {
 #[test]
 fn upstream_seek_withholds_or_delays_records() {
     each_driver_and_order(|f| {
-        let topic = f.topic(TopicConfig::new());
+        let topic = f.topic(TopicConfig::new().retention(RetentionPolicy::Recent));
         let first = f.group(&topic, "first", upstream())?;
         let second = f.group(&topic, "second", after(["first"]))?;
         let member = f.join(&second, "m");
@@ -202,9 +202,12 @@ fn late_stage_skips_what_its_upstream_group_never_processed() -> TestResult {
 #[test]
 fn withheld_records_are_remembered_while_the_log_has_them() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator
-        .broker()
-        .create_topic("t", TopicConfig::<u64>::new().capacity(4))?;
+    let topic = simulator.broker().create_topic(
+        "t",
+        TopicConfig::<u64>::new()
+            .retention(RetentionPolicy::Recent)
+            .capacity(4),
+    )?;
     let mut first = topic
         .group("first", GroupConfig::earliest())?
         .consumer("m")?;

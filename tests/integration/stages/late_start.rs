@@ -272,7 +272,7 @@ fn late_first_group_is_accepted_if_a_setting_allows_the_loss() -> TestResult {
 fn later_group_starts_at_the_oldest_record_that_remains() -> TestResult {
     let simulator = Simulator::new(1);
     let topic = topic_with(&simulator, Backend::Memory, 3, 10)?;
-    drop(topic.consumer(GroupConfig::latest())?);
+    topic.group("first", GroupConfig::latest())?;
 
     let mut later = topic.consumer(GroupConfig::earliest())?;
     assert_eq!(consume(&mut later), [7, 8, 9]);

@@ -18,7 +18,7 @@ use std::{env, thread};
 
 use futures::StreamExt;
 use ringlog::PublishErrorKind::Full;
-use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
@@ -214,7 +214,12 @@ pub(crate) const CAPACITIES: [u64; 4] = [1, 2, 3, 1000];
 /// Creates the topic `t`, in which each value is its own key.
 pub(crate) fn keyed_topic(broker: &Broker) -> Topic<u64> {
     broker
-        .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))
+        .create_topic(
+            "t",
+            TopicConfig::<u64>::new()
+                .retention(RetentionPolicy::Recent)
+                .key_with(|value| *value),
+        )
         .unwrap()
 }
 

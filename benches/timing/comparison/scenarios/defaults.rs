@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use ringlog::config::RetentionPolicy;
 use ringlog_benches::workload::Receive;
 
 use super::common::{
@@ -18,7 +17,7 @@ use crate::subscriptions;
 use crate::tasks::{self, BusyCalls, Scheduler};
 
 pub(super) fn all() -> Vec<Scenario> {
-    let mut all = vec![one_handler(), one_handler_with_vec(), round_trip()];
+    let mut all = vec![one_handler(), round_trip()];
     all.extend(mean_round_trip());
     all.extend(work_queue());
     all.extend(key_order());
@@ -57,33 +56,6 @@ fn one_handler() -> Scenario {
         },
         [ringlog(TOPIC), crossbeam()],
         [compare(Time, CROSSBEAM)],
-    )
-}
-
-fn one_handler_with_vec() -> Scenario {
-    const UNACKED: &str = "ringlog, Unacked";
-
-    let with_retention = |name, retention| {
-        Queue::new(name, move |setup| {
-            queues::ringlog::run_with_vec(setup, retention)
-        })
-    };
-
-    scenario(
-        "One handler, 100-byte Vec",
-        Setup {
-            records: 1_000_000,
-            ..DEFAULTS
-        },
-        [
-            with_retention("ringlog", RetentionPolicy::default()),
-            with_retention(UNACKED, RetentionPolicy::Unacked),
-            Queue::new("crossbeam-channel", queues::crossbeam::run::<Vec<u8>>),
-        ],
-        [
-            compare(Time, CROSSBEAM),
-            compare(Time, CROSSBEAM).of(UNACKED),
-        ],
     )
 }
 

@@ -6,6 +6,7 @@ mod disruptor;
 mod growth;
 mod market;
 mod other;
+mod payloads;
 #[cfg(feature = "jetstream")]
 mod remote;
 mod retries;
@@ -18,6 +19,7 @@ use crate::scenario::Scenario;
 pub(crate) fn all() -> Vec<Scenario> {
     let sections = [
         ("Defaults", defaults::all()),
+        ("Payloads", payloads::all()),
         ("Growth", growth::all()),
         ("Retries", retries::all()),
         ("Disruptor, capacity 1,024", disruptor::all(1_024)),

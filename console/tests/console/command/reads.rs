@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 use ringlog::GroupConfig;
+use ringlog::config::RetentionPolicy;
 use serde_json::{Value, json};
 
 use super::support::*;
@@ -155,11 +156,32 @@ fn tail_reports_a_gap_follows_new_records_and_ends_when_its_pipe_closes() {
 }
 
 #[test]
+fn topic_that_drops_its_records_says_how_to_keep_them() {
+    const ADVICE: &str = "retention(RetentionPolicy::Recent)";
+
+    let program = Program::in_memory();
+    let topic = program.topic("t", config());
+    let group = topic.group("g", GroupConfig::earliest()).unwrap();
+    let mut consumer = group.consumer("worker").unwrap();
+    publish(&topic, ["finished", "waiting"]);
+    consumer.try_recv(1).unwrap().ack().unwrap();
+
+    let tail = program.command("tail t").succeeds();
+    tail.prints("waiting").omits("finished").notes(ADVICE);
+
+    let seek = program.command("seek t g --earliest --yes");
+    seek.exits(1).notes(ADVICE);
+}
+
+#[test]
 fn lists_follow_the_pages() {
     const LEN: usize = 1001;
 
     let program = Program::in_memory();
-    let topic = program.topic("t", config().capacity(2048));
+    let topic = program.topic(
+        "t",
+        config().capacity(2048).retention(RetentionPolicy::Recent),
+    );
     publish(&topic, ["same key"; LEN]);
     fail(&topic, "waiting", HOURLY, 1);
     fail(&topic, "dead", ONCE, LEN);

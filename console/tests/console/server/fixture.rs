@@ -7,6 +7,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Request};
 use ringlog::admin::Admin;
+use ringlog::config::RetentionPolicy;
 use ringlog::{Broker, DeliveryOrder, Failure, GroupConfig, RetryPolicy, TopicConfig};
 use ringlog_console::protocol::Problem;
 use ringlog_console::{Access, Console, Permission};
@@ -38,7 +39,9 @@ pub(super) struct Fixture {
 impl Fixture {
     pub(super) fn new() -> Self {
         let broker = Broker::new();
-        let config = TopicConfig::<String>::new().key(|job| job);
+        let config = TopicConfig::<String>::new()
+            .key(|job| job)
+            .retention(RetentionPolicy::Recent);
         let jobs = broker
             .create_topic("jobs", config.format_with(String::clone))
             .unwrap();

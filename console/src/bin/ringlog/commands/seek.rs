@@ -81,7 +81,7 @@ impl Destination {
 
 pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> {
     let name = &args.name;
-    let retained = pages::topic(target, &name.topic)?.partitions;
+    let topic = pages::topic(target, &name.topic)?;
     let group = pages::group(target, name)?;
     let to = args.to.resolve(group.time);
 
@@ -97,7 +97,13 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
         return Err(CommandError::usage("a seek to an offset needs --partition"));
     }
 
-    out.confirm(&plan(name, to, &partitions, &retained)?)?;
+    let mut plan = plan(name, to, &partitions, &topic.partitions)?;
+    if let Some(reason) = topic.replay_refusal {
+        plan.push(format!(
+            "A seek backward will be refused, because {reason}."
+        ));
+    }
+    out.confirm(&plan)?;
 
     let positions = target.call(&Seek {
         topic: name.topic.clone(),

@@ -81,6 +81,11 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
     if cursors.iter().all(|it| it.unread.is_empty()) && !out.is_json() {
         out.note("There are no retained records.");
     }
+    if let Some(reason) = pages::topic(target, topic)?.replay_refusal {
+        out.note(&format!(
+            "This shows only unfinished records, because {reason}."
+        ));
+    }
 
     match args.from {
         None => tail.print_last(&mut cursors, args.limit.unwrap_or(DEFAULT_LIMIT))?,

@@ -1,0 +1,238 @@
+//! Dropping finished payloads on a topic without a retention policy, whose publishers take no part
+//! while it has a group. `reclaim` has the models of hazard offsets, joins and seeks.
+
+use std::time::Duration;
+
+use ringlog::{DeliveryOrder, Error, Receipt, StartAt, TopicConfig};
+
+use crate::fixture::{
+    Fixture, Handler, LEASE, Payload, Producers, consume, consume_all, ids, start_at,
+};
+use crate::harness::{check, race, uninterrupted};
+
+fn slots(capacity: usize) -> TopicConfig<Payload> {
+    TopicConfig::new()
+        .capacity(capacity)
+        .block_when_full(Duration::MAX)
+}
+
+/// Either the publisher sees that the group has left, or the deletion waits for its record.
+fn last_group_leaves_against_publish(producers: Producers) {
+    check(2, [vec![]], move || {
+        let fixture = Fixture::with_producers(producers, slots(4));
+        let (group, mut consumer) = fixture.consumer("group");
+        fixture.publish(9);
+        consume_all(&mut consumer);
+
+        race(|| fixture.publish(0), || group.delete().unwrap());
+        fixture.live()
+    });
+}
+
+#[test]
+fn last_group_leaves_against_multi_producer() {
+    last_group_leaves_against_publish(Producers::Multi);
+}
+
+#[test]
+fn last_group_leaves_against_single_producer() {
+    last_group_leaves_against_publish(Producers::Single);
+}
+
+/// The seek can pass a record that is claimed but not published, and must still drop it.
+#[test]
+fn seek_to_the_end_against_publish() {
+    check(2, [(0, vec![0]), (1, vec![])], || {
+        let fixture = Fixture::new(slots(2));
+        let (group, _consumer) = fixture.consumer("group");
+
+        let (_, offset) = race(
+            || fixture.publish(0),
+            || group.seek(0, StartAt::Latest).unwrap(),
+        );
+        (offset, fixture.live())
+    });
+}
+
+/// A group that asks for the earliest record is refused, or gets it.
+#[test]
+fn earliest_join_against_the_first_member() {
+    check(1, [None, Some(vec![0])], || {
+        let fixture = Fixture::new(slots(1));
+        fixture.publish(0);
+        let first = fixture
+            .topic
+            .group("first", start_at(StartAt::Latest))
+            .unwrap();
+
+        let (_consumer, joined) = race(
+            || uninterrupted(|| first.consumer("member").unwrap()),
+            || fixture.topic.group("second", start_at(StartAt::Earliest)),
+        );
+
+        let received = match joined {
+            Ok(second) => Some(consume_all(&mut second.consumer("member").unwrap())),
+            Err(Error::InvalidConfig { .. }) => None,
+            Err(error) => panic!("{error}"),
+        };
+        assert_eq!(fixture.live(), [0_u64; 0]);
+        received
+    });
+}
+
+/// Returns an overwriting topic with pages of one slot, and the receipt of its record 0. The publish
+/// of record 1 has replaced the page of that record, or the next publish does.
+fn with_receipt(producers: Producers) -> (Fixture, Receipt) {
+    let fixture = Fixture::with_producers(producers, slots(1).overwrite_oldest());
+    let (_group, mut consumer) = fixture.consumer("group");
+
+    fixture.publish(0);
+    let receipt = consumer.try_recv(1).unwrap().detach();
+    (fixture, receipt)
+}
+
+/// The ack looks for its record while a publisher moves that page to the spares.
+fn ack_against_a_page_that_is_replaced(producers: Producers) {
+    check(2, [false], move || {
+        let (fixture, receipt) = with_receipt(producers);
+        if producers == Producers::Single {
+            fixture.publish(1);
+        }
+
+        // A publish installs the page of the next record, unless it has a single producer.
+        race(|| fixture.publish(2), || receipt.ack().unwrap());
+        fixture.live().contains(&0)
+    });
+}
+
+#[test]
+fn ack_against_a_page_that_a_multi_producer_replaces() {
+    ack_against_a_page_that_is_replaced(Producers::Multi);
+}
+
+#[test]
+fn ack_against_a_page_that_a_single_producer_replaces() {
+    ack_against_a_page_that_is_replaced(Producers::Single);
+}
+
+/// The publisher must not write to a slot whose payload the ack is still dropping.
+fn ack_against_a_page_that_is_reused(producers: Producers) {
+    check(2, [false], move || {
+        let (fixture, receipt) = with_receipt(producers);
+        fixture.publish(1);
+
+        race(
+            || uninterrupted(|| fixture.publish_batch([2, 3, 4])),
+            || receipt.ack().unwrap(),
+        );
+        fixture.live().contains(&0)
+    });
+}
+
+#[test]
+fn ack_against_a_page_that_a_multi_producer_reuses() {
+    ack_against_a_page_that_is_reused(Producers::Multi);
+}
+
+#[test]
+fn ack_against_a_page_that_a_single_producer_reuses() {
+    ack_against_a_page_that_is_reused(Producers::Single);
+}
+
+/// The reader has been lapped, and still pins the spare page that a publisher inspects. That
+/// publisher may have to drop the record which the reader has just read.
+#[test]
+fn lapped_borrow_ends_against_a_publisher_that_moves_its_page() {
+    check(2, [false], || {
+        let fixture = Fixture::new(slots(1).overwrite_oldest());
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        let batch = consumer.try_recv(1).unwrap();
+        fixture.publish(1);
+
+        race(|| fixture.publish(2), || assert_eq!(consume(batch), [0]));
+        fixture.live().contains(&0)
+    });
+}
+
+/// The handler raises its hazard offset after its first record, and still borrows the second one.
+fn handler_in_parts_against_seek(order: DeliveryOrder) {
+    check(2, [vec![], vec![0], vec![0, 1]], move || {
+        let fixture = Fixture::new(slots(8));
+        let mut handler = Handler::new(&fixture, start_at(StartAt::Earliest).order(order));
+        fixture.publish_batch([0, 1]);
+
+        let group = handler.group.clone();
+        let (handled, _) = race(
+            || handler.poll(),
+            || uninterrupted(|| group.seek(0, StartAt::Latest).unwrap()),
+        );
+
+        handler.handle_all();
+        assert_eq!(fixture.live(), [0_u64; 0]);
+        handled
+    });
+}
+
+#[test]
+fn handler_in_runs_against_seek() {
+    handler_in_parts_against_seek(DeliveryOrder::Partition);
+}
+
+#[test]
+fn handler_that_reads_ahead_against_seek() {
+    handler_in_parts_against_seek(DeliveryOrder::Shared);
+}
+
+/// Another group's ack drops the first record while the handler is still busy with its batch.
+#[test]
+fn handler_in_parts_against_the_ack_of_another_group() {
+    check(2, [vec![1]], || {
+        let fixture = Fixture::new(slots(8));
+        let mut handler = Handler::new(&fixture, start_at(StartAt::Earliest));
+        let (_other, mut other) = fixture.consumer("other");
+        fixture.publish_batch([0, 1]);
+        let receipt = other.try_recv(1).unwrap().detach();
+
+        race(|| handler.poll(), || receipt.ack().unwrap());
+        fixture.live()
+    });
+}
+
+/// One hazard offset protects the records on both pages.
+#[test]
+fn batch_on_two_pages_against_seek() {
+    check(1, [vec![], vec![1, 2]], || {
+        let fixture = Fixture::new(slots(2));
+        let (group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        consume_all(&mut consumer);
+        fixture.publish_batch([1, 2]);
+
+        let (received, _) = race(
+            || consumer.try_recv(2).map_or(Vec::new(), |batch| ids(&batch)),
+            || uninterrupted(|| group.seek(0, StartAt::Latest).unwrap()),
+        );
+        assert_eq!(fixture.live(), [0_u64; 0]);
+        received
+    });
+}
+
+/// The member reads a record whose lease has expired, while another member finishes it.
+#[test]
+fn expired_borrow_against_the_ack_of_another_member() {
+    check(2, [vec![]], || {
+        let fixture = Fixture::new(slots(1));
+        let config = start_at(StartAt::Earliest).order(DeliveryOrder::Shared);
+        let (group, mut stalled) = fixture.consumer_with("group", config.lease(LEASE));
+        let mut other = group.consumer("other").unwrap();
+        fixture.publish(0);
+
+        let expired = stalled.try_recv(1).unwrap();
+        fixture.advance_clock(2 * LEASE);
+        let again = other.try_recv(1).unwrap();
+
+        race(move || assert_eq!(ids(&expired), [0]), || consume(again));
+        fixture.live()
+    });
+}
