@@ -25,6 +25,7 @@ mod integration {
     }
 
     mod retention {
+        mod dropping;
         mod overflow;
         mod policies;
     }

@@ -146,10 +146,7 @@ impl PageReader<'_> {
             None => Err(InRing::Gone),
         };
 
-        // The borrow may have kept a record alive that was acknowledged in the meantime.
-        if reader.release() {
-            log.reclaim();
-        }
+        log.end_borrow(&mut reader);
         drop(reader);
 
         match record {

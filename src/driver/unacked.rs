@@ -160,10 +160,8 @@ impl Borrow<'_> {
     }
 
     fn release(&mut self) {
-        // The borrow may have kept records alive that a member has acknowledged in the meantime.
-        if self.reader.release() {
-            self.group.partition(self.partition).log().reclaim();
-        }
+        let log = self.group.partition(self.partition).log();
+        log.end_borrow(&mut self.reader);
     }
 }
 

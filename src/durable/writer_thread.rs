@@ -11,7 +11,7 @@ thread_local! {
 }
 
 /// Returns `true` if the caller is user code that a writer runs. It must not wait for the writer.
-pub(crate) fn is_writer_thread() -> bool {
+pub(super) fn is_writer_thread() -> bool {
     IS_WRITING.with(Cell::get)
 }
 

@@ -57,12 +57,7 @@ impl GroupState {
             _ => self.store_dead_letter(record, cause, &reader),
         };
 
-        let must_reclaim = reader.release();
-        drop(reader);
-
-        if must_reclaim {
-            log.reclaim();
-        }
+        log.end_borrow(&mut reader);
         built
     }
 

@@ -79,9 +79,7 @@ impl GroupState {
         let mut reader = Reader::new(log.ring().clone());
         view.filter_new_records(&mut reader, DiskAccess::Blocking, &mut budget);
 
-        if reader.release() {
-            log.reclaim();
-        }
+        log.end_borrow(&mut reader);
     }
 
     /// Runs `operation` on a partition, unless the group could not keep its result.
@@ -125,8 +123,6 @@ impl PartitionView<'_> {
             }
         }
 
-        if reader.release() {
-            log.reclaim();
-        }
+        log.end_borrow(&mut reader);
     }
 }

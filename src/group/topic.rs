@@ -59,8 +59,8 @@ impl TopicLogs {
     /// Returns the part of a refusal that says why the topic cannot replay, and how to change that.
     pub(super) fn explain_no_replay(&self) -> String {
         format!(
-            "topic `{}` drops each record once every group has finished with it. To keep records \
-             for replay, create the topic with `retention(RetentionPolicy::Recent)`",
+            "topic `{}` keeps a record only for the groups that have yet to finish it. To keep \
+             records for replay, create the topic with `retention(RetentionPolicy::Recent)`",
             self.name
         )
     }

@@ -9,15 +9,19 @@ pub(crate) use retry::RetryPolicy;
 
 /// Where a group starts reading, or where a seek takes it.
 ///
-/// A target outside the retained records is clamped to the oldest record or to the end of the log,
-/// except that a new group cannot start at an [`Offset`](Self::Offset) beyond the end.
+/// Once a group has had a member, a topic in memory refuses a target in the past, unless it has a
+/// [retention policy](crate::TopicConfig::retention).
+///
+/// Any other target outside the retained records is clamped to the oldest record or to the end of the
+/// log, except that a new group cannot start at an [`Offset`](Self::Offset) beyond the end.
 ///
 /// # Examples
 ///
 /// ```
 /// # use ringlog::*;
 /// # let broker = Broker::new();
-/// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// let config = TopicConfig::<u32>::new().retention(config::RetentionPolicy::Recent);
+/// let jobs = broker.create_topic("jobs", config)?;
 /// jobs.publish_batch(&mut (0..10).collect())?;
 /// let recent = jobs.group("recent", GroupConfig::new(StartAt::LastN(3)))?;
 /// assert_eq!(recent.lag()?, 3);
@@ -213,10 +217,10 @@ pub enum RetentionPolicy {
     /// no groups, records are counted as dropped. A start or a seek in the past is not refused, but
     /// begins at the oldest record that some group still needs.
     ///
-    /// On a durable topic it also applies to the disk. A
-    /// record is removed from there when the acks of all groups are saved, including those of stored groups
-    /// that are not declared. Records leave in order and in blocks of up to 64 KiB, and none does
-    /// while the topic has no stored group. A remote topic rejects it.
+    /// On a durable topic it also applies to the disk. A record is removed from there when the acks of
+    /// all groups are saved, including those of stored groups that are not declared. Records leave in
+    /// order and in blocks of up to 64 KiB, and none does while the topic has no stored group. A remote
+    /// topic rejects it.
     Unacked,
 }
 

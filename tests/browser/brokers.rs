@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use ringlog::config::RetentionPolicy;
 use ringlog::{
     Broker, DeliveryOrder, Failure, Group, GroupConfig, RetryPolicy, Topic, TopicConfig,
 };
@@ -54,6 +55,7 @@ impl Webhooks {
     pub(crate) async fn with_dead_letters(dead_letters: u64) -> Self {
         let broker = Broker::new();
         let config = TopicConfig::<Event>::new()
+            .retention(RetentionPolicy::Recent)
             .key(|event| &event.customer)
             .timestamps()
             .format_with(Event::clone);

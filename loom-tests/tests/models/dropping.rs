@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use ringlog::{DeliveryOrder, Error, Receipt, StartAt, TopicConfig};
+use ringlog::{Consumer, DeliveryOrder, Error, Receipt, StartAt, TopicConfig};
 
 use crate::fixture::{
     Fixture, Handler, LEASE, Payload, Producers, consume, consume_all, ids, start_at,
@@ -80,27 +80,23 @@ fn earliest_join_against_the_first_member() {
     });
 }
 
-/// Returns an overwriting topic with pages of one slot, and the receipt of its record 0. The publish
-/// of record 1 has replaced the page of that record, or the next publish does.
-fn with_receipt(producers: Producers) -> (Fixture, Receipt) {
+/// Returns an overwriting topic with two pages of one slot, and the receipt of its record 0.
+fn with_receipt(producers: Producers) -> (Fixture, Consumer<Payload>, Receipt) {
     let fixture = Fixture::with_producers(producers, slots(1).overwrite_oldest());
     let (_group, mut consumer) = fixture.consumer("group");
 
     fixture.publish(0);
     let receipt = consumer.try_recv(1).unwrap().detach();
-    (fixture, receipt)
+    (fixture, consumer, receipt)
 }
 
 /// The ack looks for its record while a publisher moves that page to the spares.
 fn ack_against_a_page_that_is_replaced(producers: Producers) {
     check(2, [false], move || {
-        let (fixture, receipt) = with_receipt(producers);
-        if producers == Producers::Single {
-            fixture.publish(1);
-        }
+        let (fixture, _consumer, receipt) = with_receipt(producers);
 
-        // A publish installs the page of the next record, unless it has a single producer.
-        race(|| fixture.publish(2), || receipt.ack().unwrap());
+        // This publish installs the page of record 2, in the place of that of record 0.
+        race(|| fixture.publish(1), || receipt.ack().unwrap());
         fixture.live().contains(&0)
     });
 }
@@ -118,7 +114,7 @@ fn ack_against_a_page_that_a_single_producer_replaces() {
 /// The publisher must not write to a slot whose payload the ack is still dropping.
 fn ack_against_a_page_that_is_reused(producers: Producers) {
     check(2, [false], move || {
-        let (fixture, receipt) = with_receipt(producers);
+        let (fixture, _consumer, receipt) = with_receipt(producers);
         fixture.publish(1);
 
         race(
@@ -234,5 +230,66 @@ fn expired_borrow_against_the_ack_of_another_member() {
 
         race(move || assert_eq!(ids(&expired), [0]), || consume(again));
         fixture.live()
+    });
+}
+
+/// The other publisher can replace the page of record 0 between its claim and its publication.
+#[test]
+fn publishers_without_groups_lap_each_other() {
+    check(1, [vec![]], || {
+        let fixture = Fixture::new(slots(1));
+        fixture.group("group").delete().unwrap();
+
+        race(
+            || fixture.publish(0),
+            || uninterrupted(|| fixture.publish_batch([1, 2, 3])),
+        );
+        fixture.live()
+    });
+}
+
+/// The group skips record 0, whose page has been replaced between its claim and its publication.
+#[test]
+fn group_passes_a_record_that_is_lapped_before_it_is_published() {
+    check(1, [vec![]], || {
+        let fixture = Fixture::new(slots(1).overwrite_oldest());
+        let (group, _consumer) = fixture.consumer("group");
+
+        let (late, _) = race(
+            || fixture.publish(0),
+            || {
+                uninterrupted(|| fixture.publish_batch([1, 2, 3]));
+                group.seek(0, StartAt::Latest).unwrap()
+            },
+        );
+
+        // The seek has not passed the record if that was claimed last.
+        let mut live = fixture.live();
+        live.retain(|&id| id != 0 || late < 3);
+        live
+    });
+}
+
+/// The old group can finish the record before the producer has advanced the tail over it. A group that
+/// starts at the end must not start at that record.
+#[test]
+fn latest_join_after_an_ack_that_has_overtaken_a_single_producer() {
+    check(1, [(0, vec![0]), (1, vec![])], || {
+        let fixture = Fixture::with_producers(Producers::Single, slots(2));
+        let (_old, mut old) = fixture.consumer("old");
+
+        let (_, group) = race(
+            || fixture.publish(0),
+            || {
+                uninterrupted(|| consume_all(&mut old));
+                fixture
+                    .topic
+                    .group("new", start_at(StartAt::Latest))
+                    .unwrap()
+            },
+        );
+
+        let start = group.stats().partitions[0].start;
+        (start, consume_all(&mut group.consumer("member").unwrap()))
     });
 }

@@ -117,6 +117,8 @@ impl Outline {
                     let field = path.join(".");
                     return Some(format!("have another type in the field `{field}`"));
                 }
+                // serde also gives the tag of a flattened type to a flattened map, which loses nothing.
+                Step::Field(_) if after > before && before >= self.count_with_fields() => {}
                 Step::Field(name) => {
                     let verb = if before > after { "lose" } else { "gain" };
                     let field = [path.as_slice(), &[name]].concat().join(".");
@@ -142,6 +144,11 @@ impl Outline {
             path.truncate(depth);
         }
         None
+    }
+
+    /// Returns how often the place has a struct or a map.
+    fn count_with_fields(&self) -> u64 {
+        self.count_of(&Step::Type(Type::Struct)) + self.count_of(&Step::Type(Type::Map))
     }
 
     fn count_of(&self, step: &Step) -> u64 {

@@ -408,6 +408,25 @@ fn flattened_option_that_would_become_some_fails_its_publish() {
 }
 
 #[test]
+fn tag_that_a_flattened_map_also_receives_is_accepted() -> TestResult {
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    struct Event {
+        id: u8,
+        #[serde(flatten)]
+        extra: HashMap<String, Value>,
+    }
+
+    let simulator = simulator_on(&SimulatedDisk::new(1));
+    let config = TopicConfig::new().durable();
+    let topic = simulator.broker().create_topic("t", config)?;
+
+    let extra = HashMap::from([("source".to_owned(), json!("web"))]);
+    topic.publish(Event { id: 1, extra })?;
+    Ok(())
+}
+
+#[test]
 fn untagged_variant_that_would_become_an_earlier_one_fails_its_publish() {
     assert_refused(MessagePack, address(), "lose the field `email`");
     assert_refused(Json, address(), "give the enum a tag");

@@ -129,6 +129,22 @@ fn payload_is_not_dropped_before_it_is_stored() -> TestResult {
 }
 
 #[test]
+fn flush_drops_the_payloads_that_a_group_has_passed_before_they_were_stored() -> TestResult {
+    let simulator = simulator_on(&SimulatedDisk::new(1));
+    let topic = simulator
+        .broker()
+        .create_topic("t", config().manual_confirm())?;
+    let drops = Drops::default();
+
+    topic.publish(job(0, &drops))?;
+    topic.group("g", GroupConfig::without_clone(StartAt::Latest).ephemeral())?;
+
+    topic.flush()?;
+    assert_eq!(dropped_ids(&drops), [0]);
+    Ok(())
+}
+
+#[test]
 fn publisher_and_not_the_storage_thread_drops_the_payloads_of_a_topic_without_groups() -> TestResult
 {
     let broker = Broker::open_with_config(SimulatedDisk::new(1).storage(), BrokerConfig::new())?;

@@ -169,7 +169,7 @@ fn topic_that_drops_its_records_says_how_to_keep_them() {
     let tail = program.command("tail t").succeeds();
     tail.prints("waiting").omits("finished").notes(ADVICE);
 
-    let seek = program.command("seek t g --earliest --yes");
+    let mut seek = program.command("seek t g --to earliest --yes");
     seek.exits(1).notes(ADVICE);
 }
 

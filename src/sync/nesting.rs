@@ -1,14 +1,14 @@
-//! Bounds the recursion through user code that publishers run for a group.
+//! Bounds the recursion through user code that publishers run.
 //!
-//! A publisher may have to call a group's filter or clone its records. Either call can publish, and
-//! that publish can need to make the same calls again.
+//! A publisher may have to call a group's filter, clone its records or drop finished payloads. Each of
+//! those calls can publish, and that publish can need to make the same calls again.
 
 use std::cell::Cell;
 
 #[cfg(ringlog_loom)]
 use loom::thread_local;
 
-/// How deeply calls to filters and to `clone` may nest.
+/// How deeply those calls may nest.
 const MAX_DEPTH: u32 = 2;
 
 thread_local! {
