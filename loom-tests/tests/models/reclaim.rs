@@ -1,5 +1,5 @@
-//! Eager reclamation: under `Unacked` retention, a payload is dropped as soon as every group has
-//! committed it and no reader borrows it.
+//! Under `Unacked` retention, a payload is dropped as soon as every group has committed it and no reader
+//! borrows it. `dropping` has the models of a topic without a policy, and of its pages.
 
 use ringlog::config::RetentionPolicy;
 use ringlog::{DeliveryOrder, Overflow, StartAt, TopicConfig};
@@ -256,25 +256,25 @@ fn backward_seek_against_ack() {
 /// A lossy group has kept record 0. A publisher that has not noticed the seek pushes that record out of
 /// the ring, but must not remove it. The outcome is the seek's offset, and the records after it.
 fn backward_seek_against_a_publish_that_laps(producers: Producers) {
-    check(
-        1,
-        [(0, vec![0, 1]), (0, vec![0, 1, 2]), (1, vec![1, 2])],
-        move || {
-            let fixture = Fixture::with_producers(producers, eager(2));
-            let lossy = start_at(StartAt::Earliest).overflow(Overflow::DropOldest(1));
-            fixture.topic.group("lossy", lossy).unwrap();
+    // The seek waits for a single producer's publish, which therefore pushes out no record of it.
+    let mut outcomes = vec![(0, vec![0, 1]), (1, vec![1, 2])];
+    outcomes.extend((producers == Producers::Multi).then(|| (0, vec![0, 1, 2])));
 
-            let (group, mut consumer) = fixture.consumer("group");
-            fixture.publish(0);
-            consume_all(&mut consumer);
-            fixture.publish(1);
-            consume_all(&mut consumer);
+    check(1, outcomes, move || {
+        let fixture = Fixture::with_producers(producers, eager(2));
+        let lossy = start_at(StartAt::Earliest).overflow(Overflow::DropOldest(1));
+        fixture.topic.group("lossy", lossy).unwrap();
 
-            let seek = || uninterrupted(|| group.seek(0, StartAt::Earliest).unwrap());
-            let (_, offset) = race(|| fixture.try_publish(2), seek);
-            (offset, consume_all(&mut consumer))
-        },
-    );
+        let (group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        consume_all(&mut consumer);
+        fixture.publish(1);
+        consume_all(&mut consumer);
+
+        let seek = || uninterrupted(|| group.seek(0, StartAt::Earliest).unwrap());
+        let (_, offset) = race(|| fixture.try_publish(2), seek);
+        (offset, consume_all(&mut consumer))
+    });
 }
 
 #[test]
