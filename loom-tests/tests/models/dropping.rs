@@ -113,14 +113,12 @@ fn ack_against_a_page_that_a_single_producer_replaces() {
 
 /// The publisher must not write to a slot whose payload the ack is still dropping.
 fn ack_against_a_page_that_is_reused(producers: Producers) {
-    check(2, [false], move || {
+    check(1, [false], move || {
         let (fixture, _consumer, receipt) = with_receipt(producers);
-        fixture.publish(1);
+        fixture.publish_batch([1, 2]);
 
-        race(
-            || uninterrupted(|| fixture.publish_batch([2, 3, 4])),
-            || receipt.ack().unwrap(),
-        );
+        // The page of record 0 is now the only spare.
+        race(|| fixture.publish(3), || receipt.ack().unwrap());
         fixture.live().contains(&0)
     });
 }
@@ -291,5 +289,31 @@ fn latest_join_after_an_ack_that_has_overtaken_a_single_producer() {
 
         let start = group.stats().partitions[0].start;
         (start, consume_all(&mut group.consumer("member").unwrap()))
+    });
+}
+
+/// A member refills its cache of the gating sequences while a group joins. It must not go on using a
+/// list without that group.
+#[test]
+fn member_fills_its_cache_against_a_join() {
+    check(1, [vec![1]], || {
+        let fixture = Fixture::new(slots(2));
+        let (_old, mut old) = fixture.consumer("old");
+        fixture.publish(0);
+        let batch = old.try_recv(1).unwrap();
+
+        let (_, new) = race(
+            || consume(batch),
+            || {
+                fixture
+                    .topic
+                    .group("new", start_at(StartAt::Latest))
+                    .unwrap()
+            },
+        );
+
+        fixture.publish(1);
+        consume_all(&mut old);
+        consume_all(&mut new.consumer("member").unwrap())
     });
 }
