@@ -2,15 +2,19 @@
 //! flight.
 
 use std::future::poll_fn;
-use std::sync::mpsc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, mpsc};
 use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use ringlog::config::MemberConfig;
+use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::executor::Step;
+use ringlog::time::{Clock, Timestamp};
 use ringlog::{Broker, DeliveryOrder, Group, GroupConfig, Topic, TopicConfig};
 
+use crate::callgrind::measured;
 use crate::executor::Executor;
 use crate::payload::{Checker, Sequence, Trade, keyed_arrays};
 use crate::rounds::Rounds;
@@ -82,6 +86,44 @@ pub(crate) fn leased_keys(broker: &Broker, keys: usize) -> Result<u64> {
         });
         Ok(())
     })
+}
+
+/// A clock that only the benchmark advances. It wakes no timer, so a receive notices each expiry.
+#[derive(Clone, Default)]
+struct SilentClock(Arc<AtomicU64>);
+
+impl Clock for SilentClock {
+    fn now(&self) -> Timestamp {
+        Timestamp::from_nanos(self.0.load(Relaxed))
+    }
+}
+
+/// The leases of `count` records in shared order expire together.
+pub(crate) fn expiring_leases(_: &Broker, count: usize) -> Result<u64> {
+    const LEASE: Duration = Duration::from_secs(3600);
+
+    let clock = SilentClock::default();
+    let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+    let topic = broker.create_topic("topic", TopicConfig::new())?;
+    let config = GroupConfig::earliest().order(DeliveryOrder::Shared);
+    let group = topic.group("group", config.lease(LEASE))?;
+    let mut consumer = group.consumer("member")?;
+
+    let mut receipts = Vec::new();
+    for id in 0..count as u64 {
+        topic.publish(id)?;
+        receipts.push(consumer.try_recv(1)?.detach());
+    }
+
+    clock.0.store(LEASE.as_nanos() as u64, Relaxed);
+    measured(&mut || drop(consumer.try_recv(1)));
+
+    let are_fenced = receipts.into_iter().all(|receipt| receipt.ack().is_err());
+    ensure!(are_fenced, "a lease has not expired");
+
+    // A close would wait for the retries on a clock that stands still.
+    group.delete()?;
+    Ok(count as u64)
 }
 
 /// Measures a publish to the first partition, and all that the members do until they sleep again.

@@ -36,26 +36,26 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("partition order, handler, 64 available", 32.0, |broker| {
         receive::handler(broker, Partition, 64)
     }),
-    Scenario::new("partition order, after finish", 147.0, |broker| {
+    Scenario::new("partition order, after finish", 142.0, |broker| {
         receive::for_each_after_finish(broker, Partition)
     }),
-    Scenario::new("shared order, after finish", 148.0, |broker| {
+    Scenario::new("shared order, after finish", 143.0, |broker| {
         receive::for_each_after_finish(broker, Shared)
     }),
     Scenario::new("shared order, handler, 1 available", 1777.0, |broker| {
         receive::handler(broker, Shared, 1)
     }),
-    Scenario::new("shared order, handler, 64 available", 173.0, |broker| {
+    Scenario::new("shared order, handler, 64 available", 167.0, |broker| {
         receive::handler(broker, Shared, 64)
     }),
     Scenario::new("key order, handler, 1 available", 2285.0, |broker| {
         receive::handler(broker, Key, 1)
     }),
-    Scenario::new("key order, handler, 64 available", 265.0, |broker| {
+    Scenario::new("key order, handler, 64 available", 259.0, |broker| {
         receive::handler(broker, Key, 64)
     }),
     Scenario::new("handler with a lease", 305.0, receive::handler_with_lease),
-    Scenario::new("shared order, handler, prefetch of 64", 159.0, |broker| {
+    Scenario::new("shared order, handler, prefetch of 64", 154.0, |broker| {
         receive::handler_with_prefetch(broker, Shared)
     }),
     Scenario::new("key order, handler, prefetch of 64", 347.0, |broker| {
@@ -86,7 +86,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
         backlog::subscribe(broker, handlers::average())
     }),
     Scenario::new("backlog, subscribe_batch", 19.8, backlog::subscribe_batch),
-    Scenario::new("backlog, for_each, empty", 36.6, |broker| {
+    Scenario::new("backlog, for_each, empty", 35.5, |broker| {
         backlog::for_each(broker, handlers::empty())
     }),
     Scenario::new("backlog, for_each, prices", 54.1, |broker| {
@@ -97,60 +97,61 @@ const DEFAULT_FEATURES: &[Scenario] = &[
         82.0,
         backlog::for_each_with_token,
     ),
-    Scenario::new("backlog, shared order", 148.0, |broker| {
+    Scenario::new("backlog, shared order", 142.0, |broker| {
         backlog::in_order(broker, Shared)
     }),
-    Scenario::new("backlog, key order", 226.0, |broker| {
+    Scenario::new("backlog, key order", 220.0, |broker| {
         backlog::in_order(broker, Key)
     }),
-    Scenario::new("backlog, DropOldest", 176.0, |broker| {
+    Scenario::new("backlog, DropOldest", 170.0, |broker| {
         backlog::overflow(broker, DropOldest, None)
     }),
-    Scenario::new("backlog, DropOldest, prefetch of 64", 170.0, |broker| {
+    Scenario::new("backlog, DropOldest, prefetch of 64", 166.0, |broker| {
         backlog::overflow(broker, DropOldest, Some(64))
     }),
-    Scenario::new("backlog, Block", 160.0, |broker| {
+    Scenario::new("backlog, Block", 154.0, |broker| {
         backlog::overflow(broker, Block, None)
     }),
-    Scenario::new("backlog, DropNewest", 199.0, |broker| {
+    Scenario::new("backlog, DropNewest", 192.0, |broker| {
         backlog::overflow(broker, DropNewest, None)
     }),
     Scenario::new(
         "backlog, filter 99.9%, DropOldest",
-        293.0,
+        287.0,
         backlog::filter_with_drop_oldest,
     ),
-    Scenario::new("backlog, filter 99.9%", 245.0, |broker| {
+    Scenario::new("backlog, filter 99.9%", 238.0, |broker| {
         backlog::filter(broker, 999, 1000, None)
     }),
-    Scenario::new("backlog, filter 99.9%, prefetch of 64", 267.0, |broker| {
+    Scenario::new("backlog, filter 99.9%, prefetch of 64", 261.0, |broker| {
         backlog::filter(broker, 999, 1000, Some(64))
     }),
-    Scenario::new("backlog, filter 50%", 595.0, |broker| {
+    Scenario::new("backlog, filter 50%", 574.0, |broker| {
         backlog::filter(broker, 1, 2, None)
     }),
     Scenario::new("backlog, filter 1%", 114.0, |broker| {
         backlog::filter(broker, 1, 100, None)
     }),
-    Scenario::new("dropping, handler, 1 available", 9999.0, |broker| {
+    Scenario::new("dropping, handler, 1 available", 680.0, |broker| {
         dropping::handler(broker, Partition, 1)
     }),
-    Scenario::new("dropping, handler, 64 available", 9999.0, |broker| {
+    Scenario::new("dropping, handler, 64 available", 53.3, |broker| {
         dropping::handler(broker, Partition, 64)
     }),
-    Scenario::new("dropping, shared order, 1 available", 9999.0, |broker| {
+    Scenario::new("dropping, shared order, 1 available", 2786.0, |broker| {
         dropping::handler(broker, Shared, 1)
     }),
-    Scenario::new("dropping, shared order, 64 available", 9999.0, |broker| {
+    Scenario::new("dropping, shared order, 64 available", 199.0, |broker| {
         dropping::handler(broker, Shared, 64)
     }),
     Scenario::growth(
         "growth, dropping beside idle groups",
-        9.0,
+        1.05,
         dropping::beside_idle_groups,
     ),
     Scenario::growth("growth, sleeping workers", 1.25, growth::sleeping_workers),
     Scenario::growth("growth, leased keys", 2.11, growth::leased_keys),
+    Scenario::growth("growth, expiring leases", 1.0, growth::expiring_leases),
     Scenario::growth("growth, idle partitions", 2.15, growth::idle_partitions),
 ];
 
