@@ -317,3 +317,21 @@ fn member_fills_its_cache_against_a_join() {
         consume_all(&mut new.consumer("member").unwrap())
     });
 }
+
+/// Detaching settles nothing, so only the hazard offset orders the read before the drop.
+#[test]
+fn detach_against_seek() {
+    check(3, [vec![]], || {
+        let fixture = Fixture::new(slots(2));
+        let (group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        let batch = consumer.try_recv(1).unwrap();
+
+        let read_and_detach = move || {
+            assert_eq!(ids(&batch), [0]);
+            batch.detach()
+        };
+        let _results = race(|| group.seek(0, StartAt::Latest).unwrap(), read_and_detach);
+        fixture.live()
+    });
+}

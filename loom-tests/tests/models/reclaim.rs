@@ -305,3 +305,18 @@ fn batch_on_two_pages_against_overwrite() {
         ids == [1, 2]
     });
 }
+
+/// The publisher pushes record 0 out of the ring without changing the cursor, while the member announces
+/// its borrow. The outcome is whether the member has received that record.
+#[test]
+fn overwrite_against_a_reader_that_keeps_its_batch() {
+    check(2, [false, true], || {
+        let fixture = Fixture::new(eager(1).overwrite_oldest());
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+
+        let consumer = &mut consumer;
+        let (_, batch) = race(|| fixture.publish(1), move || consumer.try_recv(1).ok());
+        batch.is_some_and(|batch| ids(&batch) == [0])
+    });
+}
