@@ -118,7 +118,7 @@ impl Outline {
                     return Some(format!("have another type in the field `{field}`"));
                 }
                 // serde also gives the tag of a flattened type to a flattened map, which loses nothing.
-                Step::Field(_) if after > before && before >= self.count_with_fields() => {}
+                Step::Field(_) if after > before && before >= self.count => {}
                 Step::Field(name) => {
                     let verb = if before > after { "lose" } else { "gain" };
                     let field = [path.as_slice(), &[name]].concat().join(".");
@@ -144,11 +144,6 @@ impl Outline {
             path.truncate(depth);
         }
         None
-    }
-
-    /// Returns how often the place has a struct or a map.
-    fn count_with_fields(&self) -> u64 {
-        self.count_of(&Step::Type(Type::Struct)) + self.count_of(&Step::Type(Type::Map))
     }
 
     fn count_of(&self, step: &Step) -> u64 {
