@@ -9,6 +9,7 @@ use std::sync::{Arc, mpsc};
 use futures::future::try_join_all;
 use futures::{FutureExt, StreamExt};
 use ringlog::PublishErrorKind::{Closed, Full, PartitionNotFound};
+use ringlog::config::RetentionPolicy;
 use ringlog::config::presets::Crc32;
 use ringlog::durable::StorageConfig;
 use ringlog::error::SettleError;
@@ -111,9 +112,28 @@ impl Fixture {
         }
     }
 
+    /// Returns the settings of a topic that can replay. Only a topic in memory must ask for that.
+    fn replayable(&self, partitions: u32) -> TopicConfig<Event> {
+        let config = keyed_and_waiting(partitions);
+
+        match self.backend {
+            Backend::Memory => config.retention(RetentionPolicy::Recent),
+            Backend::Durable | Backend::JetStream => config,
+        }
+    }
+
     /// Creates the topic `t` with one partition and the events `0..count`, and its group `g`.
     async fn filled(&self, count: u64, config: Config) -> TestResult<(Events, Group<Event>)> {
-        let topic = self.topic("t", keyed_and_waiting(1)).await?;
+        self.filled_with(keyed_and_waiting(1), count, config).await
+    }
+
+    async fn filled_with(
+        &self,
+        topic: TopicConfig<Event>,
+        count: u64,
+        config: Config,
+    ) -> TestResult<(Events, Group<Event>)> {
+        let topic = self.topic("t", topic).await?;
         publish_all(&*topic, 0..count).await?;
 
         let group = topic.declare_group_async("g", config).await?;
@@ -215,7 +235,9 @@ fn quick_start_runs_on_each_backend() {
 #[test]
 fn blocking_calls_match_their_async_forms() {
     on_each_backend(async |fixture| {
-        let (_topic, group) = fixture.filled(3, Config::earliest()).await?;
+        let (_topic, group) = fixture
+            .filled_with(fixture.replayable(1), 3, Config::earliest())
+            .await?;
         assert_eq!(group.lag()?, 3);
 
         let subscription = group.subscribe("m", |_| Err(Failure::reject("invalid")))?;
@@ -592,7 +614,7 @@ fn start_positions() {
 fn start_and_seek_by_time() {
     on_each_backend(async |fixture| {
         let topic = fixture
-            .topic("t", keyed_and_waiting(1).timestamps())
+            .topic("t", fixture.replayable(1).timestamps())
             .await?;
         let group = topic.declare_group_async("g", Config::earliest()).await?;
         let (mut consumer, mut times) = (group.consumer("m")?, Vec::new());
@@ -985,7 +1007,9 @@ fn pause_stops_delivery() {
 #[test]
 fn seek_clamps_and_fences() {
     on_each_backend(async |fixture| {
-        let (_topic, group) = fixture.filled(10, Config::earliest()).await?;
+        let (_topic, group) = fixture
+            .filled_with(fixture.replayable(1), 10, Config::earliest())
+            .await?;
         let mut consumer = group.consumer("m")?;
         consume(&mut consumer, 5).await?;
         let (_, late) = receive(&mut consumer).await?;
@@ -1008,7 +1032,7 @@ fn seek_clamps_and_fences() {
 #[test]
 fn replay_redelivers_all_partitions() {
     on_each_backend(async |fixture| {
-        let topic = fixture.topic("t", keyed_and_waiting(3)).await?;
+        let topic = fixture.topic("t", fixture.replayable(3)).await?;
         let (group, inbox) = (
             topic.declare_group_async("g", Config::earliest()).await?,
             RecordingHandler::new(),

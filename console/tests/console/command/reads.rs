@@ -170,7 +170,7 @@ fn topic_that_drops_its_records_says_how_to_keep_them() {
     tail.prints("waiting").omits("finished").notes(ADVICE);
 
     let mut seek = program.command("seek t g --to earliest --yes");
-    seek.exits(2).notes(ADVICE);
+    seek.exits(USAGE).notes(ADVICE);
 }
 
 #[test]
