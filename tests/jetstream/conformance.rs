@@ -938,7 +938,9 @@ fn redrive_delivers_the_selected_dead_letters_to_the_members() {
 #[test]
 fn seek_cancels_a_redrive() {
     on_each_backend(async |fixture| {
-        let (_topic, group) = fixture.filled(2, Config::earliest()).await?;
+        let (_topic, group) = fixture
+            .filled_with(fixture.replayable(1), 2, Config::earliest())
+            .await?;
         let (sender, received) = mpsc::channel();
         group.subscribe("m", move |record: Record<'_, Event>| {
             sender.send(record.id)?;
