@@ -106,7 +106,8 @@ impl Outline {
     /// Describes the first difference. `path` has the names of the fields that lead to this place.
     fn find_change<'a>(&'a self, copy: &Self, path: &mut Vec<&'a str>) -> Option<String> {
         for step in self.parts.keys().chain(copy.parts.keys()) {
-            let (before, after) = (self.count_of(step), copy.count_of(step));
+            let before = self.count_of(step);
+            let after = copy.count_of(step);
             if before == after {
                 continue;
             }
