@@ -126,6 +126,35 @@ pub(crate) fn expiring_leases(_: &Broker, count: usize) -> Result<u64> {
     Ok(count as u64)
 }
 
+/// On a topic with a `max_age`, `count` records wait for one key, with a settled record after each.
+/// Receiving those that have waited is measured.
+pub(crate) fn busy_key(broker: &Broker, count: usize) -> Result<u64> {
+    let config = keyed_arrays().partitions(1).capacity(1 << 14);
+    let topic = broker.create_topic("topic", config.max_age(Duration::from_secs(3600)))?;
+    let config = GroupConfig::earliest()
+        .order(DeliveryOrder::Key)
+        .max_in_flight(4 * count);
+    let group = topic.group("group", config)?;
+    let mut consumer = group.consumer("member")?;
+
+    topic.publish([0; 4])?;
+    let busy = consumer.try_recv(1)?.detach();
+    for _ in 0..count {
+        topic.publish_batch(&mut vec![[0; 4], [1; 4]])?;
+        consumer.try_recv(1)?.ack()?;
+    }
+    busy.ack()?;
+
+    measured(&mut || {
+        for _ in 0..count {
+            consumer.try_recv(1).unwrap().ack().unwrap();
+        }
+    });
+
+    ensure!(group.lag()? == 0, "a record was not acknowledged");
+    Ok(count as u64)
+}
+
 /// Measures a publish to the first partition, and all that the members do until they sleep again.
 pub(crate) fn one_record_at_a_time(
     topic: &Topic<Trade>,

@@ -152,6 +152,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::growth("growth, sleeping workers", 1.25, growth::sleeping_workers),
     Scenario::growth("growth, leased keys", 2.11, growth::leased_keys),
     Scenario::growth("growth, expiring leases", 1.0, growth::expiring_leases),
+    Scenario::growth("growth, busy key with max_age", 1.5, growth::busy_key),
     Scenario::growth("growth, idle partitions", 2.15, growth::idle_partitions),
 ];
 

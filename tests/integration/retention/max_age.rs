@@ -10,7 +10,9 @@ use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::executor::Step;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::{Clock, ManualClock, Timestamp};
-use ringlog::{Broker, DeliveryOrder, Failure, GroupConfig, Overflow, TopicConfig};
+use ringlog::{
+    Broker, DeliveryOrder, Failure, GroupConfig, Overflow, RetryPolicy, StartAt, TopicConfig,
+};
 
 use crate::support::*;
 
@@ -212,5 +214,45 @@ fn gap_is_reported_whenever_the_record_after_it_expires() -> TestResult {
 
     let expected = [vec![(3, 3), (4, 0)], vec![(4, 4)]];
     assert_eq!(outcomes, BTreeSet::from(expected));
+    Ok(())
+}
+
+/// A group lists only its first settled ranges for the publishers. Each count of retries must free
+/// the same room, on either side of the end of that list.
+#[test]
+fn settled_records_behind_any_number_of_expired_retries_use_no_capacity() -> TestResult {
+    const SETTLED: u64 = 40;
+
+    for retries in 1..=20 {
+        let simulator = Simulator::new(0);
+        let capacity = 2 * retries + SETTLED;
+        let config = TopicConfig::<u64>::new()
+            .capacity(capacity as usize)
+            .max_age(secs(10));
+        let topic = simulator.broker().create_topic("t", config)?;
+
+        // Without copies, the records that wait for a retry keep their place in the log.
+        let config = GroupConfig::without_clone(StartAt::Earliest)
+            .order(DeliveryOrder::Shared)
+            .retry(RetryPolicy::fixed(2, secs(1000)));
+        let mut consumer = topic.group("g", config)?.consumer("m")?;
+
+        topic.publish_batch(&mut (0..2 * retries).collect())?;
+        simulator.advance(secs(5));
+        topic.publish_batch(&mut (2 * retries..capacity).collect())?;
+
+        for value in 0..capacity {
+            let batch = consumer.try_recv(1)?;
+            if value < 2 * retries && value % 2 == 1 {
+                batch.nack("failed")?;
+            } else {
+                batch.ack()?;
+            }
+        }
+
+        simulator.advance(secs(6));
+        let accepted = (0..2 * capacity).take_while(|&value| topic.try_publish(value).is_ok());
+        assert_eq!(accepted.count() as u64, capacity, "{retries} retries");
+    }
     Ok(())
 }

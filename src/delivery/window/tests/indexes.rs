@@ -105,7 +105,10 @@ fn check_spans(window: &Window, spans: &[&Span]) {
             committable.push(offset);
         }
     }
-    assert!(window.settled_behind_waiting().flatten().eq(committable));
+    let list = window.settled_behind_waiting();
+    let is_listed = |offset: &u64| list.end.is_none_or(|end| *offset < end);
+    let listed = list.ranges.iter().cloned().flatten();
+    assert!(listed.eq(committable.into_iter().filter(is_listed)));
 }
 
 /// The invariants of `retrying`, and the indexes of the queue.
