@@ -54,7 +54,7 @@ enum Blame {
 
 /// Orders gating sequences by its fields, so that the one to name is the lowest.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
+struct Rank<'a> {
     /// Publishers can advance such a sequence themselves, so it ranks after all others.
     is_copies: bool,
     blame: Blame,
@@ -64,7 +64,7 @@ struct Rank {
     /// A stage that has caught up with its upstream group is waiting for that group.
     depth: usize,
     /// This makes the result independent of the order in which the groups were created.
-    name: Option<Arc<str>>,
+    name: Option<&'a str>,
     capacity: u64,
 }
 
@@ -73,18 +73,14 @@ impl Log {
     pub(crate) fn gating_group(&self, limit: Limit) -> Option<GatingGroup> {
         let end = self.ring.end();
 
-        let mut lowest: Option<(Rank, GatingGroup)> = None;
-        self.gating.for_each(|sequence| {
-            if sequence.capacity == UNLIMITED {
-                return;
-            }
+        let mut gating = self.gating.read(|list| {
+            let limiting = list
+                .iter()
+                .filter(|sequence| sequence.capacity != UNLIMITED);
+            let lowest = limiting.min_by_key(|sequence| self.rank(sequence, limit, end));
 
-            let rank = self.rank(sequence, limit, end);
-            if lowest.as_ref().is_none_or(|(lowest, _)| rank < *lowest) {
-                lowest = Some((rank, GatingGroup::of(sequence)));
-            }
-        });
-        let (_, mut gating) = lowest?;
+            lowest.map(|sequence| GatingGroup::of(sequence))
+        })?;
 
         // If the group is running, its own sequence says what it waits for.
         if gating.lacks_room {
@@ -98,7 +94,7 @@ impl Log {
         Some(gating)
     }
 
-    fn rank(&self, sequence: &GatingSequence, limit: Limit, end: u64) -> Rank {
+    fn rank<'a>(&self, sequence: &'a GatingSequence, limit: Limit, end: u64) -> Rank<'a> {
         let claim_limit = self.limit_of(sequence);
         let blame = match QueueId::of_sequence(sequence) {
             _ if sequence.role.is_no_room() => Blame::NoRoom,
@@ -119,7 +115,7 @@ impl Log {
             claim_limit,
             can_advance: sequence.status() != PartitionStatus::Halted,
             depth,
-            name: sequence.group.clone(),
+            name: sequence.group.as_deref(),
             capacity: sequence.capacity,
         }
     }

@@ -60,18 +60,18 @@ impl<S: Send + Sync + 'static> SequenceList<S> {
         self.version.load(Acquire)
     }
 
+    /// Calls `f` with the current list.
+    pub(crate) fn read<R>(&self, f: impl FnOnce(&Slab<Arc<S>>) -> R) -> R {
+        self.sequences.read(f)
+    }
+
     pub(crate) fn for_each(&self, mut f: impl FnMut(&S)) {
-        self.sequences.read(|list| {
-            for sequence in list.iter() {
-                f(sequence);
-            }
-        });
+        self.read(|list| list.iter().for_each(|sequence| f(sequence)));
     }
 
     /// Returns the lowest value that `f` gives for any sequence.
     pub(crate) fn min<V: Ord>(&self, mut f: impl FnMut(&S) -> Option<V>) -> Option<V> {
-        self.sequences
-            .read(|list| list.iter().filter_map(|sequence| f(sequence)).min())
+        self.read(|list| list.iter().filter_map(|sequence| f(sequence)).min())
     }
 
     /// As [`min`](Self::min), but stops early and returns any value that is at most `floor`.
