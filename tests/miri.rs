@@ -124,6 +124,38 @@ fn single_producer_reuses_values_in_place() -> TestResult {
     Ok(())
 }
 
+/// The batches are in their slots or cross a page, and some of the plain ones are copied at once.
+#[test]
+fn single_producer_publishes_batches_in_place_and_by_copy() -> TestResult {
+    let broker = Broker::new();
+    let (topic, mut producer) =
+        broker.create_single_producer("t", config(32).factory(Box::default))?;
+    let (plain_topic, mut plain) =
+        broker.create_single_producer("plain", TopicConfig::new().capacity(32))?;
+    let mut consumer = topic.consumer(GroupConfig::latest())?;
+    let mut plain_consumer = plain_topic.consumer(GroupConfig::latest())?;
+
+    for len in [3, 9, 12, 0, 30, 11] {
+        let values = Vec::from_iter(0..len);
+
+        let mut batch = producer.reserve_batch(values.len())?;
+        for (slot, value) in batch.iter_mut().zip(&values) {
+            **slot = *value;
+        }
+        batch.publish()?;
+        assert_eq!(consume(&mut consumer), values);
+
+        plain.publish_batch(&mut values.clone())?;
+        let mut received = Vec::new();
+        while let Ok(batch) = plain_consumer.try_recv(32) {
+            received.extend(batch.iter().map(|record| *record.value()));
+            batch.ack()?;
+        }
+        assert_eq!(received, values);
+    }
+    Ok(())
+}
+
 /// Passes a filled slot to `abandon` before each publish, for a few laps and before the last drop.
 #[allow(
     clippy::replace_box,

@@ -74,8 +74,8 @@ impl MemberConfig {
 
     /// Sets how the member waits for records. The default is the broker's strategy.
     ///
-    /// A strategy that is set here also applies to a [`Select`](crate::select::Select) over the
-    /// consumer. If it never parks, an async receive yields to the executor between its checks
+    /// The strategy also applies to a [`Select`](crate::select::Select) over the consumer. If one
+    /// that never parks is set here, an async receive yields to the executor between its checks
     /// instead of sleeping. A member on a [`Pool`](crate::executor::Pool) has no thread to spin on,
     /// and rejects every strategy but [`WaitStrategy::Park`].
     pub fn wait_strategy(self, strategy: WaitStrategy) -> Self {

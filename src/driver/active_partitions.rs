@@ -15,10 +15,10 @@
 //! 3. A partition stays active while the worker waits for it with other workers, because its next
 //!    record may wake one of those instead.
 
-use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
+use super::index_set::IndexSet;
 use super::no_records::NoRecords;
 use super::partition_reader::PartitionReader;
 use crate::executor::Scheduler;
@@ -27,11 +27,13 @@ use crate::wait::Sleep;
 
 /// The number of empty acquires in a row after which a partition becomes idle, even if the worker
 /// never sleeps. Registering costs the worker and the next publisher about as much as that many.
-const MAX_EMPTY_ACQUIRES: u8 = 32;
+const MAX_EMPTY_ACQUIRES: u8 = 4;
+/// The same if registering makes a system call.
+const MAX_EMPTY_ACQUIRES_WITH_MEMBARRIER: u8 = 32;
 
 /// Which of a worker's partitions are active. A partition is identified by the index of its reader.
 pub(super) struct ActivePartitions {
-    active: BTreeSet<usize>,
+    active: IndexSet,
     /// For each partition, how many scans in a row have found it empty, with no time to wait for.
     /// While this is zero, the partition must stay active.
     empty_acquires: Box<[u8]>,
@@ -47,7 +49,7 @@ impl ActivePartitions {
     /// Returns a set of `count` partitions that are all active.
     pub(super) fn new(count: usize, next: usize) -> Self {
         Self {
-            active: (0..count).collect(),
+            active: IndexSet::full(count),
             empty_acquires: vec![0; count].into(),
             taken_count: 0,
             next,
@@ -56,7 +58,7 @@ impl ActivePartitions {
     }
 
     pub(super) fn activate_all(&mut self) {
-        self.active.extend(0..self.empty_acquires.len());
+        (0..self.empty_acquires.len()).for_each(|index| self.active.insert(index));
         self.empty_acquires.fill(0);
     }
 
@@ -85,10 +87,9 @@ impl ActivePartitions {
     /// Returns the active partition whose turn it is.
     #[cold]
     pub(super) fn next_index(&mut self) -> usize {
-        let later = self.active.range(self.next..).next();
-        let index = *later
-            .or(self.active.first())
-            .expect("a partition is active");
+        let later = self.active.first_from(self.next);
+        let index = later.or_else(|| self.active.first_from(0));
+        let index = index.expect("a partition is active");
 
         self.next = index + 1;
         self.taken_count = mem::take(&mut self.empty_acquires[index]);
@@ -119,10 +120,13 @@ impl ActivePartitions {
         if count < MAX_EMPTY_ACQUIRES {
             return;
         }
+        if count < MAX_EMPTY_ACQUIRES_WITH_MEMBARRIER && reader.log.ring().uses_membarrier() {
+            return;
+        }
 
         let must_recheck = reader.register(false, pool);
         if !must_recheck {
-            self.active.remove(&index);
+            self.active.remove(index);
         }
     }
 
@@ -138,7 +142,7 @@ impl ActivePartitions {
         // An idle partition has an entry of its own, so its next record would wake this worker as
         // well as one of those that share an entry. None may become idle while the worker spins.
         if may_share {
-            for &index in &self.active {
+            for index in self.active.iter() {
                 // A count of zero would also keep `register` from making the partition idle.
                 self.empty_acquires[index] = self.empty_acquires[index].min(1);
             }
@@ -154,10 +158,10 @@ impl ActivePartitions {
         pool: Option<&Arc<Scheduler>>,
     ) -> bool {
         let mut must_recheck = false;
-        let mut next = self.active.first().copied();
+        let mut next = self.active.first_from(0);
 
         while let Some(index) = next {
-            next = self.active.range(index + 1..).next().copied();
+            next = self.active.first_from(index + 1);
 
             let reader = &mut readers[index];
             if reader.register(may_share, pool) {
@@ -167,7 +171,7 @@ impl ActivePartitions {
 
             // Invariants 1 and 3.
             if self.empty_acquires[index] > 0 && !reader.is_waiting_with_others() {
-                self.active.remove(&index);
+                self.active.remove(index);
             }
         }
 

@@ -3,7 +3,7 @@
 use std::ptr::NonNull;
 use std::sync::Arc;
 
-use super::slot::{CellPtr, SlotArray, SlotLayout};
+use super::slot::{CellPtr, SlotArray, SlotLayout, ValueCell};
 use crate::sync::unwind::{self, ContainedArc};
 
 /// Stores a new value in an empty cell of the factory's payload type.
@@ -21,7 +21,7 @@ impl Factory {
         create: impl Fn() -> T + Send + Sync + 'static,
     ) -> Self {
         let store_value = move |cell| {
-            // SAFETY: Only `fill` calls this, with a `ValueCell<T>` that its caller owns.
+            // SAFETY: `create` and `fill` call this with a `ValueCell<T>` that they own.
             unsafe { CellPtr::new(cell).replace(create(), false) };
         };
 
@@ -29,6 +29,17 @@ impl Factory {
             layout: SlotLayout::of::<T>(),
             store_value: ContainedArc::<StoreValue>::new(Arc::new(store_value)),
         }
+    }
+
+    /// Returns a new value that belongs to no slot.
+    pub(super) fn create<T: 'static>(&self) -> T {
+        self.layout.assert_type::<T>();
+
+        let mut cell = ValueCell::<T>::empty();
+        (self.store_value)(NonNull::from(&mut cell).cast());
+
+        // SAFETY: The call has returned, so it has stored a value.
+        unsafe { cell.into_value() }
     }
 
     /// Stores a new value in each slot in turn, and returns the number of slots that it has filled.

@@ -29,10 +29,10 @@ pub use selectable::Selectable;
 /// one `Select` and pass the consumers in the same order. Closed consumers are skipped. A consumer
 /// with a long backlog to filter checks 1,024 records of a partition in each turn.
 ///
-/// A blocked `Select` parks its thread at once, unless consumers have a
-/// [wait strategy](crate::config::MemberConfig::wait_strategy) of their own. It then uses the one
-/// with the lowest latency. It does not wait once the [token](crate::Consumer::with_cancellation)
-/// of any consumer is cancelled.
+/// Of its consumers' [wait strategies](crate::config::MemberConfig::wait_strategy), a blocked
+/// `Select` uses the one with the lowest latency. It does not wait once the
+/// [token](crate::Consumer::with_cancellation) of any consumer is cancelled. Each call visits every
+/// consumer, which takes a few nanoseconds for one that is idle.
 ///
 /// # Examples
 ///
@@ -123,9 +123,7 @@ impl Select {
     ) -> Result<usize, RecvError> {
         let clock = consumers.first().ok_or(RecvError::Closed)?.clock();
 
-        let strategies = consumers
-            .iter()
-            .filter_map(|consumer| consumer.own_strategy());
+        let strategies = consumers.iter().map(|consumer| consumer.strategy());
         let strategy = strategies.fold(WaitStrategy::Park, WaitStrategy::faster);
 
         // A `Wait` has room for only a few tokens, so each step checks those of the consumers.
@@ -152,6 +150,9 @@ impl Select {
                 poll_without_yielding(consumers, &mut self.next, &waker)
             } else {
                 poll_in_turn(consumers, &mut self.next, |consumer| {
+                    if consumer.is_waiting_in_select(&waker) {
+                        return Some(Poll::Pending);
+                    }
                     consumer.poll_one_step(&waker)
                 })?
             };
@@ -205,10 +206,11 @@ fn poll_in_turn(
     poll: impl Fn(&mut dyn Selectable) -> Option<Poll<bool>>,
 ) -> Option<Result<usize, RecvError>> {
     let len = consumers.len();
+    let first = next.checked_rem(len).unwrap_or(0);
     let mut error = RecvError::Closed;
     let mut is_finished = true;
 
-    for index in (*next..*next + len).map(|index| index % len) {
+    for index in (first..len).chain(0..first) {
         match poll(&mut *consumers[index]) {
             Some(Poll::Ready(true)) => {
                 // The next call starts after this consumer, so that it cannot starve the others.

@@ -33,8 +33,9 @@ mod sealed {
     pub trait Sealed {
         fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool>;
         fn poll_one_step(&mut self, waker: &Waker) -> Option<Poll<bool>>;
+        fn is_waiting_in_select(&self, waker: &Waker) -> bool;
         fn clock(&self) -> Arc<dyn Clock>;
-        fn own_strategy(&self) -> Option<WaitStrategy>;
+        fn strategy(&self) -> WaitStrategy;
         fn token(&self) -> Option<&CancellationToken>;
     }
 
@@ -51,8 +52,12 @@ mod sealed {
             Consumer::clock(self).clone()
         }
 
-        fn own_strategy(&self) -> Option<WaitStrategy> {
-            Consumer::own_strategy(self)
+        fn is_waiting_in_select(&self, waker: &Waker) -> bool {
+            Consumer::is_waiting_in_select(self, waker)
+        }
+
+        fn strategy(&self) -> WaitStrategy {
+            Consumer::strategy(self)
         }
 
         fn token(&self) -> Option<&CancellationToken> {

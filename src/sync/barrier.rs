@@ -19,8 +19,20 @@
 //!
 //! In the fallback both sides execute a `SeqCst` fence. Loom and Miri always use the fallback,
 //! because they cannot model the system call.
+//!
+//! # Switching to the fallback
+//!
+//! A [`FenceSwitch`] ends the use of `membarrier` for good, if the rare side turns out not to be rare:
+//!
+//! 1. Any thread requests the switch.
+//! 2. Between two of its barriers, the frequent side, which is one thread, sees the request. It
+//!    switches its own copy, and confirms that with a release store.
+//! 3. The rare side executes only a fence if it has acquired the confirmation. It then sees every
+//!    store before step 2, and each later store is followed by a fence. Otherwise it makes the system
+//!    call, which pairs with either kind of `light`.
 
-use std::sync::atomic::compiler_fence;
+// Loom always uses the fallback, so it does not model the switch.
+use std::sync::atomic::{AtomicBool, compiler_fence};
 
 use super::hint::cold_path;
 use super::primitives::atomic::{Ordering, fence};
@@ -40,6 +52,11 @@ impl AsymmetricBarrier {
         Self {
             uses_membarrier: use_membarrier && membarrier::register(),
         }
+    }
+
+    /// Returns `true` if [`heavy`](Self::heavy) makes a system call.
+    pub(crate) fn uses_membarrier(self) -> bool {
+        self.uses_membarrier
     }
 
     /// Executes the barrier of the frequent side.
@@ -70,6 +87,42 @@ impl AsymmetricBarrier {
         } else {
             // Pairs with the fence in `light`.
             fence(Ordering::SeqCst);
+        }
+    }
+}
+
+/// What both sides of a barrier share in order to [switch](self#switching-to-the-fallback) to fences.
+#[derive(Default)]
+pub(crate) struct FenceSwitch {
+    is_requested: AtomicBool,
+    is_confirmed: AtomicBool,
+}
+
+impl FenceSwitch {
+    /// Does step 1. Returns `true` for the first request.
+    pub(crate) fn request(&self) -> bool {
+        // Relaxed: a side that misses the request goes on using the system call.
+        !self.is_requested.swap(true, Ordering::Relaxed)
+    }
+
+    /// Does step 2, if there is a request. `barrier` is the frequent side's copy.
+    #[inline]
+    pub(crate) fn confirm(&self, barrier: &mut AsymmetricBarrier) {
+        if self.is_requested.load(Ordering::Relaxed) && barrier.uses_membarrier {
+            barrier.uses_membarrier = false;
+
+            // Release: the rare side sees the stores that no fence has followed. Pairs with `current`.
+            self.is_confirmed.store(true, Ordering::Release);
+        }
+    }
+
+    /// Returns the barrier that the rare side must use now, given the `original` one (step 3).
+    pub(crate) fn current(&self, original: AsymmetricBarrier) -> AsymmetricBarrier {
+        // Acquire: pairs with `confirm`.
+        let is_confirmed = self.is_confirmed.load(Ordering::Acquire);
+
+        AsymmetricBarrier {
+            uses_membarrier: original.uses_membarrier && !is_confirmed,
         }
     }
 }
@@ -116,7 +169,24 @@ mod membarrier {
 
 #[cfg(all(test, not(ringlog_loom)))]
 mod tests {
-    use super::AsymmetricBarrier;
+    use super::{AsymmetricBarrier, FenceSwitch};
+
+    #[test]
+    fn rare_side_switches_to_fences_only_after_the_frequent_side() {
+        let original = AsymmetricBarrier {
+            uses_membarrier: true,
+        };
+        let (switch, mut frequent) = (FenceSwitch::default(), original);
+
+        switch.confirm(&mut frequent);
+        assert!(frequent.uses_membarrier);
+
+        assert!(switch.request() && !switch.request());
+        assert!(switch.current(original).uses_membarrier);
+
+        switch.confirm(&mut frequent);
+        assert!(!frequent.uses_membarrier && !switch.current(original).uses_membarrier);
+    }
 
     #[test]
     fn disabled_membarrier_stays_unused_after_registration() {

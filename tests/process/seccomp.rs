@@ -97,6 +97,34 @@ fn default_topics_and_those_without_membarrier_never_call_it() {
     });
 }
 
+#[test]
+fn async_consumer_of_a_single_producer_sleeps_without_membarrier() {
+    use std::task::{Context, Waker};
+
+    isolated(|| {
+        let broker = Broker::new();
+        let (topic, mut producer) = broker
+            .create_single_producer("t", TopicConfig::<u64>::new())
+            .unwrap();
+        let mut consumer = topic.consumer(GroupConfig::earliest()).unwrap();
+        let mut cx = Context::from_waker(Waker::noop());
+
+        // The first two records open the producer's fast path, and the third ends its use of the call.
+        for value in 0..2000 {
+            if value == 3 {
+                forbid_membarrier();
+            }
+            if value >= 2 {
+                let receive = std::pin::pin!(consumer.recv_async(1));
+                assert!(receive.poll(&mut cx).is_pending());
+            }
+
+            producer.publish(value).unwrap();
+            consumer.try_recv(1).unwrap().ack().unwrap();
+        }
+    });
+}
+
 // This also shows that the filter works.
 #[test]
 fn single_producer_topic_registers_membarrier_when_it_is_created() {

@@ -50,7 +50,8 @@ pub(crate) struct Setup {
     pub(crate) capacity: usize,
     pub(crate) senders: usize,
     pub(crate) receivers: Receivers,
-    /// The number of records in each send.
+    /// The number of records in each send. In a round trip, it is the number of single sends that get
+    /// one reply.
     pub(crate) batch: u64,
     /// The number of dependent multiplications that the sender does for each record.
     pub(crate) work: u32,
@@ -365,10 +366,11 @@ impl Setup {
             || matches!(self.traffic, Traffic::DelayedRoundTrip).then(Delays::for_current_thread);
 
         let client = |start: &Start| {
-            request.send(payload(0));
+            send_request(&mut request, 0, self.batch);
             let client = Client {
                 log: ArrivalLog::new(total),
                 sender: Some(request),
+                request_len: self.batch,
                 delays: delays(),
             };
             replies.run(client, || start.wait()).0
@@ -376,11 +378,15 @@ impl Setup {
         let server = |start: &Start| {
             let echo = Echo {
                 sender: reply,
+                request_len: self.batch,
+                replies: 0,
+                check: InOrder::default(),
                 delays: delays(),
             };
-            requests.run(echo, || start.wait());
+            requests.run(echo, || start.wait()).0
         };
-        let (sample, mut logs, _) = self.run_threads(total, [client], [server]);
+        let (sample, mut logs, served) = self.run_threads(total, [client], [server]);
+        served[0].verify(total * self.batch);
 
         // The first measured trip starts when the last reply of the warm-up arrives.
         let arrivals = logs.remove(0).verified();
@@ -558,6 +564,7 @@ impl Handler for ArrivalLog {
 struct Client<S> {
     log: ArrivalLog,
     sender: Option<S>,
+    request_len: u64,
     delays: Option<Delays>,
 }
 
@@ -573,7 +580,9 @@ impl<S: Sender> Handler for Client<S> {
         self.log.handle(value);
         let next = self.log.check.count();
         match &mut self.sender {
-            Some(sender) if next < self.log.times.len() as u64 => sender.send(payload(next)),
+            Some(sender) if next < self.log.times.len() as u64 => {
+                send_request(sender, next, self.request_len)
+            }
             sender => *sender = None,
         }
     }
@@ -583,13 +592,25 @@ impl<S: Sender> Handler for Client<S> {
     }
 }
 
+/// Sends the `len` records of the request with this number.
+#[inline]
+fn send_request(sender: &mut impl Sender, number: u64, len: u64) {
+    for n in number * len..(number + 1) * len {
+        sender.send(payload(n));
+    }
+}
+
+/// Replies to the last record of each request.
 struct Echo<S> {
     sender: S,
+    request_len: u64,
+    replies: u64,
+    check: InOrder,
     delays: Option<Delays>,
 }
 
 impl<S: Sender> Handler for Echo<S> {
-    type Output = ();
+    type Output = InOrder;
 
     #[inline]
     fn handle(&mut self, value: &Payload) {
@@ -597,8 +618,14 @@ impl<S: Sender> Handler for Echo<S> {
             delays.apply();
         }
 
-        self.sender.send(*value);
+        self.check.handle(value);
+        if self.check.count() == (self.replies + 1) * self.request_len {
+            self.sender.send(payload(self.replies));
+            self.replies += 1;
+        }
     }
 
-    fn finish(&mut self) {}
+    fn finish(&mut self) -> InOrder {
+        mem::take(&mut self.check)
+    }
 }

@@ -102,7 +102,7 @@ pub(crate) mod ringlog {
     pub(crate) enum Publish {
         Topic,
         Producer,
-        /// `Producer::reserve`.
+        /// `Producer::reserve` or `reserve_batch`.
         InPlace,
     }
 
@@ -369,6 +369,16 @@ pub(crate) mod ringlog {
             let mut slot = self.handle.0.reserve().unwrap();
             *slot = value;
             assert!(slot.publish().is_ok());
+        }
+
+        fn send_batch(&mut self, numbers: Range<u64>) {
+            let len = (numbers.end - numbers.start) as usize;
+            let mut batch = self.handle.0.reserve_batch(len).unwrap();
+
+            for (slot, n) in batch.iter_mut().zip(numbers) {
+                *slot = payload(n);
+            }
+            assert!(batch.publish().is_ok());
         }
 
         fn wait_until_handled(&self) {

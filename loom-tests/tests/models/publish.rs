@@ -206,6 +206,37 @@ fn reserve_against_join_and_receive() {
     });
 }
 
+/// The batch crosses the end of a page, and the join can invalidate the claim limit between its two
+/// parts. The outcome is what the first receive finds.
+#[test]
+fn reserve_batch_against_join_and_receive() {
+    check(2, [vec![], vec![7], vec![7, 8]], || {
+        let fixture = Fixture::new(capacity(1));
+        let config = TopicConfig::<u64>::new().capacity(2).factory(|| 0);
+        let (topic, mut producer) = fixture.broker.create_single_producer("t", config).unwrap();
+        producer.publish(0).unwrap();
+
+        let receive = || {
+            let start = GroupConfig::new(StartAt::Offset(1));
+            let mut consumer = topic.consumer(start).unwrap();
+            let Ok(batch) = consumer.try_recv(2) else {
+                return Vec::new();
+            };
+
+            let values = batch.iter().map(|record| *record).collect();
+            batch.ack().unwrap();
+            values
+        };
+        let publish = || {
+            let mut batch = producer.reserve_batch(2).unwrap();
+            batch.copy_from_slice(&[7, 8]);
+            batch.publish().unwrap();
+        };
+
+        race(publish, receive).1
+    });
+}
+
 /// The record at offset 1 is the last on its page, so a batch can continue on the next one. The
 /// producer replaces both pages, and reuses each unless the batch still has it.
 fn batch_on_two_pages_against_reuse(producers: Producers) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ringlog::stats::GroupStats;
 use ringlog::time::{Clock, Timestamp};
-use ringlog::{CancellationToken, Position, Producer, PublishErrorKind, Topic, future};
+use ringlog::{CancellationToken, Position, Producer, PublishError, PublishErrorKind, Topic, future};
 
 use super::World;
 use super::clock::PERIOD;
@@ -17,10 +17,8 @@ impl World {
         let id = begin_publish(None);
         let payload = Payload::new(id);
 
-        let fills_in_place =
-            self.settings.kind == TopicKind::Prepared && self.settings.partitions == 1;
         let position = match &self.producer {
-            Some(producer) if fills_in_place => fill_in_place(&mut producer.borrow_mut(), payload),
+            Some(producer) if self.fills_in_place() => fill_in_place(&mut producer.borrow_mut(), payload),
             Some(producer) => producer.borrow_mut().try_publish(payload).ok(),
             None => self.topic.try_publish(payload).ok(),
         };
@@ -30,6 +28,10 @@ impl World {
             history::locate(id, position);
         }
         Seen::done_if(position.is_some())
+    }
+
+    fn fills_in_place(&self) -> bool {
+        self.settings.kind == TopicKind::Prepared && self.settings.partitions == 1
     }
 
     pub(super) fn publish_batch(&self, count: usize) -> Seen {
@@ -44,6 +46,9 @@ impl World {
 
         // The batch keeps the payloads that it has not published, whatever the error is.
         let _ = match &self.producer {
+            Some(producer) if self.fills_in_place() && count % 2 == 0 => {
+                fill_batch_in_place(&mut producer.borrow_mut(), &mut payloads)
+            }
             Some(producer) => producer.borrow_mut().publish_batch(&mut payloads),
             None => {
                 let topic = self.topic.clone().with_cancellation(cancelled());
@@ -150,6 +155,23 @@ fn fill_in_place(producer: &mut Producer<Payload>, payload: Payload) -> Option<P
 
     *slot = payload;
     slot.publish().ok()
+}
+
+/// Does what `publish_batch` does, with a reserved batch.
+fn fill_batch_in_place(
+    producer: &mut Producer<Payload>,
+    payloads: &mut Vec<Payload>,
+) -> Result<(), PublishError<()>> {
+    let mut batch = producer.reserve_batch(payloads.len())?;
+
+    for (slot, payload) in batch.iter_mut().zip(payloads.drain(..)) {
+        *slot = payload;
+    }
+
+    if let Err(error) = batch.publish() {
+        *payloads = error.value;
+    }
+    Ok(())
 }
 
 /// Records the start of a publish, and returns the id of its record.

@@ -124,7 +124,7 @@ impl Publisher {
 
     /// Waits until the partition's writer has a slot.
     #[cold]
-    fn wait_for_slot<T: 'static>(
+    pub(super) fn wait_for_slot<T: 'static>(
         &self,
         writer: &mut SingleWriter<T>,
         partition: u32,

@@ -62,6 +62,11 @@ const BLOCKING_FORMS: &[Form] = &[
         *slot = v;
         without_value(slot.publish())
     }),
+    Form::Producer(|p, v| {
+        let mut batch = p.reserve_batch(1).map_err(|error| error.kind)?;
+        batch[0] = v;
+        batch.publish().map_err(|error| error.kind)
+    }),
 ];
 
 const ASYNC_FORMS: &[Form] = &[

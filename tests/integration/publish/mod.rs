@@ -8,5 +8,6 @@ mod free_slots;
 mod message_ids;
 mod next_page;
 mod prepared;
+mod reserved_batches;
 mod routing;
 mod single_producer;

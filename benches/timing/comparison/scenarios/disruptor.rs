@@ -1,8 +1,9 @@
 //! ringlog against the `disruptor` crate.
 //!
-//! Spinning is not always the disruptor's best setting, because it slows the other thread down. So
-//! it runs with several ways to wait, and the best one competes. Its readers always take batches,
-//! and are the peer of both kinds of handler.
+//! The *stock* disruptor spins, as its users write it. That is not always its best setting, because it
+//! slows the other thread down. So it also runs with other ways to wait and with a hand-written pause,
+//! and the best of those is the *tuned* one. Its readers always take batches, and are the peer of both
+//! kinds of handler.
 
 use std::time::Duration;
 
@@ -21,6 +22,15 @@ use crate::runner::queues::{self, Wait};
 use crate::scenario::Metric::{Percentile, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
 
+const STOCK: &[&str] = &["disruptor, spinning"];
+const BUSY_SPIN: &str = "ringlog, BusySpin";
+const IN_PLACE: &str = "ringlog, in place";
+
+const RESERVING: Options = Options {
+    publish: Publish::InPlace,
+    ..PRODUCER
+};
+
 pub(super) fn all(capacity: usize) -> Vec<Scenario> {
     let mut all = vec![
         single_publishes(),
@@ -33,6 +43,7 @@ pub(super) fn all(capacity: usize) -> Vec<Scenario> {
         ),
         three_readers("Diamond of 3 stages", Receivers::Diamond, peer::diamond),
         round_trip(),
+        burst_and_reply(),
         round_trip_through_topic(),
         one_way(),
         first_record(),
@@ -77,16 +88,12 @@ fn pausing(name: &'static str, run: Topology, wait: Wait, microseconds: u64) -> 
 }
 
 fn single_publishes() -> Scenario {
-    const IN_PLACE: &str = "ringlog, in place";
     const IN_PLACE_BATCH_HANDLER: &str = "ringlog, in place, batch handler";
 
-    let in_place = Options {
-        publish: Publish::InPlace,
-        ..PRODUCER
-    };
     let mut queues = both_handlers(PRODUCER);
-    queues.push(named(IN_PLACE, in_place));
-    queues.push(named(IN_PLACE_BATCH_HANDLER, with_batch_handler(in_place)));
+    queues.push(named(BUSY_SPIN, Options::SPINNING));
+    queues.push(named(IN_PLACE, RESERVING));
+    queues.push(named(IN_PLACE_BATCH_HANDLER, with_batch_handler(RESERVING)));
     queues.extend(peers_on_own_cores(single));
     queues.extend([rtrb(Wait::Backoff), photon_ring(Wait::Backoff, false)]);
 
@@ -95,7 +102,10 @@ fn single_publishes() -> Scenario {
         THROUGHPUT,
         queues,
         [
+            compare(Time, STOCK),
             compare(Time, DISRUPTOR),
+            compare(Time, STOCK).of(BUSY_SPIN),
+            compare(Time, DISRUPTOR).of(BUSY_SPIN),
             compare(Time, DISRUPTOR).of(BATCH_HANDLER),
             compare(Time, DISRUPTOR).of(IN_PLACE),
             compare(Time, DISRUPTOR).of(IN_PLACE_BATCH_HANDLER),
@@ -108,12 +118,13 @@ fn single_publishes_with_prices() -> Scenario {
         "Single publishes, prices handler",
         THROUGHPUT,
         against(peers_on_own_cores(peer::prices), queues::ringlog::prices),
-        [compare(Time, DISRUPTOR)],
+        [compare(Time, STOCK), compare(Time, DISRUPTOR)],
     )
 }
 
 fn batches() -> Scenario {
     let mut queues = both_handlers(PRODUCER);
+    queues.push(named(IN_PLACE, with_batch_handler(RESERVING)));
     queues.extend(peers_on_own_cores(single));
     queues.extend([rtrb(Wait::Spin), rtrb(Wait::Backoff)]);
 
@@ -128,7 +139,10 @@ fn batches() -> Scenario {
         queues,
         [
             per_record,
+            compare(Time, STOCK).of(BATCH_HANDLER),
             by_batch,
+            compare(Time, STOCK).of(IN_PLACE),
+            compare(Time, DISRUPTOR).of(IN_PLACE),
             compare(Time, &["rtrb"]).of(BATCH_HANDLER),
         ],
     )
@@ -175,6 +189,23 @@ fn round_trip() -> Scenario {
             compare(Percentile(99.99), DISRUPTOR),
             compare(P50, &["rtrb", "photon-ring"]),
         ],
+    )
+}
+
+fn burst_and_reply() -> Scenario {
+    scenario(
+        "Eight records and a reply",
+        Setup {
+            batch: 8,
+            records: 50_000,
+            ..ROUND_TRIP
+        },
+        [
+            ringlog(PRODUCER),
+            named(BUSY_SPIN, Options::SPINNING),
+            disruptor(single, Wait::Spin),
+        ],
+        [compare(P50, STOCK), compare(P50, STOCK).of(BUSY_SPIN)],
     )
 }
 
@@ -246,7 +277,12 @@ fn first_record() -> Scenario {
 }
 
 fn one_publisher() -> Scenario {
+    let spinning = Options {
+        wait: WaitStrategy::BusySpin,
+        ..TOPIC
+    };
     let mut queues = both_handlers(TOPIC);
+    queues.push(named(BUSY_SPIN, spinning));
     queues.extend(peers_on_own_cores(multi));
 
     scenario(
@@ -256,7 +292,13 @@ fn one_publisher() -> Scenario {
             ..THROUGHPUT
         },
         queues,
-        compare_both_handlers(DISRUPTOR),
+        [
+            compare(Time, STOCK),
+            compare(Time, DISRUPTOR),
+            compare(Time, STOCK).of(BUSY_SPIN),
+            compare(Time, DISRUPTOR).of(BUSY_SPIN),
+            compare(Time, DISRUPTOR).of(BATCH_HANDLER),
+        ],
     )
 }
 
@@ -290,6 +332,10 @@ fn batches_through_topic() -> Scenario {
             ..THROUGHPUT
         },
         queues,
-        compare_both_handlers(DISRUPTOR),
+        [
+            compare(Time, DISRUPTOR),
+            compare(Time, STOCK).of(BATCH_HANDLER),
+            compare(Time, DISRUPTOR).of(BATCH_HANDLER),
+        ],
     )
 }
