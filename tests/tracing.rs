@@ -205,6 +205,35 @@ fn failure_is_reported_if_it_leads_to_a_retry() -> TestResult {
     Ok(())
 }
 
+/// A subscriber escapes a string, but prints a displayed value as it is.
+#[test]
+fn users_text_cannot_forge_a_line_or_control_a_terminal() -> TestResult {
+    const TEXT: &str = "a\nERROR forged\x1b[2J";
+
+    let (capture, simulator) = (Capture::new("ringlog"), Simulator::new(1));
+    let topic = topic(simulator.broker(), TopicConfig::new());
+    let retrying = GroupConfig::earliest().retry(RetryPolicy::immediate(2));
+    let halting = GroupConfig::earliest().halt_on_failure();
+
+    for (name, config) in [("g", retrying), ("h", halting)] {
+        let group = topic.group(name, config)?;
+        group.subscribe("m", |_| Err(anyhow::anyhow!("cause").context(TEXT).into()))?;
+    }
+    topic.publish(0)?;
+    simulator.run_until_idle();
+
+    let mut lines = capture.take();
+    lines.retain(|line| line.contains("forged"));
+    assert_eq!(lines.len(), 3, "{lines:?}");
+    for line in &lines {
+        assert!(line.contains(r"error=a\nERROR forged\u{1b}[2J"), "{line:?}");
+    }
+
+    let dead_letter = lines.iter().find(|line| line.contains("dead-lettered"));
+    assert!(dead_letter.unwrap().ends_with(": cause"), "{lines:?}");
+    Ok(())
+}
+
 #[test]
 fn halt_is_reported_for_a_failure_and_for_an_expired_lease() -> TestResult {
     let (capture, simulator) = (Capture::new("ringlog::halt"), Simulator::new(1));

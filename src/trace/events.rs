@@ -1,4 +1,7 @@
 //! One function for each kind of event.
+//!
+//! Any text that a user or a server has written is recorded as a string, which a subscriber escapes.
+//! It prints an error or a displayed value as it is, so those could forge a line of the log.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -44,16 +47,24 @@ pub(crate) fn dead_letter(
             offset,
             attempts,
             kind,
-            error,
+            error = with_causes(error),
             "record dead-lettered"
         );
     });
 }
 
+/// Returns the messages of an error and of its causes, separated by colons.
+#[cfg(feature = "tracing")]
+fn with_causes(error: &(dyn Error + 'static)) -> String {
+    let chain = std::iter::successors(Some(error), |&error| error.source());
+
+    Vec::from_iter(chain.map(ToString::to_string)).join(": ")
+}
+
 #[inline]
 pub(crate) fn storage_failed(error: &StorageError) {
     #[cfg(feature = "tracing")]
-    emit(|| error!(target: "ringlog::storage", %error, "storage failed"));
+    emit(|| error!(target: "ringlog::storage", error = error.to_string(), "storage failed"));
 }
 
 /// Reports that opening a directory has discarded its last transaction.
@@ -84,7 +95,16 @@ pub(crate) fn offset_lowered(origin: Origin<'_>, saved: u64, offset: u64) {
 #[inline]
 pub(crate) fn retry(origin: Origin<'_>, offset: u64, error: &Failure) {
     #[cfg(feature = "tracing")]
-    emit(|| partition_event!(debug, "ringlog::retry", origin, offset, %error, "retry scheduled"));
+    emit(|| {
+        partition_event!(
+            debug,
+            "ringlog::retry",
+            origin,
+            offset,
+            error = error.to_string(),
+            "retry scheduled"
+        );
+    });
 }
 
 /// Reports that the failure of the record at `offset` has halted its partition.
