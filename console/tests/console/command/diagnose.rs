@@ -155,7 +155,11 @@ fn suggested_commands_keep_names_from_becoming_options_or_commands() {
     group.unwrap().pause();
 
     let printed = program.command("diagnose").succeeds();
-    printed.prints(r"Try: ringlog resume -- t '--yes'\''; reboot'");
+    printed.prints(if cfg!(windows) {
+        r#"Try: ringlog resume -- t "--yes'; reboot""#
+    } else {
+        r"Try: ringlog resume -- t '--yes'\''; reboot'"
+    });
 }
 
 #[test]

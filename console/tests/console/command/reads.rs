@@ -224,7 +224,8 @@ fn control_characters_are_escaped_and_json_keeps_their_values() {
 
     let diagnosis = program.command("diagnose").exits(UNHEALTHY);
     diagnosis.prints(&format!("1 time: {ESCAPED}"));
-    diagnosis.prints(r"ringlog retries t 'g\u202e'");
+    let quote = if cfg!(windows) { '"' } else { '\'' };
+    diagnosis.prints(&format!(r"ringlog retries t {quote}g\u202e{quote}"));
 
     program.running_and_stopped(|program| {
         let run = |line| program.command(line).succeeds();
