@@ -179,6 +179,12 @@ pub trait Clock: Send + Sync + 'static {
 /// It reads the wall clock once, when it is created, and adds the monotonic time that has elapsed
 /// since. Setting the system time therefore does not affect leases or timeouts.
 ///
+/// On Linux and macOS, the monotonic time stops while the machine sleeps, and this clock then stays
+/// behind the wall clock. A record that an in-memory topic delays with `publish_at` is late by the
+/// length of the sleep. The session of a remote group is measured in monotonic time too, so a
+/// process that wakes can deliver records which another one has taken over, until its next
+/// heartbeat or the end of its session timeout. The server refuses its commits.
+///
 /// # Examples
 ///
 /// ```
