@@ -88,13 +88,13 @@ impl Server {
     }
 
     /// Starts a server with the JetStream domain `hub`, and a leaf node of it with the domain `leaf`.
-    pub(crate) fn hub_and_leaf() -> [Self; 2] {
+    pub(crate) fn hub_and_leaf(binary: &Path) -> [Self; 2] {
         let port = Port::reserve();
         let address = format!("127.0.0.1:{}", port.number);
         let start = |name, leaf_nodes| {
             let jetstream = format!("jetstream {{ store_dir: \".\", domain: {name} }}");
             let config = format!("{jetstream}\nleafnodes {{ {leaf_nodes} }}");
-            let mut server = Self::configure(&binary(), name, &config).unwrap();
+            let mut server = Self::configure(binary, name, &config).unwrap();
             server.restart();
             server
         };
@@ -194,6 +194,11 @@ impl Server {
     /// Returns the name by which JetStream refers to this server, for example as a stream's leader.
     pub(crate) fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns the directory in which a single server stores its streams.
+    pub(crate) fn streams_dir(&self) -> PathBuf {
+        self.dir.path().join("jetstream/$G/streams")
     }
 
     /// Kills the process, if it is running, without letting it shut down.
@@ -297,7 +302,7 @@ impl Server {
     }
 
     /// Returns what the server has logged since it was last started.
-    fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 

@@ -102,7 +102,7 @@ async fn group_names(
     let pattern = stream_config::key(topic, "*", 0);
 
     let mut names = Vec::new();
-    for key in server.subjects(bucket, &pattern).await? {
+    for key in server.subjects(bucket, &pattern).await?.keys() {
         // A key ends with its group and its partition.
         names.extend(key.rsplit('.').nth(1).map(String::from));
     }

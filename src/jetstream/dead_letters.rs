@@ -10,9 +10,10 @@ use async_nats::Subject;
 use async_nats::jetstream::message::PublishMessage;
 
 use super::layout::{DEDUPLICATION_ID, Layout};
-use super::server::request_failed;
-use super::stored_message::{Lookup, StoredMessage};
+use super::server::{request_failed, unreadable};
+use super::stored_message::StoredMessage;
 use super::streams::Streams;
+use super::subject_reader::SubjectReader;
 use crate::backend::AnyCodec;
 use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
 use crate::backend::redrive::prepare;
@@ -51,6 +52,7 @@ pub(crate) struct DeadLetterStream {
     streams: Arc<Streams>,
     codec: ContainedArc<dyn AnyCodec>,
     subject: Subject,
+    reader: SubjectReader,
     /// For each partition, a string that changes when the group seeks or is created again. It is
     /// part of the message id, so that a replayed record can get a second dead letter, but a
     /// redelivered one cannot.
@@ -66,6 +68,7 @@ impl DeadLetterStream {
         codec: ContainedArc<dyn AnyCodec>,
     ) -> Self {
         let subject = subject(&streams.topic, &group.name).into();
+        let reader = SubjectReader::new(&streams.server, &streams.dead_letters, &subject);
         let epochs = Mutex::new(vec![String::new(); streams.partitions.len()]);
 
         Self {
@@ -73,6 +76,7 @@ impl DeadLetterStream {
             streams,
             codec,
             subject,
+            reader,
             epochs,
             sending: Default::default(),
         }
@@ -164,11 +168,8 @@ impl DeadLetterStream {
 
         // The subject's last message cannot serve as the end. After it has been deleted, server
         // 2.10.27 reports that the subject has none, although earlier messages remain.
-        let read_info = || async {
-            let result = stream.get_info().await;
-            result.map_err(|error| request_failed("read dead letters", &error))
-        };
-        let end = server.retry(read_info).await?.state.last_sequence;
+        let info = server.retry(|| server.stream_info(stream)).await?;
+        let end = info.state.last_sequence;
 
         let mut page = Vec::new();
         let mut next = DeadLetterId::page_start(after).max(1);
@@ -186,9 +187,35 @@ impl DeadLetterStream {
 
     /// Returns the group's first message from a sequence number on.
     async fn first_from(&self, sequence: u64) -> Result<Option<StoredMessage>, StorageError> {
-        let lookup = Lookup::Next(self.subject.as_str(), sequence);
+        // The first time, a message may have been stored or deleted between the requests.
+        for _ in 0..2 {
+            let message = self.reader.first_from(sequence).await?;
 
-        StoredMessage::get(&self.streams.server, &self.streams.dead_letters, lookup).await
+            if message.is_some() || self.has_none_from(sequence).await? {
+                return Ok(message);
+            }
+        }
+
+        Err(unreadable(&self.streams.dead_letters))
+    }
+
+    /// Returns `true` if all of the group's messages are known to be before a sequence number
+    /// (invariant 9). The stream's bounds cannot show that, because it has deletions.
+    async fn has_none_from(&self, sequence: u64) -> Result<bool, StorageError> {
+        let server = &self.streams.server;
+
+        let count = server
+            .count(&self.streams.dead_letters, &self.subject)
+            .await?;
+        if count == 0 {
+            return Ok(true);
+        }
+
+        // Counting can take a request for each message, so it is the second choice.
+        match self.reader.last_sequence().await? {
+            Some(last) => Ok(last < sequence),
+            None => Ok(self.reader.count_before(sequence).await? >= count),
+        }
     }
 
     /// Returns the message with an id, unless it is gone or belongs to another group.
@@ -247,7 +274,7 @@ impl DeadLetterStream {
             };
 
             // Deleting also fails if the message is already gone.
-            match StoredMessage::get(server, stream, Lookup::Sequence(sequence)).await? {
+            match self.find(DeadLetterId(sequence)).await? {
                 Some(_) => Err(request_failed("remove a dead letter", &error)),
                 None => Ok(()),
             }

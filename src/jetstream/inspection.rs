@@ -1,13 +1,12 @@
 //! Reading the records and the state of a remote topic for an operator.
 //!
-//! This only queries streams and requests single messages. It thus creates no consumer, needs no
-//! permission that a member lacks, and cannot be disturbed by malformed [headers](super::headers).
+//! This only queries streams and reads [single messages](super::subject_reader). It thus needs no
+//! permission that a member lacks, and can read a record with malformed [headers](super::headers).
 
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use futures_util::TryStreamExt;
 use futures_util::future::{try_join_all, try_join3};
 use tokio::time::timeout;
 
@@ -16,7 +15,6 @@ use super::dead_letters;
 use super::group::{Coordinator, process_name};
 use super::layout::{Layout, split_envelope};
 use super::partition::Entry;
-use super::server::request_failed;
 use super::streams::Streams;
 use super::tasks::AbortOnDrop;
 use crate::backend::AnyCodec;
@@ -272,13 +270,10 @@ async fn read_entries(
 async fn count_dead_letters(streams: &Streams) -> Result<HashMap<String, usize>, StorageError> {
     let subjects = dead_letters::subject(&streams.topic, "*");
 
-    let count = async {
-        let counts = streams.dead_letters.info_with_subjects(subjects).await?;
-        counts.try_collect().await
-    };
-    count
+    streams
+        .server
+        .subjects(&streams.dead_letters, &subjects)
         .await
-        .map_err(|error| request_failed("count the dead letters", &error))
 }
 
 fn describe_partition(

@@ -86,6 +86,8 @@
 //    each of its owners therefore becomes a dead letter.
 // 8. The buffer has every unsettled record below the high watermark. The reader skips a record that
 //    the stream has lost before it appends a later one.
+// 9. A message counts as gone only if the stream's state agrees. The server also answers "no message
+//    found" when it cannot read a file, but it keeps its bounds and counts in memory.
 
 mod admission;
 mod backend;
@@ -95,6 +97,7 @@ mod catalog;
 mod checkpoint;
 mod config;
 mod connection;
+mod consumer;
 mod control;
 mod dead_letters;
 mod dependents;
@@ -119,6 +122,7 @@ mod stored_settings;
 mod stream_config;
 mod stream_reader;
 mod streams;
+mod subject_reader;
 mod tasks;
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,6 @@
 //! Requests to the server, and the translation of their errors.
 
+use std::collections::HashMap;
 use std::error::Error as StdError;
 use std::fmt::Display;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use async_nats::jetstream::context::{
     PublishAckFuture,
 };
 use async_nats::jetstream::message::PublishMessage;
-use async_nats::jetstream::stream::{Config, Stream};
+use async_nats::jetstream::stream::{Config, Info, Stream};
 use async_nats::jetstream::{self, Context, ErrorCode};
 use async_nats::{Client, ConnectError, ConnectErrorKind, Subject};
 use futures_util::TryStreamExt;
@@ -62,6 +63,25 @@ pub(super) fn request_failed(
     };
 
     StorageError::new(kind, format_args!("failed to {action}: {error}"))
+}
+
+/// Returns the error for a message that the server counts but does not send (invariant 9).
+pub(super) fn unreadable(stream: &Stream) -> StorageError {
+    let name = &stream.cached_info().config.name;
+    let details = format!("the server cannot read a message that `{name}` has; see its log");
+
+    StorageError::new(Kind::Unreachable, details)
+}
+
+/// Fails if a stream has no leader. Any replica then answers a query, and its state may be old.
+fn check_leader(info: &Info) -> Result<(), StorageError> {
+    let cluster = info.cluster.as_ref();
+    if cluster.is_none_or(|cluster| cluster.leader.is_some()) {
+        return Ok(());
+    }
+
+    let details = format!("`{}` has no leader", info.config.name);
+    Err(StorageError::new(Kind::Unreachable, details))
 }
 
 /// Returns the server's own error, if it is among the causes.
@@ -149,9 +169,21 @@ impl Server {
             return Ok(());
         };
 
-        match error.kind() {
-            AccountErrorKind::JetStream(error) => Err(request_failed("query the account", &error)),
-            AccountErrorKind::JetStreamUnavailable if !self.client.server_info().jetstream => {
+        match (error.kind(), &self.config.domain) {
+            (AccountErrorKind::JetStream(error), _) => {
+                Err(request_failed("query the account", &error))
+            }
+            // A leaf node needs no JetStream of its own, and its link may be down for a while.
+            (AccountErrorKind::JetStreamUnavailable, Some(domain)) => {
+                let details = format!(
+                    "no server answers for the domain `{domain}`; check its name and the leaf \
+                     node's link"
+                );
+                Err(StorageError::new(Kind::Unreachable, details))
+            }
+            (AccountErrorKind::JetStreamUnavailable, None)
+                if !self.client.server_info().jetstream =>
+            {
                 let details = "start the server with `--jetstream`";
                 Err(StorageError::new(Kind::JetStreamDisabled, details))
             }
@@ -263,20 +295,35 @@ impl Server {
         names.map_err(|error| request_failed("list the streams", &error))
     }
 
-    /// Returns the subjects of a stream's messages that match `pattern`.
+    /// Returns the number of a stream's messages for each subject that matches `pattern` and has any.
     pub(super) async fn subjects(
         &self,
         stream: &Stream,
         pattern: &str,
-    ) -> Result<Vec<String>, StorageError> {
+    ) -> Result<HashMap<String, usize>, StorageError> {
         self.check_connected()?;
+        let failed = |error| request_failed(format_args!("list `{pattern}`"), &error);
 
-        let list = async {
-            let counts = stream.info_with_subjects(pattern).await?;
-            counts.map_ok(|(subject, _)| subject).try_collect().await
-        };
-        list.await
-            .map_err(|error| request_failed(format_args!("list `{pattern}`"), &error))
+        let counts = stream.info_with_subjects(pattern).await.map_err(failed)?;
+        check_leader(&counts.info)?;
+        counts.try_collect().await.map_err(failed)
+    }
+
+    /// Returns the number of a stream's messages that have a subject.
+    pub(super) async fn count(&self, stream: &Stream, subject: &str) -> Result<u64, StorageError> {
+        let counts = self.subjects(stream, subject).await?;
+
+        Ok(counts.get(subject).map_or(0, |&count| count as u64))
+    }
+
+    /// Returns what the leader of a stream knows about it.
+    pub(super) async fn stream_info(&self, stream: &Stream) -> Result<Info, StorageError> {
+        let name = &stream.cached_info().config.name;
+        let failed = |error| request_failed(format_args!("query the stream `{name}`"), &error);
+
+        let info = stream.get_info().await.map_err(failed)?;
+        check_leader(&info)?;
+        Ok(info)
     }
 
     pub(super) async fn find_stream(&self, name: &str) -> Result<Option<Stream>, StorageError> {

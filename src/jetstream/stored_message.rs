@@ -39,7 +39,7 @@ struct Reply {
 }
 
 impl StoredMessage {
-    /// Returns `None` if the stream has no such message.
+    /// Returns `None` if the stream has no such message, or cannot read it (invariant 9).
     pub(super) async fn get(
         server: &Server,
         stream: &Stream,
@@ -66,6 +66,11 @@ impl StoredMessage {
             Ok(Response::Err { error }) => Err(request_failed(action(), &error)),
             Err(error) => Err(request_failed(action(), &error)),
         }
+    }
+
+    /// Returns the offset of a partition's record.
+    pub(super) fn offset(&self) -> u64 {
+        self.sequence.saturating_sub(1)
     }
 
     fn decode(message: RawMessage) -> Result<Self, base64::DecodeError> {

@@ -21,13 +21,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use async_nats::jetstream::Message;
-use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
+use async_nats::jetstream::consumer::{PullConsumer, pull};
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::buffer::{Buffer, FetchedRecord, Generation};
 use super::checkpoint::MAX_WAITING;
+use super::consumer;
 use super::dead_letters::DeadLetterStream;
 use super::headers::{Defect, Headers};
 use super::server::{request_failed, timestamp};
@@ -144,7 +145,7 @@ impl StreamReader {
         let name = self.stream().name();
         let action = format!("read the stream `{name}` from offset {}", self.next);
 
-        let messages = self.create_consumer(&action).await?;
+        let messages = self.start_consumer(&action).await?;
         let mut chunks = messages.ready_chunks(capacity.min(MAX_CHUNK));
         let mut delivered = 0;
 
@@ -216,7 +217,7 @@ impl StreamReader {
                 };
 
                 // The reply has a later record if the requested one is gone.
-                let offset = message.sequence.saturating_sub(1);
+                let offset = message.offset();
                 self.skip_to(offset).await;
 
                 if offset == self.next {
@@ -298,7 +299,7 @@ impl StreamReader {
                 last_needed = Instant::now();
             }
 
-            self.skip_to(message.sequence - 1).await;
+            self.skip_to(message.offset()).await;
             self.append_stored(message);
         }
 
@@ -379,34 +380,54 @@ impl StreamReader {
     }
 
     /// Returns the messages from the next offset on. `action` describes the read in errors.
-    async fn create_consumer(&self, action: &str) -> Result<pull::Stream, StorageError> {
-        let server = &self.streams.server;
-        let request_timeout = server.config.request_timeout;
+    async fn start_consumer(&self, action: &str) -> Result<pull::Stream, StorageError> {
+        let request_timeout = self.streams.server.config.request_timeout;
         let capacity = self.log().config().capacity;
 
-        let config = pull::Config {
-            deliver_policy: DeliverPolicy::ByStartSequence {
-                start_sequence: self.next + 1,
-            },
-            ack_policy: AckPolicy::None,
-            inactive_threshold: request_timeout * 5,
-            num_replicas: 1,
-            memory_storage: true,
-            ..pull::Config::default()
-        };
-        let consumer = self.stream().stream.create_consumer(config).await;
-        let consumer = consumer.map_err(|error| request_failed(action, &error))?;
+        let consumer = self.create_consumer(action).await?;
+        let wanted = capacity.clamp(MIN_REQUEST_RECORDS, MAX_REQUEST_RECORDS);
 
         // The heartbeats reveal a lost request, so an idle consumer rarely needs to renew it.
         consumer
             .stream()
-            .max_messages_per_batch(capacity.clamp(MIN_REQUEST_RECORDS, MAX_REQUEST_RECORDS))
+            .max_messages_per_batch(consumer::limit_batch(&consumer, wanted))
             .max_bytes_per_batch(self.max_request_bytes())
             .expires(request_timeout * 30)
             .heartbeat(request_timeout / 2)
             .messages()
             .await
             .map_err(|error| request_failed(action, &error))
+    }
+
+    /// Creates a consumer that starts at the next offset, and waits while the server refuses that.
+    async fn create_consumer(&self, action: &str) -> Result<PullConsumer, StorageError> {
+        let config = pull::Config {
+            inactive_threshold: self.streams.server.config.request_timeout * 5,
+            ..consumer::config(self.next + 1)
+        };
+        let create = || consumer::create(&self.stream().stream, config.clone(), action);
+
+        // Starting over would repeat the reads of single records. Behind a leaf node those use
+        // consumers too, and could take each place that becomes free under the stream's limit.
+        let mut has_waited = false;
+        let consumer = loop {
+            match create().await {
+                Err(error) if self.group.deleted.is_cancelled() => return Err(error),
+                Err(error) if error.kind() == StorageErrorKind::Rejected => {
+                    let _ = self.last_error.record::<()>(Err(error));
+                }
+                result => break result?,
+            }
+
+            has_waited = true;
+            sleep(POLL_INTERVAL).await;
+        };
+
+        // The stream may have lost records during the wait (invariant 6).
+        if has_waited {
+            self.check_history().await?;
+        }
+        Ok(consumer)
     }
 
     /// Appends the records of a chunk up to the first irregularity, and returns `false` if there is
@@ -443,7 +464,7 @@ impl StreamReader {
 
                 // The consumer may be on a replica that lacks records which the leader has.
                 let next_stored = self.stream().next_stored(self.next).await?;
-                if next_stored.is_some_and(|next| next.sequence - 1 < offset) {
+                if next_stored.is_some_and(|next| next.offset() < offset) {
                     return Ok(false);
                 }
                 self.skip_to(offset).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_nats::Subject;
 use async_nats::jetstream::message::PublishMessage;
-use async_nats::jetstream::stream::{Config, Stream};
+use async_nats::jetstream::stream::{Config, State, Stream};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -16,9 +16,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::headers::Headers;
 use super::layout::Layout;
-use super::server::{Server, request_failed};
+use super::server::{Server, unreadable};
 use super::stored_message::{Lookup, StoredMessage};
 use super::stream_config::{self, LOG_ID};
+use super::subject_reader::SubjectReader;
 use crate::backend::Declaration;
 use crate::backend::topic_settings::TopicSettings;
 use crate::error::storage::StorageErrorKind as Kind;
@@ -125,6 +126,12 @@ impl RecordId {
     pub(super) fn later(a: Option<Self>, b: Option<Self>) -> Option<Self> {
         a.into_iter().chain(b).max_by_key(|record| record.offset)
     }
+
+    /// Returns `true` if this record has a timestamp. Another process may have identified it, and
+    /// one on Windows sees times only in units of 100 ns.
+    fn has_timestamp(self, timestamp: Timestamp) -> bool {
+        self.timestamp.as_nanos() / 100 == timestamp.as_nanos() / 100
+    }
 }
 
 /// The result of a query for the end of a stream, which idle readers share until it expires.
@@ -139,6 +146,7 @@ pub(super) struct PartitionStream {
     pub(super) stream: Stream,
     pub(super) subject: Subject,
     server: Server,
+    reader: SubjectReader,
     /// This lock is held during the query, so that other readers wait for its result.
     recent_end: tokio::sync::Mutex<Option<RecentEnd>>,
 }
@@ -184,9 +192,12 @@ impl PartitionStream {
     }
 
     fn new(server: &Server, topic: &str, partition: u32, stream: Stream) -> Self {
+        let subject = stream_config::partition_subject(topic, partition).into();
+
         Self {
+            reader: SubjectReader::new(server, &stream, &subject),
             stream,
-            subject: stream_config::partition_subject(topic, partition).into(),
+            subject,
             server: server.clone(),
             recent_end: tokio::sync::Mutex::default(),
         }
@@ -210,27 +221,17 @@ impl PartitionStream {
 
     /// Returns the offsets of the stored records.
     pub(super) async fn bounds(&self) -> Result<Range<u64>, StorageError> {
-        let name = self.name();
-        let info = match self.stream.get_info().await {
-            Ok(info) => info,
-            Err(error) => return Err(request_failed(format!("query the stream `{name}`"), &error)),
-        };
+        Ok(stored_offsets(&self.state().await?))
+    }
 
-        // Without a leader, any replica answers, and its state may be old.
-        let cluster = info.cluster.as_ref();
-        if cluster.is_some_and(|cluster| cluster.leader.is_none()) {
-            let details = format!("`{name}` has no leader");
-            return Err(StorageError::new(Kind::Unreachable, details));
-        }
+    async fn state(&self) -> Result<State, StorageError> {
+        let info = self.server.stream_info(&self.stream).await?;
 
         let log_id = info.config.metadata.get(LOG_ID);
         if log_id.is_none_or(|id| id != self.log_id()) {
             return Err(self.recreated());
         }
-
-        // The first sequence number is zero if the stream has never had a message.
-        let start = info.state.first_sequence.saturating_sub(1);
-        Ok(start..info.state.last_sequence)
+        Ok(info.state)
     }
 
     /// Returns the end of the stream. All groups share the result of one query for `lifetime`.
@@ -267,7 +268,7 @@ impl PartitionStream {
         let timestamp = self.timestamp(record.offset).await?;
 
         // Retention may have removed the record.
-        if timestamp.is_none_or(|timestamp| timestamp == record.timestamp) {
+        if timestamp.is_none_or(|timestamp| record.has_timestamp(timestamp)) {
             return Ok(());
         }
 
@@ -281,18 +282,46 @@ impl PartitionStream {
         Err(StorageError::new(Kind::Corrupt, details))
     }
 
+    /// Returns `None` if the stream does not have the record.
     pub(super) async fn get(&self, offset: u64) -> Result<Option<StoredMessage>, StorageError> {
-        let lookup = Lookup::Sequence(offset.saturating_add(1));
-        StoredMessage::get(&self.server, &self.stream, lookup).await
+        let next = self.next_stored(offset).await?;
+
+        Ok(next.filter(|message| message.offset() == offset))
     }
 
-    /// Returns the first record from `offset` on.
+    /// Returns the first record from `offset` on. Fails if the server passes over a record that is
+    /// within the stream's bounds (invariant 9).
     pub(super) async fn next_stored(
         &self,
         offset: u64,
     ) -> Result<Option<StoredMessage>, StorageError> {
-        let lookup = Lookup::Next(&self.subject, offset + 1);
-        StoredMessage::get(&self.server, &self.stream, lookup).await
+        let mut missed = None;
+
+        loop {
+            let message = self.reader.first_from(offset.saturating_add(1)).await?;
+            let found = message.as_ref().map(StoredMessage::offset);
+            if found == Some(offset) {
+                return Ok(message);
+            }
+
+            let state = self.state().await?;
+            let Range { start, end } = stored_offsets(&state);
+            let first = offset.max(start);
+
+            // Although the stream denies deletes, a server discards the records of a damaged file.
+            let has_holes = state.messages < end.saturating_sub(start);
+            if first >= end || found.is_some_and(|found| found <= first || has_holes) {
+                return Ok(message);
+            }
+
+            // The answer may have come from a replica that lacks the record.
+            self.reader.forget_listing().await;
+
+            // The first time, the record may have been stored only after the request.
+            if missed.replace(first) == Some(first) {
+                return Err(unreadable(&self.stream));
+            }
+        }
     }
 
     /// Returns the offset of a start or seek target.
@@ -326,6 +355,11 @@ impl PartitionStream {
 
         Ok(offsets.start)
     }
+}
+
+fn stored_offsets(state: &State) -> Range<u64> {
+    // The first sequence number is zero if the stream has never had a message.
+    state.first_sequence.saturating_sub(1)..state.last_sequence
 }
 
 /// Everything that the server has for one topic.
@@ -473,8 +507,7 @@ pub(super) async fn read_key<T: DeserializeOwned>(
 ) -> Result<(u64, Option<T>), StorageError> {
     server.check_connected()?;
 
-    let result = StoredMessage::get(server, bucket, Lookup::Last(key)).await;
-    let Some(message) = result? else {
+    let Some(message) = last_message(server, bucket, key).await? else {
         return Ok((NO_REVISION, None));
     };
 
@@ -490,4 +523,22 @@ pub(super) async fn read_key<T: DeserializeOwned>(
             format!("`{key}`: {error}"),
         )),
     }
+}
+
+/// Returns the last message of a key, or `None` if the bucket counts none (invariant 9).
+async fn last_message(
+    server: &Server,
+    bucket: &Stream,
+    key: &Subject,
+) -> Result<Option<StoredMessage>, StorageError> {
+    // The first time, the key may have been written only after the request.
+    for _ in 0..2 {
+        let message = StoredMessage::get(server, bucket, Lookup::Last(key)).await?;
+
+        if message.is_some() || server.count(bucket, key).await? == 0 {
+            return Ok(message);
+        }
+    }
+
+    Err(unreadable(bucket))
 }

@@ -308,7 +308,7 @@ fn account_may_require_a_limit_for_each_stream() {
 
 #[test]
 fn topic_can_be_in_the_domain_of_another_server() {
-    let [hub, leaf] = Server::hub_and_leaf();
+    let [hub, leaf] = Server::hub_and_leaf(&binary());
 
     run(async {
         let config = settings("a").domain("hub").replicas(1);

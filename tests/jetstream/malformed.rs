@@ -17,7 +17,7 @@ use crate::support::{short_timeouts, wait_until};
 
 const NOT_UTF_8: &[u8] = b"NATS/1.0\r\nName: \xff\r\n\r\n";
 
-const MALFORMED: [&[u8]; 6] = [
+pub(crate) const MALFORMED: [&[u8]; 6] = [
     NOT_UTF_8,
     b"NATS/1.0\r\nno colon\r\n\r\n",
     b"NATS/1.0\r\na b: c\r\n\r\n",
@@ -27,7 +27,12 @@ const MALFORMED: [&[u8]; 6] = [
 ];
 
 /// Stores a message whose headers are any bytes.
-fn publish_raw(server: &Server, subject: &str, headers: &[u8], body: &str) -> TestResult {
+pub(crate) fn publish_raw(
+    server: &Server,
+    subject: &str,
+    headers: &[u8],
+    body: &str,
+) -> TestResult {
     let mut socket = TcpStream::connect(server.url().trim_start_matches("nats://"))?;
 
     let lengths = format!("{} {}", headers.len(), headers.len() + body.len());

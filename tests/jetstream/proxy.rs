@@ -42,6 +42,8 @@ struct State {
     waiting: usize,
     /// The most bytes that a connection forwards per second in each direction.
     bandwidth: Option<u32>,
+    /// A text in the clients' data, and what the server gets in its place.
+    replacement: Option<(String, String)>,
     refusing: bool,
     stopped: bool,
 }
@@ -123,10 +125,22 @@ impl Proxy {
             .update(|state| state.bandwidth = Some(bandwidth));
     }
 
+    /// Replaces a text in the clients' data with one of the same length, until [`Proxy::restore`].
+    /// This misses a text that is split between two reads, so the clients must send little.
+    pub(crate) fn replace(&self, from: String, to: String) {
+        assert_eq!(from.len(), to.len());
+
+        self.shared
+            .update(|state| state.replacement = Some((from, to)));
+    }
+
     /// Accepts connections again, and forwards the stalled data of those that were not cut.
     pub(crate) fn restore(&self) {
-        self.shared
-            .update(|state| (state.refusing, state.stalled) = (false, [false; 2]));
+        self.shared.update(|state| {
+            state.refusing = false;
+            state.stalled = [false; 2];
+            state.replacement = None;
+        });
     }
 }
 
@@ -193,6 +207,9 @@ impl Shared {
                 state = self.changed.wait_while(state, stalled).unwrap();
                 state.waiting -= 1;
             }
+            if let (Direction::ToServer, Some((from, to))) = (direction, &state.replacement) {
+                replace_all(&mut buffer[..length], from.as_bytes(), to.as_bytes());
+            }
             let delay = state
                 .bandwidth
                 .map(|limit| Duration::from_secs(length as u64) / limit);
@@ -204,6 +221,12 @@ impl Shared {
             // This fails if the connection was cut.
             destination.write_all(&buffer[..length])?;
         }
+    }
+}
+
+fn replace_all(data: &mut [u8], from: &[u8], to: &[u8]) {
+    while let Some(start) = data.windows(from.len()).position(|window| window == from) {
+        data[start..][..to.len()].copy_from_slice(to);
     }
 }
 

@@ -107,6 +107,37 @@ fn owner_commits_after_bucket_has_lost_writes() {
     });
 }
 
+/// Windows keeps a time in units of 100 ns, so its processes see other timestamps than the rest.
+#[test]
+fn owner_continues_after_one_whose_timestamps_have_another_precision() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+
+        for (id, last_digits) in [(0, 0), (1, 99), (2, 0)] {
+            let broker = connect(&server.url(), settings("a")).await?;
+            let topic = open(&broker, keyed(1)).await?;
+            let mut consumer = declare_group(&topic).await?.consumer("worker")?;
+            publish(&topic, [id]).await?;
+
+            wait_until("the record arrives", async || {
+                let errors = broker.storage_errors();
+                assert!(errors.is_empty(), "{errors:?}");
+                consumer.try_recv(1).is_ok_and(|batch| batch.ack().is_ok())
+            })
+            .await;
+            drop(consumer);
+            assert_clean(broker.close_async().await);
+
+            let mut entry = admin.entry("g.0").await?;
+            let timestamp = &mut entry["last_record"]["timestamp"];
+            *timestamp = json!(timestamp.as_u64().unwrap() / 100 * 100 + last_digits);
+            admin.write_entry("g.0", &entry).await?;
+        }
+        Ok(())
+    });
+}
+
 #[test]
 fn stream_that_ends_before_committed_offset_is_reported() {
     run(async {

@@ -1,0 +1,216 @@
+//! A server that cannot read its files, for example because it has too many open ones.
+//!
+//! It then answers "no message found", although its counts and bounds still include the message.
+//! These tests get the same answers by sending the requests for messages to an empty stream.
+
+use std::time::Duration;
+
+use async_nats::jetstream::stream::Config;
+use ringlog::error::StorageErrorKind::Unreachable;
+use ringlog::jetstream::RemoteTopic;
+use ringlog::time::Timestamp;
+use ringlog::{
+    Broker, DeadLetter, DeadLetterId, DeliveryOrder, Error, Failure, Group, GroupConfig,
+    RetryPolicy, StartAt,
+};
+
+use crate::nats::Server;
+use crate::proxy::Proxy;
+use crate::support::*;
+
+/// A process that has opened a topic with the events `0..4`, through a proxy.
+struct Process {
+    broker: Broker,
+    topic: RemoteTopic<Event>,
+    admin: Admin,
+    proxy: Proxy,
+    server: Server,
+}
+
+impl Process {
+    async fn start() -> TestResult<Self> {
+        let server = Server::start();
+        let proxy = Proxy::start(&server.url());
+        let broker = connect(&proxy.url(), short_timeouts("a")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        publish(&topic, 0..4).await?;
+
+        Ok(Self {
+            broker,
+            topic,
+            admin: Admin::connect(&server).await?,
+            proxy,
+            server,
+        })
+    }
+
+    async fn make_unreadable(&self, stream: &str) -> TestResult {
+        let empty = "x".repeat(stream.len());
+        let config = Config::from(empty.as_str());
+        self.admin.context.create_stream(config).await?;
+
+        self.proxy
+            .replace(format!("MSG.GET.{stream}"), format!("MSG.GET.{empty}"));
+        Ok(())
+    }
+
+    /// Lets another process fail the first three events in a group, and then close.
+    async fn fail_events(&self, group: &str, failure: fn() -> Failure) -> TestResult {
+        let broker = connect(&self.server.url(), settings("b")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        let mut consumer = topic.group_async(group, hourly()).await?.consumer("m")?;
+
+        for _ in 0..3 {
+            receive(&mut consumer).await?.1.nack(failure())?;
+        }
+        consume(&mut consumer, 1).await?;
+
+        drop(consumer);
+        let report = broker.close_async().await.into_report();
+        assert!(report.store_errors.is_empty(), "{report}");
+        Ok(())
+    }
+
+    async fn group(&self) -> Result<Group<Event>, Error> {
+        retry_timeouts(async || self.topic.group_async("g", hourly()).await).await
+    }
+}
+
+fn hourly() -> GroupConfig<Event> {
+    GroupConfig::earliest()
+        .order(DeliveryOrder::Shared)
+        .retry(RetryPolicy::fixed(5, Duration::from_secs(3600)))
+}
+
+async fn dead_letter_ids(
+    group: &Group<Event>,
+    after: Option<DeadLetterId>,
+) -> TestResult<Vec<DeadLetterId>> {
+    let page = retry_timeouts(async || group.dead_letters_async(after, usize::MAX).await).await?;
+
+    Ok(page.iter().flat_map(DeadLetter::id).collect())
+}
+
+#[test]
+fn new_owner_waits_for_the_retries_that_the_server_cannot_read() {
+    run(async {
+        let process = Process::start().await?;
+        process.fail_events("g", || "later".into()).await?;
+        let group = process.group().await?;
+
+        process.make_unreadable("ringlog_t_0").await?;
+        let mut consumer = group.consumer("m")?;
+        wait_until("the failure is reported", async || {
+            assert!(consumer.try_recv(1).is_err());
+            assert_eq!(process.admin.committed("g").await.unwrap(), 0);
+
+            let errors = process.broker.storage_errors();
+            errors.iter().any(|e| e.to_string().contains("cannot read"))
+        })
+        .await;
+
+        process.proxy.restore();
+        for offset in 0..3 {
+            assert!(retry_timeouts(async || group.retry_now(at(0, offset))).await?);
+            assert_eq!(consume(&mut consumer, 1).await?, [offset]);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn seek_fails_while_the_server_cannot_read_the_records() {
+    run(async {
+        let process = Process::start().await?;
+        let group = process.group().await?;
+        process.make_unreadable("ringlog_t_0").await?;
+
+        // The first would skip all records, and the second would later look like a reused offset.
+        for target in [StartAt::Time(Timestamp::ZERO), StartAt::Offset(2)] {
+            assert_eq!(storage_kind(group.seek_async(0, target).await), Unreachable);
+        }
+        assert_eq!(process.admin.committed("g").await?, 0);
+        Ok(())
+    });
+}
+
+/// A server leaves such a hole when it discards a damaged file.
+#[test]
+fn hole_that_the_stream_admits_is_a_gap() {
+    run(async {
+        let process = Process::start().await?;
+        let Admin { context, .. } = &process.admin;
+
+        let config = process.admin.disable("ringlog_t_0").await?;
+        context.publish("disabled", "".into()).await?.await?;
+        context.update_stream(config).await?;
+        publish(&process.topic, [4]).await?;
+        let stream = context.get_stream("ringlog_t_0").await?;
+        stream.purge().filter("disabled").await?;
+
+        let group = process.group().await?;
+        let mut consumer = group.consumer("m")?;
+        assert_eq!(consume(&mut consumer, 5).await?, [0, 1, 2, 3, 4]);
+        assert_eq!(group.stats().counters.skipped, 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn dead_letters_that_the_server_cannot_read_do_not_count_as_gone() {
+    run(async {
+        let process = Process::start().await?;
+        process.fail_events("g", || Failure::reject("no")).await?;
+        let group = process.group().await?;
+        let ids = dead_letter_ids(&group, None).await?;
+
+        process.make_unreadable("ringlog_t_dead").await?;
+        let (listed, redriven, deleted) = tokio::join!(
+            group.dead_letters_async(Some(ids[0]), 10),
+            group.redrive_async([ids[1]]),
+            group.delete_dead_letters_async([ids[2]]),
+        );
+        assert_eq!(storage_kind(listed), Unreachable);
+        assert_eq!(storage_kind(redriven), Unreachable);
+        assert_eq!(storage_kind(deleted), Unreachable);
+
+        process.proxy.restore();
+        assert_eq!(dead_letter_ids(&group, None).await?, ids);
+        Ok(())
+    });
+}
+
+#[test]
+fn deleted_dead_letters_count_as_gone_among_those_of_another_group() {
+    run(async {
+        let process = Process::start().await?;
+        for group in ["g", "h"] {
+            process.fail_events(group, || Failure::reject("no")).await?;
+        }
+        let group = process.group().await?;
+
+        let mut ids = dead_letter_ids(&group, None).await?;
+        assert_eq!(ids.len(), 3);
+        while let Some(last) = ids.pop() {
+            assert_eq!(group.delete_dead_letters_async([last]).await?, 1);
+            assert_eq!(group.delete_dead_letters_async([last]).await?, 0);
+
+            assert_eq!(dead_letter_ids(&group, None).await?, ids);
+            assert_eq!(dead_letter_ids(&group, ids.last().copied()).await?, []);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn entry_that_the_server_cannot_read_does_not_count_as_deleted() {
+    run(async {
+        let process = Process::start().await?;
+        let group = process.group().await?;
+        process.make_unreadable("KV_ringlog_t").await?;
+
+        let result = group.seek_async(0, StartAt::Earliest).await;
+        assert_eq!(storage_kind(result), Unreachable);
+        Ok(())
+    });
+}
