@@ -1,6 +1,7 @@
 //! The place of a record in its topic, and the start of a log.
 
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 /// The most partitions that a topic can have.
@@ -71,4 +72,14 @@ pub(crate) struct LogStart {
     pub(crate) offset: u64,
     /// Records below this offset were removed by age. It is at most `offset`.
     pub(crate) expired_end: u64,
+}
+
+/// The first of a group's settled ranges. Listing all of them after each operation would take
+/// quadratic time.
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct SettledList {
+    pub(crate) ranges: Vec<Range<u64>>,
+    /// The offset from which ranges may be missing, if any are. Once records have expired beyond it, a
+    /// producer that finds the log full makes the group skip them.
+    pub(crate) end: Option<u64>,
 }
