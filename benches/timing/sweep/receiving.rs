@@ -118,15 +118,13 @@ pub(crate) fn quiet_partitions(partitions: u64) -> f64 {
     let mut consumer = group.consumer("member").unwrap();
     let mut next_partition = scattered(partitions);
 
-    let mut send_one = || {
-        let partition = next_partition();
-        topic.publish_to(partition as u32, partition).unwrap();
-        assert_eq!(take(&mut consumer), partition);
-    };
-
-    // The first record of a partition allocates its page.
-    (0..partitions).for_each(|_| send_one());
-    repeat(1, send_one)
+    repeat(partitions, || {
+        for _ in 0..partitions {
+            let partition = next_partition();
+            topic.publish_to(partition as u32, partition).unwrap();
+            assert_eq!(take(&mut consumer), partition);
+        }
+    })
 }
 
 /// Each record has another priority, and is received before the next one.

@@ -25,6 +25,10 @@ pub(crate) fn once(items: u64, run: impl FnOnce()) -> f64 {
 
 /// Does what [`once`] does for many calls of `run`, after some that warm up the caches.
 pub(crate) fn repeat(items: u64, mut run: impl FnMut()) -> f64 {
+    // These start tasks and allocate, so they say nothing about how many calls fit.
+    run();
+    run();
+
     let start = Instant::now();
     let mut calls = 0;
     while start.elapsed() < DURATION {
