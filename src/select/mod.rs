@@ -145,6 +145,9 @@ impl Select {
                 }
             }
 
+            // Each consumer's own broker wakes the waker when a backoff or a lease ends.
+            let mut sleep = Sleep::UNTIL_WOKEN;
+
             // A zero timeout would end the wait after one step, and so could miss a record.
             let result = if timeout.is_zero() {
                 poll_without_yielding(consumers, &mut self.next, &waker)
@@ -153,13 +156,16 @@ impl Select {
                     if consumer.is_waiting_in_select(&waker) {
                         return Some(Poll::Pending);
                     }
-                    consumer.poll_one_step(&waker)
+
+                    let polled = consumer.poll_one_step(&waker);
+                    sleep.recheck |=
+                        polled == Some(Poll::Pending) && !consumer.is_waiting_in_select(&waker);
+                    polled
                 })?
             };
 
             Some(match result {
-                // Each consumer's own broker wakes the waker when a backoff or a lease ends.
-                Err(RecvError::Empty) => Err(Sleep::UNTIL_WOKEN),
+                Err(RecvError::Empty) => Err(sleep),
                 result => Ok(result),
             })
         };
@@ -203,7 +209,7 @@ fn poll_without_yielding(
 fn poll_in_turn(
     consumers: &mut [&mut dyn Selectable],
     next: &mut usize,
-    poll: impl Fn(&mut dyn Selectable) -> Option<Poll<bool>>,
+    mut poll: impl FnMut(&mut dyn Selectable) -> Option<Poll<bool>>,
 ) -> Option<Result<usize, RecvError>> {
     let len = consumers.len();
     let first = next.checked_rem(len).unwrap_or(0);
