@@ -29,7 +29,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("Producer::reserve", 49.7, publish::trades_in_reserved_slots),
     Scenario::new("Topic::publish", 92.4, publish::trades),
     Scenario::new("Topic::publish, u64 key", 151.0, publish::arrays_with_keys),
-    Scenario::new("publish_batch of 64", 21.3, publish::batches),
+    Scenario::new("publish_batch of 64", 24.4, publish::batches),
     Scenario::new("partition order, handler, 1 available", 278.0, |broker| {
         receive::handler(broker, Partition, 1)
     }),
@@ -106,7 +106,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("backlog, DropOldest", 170.0, |broker| {
         backlog::overflow(broker, DropOldest, None)
     }),
-    Scenario::new("backlog, DropOldest, prefetch of 64", 166.0, |broker| {
+    Scenario::new("backlog, DropOldest, prefetch of 64", 34.9, |broker| {
         backlog::overflow(broker, DropOldest, Some(64))
     }),
     Scenario::new("backlog, Block", 154.0, |broker| {
@@ -117,28 +117,28 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     }),
     Scenario::new(
         "backlog, filter 99.9%, DropOldest",
-        287.0,
+        277.0,
         backlog::filter_with_drop_oldest,
     ),
-    Scenario::new("backlog, filter 99.9%", 238.0, |broker| {
+    Scenario::new("backlog, filter 99.9%", 228.0, |broker| {
         backlog::filter(broker, 999, 1000, None)
     }),
-    Scenario::new("backlog, filter 99.9%, prefetch of 64", 261.0, |broker| {
+    Scenario::new("backlog, filter 99.9%, prefetch of 64", 251.0, |broker| {
         backlog::filter(broker, 999, 1000, Some(64))
     }),
     Scenario::new("backlog, filter 50%", 574.0, |broker| {
         backlog::filter(broker, 1, 2, None)
     }),
-    Scenario::new("backlog, filter 1%", 114.0, |broker| {
+    Scenario::new("backlog, filter 1%", 105.0, |broker| {
         backlog::filter(broker, 1, 100, None)
     }),
-    Scenario::new("dropping, handler, 1 available", 680.0, |broker| {
+    Scenario::new("dropping, handler, 1 available", 663.0, |broker| {
         dropping::handler(broker, Partition, 1)
     }),
     Scenario::new("dropping, handler, 64 available", 53.3, |broker| {
         dropping::handler(broker, Partition, 64)
     }),
-    Scenario::new("dropping, shared order, 1 available", 2786.0, |broker| {
+    Scenario::new("dropping, shared order, 1 available", 2728.0, |broker| {
         dropping::handler(broker, Shared, 1)
     }),
     Scenario::new("dropping, shared order, 64 available", 199.0, |broker| {
@@ -152,7 +152,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::growth("growth, sleeping workers", 1.25, growth::sleeping_workers),
     Scenario::growth("growth, leased keys", 2.11, growth::leased_keys),
     Scenario::growth("growth, expiring leases", 1.0, growth::expiring_leases),
-    Scenario::growth("growth, busy key with max_age", 1.5, growth::busy_key),
+    Scenario::growth("growth, busy key with max_age", 2.6, growth::busy_key),
     Scenario::growth("growth, idle partitions", 2.15, growth::idle_partitions),
 ];
 
