@@ -17,6 +17,7 @@ use crate::dead_letter::DeadLetterId;
 use crate::error::Error;
 use crate::policy::StartAt;
 use crate::position::Position;
+use crate::stats::seek::SeekPlan;
 use crate::stats::{Diagnosis, RedriveReport, Retry};
 
 /// Inspects and controls the topics and groups of a broker by name.
@@ -309,12 +310,90 @@ impl Admin {
         partition: Option<u32>,
         to: StartAt,
     ) -> Result<Vec<Position>, Error> {
-        if partition.is_none() && matches!(to, StartAt::Offset(_)) {
-            let has_one = self.topic(topic)?.summary.partitions == 1;
-            Error::require(has_one, "partition", "a seek to an offset needs one")?;
-        }
+        self.require_partition(topic, partition, to)?;
 
         self.0.seek(GroupName { topic, group }, partition, to)
+    }
+
+    /// Returns what [`seek`](Self::seek) would do now, and changes nothing. To ask an operator
+    /// first, show the plan, and then pass it to [`apply_seek`](Self::apply_seek).
+    ///
+    /// An offset that is no longer retained stands for the start of the log, and the plan has that
+    /// offset instead. On a remote topic, the counts reflect what the owners have committed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error with which `seek` would be refused, or [`Error::OffsetOutOfRange`] for an
+    /// offset beyond the end of the log.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::admin::Admin;
+    /// # use ringlog::*;
+    ///
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// let admin = Admin::new(&broker);
+    /// jobs.publish(7)?;
+    /// let plan = admin.plan_seek("jobs", "workers", None, StartAt::Latest)?;
+    /// assert_eq!((plan.skipped, plan.replayed), (1, 0));
+    ///
+    /// // The plan does not cover this record, so the seek does not skip it.
+    /// jobs.publish(8)?;
+    /// admin.apply_seek("jobs", "workers", &plan)?;
+    /// assert_eq!(workers.lag()?, 1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn plan_seek(
+        &self,
+        topic: &str,
+        group: &str,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<SeekPlan, Error> {
+        self.require_partition(topic, partition, to)?;
+
+        self.0.plan_seek(GroupName { topic, group }, partition, to)
+    }
+
+    /// Seeks to the offsets of a plan that [`plan_seek`](Self::plan_seek) has returned for this
+    /// group, and returns what that has done. See that method for an example.
+    ///
+    /// If the plan repeats records, the seek also repeats those that the group has settled since.
+    /// A plan for [`StartAt::Earliest`] goes to the record that is the earliest now.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OutdatedSeekPlan`], and moves nothing, if an offset of the plan is no longer
+    /// retained, if the seek would skip more records in a partition than the plan says, or if it
+    /// would repeat records although the plan repeats none. On a remote topic, that check does not
+    /// see what an owner settles during the call.
+    ///
+    /// Also returns the errors of [`seek`](Self::seek). Among them is [`Error::PartialSeek`], if the
+    /// plan becomes outdated after the first partition has moved.
+    pub fn apply_seek(&self, topic: &str, group: &str, plan: &SeekPlan) -> Result<SeekPlan, Error> {
+        let is_ordered = plan
+            .partitions
+            .is_sorted_by(|a, b| a.partition < b.partition);
+        Error::require(is_ordered, "plan", "its partitions must be in index order")?;
+
+        self.0.apply_seek(GroupName { topic, group }, plan)
+    }
+
+    fn require_partition(
+        &self,
+        topic: &str,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<(), Error> {
+        if partition.is_some() || !matches!(to, StartAt::Offset(_)) {
+            return Ok(());
+        }
+
+        let has_one = self.topic(topic)?.summary.partitions == 1;
+        Error::require(has_one, "partition", "a seek to an offset needs one")
     }
 
     /// Does what [`Group::retry_now`](crate::Group::retry_now) does.

@@ -41,6 +41,7 @@ mod payload;
 mod records;
 mod remote;
 mod running;
+mod seek;
 mod stalls;
 #[cfg(all(feature = "durable", not(ringlog_loom)))]
 mod stopped;
@@ -51,6 +52,7 @@ mod transcode;
 mod views;
 
 pub use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};
+pub use crate::stats::seek::{PartitionSeek, SeekPlan};
 pub use handle::Admin;
 pub use payload::Payload;
 pub use views::{

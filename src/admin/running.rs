@@ -8,6 +8,7 @@ use super::health::{report_damage, storage_problem};
 use super::page::{collect_delayed_keys, collect_retries};
 use super::records::{read_page, view_dead_letter};
 use super::remote::ServerAnswers;
+use super::seek;
 use super::stalls::Stalls;
 use super::survey::Survey;
 use super::target::{GroupName, Target};
@@ -28,6 +29,7 @@ use crate::error::Error;
 use crate::executor::mode::{Mode, complete};
 use crate::policy::StartAt;
 use crate::position::Position;
+use crate::stats::seek::SeekPlan;
 use crate::stats::{Diagnosis, RedriveReport, Retry};
 use crate::sync::ArcCell;
 use crate::wait::CancellationToken;
@@ -238,24 +240,20 @@ impl Target for Running {
         partition: Option<u32>,
         to: StartAt,
     ) -> Result<Vec<Position>, Error> {
-        let group = self.find_group(name)?;
-        let partitions = match partition {
-            Some(partition) => vec![partition],
-            None => group.inner.partitions().collect(),
-        };
+        seek::seek(&self.find_group(name)?, partition, to)
+    }
 
-        let mut positions = Vec::new();
-        for partition in partitions {
-            match group.seek(partition, to) {
-                Ok(offset) => positions.push(Position { partition, offset }),
-                Err(error) if positions.is_empty() => return Err(error),
-                Err(error) => {
-                    let cause = Arc::new(error);
-                    return Err(Error::PartialSeek { partition, cause });
-                }
-            }
-        }
-        Ok(positions)
+    fn plan_seek(
+        &self,
+        name: GroupName<'_>,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<SeekPlan, Error> {
+        seek::plan(&self.find_group(name)?, partition, to)
+    }
+
+    fn apply_seek(&self, name: GroupName<'_>, plan: &SeekPlan) -> Result<SeekPlan, Error> {
+        seek::apply(&self.find_group(name)?, plan)
     }
 
     fn retry_now(&self, name: GroupName<'_>, position: Position) -> Result<bool, Error> {

@@ -16,10 +16,11 @@ use super::views::{
 use crate::backend::catalog::{StoredGroupInfo, StoredTopicInfo};
 use crate::backend::dead_letter::DeadLetterRow;
 use crate::dead_letter::DeadLetterId;
-use crate::durable::tools::{self, Directory, Seek, StoppedGroup, StoppedTopic};
+use crate::durable::tools::{self, Destination, Directory, Seek, StoppedGroup, StoppedTopic};
 use crate::error::Error;
 use crate::policy::StartAt;
 use crate::position::Position;
+use crate::stats::seek::SeekPlan;
 use crate::stats::{BrokerState, Counters, Diagnosis, RedriveReport, Retry};
 use crate::time::Timestamp;
 
@@ -28,8 +29,8 @@ const ROLLED_BACK: &str = "The last transaction in the data file is incomplete o
 
 pub(super) struct Stopped {
     path: PathBuf,
-    /// `None` after a seek, which has had to release it. A call keeps this locked, so that a seek
-    /// does not find the directory in use.
+    /// `None` after a change, which has had to release it. A call keeps this locked, so that a
+    /// change does not find the directory in use.
     directory: Mutex<Option<Directory>>,
     /// Whether the file's last transaction was ignored. The file no longer shows this after a seek.
     was_rolled_back: bool,
@@ -80,6 +81,30 @@ impl Stopped {
         read: impl FnOnce(StoppedGroup<'_>) -> Result<R, Error>,
     ) -> Result<R, Error> {
         self.read_topic(name.topic, |topic| read(topic.group(name.group)?))
+    }
+
+    /// Runs `change` on the directory's path, unless `check` fails. A refusal thus changes no byte.
+    fn write<R>(
+        &self,
+        check: impl FnOnce(&Directory) -> Result<(), Error>,
+        change: impl FnOnce(&Path) -> Result<R, Error>,
+    ) -> Result<R, Error> {
+        let mut slot = self.lock();
+        check(self.reopen(&mut slot)?)?;
+
+        // A reader's lock excludes a writer. Opening verifies the whole file, so the directory is
+        // opened for reading again only if another call follows.
+        *slot = None;
+        change(&self.path)
+    }
+
+    fn move_group(&self, name: GroupName<'_>, to: Destination<'_>) -> Result<SeekPlan, Error> {
+        let seek = seek_of(name, to);
+
+        self.write(
+            |directory| directory.plan_seek(seek).map(drop),
+            |path| Directory::seek(path, seek),
+        )
     }
 }
 
@@ -224,21 +249,37 @@ impl Target for Stopped {
         partition: Option<u32>,
         to: StartAt,
     ) -> Result<Vec<Position>, Error> {
-        let seek = Seek {
-            topic: name.topic,
-            group: name.group,
-            partition,
-            to,
-            now: wall_time(),
-        };
+        let done = self.move_group(name, Destination::Target(partition, to))?;
 
-        let mut slot = self.lock();
-        self.reopen(&mut slot)?.check_seek(seek)?;
+        let positions = done.partitions.iter().map(|seek| Position {
+            partition: seek.partition,
+            offset: seek.offset,
+        });
+        Ok(positions.collect())
+    }
 
-        // A reader's lock excludes a writer. Opening verifies the whole file, so the directory is
-        // opened for reading again only if another call follows.
-        *slot = None;
-        Directory::seek(&self.path, seek)
+    fn plan_seek(
+        &self,
+        name: GroupName<'_>,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<SeekPlan, Error> {
+        let seek = seek_of(name, Destination::Target(partition, to));
+        let plan = self.read(|directory| directory.plan_seek(seek))?;
+
+        if let (StartAt::Offset(offset), [only]) = (to, &plan.partitions[..]) {
+            let retained = self.read_topic(name.topic, |topic| topic.retained(only.partition))?;
+
+            if offset > retained.end {
+                let valid = retained.start..=retained.end;
+                return Err(Error::OffsetOutOfRange { offset, valid });
+            }
+        }
+        Ok(plan)
+    }
+
+    fn apply_seek(&self, name: GroupName<'_>, plan: &SeekPlan) -> Result<SeekPlan, Error> {
+        self.move_group(name, Destination::Plan(plan))
     }
 
     fn retry_now(&self, _: GroupName<'_>, _: Position) -> Result<bool, Error> {
@@ -266,6 +307,15 @@ impl Target for Stopped {
         let directory = self.read(|directory| Ok(directory.share()))?;
 
         directory.backup(target, progress)
+    }
+}
+
+fn seek_of<'a>(name: GroupName<'a>, to: Destination<'a>) -> Seek<'a> {
+    Seek {
+        topic: name.topic,
+        group: name.group,
+        to,
+        now: wall_time(),
     }
 }
 

@@ -14,6 +14,7 @@ use crate::durable::tools::Progress;
 use crate::error::Error;
 use crate::policy::StartAt;
 use crate::position::Position;
+use crate::stats::seek::SeekPlan;
 use crate::stats::{Diagnosis, RedriveReport, Retry};
 
 /// The names of a group and of its topic.
@@ -76,6 +77,15 @@ pub(super) trait Target: Send + Sync {
         partition: Option<u32>,
         to: StartAt,
     ) -> Result<Vec<Position>, Error>;
+
+    fn plan_seek(
+        &self,
+        name: GroupName<'_>,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<SeekPlan, Error>;
+
+    fn apply_seek(&self, name: GroupName<'_>, plan: &SeekPlan) -> Result<SeekPlan, Error>;
 
     fn retry_now(&self, name: GroupName<'_>, position: Position) -> Result<bool, Error>;
 

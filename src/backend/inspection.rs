@@ -10,6 +10,7 @@ use super::operation::{BoxFuture, Operation};
 use crate::error::Error;
 use crate::executor::mode::Waits;
 use crate::message::envelope::Envelope;
+use crate::policy::StartAt;
 use crate::time::Timestamp;
 
 /// The stored records of one topic.
@@ -42,6 +43,9 @@ pub(crate) trait InspectServer {
 
     /// Returns the offsets of a partition's records.
     fn retained<'a>(&'a self, partition: u32, _: Waits<'a>) -> Operation<'a, Range<u64>>;
+
+    /// Returns the offset at which a seek to `target` would continue in an existing partition.
+    fn resolve<'a>(&'a self, partition: u32, target: StartAt, _: Waits<'a>) -> Operation<'a, u64>;
 
     /// Asks for the state of the topic, and of those of `groups` that this process has opened.
     ///

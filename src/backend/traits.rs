@@ -105,6 +105,15 @@ impl Backlog {
         let unsettled = self.settled.gaps(&offsets);
         unsettled.map(|offsets| offsets.end - offsets.start).sum()
     }
+
+    /// Returns the number of settled records from `first` on, including the committed ones.
+    #[cfg(feature = "admin")]
+    pub(crate) fn settled_from(&self, first: u64) -> u64 {
+        let end = self.offsets.end.max(first);
+        let unsettled = self.unsettled_below(end) - self.unsettled_below(first);
+
+        end - first - unsettled
+    }
 }
 
 /// The part of a backend that serves one topic and its groups.

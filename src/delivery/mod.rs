@@ -25,6 +25,7 @@ pub(crate) mod cursor;
 mod gap;
 pub(crate) mod intake;
 pub(crate) mod progress;
+mod seek_effect;
 pub(crate) mod source;
 mod state_lock;
 mod stats;

@@ -28,6 +28,7 @@ use crate::backend::operation::{BoxFuture, Operation, ready};
 use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::executor::mode::Waits;
 use crate::message::envelope::Envelope;
+use crate::policy::StartAt;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 
@@ -134,6 +135,17 @@ impl InspectServer for Inspector {
 
         self.run(waits, async move |streams| {
             read_bounds(&streams, partition as usize).await
+        })
+    }
+
+    fn resolve<'a>(
+        &'a self,
+        partition: u32,
+        target: StartAt,
+        waits: Waits<'a>,
+    ) -> Operation<'a, u64> {
+        self.run(waits, async move |streams| {
+            streams.partitions[partition as usize].resolve(target).await
         })
     }
 

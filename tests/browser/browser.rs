@@ -285,7 +285,8 @@ impl Browser {
 
     /// Confirms the dialog, and waits for the report of its change.
     pub(crate) async fn confirm(&self, report: &str) {
-        self.click("dialog[open] [type=submit]", "").await;
+        self.click("dialog[open] [type=submit]:not([aria-disabled])", "")
+            .await;
         self.wait_for("#notice", report).await;
 
         // The report covers a corner of the page until it is dismissed or its time is over.

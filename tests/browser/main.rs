@@ -17,5 +17,6 @@ mod operating;
 mod overview;
 mod screenshots;
 mod security;
+mod seek;
 mod site;
 mod unopened;

@@ -132,13 +132,13 @@ async fn an_operator_pauses_dead_letters_a_retry_and_seeks() {
     assert_eq!(webhooks.dead_invoices(), [0, 1, 101]);
 
     browser.click("button", "Seek").await;
-    browser.wait_for(".effect", "repeats about 4 records").await;
+    browser.wait_for(".effect", "repeats 4 settled").await;
     browser.press(&Key::Down).await;
-    browser.wait_for(".effect", "skips about 2 records").await;
+    browser.wait_for(".effect", "skips 2 unsettled").await;
     browser.press(&Key::Down).await;
     browser.click("[name=offset]", "").await;
     browser.press("1").await;
-    browser.wait_for(".effect", "repeats 3 records").await;
+    browser.wait_for(".effect", "repeats 3 settled").await;
     browser.confirm("continues at 0@1").await;
     browser.wait_for_figure("Lag", 5).await;
 
@@ -149,6 +149,7 @@ async fn an_operator_pauses_dead_letters_a_retry_and_seeks() {
     let event = "new Event('input', { bubbles: true })";
     let enter_time = format!("{input}.value = '2200-01-01T00:00', {input}.dispatchEvent({event})");
     browser.evaluate(&enter_time).await;
+    browser.wait_for(".effect", "skips 5 unsettled").await;
     browser.confirm("continues at 0@6").await;
 
     browser.click("button", "Resume").await;
@@ -181,14 +182,14 @@ async fn seek_past_a_halt_counts_the_settled_records_that_it_repeats() {
         .await;
 
     browser.click("button", "Seek").await;
-    browser.wait_for(".effect", "repeats about 9 records").await;
+    browser.wait_for(".effect", "repeats 9 settled").await;
     browser.press(&Key::Down).await;
-    browser.wait_for(".effect", "skips about 1 record").await;
+    browser.wait_for(".effect", "skips 1 unsettled").await;
     browser.press(&Key::Down).await;
     browser.click("[name=offset]", "").await;
     browser.press("1").await;
     browser
-        .wait_for(".effect", "repeats up to 9 settled records")
+        .wait_for(".effect", "skips 1 unsettled record, and repeats 9")
         .await;
     browser.assert_no_errors().await;
 }
@@ -213,7 +214,7 @@ async fn topic_that_drops_its_records_says_how_to_keep_them() {
     browser.go_to(&route).await;
     browser.click("button", "Seek").await;
     browser.wait_for(".no-replay", ADVICE).await;
-    browser.wait_for(".effect", "skips about 2 records").await;
+    browser.wait_for(".effect", "skips 2 unsettled").await;
     browser.assert_no_errors().await;
 }
 

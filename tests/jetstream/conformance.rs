@@ -9,6 +9,7 @@ use std::sync::{Arc, mpsc};
 use futures::future::try_join_all;
 use futures::{FutureExt, StreamExt};
 use ringlog::PublishErrorKind::{Closed, Full, PartitionNotFound};
+use ringlog::admin::Admin;
 use ringlog::config::RetentionPolicy;
 use ringlog::config::presets::Crc32;
 use ringlog::durable::StorageConfig;
@@ -964,6 +965,58 @@ fn seek_cancels_a_redrive() {
         fixture.drain().await;
         assert!(received.try_iter().eq([0, 1, 1]));
         assert_eq!(group.dead_letters(None, usize::MAX)?.len(), 3);
+        Ok(())
+    });
+}
+
+#[test]
+fn plan_of_a_seek_has_its_counters() {
+    use DeliveryOrder::{Key, Partition, Shared};
+
+    on_each_backend(async |fixture| {
+        let config = fixture.replayable(2).timestamps();
+        let topic = fixture.topic("t", config).await?;
+        publish_all(&*topic, 0..32).await?;
+
+        let admin = Admin::new(&fixture.broker);
+        let time = admin.records("t", 0, Some(2), 1)?.records[0].timestamp;
+        let seeks = [
+            (None, StartAt::Earliest),
+            (None, StartAt::Latest),
+            (None, StartAt::LastN(2)),
+            (None, StartAt::Time(time.unwrap())),
+            (Some(0), StartAt::Offset(1)),
+        ];
+
+        for order in [Partition, Key, Shared] {
+            for (index, (partition, to)) in seeks.into_iter().enumerate() {
+                let name = format!("{order:?}-{index}");
+                let retry = RetryPolicy::fixed(5, millis(3_600_000));
+                let config = Config::earliest().order(order).retry(retry);
+                let group = topic.declare_group_async(&name, config).await?;
+
+                group.subscribe("m", |record: Record<'_, Event>| match record.offset() {
+                    1 => Err("unavailable".into()),
+                    _ => Ok(()),
+                })?;
+
+                wait_until("the other records wait for the failed ones", async || {
+                    let stats = group.stats();
+                    let waiting: u64 = stats.partitions.iter().map(|it| it.waiting).sum();
+                    let is_quiet = order == Partition || waiting + stats.counters.acked == 32;
+
+                    stats.counters.retried == 2 && is_quiet
+                })
+                .await;
+
+                let plan = admin.plan_seek("t", &name, partition, to)?;
+                admin.apply_seek("t", &name, &plan)?;
+
+                let counters = group.stats().counters;
+                let counted = (counters.skipped, counters.replayed);
+                assert_eq!(counted, (plan.skipped, plan.replayed), "{order:?} {to:?}");
+            }
+        }
         Ok(())
     });
 }

@@ -7,6 +7,9 @@ import { button, callout, prose } from "./widgets.js";
 
 const NOTICE_MS = 15_000;
 
+/** The status of a change that would no longer do what the dialog has said. */
+const OUTDATED = 412;
+
 const dialog = document.getElementById("dialog");
 const notice = document.getElementById("notice");
 let noticeTimer;
@@ -42,9 +45,16 @@ export function closeDialog() {
  * - `content()`: what the dialog says. It is called again after each input.
  * - `route` and `body()`: the request. A change that takes several has `bodies()` instead.
  * - `report(...outputs)`: returns the argument of `notify`
+ * - `isReady()`, optionally: whether the dialog shows what the change would do
+ * - `onOutdated()`, optionally: called if the broker says that this is no longer true
+ *
+ * Returns a function that draws the dialog again.
  */
 export function confirmChange(app, change) {
-  new Confirmation(app, change).open();
+  const confirmation = new Confirmation(app, change);
+
+  confirmation.open();
+  return () => confirmation.redraw();
 }
 
 class Confirmation {
@@ -73,12 +83,22 @@ class Confirmation {
     return dialog.open && Confirmation.#latest === this;
   }
 
+  get #canSubmit() {
+    return !this.#isSending && (this.#change.isReady?.() ?? true);
+  }
+
+  redraw() {
+    if (this.#isOpen) {
+      this.#draw();
+    }
+  }
+
   #draw() {
     const { title, action, isDestructive, content } = this.#change;
     const submit = {
       type: "submit",
       class: isDestructive ? "danger" : "primary",
-      "aria-disabled": this.#isSending && "true",
+      "aria-disabled": !this.#canSubmit && "true",
     };
 
     // The first control gets the focus. That is never the confirming button.
@@ -106,7 +126,7 @@ class Confirmation {
 
   async #submit(event) {
     event.preventDefault();
-    if (this.#isSending) {
+    if (!this.#canSubmit) {
       return;
     }
 
@@ -141,6 +161,11 @@ class Confirmation {
 
       // With the same key, another attempt would only get this answer again.
       this.#idempotencyKey = randomKey();
+
+      if (error.status === OUTDATED) {
+        title = "Nothing has changed, so check and confirm again";
+        this.#change.onOutdated?.();
+      }
     } else if (this.#isOpen) {
       text += " It is safe to try again here.";
     }

@@ -1,4 +1,4 @@
-// The dialog that moves a group, and says which records that skips or repeats.
+// The dialog that moves a group. It shows the broker's plan for the seek, and sends that plan back.
 
 import { get } from "./api.js";
 import { confirmChange, notify } from "./dialog.js";
@@ -8,6 +8,7 @@ import * as ui from "./widgets.js";
 
 /** The largest page of the API. */
 const MAX_PARTITIONS = 1000;
+const MAX_LISTED_PARTITIONS = 8;
 const TIMEOUT_MS = 15_000;
 
 const TARGETS = [
@@ -20,87 +21,129 @@ const TARGETS = [
 export async function confirmSeek(app, names) {
   const route = location.hash;
 
-  let form;
+  let topic;
   try {
-    form = await loadForm(names);
+    const request = { topic: names.topic, limit: MAX_PARTITIONS };
+    topic = await get("topic", request, AbortSignal.timeout(TIMEOUT_MS));
   } catch (error) {
-    notify({ text: `The group's offsets cannot be read: ${error.message}`, isWarning: true });
+    notify({ text: `The topic's offsets cannot be read: ${error.message}`, isWarning: true });
     return;
   }
   if (location.hash !== route) {
     return;
   }
 
-  confirmChange(app, {
+  const form = new SeekForm(names, topic, () => redraw());
+  const redraw = confirmChange(app, {
     title: ["Seek ", ui.name(names.group), "?"],
     action: "Seek",
     isDestructive: true,
     content: () => form.render(),
-    route: "seek",
-    body: () => ({ ...names, ...form.request() }),
-    report: (positions) => ({ text: describePositions(positions) }),
+    isReady: () => form.plan !== null,
+    onOutdated: () => form.loadPlan(),
+    route: "apply-seek",
+    body: () => ({ ...names, plan: form.plan }),
+    report: (done) => ({ text: `${describePositions(done)} The seek ${describeCounts(done)}.` }),
   });
-}
-
-async function loadForm(names) {
-  const signal = AbortSignal.timeout(TIMEOUT_MS);
-  const topic = await get("topic", { topic: names.topic, limit: MAX_PARTITIONS }, signal);
-  const page = await get("group", { ...names, limit: MAX_PARTITIONS }, signal);
-
-  const partitions = page.group.partitions
-    .filter(({ partition }) => partition < topic.partitions.length)
-    .map((progress) => ({ ...progress, start: topic.partitions[progress.partition].start }))
-    .sort((a, b) => a.partition - b.partition);
-
-  return new SeekForm(partitions, page.total_partitions, topic.replay_refusal);
+  form.loadPlan();
 }
 
 class SeekForm {
-  #partitions;
-  #total;
+  /** The broker's plan for the current values, or `null` while there is none. */
+  plan = null;
 
-  /** The library's explanation if the topic refuses to move a group backward. */
-  #replayRefusal;
+  #names;
+  #topic;
+  #redraw;
+
+  /** Why the broker has made no plan. */
+  #failure = null;
+
+  /** Cancels the request for a plan. */
+  #loading = null;
 
   /** The text of each control. An empty partition stands for all of them. */
   #values = { target: "earliest", partition: "", offset: "", time: "" };
 
-  constructor(partitions, total, replayRefusal) {
-    this.#partitions = partitions;
-    this.#total = total;
-    this.#replayRefusal = replayRefusal;
+  constructor(names, topic, redraw) {
+    this.#names = names;
+    this.#topic = topic;
+    this.#redraw = redraw;
 
-    if (replayRefusal) {
+    if (topic.replay_refusal) {
       this.#values.target = "latest";
     }
-    if (total === 1) {
+    if (topic.summary.partitions === 1) {
       this.#values.partition = "0";
     }
   }
 
-  request() {
+  async loadPlan() {
+    this.#loading?.abort();
+    this.plan = null;
+    this.#failure = null;
+    if (this.#missingInput()) {
+      return;
+    }
+
+    const loading = new AbortController();
+    this.#loading = loading;
+
+    try {
+      const signal = AbortSignal.any([loading.signal, AbortSignal.timeout(TIMEOUT_MS)]);
+      const plan = await get("seek-plan", this.#request(), signal);
+      if (!loading.signal.aborted) {
+        this.plan = plan;
+      }
+    } catch (error) {
+      if (!loading.signal.aborted) {
+        this.#failure = error;
+      }
+    }
+    this.#redraw();
+  }
+
+  /** Returns a request for the value that the target still needs, if there is one. */
+  #missingInput() {
     const { target, partition, offset, time } = this.#values;
 
-    let to = target;
-    if (target === "offset") {
-      to = { offset: Number(offset) };
-    } else if (target === "time") {
-      to = { time: Math.max(new Date(time).getTime(), 0) * 1e6 };
+    if (target === "time" && time === "") {
+      return "Choose a time.";
     }
-    return { partition: partition === "" ? null : Number(partition), to };
+    if (target === "offset" && partition === "") {
+      return "An offset belongs to one partition.";
+    }
+    if (target === "offset" && !/^\d+$/.test(offset)) {
+      const { start, end } = this.#topic.partitions[Number(partition)];
+      return `Choose an offset from ${format.number(start)} to ${format.number(end)}.`;
+    }
+    return undefined;
+  }
+
+  #request() {
+    const { target, partition, offset, time } = this.#values;
+
+    // A `Number` would round the nanoseconds, and so could pass over the record at that time.
+    let to = `"${target}"`;
+    if (target === "offset") {
+      to = `{"offset":${BigInt(offset)}}`;
+    } else if (target === "time") {
+      to = `{"time":${BigInt(Math.max(new Date(time).getTime(), 0)) * 1_000_000n}}`;
+    }
+    return { ...this.#names, partition: partition || undefined, to };
   }
 
   render() {
     const { target } = this.#values;
     const isOffset = target === "offset";
-    const [first] = this.#chosen();
+    const refusal = this.#topic.replay_refusal;
 
     const option = ([value, label]) => h("option", { value }, label);
     const partitions = [
       ["", isOffset ? "Choose a partition" : "All partitions"],
-      ...this.#partitions.map(({ partition }) => [String(partition), `Partition ${partition}`]),
+      ...this.#topic.partitions.map((_, index) => [String(index), `Partition ${index}`]),
     ];
-    const offset = { type: "number", required: true, min: first.start, max: first.end };
+    const offset = { type: "number", required: true, min: 0 };
     const time = { type: "datetime-local", required: true, step: 1 };
 
     return [
@@ -113,89 +156,66 @@ class SeekForm {
       target === "time" &&
         ui.field("Time, in your time zone", this.#control("input", "time", time)),
       h("p", { class: "effect", "aria-live": "polite" }, this.#effect()),
-      this.#replayRefusal && h("p", { class: "no-replay" }, ui.prose(this.#forwardOnly())),
+      this.plan && h("p", {}, this.#destination()),
+      refusal && h("p", { class: "no-replay" }, ui.prose(forwardOnly(refusal))),
       h("p", { class: "muted" }, "Running handlers finish, but their results no longer count."),
     ];
   }
 
   #targets() {
-    return TARGETS.filter(([target]) => !this.#replayRefusal || target !== "earliest");
-  }
-
-  #forwardOnly() {
-    return format.sentence(`the group can only move forward, because ${this.#replayRefusal}`);
+    return TARGETS.filter(([target]) => !this.#topic.replay_refusal || target !== "earliest");
   }
 
   #control(tag, name, props, children) {
-    const oninput = (event) => (this.#values[name] = event.target.value);
+    const oninput = (event) => {
+      this.#values[name] = event.target.value;
+      this.loadPlan();
+    };
 
     return h(tag, { ...props, name, value: this.#values[name], oninput }, children);
   }
 
-  #chosen() {
-    const { partition } = this.#values;
-
-    return this.#partitions.filter(
-      (row) => partition === "" || String(row.partition) === partition,
-    );
-  }
-
   #effect() {
-    const chosen = this.#chosen();
-    const isPartial = this.#values.partition === "" && chosen.length < this.#total;
-    const records = (valueOf) => {
-      const sum = chosen.reduce((sum, row) => sum + Math.max(valueOf(row), 0), 0);
-      return `${isPartial ? "at least" : "about"} ${format.count(sum, "record")}`;
-    };
-
-    const unacked = (row) => row.unacked;
-    const settled = (row) => row.end - row.start - row.unacked;
-
-    switch (this.#values.target) {
-      case "earliest":
-        return `This repeats ${records(settled)} that the group has already settled.`;
-      case "latest":
-        return `This skips ${records(unacked)} that the group has not processed.`;
-      case "offset":
-        return this.#offsetEffect(chosen[0]);
-      default:
-        return (
-          "This skips the unprocessed records from before that time, and repeats the settled " +
-          "records from that time on. The topic must have timestamps."
-        );
+    if (this.#failure) {
+      return ui.prose(format.sentence(this.#failure.message));
     }
+    if (this.plan) {
+      return `This ${describeCounts(this.plan)}.`;
+    }
+    return this.#missingInput() ?? "Counting…";
   }
 
-  #offsetEffect({ start, committed, end, unacked }) {
-    if (this.#values.partition === "") {
-      return "An offset belongs to one partition.";
-    }
+  #destination() {
+    const { target, offset } = this.#values;
+    const { partitions, replayed, is_to_earliest: isToEarliest } = this.plan;
+    const [first] = partitions;
+    const isRemoved = target === "offset" && Number(offset) < first.offset;
 
-    const offset = Number(this.#values.offset);
-    const current = `The group is at offset ${committed}.`;
-
-    if (this.#values.offset === "" || offset < start || offset > end) {
-      return `${current} Choose an offset from ${start} to ${end}.`;
-    }
-    if (offset > committed) {
-      const skipped = format.count(Math.min(offset - committed, unacked), "record");
-      const skips = `${current} This skips up to ${skipped} that it has not processed.`;
-
-      // A group can settle records out of order, so some may lie above the new offset.
-      const settled = Math.min(end - committed - unacked, end - offset);
-      if (settled <= 0) {
-        return skips;
-      }
-      return `${skips} It repeats up to ${format.count(settled, "settled record")}.`;
-    }
-    const repeated = format.count(committed - offset, "record");
-    return `${current} This repeats ${repeated} before that, and any settled ones after it.`;
+    return [
+      partitions.length === 1 && `The group is at offset ${format.number(first.committed)}. `,
+      isRemoved && `Offset ${format.number(Number(offset))} is no longer retained. `,
+      isToEarliest
+        ? "The group continues at the earliest record that is retained when you confirm."
+        : describePositions(this.plan),
+      replayed > 0 && " It also repeats the records that it settles until you confirm.",
+    ];
   }
 }
 
-function describePositions(positions) {
-  if (positions.length > 8) {
-    return `The group has moved in ${format.count(positions.length, "partition")}.`;
+function forwardOnly(replayRefusal) {
+  return format.sentence(`the group can only move forward, because ${replayRefusal}`);
+}
+
+function describeCounts(plan) {
+  const skipped = format.count(plan.skipped, "unsettled record");
+  const replayed = format.count(plan.replayed, "settled record");
+
+  return `skips ${skipped}, and repeats ${replayed}`;
+}
+
+function describePositions({ partitions }) {
+  if (partitions.length > MAX_LISTED_PARTITIONS) {
+    return `The group moves in ${format.count(partitions.length, "partition")}.`;
   }
-  return `The group continues at ${positions.map(format.position).join(", ")}.`;
+  return `The group continues at ${partitions.map(format.position).join(", ")}.`;
 }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use ringlog::admin::Admin;
+use ringlog::admin::{Admin, SeekPlan};
 use ringlog::stats::RedriveReport;
 use ringlog::{DeadLetterId, Error, Position, StartAt};
 use serde::{Deserialize, Serialize};
@@ -61,6 +61,30 @@ impl Call for Seek {
 
     fn run(&self, admin: &Admin) -> Result<Vec<Position>, Error> {
         admin.seek(&self.topic, &self.group, self.partition, self.to)
+    }
+}
+
+/// Calls [`Admin::apply_seek`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ApplySeek {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The unchanged output of [`GetSeekPlan`](super::GetSeekPlan).
+    pub plan: SeekPlan,
+}
+
+impl Sealed for ApplySeek {}
+
+impl Call for ApplySeek {
+    const NAME: &str = "apply-seek";
+    const PERMISSION: Permission = Permission::Change;
+    type Output = SeekPlan;
+
+    fn run(&self, admin: &Admin) -> Result<SeekPlan, Error> {
+        admin.apply_seek(&self.topic, &self.group, &self.plan)
     }
 }
 

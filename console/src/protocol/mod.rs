@@ -27,7 +27,8 @@
 //! | 404 | The route, topic, group or partition is unknown. |
 //! | 405, 415 | The method or the content type is wrong. |
 //! | 409 | The `Idempotency-Key` belongs to another request. |
-//! | 413 | The body exceeds 64 KiB. |
+//! | 412 | The plan of an [`ApplySeek`] is outdated, and nothing has changed. |
+//! | 413 | The body exceeds 64 KiB, or 16 MiB for an [`ApplySeek`]. |
 //! | 421 | The `Host` is not [allowed](crate::Console::allow_host). |
 //! | 500 | The call or the access policy has panicked. |
 //! | 503 | The broker is closed, its storage has failed, or too many calls are running. |
@@ -41,12 +42,13 @@ mod unopened;
 
 pub use self::call::{Call, Permission, Problem, Session};
 pub use self::changes::{
-    Backup, BackupReport, DeadLetterNow, DeleteDeadLetters, Redrive, RetryNow, Seek, SetPaused,
+    ApplySeek, Backup, BackupReport, DeadLetterNow, DeleteDeadLetters, Redrive, RetryNow, Seek,
+    SetPaused,
 };
 pub use self::error_counts::{ErrorCount, ErrorCounts};
 pub use self::reads::{
     GetDeadLetters, GetDelayedKeys, GetDiagnosis, GetGroup, GetHistory, GetOverview, GetRecords,
-    GetRetries, GetTopic, GroupPage, OverviewPage, Sample,
+    GetRetries, GetSeekPlan, GetTopic, GroupPage, OverviewPage, Sample,
 };
 pub use self::search::{DeadLetterFilter, DeadLetterMatches, SearchDeadLetters};
 pub use self::unopened::{GetUnopenedGroups, UnopenedGroup};

@@ -4,11 +4,11 @@ use std::collections::HashMap;
 
 use ringlog::admin::{
     Admin, DeadLetterView, DelayedKey, GroupDescription, GroupSummary, Health, Overview,
-    RecordPage, TopicDescription,
+    RecordPage, SeekPlan, TopicDescription,
 };
 use ringlog::stats::{Diagnosis, Retry};
 use ringlog::time::Timestamp;
-use ringlog::{DeadLetterId, Error, Position};
+use ringlog::{DeadLetterId, Error, Position, StartAt};
 use serde::{Deserialize, Serialize};
 
 use super::call::{Call, Permission, Sealed};
@@ -249,6 +249,47 @@ impl Call for GetHistory {
             field: "history",
             reason: "only a console keeps one".into(),
         })
+    }
+}
+
+/// Calls [`Admin::plan_seek`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetSeekPlan {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The partition, or `None` for all of them.
+    pub partition: Option<u32>,
+    /// The target. In the query string, it is the JSON text of [`Seek::to`](super::Seek::to).
+    #[serde(with = "json_text")]
+    pub to: StartAt,
+}
+
+impl Sealed for GetSeekPlan {}
+
+impl Call for GetSeekPlan {
+    const NAME: &str = "seek-plan";
+    const PERMISSION: Permission = Permission::View;
+    type Output = SeekPlan;
+
+    fn run(&self, admin: &Admin) -> Result<SeekPlan, Error> {
+        admin.plan_seek(&self.topic, &self.group, self.partition, self.to)
+    }
+}
+
+/// A query string cannot have nested values, so this makes a string of a target.
+mod json_text {
+    use ringlog::StartAt;
+    use serde::{Deserialize, Deserializer, Serializer, de, ser};
+
+    pub(super) fn serialize<S: Serializer>(to: &StartAt, output: S) -> Result<S::Ok, S::Error> {
+        output.serialize_str(&serde_json::to_string(to).map_err(ser::Error::custom)?)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<StartAt, D::Error> {
+        serde_json::from_str(&String::deserialize(input)?).map_err(de::Error::custom)
     }
 }
 

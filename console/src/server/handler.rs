@@ -130,7 +130,7 @@ impl Handler {
         request: &Parts,
         body: Body,
     ) -> Result<Reply, Reply> {
-        let body = json_body(&request.headers, body).await?;
+        let body = json_body(&request.headers, body, route.max_body_bytes).await?;
         let key = idempotency_key(&request.headers)?;
         let call = route.parse(&body)?;
 

@@ -92,6 +92,7 @@ impl From<Error> for Reply {
             Error::InvalidConfig { .. } | Error::OffsetOutOfRange { .. } => {
                 StatusCode::UNPROCESSABLE_ENTITY
             }
+            Error::OutdatedSeekPlan { .. } => StatusCode::PRECONDITION_FAILED,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
 
@@ -124,6 +125,7 @@ fn may_quote_user_code(error: &Error) -> bool {
         | Error::GroupNotFound(_)
         | Error::PartitionNotFound(_)
         | Error::OffsetOutOfRange { .. }
+        | Error::OutdatedSeekPlan { .. }
         | Error::Closed
         | Error::TimedOut
         | Error::WouldDeadlock => false,

@@ -11,8 +11,6 @@ use axum::http::{HeaderMap, StatusCode, header};
 
 use super::reply::Reply;
 
-/// Enough for the longest names and a full page of ids.
-const MAX_BODY_BYTES: usize = 64 * 1024;
 const MAX_KEY_LEN: usize = 64;
 
 /// Refuses a request that a browser has sent for a page of another origin.
@@ -48,7 +46,11 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<&[u8], Reply> {
     }
 }
 
-pub(super) async fn json_body(headers: &HeaderMap, body: Body) -> Result<Bytes, Reply> {
+pub(super) async fn json_body(
+    headers: &HeaderMap,
+    body: Body,
+    max_bytes: usize,
+) -> Result<Bytes, Reply> {
     let content_type = headers.get(header::CONTENT_TYPE);
     let content_type = content_type.and_then(|value| value.to_str().ok());
     let media_type = content_type.and_then(|value| value.split(';').next());
@@ -58,10 +60,8 @@ pub(super) async fn json_body(headers: &HeaderMap, body: Body) -> Result<Bytes, 
     }
 
     // The other cause of an error is a broken connection, whose client cannot read the reply.
-    axum::body::to_bytes(body, MAX_BODY_BYTES)
-        .await
-        .map_err(|_| {
-            let error = format!("the body exceeds {MAX_BODY_BYTES} bytes");
-            Reply::problem(StatusCode::PAYLOAD_TOO_LARGE, error)
-        })
+    axum::body::to_bytes(body, max_bytes).await.map_err(|_| {
+        let error = format!("the body exceeds {max_bytes} bytes");
+        Reply::problem(StatusCode::PAYLOAD_TOO_LARGE, error)
+    })
 }

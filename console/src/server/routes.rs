@@ -17,6 +17,12 @@ use crate::protocol::{
     self, Backup, Call, GetHistory, GetOverview, OverviewPage, Permission, Sample,
 };
 
+/// Enough for the longest names and a full page of ids.
+const MAX_BODY_BYTES: usize = 64 << 10;
+
+/// Enough for the plan of a seek in the most partitions that a topic can have.
+const MAX_PLAN_BYTES: usize = 16 << 20;
+
 /// Returns all routes.
 pub(super) fn all() -> Vec<Route> {
     vec![
@@ -25,6 +31,7 @@ pub(super) fn all() -> Vec<Route> {
         Route::new::<protocol::GetGroup>(),
         Route::new::<protocol::GetUnopenedGroups>(),
         Route::with(history),
+        Route::new::<protocol::GetSeekPlan>(),
         Route::new::<protocol::GetDiagnosis>(),
         Route::new::<protocol::GetRecords>(),
         Route::new::<protocol::GetRetries>(),
@@ -33,6 +40,10 @@ pub(super) fn all() -> Vec<Route> {
         Route::new::<protocol::SearchDeadLetters>(),
         Route::new::<protocol::SetPaused>(),
         Route::new::<protocol::Seek>(),
+        Route {
+            max_body_bytes: MAX_PLAN_BYTES,
+            ..Route::new::<protocol::ApplySeek>()
+        },
         Route::new::<protocol::RetryNow>(),
         Route::new::<protocol::DeadLetterNow>(),
         Route::new::<protocol::Redrive>(),
@@ -72,6 +83,7 @@ fn back_up(backup: &Backup, context: &Context) -> Result<protocol::BackupReport,
 pub(super) struct Route {
     pub(super) name: &'static str,
     pub(super) permission: Permission,
+    pub(super) max_body_bytes: usize,
     pub(super) threads: Threads,
     parse: Box<Parse>,
 }
@@ -97,6 +109,7 @@ impl Route {
         Self {
             name: C::NAME,
             permission: C::PERMISSION,
+            max_body_bytes: MAX_BODY_BYTES,
             threads: Threads::new(),
             parse: Box::new(parse),
         }

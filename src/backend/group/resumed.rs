@@ -17,6 +17,8 @@ use crate::position::LogStart;
 use crate::position::Position;
 #[cfg(feature = "admin")]
 use crate::stats::Retry;
+#[cfg(feature = "admin")]
+use crate::stats::seek::PartitionSeek;
 
 /// The state in which a group would resume one partition.
 pub(crate) struct ResumedPartition {
@@ -61,6 +63,10 @@ impl ResumedPartition {
 
 #[cfg(feature = "admin")]
 impl ResumedPartition {
+    pub(crate) fn plan_seek(&self, offset: u64) -> PartitionSeek {
+        self.progress.plan_seek(self.index, offset, offset)
+    }
+
     /// Seeks as a broker would, and returns the checkpoint that it would then store.
     pub(crate) fn seek(mut self, offset: u64) -> Checkpoint {
         self.progress.seek(offset, false);

@@ -20,6 +20,6 @@ pub use fuzzing::decode_for_fuzzing;
 pub use progress::Progress;
 pub use salvage::{LostRecords, SalvageReport};
 #[cfg(feature = "admin")]
-pub(crate) use seek::Seek;
+pub(crate) use seek::{Destination, Seek};
 #[cfg(feature = "admin")]
 pub(crate) use stopped::{StoppedGroup, StoppedTopic};

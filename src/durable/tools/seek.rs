@@ -30,50 +30,64 @@ use crate::durable::group::save_checkpoint;
 use crate::durable::store::Change;
 use crate::error::Error;
 use crate::policy::StartAt;
-use crate::position::Position;
+use crate::stats::seek::{PartitionSeek, SeekPlan};
 use crate::time::Timestamp;
 
-/// A seek in one partition, or in all of them.
 #[derive(Clone, Copy)]
 pub(crate) struct Seek<'a> {
     pub(crate) topic: &'a str,
     pub(crate) group: &'a str,
-    pub(crate) partition: Option<u32>,
-    pub(crate) to: StartAt,
+    pub(crate) to: Destination<'a>,
     /// The wall time, which decides which records have expired.
     pub(crate) now: Timestamp,
 }
 
+#[derive(Clone, Copy)]
+pub(crate) enum Destination<'a> {
+    /// A target in one partition, or in all of them.
+    Target(Option<u32>, StartAt),
+    /// The offsets of a plan that an operator has confirmed.
+    Plan(&'a SeekPlan),
+}
+
 impl Directory {
-    /// Fails if [`seek`](Self::seek) would refuse this seek (step 1).
-    pub(crate) fn check_seek(&self, seek: Seek<'_>) -> Result<(), Error> {
-        self.plan_seek(seek, &mut Vec::new()).map(drop)
+    /// Returns what [`seek`](Self::seek) would do, or the error with which it would fail (step 1).
+    pub(crate) fn plan_seek(&self, seek: Seek<'_>) -> Result<SeekPlan, Error> {
+        self.prepare_seek(seek, &mut Vec::new())
     }
 
-    /// Returns the positions at which the group continues.
-    pub(crate) fn seek(path: &Path, seek: Seek<'_>) -> Result<Vec<Position>, Error> {
+    /// Returns what the seek has done.
+    pub(crate) fn seek(path: &Path, seek: Seek<'_>) -> Result<SeekPlan, Error> {
         Self::change(path, |directory, changes| {
-            directory.plan_seek(seek, changes)
+            directory.prepare_seek(seek, changes)
         })
     }
 
-    fn plan_seek(&self, seek: Seek<'_>, changes: &mut Vec<Change>) -> Result<Vec<Position>, Error> {
+    fn prepare_seek(&self, seek: Seek<'_>, changes: &mut Vec<Change>) -> Result<SeekPlan, Error> {
         let group = self.topic_at(seek.topic, seek.now)?.group(seek.group)?;
         group.check_can_seek()?;
 
-        let partitions = match seek.partition {
-            Some(partition) => vec![partition],
-            None => group.topic.partitions().collect(),
+        let mut moves = Vec::new();
+        let is_to_earliest = match seek.to {
+            Destination::Target(only, to) => {
+                let all = || group.topic.partitions().collect();
+
+                for partition in only.map_or_else(all, |only| vec![only]) {
+                    moves.push(group.move_to(partition, to, changes)?);
+                }
+                to == StartAt::Earliest
+            }
+            Destination::Plan(plan) => {
+                for seek in plan.confirmed() {
+                    let now = group.move_to(seek.shown.partition, seek.target(), changes)?;
+
+                    seek.check(&now)?;
+                    moves.push(now);
+                }
+                plan.is_to_earliest
+            }
         };
-
-        let mut positions = Vec::new();
-        for partition in partitions {
-            let offset = resolve(&group, partition, seek.to)?;
-
-            group.move_to(partition, offset, changes)?;
-            positions.push(Position { partition, offset });
-        }
-        Ok(positions)
+        Ok(SeekPlan::new(moves, is_to_earliest))
     }
 }
 
@@ -94,15 +108,24 @@ impl StoppedGroup<'_> {
     }
 
     /// Step 3.
-    fn move_to(&self, partition: u32, offset: u64, changes: &mut Vec<Change>) -> Result<(), Error> {
-        let checkpoint = self.partition(partition)?.seek(offset);
+    fn move_to(
+        &self,
+        partition: u32,
+        target: StartAt,
+        changes: &mut Vec<Change>,
+    ) -> Result<PartitionSeek, Error> {
+        let offset = resolve(self, partition, target)?;
+        let state = self.partition(partition)?;
+
+        let effect = state.plan_seek(offset);
+        let checkpoint = state.seek(offset);
 
         for field in [GroupField::Waiting, GroupField::Unsettled] {
             let key = self.key.field(field).number(partition);
             changes.push(Change::Remove(key.prefixed()));
         }
         save_checkpoint(&self.key, partition, None, &checkpoint, changes);
-        Ok(())
+        Ok(effect)
     }
 }
 

@@ -284,6 +284,50 @@ fn stopped_directory_says_that_the_program_is_not_running() -> TestResult {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
+fn plan_on_a_directory_has_the_counters_of_the_seek_after_a_restart() -> TestResult {
+    let stopped = Sample::with_failures()?.stop(Stop::Close)?;
+
+    for to in [StartAt::Earliest, StartAt::Latest, StartAt::LastN(7)] {
+        let directory = copy_of(&stopped);
+        let admin = Admin::open(&directory)?;
+        let running = Sample::open(copy_of(&stopped))?;
+
+        for ((name, _), group) in GROUPS.into_iter().zip(&running.groups) {
+            let plan = admin.plan_seek("t", name, None, to)?;
+            assert_eq!(admin.apply_seek("t", name, &plan)?, plan);
+
+            group.seek_all(to)?;
+            let counters = group.stats().counters;
+            assert_eq!(
+                (counters.skipped, counters.replayed),
+                (plan.skipped, plan.replayed)
+            );
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn outdated_plan_changes_no_byte_of_a_directory() -> TestResult {
+    let directory = Sample::with_failures()?.stop(Stop::Close)?;
+    let admin = Admin::open(&directory)?;
+    let plan = admin.plan_seek("t", "key", None, StartAt::Latest)?;
+    admin.seek("t", "key", Some(1), StartAt::Earliest)?;
+
+    let before = files(&directory);
+    let error = admin.apply_seek("t", "key", &plan).unwrap_err();
+    assert!(matches!(
+        error,
+        Error::OutdatedSeekPlan { partition: 1, .. }
+    ));
+
+    drop(admin);
+    assert!(files(&directory) == before);
+    Ok(())
+}
+
+#[test]
 fn open_creates_nothing_and_refuses_a_directory_in_use() -> TestResult {
     let empty = tempfile::tempdir().unwrap();
     for path in [empty.path(), &empty.path().join("missing")] {

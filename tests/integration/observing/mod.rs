@@ -3,6 +3,7 @@
 mod admin;
 mod diagnosis;
 mod metrics;
+mod seek_plans;
 mod serialization;
 mod test_handlers;
 mod unacked;

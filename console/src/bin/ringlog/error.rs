@@ -64,6 +64,7 @@ impl From<Error> for CommandError {
                 failure(Status::NotFound)
             }
             Error::InvalidConfig { .. } | Error::OffsetOutOfRange { .. } => failure(Status::Usage),
+            Error::OutdatedSeekPlan { .. } => failure(Status::Declined),
             Error::Storage(storage) => match storage.kind() {
                 StorageErrorKind::NotFound => failure(Status::NotFound)
                     .hint("--dir takes the directory that the program passes to `Broker::open`."),

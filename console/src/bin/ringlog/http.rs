@@ -227,6 +227,7 @@ impl Client {
             (421, _) => Status::Unreachable,
             (404, _) => Status::NotFound,
             (400 | 422, _) => Status::Usage,
+            (412, _) => Status::Declined,
             (503, _) => Status::Unhealthy,
             _ => Status::Failed,
         };

@@ -160,6 +160,11 @@ impl Output {
         }
     }
 
+    /// Whether changes are made without showing them first.
+    pub(crate) fn skips_questions(&self) -> bool {
+        self.args.yes
+    }
+
     /// Shows what is about to happen, and fails unless the user agrees.
     pub(crate) fn confirm(&self, plan: &[String]) -> Result<()> {
         if self.args.yes {

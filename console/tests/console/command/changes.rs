@@ -36,10 +36,10 @@ fn without_a_terminal_or_yes_a_change_is_described_and_refused() {
         ("dead-letter-now orders mail 0@0", "ends the retries"),
         ("redrive orders billing --all", "delivers 2 dead letters"),
         ("delete-dead-letters orders billing --all", "deletes 2"),
-        ("seek orders billing --to latest", "skips about 1 unsettled"),
+        ("seek orders billing --to latest", "skips 1 unsettled"),
         (
             "seek orders billing --to 0",
-            "about 2 settled records again",
+            "receives 2 settled records again",
         ),
         ("backup copy", "to `copy`"),
     ] {
@@ -195,14 +195,16 @@ fn seek_counts_the_settled_records_above_its_target_as_repeated() {
 
         pool.command("retries t g").succeeds().prints("0@20");
         plan("21")
-            .notes("skips about 1 unsettled record.")
-            .notes("receives about 78 settled records again");
-        plan("20").notes("receives about 78 settled records again");
-        plan("earliest").notes("receives about 98 settled records again");
+            .notes("skips 1 unsettled record.")
+            .notes("receives 78 settled records again");
+        plan("20").notes("receives 78 settled records again");
+        plan("earliest").notes("receives 98 settled records again");
 
-        // The counts do not say on which side of these targets the other unsettled record is.
-        plan("22").notes("receives up to 78 settled records again");
-        plan("90").notes("receives up to 10 settled records again");
+        plan("22").notes("receives 77 settled records again");
+        plan("90")
+            .notes("skips 2 unsettled records.")
+            .notes("receives 10 settled records again");
+        plan("2500-01-01T00:00:00Z").notes("skips 2 unsettled records.");
 
         assert!(!plan("latest").stderr.contains("again"));
     });
@@ -219,7 +221,7 @@ fn seek_forward_repeats_nothing_if_no_later_record_is_settled() {
     program.running_and_stopped(|program| {
         let plan = program.command("seek t g --to 21").exits(DECLINED);
 
-        plan.notes("skips about 21 unsettled records");
+        plan.notes("skips 21 unsettled records");
         assert!(!plan.stderr.contains("again"), "{plan:?}");
     });
 }

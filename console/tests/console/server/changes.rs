@@ -277,6 +277,32 @@ async fn seek_that_fails_after_its_first_partition_is_reported_as_partial() {
     }
 }
 
+#[tokio::test]
+async fn plan_for_many_partitions_is_applied_unless_it_is_outdated() {
+    let fixture = Fixture::new();
+    let router = fixture.router();
+    let config = TopicConfig::<u8>::new().partitions(2000).capacity(2);
+    let topic = fixture.broker.create_topic("wide", config).unwrap();
+    let group = topic.group("g", GroupConfig::earliest()).unwrap();
+
+    let get_plan = async || {
+        let request = Call::get("/api/seek-plan?topic=wide&group=g&to=%22latest%22");
+        let plan = request.send(&router).await.json();
+        json!({ "topic": "wide", "group": "g", "plan": plan })
+    };
+    let apply = async |seek, key| {
+        let request = Call::post("apply-seek", seek).with("idempotency-key", key);
+        request.send(&router).await.status
+    };
+
+    let seek = get_plan().await;
+    topic.publish_to(1999, 7).unwrap();
+    group.seek(1999, ringlog::StartAt::Latest).unwrap();
+
+    assert_eq!(apply(seek, "first").await, 412);
+    assert_eq!(apply(get_plan().await, "second").await, 200);
+}
+
 #[cfg(feature = "durable")]
 #[test]
 fn backup_without_a_console_is_refused_for_lack_of_a_directory() {

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Request};
 use ringlog::admin::Admin;
 use ringlog::config::RetentionPolicy;
-use ringlog::{Broker, DeliveryOrder, Failure, GroupConfig, RetryPolicy, TopicConfig};
+use ringlog::{Broker, DeliveryOrder, Failure, GroupConfig, RetryPolicy, StartAt, TopicConfig};
 use ringlog_console::protocol::Problem;
 use ringlog_console::{Access, Console, Permission};
 use serde_json::{Value, json};
@@ -123,6 +123,7 @@ impl Fixture {
             "overview" | "unopened-groups" => read(Permission::View, ""),
             "topic" => read(Permission::View, "topic=jobs"),
             "group" | "history" => read(Permission::View, group),
+            "seek-plan" => read(Permission::View, &format!("{group}&to=%22earliest%22")),
             "diagnosis" => read(Permission::ReadData, &format!("{group}&partition=0")),
             "records" => read(Permission::ReadData, "topic=jobs&partition=0"),
             "retries" | "delayed-keys" | "dead-letters" | "search-dead-letters" => {
@@ -130,6 +131,12 @@ impl Fixture {
             }
             "set-paused" => change(json!({ "paused": true })),
             "seek" => change(json!({ "to": "earliest" })),
+            "apply-seek" => {
+                let plan = self
+                    .admin
+                    .plan_seek("jobs", "workers", None, StartAt::Earliest);
+                change(json!({ "plan": plan.unwrap() }))
+            }
             "retry-now" | "dead-letter-now" => change(json!({ "position": position })),
             "redrive" | "delete-dead-letters" => change(json!({ "ids": [dead_letters[0].id] })),
             "backup" => (

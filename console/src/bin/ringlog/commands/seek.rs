@@ -1,13 +1,12 @@
 //! `seek`.
 
-use std::ops::Range;
 use std::str::FromStr;
 use std::time::Duration;
 
-use ringlog::admin::PartitionDescription;
+use ringlog::admin::{PartitionSeek, SeekPlan};
 use ringlog::time::Timestamp;
-use ringlog::{Error, StartAt};
-use ringlog_console::protocol::Seek;
+use ringlog::{Position, StartAt};
+use ringlog_console::protocol::{ApplySeek, GetSeekPlan, Seek};
 use serde_json::json;
 
 use super::group_name::GroupName;
@@ -16,7 +15,7 @@ use crate::error::{CommandError, Result, Status};
 use crate::output::Column::Number;
 use crate::output::Output;
 use crate::target::Target;
-use crate::text::{self, count};
+use crate::text::count;
 
 /// The most partitions that the confirmation lists.
 const MAX_LISTED: usize = 16;
@@ -82,35 +81,24 @@ impl Destination {
 pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> {
     let name = &args.name;
     let topic = pages::topic(target, &name.topic)?;
-    let group = pages::group(target, name)?;
-    let to = args.to.resolve(group.time);
+    let to = args.to.resolve(name.look_up(target)?.time);
 
-    let mut partitions = group.partitions;
-    if let Some(index) = args.partition {
-        partitions.retain(|partition| partition.partition == index);
-
-        if partitions.is_empty() {
-            return Err(Error::PartitionNotFound(index).into());
-        }
-    }
-    if matches!(to, StartAt::Offset(_)) && partitions.len() > 1 {
+    let is_offset = matches!(to, StartAt::Offset(_));
+    if is_offset && args.partition.is_none() && topic.partitions.len() > 1 {
         return Err(CommandError::usage("a seek to an offset needs --partition"));
     }
 
-    let mut plan = plan(name, to, &partitions, &topic.partitions)?;
-    if let Some(reason) = topic.replay_refusal {
-        plan.push(format!(
-            "A seek backward will be refused, because {reason}."
-        ));
-    }
-    out.confirm(&plan)?;
-
-    let positions = target.call(&Seek {
+    let request = GetSeekPlan {
         topic: name.topic.clone(),
         group: name.group.clone(),
         partition: args.partition,
         to,
-    })?;
+    };
+    let positions = if out.skips_questions() {
+        seek_at_once(request, target, out)?
+    } else {
+        confirm_and_seek(name, &request, target, out)?
+    };
 
     if out.is_json() {
         out.json(&json!({ "positions": positions }));
@@ -124,97 +112,97 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
     Ok(Status::Success)
 }
 
-/// Describes what a seek would do now. In a running program, the offsets keep moving.
-fn plan(
+/// Seeks to the target itself. No plan has been shown, so a busy group must not make this fail.
+fn seek_at_once(request: GetSeekPlan, target: &Target, out: &Output) -> Result<Vec<Position>> {
+    // Unlike a seek, its plan refuses an offset beyond the end.
+    if matches!(request.to, StartAt::Offset(_)) {
+        target.call(&request)?;
+    }
+
+    let positions = target.call(&Seek {
+        topic: request.topic,
+        group: request.group,
+        partition: request.partition,
+        to: request.to,
+    })?;
+
+    note_removed_offset(request.to, &positions, out);
+    Ok(positions)
+}
+
+/// Asks until the user declines, or confirms a plan that still holds.
+fn confirm_and_seek(
     name: &GroupName,
-    to: StartAt,
-    partitions: &[PartitionDescription],
-    retained: &[Range<u64>],
-) -> Result<Vec<String>> {
-    let scope = match partitions {
+    request: &GetSeekPlan,
+    target: &Target,
+    out: &Output,
+) -> Result<Vec<Position>> {
+    loop {
+        let plan = target.call(request)?;
+        note_removed_offset(request.to, &positions(&plan), out);
+        out.confirm(&describe(name, &plan))?;
+
+        let seek = ApplySeek {
+            topic: name.topic.clone(),
+            group: name.group.clone(),
+            plan,
+        };
+        match target.call(&seek) {
+            Err(outdated) if outdated.status == Status::Declined => {
+                out.note(&format!("Nothing has changed: {}.", outdated.message));
+            }
+            result => return result.map(|done| positions(&done)),
+        }
+    }
+}
+
+fn positions(plan: &SeekPlan) -> Vec<Position> {
+    let position = |seek: &PartitionSeek| Position {
+        partition: seek.partition,
+        offset: seek.offset,
+    };
+
+    plan.partitions.iter().map(position).collect()
+}
+
+fn note_removed_offset(to: StartAt, positions: &[Position], out: &Output) {
+    if let (StartAt::Offset(requested), [Position { offset, .. }]) = (to, positions)
+        && requested < *offset
+    {
+        out.note(&format!(
+            "Offset {requested} is no longer retained. The log starts at {offset}."
+        ));
+    }
+}
+
+fn describe(name: &GroupName, plan: &SeekPlan) -> Vec<String> {
+    let mut scope = match &plan.partitions[..] {
         [only] => format!("partition {}", only.partition),
         all => count(all.len() as u64, "partition"),
     };
-
-    if let StartAt::Time(time) = to {
-        let time = text::time(time);
-        return Ok(vec![
-            format!("This moves group {name} in {scope} to the first record since {time}."),
-            "It skips the unsettled records before that, and repeats the settled ones after it."
-                .into(),
-        ]);
+    if plan.is_to_earliest {
+        scope += ", to the earliest record that is retained when you confirm";
     }
 
     let mut lines = vec![format!("This moves group {name} in {scope}.")];
-    let mut skipped = 0;
-    let mut repeated = Repeated::default();
-
-    for partition in partitions {
-        let index = partition.partition;
-        let offsets = retained.get(index as usize);
-        let new = predict(to, offsets.ok_or(Error::PartitionNotFound(index))?)?;
-        let old = partition.committed;
-
-        skipped += new.saturating_sub(old).min(partition.unacked);
-        repeated.add(partition, new);
-
-        if partitions.len() <= MAX_LISTED {
-            lines.push(format!("  Partition {index}: from offset {old} to {new}"));
+    if plan.partitions.len() <= MAX_LISTED {
+        for seek in &plan.partitions {
+            lines.push(format!(
+                "  Partition {}: from offset {} to {}",
+                seek.partition, seek.committed, seek.offset
+            ));
         }
     }
 
-    if skipped > 0 {
-        let records = count(skipped, "unsettled record");
-        lines.push(format!("The group skips about {records}."));
+    if plan.skipped > 0 {
+        let records = count(plan.skipped, "unsettled record");
+        lines.push(format!("The group skips {records}."));
     }
-    if repeated.most > 0 {
-        let is_known = repeated.least == repeated.most;
-        let qualifier = if is_known { "about" } else { "up to" };
-        let records = count(repeated.most, "settled record");
-        lines.push(format!("The group receives {qualifier} {records} again."));
+    if plan.replayed > 0 {
+        let records = count(plan.replayed, "settled record");
+        lines.push(format!(
+            "The group receives {records} again, and any that it settles until you confirm."
+        ));
     }
-    Ok(lines)
-}
-
-/// The bounds of the number of settled records that a seek delivers again.
-#[derive(Default)]
-struct Repeated {
-    least: u64,
-    most: u64,
-}
-
-impl Repeated {
-    /// Adds the settled records of a partition from the offset `target` on.
-    fn add(&mut self, partition: &PartitionDescription, target: u64) {
-        let below_committed = partition.committed.saturating_sub(target);
-
-        // A group can settle records out of order. The description implies how many of those lie
-        // above the committed offset, but not where they are.
-        let lag = partition.end.saturating_sub(partition.committed);
-        let above_committed = lag.saturating_sub(partition.unacked);
-
-        // The record at the committed offset is unsettled. Any other that the seek passes may be
-        // one of the settled ones.
-        let passed = target.saturating_sub(partition.committed + 1);
-        let remaining = partition.end.saturating_sub(target);
-
-        self.least += below_committed + above_committed.saturating_sub(passed);
-        self.most += below_committed + above_committed.min(remaining);
-    }
-}
-
-/// Returns the offset that a destination other than a time has in a partition.
-fn predict(to: StartAt, retained: &Range<u64>) -> Result<u64> {
-    let offset = match to {
-        StartAt::Latest => retained.end,
-        StartAt::LastN(number) => retained.end.saturating_sub(number),
-        StartAt::Offset(offset) if offset > retained.end => {
-            let valid = retained.start..=retained.end;
-            return Err(Error::OffsetOutOfRange { offset, valid }.into());
-        }
-        StartAt::Offset(offset) => offset,
-        _ => retained.start,
-    };
-
-    Ok(offset.max(retained.start))
+    lines
 }

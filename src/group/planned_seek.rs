@@ -1,0 +1,99 @@
+//! A seek in two steps, between which an operator confirms its effect.
+//!
+//! Planning only reads. Applying computes the effect again in the critical section that moves the
+//! group, so no ack can come between that check and the seek. All methods here block.
+
+use super::control::requested_offset;
+use super::state::PartitionView;
+use super::target::{check_start, resolve_target};
+use crate::delivery::progress::Progress;
+use crate::error::Error;
+use crate::policy::StartAt;
+use crate::stats::seek::{ConfirmedSeek, PartitionSeek};
+
+impl PartitionView<'_> {
+    /// Returns what a seek would do now, or the error with which it would be refused.
+    pub(crate) fn plan_seek(self, to: StartAt) -> Result<PartitionSeek, Error> {
+        let target = self.group.prepare_seek(self.index, to)?;
+        check_start(to, self.log())?;
+
+        self.inspect_target(target, |progress, offset, (_, end)| {
+            self.check_seek(target, &progress.window, offset, end)?;
+
+            let requested = requested_offset(target, offset, end, &progress.window);
+            Ok(progress.plan_seek(self.index, requested, offset))
+        })
+    }
+
+    /// Fails if [`apply_seek`](Self::apply_seek) would fail now.
+    pub(crate) fn check_confirmed_seek(self, seek: ConfirmedSeek) -> Result<(), Error> {
+        let target = self.group.prepare_seek(self.index, seek.target())?;
+
+        self.inspect_target(target, |progress, offset, bounds| {
+            self.plan_again(seek, progress, offset, bounds).map(drop)
+        })
+    }
+
+    /// Seeks if that does what has been confirmed, and returns what it has done.
+    pub(crate) fn apply_seek(self, seek: ConfirmedSeek) -> Result<PartitionSeek, Error> {
+        let target = self.group.prepare_seek(self.index, seek.target())?;
+
+        let done = self.reposition(target, |progress, offset, bounds| {
+            let now = self.plan_again(seek, progress, offset, bounds)?;
+
+            progress.seek_and_keep(now.keep_from, offset, false);
+            Ok(now)
+        })?;
+
+        self.group.membership.start_poll_deadlines(self.index);
+        Ok(done)
+    }
+
+    /// Returns what a confirmed seek does now that its target is at `offset`, unless it is refused.
+    fn plan_again(
+        self,
+        seek: ConfirmedSeek,
+        progress: &Progress,
+        offset: u64,
+        (start, end): (u64, u64),
+    ) -> Result<PartitionSeek, Error> {
+        // A plan can come from a client, and must not keep a record that the log still has.
+        let keep_from = if offset == start {
+            seek.shown.keep_from.min(offset)
+        } else {
+            offset
+        };
+        let now = progress.plan_seek(self.index, keep_from, offset);
+
+        // A group that has passed the target needs a new plan, and not advice on replaying.
+        seek.check(&now)?;
+        self.check_seek(seek.target(), &progress.window, offset, end)?;
+        Ok(now)
+    }
+
+    /// Does what [`reposition`](Self::reposition) does for an operation that only reads. It neither
+    /// holds up publishers nor forces a member off the fast path.
+    fn inspect_target<R>(
+        self,
+        target: StartAt,
+        read: impl FnOnce(&Progress, u64, (u64, u64)) -> Result<R, Error>,
+    ) -> Result<R, Error> {
+        self.trim();
+
+        let log = self.log();
+        log.update_start();
+        let (start, end) = log.bounds();
+
+        self.cursor().inspect(|progress| {
+            if progress.window.is_read_only() {
+                return Err(Error::Closed);
+            }
+
+            // A busy group may have passed the end since that was read.
+            let end = end.max(progress.accepted_end());
+            let offset = resolve_target(target, log, start.offset, end);
+
+            read(progress, offset, (start.offset, end))
+        })
+    }
+}
