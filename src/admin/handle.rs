@@ -73,7 +73,8 @@ impl Admin {
     ///
     /// [`seek`](Self::seek) has the effect that it has in a running broker, and changes all
     /// partitions in one transaction. It refuses [`StartAt::Committed`], a group that
-    /// [drops records](crate::Overflow), and one that resumes from its own offset store. The other
+    /// [drops records](crate::Overflow), and one that resumes from its own offset store.
+    /// [`pause`](Self::pause) and [`resume`](Self::resume) take effect at the next start. The other
     /// changes and [`diagnose`](Self::diagnose) return [`Error::InvalidConfig`].
     ///
     /// # Errors
@@ -286,13 +287,24 @@ impl Admin {
 /// # Ok::<(), Error>(())
 /// ```
 impl Admin {
-    /// Does what [`Group::pause`](crate::Group::pause) does. On a remote topic, the members of
-    /// other processes continue.
+    /// Stops delivering records to a group, as [`Group::pause`](crate::Group::pause) does.
+    ///
+    /// If a durable topic stores the group, this waits until the pause is on disk. It then survives
+    /// restarts, backups, compactions and salvages, and only [`resume`](Self::resume) ends it.
+    ///
+    /// The pause of any other group also ends with [`Group::resume`](crate::Group::resume), or with
+    /// the broker. On a remote topic, the members of other processes continue.
+    ///
+    /// # Errors
+    ///
+    /// For a stored group, returns [`Error::Closed`] after a close, and the errors of
+    /// [`Topic::flush`](crate::Topic::flush). The change then holds only until a restart.
     pub fn pause(&self, topic: &str, group: &str) -> Result<(), Error> {
         self.0.set_paused(GroupName { topic, group }, true)
     }
 
-    /// Does what [`Group::resume`](crate::Group::resume) does.
+    /// Ends an operator's [pause](Self::pause), and also that of
+    /// [`Group::pause`](crate::Group::pause). It waits and fails as `pause` does.
     pub fn resume(&self, topic: &str, group: &str) -> Result<(), Error> {
         self.0.set_paused(GroupName { topic, group }, false)
     }

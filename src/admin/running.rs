@@ -230,8 +230,24 @@ impl Target for Running {
     }
 
     fn set_paused(&self, name: GroupName<'_>, paused: bool) -> Result<(), Error> {
-        self.find_group(name)?.inner.set_paused(paused);
-        Ok(())
+        let handle = self.find_group(name)?;
+        let group = &handle.inner;
+
+        if !group.settings.is_stored() {
+            group.set_paused(paused);
+            return Ok(());
+        }
+
+        group.set_paused_by_operator(paused);
+        if !paused {
+            group.set_paused(false);
+        }
+
+        // A group becomes read-only before its last checkpoint, which otherwise has this change.
+        if group.dead_letters.is_read_only() {
+            return Err(handle.topic.explain_closed(Error::Closed));
+        }
+        complete(handle.topic.backend.flush(handle.waits(Mode::Block)))
     }
 
     fn seek(

@@ -239,8 +239,18 @@ impl Target for Stopped {
         })
     }
 
-    fn set_paused(&self, _: GroupName<'_>, paused: bool) -> Result<(), Error> {
-        Err(needs_broker(if paused { "pause" } else { "resume" }))
+    fn set_paused(&self, name: GroupName<'_>, paused: bool) -> Result<(), Error> {
+        let GroupName { topic, group } = name;
+
+        self.write(
+            |directory| {
+                directory
+                    .topic_at(topic, wall_time())?
+                    .group(group)
+                    .map(drop)
+            },
+            |path| Directory::set_paused(path, topic, group, paused),
+        )
     }
 
     fn seek(
@@ -353,6 +363,7 @@ fn describe_group(
     info: &StoredGroupInfo,
 ) -> Result<GroupDescription, Error> {
     let group = topic.group(&info.name)?;
+    let paused = group.is_paused()?;
 
     let mut partitions = Vec::new();
     let mut delayed_keys = 0;
@@ -361,7 +372,7 @@ fn describe_group(
         delayed_keys += state.delayed_keys().len() as u64;
 
         let unacked = state.unsettled_below(retained.end);
-        let assessment = assess(unacked);
+        let assessment = assess(unacked, paused);
 
         partitions.push(PartitionDescription {
             partition,
@@ -378,7 +389,7 @@ fn describe_group(
     }
 
     let unacked = total(&partitions, |partition| partition.unacked);
-    let assessment = assess(unacked);
+    let assessment = assess(unacked, paused);
 
     let summary = GroupSummary {
         topic: topic_info.name.clone(),
@@ -395,7 +406,7 @@ fn describe_group(
         dead_letters: info.dead_letters.expect("a directory counts them"),
         counters: Counters::default(),
         members: 0,
-        paused: false,
+        paused,
         after: Vec::new(),
         outputs: Vec::new(),
         starts_backpressure: false,
@@ -405,6 +416,7 @@ fn describe_group(
         time: topic.now,
         summary,
         order: info.order.expect("a directory stores it"),
+        stores_pause: true,
         members: Vec::new(),
         partitions,
     })
@@ -415,7 +427,11 @@ fn total<T>(items: &[T], number: impl Fn(&T) -> u64) -> u64 {
     items.iter().map(number).fold(0, u64::saturating_add)
 }
 
-fn assess(unacked: u64) -> Assessment {
+fn assess(unacked: u64, is_paused: bool) -> Assessment {
+    if is_paused {
+        let reason = "The program is not running, and the group stays paused when it starts.";
+        return Assessment::new(Health::Paused, reason);
+    }
     if unacked == 0 {
         let reason = "Every record is settled, and the program is not running.";
         return Assessment::new(Health::Idle, reason);

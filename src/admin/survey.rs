@@ -219,6 +219,7 @@ impl<'a> Survey<'a> {
             time: self.now,
             summary,
             order: group.settings.window.order,
+            stores_pause: group.settings.is_stored(),
             members: stats.members,
             partitions,
         })

@@ -202,6 +202,8 @@ pub struct GroupDescription {
     pub summary: GroupSummary,
     /// How its members share the records.
     pub order: DeliveryOrder,
+    /// Whether an operator's [pause](crate::admin::Admin::pause) of it survives a restart.
+    pub stores_pause: bool,
     /// Its members in this process, in the order they joined.
     pub members: Vec<MemberStats>,
     /// Its partitions in index order.

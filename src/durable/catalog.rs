@@ -77,6 +77,13 @@ pub(super) fn read_group(store: &dyn Store, key: &Key) -> Result<Option<GroupRow
     Ok(row.flatten())
 }
 
+/// Returns `true` if an operator has paused the group with this prefix.
+pub(super) fn read_paused(store: &dyn Store, group: &Key) -> Result<bool, StorageError> {
+    let row = read_row(store, &group.field(GroupField::Paused))?;
+
+    Ok(row.unwrap_or(false))
+}
+
 /// Returns the number of a group's unsettled records in `partitions`, given its `committed` offsets.
 pub(super) fn backlog(
     store: &dyn Store,

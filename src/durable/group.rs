@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use super::catalog::{read_group, read_row};
+use super::catalog::{read_group, read_paused, read_row};
 use super::dead_letters::{DeadLetterSnapshot, DeadLetterWriter, restore_ids};
 use super::format::{GroupField, GroupRow, Key, corrupt};
 use super::retries::{self, PartitionSnapshot};
@@ -41,6 +41,7 @@ pub(super) fn restore(
     }
 
     restored.dead_letters.ids = restore_ids(store, &key)?;
+    restored.is_paused_by_operator = read_paused(store, &key)?;
     Ok(restored)
 }
 
@@ -74,6 +75,7 @@ pub(super) fn restore_partition(
 pub(super) struct Snapshot {
     partitions: Vec<PartitionSnapshot>,
     dead_letters: DeadLetterSnapshot,
+    is_paused: bool,
     /// Whether it has the whole retry queues, and not only their changes.
     is_first: bool,
 }
@@ -97,6 +99,8 @@ pub(super) struct GroupWriter {
     pub(super) dead_letters: DeadLetterWriter,
     pub(super) row: GroupRow,
     saved_row: Option<GroupRow>,
+    /// Whether an operator has paused the group, or `None` until it is first saved.
+    is_paused: Option<bool>,
 }
 
 impl GroupWriter {
@@ -131,6 +135,7 @@ impl GroupWriter {
                 has_stages,
             },
             saved_row: None,
+            is_paused: None,
         }
     }
 
@@ -171,7 +176,8 @@ impl GroupWriter {
             return true;
         }
 
-        self.dead_letters.has_changed(&group.dead_letters)
+        self.is_paused != Some(group.is_paused_by_operator())
+            || self.dead_letters.has_changed(&group.dead_letters)
     }
 
     /// Reads the group's state, and makes it forget the withheld ranges that no stage needs.
@@ -195,6 +201,7 @@ impl GroupWriter {
         Snapshot {
             partitions,
             dead_letters,
+            is_paused: group.is_paused_by_operator(),
             is_first,
         }
     }
@@ -206,6 +213,7 @@ impl GroupWriter {
         Snapshot {
             partitions: group.partitions().map(at_start).collect(),
             dead_letters: DeadLetterSnapshot::at_start(&group.dead_letters),
+            is_paused: group.is_paused_by_operator(),
             is_first: false,
         }
     }
@@ -266,6 +274,11 @@ impl GroupWriter {
             self.row.has_stages |= partition.checkpoint.withheld.has_stages();
         }
         self.save_row(changes);
+
+        if self.is_paused != Some(snapshot.is_paused) {
+            self.is_paused = Some(snapshot.is_paused);
+            changes.push(self.key.field(GroupField::Paused).put(&snapshot.is_paused));
+        }
 
         let mut partitions = snapshot.partitions;
         for ((partition, new), &end) in (0..).zip(&mut partitions).zip(ends) {

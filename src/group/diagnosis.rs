@@ -13,7 +13,6 @@ use crate::stats::{
     Counters, DeliveryState, Diagnosis, GroupPartitionStats, GroupStats, PartitionStatus,
     RetryBlocking,
 };
-use crate::sync::atomic::Ordering::Relaxed;
 
 /// The most waiting records that a diagnosis describes.
 const MAX_NEXT_RETRIES: usize = 5;
@@ -120,7 +119,7 @@ impl GroupState {
             queued: partitions.iter().map(|p| p.unacked - p.in_flight).sum(),
             dead_letters,
             dead_letters_evicted,
-            paused: self.paused.load(Relaxed),
+            paused: self.is_paused(),
             halts: self.views().filter_map(|p| p.halt()).collect(),
             members: self.membership.stats(),
             partitions,

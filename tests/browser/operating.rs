@@ -123,6 +123,9 @@ async fn an_operator_pauses_dead_letters_a_retry_and_seeks() {
     browser.go_to(&site.route(DELIVERIES)).await;
 
     browser.click("button", "Pause").await;
+    browser
+        .wait_for("dialog", "until the program restarts")
+        .await;
     browser.confirm("Paused deliveries").await;
     assert!(webhooks.is_paused());
 
@@ -353,4 +356,22 @@ async fn a_refused_backup_is_explained_and_can_be_corrected() {
     name.send_keys("copy").await.unwrap();
     browser.confirm("The backup is in").await;
     assert!(directory.path().join("copy").is_dir());
+}
+
+#[tokio::test]
+async fn the_pause_of_a_durable_group_is_said_to_survive_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = Broker::open(&directory).unwrap();
+    let config = TopicConfig::<u32>::new().durable();
+    let jobs = broker.create_topic("jobs", config).unwrap();
+    jobs.group("workers", GroupConfig::earliest()).unwrap();
+
+    let site = Site::new(&broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    let route = site.route("group?topic=jobs&group=workers");
+    browser.go_to(&route).await;
+
+    browser.click("button", "Pause").await;
+    browser.wait_for("dialog", "survives a restart").await;
+    browser.confirm("Paused workers").await;
 }

@@ -163,11 +163,12 @@ export class GroupView {
       ? "Its members in this process finish what they have, and receive nothing more. Unsettled " +
         "records accumulate, and publishers may have to wait once the topic is full."
       : "Its members receive records again, starting where the group has stopped.";
+    const reach = describePause(this.#page.group);
 
     confirmChange(this.#app, {
       title: [`${action} `, group, "?"],
       action,
-      content: () => h("p", {}, effect),
+      content: () => [h("p", {}, effect), paused && h("p", {}, reach)],
       route: "set-paused",
       body: () => ({ ...this.#names, paused }),
       report: () => ({ text: [paused ? "Paused " : "Resumed ", group, "."] }),
@@ -205,6 +206,20 @@ export class GroupView {
         return this.#lists.get(this.#tab).render(group);
     }
   }
+}
+
+/** Says how long a pause of a group lasts, and which processes it affects. */
+function describePause({ stores_pause: isStored, partitions }) {
+  if (isStored) {
+    return "The pause survives a restart, and lasts until an operator resumes the group.";
+  }
+
+  // Only the partitions of a remote topic have owners.
+  const isRemote = partitions.some(({ owner }) => owner !== null);
+  return [
+    "The pause lasts until you or the program resume the group, or until the program restarts.",
+    isRemote && " The members of other processes continue, so pause each of those too.",
+  ];
 }
 
 /** Gets the errors that a group's reason leaves out, because they can quote application data. */

@@ -18,7 +18,9 @@ use crate::stats::StorageStats;
 use crate::sync::Mutex;
 
 /// The version of the format, which includes the contents of the rows.
-pub(super) const FORMAT_VERSION: u32 = 5;
+pub(super) const FORMAT_VERSION: u32 = 6;
+/// The oldest version whose rows are all valid in the current one.
+const OLDEST_VERSION: u32 = 5;
 pub(super) const VERSION: TableDefinition<'_, (), u32> = TableDefinition::new("ringlog.version");
 pub(super) const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("ringlog.rows");
 
@@ -52,6 +54,8 @@ struct OpenDatabase {
     file: Arc<DataFile>,
     /// Only a commit takes this lock, and redb runs one at a time.
     history: Mutex<History>,
+    /// The version that the file has. It is locked after the history.
+    version: Mutex<u32>,
 }
 
 impl RedbStore {
@@ -242,11 +246,11 @@ impl OpenDatabase {
         })?;
 
         let open = Self {
+            version: Mutex::new(Self::read_version(&database, &file)?),
             database,
             file,
             history: Mutex::default(),
         };
-        open.check_version()?;
 
         let mut history = open.read_history()?;
         if history.last < committed {
@@ -273,9 +277,10 @@ impl OpenDatabase {
         Ok((open, rolled_back))
     }
 
-    fn check_version(&self) -> Result<(), StorageError> {
-        let version = self.file.run(|| {
-            let transaction = self.database.begin_read()?;
+    /// Fails unless this program can read the file's version.
+    fn read_version(database: &Database, file: &DataFile) -> Result<u32, StorageError> {
+        let version = file.run(|| {
+            let transaction = database.begin_read()?;
 
             match transaction.open_table(VERSION) {
                 Ok(table) => Ok(table.get(())?.map(|version| version.value())),
@@ -286,11 +291,13 @@ impl OpenDatabase {
         })?;
 
         let details = match version {
-            Some(FORMAT_VERSION) => return Ok(()),
-            Some(version) => format!("found version {version}, expected {FORMAT_VERSION}"),
+            Some(version @ OLDEST_VERSION..=FORMAT_VERSION) => return Ok(version),
+            Some(version) => {
+                format!("found version {version}, expected {OLDEST_VERSION} to {FORMAT_VERSION}")
+            }
             None => "the database was not created by ringlog".to_owned(),
         };
-        Err(self.file.error(StorageErrorKind::UnknownVersion, details))
+        Err(file.error(StorageErrorKind::UnknownVersion, details))
     }
 
     fn read_history(&self) -> Result<History, StorageError> {
@@ -340,6 +347,7 @@ impl OpenDatabase {
 
     fn commit(&self, changes: &[Change]) -> Result<(), StorageError> {
         let mut committed = self.history.lock();
+        let mut version = self.version.lock();
         let mut history = committed.clone();
         history.last += 1;
         self.file.begin_transaction(history.last);
@@ -369,10 +377,18 @@ impl OpenDatabase {
             }
 
             drop(table);
+
+            // No row of the current version may be committed under an older one.
+            if *version < FORMAT_VERSION {
+                transaction
+                    .open_table(VERSION)?
+                    .insert((), FORMAT_VERSION)?;
+            }
             Ok(transaction.commit()?)
         })?;
 
         *committed = history;
+        *version = FORMAT_VERSION;
         Ok(())
     }
 }

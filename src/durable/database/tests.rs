@@ -9,7 +9,9 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use redb::backends::InMemoryBackend;
-use redb::{BackendError, Database, ReadableDatabase, ReadableTableMetadata, StorageBackend};
+use redb::{
+    BackendError, Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, StorageBackend,
+};
 
 use super::directory::{Access, DATA_FILE, NEW_FILE};
 use super::file::BLOCK_LEN;
@@ -681,4 +683,30 @@ fn retention_by_footprint_keeps_the_file_within_twice_the_limit() {
             );
         }
     }
+}
+
+#[test]
+fn first_commit_raises_an_older_version_and_reading_does_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = |access| RedbStore::open(dir.path(), access, CACHE_BYTES).unwrap();
+    let version = || {
+        open(Access::Read).with_redb(|database| {
+            let table = database.begin_read()?.open_table(VERSION)?;
+            Ok(table.get(())?.unwrap().value())
+        })
+    };
+
+    let store = open(Access::Create);
+    store.with_redb(|database| {
+        let transaction = database.begin_write()?;
+        transaction.open_table(VERSION)?.insert((), 5)?;
+        Ok(transaction.commit()?)
+    });
+    store.close(None).unwrap();
+    assert_eq!([version(), version()], [5, 5]);
+
+    let store = open(Access::Write);
+    store.commit(&[]).unwrap();
+    store.close(None).unwrap();
+    assert_eq!(version(), FORMAT_VERSION);
 }

@@ -29,6 +29,7 @@ pub(crate) enum GroupField {
     DeadLetterBounds = b'e',
     DeadLetterIds = b'f',
     Offset = b'o',
+    Paused = b'p',
     Waiting = b'r',
     Unsettled = b'u',
     WithheldBlock = b'v',
@@ -152,13 +153,13 @@ impl Key {
         u32::try_from(u64::from_be_bytes(*number)).ok()
     }
 
-    /// Returns `true` for the key of the row that has a group's settings.
-    pub(crate) fn is_group_row(key: &[u8]) -> bool {
+    /// Returns `true` for the key of a row that each group has once.
+    pub(crate) fn is_group_field(key: &[u8], field: GroupField) -> bool {
         let Some((log_id, name)) = Self::log_id_in(key).zip(Self::group_name_in(key)) else {
             return false;
         };
 
-        key == Self::group(log_id, name).field(GroupField::Row).0
+        key == Self::group(log_id, name).field(field).0
     }
 
     /// Returns `true` for the key of the summary of a partition's delayed records.

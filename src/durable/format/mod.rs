@@ -10,6 +10,7 @@
 //! 0 topic 'g' group 0 'e'                 the lowest id of a dead letter, and the next id
 //! 0 topic 'g' group 0 'f' block           the ids of the dead letters in a block, as ranges
 //! 0 topic 'g' group 0 'o' partition       the committed offset
+//! 0 topic 'g' group 0 'p'                 whether an operator has paused the group
 //! 0 topic 'g' group 0 'r' partition offset   WaitingKind, WaitingRow: a record of the retry queue
 //! 0 topic 'g' group 0 'u' partition       UnsettledRow, unless the offset is enough
 //! 0 topic 'g' group 0 'v' partition block    the withheld records of an earlier block, as ranges
@@ -27,7 +28,12 @@
 //!
 //! A salvage also finds rows that have been removed. Each removal therefore leaves a trace in a row
 //! that stays: a `None`, the ids of the dead letters, the start of a partition, or the summary of
-//! its delayed records.
+//! its delayed records. For the same reason, every group that is saved gets a row for its pause, and a
+//! resume rewrites that row.
+//!
+//! This is version 6. Version 5 lacks only the row for a pause, so a group without one is not paused.
+//! The first transaction in such a file raises its version, because an older program would ignore
+//! that row.
 //!
 //! A change to any of this needs a new format version, and a new fixture in `tests/fixtures`.
 

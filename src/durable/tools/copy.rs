@@ -7,7 +7,7 @@ use std::path::Path;
 use super::progress::{Progress, Reporter, with_progress};
 use crate::durable::backend::wait_for_request;
 use crate::durable::database::NewFile;
-use crate::durable::format::{GroupRow, Key, TopicField, TopicRow, parse};
+use crate::durable::format::{GroupField, GroupRow, Key, TopicField, TopicRow, parse};
 use crate::durable::storage::Storage;
 use crate::durable::store::{Change, Store};
 use crate::error::{Error, StorageError, StorageErrorKind};
@@ -108,7 +108,9 @@ fn copy_rows(
                 deleted_topics.insert(log_id);
                 return Ok(ControlFlow::Continue(()));
             }
-        } else if Key::is_group_row(row.key) && parse::<Option<GroupRow>>(value)?.is_none() {
+        } else if Key::is_group_field(row.key, GroupField::Row)
+            && parse::<Option<GroupRow>>(value)?.is_none()
+        {
             return Ok(ControlFlow::Continue(()));
         }
 

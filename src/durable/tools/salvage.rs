@@ -72,7 +72,10 @@ pub(super) fn salvage(
     // is therefore left out. A group that it has created is kept, and is reported as reset.
     // Likewise, the removal of a delayed record must not survive without the chunk that has it.
     let is_progress = |key: &[u8]| {
-        let is_of_group = Key::group_name_in(key).is_some() && !Key::is_group_row(key);
+        let is_setting = Key::is_group_field(key, GroupField::Row)
+            || Key::is_group_field(key, GroupField::Paused);
+        let is_of_group = Key::group_name_in(key).is_some() && !is_setting;
+
         is_of_group || Key::is_delay_summary(key)
     };
 
@@ -232,6 +235,7 @@ impl Salvage<'_> {
         self.target
             .apply(key.field(GroupField::Row).put(&Some(row)))?;
         self.copy_row(&key.field(GroupField::HasOwnOffsets).0)?;
+        self.copy_row(&key.field(GroupField::Paused).0)?;
 
         let mut is_reset = false;
         for (partition, min_end) in (0_u32..).zip(min_ends) {

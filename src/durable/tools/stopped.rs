@@ -11,7 +11,7 @@ use crate::backend::dead_letter::DeadLetterRow;
 use crate::backend::encoded::EncodedRecords;
 use crate::backend::group::{ResumedPartition, WindowConfig};
 use crate::dead_letter::DeadLetterId;
-use crate::durable::catalog::{describe_topic, read_group, read_partition};
+use crate::durable::catalog::{describe_topic, read_group, read_partition, read_paused};
 use crate::durable::chunks::Chunks;
 use crate::durable::delayed::DelayedRows;
 use crate::durable::format::{DelayKey, DelayedRow, GroupField, Key, TopicRow, corrupt, parse};
@@ -60,6 +60,22 @@ impl Directory {
             store: self.store.clone(),
             catalog: self.catalog.clone(),
         }
+    }
+
+    /// Stores whether an operator has paused a group.
+    pub(crate) fn set_paused(
+        path: &Path,
+        topic: &str,
+        group: &str,
+        paused: bool,
+    ) -> Result<(), Error> {
+        Self::change(path, |directory, changes| {
+            // Finding a group does not depend on the time.
+            let group = directory.topic_at(topic, Timestamp::ZERO)?.group(group)?;
+
+            changes.push(group.key.field(GroupField::Paused).put(&paused));
+            Ok(())
+        })
     }
 
     pub(crate) fn stats(&self) -> StorageStats {
@@ -215,6 +231,10 @@ impl<'a> StoppedTopic<'a> {
 }
 
 impl StoppedGroup<'_> {
+    pub(crate) fn is_paused(&self) -> Result<bool, StorageError> {
+        read_paused(&*self.topic.directory.store, &self.key)
+    }
+
     /// Returns the state in which the group would resume a partition. This reads its retry queue.
     pub(crate) fn partition(&self, partition: u32) -> Result<ResumedPartition, Error> {
         let (start, end) = self.topic.bounds(partition)?;

@@ -267,7 +267,6 @@ fn stopped_directory_says_that_the_program_is_not_running() -> TestResult {
 
     let reason = "needs a running broker";
     assert_refused(admin.diagnose("t", "done", 0), reason);
-    assert_refused(admin.pause("t", "done"), reason);
     assert_refused(admin.retry_now("t", "done", position(0, 0)), reason);
     assert_refused(admin.dead_letter_now("t", "done", position(0, 0)), reason);
     assert_refused(admin.redrive("t", "done", &[]), reason);

@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ringlog::admin::Admin;
 use ringlog::codec::Json;
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Directory, StorageConfig};
@@ -31,14 +32,24 @@ fn payment(cents: u64) -> Payment {
     Payment { customer, cents }
 }
 
+/// The fixtures that [`write_fixture`] has written. The last one has the current format.
+const FIXTURES: [&str; 2] = ["format-5", "format-6"];
+
 fn fixture() -> PathBuf {
-    data_file("format-5")
+    data_file(FIXTURES[FIXTURES.len() - 1])
 }
 
 fn data_file(name: &str) -> PathBuf {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures");
 
     fixtures.join(name).join(DATA_FILE)
+}
+
+fn copy_of(name: &str) -> TempDir {
+    let directory = tempfile::tempdir().unwrap();
+
+    fs::copy(data_file(name), directory.path().join(DATA_FILE)).unwrap();
+    directory
 }
 
 fn open(
@@ -93,6 +104,9 @@ fn write_fixture() -> TestResult {
             _ => Ok(()),
         })?;
     }
+    topic.group("refunds", GroupConfig::earliest())?;
+    Admin::new(simulator.broker()).pause("payments", "refunds")?;
+
     topic.publish_after(payment(101), secs(120))?;
     simulator.run_until_idle();
     let _ = simulator.broker().close_timeout(Duration::ZERO);
@@ -105,8 +119,10 @@ fn write_fixture() -> TestResult {
 
 #[test]
 fn retries_and_delayed_records_of_the_fixture_are_readable() -> TestResult {
-    let directory = tempfile::tempdir().unwrap();
-    fs::copy(fixture(), directory.path().join(DATA_FILE)).unwrap();
+    FIXTURES.map(copy_of).iter().try_for_each(check_retries)
+}
+
+fn check_retries(directory: &TempDir) -> TestResult {
     let (simulator, topic) = open(directory.path(), TopicConfig::new().must_exist())?;
 
     let mut consumers = Vec::new();
@@ -135,9 +151,42 @@ fn retries_and_delayed_records_of_the_fixture_are_readable() -> TestResult {
 }
 
 #[test]
+fn pause_of_the_fixture_is_readable() -> TestResult {
+    let directory = copy_of("format-6");
+    let (_simulator, topic) = open(directory.path(), TopicConfig::new().must_exist())?;
+
+    assert!(
+        topic
+            .group("refunds", GroupConfig::latest())?
+            .stats()
+            .paused
+    );
+    Ok(())
+}
+
+#[test]
+fn format_5_is_whole_after_a_pause_has_upgraded_it() -> TestResult {
+    let [first, second] = ["format-5"; 2].map(copy_of);
+
+    for directory in [&first, &second] {
+        let admin = Admin::open(directory)?;
+        assert!(!admin.group("payments", "billing")?.summary.paused);
+
+        admin.pause("payments", "billing")?;
+        assert!(admin.group("payments", "billing")?.summary.paused);
+        admin.resume("payments", "billing")?;
+    }
+
+    check_retries(&first)?;
+    check_records(&second)
+}
+
+#[test]
 fn fixture_is_readable() -> TestResult {
-    let directory = tempfile::tempdir().unwrap();
-    fs::copy(fixture(), directory.path().join(DATA_FILE)).unwrap();
+    FIXTURES.map(copy_of).iter().try_for_each(check_records)
+}
+
+fn check_records(directory: &TempDir) -> TestResult {
     let (simulator, topic) = open(directory.path(), TopicConfig::new().must_exist())?;
 
     let info = stored_topics(simulator.broker())?.remove(0);
@@ -172,10 +221,7 @@ fn fixture_is_readable() -> TestResult {
 /// this directory with the values from 0 to 5, and a codec that failed there for 3.
 #[test]
 fn record_without_a_payload_reads_as_undecodable() -> TestResult {
-    let directory = tempfile::tempdir().unwrap();
-    let source = data_file("format-5-no-payload");
-    fs::copy(source, directory.path().join(DATA_FILE)).unwrap();
-
+    let directory = copy_of("format-5-no-payload");
     let simulator = Simulator::open(1, StorageConfig::new(&directory), BrokerConfig::new())?;
     let config = TopicConfig::<u64>::new().durable_with(Json).must_exist();
     let topic = simulator.broker().create_topic("t", config)?;

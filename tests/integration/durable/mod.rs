@@ -20,6 +20,7 @@ mod large_logs;
 mod lifecycle;
 mod long_queue;
 mod outage;
+mod pause;
 mod recovery;
 mod refusals;
 mod retention;

@@ -91,10 +91,10 @@ pub(crate) enum Command {
     /// Make a dead letter of a waiting record (running program)
     DeadLetterNow(retries::RecordArgs),
 
-    /// Stop delivering records to a group (running program)
+    /// Stop delivering records to a group
     Pause(GroupName),
 
-    /// Continue delivering records to a paused group (running program)
+    /// Continue delivering records to a paused group
     Resume(GroupName),
 
     /// Move a group, to repeat records or to skip them

@@ -66,8 +66,8 @@ fn run(cli: Cli, out: &Output) -> Result<Status> {
         Command::DeadLetterNow(args) => {
             retries::dead_letter_now(&args, &target.running("dead-letter-now")?, out)
         }
-        Command::Pause(group) => control::pause(&group, &target.running("pause")?, out),
-        Command::Resume(group) => control::resume(&group, &target.running("resume")?, out),
+        Command::Pause(group) => control::pause(&group, &target.open(out)?, out),
+        Command::Resume(group) => control::resume(&group, &target.open(out)?, out),
         Command::Seek(args) => seek::run(&args, &target.open(out)?, out),
 
         Command::Verify => storage::verify(&target.stopped("verify")?, out),

@@ -54,14 +54,35 @@ fn without_a_terminal_or_yes_a_change_is_described_and_refused() {
 // R10
 #[test]
 fn pause_and_resume_change_the_group() {
-    let shop = Program::shop();
+    Program::shop().running_and_stopped(|shop| {
+        let is_paused = || {
+            let group = shop.command("groups orders mail --json").succeeds();
+            group.json()["summary"]["paused"] == true
+        };
 
-    shop.command("pause orders mail --yes").succeeds();
-    assert!(group(&shop, "mail").summary.paused);
+        let plan = shop.command("pause orders mail").exits(DECLINED);
+        plan.notes("survives a restart");
 
-    let resumed = shop.command("resume orders mail -y --json").succeeds();
-    assert_eq!(resumed.json(), json!({ "paused": false }));
-    assert!(!group(&shop, "mail").summary.paused);
+        shop.command("pause orders mail --yes").succeeds();
+        assert!(is_paused());
+
+        let resumed = shop.command("resume orders mail -y --json").succeeds();
+        assert_eq!(resumed.json(), json!({ "paused": false }));
+        assert!(!is_paused());
+    });
+}
+
+#[test]
+fn seek_says_that_its_offset_is_no_longer_retained() {
+    let program = Program::in_memory();
+    let topic = program.topic("t", config().capacity(4).overwrite_oldest());
+    topic.group("g", GroupConfig::earliest()).unwrap();
+    publish(&topic, 0..10);
+
+    for (line, status) in [("seek t g --to 2", DECLINED), ("seek t g --to 2 -y", 0)] {
+        let printed = program.command(line).exits(status);
+        printed.notes("Offset 2 is no longer retained");
+    }
 }
 
 #[test]

@@ -203,8 +203,6 @@ fn wrong_kind_of_target_says_what_to_do() {
         "delete-dead-letters orders billing --all",
         "retry-now orders mail 0@0",
         "dead-letter-now orders mail 0@0",
-        "pause orders mail",
-        "resume orders mail",
     ] {
         shop.command(line).exits(USAGE).notes("Start the program");
     }

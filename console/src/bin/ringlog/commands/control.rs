@@ -12,7 +12,12 @@ use crate::target::Target;
 use crate::text::count;
 
 pub(crate) fn pause(name: &GroupName, target: &Target, out: &Output) -> Result<Status> {
-    name.look_up(target)?;
+    let duration = if name.look_up(target)?.stores_pause {
+        "The pause survives a restart, and lasts until an operator resumes the group."
+    } else {
+        "The pause lasts until you or the program resume the group, or until the program restarts."
+    };
+
     if pages::topic(target, &name.topic)?.summary.backend == BackendKind::JetStream {
         out.note(
             "The topic is remote, so this pauses only this process. Pause each of the others too.",
@@ -20,7 +25,8 @@ pub(crate) fn pause(name: &GroupName, target: &Target, out: &Output) -> Result<S
     }
 
     out.confirm(&[
-        format!("This stops delivering records to group {name} until it is resumed."),
+        format!("This stops delivering records to group {name}."),
+        duration.into(),
         "If its topic becomes full in the meantime, publishers can wait or fail.".into(),
     ])?;
 
