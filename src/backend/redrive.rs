@@ -1,8 +1,11 @@
 //! Turning dead letters into the records of a redrive, wherever they are kept.
 
+use std::collections::BTreeSet;
+
 use super::any_codec::AnyCodec;
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::error::Error;
+use crate::group::dead_letter_index::FailedRecord;
 use crate::group::{GroupState, PreparedRedrive};
 use crate::stats::redrive::{RedriveRefusal, RedriveReport};
 
@@ -41,14 +44,33 @@ pub(crate) fn redrive_local(
         return Err(Error::Closed);
     }
 
-    let mut report = RedriveReport::default();
-    for &id in ids {
-        let dead_letter = group.dead_letters.get(id)?.ok_or(RedriveRefusal::NotFound);
+    group.dead_letters.build_index()?;
 
-        let result = match dead_letter.and_then(|found| prepare(group, codec, found)) {
+    let mut report = RedriveReport::default();
+    let mut accepted = BTreeSet::new();
+
+    for &id in ids {
+        // One delivery serves all dead letters of a record, even if it is already settled again.
+        if accepted.contains(&id.0) {
+            report.add(id, Ok(()));
+            continue;
+        }
+
+        let Some(dead_letter) = group.dead_letters.get(id)? else {
+            report.add(id, Err(RedriveRefusal::NotFound));
+            continue;
+        };
+
+        // An ack removes these, so they must be found before the record can be delivered.
+        let of_record = group.dead_letters.ids_of(FailedRecord::of(&dead_letter));
+
+        let result = match prepare(group, codec, dead_letter) {
             Ok(redrive) => group.start_redrive(&redrive)?,
             Err(refusal) => Err(refusal),
         };
+        if result.is_ok() {
+            accepted.extend(of_record);
+        }
         report.add(id, result);
     }
     Ok(report)

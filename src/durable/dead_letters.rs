@@ -11,22 +11,25 @@
 //!    thus tell a removed dead letter from a present one.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use rangemap::RangeSet;
 
 use super::catalog::{read_row, read_rows};
-use super::format::{GroupField, Key, corrupt};
+use super::format::{GroupField, Key, corrupt, parse};
 use super::store::{Change, Store};
 use crate::backend::AnyCodec;
-use crate::backend::dead_letter::{decode_dead_letter, encode_dead_letter};
+use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
 use crate::dead_letter::AnyDeadLetter;
 use crate::error::StorageError;
+use crate::group::dead_letter_index::FailedRecord;
 use crate::group::dead_letters::{
     DeadLetterChanges, DeadLetterIds, DeadLetterQueue, DeadLetterStore,
 };
+use crate::position::Position;
 use crate::sync::unwind::ContainedArc;
+use crate::time::Timestamp;
 
 /// The first id of a group is random, so that a salvage cannot mistake the rows of a deleted group
 /// for those of a later one with its name.
@@ -128,6 +131,27 @@ impl DeadLetterStore for DeadLetterReader {
         let row = read_row(&*self.store, &key)?;
 
         Ok(row.map(|row| decode_dead_letter(id, row, &*self.codec, &self.topic, &self.group)))
+    }
+
+    fn scan(&self, visit: &mut dyn FnMut(u64, FailedRecord)) -> Result<(), StorageError> {
+        let keys = self.key.field(GroupField::DeadLetter).prefixed();
+
+        self.store.scan(keys, &mut |row| {
+            // One damaged dead letter must not keep the others from being redriven.
+            let parsed = row.value.and_then(parse::<DeadLetterRow>).ok();
+
+            if let Some((id, row)) = Key::last_number_in(row.key).zip(parsed) {
+                let DeadLetterRow {
+                    partition, offset, ..
+                } = row;
+                let record = FailedRecord {
+                    position: Position { partition, offset },
+                    timestamp: row.timestamp.map(Timestamp::from_nanos),
+                };
+                visit(id, record);
+            }
+            Ok(ControlFlow::Continue(()))
+        })
     }
 
     fn payload_size(&self) -> usize {

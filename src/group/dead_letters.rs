@@ -10,6 +10,8 @@
 //! 3. The capacity applies only to the dead letters that the group has added since it was declared.
 //!    Those that it has restored are never evicted, so no declaration can remove stored data.
 //! 4. No dead letter is dropped, and the store is not read, under the lock.
+//! 5. The index has only present ids. Once [`build_index`](DeadLetterQueue::build_index) has
+//!    returned, it has all that are readable, so a group that never redrives pays nothing for it.
 
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
@@ -19,6 +21,7 @@ use std::sync::Arc;
 
 use rangemap::RangeSet;
 
+use super::dead_letter_index::{DeadLetterIndex, FailedRecord};
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId, Details};
 use crate::error::{Error, StorageError};
 use crate::executor::mode::Waits;
@@ -129,6 +132,9 @@ pub(crate) trait DeadLetterStore: Send + Sync {
     /// Reads and decodes a dead letter. Returns `None` if it has been removed.
     fn read(&self, id: u64) -> Result<Option<AnyDeadLetter>, StorageError>;
 
+    /// Visits the id and the record of each readable dead letter. This decodes no payload.
+    fn scan(&self, visit: &mut dyn FnMut(u64, FailedRecord)) -> Result<(), StorageError>;
+
     /// Returns the size of a decoded payload, without the memory that it owns.
     fn payload_size(&self) -> usize;
 }
@@ -160,6 +166,10 @@ struct State {
     evicted_handled: u64,
     /// If the queue has a store, the removed ids that it has not been told about.
     removed: Option<RangeSet<u64>>,
+    /// Present from the first redrive on.
+    index: Option<Box<DeadLetterIndex>>,
+    /// Whether the index also has the dead letters that are only in the store.
+    has_indexed_store: bool,
     /// Whether removals are refused, because a restart would undo them.
     is_read_only: bool,
 }
@@ -170,6 +180,10 @@ impl State {
         self.ids.next += 1;
         self.ids.present.insert(id..id + 1);
         self.len += 1;
+
+        if let Some(index) = &mut self.index {
+            index.insert(id, FailedRecord::of(&dead_letter));
+        }
 
         dead_letter.id = Some(DeadLetterId(id));
         self.in_memory.insert(id, dead_letter);
@@ -186,6 +200,9 @@ impl State {
         self.ids.present.remove(id..id + 1);
         self.len -= 1;
 
+        if let Some(index) = &mut self.index {
+            index.remove(id);
+        }
         if let Some(removed) = &mut self.removed {
             removed.insert(id..id + 1);
         }
@@ -207,6 +224,18 @@ impl State {
 
         self.evicted_handled += u64::from(oldest.details.is_handled);
         Some(oldest)
+    }
+
+    /// Returns the index, which starts with the dead letters in memory.
+    fn index(&mut self) -> &mut DeadLetterIndex {
+        self.index.get_or_insert_with(|| {
+            let mut index = Box::<DeadLetterIndex>::default();
+
+            for (&id, dead_letter) in &self.in_memory {
+                index.insert(id, FailedRecord::of(dead_letter));
+            }
+            index
+        })
     }
 
     fn since(&self, first_id: u64) -> Vec<(u64, AnyDeadLetter)> {
@@ -264,16 +293,17 @@ impl DeadLetterQueue {
         self.state.lock().push(dead_letter, false);
     }
 
-    /// Removes a dead letter whose redrive has succeeded. The caller must drop the result without
-    /// holding a lock.
+    /// Removes all dead letters of a record whose redrive has succeeded. The caller must drop the
+    /// result without holding a lock.
     #[must_use]
-    pub(super) fn remove_redriven(&self, id: DeadLetterId) -> Option<AnyDeadLetter> {
+    pub(super) fn remove_redriven(&self, record: FailedRecord) -> Vec<AnyDeadLetter> {
         let mut state = self.state.lock();
-        if state.is_read_only || !state.ids.present.contains(&id.0) {
-            return None;
+        if state.is_read_only {
+            return Vec::new();
         }
 
-        state.remove(id.0)
+        let ids = state.index().ids_of(record);
+        ids.into_iter().filter_map(|id| state.remove(id)).collect()
     }
 
     /// Removes the dead letters with these ids, and returns how many there were.
@@ -395,6 +425,41 @@ impl DeadLetterQueue {
         let handled = in_memory.filter(|dead_letter| dead_letter.details.is_handled);
 
         (state.len - handled.count() as u64) + (state.evicted - state.evicted_handled)
+    }
+}
+
+/// Finding the dead letters of a record.
+impl DeadLetterQueue {
+    /// Completes the index. The first call that succeeds reads all dead letters of the store.
+    pub(crate) fn build_index(&self) -> Result<(), StorageError> {
+        let mut state = self.state.lock();
+
+        // From here on, new dead letters enter the index. Each earlier one is in memory now, or has
+        // been committed before the scan begins (invariant 2).
+        state.index();
+        let Some(store) = self.store.as_ref().filter(|_| !state.has_indexed_store) else {
+            return Ok(());
+        };
+        drop(state);
+
+        let mut stored = Vec::new();
+        store.scan(&mut |id, record| stored.push((id, record)))?;
+
+        // Members need the lock for each dead letter, so it is held for only one at a time.
+        for (id, record) in stored {
+            let mut state = self.state.lock();
+
+            if state.ids.present.contains(&id) {
+                state.index().insert(id, record);
+            }
+        }
+        self.state.lock().has_indexed_store = true;
+        Ok(())
+    }
+
+    /// Returns the ids of a record's dead letters. The index must be complete.
+    pub(crate) fn ids_of(&self, record: FailedRecord) -> Vec<u64> {
+        self.state.lock().index().ids_of(record)
     }
 }
 

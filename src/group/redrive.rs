@@ -6,8 +6,9 @@
 //!    and the key function on it.
 //! 2. Under the cursor's lock, the record enters the retry queue. The dead letter stays as it is.
 //! 3. The critical section that acknowledges the record, or gives it a new dead letter, also removes
-//!    the old one. In a remote group it leaves that to the backend, which first waits for the
-//!    record's outputs.
+//!    the old one. An ack also removes the record's other dead letters, which the caller has
+//!    [indexed](super::dead_letter_index) before step 1. A remote group leaves all of that to the
+//!    backend, which first waits for the record's outputs.
 //!
 //! So whatever cancels a redrive has nothing to undo, and a drain that sees no redriven record also
 //! sees the dead letters as they are afterwards.
@@ -16,6 +17,8 @@ use std::mem;
 use std::sync::Arc;
 use std::task::Waker;
 
+use super::dead_letter_index::FailedRecord;
+use super::partition::SettledRedrive;
 use super::state::{GroupState, PartitionView};
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::delivery::progress::Progress;
@@ -32,6 +35,13 @@ use crate::wait::Sleep;
 pub(crate) struct PreparedRedrive {
     partition: u32,
     record: RedrivenRecord,
+}
+
+#[cfg(feature = "jetstream")]
+impl PreparedRedrive {
+    pub(crate) fn failed_record(&self) -> FailedRecord {
+        FailedRecord::of(dead_letter_of(&self.record.copy))
+    }
 }
 
 impl GroupState {
@@ -152,7 +162,10 @@ impl GroupState {
         // The backend sends the new dead letter before it removes the old one.
         let partition = &self.partitions[dead_letter.position().partition as usize];
         self.dead_letters.push_replacement(dead_letter);
-        partition.settled_redrives.lock().push(old);
+        partition
+            .settled_redrives
+            .lock()
+            .push(SettledRedrive::Failed(old));
         None
     }
 
@@ -205,14 +218,15 @@ impl PartitionView<'_> {
         let acked = progress.window.take_acked_redriven();
 
         let mut removed = Vec::new();
-        for id in acked.iter().map(id_of) {
+        for copy in &acked {
             if self.group.owns_dead_letters() {
-                removed.extend(self.group.dead_letters.remove_redriven(id));
+                let record = FailedRecord::of(dead_letter_of(copy));
+                removed.extend(self.group.dead_letters.remove_redriven(record));
             } else {
                 self.group.partitions[self.index as usize]
                     .settled_redrives
                     .lock()
-                    .push(id);
+                    .push(SettledRedrive::Acked(id_of(copy)));
             }
         }
         (!acked.is_empty()).then_some(removed)
@@ -225,7 +239,7 @@ impl PartitionView<'_> {
 
     /// Returns the dead letters on a server whose records have been settled again since the last
     /// call.
-    pub(crate) fn take_settled_redrives(self) -> Vec<DeadLetterId> {
+    pub(crate) fn take_settled_redrives(self) -> Vec<SettledRedrive> {
         mem::take(
             &mut self.group.partitions[self.index as usize]
                 .settled_redrives
@@ -255,11 +269,14 @@ impl PartitionView<'_> {
     }
 }
 
-fn id_of(copy: &RecordCopy) -> DeadLetterId {
+fn dead_letter_of(copy: &RecordCopy) -> &AnyDeadLetter {
     let redriven = Redriven::of(copy).expect("the record is redriven");
 
-    redriven
-        .dead_letter
-        .id
-        .expect("a stored dead letter has an id")
+    &redriven.dead_letter
+}
+
+fn id_of(copy: &RecordCopy) -> DeadLetterId {
+    let id = dead_letter_of(copy).id;
+
+    id.expect("a stored dead letter has an id")
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use async_nats::Subject;
 use async_nats::jetstream::message::PublishMessage;
 
+use super::duplicates::Duplicates;
 use super::layout::{DEDUPLICATION_ID, Layout};
 use super::server::request_failed;
 use super::stored_message::{Lookup, StoredMessage};
@@ -57,6 +58,8 @@ pub(crate) struct DeadLetterStream {
     epochs: Mutex<Vec<String>>,
     /// Held while the queue is being sent.
     sending: tokio::sync::Mutex<()>,
+    /// The partitions share this, so that only one of them reads each dead letter.
+    pub(super) duplicates: tokio::sync::Mutex<Duplicates>,
 }
 
 impl DeadLetterStream {
@@ -75,6 +78,7 @@ impl DeadLetterStream {
             subject,
             epochs,
             sending: Default::default(),
+            duplicates: Default::default(),
         }
     }
 
@@ -158,17 +162,9 @@ impl DeadLetterStream {
         limit: usize,
     ) -> Result<Vec<AnyDeadLetter>, StorageError> {
         let server = &self.streams.server;
-        let stream = &self.streams.dead_letters;
 
         server.retry(|| self.flush()).await?;
-
-        // The subject's last message cannot serve as the end. After it has been deleted, server
-        // 2.10.27 reports that the subject has none, although earlier messages remain.
-        let read_info = || async {
-            let result = stream.get_info().await;
-            result.map_err(|error| request_failed("read dead letters", &error))
-        };
-        let end = server.retry(read_info).await?.state.last_sequence;
+        let end = self.last_sequence().await?;
 
         let mut page = Vec::new();
         let mut next = DeadLetterId::page_start(after).max(1);
@@ -182,6 +178,20 @@ impl DeadLetterStream {
         }
 
         Ok(page)
+    }
+
+    /// Returns a number that is not below the id of any dead letter on the server.
+    pub(super) async fn last_sequence(&self) -> Result<u64, StorageError> {
+        let server = &self.streams.server;
+        let stream = &self.streams.dead_letters;
+
+        // The subject's last message cannot serve as the end. After it has been deleted, server
+        // 2.10.27 reports that the subject has none, although earlier messages remain.
+        let read_info = || async {
+            let result = stream.get_info().await;
+            result.map_err(|error| request_failed("read dead letters", &error))
+        };
+        Ok(server.retry(read_info).await?.state.last_sequence)
     }
 
     /// Returns the group's first message from a sequence number on.

@@ -98,6 +98,7 @@ mod connection;
 mod control;
 mod dead_letters;
 mod dependents;
+mod duplicates;
 mod failover;
 #[cfg(feature = "testing")]
 mod fuzzing;

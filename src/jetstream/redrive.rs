@@ -3,17 +3,19 @@
 //! # Protocol
 //!
 //! 1. The caller adds a [request](super::requests) to the partition's entry.
-//! 2. The owner reads the dead letter, and gives its record to the local group as soon as the
-//!    record is settled there. After a takeover, it may first have to be delivered again.
+//! 2. The owner reads the dead letter, finds its [duplicates](super::duplicates), and gives its
+//!    record to the local group as soon as the record is settled there. After a takeover, it may
+//!    first have to be delivered again.
 //! 3. When a member has settled the record again, the owner waits until the server has confirmed
-//!    its outputs and its new dead letter, if any. It then deletes the old dead letter.
+//!    its outputs and its new dead letter, if any. It then deletes the old dead letter. After an
+//!    ack it deletes the duplicates first, so that the request stays valid until they are gone.
 //! 4. The owner removes the request from the entry. It also does so if it cannot redrive the
 //!    dead letter, for example because that is gone.
 //!
 //! A claim that replaces a failed owner removes these requests, because a redriven record may have
 //! killed that owner.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::time::timeout;
@@ -23,7 +25,7 @@ use super::requests::Request;
 use super::tasks::{AbortOnDrop, POLL_INTERVAL};
 use crate::dead_letter::DeadLetterId;
 use crate::error::StorageError;
-use crate::group::{GroupState, PreparedRedrive};
+use crate::group::{GroupState, PreparedRedrive, SettledRedrive};
 use crate::position::Position;
 use crate::stats::redrive::{RedriveRefusal, RedriveReport};
 
@@ -58,6 +60,7 @@ pub(super) fn add_redrives(
     candidates: &[Candidate],
 ) -> RedriveReport {
     let mut report = RedriveReport::default();
+    let mut accepted = BTreeSet::new();
 
     for candidate in candidates {
         let Candidate { id, offset, .. } = *candidate;
@@ -67,7 +70,8 @@ pub(super) fn add_redrives(
 
         let mut redrives = requests.iter().filter_map(Request::as_redrive);
         let result = match redrives.find(|&(_, other)| other == offset) {
-            Some((other, _)) if other == id => Ok(()),
+            // One delivery serves all dead letters of a record.
+            Some((other, _)) if other == id || accepted.contains(&other) => Ok(()),
             Some(_) => Err(RedriveRefusal::NotSettled),
             None if !is_settled => Err(RedriveRefusal::NotSettled),
             None => {
@@ -75,6 +79,9 @@ pub(super) fn add_redrives(
                 is_added.then_some(()).ok_or(RedriveRefusal::TooMany)
             }
         };
+        if result.is_ok() {
+            accepted.insert(id);
+        }
         report.add(id, result);
     }
     report
@@ -84,7 +91,13 @@ pub(super) fn add_redrives(
 struct TaskResult {
     deleted: Vec<DeadLetterId>,
     /// The dead letters that were read, with their records unless they cannot be redriven.
-    read: Vec<(DeadLetterId, Option<PreparedRedrive>)>,
+    read: Vec<(DeadLetterId, Option<Found>)>,
+}
+
+struct Found {
+    prepared: PreparedRedrive,
+    /// The other dead letters of the record.
+    duplicates: Vec<DeadLetterId>,
 }
 
 /// One owner's progress with the requests of its partition.
@@ -92,8 +105,8 @@ pub(super) struct Redrives {
     group: Arc<GroupState>,
     dead_letters: Arc<DeadLetterStream>,
     partition: u32,
-    /// The requests that have passed step 2.
-    started: BTreeSet<DeadLetterId>,
+    /// The requests that have passed step 2, each with the duplicates that step 3 deletes.
+    started: BTreeMap<DeadLetterId, Vec<DeadLetterId>>,
     /// Those of them that wait for step 3.
     settled: BTreeSet<DeadLetterId>,
     /// The requests that wait for step 4.
@@ -115,7 +128,7 @@ impl Redrives {
             group,
             dead_letters,
             partition,
-            started: BTreeSet::new(),
+            started: BTreeMap::new(),
             settled: BTreeSet::new(),
             finished: BTreeSet::new(),
             task: None,
@@ -139,8 +152,7 @@ impl Redrives {
     where
         F: Future<Output = Result<bool, StorageError>> + Send + 'static,
     {
-        self.settled
-            .extend(self.group.partition(self.partition).take_settled_redrives());
+        self.take_settled();
 
         // A request that has left the entry can be made again.
         let requests = Vec::from_iter(requests.iter().filter_map(Request::as_redrive));
@@ -173,12 +185,26 @@ impl Redrives {
         });
     }
 
+    fn take_settled(&mut self) {
+        for redrive in self.group.partition(self.partition).take_settled_redrives() {
+            let id = match redrive {
+                SettledRedrive::Acked(id) => id,
+                SettledRedrive::Failed(id) => {
+                    // Only an ack makes the duplicates obsolete.
+                    self.started.insert(id, Vec::new());
+                    id
+                }
+            };
+            self.settled.insert(id);
+        }
+    }
+
     fn spawn_task<F>(&mut self, requests: &[(DeadLetterId, u64)], outputs: impl FnOnce() -> F)
     where
         F: Future<Output = Result<bool, StorageError>> + Send + 'static,
     {
         let can_start = |&&(id, offset): &&(DeadLetterId, u64)| {
-            let is_new = !self.started.contains(&id) && !self.finished.contains(&id);
+            let is_new = !self.started.contains_key(&id) && !self.finished.contains(&id);
             is_new && self.group.partition(self.partition).can_redrive(offset)
         };
         let new = requests.iter().filter(can_start).take(MAX_PER_TASK);
@@ -187,6 +213,9 @@ impl Redrives {
         if new.is_empty() && settled.is_empty() {
             return;
         }
+
+        let duplicates = settled.iter().filter_map(|id| self.started.get(id));
+        let obsolete = Vec::from_iter(duplicates.flatten().chain(&settled).copied());
 
         // The records are settled already, so this wait covers their outputs.
         let outputs = (!settled.is_empty()).then(outputs);
@@ -198,22 +227,12 @@ impl Redrives {
             if let Some(outputs) = outputs {
                 dead_letters.flush().await?;
                 if outputs.await? {
+                    delete(&dead_letters, obsolete).await?;
                     deleted = settled;
                 }
             }
-            for id in &deleted {
-                dead_letters.remove(id.0).await?;
-            }
 
-            let mut read = Vec::new();
-            for (id, offset) in new {
-                // Any NATS client can write a request.
-                let stored = dead_letters.prepare_redrive(id).await?.ok();
-                let stored =
-                    stored.filter(|stored| stored.position == Position { partition, offset });
-
-                read.push((id, stored.map(|stored| stored.prepared)));
-            }
+            let read = read(&dead_letters, partition, new).await?;
             Ok(TaskResult { deleted, read })
         })));
     }
@@ -225,16 +244,50 @@ impl Redrives {
             self.finished.insert(id);
         }
 
-        for (id, prepared) in result.read {
-            let Some(prepared) = prepared else {
+        for (id, found) in result.read {
+            let Some(found) = found else {
                 self.finished.insert(id);
                 continue;
             };
 
             // Otherwise the request waits, for a later step or for the next owner.
-            if let Ok(Ok(())) = self.group.start_redrive(&prepared) {
-                self.started.insert(id);
+            if let Ok(Ok(())) = self.group.start_redrive(&found.prepared) {
+                self.started.insert(id, found.duplicates);
             }
         }
     }
+}
+
+async fn delete(stream: &DeadLetterStream, ids: Vec<DeadLetterId>) -> Result<(), StorageError> {
+    for id in ids {
+        stream.remove(id.0).await?;
+        stream.duplicates.lock().await.forget(id);
+    }
+    Ok(())
+}
+
+/// Reads the dead letters of some requests, each of which has an id and an offset.
+async fn read(
+    stream: &DeadLetterStream,
+    partition: u32,
+    requests: Vec<(DeadLetterId, u64)>,
+) -> Result<Vec<(DeadLetterId, Option<Found>)>, StorageError> {
+    if !requests.is_empty() {
+        stream.duplicates.lock().await.update(stream).await?;
+    }
+
+    let mut read = Vec::new();
+    for (id, offset) in requests {
+        // Any NATS client can write a request.
+        let stored = stream.prepare_redrive(id).await?.ok();
+        let stored = stored.filter(|stored| stored.position == Position { partition, offset });
+
+        let known = stream.duplicates.lock().await;
+        let found = stored.map(|stored| Found {
+            duplicates: known.of(id, stored.prepared.failed_record()),
+            prepared: stored.prepared,
+        });
+        read.push((id, found));
+    }
+    Ok(read)
 }

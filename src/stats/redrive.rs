@@ -32,14 +32,15 @@ impl RedriveReport {
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum RedriveRefusal {
-    /// The group has no dead letter with this id.
+    /// The group has no dead letter with this id. The redrive of another dead letter of its record
+    /// may have removed it.
     NotFound,
     /// The dead letter has no payload, or its payload cannot be decoded or copied.
     NoPayload,
     /// The group's filter does not accept the payload, or the filter or the key function panics.
     Filtered,
-    /// The group is going to deliver the record anyway, because of a seek or because another
-    /// dead letter of that record is being redriven.
+    /// The group is going to deliver the record anyway, because of a seek or because an earlier
+    /// call has redriven another dead letter of that record.
     NotSettled,
     /// The partition of a remote topic already has 2,048 redriven records, or as many as a bucket
     /// with a size limit has room for. Try again later.

@@ -937,6 +937,45 @@ fn redrive_delivers_the_selected_dead_letters_to_the_members() {
 }
 
 #[test]
+fn ack_of_a_redriven_record_removes_all_of_its_dead_letters() {
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture
+            .filled_with(fixture.replayable(1), 2, Config::earliest())
+            .await?;
+        let (sender, received) = mpsc::channel();
+        let mut calls = 0;
+        group.subscribe("m", move |record: Record<'_, Event>| {
+            calls += 1;
+            if calls <= 6 {
+                return Err(Failure::reject("no"));
+            }
+            Ok(sender.send(record.id)?)
+        })?;
+
+        for _ in 0..2 {
+            fixture.drain().await;
+            group.seek_async(0, StartAt::Earliest).await?;
+        }
+        fixture.drain().await;
+
+        let ids = || -> TestResult<Vec<_>> {
+            let all = group.dead_letters(None, usize::MAX)?;
+            Ok(all.iter().flat_map(DeadLetter::id).collect())
+        };
+        let all = ids()?;
+        assert_eq!(group.redrive([all[2]])?.accepted, 1);
+        fixture.drain().await;
+        assert_eq!(ids()?, [all[1], all[3], all[5]]);
+
+        assert_eq!(group.redrive(ids()?)?.accepted, 3);
+        fixture.drain().await;
+        assert_eq!(ids()?, []);
+        assert!(received.try_iter().eq([0, 1]));
+        Ok(())
+    });
+}
+
+#[test]
 fn seek_cancels_a_redrive() {
     on_each_backend(async |fixture| {
         let (_topic, group) = fixture

@@ -16,9 +16,10 @@ use ringlog::{
     DeliveryOrder, Error, Failure, GroupConfig, Overflow, RetryPolicy, Topic, TopicConfig,
 };
 use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
 
 use super::{DATA_FILE, stored_topics, take};
-use crate::support::{TestResult, at, consume, secs};
+use crate::support::{TestResult, at, consume, dead_letter_ids, secs};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Payment {
@@ -232,5 +233,31 @@ fn record_without_a_payload_reads_as_undecodable() -> TestResult {
     let dead_letter = group.dead_letters(None, 1)?.remove(0);
     assert_eq!(dead_letter.position(), at(0, 3));
     assert_eq!(dead_letter.bytes(), None);
+    Ok(())
+}
+
+/// Version 0.6 wrote this directory. Its group has rejected the values from 0 to 2, and has done so
+/// again after each of two seeks. The value 3 waits for a retry.
+#[test]
+fn several_dead_letters_of_one_record_are_readable_and_are_redriven_once() -> TestResult {
+    let directory = copy_of("format-5-duplicates");
+    let simulator = Simulator::open(1, StorageConfig::new(&directory), BrokerConfig::new())?;
+    let config = TopicConfig::<u64>::new().durable().must_exist();
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let mut consumer = group.consumer("m")?;
+
+    let ids = dead_letter_ids(&group);
+    assert_eq!(ids.len(), 9);
+    assert_eq!(group.retries(0, 0, 10)?[0].position, at(0, 3));
+
+    assert_eq!(group.redrive([ids[4]])?.accepted, 1);
+    assert_eq!(consume(&mut consumer), [1]);
+    assert_eq!(group.redrive(dead_letter_ids(&group))?.accepted, 6);
+    assert_eq!(consume(&mut consumer), [0, 2]);
+
+    topic.flush()?;
+    let stored = stored_topics(simulator.broker())?.remove(0);
+    assert_eq!(stored.groups[0].dead_letters, Some(0));
     Ok(())
 }

@@ -398,6 +398,40 @@ fn dead_letter_now_of_a_redriven_record_keeps_the_order_of_its_key() -> TestResu
 }
 
 #[test]
+fn record_with_several_dead_letters_is_redriven_once_and_its_ack_removes_all() {
+    for backend in BACKENDS {
+        each_order(|order| {
+            let topic = backend.config().retention(RetentionPolicy::Recent);
+            let mut p = Pull::in_simulator(backend.simulator(), topic, retrying().order(order))?;
+            p.reject(1);
+            p.reject(2);
+
+            let replay = |p: &mut Pull| {
+                p.group.seek(0, StartAt::Earliest)?;
+                for value in [1, 2] {
+                    p.receive(value).nack(Failure::reject("no"))?;
+                }
+                Ok::<_, Error>(dead_letter_ids(&p.group))
+            };
+
+            let ids = replay(&mut p)?;
+            assert_eq!(p.group.redrive([ids[2]])?.accepted, 1);
+            p.receive(1).ack()?;
+            assert_eq!(dead_letter_ids(&p.group), [ids[1], ids[3]]);
+
+            // These dead letters are newer than the first redrive.
+            assert_eq!(replay(&mut p)?.len(), 4);
+            p.redrive_all();
+            p.receive(1).ack()?;
+            p.receive(2).ack()?;
+            assert!(p.is_empty());
+            assert_eq!(dead(&p.group), []);
+            Ok(())
+        });
+    }
+}
+
+#[test]
 fn seek_cancels_a_redrive_and_leaves_the_dead_letter() {
     each_order(|order| {
         let mut p = Pull::new(retrying().order(order))?;
@@ -768,6 +802,10 @@ impl RandomRun {
         self.unsettled.remove(&offset);
         if let Some(old) = self.redriven.remove(&offset) {
             self.dead.remove(&old);
+
+            if outcome <= 1 {
+                self.dead.retain(|_, &mut other| other != offset);
+            }
         }
         if outcome > 1 {
             let new = dead_letter_ids(&self.p.group).pop().unwrap();

@@ -65,10 +65,22 @@ impl Harness {
         let checked = checked.and_then(|()| self.model.check_open(group));
         let expected = checked.map(|()| {
             let mut refused = Vec::new();
+            let mut accepted = Vec::new();
+
             for selected in &selected {
+                if accepted.contains(&selected.number) {
+                    self.model.groups[group]
+                        .events
+                        .insert(Event::RedriveRepeated);
+                    continue;
+                }
+
                 let result = self
                     .model
                     .redrive(group, selected.number, selected.has_payload);
+                if result.is_ok() {
+                    accepted.extend(self.model.dead_letters_of_record(group, selected.number));
+                }
                 refused.extend(result.err().map(|refusal| (selected.id, refusal)));
             }
             (selected.len() - refused.len(), refused)

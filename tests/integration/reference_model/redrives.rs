@@ -81,8 +81,10 @@ impl Group {
 
     pub(super) fn ack_redriven(&mut self, partition: usize, offset: u64) {
         let number = self.end_redrive(partition, offset);
+        assert!(number.is_some(), "the record is redriven");
 
-        self.remove_dead_letter(number.expect("the record is redriven"));
+        self.dead_letters
+            .retain(|d| (d.partition, d.offset) != (partition, offset));
         self.events.insert(Event::RedriveAcked);
     }
 }
@@ -143,6 +145,16 @@ impl Model {
         progress.key_turns.extend(key.zip(turn));
         self.update_turns(group, partition);
         Ok(())
+    }
+
+    /// Returns the numbers of all dead letters whose record is that of one of them.
+    pub(in super::super) fn dead_letters_of_record(&self, group: usize, number: u64) -> Vec<u64> {
+        let all = &self.groups[group].dead_letters;
+        let position = |d: &DeadLetter| (d.partition, d.offset);
+        let record = all.iter().find(|d| d.number == number).map(position);
+
+        let of_record = all.iter().filter(|d| Some(position(d)) == record);
+        of_record.map(|d| d.number).collect()
     }
 
     pub(in super::super) fn check_open(&self, group: usize) -> Result<(), Refusal> {
